@@ -14,8 +14,10 @@ import ssl
 import subprocess
 import sys
 import tempfile
-from collections import defaultdict
-from contextlib import ExitStack, closing
+import threading
+from collections import Counter, defaultdict
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
@@ -24,9 +26,10 @@ import kubernetes_validate
 import pytest
 import yaml
 
+from shardraft.local.layout import port_is_free
 from shardraft_router.blocking import open_router
 from tests.eventually import eventually
-from tests.ports import reserve_port
+from tests.ports import reserve_ports
 from tests.rules import ROOT
 
 EXAMPLES = ROOT / "examples" / "deploy"
@@ -70,7 +73,7 @@ class Site:
     def __init__(self, installation, folder, cleanup):
         self.installation, self.folder, self.cleanup = installation, folder, cleanup
         self.pki = self.etc = folder / "deploy-pki"
-        self.ports = defaultdict(reserve_port)
+        self.ports = defaultdict(lambda: reserve_ports(3)[0])  # Further processes take the next ports.
 
     def localize(self, text, host):
         text = text.replace("/opt/shardraft", self.installation).replace("/etc/shardraft", str(self.etc))
@@ -211,58 +214,115 @@ def test_no_deployment_kills_a_host_whose_start_takes_long(site):
 
 STAND_INS = """
 systemctl() { echo "systemctl $*"; read done; }
-chown() { test -d "$3"; }
+sleep() { command sleep 1; }
+export SHARDRAFT_CERTIFICATES=deploy-pki/ops SHARDRAFT_ENDPOINT=10.0.0.1:7400,10.0.0.2:7400
 """
-"""Shell functions for the commands that need root. The test reads each ``systemctl`` line and carries it out."""
+"""The start of each script. The test reads each ``systemctl`` line and carries it out."""
+SMALLER = {"12": "2", "14": "3", "36": "6"}
+"""Replaces the manual's numbers of processes and shards."""
 
 
-def run_on_machine(site, machine, script, units):
-    """Run lines of the manual in a shell. ``units`` has the process of each host that runs on that machine."""
-    script = site.localize(f"{STAND_INS}machine=1\n{script}".replace("machine=1", f"machine={machine}"), machine)
-    shell = subprocess.Popen(
-        ["sh", "-ec", script], cwd=site.folder, env={"PATH": f"{site.installation}/bin:{os.defpath}"},
-        stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, **UNPRIVILEGED,
-    )  # fmt: skip
-    site.cleanup.callback(site.cleanup.enter_context(shell).kill)
-    for line in shell.stdout:
-        print(line, end="")
-        if line == "systemctl restart shardraft-host@*\n":
-            hosts = list(units)
-            stop(*units.values())
-        elif line.startswith("systemctl "):
-            hosts = [int(line.removeprefix("systemctl enable --now --no-block shardraft-host@"))]
-        else:
-            continue
-        for host in hosts:
-            variables = settings((site.etc / f"host-{host}.env").read_text())
-            units[host] = site.start(host, settings(UNIT)["ExecStart"].split(), variables)
-        print(file=shell.stdin, flush=True)
-    assert shell.wait() == 0
+class Machines:
+    """Runs the commands of docs/many-cores.md, and acts as the service manager of each machine."""
+
+    def __init__(self, site):
+        self.site, self.units = site, {}
+        # Without the planner's usual pauses, the test takes minutes less.
+        (site.etc / "quick.toml").write_text("[planner]\nsettle_ms = 1000\nmanual_ms = 1000\n")
+        for machine in (1, 2, 3, 4):
+            variables = environment_file(machine) | {"SHARDRAFT_HOST_CONFIG": "/etc/shardraft/quick.toml"}
+            lines = "".join(f"{name}={value}\n" for name, value in variables.items())
+            self.run(f"printf %s {shlex.quote(lines)} > /etc/shardraft/host-$id.env", machine)
+
+    def run(self, script, *machines):
+        """Run ``script`` on one machine after the other, and return the output."""
+        return "".join(line for machine in machines for line in self._output_of(script, machine))
+
+    def _output_of(self, script, machine):
+        site = self.site
+        shell = subprocess.Popen(
+            ["sh", "-ec", site.localize(f"{STAND_INS}id={machine}\n{script}", machine)],
+            cwd=site.folder, env={"PATH": f"{site.installation}/bin:{os.defpath}"},
+            stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, **UNPRIVILEGED,
+        )  # fmt: skip
+        site.cleanup.callback(site.cleanup.enter_context(shell).kill)
+        for line in shell.stdout:
+            print(line, end="")
+            yield line
+            if line.startswith("systemctl "):
+                assert line.endswith(f" shardraft-host@{machine}\n")
+                if line.startswith("systemctl restart") and machine in self.units:
+                    stop(self.units[machine])
+                variables = settings((site.etc / f"host-{machine}.env").read_text())
+                self.units[machine] = site.start(machine, settings(UNIT)["ExecStart"].split(), variables)
+                print(file=shell.stdin, flush=True)
+        assert shell.wait() == 0
+
+    def await_spread(self, router, processes):
+        """Wait until every process of every machine votes, and each shard is on three machines."""
+        hosts = {machine + 1000 * index for machine in self.units for index in range(processes)}
+
+        def is_spread():
+            voters = [shard.voters for shard in router.admin.view().shards]
+            is_apart = all(len(each) == len({host % 1000 for host in each}) == 3 for each in voters)
+            return is_apart and set().union(*voters) == hosts
+
+        self.site.await_ready(*self.units)
+        eventually(is_spread, within_seconds=300)
 
 
-def test_three_machines_with_two_hosts_each_start_and_restart_in_turn(site):
-    certify, start, check, restart = re.findall(r"(?:^    .*\n)+", MANY_CORES.replace("36", "6"), re.M)
-    exports = "".join(re.findall(r" *export .*\n", check))
-    machines = {1: {}, 2: {}, 3: {}}
-    shutil.rmtree(site.pki)
-    shutil.copytree(EXAMPLES, site.folder / "examples" / "deploy")
-    site.etc = site.folder / "etc"
-    run_on_machine(site, 1, f"mkdir /etc/shardraft\n{certify}", {})
-    for script in (start, check):
-        for machine, units in machines.items():
-            run_on_machine(site, machine, script, units)
-    with site.router() as router:
-        router.put_many(DATA)
-        view = router.admin.view()
-        assert {host for shard in view.shards for host in shard.voters} == {1, 2, 3, 4, 5, 6}
-        assert [len({view.domains[host] for host in shard.voters}) for shard in view.shards] == [3] * 6
+@contextmanager
+def checked_load(router):
+    """Increment counters during the block. Every call must succeed, and count exactly once."""
+    counts, done = Counter(), threading.Event()
+
+    def increment():
+        while not done.wait(0.1):
+            key = b"counter-%d" % (counts.total() % 30)
+            counts[key] += 1
+            assert router.add(key, 1) == counts[key]
+
+    with ThreadPoolExecutor(1) as pool:
+        load = pool.submit(increment)
+        try:
+            yield counts
+        finally:
+            done.set()
+        load.result()
+    assert len(counts) == 30
+
+
+def test_machines_are_founded_enlarged_repaired_restarted_and_restored(site):
+    manual = re.sub(r"\b(12|14|36)\b", lambda number: SMALLER[number[0]], MANY_CORES)
+    certify, found, restart, recertify, enlarge, join, rejoin, restore = re.findall(r"(?:^    .*\n)+", manual, re.M)
+    machines = Machines(site)
+    machines.run(certify, 1)
+    machines.run(found, 1, 2, 3)
+    site.await_ready(1, 2, 3)
+    with site.router() as router, checked_load(router) as counts:
+        machines.await_spread(router, 2)
         assert not router.admin.health(can_stop=["machine-1", "machine-2"]).can_stop.safe
-        for machine, units in machines.items():
-            before = list(units.values())
-            run_on_machine(site, machine, exports + restart, units)
-            assert [process.poll() for process in before] == [0, 0]
-            assert {key: router.get(key) for key in DATA} == DATA
-            router.put_many(DATA)
+        machines.run(recertify, 1)
+        machines.run(enlarge + restart, 1, 2, 3)
+        machines.await_spread(router, 3)
+        machines.run(recertify.replace("1 2 3", "4") + join, 4)
+        machines.await_spread(router, 3)
+        machines.units.pop(3).kill()
+        (site.folder / "volume-3").rename(site.folder / "dead-disk")
+        eventually(lambda: all(port_is_free(site.ports[3, 7400] + index) for index in range(3)), within_seconds=60)
+        machines.run(rejoin, 3)
+        machines.await_spread(router, 3)
+        machines.run(restart, 1, 2, 3, 4)
+    machines.run("shardraft backup monday.backup", 1)
+    stop(*machines.units.values())
+    machines.run("mv /var/lib/shardraft/$id old-$id", 1, 2, 3, 4)
+    (ticket,) = re.findall(r"--ticket (\w+)", machines.run(restore, 1))
+    machines.run(f"ticket={ticket}\n{restore}", 2, 4)
+    with site.router() as router:  # Machine 3 is still absent, and no shard may depend on it.
+        assert {key: router.add(key, 1) - 1 for key in counts} == counts
+        machines.run(f"ticket={ticket}\n{restore}", 3)
+        machines.await_spread(router, 3)
+    stop(*machines.units.values())
 
 
 def test_the_image_runs_with_the_environment_file(site):
@@ -275,9 +335,13 @@ def test_the_image_runs_with_the_environment_file(site):
     stop(*hosts)
 
 
-def test_a_pod_returns_from_an_emptied_volume(site):
+@pytest.mark.parametrize("processes", ["1", "2"])
+def test_a_pod_returns_from_an_emptied_volume(site, processes):
     (container,) = MANIFESTS[-1]["spec"]["template"]["spec"]["containers"]
     variables = IMAGE_VARIABLES | {each["name"]: each["value"] for each in container["env"] if "value" in each}
+    variables["SHARDRAFT_HOST_PROCESSES"] = processes
+    certify = f"certificates host 1 2 3 --dir /etc/shardraft --processes {processes}"
+    assert site.start(1, ENTRYPOINT + certify.split(), {}).wait() == 0
 
     def start(host):
         words = [word.replace("$(ORDINAL)", str(host)).replace("$(NAMESPACE)", "default") for word in container["args"]]

@@ -13,6 +13,8 @@ ENV PATH=/opt/shardraft/bin:$PATH
 # A subdirectory, because the root of a volume may contain lost+found.
 ENV SHARDRAFT_HOST_DATA_DIR=/var/lib/shardraft/data
 ENV SHARDRAFT_HOST_LISTEN=0.0.0.0:7400
+# Each further process uses one more core, and the next port.
+ENV SHARDRAFT_HOST_PROCESSES=1
 ENV SHARDRAFT_LEARNER_DATA_DIR=/var/lib/shardraft/data
 ENV SHARDRAFT_LEARNER_LISTEN=0.0.0.0:7400
 USER 10001:10001

@@ -86,6 +86,10 @@ spec:
             - name: NAMESPACE
               valueFrom:
                 fieldRef: {fieldPath: metadata.namespace}
+            # The number of hosts in each pod. Request one CPU and 1Gi for each. See docs/many-cores.md.
+            - {name: SHARDRAFT_HOST_PROCESSES, value: "1"}
+            # At least one shard per planned host. Do not change this after the first start.
+            - {name: SHARDRAFT_HOST_SHARDS, value: "8"}
             # Set to "true" once the cluster has started, so that empty volumes never found a second one.
             - {name: SHARDRAFT_HOST_NO_BOOTSTRAP, value: "false"}
           ports:
@@ -111,45 +115,33 @@ spec:
             - {name: data, mountPath: /var/lib/shardraft}
             - {name: tmp, mountPath: /tmp}
             # No subPath: such a mount would not receive renewed certificates.
-            - {name: certificates, mountPath: /etc/shardraft, readOnly: true}
+            - {name: host-1, mountPath: /etc/shardraft/host-1, readOnly: true}
+            - {name: host-2, mountPath: /etc/shardraft/host-2, readOnly: true}
+            - {name: host-3, mountPath: /etc/shardraft/host-3, readOnly: true}
+            - {name: gateway, mountPath: /etc/shardraft/gateway, readOnly: true}
       volumes:
         - {name: tmp, emptyDir: {}}
-        - name: certificates
+        # Each volume has all files of a secret, and the revocation list once there is one. See docs/revocation.md.
+        - name: host-1
           projected:
             sources:
-              - secret:
-                  name: shardraft-host-1
-                  items:
-                    - {key: ca.crt, path: host-1/ca.crt}
-                    - {key: tls.crt, path: host-1/tls.crt}
-                    - {key: tls.key, path: host-1/tls.key}
-              - secret:
-                  name: shardraft-host-2
-                  items:
-                    - {key: ca.crt, path: host-2/ca.crt}
-                    - {key: tls.crt, path: host-2/tls.crt}
-                    - {key: tls.key, path: host-2/tls.key}
-              - secret:
-                  name: shardraft-host-3
-                  items:
-                    - {key: ca.crt, path: host-3/ca.crt}
-                    - {key: tls.crt, path: host-3/tls.crt}
-                    - {key: tls.key, path: host-3/tls.key}
-              - secret:
-                  name: shardraft-gateway
-                  items:
-                    - {key: ca.crt, path: gateway/ca.crt}
-                    - {key: tls.crt, path: gateway/tls.crt}
-                    - {key: tls.key, path: gateway/tls.key}
-              # The revocation list, once there is one. See docs/revocation.md.
-              - secret:
-                  name: shardraft-revocations
-                  optional: true
-                  items:
-                    - {key: ca.crl, path: host-1/ca.crl}
-                    - {key: ca.crl, path: host-2/ca.crl}
-                    - {key: ca.crl, path: host-3/ca.crl}
-                    - {key: ca.crl, path: gateway/ca.crl}
+              - secret: {name: shardraft-host-1}
+              - secret: {name: shardraft-revocations, optional: true}
+        - name: host-2
+          projected:
+            sources:
+              - secret: {name: shardraft-host-2}
+              - secret: {name: shardraft-revocations, optional: true}
+        - name: host-3
+          projected:
+            sources:
+              - secret: {name: shardraft-host-3}
+              - secret: {name: shardraft-revocations, optional: true}
+        - name: gateway
+          projected:
+            sources:
+              - secret: {name: shardraft-gateway}
+              - secret: {name: shardraft-revocations, optional: true}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -13,9 +13,11 @@ from shardraft.cli.common import json_flag, print_done, print_json
 from shardraft.cli.paths import UserPath
 from shardraft.cli.selecting import single_option
 from shardraft.errors import InvalidArgument
+from shardraft.local.sizes import PROCESSES_MAX
 from shardraft.reporting import EXIT_REFUSED
+from shardraft.storage.siblings import ID_STEP, process_ids
 from shardraft.tls.authority import CA_KEY, Authority, serial_text
-from shardraft.tls.credentials import CERTIFICATE, Credentials, date_of
+from shardraft.tls.credentials import CERTIFICATE, Credentials, date_of, sibling_certificate, sibling_certificates
 
 _DAYS = click.IntRange(1, 36_500)
 _FOLDER = UserPath(file_okay=False, path_type=Path)
@@ -30,6 +32,14 @@ _folder_option = click.option(
 )
 _days_option = click.option(
     "--days", type=_DAYS, default=365, show_default=True, help="How many days the certificate is valid."
+)
+_ids_argument = click.argument("hosts", type=click.IntRange(1, 2**32 - 1), nargs=-1, required=True, metavar="ID...")
+_processes_option = click.option(
+    "--processes",
+    type=click.IntRange(1, PROCESSES_MAX),
+    default=1,
+    metavar="N",
+    help="Cover this many processes of each machine. A renewal also covers all that its directory had before.",
 )
 
 
@@ -64,15 +74,43 @@ def init_command(cluster: str, days: int, folder: Path) -> None:
 
 
 @certificates_command.command("host")
-@click.argument("hosts", type=click.IntRange(1, 2**32 - 1), nargs=-1, required=True, metavar="ID...")
+@_ids_argument
 @click.option("--learner", is_flag=True, help="Create certificates for learners instead of voter hosts.")
+@_processes_option
 @_days_option
 @_folder_option
-def host_command(hosts: tuple[int, ...], learner: bool, days: int, folder: Path) -> None:
+def host_command(hosts: tuple[int, ...], learner: bool, processes: int, days: int, folder: Path) -> None:
     """Create certificates for hosts or learners."""
-    authority, role = Authority(folder), "learner" if learner else "host"
-    for host in hosts:
-        print_done(_line_of(authority.issue(f"{role}-{host}", role, host=host, days=days)))
+    _issue_for_machines(Authority(folder), "learner" if learner else "host", hosts, processes, days)
+
+
+@certificates_command.command("learner")
+@_ids_argument
+@_processes_option
+@_days_option
+@_folder_option
+def learner_command(hosts: tuple[int, ...], processes: int, days: int, folder: Path) -> None:
+    """Create certificates for learners."""
+    _issue_for_machines(Authority(folder), "learner", hosts, processes, days)
+
+
+def _issue_for_machines(authority: Authority, role: str, hosts: tuple[int, ...], processes: int, days: int) -> None:
+    for host, *wanted in [process_ids(each, processes) for each in hosts]:
+        name = f"{role}-{host}"
+        # A renewal replaces the shared key, which would make the certificate of an omitted process unusable.
+        siblings = sorted({*wanted, *_siblings_in(authority.folder / name, host)})
+        for credentials in _credentials_in(authority.issue(name, role, host=host, days=days, siblings=siblings)):
+            print_done(_line_of(authority.folder / name, credentials))
+
+
+def _siblings_in(folder: Path, host: int) -> list[int]:
+    return [sibling for sibling in sibling_certificates(folder) if host and sibling % ID_STEP == host]
+
+
+def _credentials_in(folder: Path) -> list[Credentials]:
+    first = Credentials(folder)
+    siblings = _siblings_in(folder, first.certificate.principal.host)
+    return [first, *(Credentials(folder, certificate_name=sibling_certificate(each)) for each in siblings)]
 
 
 @certificates_command.command("client")
@@ -104,9 +142,8 @@ def client_command(name: str, role: str, prefix: str | None, serves: tuple[str, 
         raise click.UsageError("--prefix is empty; leave it out to allow all keys")
     if re.fullmatch(r"(host|learner)-\d+", name):
         raise click.UsageError(f"{name} is the folder of a host's certificate; choose another name")
-    print_done(
-        _line_of(Authority(folder).issue(name, role, prefix=os.fsencode(prefix or ""), serves=serves, days=days))
-    )
+    issued = Authority(folder).issue(name, role, prefix=os.fsencode(prefix or ""), serves=serves, days=days)
+    print_done(_line_of(issued, Credentials(issued)))
 
 
 def _serial_of(text: str) -> int:
@@ -129,6 +166,7 @@ def revoke_command(
 
     A NAME, such as shop or host-2, means all certificates on record under that name. A FILE is one certificate, or its
     directory. The list takes effect in each process within seconds after you copy it beside that process's ca.crt.
+    The certificates of one machine's processes share a key, and so are always revoked together.
 
     \b
     shardraft certificates revoke shop
@@ -144,10 +182,11 @@ def revoke_command(
     unknown = [serial for serial in chosen if serial not in names]
     for target in targets:
         chosen += _serials_of(target, authority, names, keep_current)
+    chosen = authority.with_same_key(chosen)
     path = authority.revoke(chosen)
     for serial in unknown:
         print(f"warning: the CA has no record of {serial_text(serial)}; check it for typing errors", file=sys.stderr)
-    revoked = [{"serial": serial_text(serial), "name": names.get(serial)} for serial in dict.fromkeys(chosen)]
+    revoked = [{"serial": serial_text(serial), "name": names.get(serial)} for serial in chosen]
     if as_json:
         print_json({"list": str(path), "revoked": revoked})
         return
@@ -161,7 +200,8 @@ def _serials_of(target: str, authority: Authority, names: dict[int, str], keep_c
         kept = authority.current_serial(target) if keep_current else None
         if keep_current and kept is None:
             raise InvalidArgument(f"{authority.folder / target} has no current certificate to keep: use --serial")
-        if serials := [serial for serial, name in names.items() if name == target and serial != kept]:
+        current = [] if kept is None else authority.with_same_key([kept])
+        if serials := [serial for serial, name in names.items() if name == target and serial not in current]:
             return serials
         raise InvalidArgument(f"{target} has no earlier certificate on record: renew it first, or give a file")
     path = Path(os.path.expanduser(target))
@@ -169,7 +209,9 @@ def _serials_of(target: str, authority: Authority, names: dict[int, str], keep_c
         raise InvalidArgument(f"{target!r} is neither a file nor the name of a certificate in {authority.folder}")
     if keep_current:
         raise click.UsageError(f"--keep-current needs a NAME, and {target} is a path")
-    return [authority.serial_of(path / CERTIFICATE if path.is_dir() else path)]
+    if path.is_dir():
+        return [authority.serial_of(path / CERTIFICATE), *authority.serials_in(path)]
+    return [authority.serial_of(path)]
 
 
 @certificates_command.command("show")
@@ -182,21 +224,21 @@ def show_command(folder: Path, as_json: bool) -> int:
     needs a certificate that works in both directions.
     """
     exit_code = 0
-    for each in sorted(path.parent for path in folder.glob(f"[!.]*/{CERTIFICATE}")) or [folder]:
-        credentials = Credentials(each)
+    folders = sorted(path.parent for path in folder.glob(f"[!.]*/{CERTIFICATE}")) or [folder]
+    for each, credentials in ((path, loaded) for path in folders for loaded in _credentials_in(path)):
         certificate = credentials.certificate
         warning = credentials.warning(credentials.defect())
         if as_json:
             fields = {"folder": str(each), "name": str(certificate.principal), "serial": certificate.serial}
             print_json({**fields, "ends": certificate.ends, "warning": warning or None})
         else:
-            print(_line_of(each))
+            print(_line_of(each, credentials))
         if warning:
             print(f"warning: {each}: {warning}", file=sys.stderr)
             exit_code = EXIT_REFUSED
     return exit_code
 
 
-def _line_of(folder: Path) -> str:
-    certificate = Credentials(folder).certificate
+def _line_of(folder: Path, credentials: Credentials) -> str:
+    certificate = credentials.certificate
     return f"{folder}: {certificate.principal}, until {date_of(certificate.ends)}"

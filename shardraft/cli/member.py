@@ -91,7 +91,8 @@ def remove_command(host: HostId, **options: Any) -> int:
     \b
     shardraft member remove --host 3
 
-    Without --shard, the host also leaves the cluster. You can then stop it and delete its data directory.
+    Without --shard, the host also leaves the cluster. You can then stop it and delete its data, but keep the
+    subdirectories host-* of its data directory: they belong to the other hosts of --processes.
     A warning comes first if a shard will have too few voters to survive the failure of a host.
     """
     return _change(Admin.remove_host, host=host, **options)

@@ -6,7 +6,7 @@ import os
 import shlex
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -29,13 +29,15 @@ from shardraft.cli.terminal import logged_progress
 from shardraft.config import Limits
 from shardraft.errors import StorageError
 from shardraft.local.layout import LayoutOptions, ensure_layout
+from shardraft.local.sizes import PROCESSES_MAX
 from shardraft.reporting import size_in_words
 from shardraft.server.config_file import read_config
 from shardraft.shards.shard_map import HostAddress
 from shardraft.storage.directory import data_directory_in
 from shardraft.storage.ownership import ROOT, inherit_owner, nearest_existing
 from shardraft.storage.restore import Restore, check_vacant, discard, finish
-from shardraft.types import Endpoint, HostId
+from shardraft.storage.siblings import ID_STEP, process_endpoints, process_ids, sibling_directories, sibling_directory
+from shardraft.types import NO_HOST, Endpoint, HostId
 
 _LOCAL_HOST: Final = 1
 """The id of the only host of a local store."""
@@ -52,6 +54,12 @@ _LOCAL_HOST: Final = 1
 )
 @click.option("--local", is_flag=True, help="Restore a local store: DIR is the path to give to open_local.")
 @single_option("--id", "host", type=positive_id, metavar="N", help="Restore this host only.")
+@click.option(
+    "--processes",
+    type=click.IntRange(1, PROCESSES_MAX),
+    metavar="N",
+    help="As for shardraft host: --id and each --peer stand for a machine with this many hosts.  [default: 1]",
+)
 @click.option("--ticket", metavar="TICKET", help="With --id: the restore ticket printed for the first host.")
 @click.option(
     "--peer",
@@ -104,10 +112,10 @@ def restore_command(
     if (data_dir := data_directory_in(given, is_embedded=local)) != given and not any(wanted.values()):
         local, wanted["host"] = True, _LOCAL_HOST
     limits = Limits() if config_path is None else read_config(config_path).limits
-    host, ticket, peers = wanted["host"], wanted["ticket"], wanted["peers"]
+    host, ticket, peers, processes = wanted["host"], wanted["ticket"], wanted["peers"], wanted["processes"] or 1
     is_for_dev = host is None and not peers
     if host is not None or not any(data_dir.glob("host-*/restoring")):
-        check_vacant(data_dir)
+        check_vacant(data_dir, host or NO_HOST)
     backup = checked_backup(path)
     if local and [each.host for each in backup.shard_map.hosts] != [_LOCAL_HOST]:
         raise click.UsageError("this is the backup of a cluster, not of a local store: use --id without --local")
@@ -118,9 +126,7 @@ def restore_command(
         partitioning = backup.shard_map.partitioning.name.lower()
         layout = ensure_layout(data_dir, LayoutOptions(wanted["hosts"], len(backup.shards), partitioning=partitioning))
         peers = [(node.host, node.endpoint) for node in layout.hosts]
-    addresses = [HostAddress(number, str(endpoint)) for number, endpoint in sorted(peers)] or list(
-        backup.shard_map.hosts
-    )
+    addresses = _addresses(peers, processes) or list(backup.shard_map.hosts)
     ids = [node.host for node in addresses]
     if host is not None and host not in ids:
         raise click.UsageError(
@@ -132,7 +138,9 @@ def restore_command(
         if ticket is None
         else Restore.from_ticket(backup, addresses, ticket, now_us)
     )
-    directories = {host: data_dir} if host is not None else {each: data_dir / f"host-{each}" for each in ids}
+    directories = _directories(data_dir, ids, host, processes)
+    if host is not None and (processes > 1 or not peers):
+        _check_count(restore, host, processes)
     _fill(restore, directories, limits, partial(inherit_owner, existing, data_dir.resolve()))
     if not is_for_dev:
         _report_owner(given)
@@ -146,14 +154,21 @@ def restore_command(
     elif local:
         print_done(f"open it with: shardraft.open_local({str(given)!r})")
     elif ticket is None and len(directories) < len(ids):
-        others = ", ".join(str(each) for each in ids if each != host)
+        others = ", ".join(str(each) for each in _machines(ids, processes) if each != host)
         print_done(f"restore the other hosts ({others}) in the same way, with: --ticket {restore.ticket}")
     return 0
 
 
 def _check_options(
-    local: bool, host: HostId | None, ticket: str | None, peers: tuple[tuple[HostId, Endpoint], ...], hosts: int | None
+    local: bool,
+    host: HostId | None,
+    ticket: str | None,
+    peers: tuple[tuple[HostId, Endpoint], ...],
+    hosts: int | None,
+    processes: int | None,
 ) -> None:
+    if processes and host is None and not peers:
+        raise click.UsageError("--processes is for the machines of a cluster: name them with --id or --peer")
     if local and any((host, ticket, peers, hosts)):
         raise click.UsageError("--local cannot be combined with --id, --ticket, --peer or --hosts")
     if ticket is not None and host is None:
@@ -162,6 +177,55 @@ def _check_options(
         raise click.UsageError("--hosts is for a cluster of shardraft dev; name the hosts of another with --peer")
     if len(dict(peers)) != len(peers):
         raise click.UsageError("--peer names a host twice")
+
+
+def _addresses(peers: Sequence[tuple[HostId, Endpoint]], processes: int) -> list[HostAddress]:
+    """Return the hosts of ``--peer`` and their siblings. A list that names a sibling is already complete."""
+    ids = [host for host, _ in peers]
+    count = processes if _machines(ids, processes) == ids else 1
+    addresses = [
+        HostAddress(host, str(address))
+        for first, endpoint in peers
+        for host, address in zip(process_ids(first, count), process_endpoints(endpoint, count), strict=True)
+    ]
+    if count > 1 and len({each.endpoint for each in addresses}) < len(addresses):
+        raise click.UsageError(f"each --peer needs {count} consecutive ports, and they overlap: choose other ports")
+    return sorted(addresses, key=lambda each: each.host)
+
+
+def _machines(ids: list[HostId], processes: int) -> list[HostId]:
+    """Return ``ids`` without those of siblings."""
+    return [host for host in ids if processes == 1 or host < ID_STEP or host % ID_STEP not in ids]
+
+
+def _directories(data_dir: Path, ids: list[HostId], host: HostId | None, processes: int) -> dict[HostId, Path]:
+    """Return the directory of each host to restore. A sibling that is not in ``ids`` joins at its first start."""
+    machines = {host: data_dir} if host else {each: data_dir / f"host-{each}" for each in _machines(ids, processes)}
+    directories = dict(machines)
+    if processes > 1:
+        for first, directory in machines.items():
+            for existing in sibling_directories(directory, first).values():
+                check_vacant(existing)
+            siblings = [each for each in ids if each != first and each % ID_STEP == first]
+            directories |= {each: sibling_directory(directory, each) for each in siblings}
+    return directories
+
+
+def _check_count(restore: Restore, host: HostId, processes: int) -> None:
+    """Refuse a count that would leave out a sibling of ``host`` to which the restore assigns replicas."""
+    old, started = restore.backup.shard_map, process_ids(host, processes)
+    for address in reversed(restore.placed_hosts):
+        other = address.host
+        if other % ID_STEP != host or other in started:
+            continue
+        # Without the option, such an id may also belong to an ordinary host elsewhere.
+        ports = [each.endpoint.rpartition(":")[2] for each in restore.hosts if each.host in (host, other)]
+        is_next_port = all(map(str.isdecimal, ports)) and int(ports[1]) - int(ports[0]) == other // ID_STEP
+        if processes > 1 or (is_next_port and old.domain_of(other) == old.domain_of(host)):
+            raise click.UsageError(
+                f"host {other} also runs on the machine of host {host}: give --processes {other // ID_STEP + 1}, "
+                "or name the hosts of the new cluster with --peer"
+            )
 
 
 def _fill(restore: Restore, directories: dict[HostId, Path], limits: Limits, set_owner: Callable[[], None]) -> None:

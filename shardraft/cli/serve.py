@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -10,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from shardraft.cli.common import endpoint, log_format_option, log_level_option, peer, require_assertions
-from shardraft.cli.environment import EnvironmentCommand
+from shardraft.cli.environment import ARGUMENTS, EnvironmentCommand
 from shardraft.cli.http_access import http_access_options
 from shardraft.cli.paths import UserPath
 from shardraft.cli.selecting import single_option
@@ -26,6 +27,7 @@ from shardraft.types import LEVEL_NOT_HELD, Endpoint, HostId
 
 if TYPE_CHECKING:
     from shardraft.config import HostConfig
+    from shardraft.server.options import ServerOptions
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
@@ -121,6 +123,7 @@ def serve_options(command: Decorated) -> Decorated:
     """Add the options that ``host`` and ``learner`` share."""
     for option in (
         click.option("--exit-with-parent", is_flag=True, hidden=True, help="Stop when standard input ends."),
+        click.option("--process-index", type=click.IntRange(0), hidden=True, help="Run only this one of --processes."),
         click.option(
             "--config",
             "config_path",
@@ -156,7 +159,7 @@ def serve_options(command: Decorated) -> Decorated:
             type=UserPath(file_okay=False, path_type=Path),
             required=True,
             metavar="DIR",
-            help="The data directory; each process needs its own.",
+            help="The data directory; each command needs its own.",
         ),
         click.option("--listen", type=endpoint, required=True, metavar="HOST:PORT", help="Where to listen."),
         single_option(
@@ -174,6 +177,15 @@ def serve_options(command: Decorated) -> Decorated:
 
 @click.command("host", cls=EnvironmentCommand)
 @serve_options
+@click.option(
+    "--processes",
+    type=click.IntRange(1, PROCESSES_MAX),
+    default=1,
+    show_default=True,
+    metavar="N",
+    help="Run this many hosts, to use more cores. Each further one adds 1000 to the id and 1 to the port, and has a "
+    "subdirectory in --data-dir.",
+)
 @click.option(
     "--peer",
     "peers",
@@ -339,13 +351,15 @@ def _serve(
     *, exit_with_parent: bool, config_path: Path | None, certificates: Path | None, tls: str | None, **options: Any
 ) -> int:
     require_assertions("a host")
-    from shardraft.server.app import run
+    from shardraft.server.config_file import default_config
     from shardraft.server.options import ServerOptions
     from shardraft.server.saved_lists import OWN_LISTS
     from shardraft.server.supervision import stop_with_supervisor
     from shardraft.tls.credentials import Credentials
 
-    _warn_of_unknown_variables(options["host"], options["log_level"], options["log_format"])
+    index, processes = options.pop("process_index"), options.get("processes", 1)
+    if index is None:
+        _warn_of_unknown_variables(options["host"], options["log_level"], options["log_format"])
     if options["http_tunnel"] and options["http"] is None:
         raise click.UsageError("--http-tunnel needs --http")
     if options["http_processes"] > 1 and options["http"] is None:
@@ -359,11 +373,50 @@ def _serve(
         options |= {"credentials": credentials, "tls": tls or "require"}
     elif tls or options["http_certificates"]:
         raise click.UsageError("--tls and --http-certificates need --certificates")
-    if config_path is not None:
-        options["config"] = config_of(config_path)
+    options["config"] = default_config(processes) if config_path is None else config_of(config_path, processes)
     if exit_with_parent:
         stop_with_supervisor()
-    return run(ServerOptions(exit_with_parent=exit_with_parent, **options))
+    machine = ServerOptions(exit_with_parent=exit_with_parent, **options)
+    return _run_command(machine) if index is None else _run_child(machine, index)
+
+
+def _run_command(machine: ServerOptions) -> int:
+    from shardraft.server.app import run
+    from shardraft.server.machine import check_count
+
+    check_count(machine)
+    if machine.processes == 1:
+        return run(machine)
+    from shardraft.local.machine import run_machine
+
+    _check_shards_chosen(machine)
+    return run_machine(machine, click.get_current_context().meta[ARGUMENTS])
+
+
+def _run_child(machine: ServerOptions, index: int) -> int:
+    from shardraft.server.app import EXIT_FAILED, run
+    from shardraft.server.machine import emptying_advice, process_options
+    from shardraft.server.telemetry import Telemetry
+
+    process = process_options(machine, index)
+    exit_code = run(process)
+    if exit_code == EXIT_FAILED:
+        Telemetry(process.host).log("shared-data-directory", logging.ERROR, advice=emptying_advice(process))
+    return exit_code
+
+
+def _check_shards_chosen(machine: ServerOptions) -> None:
+    """Require ``--shards`` for founding. It is part of the cluster id, so its default cannot follow ``--processes``."""
+    from shardraft.server.boot import is_first_start
+
+    is_default = click.get_current_context().get_parameter_source("shards") is click.core.ParameterSource.DEFAULT
+    is_founder = machine.peers and not (machine.no_bootstrap or machine.rejoin_if_empty)
+    if is_default and is_founder and is_first_start(machine.data_dir):
+        raise click.UsageError(
+            "founding a cluster with --processes needs a number of shards: give every machine "
+            f"--shards {len(machine.peers) * machine.processes}, which is one per process. "
+            "If the cluster already exists, give --no-bootstrap instead"
+        )
 
 
 def _add_via_headers(options: dict[str, Any]) -> None:
@@ -396,10 +449,10 @@ def _warn_of_unknown_variables(host: HostId, log_level: str, log_format: str) ->
             Telemetry(host).warn("unknown-variable-ignored", variable=name, advice=advice)
 
 
-def config_of(path: Path) -> HostConfig:
+def config_of(path: Path, processes: int = 1) -> HostConfig:
     from shardraft.server.config_file import read_config
 
     try:
-        return read_config(path)
+        return read_config(path, processes)
     except InvalidArgument as error:
         raise click.UsageError(f"--config: {error}") from None

@@ -26,14 +26,25 @@ def shrink_command(data_dir: Path, as_json: bool) -> int:
 
     A running host reuses that space for new keys, but its state file never shrinks. This command rewrites the file,
     and needs as much free space as the live keys take. It is safe to interrupt, and the files keep their owner.
+
+    In a directory of --processes, it shrinks the state of each process in turn, and --json prints the totals.
     """
     from shardraft.storage.directory import data_directory_in
     from shardraft.storage.shrink import shrink_state
+    from shardraft.storage.siblings import own_files, sibling_directories
 
-    result = shrink_state(data_directory_in(data_dir))
-    before, after, unapplied = result.bytes_before, result.bytes_after, result.unapplied_entries
-    line = f"{data_dir}: state {size_in_words(before)} -> {size_in_words(after)}"
-    print_done(json_of({"bytes_before": before, "bytes": after, "unapplied_entries": unapplied}) if as_json else line)
+    siblings = [path for host, path in sibling_directories(data_dir).items() if own_files(path, host)]
+    is_emptied = bool(siblings) and not own_files(data_dir, None)
+    before = after = unapplied = 0
+    for path in siblings if is_emptied else [data_dir, *siblings]:
+        result = shrink_state(data_directory_in(path))
+        before += result.bytes_before
+        after += result.bytes_after
+        unapplied += result.unapplied_entries
+        if not as_json:
+            print_done(f"{path}: state {size_in_words(result.bytes_before)} -> {size_in_words(result.bytes_after)}")
+    if as_json:
+        print_done(json_of({"bytes_before": before, "bytes": after, "unapplied_entries": unapplied}))
     if unapplied:
         print(
             "warning: the log has entries that only the host can apply, so the keys that they delete still take space: "

@@ -10,4 +10,5 @@ The host of ``open_local`` is not here, but in ``shardraft.embedding``.
 - ``shared_port``: a service whose processes share the connections of one port.
 - ``supervisor``: restarts the processes of ``shardraft dev`` and collects their logs.
 - ``service``: runs the processes of a command with ``--processes`` as one service.
+- ``machine``: that service for hosts and learners, with their gateway.
 """

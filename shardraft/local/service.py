@@ -18,8 +18,6 @@ from shardraft.reporting import EXIT_REFUSED, EXIT_USAGE
 from shardraft.server.systemd import TO_SUPERVISOR, notify
 from shardraft.server.telemetry import Telemetry
 
-PROCESSES_MAX: Final = 64
-"""The limit on ``--processes``."""
 GRACE_SECONDS: Final = 5.0
 """The time that a child has to exit after its own limit for a graceful stop, before it is killed."""
 

@@ -42,6 +42,21 @@ def resident_bytes() -> int | None:
         return None
 
 
+def machine_memory_bytes(root: Path = Path("/")) -> int | None:
+    """Return the machine's memory, or the limit of this process's control groups if it is lower. None if unknown."""
+    limits = []
+    with suppress(OSError, ValueError):
+        limits.append(os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE)
+    with suppress(OSError, ValueError):
+        for line in (root / "proc/self/cgroup").read_text().splitlines():
+            _, controller, name = line.split(":", 2)
+            group, file_name = Path(name.lstrip("/")), "memory.limit_in_bytes" if controller else "memory.max"
+            for each in (group, *group.parents):
+                with suppress(OSError, ValueError):  # The group has no such file, or no limit.
+                    limits.append(int((root / "sys/fs/cgroup" / controller / each / file_name).read_text()))
+    return min(limits, default=None)
+
+
 def child_environment() -> dict[str, str]:
     """Return an environment in which ``python -m shardraft`` runs this process's code, in any working directory.
 

@@ -39,8 +39,23 @@ _UNITS: Final[dict[str, tuple[str, float]]] = {
 """Maps a unit that a user might write to the settings' base unit and a factor. Used only for hints in errors."""
 
 
-def read_config(path: Path) -> HostConfig:
-    """Return the default configuration, overridden by the settings in the file.
+def default_config(processes: int) -> HostConfig:
+    """Return the defaults for each of ``processes`` that share a disk and a network interface.
+
+    All processes see the same free space, so the reserves must cover what all of them are writing.
+    """
+    limits = _DEFAULTS.limits
+    shared = limits.replace(
+        disk_free_bytes_min=limits.disk_free_bytes_min * processes,
+        disk_regained_bytes=limits.disk_regained_bytes * processes,
+        delete_free_bytes_min=limits.delete_free_bytes_min * processes,
+        snapshot_bytes_per_second_max=limits.snapshot_bytes_per_second_max // processes,
+    )
+    return attrs.evolve(_DEFAULTS, limits=shared)
+
+
+def read_config(path: Path, processes: int = 1) -> HostConfig:
+    """Return the default configuration for ``processes``, overridden by the settings in the file.
 
     Raises ``InvalidArgument``, naming the file and the problem, for invalid TOML, an unknown table or setting, or an
     invalid value.
@@ -52,8 +67,13 @@ def read_config(path: Path) -> HostConfig:
         for table, values in tables.items():
             _check_table(table, values)
         _raise_limits_for_values(tables.get("limits", {}))
-        parts = {table: attrs.evolve(getattr(_DEFAULTS, table), **values) for table, values in tables.items()}
-        return attrs.evolve(_DEFAULTS, **parts)
+        defaults = default_config(processes)
+        if processes > 1 and (reserve := tables.get("limits", {}).get("disk_free_bytes_min")):
+            # A file that is valid for one process must stay valid.
+            lowered = max(_DEFAULTS.limits.delete_free_bytes_min, reserve // 4)
+            tables["limits"].setdefault("delete_free_bytes_min", min(defaults.limits.delete_free_bytes_min, lowered))
+        parts = {table: attrs.evolve(getattr(defaults, table), **values) for table, values in tables.items()}
+        return attrs.evolve(defaults, **parts)
     except tomllib.TOMLDecodeError as error:
         raise InvalidArgument(
             f"{path}: {_character_in_line(text, error) or _unit_in_line(text, error) or error}"

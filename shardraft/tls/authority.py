@@ -22,7 +22,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.platform.files import sync
-from shardraft.tls.credentials import CERTIFICATE, KEY, TRUSTED
+from shardraft.tls.credentials import CERTIFICATE, KEY, TRUSTED, sibling_certificate, sibling_certificates
 from shardraft.tls.crl_format import decode_lists
 from shardraft.tls.revocation import REVOKED
 from shardraft.tls.roles import CLUSTER_NAME, Principal
@@ -89,18 +89,44 @@ class Authority:
         serves: Sequence[str] = (),
         days: float = 365,
         begins: datetime | None = None,
+        siblings: Sequence[HostId] = (),
     ) -> Path:
         """Issue or renew a certificate in the subdirectory ``name``, and return its path.
 
-        ``serves`` lists the DNS names and IP addresses of an HTTP gateway.
+        ``serves`` lists the DNS names and IP addresses of an HTTP gateway. Each of ``siblings`` gets its own
+        certificate for the same key, because routers require a certificate to name exactly one host.
         """
         if not re.fullmatch(r"\w[\w.@-]{0,63}", name, re.ASCII):
             raise InvalidArgument(f"a name is 1 to 64 letters, digits, dots and dashes, not {name!r}")
         principal = Principal.named([str(Principal(self.cluster, role, host, prefix))])
-        names = [x509.UniformResourceIdentifier(str(principal)), *map(_server_name, serves)]
-        usages = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if host or serves else [])]
         key = ec.generate_private_key(ec.SECP256R1())
-        certificate = (
+        certificates = {CERTIFICATE: self._sign(name, principal, key, serves, days, begins)}
+        for sibling in siblings:
+            principal = Principal(self.cluster, role, sibling, prefix)
+            certificates[sibling_certificate(sibling)] = self._sign(name, principal, key, serves, days, begins)
+        folder = self.folder / name
+        self._record(name, [each.serial_number for each in certificates.values()])
+        _write(folder / TRUSTED, self._trusted, 0o644)
+        if (self.folder / REVOKED).exists():
+            _write(folder / REVOKED, (self.folder / REVOKED).read_bytes(), 0o644)
+        _write(folder / KEY, _pem_of(key), 0o600)
+        for file_name, certificate in certificates.items():
+            _write(folder / file_name, certificate.public_bytes(_PEM), 0o644)
+        return folder
+
+    def _sign(
+        self,
+        name: str,
+        principal: Principal,
+        key: ec.EllipticCurvePrivateKey,
+        serves: Sequence[str],
+        days: float,
+        begins: datetime | None,
+    ) -> x509.Certificate:
+        names = [x509.UniformResourceIdentifier(str(principal)), *map(_server_name, serves)]
+        is_server = principal.host or serves
+        usages = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if is_server else [])]
+        return (
             _builder(_name(self.cluster, name), key, begins or datetime.now(UTC), days, is_ca=False)
             .issuer_name(self._name)
             .add_extension(x509.SubjectAlternativeName(names), critical=False)
@@ -108,19 +134,27 @@ class Authority:
             .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), critical=False)
             .sign(self._key, hashes.SHA256())
         )
-        folder = self.folder / name
-        self._record(name, certificate.serial_number)
-        _write(folder / TRUSTED, self._trusted, 0o644)
-        if (self.folder / REVOKED).exists():
-            _write(folder / REVOKED, (self.folder / REVOKED).read_bytes(), 0o644)
-        _write(folder / KEY, _pem_of(key), 0o600)
-        _write(folder / CERTIFICATE, certificate.public_bytes(_PEM), 0o644)
-        return folder
 
     def issued(self) -> dict[int, str]:
         """Return the name for each known serial number: those on record, and those in the subdirectories."""
-        current = {self.current_serial(folder.name): folder.name for folder in self._holders()}
-        return self._recorded() | {serial: name for serial, name in current.items() if serial is not None}
+        current = {serial: folder.name for folder in self._holders() for serial in self.serials_in(folder)}
+        return {serial: name for serial, name, _ in self._records()} | current
+
+    def serials_in(self, folder: Path) -> list[int]:
+        """Return the serial numbers of this CA's certificates in a directory: its holder's, then the siblings'."""
+        serials = []
+        for path in (folder / CERTIFICATE, *sibling_certificates(folder).values()):
+            with suppress(FileNotFoundError, InvalidArgument):
+                serials.append(self.serial_of(path))
+        return serials
+
+    def with_same_key(self, serials: Sequence[int]) -> list[int]:
+        """Return ``serials``, and all that share a key with one of them: the holder of that key can use them all."""
+        groups = [self.serials_in(folder) for folder in self._holders()]
+        firsts = {serial: group[0] for group in groups for serial in group}
+        firsts |= {serial: first for serial, _, first in self._records()}
+        keys = {firsts.get(serial) for serial in serials}
+        return list(dict.fromkeys([*serials, *(serial for serial, first in firsts.items() if first in keys)]))
 
     def current_serial(self, name: str) -> int | None:
         """Return the serial number of the certificate in the subdirectory ``name``, if this CA has issued it."""
@@ -194,18 +228,22 @@ class Authority:
     def _holders(self) -> list[Path]:
         return sorted(path.parent for path in self.folder.glob(f"[!.]*/{CERTIFICATE}"))
 
-    def _recorded(self) -> dict[int, str]:
+    def _records(self) -> list[tuple[int, str, int]]:
+        """Return the serial number and name on each line, and the first serial number that has the same key."""
         path = self.folder / ISSUED
         text = path.read_text("utf-8-sig", "replace") if path.exists() else ""
-        return {int(serial, 16): name for serial, name in re.findall(r"^([0-9A-F]+) (\S+)", text, re.MULTILINE)}
+        lines = re.findall(r"^([0-9A-F]+) (\S+)(?: key-of=([0-9A-F]+))?", text, re.MULTILINE)
+        return [(int(serial, 16), name, int(first or serial, 16)) for serial, name, first in lines]
 
-    def _record(self, name: str, serial: int) -> None:
-        """Record ``serial``, and that of the certificate that it replaces, which may predate the record."""
-        recorded = self._recorded()
+    def _record(self, name: str, serials: list[int]) -> None:
+        """Record ``serials``, and those of the certificates that they replace, which may predate the record."""
+        recorded = {serial for serial, _, _ in self._records()}
         with (self.folder / ISSUED).open("a", encoding="utf-8") as file:
-            for each in (self.current_serial(name), serial):
-                if each is not None and each not in recorded:
-                    file.write(f"{serial_text(each)} {name}\n")
+            for group in (self.serials_in(self.folder / name), serials):
+                for each in group:
+                    if each not in recorded:
+                        shared = "" if each == group[0] else f" key-of={serial_text(group[0])}"
+                        file.write(f"{serial_text(each)} {name}{shared}\n")
             file.flush()
             sync(file.fileno())
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import ssl
 import sys
 import time
@@ -36,6 +37,17 @@ RENEWAL_SECONDS_MAX: Final = 2.0
 _RENEWAL_POLL_SECONDS: Final = 0.05
 _IGNORE_DATES: Final = 0x200000
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME."""
+
+
+def sibling_certificate(host: int) -> str:
+    """Return the file name of the certificate of a further process of a machine. All processes share ``KEY``."""
+    return f"tls-{host}.crt"
+
+
+def sibling_certificates(folder: Path) -> dict[int, Path]:
+    """Return the certificates of a machine's further processes, sorted by id."""
+    names = [re.fullmatch(r"tls-([1-9][0-9]{3,4})\.crt", path.name) for path in folder.glob("tls-*.crt")]
+    return dict(sorted((int(name[1]), folder / name[0]) for name in names if name))
 
 
 def joined_warnings(*warnings: str) -> str:
@@ -92,7 +104,15 @@ class Credentials:
     revocation lists, whose CAs may have left ``folder`` while their lists are still in it.
     """
 
-    def __init__(self, folder: Path, *, for_http: bool = False, saved_lists: Path | None = None) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        *,
+        for_http: bool = False,
+        saved_lists: Path | None = None,
+        certificate_name: str = CERTIFICATE,
+    ) -> None:
+        self.certificate_name = certificate_name
         self.folder = folder.absolute()
         self.fault = ""
         """Why the last reload failed, as it may during a renewal, or "". The previously loaded files stay in use."""
@@ -161,13 +181,13 @@ class Credentials:
         try:
             dialing = self._context(ssl.PROTOCOL_TLS_CLIENT)
         except (OSError, InvalidArgument) as error:
-            return _why(error)
+            return _why(error, self.certificate_name)
         dialing.verify_mode = ssl.CERT_NONE
         defect = handshake_defect(dialing, self.accepting, purpose_only=True)
         return defect and f"the certificate {self.certificate.principal} {defect}"
 
     def _has_just_changed(self) -> bool:
-        for name in (TRUSTED, CERTIFICATE, KEY, REVOKED):
+        for name in (TRUSTED, self.certificate_name, KEY, REVOKED):
             with suppress(OSError):
                 if abs(time.time() - (self.folder / name).stat().st_ctime) < RENEWAL_SECONDS_MAX:
                     return True
@@ -175,22 +195,24 @@ class Credentials:
 
     def _stamp_now(self) -> list[tuple[int, int, int]]:
         try:
-            found = [(self.folder / name).stat() for name in (TRUSTED, CERTIFICATE, KEY)]
+            found = [(self.folder / name).stat() for name in (TRUSTED, self.certificate_name, KEY)]
         except OSError:
             return []
         return [(each.st_ino, each.st_ctime_ns, each.st_size) for each in found]
 
     def _load(self, former: Principal | None) -> None:
         try:
-            for name in (TRUSTED, CERTIFICATE, KEY):
+            for name in (TRUSTED, self.certificate_name, KEY):
                 (self.folder / name).open("rb").close()  # OpenSSL's error would not name the unreadable file.
             dialing, accepting = self._context(ssl.PROTOCOL_TLS_CLIENT), self._context(ssl.PROTOCOL_TLS_SERVER)
             decoded = self._decode_certificate()
-            leaf = ChainMember.of(decoded, (self.folder / CERTIFICATE).read_text("ascii", "ignore"))
-            trusted, appended = authorities_of(dialing), appended_authorities(self.folder / CERTIFICATE, leaf)
+            leaf = ChainMember.of(decoded, (self.folder / self.certificate_name).read_text("ascii", "ignore"))
+            trusted, appended = authorities_of(dialing), appended_authorities(self.folder / self.certificate_name, leaf)
             certificate = Certificate.of(decoded, own_chain(leaf, trusted, appended))
         except (OSError, InvalidArgument) as error:
-            raise InvalidArgument(f"the certificates in {self.folder} cannot be used: {_why(error)}") from None
+            raise InvalidArgument(
+                f"the certificates in {self.folder} cannot be used: {_why(error, self.certificate_name)}"
+            ) from None
         principal = certificate.principal
         if former is not None and (former.host or principal.host) and principal != former:
             raise InvalidArgument(f"the certificate in {self.folder} is now {principal}, and this is {former}")
@@ -214,11 +236,11 @@ class Credentials:
         """Decode our own certificate into the format of ``getpeercert``, without a third-party library."""
         decode = getattr(sys.modules.get("_ssl"), "_test_decode_cert", None)
         if decode is not None:
-            return decode(str(self.folder / CERTIFICATE))
+            return decode(str(self.folder / self.certificate_name))
         # The public API only decodes a peer's certificate, so connect to ourselves in memory.
         dialing, accepting = self._context(ssl.PROTOCOL_TLS_CLIENT), self._context(ssl.PROTOCOL_TLS_SERVER)
         dialing.verify_mode = ssl.CERT_NONE
-        accepting.load_verify_locations(self.folder / CERTIFICATE)
+        accepting.load_verify_locations(self.folder / self.certificate_name)
         accepting.verify_flags |= _IGNORE_DATES
         up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
         client, server = dialing.wrap_bio(down, up), accepting.wrap_bio(up, down, server_side=True)
@@ -238,7 +260,7 @@ class Credentials:
         context.verify_mode = ssl.CERT_REQUIRED
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         context.load_verify_locations(self.folder / TRUSTED)
-        context.load_cert_chain(self.folder / CERTIFICATE, self.folder / KEY, _no_password)
+        context.load_cert_chain(self.folder / self.certificate_name, self.folder / KEY, _no_password)
         return context
 
 
@@ -253,11 +275,11 @@ def _no_password() -> NoReturn:
     raise InvalidArgument(f"{KEY} needs a password; store it without one")
 
 
-def _why(error: Exception) -> str:
+def _why(error: Exception, certificate_name: str) -> str:
     if isinstance(error, ssl.SSLError):
         if "MISMATCH" in str(error):
-            return f"{KEY} is not the key of {CERTIFICATE}"
-        return f"{TRUSTED}, {CERTIFICATE} and {KEY} must be complete PEM files ({error})"
+            return f"{KEY} is not the key of {certificate_name}"
+        return f"{TRUSTED}, {certificate_name} and {KEY} must be complete PEM files ({error})"
     if isinstance(error, OSError):
         return f"{Path(error.filename or '').name}: {error.strerror}"
     return str(error)

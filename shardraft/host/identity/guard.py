@@ -386,7 +386,7 @@ class IdentityGuard:
         elif through[0] in self._restored and not any(witnesses[peer].met_incarnation for peer in through):
             self.failure = (
                 f"the data directory of host {self.host} is empty, but the cluster of host {through[0]} was restored "
-                "from a backup: add --rejoin-if-empty, or delete this directory and create it with shardraft restore "
+                "from a backup: add --rejoin-if-empty, or delete this host's data and create it with shardraft restore "
                 "and that cluster's --ticket"
             )
         else:
