@@ -214,7 +214,6 @@ def test_no_deployment_kills_a_host_whose_start_takes_long(site):
 
 STAND_INS = """
 systemctl() { echo "systemctl $*"; read done; }
-sleep() { command sleep 1; }
 export SHARDRAFT_CERTIFICATES=deploy-pki/ops SHARDRAFT_ENDPOINT=10.0.0.1:7400,10.0.0.2:7400
 """
 """The start of each script. The test reads each ``systemctl`` line and carries it out."""
@@ -292,7 +291,8 @@ def checked_load(router):
     assert len(counts) == 30
 
 
-def test_machines_are_founded_enlarged_repaired_restarted_and_restored(site):
+def test_machines_are_founded_enlarged_repaired_restarted_and_restored(site, monkeypatch):
+    monkeypatch.setattr("tests.eventually.POLL_SECONDS", 0.5)  # Each poll queries up to twelve hosts.
     manual = re.sub(r"\b(12|14|36)\b", lambda number: SMALLER[number[0]], MANY_CORES)
     certify, found, restart, recertify, enlarge, join, rejoin, restore = re.findall(r"(?:^    .*\n)+", manual, re.M)
     machines = Machines(site)

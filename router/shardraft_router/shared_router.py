@@ -58,9 +58,9 @@ def pin_founding(router: SharedRouter, endpoint: str, founding_id: bytes) -> Non
     router._drivers.pinned = endpoint, founding_id
 
 
-def use_gateway_reserve(router: SharedRouter, endpoint: str) -> None:
-    """Make an unused router request the connection that the process at ``endpoint`` reserves for its own gateway."""
-    router._drivers.gateway_host = endpoint
+def use_gateway_reserve(router: SharedRouter, endpoint: str, *siblings: str) -> None:
+    """Make an unused router request the connection that each of these processes reserves for its own gateway."""
+    router._drivers.gateway_hosts = (endpoint, *siblings)
 
 
 class LoopDrivers:
@@ -70,7 +70,7 @@ class LoopDrivers:
         self.settings = settings
         self.preferred: str | None = None
         self.pinned: tuple[str, bytes] | None = None
-        self.gateway_host: str | None = None
+        self.gateway_hosts: tuple[str, ...] = ()
         self.by_loop: dict[object, AsyncDriver] = {}
         self.blocks: dict[object, int] = {}
         """The number of open ``async with`` blocks in each loop."""
@@ -90,7 +90,7 @@ class LoopDrivers:
                 driver.core.prefer(self.preferred)
             if self.pinned is not None:
                 driver.core.check_founding(*self.pinned)
-            driver.gateway_host = self.gateway_host
+            driver.gateway_hosts = self.gateway_hosts
             driver.open()
         return driver
 

@@ -408,9 +408,10 @@ def _run_child(machine: ServerOptions, index: int) -> int:
 def _check_shards_chosen(machine: ServerOptions) -> None:
     """Require ``--shards`` for founding. It is part of the cluster id, so its default cannot follow ``--processes``."""
     from shardraft.server.boot import is_first_start
+    from shardraft.server.machine import is_emptied_founder
 
     is_default = click.get_current_context().get_parameter_source("shards") is click.core.ParameterSource.DEFAULT
-    is_founder = machine.peers and not (machine.no_bootstrap or machine.rejoin_if_empty)
+    is_founder = machine.peers and not (machine.no_bootstrap or machine.rejoin_if_empty or is_emptied_founder(machine))
     if is_default and is_founder and is_first_start(machine.data_dir):
         raise click.UsageError(
             "founding a cluster with --processes needs a number of shards: give every machine "

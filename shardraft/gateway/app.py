@@ -78,6 +78,7 @@ class Gateway:
         self.usage = Usage(self.limits)
         self._endpoints = endpoints
         self._near = near
+        self.siblings: tuple[str, ...] = ()
         self._timeout_seconds = timeout_seconds
         token_file = None if tokens is None else TokenFile(Path(tokens))
         credentials = find_credentials(certificates, for_http=True)
@@ -124,7 +125,14 @@ class Gateway:
             listings = anyio.Semaphore(self.limits.listings_max)
             survey = SharedSurvey(self.router, self.policy.credentials)
             backend = Backend(
-                self.router, self._near, self.limits, self.usage, listings, survey, self.policy.credentials
+                self.router,
+                self._near,
+                self.limits,
+                self.usage,
+                listings,
+                survey,
+                self.policy.credentials,
+                siblings=self.siblings,
             )
             self._backends.set(backend)
             self._is_stopping = False

@@ -5,6 +5,7 @@ from __future__ import annotations
 from enum import Enum
 from typing import Any, Final
 
+import anyio
 import attrs
 
 from shardraft.admin.contact import contact_of
@@ -28,27 +29,28 @@ async def health(request: HttpRequest) -> HttpResponse:
 
 
 async def readiness(request: HttpRequest) -> HttpResponse:
-    """Serve the readiness probe. It fails if none of the processes that this gateway represents is ready.
+    """Serve the readiness probe. It needs every process of the gateway's machine, or any process of a whole cluster.
 
     A shard without a majority is reported but does not fail the probe: that would take every gateway out of service.
     """
     view = await _own_view(request.backend)
     replies = view.processes
-    if not replies:
+    needs_all = request.backend.near is not None
+    if not replies or (needs_all and view.unreachable):
         raise Problem(
             503,
             "unavailable",
             "; ".join(f"{each.endpoint} does not answer: {each.reason}" for each in view.unreachable),
         )
     reasons = [f"{_name(reply)} is not ready: {reason}" for reply in replies if (reason := _why_not_ready(reply))]
-    if len(reasons) == len(replies):
+    if len(reasons) == len(replies) or (needs_all and reasons):
         raise Problem(503, "unavailable", "; ".join(reasons))
     lines = ["ready"]
     # A gateway that represents one host must not wait for other hosts, so it reports the leaders that its host knows.
     shards = view.shards if request.backend.near is None else [each for host in view.hosts for each in host.shards]
     contact = contact_of(view)
     unjudged = [shard.shard for shard in view.shards if request.backend.near is None and contact.is_unjudged(shard)]
-    leaderless = [shard.shard for shard in shards if shard.leader == NO_HOST and shard.shard not in unjudged]
+    leaderless = sorted({shard.shard for shard in shards if shard.leader == NO_HOST and shard.shard not in unjudged})
     if leaderless:
         lines.append(f"shards without a majority: {listed(leaderless, ', ')}")
     if unjudged:
@@ -131,10 +133,23 @@ def _plain(_owner: object, _field: object, value: object) -> object:
 
 
 async def _own_view(backend: Backend, *, prove_ages: bool = False) -> ClusterView:
-    """Return a view of the process that this gateway represents, or of the whole cluster if it represents none."""
+    """Return a view of the processes that this gateway represents, or of the whole cluster if it represents none."""
     if backend.near is None:
         return await backend.router.admin.view(prove_ages=prove_ages, timeout_seconds=PROBE_SECONDS_MAX)
-    answer = await backend.router.status_of(backend.near, prove_ages=prove_ages, timeout_seconds=PROBE_SECONDS_MAX)
-    if isinstance(answer, StatusReply):
-        return view_of([answer])
-    return view_of([], None, [Unreachable(NO_HOST, answer.endpoint, str(answer.error))])
+    replies: list[StatusReply] = []
+    unreachable: list[Unreachable] = []
+
+    async def ask(endpoint: str) -> None:
+        answer = await backend.router.status_of(endpoint, prove_ages=prove_ages, timeout_seconds=PROBE_SECONDS_MAX)
+        if isinstance(answer, StatusReply):
+            replies.append(answer)
+        else:
+            unreachable.append(Unreachable(NO_HOST, answer.endpoint, str(answer.error)))
+
+    try:
+        async with anyio.create_task_group() as group:
+            for endpoint in (backend.near, *backend.siblings):
+                group.start_soon(ask, endpoint)
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None  # The gateway maps only plain errors to responses.
+    return view_of(replies, None, unreachable)

@@ -18,7 +18,7 @@ from shardraft.platform.processes import machine_memory_bytes
 from shardraft.reporting import CANNOT_LISTEN, EXIT_REFUSED, EXIT_USAGE
 from shardraft.server.app import PortRefused, first_error, open_gateway
 from shardraft.server.certificates import check_certificates
-from shardraft.server.gateway_process import wait_for_port
+from shardraft.server.gateway_process import check_gateway_options, wait_for_port
 from shardraft.server.machine import check_collisions, process_options
 from shardraft.server.options import ServerOptions
 from shardraft.server.telemetry import Telemetry, log_to_stderr
@@ -114,8 +114,8 @@ def run_machine(machine: ServerOptions, arguments: Sequence[str]) -> int:
         for process in processes:
             check_collisions(machine, process)
             check_certificates(process)
-        for endpoint in filter(None, (machine.listen, machine.http)):
-            check_listen_address(endpoint.host, insecure=machine.may_listen_anywhere)
+        check_listen_address(machine.listen.host, insecure=machine.may_listen_anywhere)
+        check_gateway_options(machine)
     except InvalidArgument as error:
         telemetry.fail(error)
         return EXIT_USAGE

@@ -48,7 +48,6 @@ from shardraft.storage.state.pages import OnChecked
 from shardraft.storage.store import DiskStore
 from shardraft.transport.budget import limit_sockets
 from shardraft.transport.sockets import check_listen_address, open_listeners, why_not_connected
-from shardraft.types import Endpoint
 
 EXIT_REFUSED: Final = 1
 EXIT_USAGE: Final = 2
@@ -111,6 +110,18 @@ class PortRefused(Exception):
     """The process cannot listen on its configured address. The message gives the reason."""
 
 
+async def open_gateway(options: ServerOptions, telemetry: Telemetry) -> GatewayProcess:
+    """Listen on the HTTP port, and return the gateway to run on it. Raises ``PortRefused``."""
+    http = options.http
+    assert http is not None
+    try:
+        listener = await wait_for_port(http)
+    except OSError as error:
+        raise PortRefused(f"{CANNOT_LISTEN} for HTTP on {http}: {why_not_connected(error)}") from error
+    arguments = gateway_arguments(options)
+    return GatewayProcess(listener, arguments, lambda text: telemetry.warn("gateway-ended", reason=text))
+
+
 class ServerProcess:
     """Opens the port, then the data directory, then serves. ``run`` returns the exit code."""
 
@@ -149,9 +160,9 @@ class ServerProcess:
         # A host that rejoins its cluster runs this method again, which also restarts the gateway. That is needed
         # because the host's cluster id changes if the cluster was restored.
         async with trio.open_nursery() as background:
-            if self._options.http is not None:
+            if self._options.http is not None and self._options.processes == 1:
                 # Start the gateway before log recovery, which may take long: /healthz must respond meanwhile.
-                await background.start((await self._gateway_at(self._options.http)).run)
+                await background.start((await open_gateway(self._options, self._telemetry)).run)
             plan = await self._serve(listeners)
             background.cancel_scope.cancel()
         return None if self._is_stopping else plan
@@ -184,14 +195,6 @@ class ServerProcess:
             return await open_listeners(options.listen, insecure=options.may_listen_anywhere)
         except OSError as error:
             raise PortRefused(f"{CANNOT_LISTEN} on {options.listen}: {why_not_connected(error)}") from error
-
-    async def _gateway_at(self, http: Endpoint) -> GatewayProcess:
-        try:
-            listener = await wait_for_port(http)
-        except OSError as error:
-            raise PortRefused(f"{CANNOT_LISTEN} for HTTP on {http}: {why_not_connected(error)}") from error
-        arguments = gateway_arguments(self._options)
-        return GatewayProcess(listener, arguments, lambda text: self._telemetry.warn("gateway-ended", reason=text))
 
     async def _open_store(self, on_checked: OnChecked) -> tuple[DiskStore, Recovered]:
         options = self._options
@@ -277,11 +280,14 @@ def run(options: ServerOptions) -> int:
         options = attrs.evolve(options, config=fit_address_space(config, telemetry))
         exit_code = trio.run(ServerProcess(options, telemetry).run, sockets_max)
     except* (StorageError, PortRefused) as errors:
-        telemetry.fail(_first_error(errors))
+        telemetry.fail(first_error(errors))
+    except* InvalidArgument as errors:
+        telemetry.fail(first_error(errors))
+        exit_code = EXIT_USAGE
     return exit_code
 
 
-def _first_error(error: BaseException) -> BaseException:
+def first_error(error: BaseException) -> BaseException:
     """Return the first error inside nested exception groups. Each nursery that an error passes adds one group."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]

@@ -22,6 +22,7 @@ from shardraft.server.saved_lists import GATEWAY_LISTS
 from shardraft.shards.founding import UPGRADED
 from shardraft.storage.identity import has_identity
 from shardraft.storage.identity_record import read_record
+from shardraft.storage.siblings import process_endpoints
 from shardraft.transport.sockets import check_listen_address
 from shardraft.types import Endpoint
 
@@ -77,10 +78,14 @@ def gateway_arguments(options: ServerOptions) -> list[str]:
     arguments = ["--http", str(options.http), "--near", str(near), "--log-format", options.log_format]
     arguments += ["--endpoint", ",".join(map(str, [near, *others] if options.via is None else [near, options.via]))]
     arguments += [f"--processes={options.http_processes}"]
+    arguments += [f"--sibling={each}" for each in process_endpoints(near, options.processes)[1:]]
     if options.http_tunnel:
         arguments += ["--http-tunnel", *(f"--http-tunnel-allow={entry}" for entry in options.http_tunnel_allowed)]
         own = dict(options.peers).get(options.host, "")
         arguments += [f"--member={address}" for address in (options.announced, own, *others) if address]
+        if options.announced:
+            siblings = process_endpoints(Endpoint.of(options.announced), options.processes)[1:]
+            arguments += [f"--member={address}" for address in siblings]
     # Restrict the gateway to this host's founding id. Other hosts may reply to it first, and they may have founded a
     # different cluster after their disks were emptied.
     arguments += [f"--founding-id={_stored_founding_id(options.data_dir).hex()}"]

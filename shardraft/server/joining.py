@@ -71,7 +71,10 @@ async def fetch_shard_map(options: ServerOptions, telemetry: Telemetry) -> Shard
     """Request the shard map from the ``--join`` hosts, retrying until one of them returns it."""
 
     async def ask(connection: Connection) -> ShardMap:
-        await shake_hands_as_client(connection, Hello(role=Role.CLIENT, host=options.host))
+        reply = await shake_hands_as_client(connection, Hello(role=Role.CLIENT, host=options.host))
+        # Process 0 may be as empty as its sibling. Its map then describes a cluster that may never be founded.
+        if options.processes > 1 and not reply.founding_id:
+            raise ProtocolError(ErrorCode.UNAVAILABLE, f"host {reply.host} has not joined a cluster yet")
         return await request_map(connection)
 
     return await _ask_in_turn(options.join, options.config.limits.frame_bytes_max, ask, options, telemetry)

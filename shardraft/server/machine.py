@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
 import attrs
@@ -10,6 +11,7 @@ from shardraft.errors import InvalidArgument
 from shardraft.server.options import ServerOptions
 from shardraft.server.saved_lists import OWN_LISTS
 from shardraft.shards.shard_map import ShardMap
+from shardraft.storage.identity import has_identity
 from shardraft.storage.siblings import (
     ID_STEP,
     own_files,
@@ -29,7 +31,7 @@ def process_options(machine: ServerOptions, index: int) -> ServerOptions:
         # The cluster knows process 0 by another name than its siblings, so their default domains would differ.
         machine = attrs.evolve(machine, domain=machine.domain or address.host)
     if index == 0:
-        return machine
+        return _without_founding(machine) if is_emptied_founder(machine) else machine
     data_dir = sibling_directory(machine.data_dir, host, machine.role)
     others = [*machine.join, *(endpoint for peer, endpoint in machine.peers if peer != machine.host)]
     return attrs.evolve(
@@ -43,6 +45,22 @@ def process_options(machine: ServerOptions, index: int) -> ServerOptions:
         join=() if machine.parents or address is None else (address, *others),
         credentials=_sibling_credentials(machine, host, data_dir),
     )
+
+
+def is_emptied_founder(machine: ServerOptions) -> bool:
+    """Returns whether process 0 is an empty founder although a sibling has data, which proves that a cluster exists."""
+    with suppress(OSError):  # The process reports an unreadable directory when it opens it.
+        if machine.peers and not has_identity(machine.data_dir):
+            return any(map(has_identity, sibling_directories(machine.data_dir, machine.host).values()))
+    return False
+
+
+def _without_founding(machine: ServerOptions) -> ServerOptions:
+    if len(machine.peers) > 1:
+        return attrs.evolve(machine, no_bootstrap=True)
+    # The only founder can find its cluster only through its siblings.
+    address, *siblings = process_endpoints(Endpoint.of(machine.announced), machine.processes)
+    return attrs.evolve(machine, peers=(), join=tuple(siblings), advertise=address)
 
 
 def _announced(machine: ServerOptions) -> Endpoint | None:

@@ -89,6 +89,13 @@ class ServerOptions:
     local: LocalSockets | None = None
     """Set only for the host of ``open_local`` (``local_store``). No command-line option corresponds to it."""
     config: HostConfig = attrs.field(factory=HostConfig)
+    processes: int = 1
+    """The number of processes of this machine. With several, their supervisor runs the gateway."""
+    process_index: int = 0
+
+    @property
+    def role(self) -> str:
+        return "learner" if self.parents else "host"
 
     @property
     def dialing(self) -> Credentials | None:

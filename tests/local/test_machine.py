@@ -35,6 +35,13 @@ def test_process_0_is_unchanged_and_its_siblings_join():
     assert (last.data_dir, last.peers, last.join) == (Path("data/host-2001"), (), (A, B))
 
 
+def test_process_0_founds_no_cluster_beside_a_sibling_with_data(tmp_path):
+    create_data_directory(tmp_path / "host-1001", b"c" * 16, 1001)
+    machine = attrs.evolve(MACHINE, data_dir=tmp_path)
+    assert process_options(machine, 0).no_bootstrap
+    assert [each.port for each in process_options(attrs.evolve(machine, peers=((1, A),)), 0).join] == [7401, 7402]
+
+
 def test_a_machine_with_two_names_is_one_failure_domain():
     machine = attrs.evolve(MACHINE, advertise=Endpoint("alias", 7400))
     assert {process_options(machine, index).domain for index in range(3)} == {"alias"}

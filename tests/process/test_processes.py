@@ -46,7 +46,7 @@ class Machine(ServerProcess):
     def await_voters(self, *hosts):
         def is_placed():
             voters = {host for shard in router.admin.view().shards for host in shard.voters}
-            return voters == set(hosts) and router.admin.health().status == "healthy"
+            return voters == set(hosts) and router.admin.health().verdict == "healthy"
 
         with open_router(str(self.endpoint), timeout_seconds=30) as router:
             eventually(is_placed, within_seconds=60)

@@ -172,7 +172,7 @@ class Driver(ABC):
         if settings.credentials is not None:
             self.certificates = CertificateMonitor(settings.credentials, self._log_certificate_warning)
         self.purpose = Purpose.DATA
-        self.gateway_host: str | None = None
+        self.gateway_hosts: tuple[str, ...] = ()
         """In a gateway, the endpoint of the host or learner that has started it."""
         self.is_closing = False
         self.logs_outages = True
@@ -475,7 +475,7 @@ class Driver(ABC):
 
     def hello(self, endpoint: str = "") -> bytes:
         """Return the encoded hello, which is the first frame on each connection."""
-        purpose = Purpose.OWN_GATEWAY if endpoint == self.gateway_host else self.purpose
+        purpose = Purpose.OWN_GATEWAY if endpoint in self.gateway_hosts else self.purpose
         return encode_hello(
             Hello(role=Role.CLIENT, cluster_id=self.cluster_id, founding_id=self.core.founding_id, purpose=purpose)
         )
