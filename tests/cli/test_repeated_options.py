@@ -14,6 +14,7 @@ LAST_WINS = """
     --log-format --log-level --max-age --only-faults --outage --partitioning --port --quoting --readers --ready-file
     --regions --saved-lists --seconds --seed --seeds --shards --socket --spares --ticket --timeout --tls --token --ttl
     --ttl-field --value-field --values --via --via-headers-file --wait --watchers --within
+    --process-index --processes
 """
 """Settings, which a script may override by appending another value."""
 
