@@ -94,6 +94,8 @@ class Gateway:
             self.tunnel.add_configured(parse_endpoints(endpoints))
         self._router: SharedRouter | None = None
         self._backends: RunVar[Backend | None] = RunVar("shardraft gateway", None)
+        self._state_key = f"shardraft_backend_{id(self)}"
+        """The backend's key in ASGI's lifespan state, where a request finds it faster than in ``_backends``."""
         self._streams: set[anyio.CancelScope] = set()
         self._is_stopping = False
 
@@ -146,10 +148,12 @@ class Gateway:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "http":
-            await self._serve(HttpRequest(self._backend(), scope, receive, send))
+            backend = scope.get("state", {}).get(self._state_key) or self._backend()
+            await self._serve(HttpRequest(backend, scope, receive, send))
         elif scope["type"] == "lifespan":
             await receive()
             async with self:
+                scope.get("state", {})[self._state_key] = self._backend()
                 await send({"type": "lifespan.startup.complete"})
                 await receive()
             await send({"type": "lifespan.shutdown.complete"})
