@@ -7,9 +7,10 @@ import pytest
 from shardraft.kv import dead_rows
 from shardraft.kv.dead_rows import DEAD_ROW_BYTES, DEAD_ROWS_MIN
 from shardraft.kv.time_slice import TIME_SLICE_US
-from shardraft.shards.keyspace import prefix_range
+from shardraft.shards.keyspace import Partitioning, prefix_range
 from shardraft.storage.state import writing
 from shardraft.storage.state.merge_demand import MergeDemand
+from shardraft.storage.state.merging import DEAD_BATCHES_MAX
 from tests.contracts.store_walks import WalkedHost
 from tests.kv.replica import delete, put
 from tests.storage.visits import LAYOUTS, Visits, reads_of
@@ -136,6 +137,20 @@ def test_a_small_flush_keeps_only_the_deletions_that_hide_an_older_value(disk_wo
     assert {key[2:] for key, record in host.store.scan(1, b"", b"") if not record} == {b"tree", b"large run"}
     host.crash()
     host.check()
+
+
+@pytest.mark.parametrize(("is_in_tree", "batches"), [(True, 1), (False, DEAD_BATCHES_MAX)])
+def test_a_step_of_a_merge_passes_more_deletions_if_they_change_nothing(disk_world, low_limits, is_in_tree, batches):
+    host = UsedHost(disk_world, Partitioning.RANGE, shards=1)
+    host.churn([b"jobs/%d" % number for number in range(DEAD)])
+    if is_in_tree:
+        host.store.state.purge()
+    host.flush()
+    merger = host.store.state._merger
+    merger.start()
+    assert merger.merge(1, 10, 1 << 20, is_indexing=False) == 10 * batches
+    host.store.state.purge()
+    assert not list(host.store.scan(1, b"", b""))
 
 
 @pytest.mark.sweep

@@ -5,19 +5,25 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
+from operator import itemgetter
 from typing import Final
 
-from shardraft.storage.environment import META, Environment, Transaction
+from shardraft.storage.environment import META, Database, Environment, Transaction
 from shardraft.storage.layout import INDEX_END, RUNS_KEY, Digests, RunSum, encode_runs
 from shardraft.storage.state.digests import DigestedTree
 from shardraft.storage.state.indexing import Indexer
-from shardraft.storage.state.runs import RUN_NAMES, RunNumbers, check_run, next_rows
+from shardraft.storage.state.lookups import absent_keys
+from shardraft.storage.state.runs import RUN_NAMES, BufferTransaction, Row, RunNumbers, check_run, next_rows
 
 _BLOCKS_PER_ROW: Final = 8
 """A flush counts this many merged blocks of the key index as one merged row.
 
 Each row may change a block of its own, and merging must keep up with flushing even then.
 """
+DEAD_BATCHES_MAX: Final = 16
+"""A batch of mostly needless deletions writes little, so up to this many of them count as one, and share its sync."""
+
+_record_of: Final = itemgetter(1)
 
 
 def verify_run(state: Environment, run: int, expected: RunSum | None) -> RunSum:
@@ -99,15 +105,11 @@ class Merger:
         """
         state = self._state
         merging = [state.database(RUN_NAMES[run]) for run in self.runs]
-        merged = 0
-        with state.readahead.bulk_read(), self._changing() as transaction, state.lmdb.begin(buffers=True) as reader:
-            for _ in range(batches):
-                rows = next_rows(reader, merging, self._merged_to, rows_max, bytes_max)
-                if not rows:
-                    break
-                self._key_tree.put(transaction, rows)
-                self._merged_to = rows[-1][0]
-                merged += len(rows)
+        with state.readahead.bulk_read(), self._changing() as transaction:
+            with state.lmdb.begin(self._key_tree.database, buffers=True) as reader:
+                merged = sum(
+                    self._merge_batch(transaction, reader, merging, rows_max, bytes_max) for _ in range(batches)
+                )
             if not merged and is_indexing and self._blocks_merged_to is not None:
                 self._blocks_merged_to, blocks = self._indexer.merge(transaction, merging, self._blocks_merged_to)
                 merged = 1 + blocks // _BLOCKS_PER_ROW
@@ -120,3 +122,33 @@ class Merger:
         if not merged:
             self.runs = self.runs[:-1]
         return merged
+
+    def _merge_batch(
+        self, transaction: Transaction, reader: BufferTransaction, runs: list[Database], rows_max: int, bytes_max: int
+    ) -> int:
+        """Write the next rows of ``runs`` to the main tree, within the limits. Returns the number of rows read."""
+        merged = 0
+        for _ in range(DEAD_BATCHES_MAX):
+            rows = next_rows(reader, runs, self._merged_to, rows_max, bytes_max)
+            if not rows:
+                break
+            needed = _needed_rows(reader, rows)
+            if needed:
+                self._key_tree.put(transaction, needed)
+            self._merged_to = rows[-1][0]
+            merged += len(rows)
+            if 2 * len(needed) >= len(rows):
+                break
+            rows_max -= len(needed)
+            bytes_max -= sum(len(key) + len(record) for key, record in needed)
+            if bytes_max <= 0:
+                break
+        return merged
+
+
+def _needed_rows(reader: BufferTransaction, rows: list[Row]) -> list[Row]:
+    """Return ``rows`` without the deletions of keys that never reached the main tree, such as those of most jobs."""
+    if all(map(_record_of, rows)):
+        return rows
+    absent = absent_keys(reader, (), b"", [key for key, record in rows if not record])
+    return [row for row in rows if row[0] not in absent]
