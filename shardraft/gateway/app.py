@@ -165,7 +165,7 @@ class Gateway:
         try:
             if self.tunnel is None:
                 raise tunnel_refusal(403, "the tunnel is disabled: start the gateway with --http-tunnel")
-            await self.tunnel.serve(self.router, _path_of(scope), scope, receive, send)
+            await self.tunnel.serve(self.router, path_of(scope), scope, receive, send)
         except Problem as problem:
             # Do not log a 502: it means that a host is down, which the gateway's router already reports.
             if problem.status != 502:
@@ -173,7 +173,7 @@ class Gateway:
             await refuse_websocket(scope, send, problem)
 
     async def _serve(self, request: HttpRequest) -> None:
-        path = _path_of(request.scope)
+        path = path_of(request.scope)
         try:
             self.policy.authenticate_early(request, path)
             route, tail = find_route(request.method, path, request.scope["query_string"])
@@ -262,7 +262,7 @@ class Gateway:
         return outcome
 
 
-def _path_of(scope: Scope) -> bytes:
+def path_of(scope: Scope) -> bytes:
     """Return the path below the mount point, still percent-encoded.
 
     The server's decoded path is lossy: %FE and %FF become the same character.

@@ -14,17 +14,17 @@ from tests.ports import reserve_port
 EVENTS = "text/event-stream"
 
 
-@pytest.mark.parametrize("cause", ["outage", "streams", "shutdown", "token file"])
+@pytest.mark.parametrize("cause", ["outage", "streams", "connections", "shutdown", "token file"])
 def test_a_temporary_error_is_an_event(cluster, call, tmp_path, cause):
     with call.open("GET", "/v1/watch/a") as stream:
         position = next_event(stream)["id"]
     gateway = Gateway(
         f"127.0.0.1:{reserve_port()}" if cause == "outage" else cluster.endpoints,
-        limits=GatewayLimits(streams_max=1),
+        limits=GatewayLimits(connections_max=1) if cause == "connections" else GatewayLimits(streams_max=1),
         tokens=tmp_path / "missing" if cause == "token file" else None,
     )
     with served(gateway) as failing, ExitStack() as stack:
-        if cause == "streams":
+        if cause in ("streams", "connections"):
             assert stack.enter_context(failing.open("GET", "/v1/watch/a")).status == 200
         elif cause == "shutdown":
             gateway.end_streams()
