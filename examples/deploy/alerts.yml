@@ -152,7 +152,7 @@ groups:
           description: "`shardraft health` and the log of that process have the details."
 
       - alert: ShardraftGatewayCertificate
-        expr: shardraft_gateway_certificate_warning == 1
+        expr: shardraft_gateway_certificate_warning == 1 or shardraft_gateway_https_certificate_warning == 1
         for: 10m
         labels: {severity: warning}
         annotations:

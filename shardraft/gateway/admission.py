@@ -79,6 +79,17 @@ class AdmissionPolicy:
             self.https_certificate.refresh()
             self._certificate_warnings.record(self.https_certificate.warning())
 
+    def gauges(self) -> dict[str, int | None]:
+        """Return the values of those ``metrics.ACCESS_GAUGES`` that apply to this gateway."""
+        gauges: dict[str, int | None] = {}
+        if self.tokens is not None:
+            self.tokens.refresh()
+            gauges["gateway_token_file_checksum"] = self.tokens.checksum
+        if self.https_certificate is not None:
+            gauges["gateway_https_certificate_warning"] = int(bool(self.https_certificate.warning()))
+            gauges["gateway_https_certificate_end_timestamp_seconds"] = self.https_certificate.leaf.ends
+        return gauges
+
     def authenticate_early(self, request: HttpRequest, path: bytes) -> None:
         """With access tokens, identify the caller before routing, so that an unknown caller gets no other error."""
         if self.tokens is not None and path.decode("latin-1") not in PUBLIC_PATHS:

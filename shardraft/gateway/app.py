@@ -135,6 +135,7 @@ class Gateway:
                 survey,
                 self.policy.credentials,
                 siblings=self.siblings,
+                access_gauges=self.policy.gauges,
             )
             self._backends.set(backend)
             self._is_stopping = False

@@ -159,6 +159,11 @@ _OF_SHARDS: Final[dict[str, tuple[str, Callable[[ShardStatus], float | None]]]] 
     "state_revision": ("The last revision; it grows by one with each change of a key.", lambda shard: shard.revision),
     "state_sessions": ("Sessions of writing clients.", lambda shard: shard.sessions),
 }
+ACCESS_GAUGES: Final = {
+    "gateway_token_file_checksum": "The CRC-32 of the token file; absent while the file is unusable.",
+    "gateway_https_certificate_warning": "1 while the HTTPS certificate expires soon, or its new files are unusable.",
+    "gateway_https_certificate_end_timestamp_seconds": "When the HTTPS certificate expires.",
+}
 HISTOGRAMS: Final = {
     "log_sync": ("log_sync_duration_seconds", "Time from submitting a batch to the log until it is durable."),
     "write_latency": ("write_duration_seconds", "Time from receiving a batch of writes until its reply or timeout."),
@@ -291,6 +296,8 @@ def _of_gateway(backend: Backend) -> Iterator[Metric]:
         for name, gauge in (backend.credentials.gauges() | warning).items():
             if name in TLS_GAUGES:
                 yield _family(f"gateway_{name}", TLS_GAUGES[name], {(): gauge})
+    for name, value in backend.access_gauges().items():
+        yield _family(name, ACCESS_GAUGES[name], {(): value})
     bounds = [*map(str, DURATION_BOUNDS_SECONDS), "+Inf"]
     yield HistogramMetricFamily(
         "shardraft_http_request_duration_seconds",

@@ -1,6 +1,8 @@
 """A gateway with a token file checks every request against the caller's grants."""
 
 import json
+import re
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 
 import attrs
@@ -180,6 +182,13 @@ def test_losing_access_ends_watches_and_lock_waits(guarded, call, file, cause):
     guarded("GET", lock).problem(401)
     save(file, [first])
     assert guarded("DELETE", f"{lock}?fencing={fencing}", **own).status == 200
+
+
+def test_a_metric_identifies_the_loaded_file(guarded, file):
+    for name in ("first", "second"):
+        metrics = guarded("GET", "/metrics", **bearer(add_token(file, name, "read:unused/"))).body
+        (checksum,) = re.findall(rb"\nshardraft_gateway_token_file_checksum (.*)", metrics)
+        assert float(checksum) == zlib.crc32(file.read_bytes())
 
 
 def test_the_log_names_access_tokens_without_their_secrets(cluster, file, caplog):

@@ -92,6 +92,7 @@ def test_a_renewal_applies_once_both_files_match(cluster, tmp_path, caplog):
         shutil.copy(new / "tls.crt", old)
         assert [before("GET", "/", Host=name).status for name in ("old.example", "new.example")] == [200, 403]
         eventually(lambda: "is not the key" in caplog.text)
+        assert b"https_certificate_warning 1.0" in before("GET", "/metrics").body
         shutil.copy(new / "tls.key", old)
         assert [after("GET", "/", Host=name).status for name in ("old.example", "new.example")] == [403, 200]
 
@@ -155,7 +156,7 @@ def test_each_command_serves_access_tokens_over_https(secured, own, tmp_path, ki
     member = f"--id=9 --listen={address} --data-dir={tmp_path}/data"
     learner = Authority(secured.data_dir / "certificates").issue("learner-9", "learner", host=9)
     options = {
-        "gateway": f"--endpoint={secured.endpoint} --certificates={own} --tls=allow",
+        "gateway": f"--endpoint={secured.endpoint} --certificates={own} --tls=allow --processes=2",
         "host": f"{member} --peer=9={address} --shards=1",
         "learner": f"{member} --parent={secured.endpoint} --certificates={learner} --http-certificates={own} "
         "--tls=prefer --http-tokens-only",
@@ -168,7 +169,8 @@ def test_each_command_serves_access_tokens_over_https(secured, own, tmp_path, ki
         eventually(lambda: status_of(call, "/readyz") == 200)
         call("GET", "/metrics").problem(401)
         assert call("PUT", "/v1/kv/shop/b", b"", **writer).status == 200
-        with call.open("GET", "/v1/watch/shop/c", **writer) as watch:
-            assert next_event(watch)["event"] == "ready"
+        url = "/v1/watch/shop/c"
+        with call.open("GET", url, **writer) as first, call.open("GET", url, **writer) as second:
+            assert next_event(first)["event"] == next_event(second)["event"] == "ready"
             revoke(file, "writer")
-            assert watch.read() == b""
+            assert first.read() == second.read() == b""

@@ -10,7 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from shardraft import testing
 from shardraft.gateway import Gateway
-from shardraft.gateway.metrics import _OF_PROCESSES, COUNTERS, HISTOGRAMS, STORAGE_GAUGES, TLS_GAUGES
+from shardraft.gateway.metrics import _OF_PROCESSES, ACCESS_GAUGES, COUNTERS, HISTOGRAMS, STORAGE_GAUGES, TLS_GAUGES
 from shardraft.gateway.routes import ROUTES
 from shardraft.host.counters import Counters
 from tests.eventually import eventually
@@ -112,6 +112,7 @@ def test_the_dashboard_and_the_manual_name_only_metrics_that_exist(call: Caller)
     text = "".join((ROOT / name).read_text() for name in files)
     named = {re.sub("_(bucket|count)$", "", name) for name in re.findall(r"shardraft_\w+", text)}
     assert len(named) > 20
+    named -= {f"shardraft_{name}" for name in ACCESS_GAUGES}
     assert named - {f"shardraft_{prefix}{name}" for name in TLS_GAUGES for prefix in ("", "gateway_")} <= set(
         re.findall(r"# TYPE (\w+)", call("GET", "/metrics").body.decode())
     )

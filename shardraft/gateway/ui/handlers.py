@@ -55,7 +55,10 @@ async def static_file(request: HttpRequest) -> HttpResponse:
 
 async def cluster(request: HttpRequest) -> HttpResponse:
     caller = _viewer_of(request.caller) if isinstance(request.caller, AccessToken) else request.caller
-    document = await request.backend.survey.document(with_placement=not caller or Right.PLAN in RIGHTS[caller.role])
+    with_placement = not caller or Right.PLAN in RIGHTS[caller.role]
+    document = await request.backend.survey.document(with_placement=with_placement)
+    if not with_placement and isinstance(request.caller, AccessToken):
+        document["placement"] = {"error": "your access token needs the admin role"}
     viewer = caller and {"cluster": caller.cluster, "role": caller.role, **text_field("prefix", caller.prefix)}
     return json_response(document | {"viewer": viewer})
 
