@@ -3,7 +3,7 @@
 import pytest
 
 from shardraft.sim.network import both_ways
-from shardraft_router import DeadlineExceeded
+from shardraft_router import DeadlineExceeded, Diverged
 from tests.machines.simulated import Copy, Table
 from tests.sim.cluster import Cluster
 
@@ -43,3 +43,17 @@ def test_a_command_that_times_out_before_the_confirmation_is_not_applied():
     with pytest.raises(DeadlineExceeded) as caught:
         copy.do(Table.set, "key", 0, timeout_us=100_000)
     assert (caught.value.applied, copy.do(Table.set, "key", 1)) == ("no", 1)
+
+
+def test_a_copy_that_stops_during_the_confirmation_appends_no_checkpoint():
+    """The checksum in that entry could make correct copies raise ``Diverged``."""
+    copy = Copy(Cluster(hosts=1))
+    copy.do(Table.set, "key", "makes a snapshot due" * 100)
+    position = copy.local.state.position
+    restore(copy)
+    copy.submit(Table.set, "key", 0)
+    copy.client.pump()
+    copy.cluster.run(seconds=0.1)
+    copy.local.stop(Diverged("the checksums differ"))
+    copy.cluster.run(seconds=5)
+    assert Copy(copy.cluster).local.state.position == position

@@ -186,7 +186,8 @@ class LogWriter:
             self._queue = deque(pending for pending in self._queue if not pending.call.done)
             self._snapshot_requests = [pending for pending in self._snapshot_requests if not pending.call.done]
             return False
-        return True
+        # A copy that has stopped meanwhile has no commands left, and must not append a checkpoint with its checksum.
+        return bool(self._queue or self._snapshot_requests)
 
     def _take_commands(self) -> list[PendingCommand]:
         commands, bytes_left = [], self._bytes_max()
