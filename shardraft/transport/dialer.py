@@ -116,8 +116,7 @@ class Dialer:
         try:
             address = await self._choose_address()
             with outbound_socket():
-                with trio.fail_after(self._timing.connect_timeout_ms / 1000):
-                    connection = await self._remote.open(address, self._limits.frame_bytes_max)
+                connection = await self._remote.open(address, self._limits.frame_bytes_max)
                 await connection.run(self._run_connection)
         except ProtocolError as error:
             self._record(ConnectionRefused(remote, error.code, str(error)))

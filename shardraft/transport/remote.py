@@ -49,9 +49,13 @@ class Remote:
             raise OSError(f"{why_not_connected(error)} (via {self.via})") from None
 
     async def open(self, address: Endpoint, frame_bytes_max: int) -> Connection:
-        """Connect to one of ``addresses``. Raises ``OSError``. The caller must be inside ``outbound_socket``."""
+        """Connect to one of ``addresses``. Raises ``OSError`` or ``trio.TooSlowError``.
+
+        The caller must be inside ``outbound_socket``.
+        """
         connect = self.connect or connect_tcp
-        stream, websocket = await dial(self.endpoint, self.via, self.credentials, lambda _: connect(address))
+        with trio.fail_after(self.timing.connect_timeout_ms / 1000):
+            stream, websocket = await dial(self.endpoint, self.via, self.credentials, lambda _: connect(address))
         return Connection(
             stream,
             frame_bytes_max=frame_bytes_max,

@@ -4,9 +4,12 @@ from functools import partial
 from random import Random
 
 import pytest
+import trio
 
 from shardraft.config import Limits, TransportConfig
+from shardraft.platform.names import NEXT_ADDRESS_SECONDS
 from shardraft.transport.dialer import Dialer
+from shardraft.transport.remote import Remote, any_answer
 from shardraft.types import Endpoint
 from shardraft.wire.hello import Hello, HelloReply, Role
 from tests.addresses import NAME, answering, closed, refusing, resolve_name_to, silent
@@ -43,7 +46,7 @@ async def dial(monkeypatch, first, second, role=Role.PEER, attempts=1):
             caller,
             random=Random(1),
             limits=Limits(),
-            timing=TransportConfig(handshake_timeout_ms=3_600_000),
+            timing=TransportConfig(connect_timeout_ms=3_600_000, handshake_timeout_ms=3_600_000),
             record=log_events.append,
             readers=caller,
             is_wanted=lambda reply: reply.host != 9,
@@ -70,3 +73,12 @@ async def test_a_closed_port_does_not_hide_the_reason_for_a_refusal(monkeypatch)
 async def test_the_retries_of_a_learner_reach_every_parent(monkeypatch):
     reached, _ = await dial(monkeypatch, host(1), host(2), Role.LEARNER, attempts=12)
     assert set(reached) == {1, 2}
+
+
+async def test_the_connect_timeout_applies_to_each_address(autojump_clock):
+    """A learner tries its next parent only after this attempt has failed."""
+    timing, addresses = TransportConfig(), [Endpoint("::1", 1), Endpoint("127.0.0.1", 1)]
+    remote = Remote(Endpoint(NAME, 1), Limits(), timing, None, None, lambda _: trio.sleep_forever())
+    with pytest.raises(trio.TooSlowError):
+        await remote.ask_any(addresses, 0, None, any_answer)
+    assert trio.current_time() == NEXT_ADDRESS_SECONDS + timing.connect_timeout_ms / 1000
