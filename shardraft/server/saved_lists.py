@@ -32,8 +32,9 @@ class SavedLists:
         lists = self._revocations.lists
         if lists and lists is not self._saved and not (self._writer and self._writer.is_alive()):
             issuers = "".join(dict.fromkeys(each.authority.pem for each in lists.values())).encode()
-            pems = [each.pem for each in lists.values()] + [each.pem for each in self._revocations.unverified]
-            arguments = lists, issuers, b"".join(pems)
+            texts = [each.pem if key == each.authority_id else _bare_base64(each.pem) for key, each in lists.items()]
+            texts += [each.pem for each in self._revocations.unverified]
+            arguments = lists, issuers, b"".join(texts)
             self._writer = threading.Thread(target=self._write, args=arguments, name="list-writer", daemon=True)
             self._writer.start()
 
@@ -47,3 +48,8 @@ class SavedLists:
             self._revocations.save_fault = f"{path.name} {problem}"
         else:
             self._saved, self._revocations.save_fault = lists, ""
+
+
+def _bare_base64(pem: bytes) -> bytes:
+    """Encode a partial list so that 0.4.0 skips it. In PEM, it would replace the complete list after a rollback."""
+    return b"".join(pem.splitlines(keepends=True)[1:-1])

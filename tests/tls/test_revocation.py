@@ -345,6 +345,19 @@ def test_a_list_with_another_distribution_point_applies_but_replaces_only_what_i
     assert (connect(host, second), host.warning()) == (("", ""), "")
 
 
+def test_a_partial_list_is_saved_in_a_form_that_a_rollback_skips(host, leaked, tmp_path):
+    """Version 0.4.0 restores the newest PEM list of each CA, even if that list is partial."""
+    second = Outside("second", MIDDLE, 8, "read").install(tmp_path / "second")
+    for lists in (LIST, MIDDLE.crl(8, number=6, extension=point("b")), LIST):
+        load(host, lists)
+        host = start(host.folder)
+    saved = (tmp_path / "revoked.crl").read_bytes()
+    assert saved.startswith(LIST)
+    assert b"-----" not in saved.removeprefix(LIST)
+    both_say("is revoked", connect(host, leaked))
+    both_say("is revoked", connect(host, second))
+
+
 def test_no_damaged_byte_replaces_the_list(host):
     good = MIDDLE.crl(LEAKED, number=5, encoding=Encoding.DER)
     load(host, good)
