@@ -489,13 +489,15 @@ struct MapReply {
   shardMap @0 :Common.ShardMap;
   # The shard map that this host knows.
   learners @1 :List(LearnerPlace);
-  # The learners below this host.
+  # The learners below this host. A part also lists the other parts of its learner, with `parent` 0.
   valueBytesMax @2 :UInt32;
   # The largest value that this host accepts; 0 if its version does not report this.
   featureLevel @3 :UInt16;
   # The feature level in use at this host; 0 from versions before 0.2.0.
   digest @4 :UInt64;
   # Identifies the contents of the other fields; 0 if the host's version does not report this.
+  parts @5 :UInt8;
+  # The number of parts of the sender's learner; 0 unless the sender is a part.
 }
 
 struct FollowerStatus {
@@ -658,6 +660,8 @@ struct StatusReply {
   # Why the process's certificate needs attention; empty if it does not.
   events @17 :List(RecentEvent);
   # The latest events since the process started, oldest first; empty if its version does not report them.
+  parts @18 :UInt8;
+  # The number of parts of the sender's learner; 0 unless the sender is a part.
 }
 
 struct RecentEvent {

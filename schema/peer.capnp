@@ -156,6 +156,8 @@ struct ChildHello {
   # interval. With 0, it uses the heartbeat interval of voters.
   isGuest @5 :Bool;
   # Whether the child connects only for a freshness proof or a snapshot, without joining the tree at this parent.
+  parts @6 :UInt8;
+  # The number of parts of the sender's learner; 0 unless the sender is a part.
 }
 
 struct ParentHello {
@@ -175,6 +177,8 @@ struct ParentHello {
   # The feature level that the parent's version supports.
   ancestors @6 :List(Text);
   # The listening addresses of the parent's parent, grandparent and so on.
+  parts @7 :UInt8;
+  # The number of parts of the sender's learner; 0 unless the sender is a part.
 }
 
 struct Referral {

@@ -28,6 +28,8 @@ struct Identity {
   # The number of times that a process was started from this directory.
   bootNonce @3 :UInt64;
   # The random number that was generated at the last start.
+  parts @4 :UInt8;
+  # The number of parts of the learner; 0 unless the directory holds a part. A part's identity has format 2.
 }
 
 struct MachineState {

@@ -127,6 +127,8 @@ class Identity:
 
     It distinguishes two starts with the same incarnation, which occur if an old copy of a disk is restored.
     """
+    parts: int = 0
+    """The number of parts of the learner; 0 unless the directory holds a part (``shards.parts``)."""
 
 
 @attrs.frozen(slots=True)

@@ -8,6 +8,7 @@ from typing import Final
 import attrs
 
 from shardraft.requests import ShardStatus, StatusReply
+from shardraft.shards.parts import holds_shard
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.types import NO_HOST, HostId, Index, Membership, ReplicaId, ShardId, Term
 
@@ -178,7 +179,7 @@ class ClusterView:
 
     def lag_of(self, reply: StatusReply) -> int | None:
         """Return how many committed entries a host or learner has not applied, or None if that is unknown."""
-        return _process_lag(reply, self.shards)
+        return _process_lag(reply, self.shards, self.shard_map)
 
     @property
     def domains(self) -> dict[HostId, str]:
@@ -209,7 +210,9 @@ def view_of(
     if len(set(domains.values())) > 1:
         shards = tuple(attrs.evolve(shard, majority_domain=_majority_domain(shard, domains)) for shard in shards)
     learners = tuple(
-        LearnerView(reply.host, reply.tier, reply.parent, _process_lag(reply, shards), _age_seconds(reply.shards))
+        LearnerView(
+            reply.host, reply.tier, reply.parent, _process_lag(reply, shards, shard_map), _age_seconds(reply.shards)
+        )
         for reply in ordered
         if reply.tier > 0
     )
@@ -392,8 +395,9 @@ def _lag(replicas: Sequence[ShardStatus], commits: dict[ShardId, Index]) -> int 
     return sum(_behind(commits[replica.shard], replica) for replica in replicas)
 
 
-def _process_lag(reply: StatusReply, shards: Sequence[ShardView]) -> int | None:
+def _process_lag(reply: StatusReply, shards: Sequence[ShardView], shard_map: ShardMap | None) -> int | None:
     expected = {shard.shard for shard in shards if reply.tier or reply.host in shard.voting}
+    expected = {shard for shard in expected if holds_shard(reply.host, reply.parts, shard_map, shard)}
     if not shards or expected - {replica.shard for replica in reply.shards}:
         return None
     return _lag(reply.shards, _commits(shards))

@@ -15,7 +15,8 @@ from shardraft.cli.selecting import single_option
 from shardraft.errors import InvalidArgument
 from shardraft.local.sizes import PROCESSES_MAX
 from shardraft.reporting import EXIT_REFUSED
-from shardraft.storage.siblings import ID_STEP, process_ids
+from shardraft.shards.parts import ID_STEP
+from shardraft.storage.siblings import process_ids
 from shardraft.tls.authority import CA_KEY, Authority, serial_text
 from shardraft.tls.credentials import CERTIFICATE, Credentials, date_of, sibling_certificate, sibling_certificates
 

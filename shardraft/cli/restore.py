@@ -32,11 +32,12 @@ from shardraft.local.layout import LayoutOptions, ensure_layout
 from shardraft.local.sizes import PROCESSES_MAX
 from shardraft.reporting import size_in_words
 from shardraft.server.config_file import read_config
+from shardraft.shards.parts import ID_STEP
 from shardraft.shards.shard_map import HostAddress
 from shardraft.storage.directory import data_directory_in
 from shardraft.storage.ownership import ROOT, inherit_owner, nearest_existing
 from shardraft.storage.restore import Restore, check_vacant, discard, finish
-from shardraft.storage.siblings import ID_STEP, process_endpoints, process_ids, sibling_directories, sibling_directory
+from shardraft.storage.siblings import process_endpoints, process_ids, sibling_directories, sibling_directory
 from shardraft.types import NO_HOST, Endpoint, HostId
 
 _LOCAL_HOST: Final = 1

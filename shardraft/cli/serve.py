@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -307,12 +309,35 @@ def host_command(
     metavar="HOST:PORT[,...]",
     help="The host or learner to replicate from. Further addresses are used if it fails or lacks a shard.",
 )
-def learner_command(**options: Any) -> int:
+@click.option(
+    "--processes",
+    type=click.IntRange(1, PROCESSES_MAX),
+    metavar="N",
+    help="Divide the shards among this many processes, to use more cores. Each further one adds 1000 to the id and 1 "
+    "to the port, and has a subdirectory in --data-dir.  [default: 1]",
+)
+@click.option(
+    "--part",
+    callback=lambda context, option, text: None if text is None else _part(text),
+    metavar="K/N",
+    help="Run only process K, from 1, of --processes N. Give all parts the same --id, --listen and --advertise.",
+)
+def learner_command(processes: int | None, part: tuple[int, int] | None, **options: Any) -> int:
     """Start one learner: a read replica of all shards, fed by a voter host or by another learner.
 
     Clients discover its address and read from it. If it listens on 0.0.0.0, that requires --advertise.
     """
-    return _serve(**options)
+    number, count = part or (0, processes or 1)
+    if processes not in (None, count):
+        raise click.UsageError(f"--part {number}/{count} contradicts --processes {processes}: give only one of them")
+    return _serve(processes=count, parts=count if count > 1 else 0, only_part=number, **options)
+
+
+def _part(text: str) -> tuple[int, int]:
+    match = re.fullmatch(r"([0-9]{1,9})/([0-9]{1,9})", text.strip())
+    if not match or not 1 <= int(match[1]) <= int(match[2]) <= PROCESSES_MAX:
+        raise click.BadParameter(f"give K/N, such as 2/4, with K from 1 to N and N at most {PROCESSES_MAX}")
+    return int(match[1]), int(match[2])
 
 
 def _is_restored(data_dir: Path) -> bool:
@@ -348,7 +373,13 @@ def check_reachable(address: Endpoint) -> None:
 
 
 def _serve(
-    *, exit_with_parent: bool, config_path: Path | None, certificates: Path | None, tls: str | None, **options: Any
+    *,
+    exit_with_parent: bool,
+    config_path: Path | None,
+    certificates: Path | None,
+    tls: str | None,
+    only_part: int = 0,
+    **options: Any,
 ) -> int:
     require_assertions("a host")
     from shardraft.server.config_file import default_config
@@ -377,14 +408,23 @@ def _serve(
     if exit_with_parent:
         stop_with_supervisor()
     machine = ServerOptions(exit_with_parent=exit_with_parent, **options)
-    return _run_command(machine) if index is None else _run_child(machine, index)
+    return _run_command(machine, only_part) if index is None else _run_child(machine, index)
 
 
-def _run_command(machine: ServerOptions) -> int:
+def _run_command(machine: ServerOptions, only_part: int) -> int:
     from shardraft.server.app import run
-    from shardraft.server.machine import check_count
+    from shardraft.server.learner_parts import check_stored_parts
+    from shardraft.server.machine import check_count, lone_part_options
 
+    if machine.parents:
+        check_stored_parts(machine)
     check_count(machine)
+    if only_part:
+        part = lone_part_options(machine, only_part - 1)
+        # A sibling would create its parent directory readable for all users. The process reports any failure.
+        with suppress(OSError):
+            machine.data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        return run(part)
     if machine.processes == 1:
         return run(machine)
     from shardraft.local.machine import run_machine

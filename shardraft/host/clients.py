@@ -277,7 +277,11 @@ class Clients:
 
     def _read_refusal(self, replica: Replica | None, request: ReadRequest | ScanRequest) -> ShardraftError | None:
         if replica is None:
-            return self._unknown_shard(request.shard, request.epoch)
+            unknown = self._unknown_shard(request.shard, request.epoch)
+            if self._tree.parts and isinstance(unknown, NotLeader) and request.consistency not in _AT_LEADER:
+                # After this error, a router that does not know about parts avoids this process only for this shard.
+                return Unavailable("this part of the learner does not hold the shard", shard=request.shard)
+            return unknown
         if not replica.serving:
             return Unavailable("this replica diverged or is being replaced, and is not served", shard=request.shard)
         if request.consistency is Consistency.LINEARIZABLE and not isinstance(replica, Voter):
@@ -338,6 +342,7 @@ class Clients:
             self._reporter.peer_statuses(now_us),
             self._reporter.certificate_warning,
             self._reporter.events.report(now_us),
+            tree.parts,
         )
         self._outbox.reply(connection, reply)
 

@@ -72,6 +72,7 @@ from shardraft.requests.recovery import (
     StageRequest,
 )
 from shardraft.requests.splits import MeasureRequest, RecordSplitRequest, SplitRequest
+from shardraft.shards.parts import holds_shard
 from shardraft.types import LEVEL_NOT_HELD, NEVER_US, NO_HOST, HostId, Index, ShardId
 
 
@@ -124,7 +125,16 @@ class Host:
         """The voters that could not apply entries in this turn because it was full. They go first in the next turn."""
         known_map, learner = recovered.shard_map, None
         if is_learner:
-            learner = Learner(self.host, endpoint, config.limits, known_map, parents, config.transport, feature_level)
+            learner = Learner(
+                self.host,
+                endpoint,
+                config.limits,
+                known_map,
+                parents,
+                config.transport,
+                feature_level,
+                recovered.identity.parts,
+            )
         self.rounds = context.rounds = Rounds(context)
         self._maker = context.maker = ReplicaMaker(context, random)
         self.reservations = context.reservations = Reservations(context)
@@ -191,7 +201,8 @@ class Host:
         for stored in recovered.shards:
             if recovered.shard_map is not None and recovered.shard_map.shard_by_id(stored.shard) is None:
                 self.lifecycle.discard(stored.shard)
-            else:
+            # The store also returns an empty state for each shard of the map that it has no data for.
+            elif holds_shard(self.host, self.tree.parts, recovered.shard_map, stored.shard):
                 self._add_followed(stored, now_us)
 
     def _add_followed(self, stored: RecoveredShard, now_us: int) -> None:
@@ -347,7 +358,7 @@ class Host:
             elif former is not None and former.shard_by_id(replica.shard) is None:
                 self.tree.serve_again(replica.shard)
         for shard in event.shard_map.shards:
-            if shard.shard not in self.replicas:
+            if shard.shard not in self.replicas and self.tree.learner.holds(event.shard_map, shard.shard):
                 state = first_state(event.shard_map, shard)
                 self._add_followed(RecoveredShard(shard.shard, HardState(), LogSummary(), state), event.now_us)
 

@@ -21,15 +21,20 @@ class MapReplies:
         self._reply: MapReply | None = None
         self._descendants = context.tree.feed.descendants
         self._map_digest = 0
+        self._tier = 0
 
     def reply_to(self, request: MapRequest, shard_map: ShardMap) -> MapReply | SameMapReply:
         reply, level, descendants = self._reply, self._levels.in_use, self._tree.feed.descendants
         if reply is None or reply.shard_map is not shard_map:
             reply, self._map_digest = None, _digest(shard_map)
+        parts = self._tree.parts
+        if parts and self._tier != self._tree.tier:  # A part lists the other parts with its own tier.
+            reply, self._tier = None, self._tree.tier
         if reply is None or reply.feature_level != level or descendants is not self._descendants:
             learners, self._descendants = self._tree.learner_addresses(), descendants
             digest = _digest((self._map_digest, learners, self._value_bytes_max, level))
-            reply = self._reply = MapReply(0, shard_map, learners, self._value_bytes_max, level, digest)
+            digest = _digest((digest, parts)) if parts else digest
+            reply = self._reply = MapReply(0, shard_map, learners, self._value_bytes_max, level, digest, parts)
         if request.digest == reply.digest:
             return SameMapReply(request.request_id)
         return attrs.evolve(reply, request_id=request.request_id)

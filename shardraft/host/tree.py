@@ -19,6 +19,7 @@ from shardraft.learner.messages import Attach, ChildHello, Detach, FeedAck, Lear
 from shardraft.learner.ready import EMPTY_FEED_READY, EMPTY_LEARNER_READY, PROBE, FeedReady, LearnerReady
 from shardraft.raft.ready import LogWrite, Refused
 from shardraft.requests import ChildStatus, LearnerAddress, ShardStatus
+from shardraft.shards.parts import part_endpoints, part_ids
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, NO_SHARD, HostId, Index, ShardId, is_endpoint
 
@@ -46,6 +47,7 @@ class Tree:
         self._dials: tuple[str, ...] = ()
         self._host = context.host
         self.learner = learner
+        self.parts = 0 if learner is None else learner.parts
         self.feed = Feed(context.host, context.config.limits, context.config.raft.heartbeat_ms)
         self.replicas: dict[ShardId, LearnerReplica] = {}
         self._snapshots_wanted: list[tuple[int, ShardId]] = []
@@ -325,11 +327,20 @@ class Tree:
     # Queries.
 
     def learner_addresses(self) -> tuple[LearnerAddress, ...]:
-        """Return the known learners below this host that clients can connect to."""
-        return tuple(
+        """Return the known learners below this host that clients can connect to, and a part's other parts."""
+        return self._other_parts() + tuple(
             LearnerAddress(learner.host, learner.endpoint, learner.tier, learner.parent)
             for learner in self.feed.descendants
             if is_endpoint(learner.endpoint)  # An older version may have admitted a learner with an invalid address.
+        )
+
+    def _other_parts(self) -> tuple[LearnerAddress, ...]:
+        """Return the other parts of this learner, running or not. A client that is cut off finds them only here."""
+        endpoints = [] if self.learner is None else part_endpoints(self._host, self.parts, self.learner.endpoint)
+        return tuple(
+            LearnerAddress(host, endpoint, self.tier, NO_HOST)
+            for host, endpoint in zip(part_ids(self._host, len(endpoints)), endpoints, strict=True)
+            if host != self._host
         )
 
     def with_parents(self, shards: list[ShardStatus]) -> tuple[ShardStatus, ...]:

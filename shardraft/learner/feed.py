@@ -50,6 +50,7 @@ from shardraft.learner.ready import (
 )
 from shardraft.learner.shard_feed import Cursor, CursorState, HashAt, Link, ShardFeed
 from shardraft.levels import HEALING_LEVEL
+from shardraft.shards.parts import learner_id
 from shardraft.types import HostId, Index, ShardId
 
 _IDLE_HEARTBEAT: Final = FeedHeartbeat(())
@@ -171,13 +172,13 @@ class Feed:
 
         At ``children_max``, refer it to some existing children instead.
         """
-        children = self._children()
+        children = {child.learner: child for child in self._children() if child.learner != link.learner}
         link.is_guest = link.is_rejected = len(children) >= self._limits.children_max
         if not link.is_rejected:
             self._log_event(WHOLE_LINK, link, f"a child joined from {link.endpoint}")
             return
-        endpoints = [child.endpoint for child in children if child.endpoint]
-        first = link.child % max(len(endpoints), 1)
+        endpoints = [child.endpoint for child in children.values() if child.endpoint]
+        first = link.learner % max(len(endpoints), 1)
         named = (endpoints[first:] + endpoints[:first])[:_REFERRED_MAX]
         link.post(Referral(ReferralReason.FULL, WHOLE_LINK, tuple(named)))
 
@@ -191,9 +192,9 @@ class Feed:
         accepted only if this host can feed it.
         """
         limits = self._limits
-        others = [link for link in self._links.values() if link.child != child]
-        fed = sum([not link.is_guest for link in others])
-        is_crowded = len(others) >= limits.children_max + limits.guests_max
+        others = [link for link in self._links.values() if link.learner != learner_id(child, link.parts)]
+        fed = len({link.learner for link in others if not link.is_guest})
+        is_crowded = len({link.learner for link in others}) >= limits.children_max + limits.guests_max
         if is_crowded or (fed >= limits.children_max and level < HEALING_LEVEL):
             text = f"host {self.host} has no capacity for learner {child}: it already feeds {fed}"
             raise ProtocolError(ErrorCode.OVERLOADED, text)
@@ -203,8 +204,10 @@ class Feed:
 
         Called while this host leads most of its shards, to reduce its load.
         """
-        for link in self._children()[self._limits.leader_children_max :]:
-            if link.level >= HEALING_LEVEL:
+        children = self._children()
+        kept = list(dict.fromkeys([link.learner for link in children]))[: self._limits.leader_children_max]
+        for link in children:
+            if link.learner not in kept and link.level >= HEALING_LEVEL:
                 link.post(Referral(ReferralReason.LEADS, WHOLE_LINK, ()))
 
     def attach(self, connection: int, attach: Attach) -> AttachOutcome:
@@ -379,7 +382,7 @@ class Feed:
             self._closes.append(former.connection)
         self.check_capacity(hello.child, hello.level)
         link = Link(connection, hello.child, hello.endpoint, hello.descendants, self._dirty)
-        link.level = hello.level
+        link.level, link.parts = hello.level, hello.parts
         link.heartbeat_us = max(self._heartbeat_us, hello.silence_ms * 1000 // _HEARTBEATS_PER_TIMEOUT)
         self._heartbeat_due_us = min(self._heartbeat_due_us, self._now_us + link.heartbeat_us)
         self._links[connection] = link

@@ -54,6 +54,7 @@ from shardraft.learner.ready import (
 from shardraft.learner.sources import FollowedShard, PartialSnapshot, Sources
 from shardraft.levels import FEATURE_LEVEL
 from shardraft.raft.entry import Entry
+from shardraft.shards.parts import founding_shard, holds_shard
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, NO_HOST, HostId, Index, ShardId
 
@@ -69,7 +70,7 @@ class Learner:
     """The child's side of the read tree, for all shards of one learner.
 
     ``parents`` are the endpoints of the configured parents, and ``level`` is the feature level that this version
-    supports.
+    supports. ``parts`` is the number of parts of the learner if this process is one of them, and otherwise 0.
     """
 
     def __init__(
@@ -81,9 +82,11 @@ class Learner:
         parents: tuple[str, ...] = (),
         timing: TransportConfig | None = None,
         level: int = FEATURE_LEVEL,
+        parts: int = 0,
     ) -> None:
         self.host = host
         self.endpoint = endpoint
+        self.parts = parts
         self.hello: ParentHello | None = None
         """This learner's position in the tree, as announced to its children.
 
@@ -92,7 +95,7 @@ class Learner:
         """
         self.parent: HostId = NO_HOST
         """The parent that feeds the most shards, or ``NO_HOST`` if there is no parent."""
-        child_hello = ChildHello(host, endpoint, (), level, limits.silence_ms_max)
+        child_hello = ChildHello(host, endpoint, (), level, limits.silence_ms_max, parts=parts)
         self._parents = Parents(parents, child_hello, timing or TransportConfig())
         self._sources = Sources(host, limits, self._parents, shard_map)
         self._links = self._parents.links
@@ -107,10 +110,17 @@ class Learner:
 
     # Local shards and their storage.
 
+    def holds(self, shard_map: ShardMap, shard: ShardId) -> bool:
+        """Returns whether this process follows ``shard``. A part has no replica at all of the other parts' shards."""
+        return holds_shard(self.host, self.parts, shard_map, shard)
+
     def add_shard(self, replica: LearnerShard, from_us: int = 0) -> None:
         """Start following a shard from the end of its log. No ``Attach`` is sent before the time ``from_us``."""
         assert replica.shard not in self._shards, "the learner already follows this shard"
-        self._shards[replica.shard] = FollowedShard(replica, persisted_index=replica.last_index, waits_until_us=from_us)
+        founding = founding_shard(self.shard_map, replica.shard)
+        self._shards[replica.shard] = FollowedShard(
+            replica, founding, persisted_index=replica.last_index, waits_until_us=from_us
+        )
         self._sources.due_us = 0
 
     def end_wait(self, shard: ShardId) -> None:
@@ -322,10 +332,10 @@ class Learner:
 
     @property
     def is_following(self) -> bool:
-        """Whether every shard of the map is present, and is receiving entries or waiting for its parent to catch up."""
+        """Whether every held shard is present, and is receiving entries or waiting for its parent to catch up."""
         shard_map = self.shard_map
         current = [followed for followed in self._shards.values() if not self._sources.is_undone(followed)]
-        if shard_map is None or len(current) < len(shard_map.shards):
+        if shard_map is None or len(current) < sum([self.holds(shard_map, each.shard) for each in shard_map.shards]):
             return False
         return all(followed.is_replicating for followed in current)
 
@@ -371,6 +381,7 @@ class Learner:
         if link.hello is None:
             link.round_trip_us = link.received_us - link.opened_us
         link.hello, link.host, link.has_new_map = message, message.parent, True
+        self._parents.record_parts(message)
         self._sources.due_us = 0
 
     def _update_position(self) -> None:
@@ -394,7 +405,7 @@ class Learner:
         path = dict.fromkeys([host for hello in hellos for host in hello.path])
         self._parents.ancestors = hellos[0].ancestors
         ancestors = (links[0].endpoint, *hellos[0].ancestors) if links[0].endpoint else ()
-        own_hello = ParentHello(self.host, tier, (*path, self.host), self.shard_map, self._level, ancestors)
+        own_hello = ParentHello(self.host, tier, (*path, self.host), self.shard_map, self._level, ancestors, self.parts)
         if own_hello != self.hello:
             self.hello = own_hello
         if self.parent != former:

@@ -40,6 +40,8 @@ class ChildHello:
     """The child closes the link after this long without a message. 0 if the child does not announce a timeout."""
     is_guest: bool = False
     """Whether the sender connects only for a proof or a snapshot. A guest is not listed as a child or descendant."""
+    parts: int = 0
+    """The number of parts of the sender's learner; 0 unless the sender is a part."""
 
 
 @attrs.frozen(slots=True)
@@ -57,6 +59,8 @@ class ParentHello:
     """The feature level that the parent's version supports."""
     ancestors: tuple[str, ...] = ()
     """The endpoints of the parent's parent, grandparent and so on. The child falls back to them if the parent fails."""
+    parts: int = 0
+    """The number of parts of the sender's learner; 0 unless the sender is a part."""
 
 
 @attrs.frozen(slots=True)

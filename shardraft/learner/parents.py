@@ -9,6 +9,7 @@ import attrs
 
 from shardraft.config import TransportConfig
 from shardraft.learner.messages import ChildHello, DescendantAddress, LearnerMessage, ParentHello
+from shardraft.shards.parts import holds_founding, learner_id, part_endpoints, part_ids, part_index
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, NO_HOST, HostId, ShardId
 
@@ -39,6 +40,10 @@ class Uplink:
     def level(self) -> int:
         """The feature level that the other host supports; 0 until its hello has arrived."""
         return 0 if self.hello is None else self.hello.level
+
+    def may_hold(self, founding: ShardId) -> bool:
+        """Returns False if the other host is a part that does not hold this founding shard and its descendants."""
+        return self.hello is None or holds_founding(self.host, self.hello.parts, founding)
 
 
 @attrs.define(slots=True, eq=False)
@@ -88,6 +93,8 @@ class Parents:
         self._timing = timing
         self._random = Random(child_hello.child)
         self._addresses: dict[str, _Address] = {}
+        self._parts: dict[HostId, int] = {}
+        """The number of parts that each host, or another part of its learner, last announced."""
 
     # Candidates.
 
@@ -106,15 +113,43 @@ class Parents:
             endpoints += group[first:] + group[:first]
         return endpoints
 
+    def record_parts(self, hello: ParentHello) -> None:
+        for host in (hello.parent, *part_ids(hello.parent, hello.parts)):
+            self._parts[host] = hello.parts
+
+    def holders(self, endpoints: Sequence[str], founding: ShardId) -> list[str]:
+        """Return ``endpoints``, with each known part replaced by the part of its learner that holds ``founding``."""
+        holders: list[str] = []
+        for endpoint in endpoints:
+            host = self._address(endpoint).host
+            derived = part_endpoints(host, self._parts.get(host, 0), endpoint)
+            holder = derived[part_index(founding, len(derived))] if derived else endpoint
+            holders.append(holder)
+            if holder != endpoint and self._address(holder).failures > 1:
+                holders.append(endpoint)  # Its hello shows whether the learner was rebuilt with fewer parts.
+        return [each for each in holders if self._may_hold(each, founding)]
+
+    def _may_hold(self, endpoint: str, founding: ShardId) -> bool:
+        link = self._link_at(endpoint)
+        return link is None or link.may_hold(founding)
+
+    def _leads_to(self, endpoint: str, link: Uplink) -> bool:
+        """Returns whether ``endpoint`` belongs to the host of ``link``, or to another part of the same learner."""
+        host = self._address(endpoint).host
+        parts = self._parts.get(host, 0)
+        if parts and learner_id(host, parts) == learner_id(link.host, self._parts.get(link.host, 0)):
+            return True
+        return self._link_at(endpoint) is link
+
     def is_configured(self, link: Uplink) -> bool:
         """Returns whether ``link`` leads to a configured parent. Always True if no parents are configured."""
-        return not self.configured or any(self._link_at(endpoint) is link for endpoint in self.configured)
+        return not self.configured or any(self._leads_to(endpoint, link) for endpoint in self.configured)
 
     def preferred_to(self, link: Uplink, now_us: int) -> list[str]:
         """Return the configured parents that come before that of ``link`` and are not busy as leaders."""
         earlier: list[str] = []
         for endpoint in self.configured:
-            if self._link_at(endpoint) is link:
+            if self._leads_to(endpoint, link):
                 break
             if now_us >= self._address(endpoint).busy_until_us:
                 earlier.append(endpoint)
@@ -122,7 +157,7 @@ class Parents:
 
     def mark_busy(self, link: Uplink, until_us: int) -> None:
         for endpoint in self.configured:
-            if self._link_at(endpoint) is link:
+            if self._leads_to(endpoint, link):
                 self._address(endpoint).busy_until_us = until_us
 
     def reach(self, endpoints: Sequence[str], tried: set[HostId], timeout_us: int, now_us: int, guest: bool) -> Reach:

@@ -31,6 +31,7 @@ from shardraft.learner.messages import (
     LearnerMessage,
 )
 from shardraft.learner.ready import CommittedLog
+from shardraft.shards.parts import learner_id
 from shardraft.types import TERM_MAX, HostId, Index, ShardId, Term
 
 HashAt = Callable[[Index], int | None]
@@ -78,6 +79,12 @@ class Link:
     """Whether the learner is connected without being a child: it needs only a proof or a snapshot, or was rejected."""
     is_rejected: bool = False
     """Whether the learner was refused as a child for lack of capacity. Each ``Attach`` then gets ``UNKNOWN_SHARD``."""
+    parts: int = 0
+
+    @property
+    def learner(self) -> HostId:
+        """The id under which the link counts towards limits. A learner's parts together receive only one copy."""
+        return learner_id(self.child, self.parts)
 
     def post(self, message: LearnerMessage) -> None:
         if not self.outbox:

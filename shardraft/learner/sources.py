@@ -125,6 +125,8 @@ class FollowedShard:
     """The replication state of one shard of a learner."""
 
     replica: LearnerShard
+    founding: ShardId
+    """The founding shard that this one descends from. It determines which part of a divided parent can feed it."""
     source: Uplink | None = None
     """The only link from which the shard accepts entries and snapshots."""
     following: Following = Following.DETACHED
@@ -288,7 +290,9 @@ class Sources:
         if followed.partial is not None and self._returns_to_sender(followed, followed.partial, now_us):
             return
         for link in (self._inherited_link(followed), *self._parents.links.values()):
-            if link is not None and link.hello is not None and not link.is_guest and link.host not in followed.lacking:
+            if link is None or not link.may_hold(followed.founding):
+                continue
+            if link.hello is not None and not link.is_guest and link.host not in followed.lacking:
                 self._follow(followed, link)
                 return
         # Operators put learners below other learners to take load off the voter hosts, so voter hosts are tried last. A
@@ -296,7 +300,8 @@ class Sources:
         # shard.
         widens_us = followed.searching_since_us + self._limits.parent_search_ms_max * 1000
         is_wide = self.tier == 1 or bool(followed.lacking) or self._is_due(widens_us, now_us)
-        reach = self._reach(self._candidates(followed, is_wide), followed.lacking, now_us, False)
+        endpoints = self._parents.holders(self._candidates(followed, is_wide), followed.founding)
+        reach = self._reach(endpoints, followed.lacking, now_us, False)
         if reach.link is not None:
             self._follow(followed, reach.link)
         elif followed.lacking and not reach.is_pending:
@@ -384,7 +389,7 @@ class Sources:
     def _source_lacks_shard(self, followed: FollowedShard, link: Uplink, now_us: int) -> None:
         """Handle ``UNKNOWN_SHARD`` from the source.
 
-        A source that is a learner will soon have every shard, so it is retried for ``parent_lacks_ms_max``. So is a
+        A source that is a learner will soon have the shard, so it is retried for ``parent_lacks_ms_max``. So is a
         host that has just sent this learner the split that created the shard. Otherwise the search moves on at once,
         because a voter host has only some shards.
         """
@@ -612,6 +617,7 @@ class Sources:
         endpoints = self._candidates(followed, True) if is_wide else list(self._parents.configured)
         if trial.reason in (SwitchReason.FALLBACK, SwitchReason.SPLIT):
             endpoints = self._preferred_endpoints(followed, source, now_us)
+        endpoints = self._parents.holders(endpoints, followed.founding)
         reach = self._reach(endpoints, trial.tried, now_us, True)
         if is_unanswered and reach.link is None and not reach.is_pending:
             trial.tried = {source.host}

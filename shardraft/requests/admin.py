@@ -110,7 +110,10 @@ class HoldLevelRequest(AdminRequest):
 
 @attrs.frozen(slots=True)
 class LearnerAddress:
-    """A learner's address and position in the tree. ``endpoint`` is "HOST:PORT"; ``parent`` is a host or learner."""
+    """A learner's address and position in the tree. ``endpoint`` is "HOST:PORT"; ``parent`` is a host or learner.
+
+    ``parent`` is 0 for a part that only another part of the same learner has reported.
+    """
 
     host: HostId
     endpoint: str
@@ -128,6 +131,8 @@ class MapReply(AdminReply):
     """The feature level in use at the host; 0 from versions before 0.2.0."""
     digest: int = 0
     """Identifies the other fields' contents; 0 if the host's version does not report this."""
+    parts: int = 0
+    """The number of parts of the sender's learner; 0 unless the sender is a part."""
 
 
 @attrs.frozen(slots=True)
@@ -363,6 +368,8 @@ class StatusReply(AdminReply):
     """Why the process's certificate needs attention. Up to version 0.2.0, only a counter of this name is reported."""
     events: tuple[RecentEvent, ...] = ()
     """The latest events since the process started, oldest first. Empty only if its version does not report them."""
+    parts: int = 0
+    """The number of parts of the sender's learner; 0 unless the sender is a part."""
 
 
 @attrs.frozen(slots=True)

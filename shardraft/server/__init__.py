@@ -10,6 +10,7 @@ Startup and shutdown:
 - ``app``: the entry point, signal handling and exit codes.
 - ``open_files``: divides the limit on open files between files and sockets.
 - ``options``: the validated command line.
+- ``learner_parts``: checks of a learner's number of parts.
 - ``machine``: the options of each process of ``--processes``, and their checks.
 - ``config_file``: the TOML configuration file.
 - ``boot``: creates or opens the data directory.

@@ -34,6 +34,7 @@ from shardraft.server.certificates import check_certificates
 from shardraft.server.disk import as_storage_error
 from shardraft.server.gateway_process import GatewayProcess, check_gateway_options, gateway_arguments, wait_for_port
 from shardraft.server.joining import fetch_cluster_id, fetch_shard_map
+from shardraft.server.learner_parts import check_enough_shards
 from shardraft.server.open_files import fit_open_files
 from shardraft.server.options import ServerOptions
 from shardraft.server.running import Running
@@ -206,6 +207,8 @@ class ServerProcess:
         cluster_id = None
         if is_first_start(options.data_dir):
             cluster_id = await fetch_cluster_id(options, self._telemetry)
+            if options.parts:
+                check_enough_shards(options.parts, await fetch_shard_map(options, self._telemetry))
         return open_learner_store(options, cluster_id, on_checked)
 
     def _disk_failed(self, error: BaseException) -> None:

@@ -202,7 +202,7 @@ def open_learner_store(
     On the first start, pass the parent's ``cluster_id`` to create the directory. Pass None if it already exists.
     """
     if cluster_id is not None:
-        create_data_directory(options.data_dir, cluster_id, options.host)
+        create_data_directory(options.data_dir, cluster_id, options.host, parts=options.parts)
     store = open_store(
         options.data_dir, cluster_id=cluster_id, host=options.host, limits=options.config.limits, on_checked=on_checked
     )

@@ -68,16 +68,18 @@ async def fetch_cluster_id(options: ServerOptions, telemetry: Telemetry) -> byte
 
 
 async def fetch_shard_map(options: ServerOptions, telemetry: Telemetry) -> ShardMap:
-    """Request the shard map from the ``--join`` hosts, retrying until one of them returns it."""
+    """Request the shard map from the ``--join`` hosts or the parents, retrying until one of them returns it."""
 
     async def ask(connection: Connection) -> ShardMap:
         reply = await shake_hands_as_client(connection, Hello(role=Role.CLIENT, host=options.host))
         # Process 0 may be as empty as its sibling. Its map then describes a cluster that may never be founded.
-        if options.processes > 1 and not reply.founding_id:
+        if options.join and options.processes > 1 and not reply.founding_id:
             raise ProtocolError(ErrorCode.UNAVAILABLE, f"host {reply.host} has not joined a cluster yet")
         return await request_map(connection)
 
-    return await _ask_in_turn(options.join, options.config.limits.frame_bytes_max, ask, options, telemetry)
+    return await _ask_in_turn(
+        options.join or options.parents, options.config.limits.frame_bytes_max, ask, options, telemetry
+    )
 
 
 async def request_map(connection: Connection) -> ShardMap:

@@ -10,10 +10,10 @@ import attrs
 from shardraft.errors import InvalidArgument
 from shardraft.server.options import ServerOptions
 from shardraft.server.saved_lists import OWN_LISTS
+from shardraft.shards.parts import ID_STEP
 from shardraft.shards.shard_map import ShardMap
 from shardraft.storage.identity import has_identity
 from shardraft.storage.siblings import (
-    ID_STEP,
     own_files,
     process_endpoints,
     process_ids,
@@ -45,6 +45,14 @@ def process_options(machine: ServerOptions, index: int) -> ServerOptions:
         join=() if machine.parents or address is None else (address, *others),
         credentials=_sibling_credentials(machine, host, data_dir),
     )
+
+
+def lone_part_options(machine: ServerOptions, index: int) -> ServerOptions:
+    """Return the options of a part that has no supervisor, and so runs its own gateway. Raises ``InvalidArgument``."""
+    process_endpoints(machine.listen, machine.processes)  # Others derive the ports of all parts from any of them.
+    process = process_options(machine, index)
+    check_collisions(machine, process)
+    return attrs.evolve(process, processes=1)
 
 
 def is_emptied_founder(machine: ServerOptions) -> bool:

@@ -92,6 +92,8 @@ class ServerOptions:
     processes: int = 1
     """The number of processes of this machine. With several, their supervisor runs the gateway."""
     process_index: int = 0
+    parts: int = 0
+    """The number of parts of a divided learner, whether or not this command runs them all; otherwise 0."""
 
     @property
     def role(self) -> str:

@@ -75,6 +75,8 @@ class SimulationOptions:
     """The number of distant regions over which the learners are spread (``sim.scenarios.read_tree``)."""
     late_learners: int = 0
     """How many of the learners join under load, while a client tries to read from them."""
+    parts: int = 0
+    """The number of parts of the first learner. Each further learner has one fewer, and after 1 the counts repeat."""
 
     def __attrs_post_init__(self) -> None:
         if not 0 <= self.seconds < float("inf"):

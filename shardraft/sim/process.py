@@ -29,6 +29,8 @@ from shardraft.host.messages import LevelNotice, PeerMessage
 from shardraft.host.ports import Codec
 from shardraft.host.turn import LevelTurn, Turn
 from shardraft.levels import FEATURE_LEVEL
+from shardraft.shards.parts import holds_shard
+from shardraft.shards.shard_map import ShardMap
 from shardraft.sim.clock import Agenda, DriftingClock, make_sampler
 from shardraft.sim.disk import SimDisk
 from shardraft.sim.faults.crash_points import CrashPoint, Point
@@ -189,6 +191,15 @@ class Process:
         )
         self._world.process_started(self)
         self._schedule_turn()
+
+    @property
+    def parts(self) -> int:
+        """The number of parts of this process's learner; 0 unless the process is a part."""
+        return self.disk.store.identity.parts
+
+    def follows(self, shard_map: ShardMap, shard: ShardId) -> bool:
+        """Returns whether this process is a learner that must hold ``shard``."""
+        return self.is_learner and holds_shard(self.node, self.parts, shard_map, shard)
 
     def crash(self) -> None:
         """Stop immediately, as after kill -9 or a power failure. The world closes the process's streams."""

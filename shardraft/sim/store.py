@@ -285,7 +285,9 @@ class SimStore:
             self._verify_logs()
         before = self.identity
         incarnation = before.incarnation + 1
-        self.identity = Identity(before.cluster_id, before.host, incarnation, self._first_nonce + incarnation)
+        self.identity = Identity(
+            before.cluster_id, before.host, incarnation, self._first_nonce + incarnation, before.parts
+        )
         for shard in [shard for shard in self.logs if shard not in self.states]:
             assert shard in self.tombstones, "a log without a state must belong to a removed replica"
             del self.logs[shard]

@@ -18,7 +18,9 @@ import attrs
 from shardraft.errors import ShardraftError
 from shardraft.host.events import LinkFrameReceived, PeerFrameReceived, RequestReceived, Tick
 from shardraft.host.host import Host
+from shardraft.learner.messages import ChildHello, ParentHello
 from shardraft.raft.entry import Entry
+from shardraft.requests import MapReply, StatusReply
 from shardraft.types import HostId, ShardId
 
 _RECORDS_PER_UPDATE: Final = 512
@@ -190,6 +192,8 @@ def _flattener_of(kind: type) -> Callable[[Any], Any]:
 def _compiled(kind: type) -> Callable[[Any], Any]:
     """Generate a flattening function for an attrs class. Naming each field is faster than looping over the fields."""
     names = [field.name for field in attrs.fields(kind) if not field.name.startswith("_")]
+    if kind in (ChildHello, ParentHello, MapReply, StatusReply):
+        names.remove("parts")  # The world's options determine it, so it tells nothing about a run.
     parts = [f"each if type(each := value.{name}) is int else known[type(each)](each), " for name in names]
     source = f"lambda value: ({zlib.crc32(kind.__name__.encode())}, {''.join(parts)})"
     flattener: Callable[[Any], Any] = eval(source, {"known": _FLATTENERS})

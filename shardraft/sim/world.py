@@ -32,9 +32,10 @@ from shardraft.host.turn import Turn
 from shardraft.raft.messages import ShardMessage
 from shardraft.raft.ready import BecameLeader, Role
 from shardraft.shards.marks import Mark, MarkKind
+from shardraft.shards.parts import part_endpoints, part_ids
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.sim.checks.elections import Leases
-from shardraft.sim.checks.invariants import Invariants, ResultChecks, is_caught_up, is_settled
+from shardraft.sim.checks.invariants import Invariants, ResultChecks, check_part, is_caught_up, is_settled
 from shardraft.sim.client import Crowd, SimClient
 from shardraft.sim.clock import Agenda, DriftingClock
 from shardraft.sim.codec import PlainCodec
@@ -220,9 +221,24 @@ class World:
             for child in tier:
                 parents = list(tier_above)
                 self.random.shuffle(parents)
-                child.parents = tuple(parent.endpoint for parent in parents)
-                self.parents[child.node] = ParentDialer(self.agenda, self.random, self.network, child, self.process_at)
+                for part in self._divide(child):
+                    part.parents = tuple(parent.endpoint for parent in parents)
+                    self.parents[part.node] = ParentDialer(
+                        self.agenda, self.random, self.network, part, self.process_at
+                    )
             node, tier_above = node + count, tier or tier_above
+
+    def _divide(self, learner: Process) -> list[Process]:
+        """Return the processes of ``learner``. The counts vary, so that parents and children differ in them."""
+        most = min(self.options.parts, self.options.shards) or 1
+        count = most - (learner.node - LEARNERS_FROM) % most
+        if count == 1:
+            return [learner]
+        parts = [learner, *[self._make_process(node, is_learner=True) for node in part_ids(learner.node, count)[1:]]]
+        for part, endpoint in zip(parts, part_endpoints(learner.node, count, learner.endpoint), strict=True):
+            part.endpoint, self.reassigned[endpoint] = endpoint, part
+            part.disk.store.identity = attrs.evolve(part.disk.store.identity, parts=count)
+        return parts
 
     def _set_up_upgrades(self) -> None:
         """Give the processes different versions, and make their links follow the feature level protocol."""
@@ -575,6 +591,8 @@ class World:
         if self.locks is not None and not process.is_learner:
             self.locks.checks.voter_is_awake()
         self.invariants.check_replicas(process)
+        if process.parts:
+            check_part(process)
         if self.splitter is not None:
             self.invariants.check_splits(process.node, turn)
         if self.readers is not None:

@@ -82,7 +82,9 @@ def has_identity(directory: Path) -> bool:
     return DataDirectory(directory).identity.exists()
 
 
-def create_data_directory(directory: Path, cluster_id: bytes, host: HostId, incarnation: int = 0) -> None:
+def create_data_directory(
+    directory: Path, cluster_id: bytes, host: HostId, incarnation: int = 0, parts: int = 0
+) -> None:
     """Create the data directory of a host that has never run. Raises ``StorageError`` if the directory holds data.
 
     ``directory`` may already exist if it is empty (apart from ``lost+found`` and siblings), or if an earlier attempt to
@@ -96,7 +98,7 @@ def create_data_directory(directory: Path, cluster_id: bytes, host: HostId, inca
     lock = DirectoryLock(paths)
     try:
         _check_blank(paths, host)
-        _fill(paths, Identity(cluster_id, host, incarnation, 0))
+        _fill(paths, Identity(cluster_id, host, incarnation, 0, parts))
     except OSError as error:
         raise StorageError(f"{directory} cannot be written ({error.strerror}): check the disk") from error
     finally:
@@ -226,7 +228,7 @@ def begin_incarnation(
         current = starting
     else:
         check_holders(directory, (current,), holders)
-    following = Identity(current.cluster_id, current.host, current.incarnation + 1, boot_nonce)
+    following = Identity(current.cluster_id, current.host, current.incarnation + 1, boot_nonce, current.parts)
     replace_file(directory.starting, encode_identity(following))
     _finish(directory, following, holders)
     return following

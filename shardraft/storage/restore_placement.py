@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import NamedTuple, TypeAlias
 
+from shardraft.shards.parts import ID_STEP
 from shardraft.shards.shard_map import HostAddress, ShardMap
-from shardraft.storage.siblings import ID_STEP
 from shardraft.types import HostId
 
 Placement: TypeAlias = tuple[tuple[HostId, ...], ...]

@@ -7,11 +7,10 @@ from pathlib import Path
 from typing import Final
 
 from shardraft.errors import InvalidArgument
+from shardraft.shards.parts import ID_STEP
 from shardraft.storage.directory import LOCK_NAME
 from shardraft.types import Endpoint, HostId
 
-ID_STEP: Final = 1000
-"""The difference between the ids of consecutive processes of a machine. The id of process 0 must be smaller."""
 PORT_MAX: Final = 65_535
 
 

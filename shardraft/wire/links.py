@@ -38,6 +38,7 @@ def _write_child_hello(builder: Any, hello: ChildHello) -> None:
     builder.level = hello.level
     builder.silenceMs = min(hello.silence_ms, 2**32 - 1)
     builder.isGuest = hello.is_guest
+    builder.parts = hello.parts
     items = builder.init("descendants", len(hello.descendants))
     for item, descendant in zip(items, hello.descendants, strict=True):
         item.host = descendant.host
@@ -50,7 +51,9 @@ def _read_child_hello(reader: Any) -> ChildHello:
     descendants = tuple(
         DescendantAddress(item.host, item.endpoint, item.tier, item.parent) for item in reader.descendants
     )
-    return ChildHello(reader.child, reader.endpoint, descendants, reader.level, reader.silenceMs, reader.isGuest)
+    return ChildHello(
+        reader.child, reader.endpoint, descendants, reader.level, reader.silenceMs, reader.isGuest, reader.parts
+    )
 
 
 def _child_hello_bytes(hello: ChildHello) -> int:
@@ -64,6 +67,7 @@ def _write_parent_hello(builder: Any, hello: ParentHello) -> None:
     builder.path = hello.path
     builder.level = hello.level
     builder.ancestors = hello.ancestors
+    builder.parts = hello.parts
     if hello.shard_map is not None:
         builder.hasShardMap = True
         write_shard_map(builder.init("shardMap"), hello.shard_map)
@@ -71,7 +75,9 @@ def _write_parent_hello(builder: Any, hello: ParentHello) -> None:
 
 def _read_parent_hello(reader: Any) -> ParentHello:
     shard_map = read_shard_map(reader.shardMap) if reader.hasShardMap else None
-    return ParentHello(reader.parent, reader.tier, tuple(reader.path), shard_map, reader.level, tuple(reader.ancestors))
+    return ParentHello(
+        reader.parent, reader.tier, tuple(reader.path), shard_map, reader.level, tuple(reader.ancestors), reader.parts
+    )
 
 
 def _parent_hello_bytes(hello: ParentHello) -> int:

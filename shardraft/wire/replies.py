@@ -173,6 +173,7 @@ def _encode_map(reply: MapReply) -> bytes:
     map_reply.valueBytesMax = reply.value_bytes_max
     map_reply.featureLevel = reply.feature_level
     map_reply.digest = reply.digest
+    map_reply.parts = reply.parts
     write_shard_map(map_reply.init("shardMap"), reply.shard_map)
     for item, learner in zip(map_reply.init("learners", len(reply.learners)), reply.learners, strict=True):
         item.host = learner.host
@@ -185,7 +186,9 @@ def _encode_map(reply: MapReply) -> bytes:
 def _decode_map(request_id: int, reader: Any) -> ClientReply:
     learners = tuple(LearnerAddress(item.host, item.endpoint, item.tier, item.parent) for item in reader.learners)
     shard_map = read_shard_map(reader.shardMap)
-    return MapReply(request_id, shard_map, learners, reader.valueBytesMax, reader.featureLevel, reader.digest)
+    return MapReply(
+        request_id, shard_map, learners, reader.valueBytesMax, reader.featureLevel, reader.digest, reader.parts
+    )
 
 
 def _encode_status(reply: StatusReply) -> bytes:
@@ -202,7 +205,7 @@ def _encode_status(reply: StatusReply) -> bytes:
     status = message.init("status")
     status.host = reply.host
     status.version = reply.version
-    status.tier = reply.tier
+    status.tier, status.parts = reply.tier, reply.parts
     status.parent = reply.parent
     status.uptimeMs = reply.uptime_ms
     for item, shard in zip(status.init("shards", len(reply.shards)), reply.shards, strict=True):
@@ -302,6 +305,7 @@ def _decode_status(request_id: int, reader: Any) -> ClientReply:
         tuple(PeerStatus(item.host, item.isRunning, item.error) for item in reader.peers),
         reader.certificateWarning,
         tuple(RecentEvent(item.kind, item.text, item.ageMs) for item in reader.events),
+        reader.parts,
     )
 
 

@@ -34,6 +34,8 @@ from shardraft.wire.schema import (
 )
 
 FORMAT_VERSION: Final = 1
+_PART_FORMAT: Final = 2
+"""The format of a part's identity. Versions without parts refuse it, and so never take a part for a whole learner."""
 
 _HARD_STATE: Final = 1
 _MACHINE_STATE: Final = 2
@@ -76,14 +78,15 @@ def encode_identity(identity: Identity) -> bytes:
     message.host = identity.host
     message.incarnation = identity.incarnation
     message.bootNonce = identity.boot_nonce
-    return _enclose(_IDENTITY, message.to_bytes())
+    message.parts = identity.parts
+    return _enclose(_IDENTITY, message.to_bytes(), version=_PART_FORMAT if identity.parts else FORMAT_VERSION)
 
 
 def decode_identity(stored: bytes) -> Identity:
     body = _open_envelope(stored, _IDENTITY)
     try:
         message = open_message(load("stored").Identity, body)
-        return Identity(message.clusterId, message.host, message.incarnation, message.bootNonce)
+        return Identity(message.clusterId, message.host, message.incarnation, message.bootNonce, message.parts)
     except MALFORMED:
         raise _damaged(_IDENTITY) from None
 
@@ -262,8 +265,8 @@ def _read_results(message: Any) -> list[tuple[int, tuple[int, ...], BatchResult]
     ]
 
 
-def _enclose(kind: int, body: bytes, flags: int = 0) -> bytes:
-    checked = _UNCHECKED.pack(FORMAT_VERSION, kind, flags)
+def _enclose(kind: int, body: bytes, flags: int = 0, version: int = FORMAT_VERSION) -> bytes:
+    checked = _UNCHECKED.pack(version, kind, flags)
     return _CHECKSUM.pack(crc32(body, crc32(checked))) + checked + body
 
 
@@ -278,9 +281,10 @@ def _check_envelope(stored: bytes, kind: int) -> None:
     checksum, version, its_kind, _ = _ENVELOPE.unpack_from(stored)
     if crc32(stored, 0, _CHECKSUM.size) != checksum or its_kind != kind:
         raise _damaged(kind)
-    if version != FORMAT_VERSION:
+    newest = _PART_FORMAT if kind == _IDENTITY else FORMAT_VERSION
+    if not FORMAT_VERSION <= version <= newest:
         raise StorageError(
-            f"the stored {_NAMES[kind]} has format {version}, this program understands {FORMAT_VERSION}: "
+            f"the stored {_NAMES[kind]} has format {version}, this program understands {newest}: "
             "start the newer version that wrote it"
         )
 

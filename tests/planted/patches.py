@@ -78,7 +78,7 @@ class PlantedBug:
         given: dict[str, object] = {}
         for option, value in zip(words[::2], words[1::2], strict=True):
             name = option.removeprefix("--")
-            if name in ("hosts", "spares", "readers", "watchers", "shards"):
+            if name in ("hosts", "spares", "readers", "watchers", "shards", "parts"):
                 given[name] = int(value)
             elif feature_flags().get(flag := name.replace("-", "_")):
                 given[flag] = value == "yes"

@@ -118,6 +118,7 @@ KNOWN = {
         "proof-counts-before-it-is-applied",
         "new-learner-trusts-its-parent",
         "new-replica-serves-at-once",
+        "part-serves-an-unheld-shard",
         "proof-of-a-former-ask",
         "proof-without-a-round",
         "token-forgets-what-was-read",

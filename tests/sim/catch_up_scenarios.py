@@ -47,6 +47,14 @@ def learners_join_while_they_are_read(seed):
     raise cluster.world.failure("the learners never serve")
 
 
+def every_part_is_asked_for_a_key(seed):
+    """A router that does not know about parts may send a read to any of them."""
+    cluster = cluster_before_its_learners(seed, shards=3, parts=3)
+    cluster.restart(*cluster.learners())
+    cluster.settle()
+    assert sum([serves(cluster, node) for node in cluster.learners()]) == 2, "one part of each learner must answer"
+
+
 def a_learner_joins_below_an_outdated_parent(seed):
     cluster = cluster_before_its_learners(seed)
     parent, child = cluster.learners()
@@ -69,5 +77,10 @@ def a_learner_joins_below_an_outdated_parent(seed):
 
 
 SCENARIOS = {
-    each.__name__: each for each in (learners_join_while_they_are_read, a_learner_joins_below_an_outdated_parent)
+    each.__name__: each
+    for each in (
+        learners_join_while_they_are_read,
+        a_learner_joins_below_an_outdated_parent,
+        every_part_is_asked_for_a_key,
+    )
 }

@@ -40,9 +40,12 @@ def test_the_error_for_a_damaged_record_advises_the_operator(name: str) -> None:
 @pytest.mark.parametrize("name", STORED)
 def test_the_error_for_a_newer_format_names_both_formats(name: str) -> None:
     newer = encoded(name)
-    newer[4] = 2
+    known = 2 if name == "identity" else 1
+    newer[4] = known + 1
     newer[:4] = struct.pack("<I", zlib.crc32(newer[4:]))
-    with pytest.raises(StorageError, match="has format 2, this program understands 1: start the newer version"):
+    with pytest.raises(
+        StorageError, match=f"has format {known + 1}, this program understands {known}: start the newer"
+    ):
         FORMATS[name].decode(bytes(newer))
 
 

@@ -609,7 +609,7 @@ class RouterCore:
         if self._lanes is not None and shard_map.cluster_id != self._lanes.shard_map.cluster_id:
             self._drop(link, now_us, f"it belongs to {ANOTHER_CLUSTER}")
             return
-        self._replicas.ranking.report(link, reply.learners)
+        self._replicas.ranking.report(link, reply.learners, reply.parts)
         if reply.value_bytes_max > self.limits.value_bytes_max:
             self.limits = self.limits.with_values_of(reply.value_bytes_max)
         joined = self._links.merge(self.shard_map or shard_map, link, shard_map)
@@ -619,6 +619,7 @@ class RouterCore:
                 replica.follow_splits(joined)
         elif self._exchange.unrouted:
             self._maps.did_not_help(link)
+        self._replicas.follow_map(joined)
         self._exchange.frontier.follow_map(self.shard_map, joined, shard_map.is_reshaping, now_us)
         if self._lanes is None:
             self._links.adopt(shard_map)

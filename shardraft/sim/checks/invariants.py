@@ -15,7 +15,7 @@ cannot detect:
   (``pre_votes``).
 - *Flushed state*: the state on disk is exactly the committed state at its ``last_applied`` (``flushed``).
 - *Linearizable reads*: a read reflects every entry that any replica knew to be committed when the read arrived.
-- *Learners*: a learner holds only committed entries, in order and without gaps.
+- *Learners*: a learner holds only committed entries, in order and without gaps. A part serves only its own shards.
 
 Committed entries are applied to the oracle, with which the clients' histories are compared.
 """
@@ -590,7 +590,7 @@ def is_caught_up(process: Process, shard_map: ShardMap, invariants: Invariants) 
         replica = host.replicas.get(shard.shard)
         if shard.shard in process.stopped:
             continue
-        if not _belongs(process, shard.shard, invariants):
+        if not _belongs(process, shard_map, shard.shard, invariants):
             if isinstance(replica, Voter) and replica.raft.is_electable():
                 return False
         elif (
@@ -602,8 +602,19 @@ def is_caught_up(process: Process, shard_map: ShardMap, invariants: Invariants) 
     return True
 
 
-def _belongs(process: Process, shard: ShardId, invariants: Invariants) -> bool:
-    return process.is_learner or invariants.members.committed(shard).replica_on(process.node) != 0
+def check_part(process: Process) -> None:
+    """Check that a part of a learner serves only its own shards. It would report the keys of any other as absent."""
+    assert process.host is not None
+    shard_map = process.host.addresses.shard_map
+    for shard, replica in process.host.replicas.items():
+        if shard_map is None or shard_map.shard_by_id(shard) is None:
+            continue  # A recovery has undone the shard's split, so the map no longer tells its part.
+        if replica.serving and not process.follows(shard_map, shard):
+            raise SimulationFailure(f"learner {process.node} serves shard {shard}, which belongs to another part")
+
+
+def _belongs(process: Process, shard_map: ShardMap, shard: ShardId, invariants: Invariants) -> bool:
+    return process.follows(shard_map, shard) or invariants.members.committed(shard).replica_on(process.node) != 0
 
 
 def is_settled(leader: Process | None, shard: ShardId) -> bool:

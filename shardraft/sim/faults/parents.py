@@ -10,6 +10,7 @@ from typing import Final
 
 from shardraft.host.events import Tick
 from shardraft.learner.ready import Following
+from shardraft.shards.parts import learner_id
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.faults.disks import Schedule
 from shardraft.sim.network import REGION_ROUND_TRIPS_US, both_ways
@@ -121,7 +122,8 @@ class ParentFaults:
         parent = world.processes[self._schedule.random.choice(parents)]
         lasts_us = _LASTS_US if parent.is_learner else _LASTS_US + _ELECTION_US
         lasts_us += _HEALING_ROUND_TRIPS * self._round_trip_us
-        if parent.is_learner and any(each.parents == (parent.endpoint,) for each in world.learners()):
+        endpoint = self._given_endpoint(parent)
+        if parent.is_learner and any(each.parents == (endpoint,) for each in world.learners()):
             # A learner with no other configured parent waits this long before it falls back to its ancestors.
             lasts_us += world.config.limits.parent_lacks_ms_max * 1000 * (len(world.options.learners) - 1)
         world.record(f"the children of {parent.node} lose it")
@@ -188,17 +190,22 @@ class ParentFaults:
         for shard, former in before.items():
             processes = self._world.processes
             parent = processes[former]
+            endpoint = self._given_endpoint(parent)
             # Switching parents is an error only if the former parent was a permanent choice. Even without a fault, a
             # learner may leave a fallback parent, or a leader with too many children, and return to an earlier parent.
-            is_lasting = parent.endpoint in learner.parents and (parent.is_learner or self._has_small_first_tier())
-            position = learner.parents.index(parent.endpoint) if is_lasting else 0
+            is_lasting = endpoint in learner.parents and (parent.is_learner or self._has_small_first_tier())
+            position = learner.parents.index(endpoint) if is_lasting else 0
             earlier = learner.parents[:position]
-            has_returned = any(each.node == after[shard] and each.endpoint in earlier for each in processes.values())
+            has_returned = after[shard] in processes and self._given_endpoint(processes[after[shard]]) in earlier
             if former == lost or not is_lasting or has_returned:
                 continue
             if after[shard] != former:
                 raise SimulationFailure(f"learner {learner.node} left {former} without need, for {after[shard]}")
             self._world.invariants.counts.kept_parents += 1
+
+    def _given_endpoint(self, parent: Process) -> str:
+        """Return the endpoint under which children are given ``parent``. For a part, it is that of the first part."""
+        return self._world.processes[learner_id(parent.node, parent.parts)].endpoint
 
     def _has_small_first_tier(self) -> bool:
         return self._world.options.learners[0] <= self._world.config.limits.leader_children_max

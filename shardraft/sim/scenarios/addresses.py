@@ -15,6 +15,7 @@ from typing import Final
 import attrs
 
 from shardraft.requests import Consistency, MapRequest
+from shardraft.shards.parts import part_endpoints, part_ids
 from shardraft.shards.shard_map import HostAddress
 from shardraft.sim.process import Process
 from shardraft.sim.scenarios.moved_peers import MovedPeers
@@ -56,6 +57,7 @@ class AddressChanges:
         self._require_reads("after healing")
         peers, present = MovedPeers(self._world), self._present()
         chosen = self._random.sample(present, self._random.randint(1, len(present)))
+        chosen = [process for process in chosen if not process.parts]  # Parts need consecutive ports.
         self._move({process: chosen[number - 1].endpoint for number, process in enumerate(chosen)}, peers)
         self._require_reads("after processes swapped their addresses")
         self._world.count("cluster moved")
@@ -83,6 +85,9 @@ class AddressChanges:
         voters = [process for process in self._present() if not process.is_learner]
         self._random.shuffle(voters)
         late = voters[-1]
+        for first in [each for each in endpoints if each.node in part_ids(each.node, each.parts)[:1]]:
+            parts = [world.processes[node] for node in part_ids(first.node, first.parts)]
+            endpoints.update(zip(parts, part_endpoints(first.node, first.parts, endpoints[first]), strict=True))
         moved = {process.endpoint: endpoint for process, endpoint in endpoints.items()}
         world.vacated.update(moved.keys() - set(moved.values()))
         restarted = [each for each in self._present() if each in endpoints or each.is_learner or each is late]

@@ -366,8 +366,11 @@ class Disaster:
         leader = self._world.leader_of(shard)
         if leader is None or leader.host is None:
             return []
-        membership = leader.host.voters[shard].raft.membership
-        hosts = [each.host for each in self._survivors if each.is_learner or membership.replica_on(each.node)]
+        membership, shard_map = leader.host.voters[shard].raft.membership, leader.host.addresses.shard_map
+        assert shard_map is not None
+        hosts = [
+            each.host for each in self._survivors if each.follows(shard_map, shard) or membership.replica_on(each.node)
+        ]
         found = [host.replicas[shard] for host in hosts if host is not None and shard in host.replicas]
         return found if len(found) == len(hosts) else []
 

@@ -6,6 +6,7 @@ from random import Random
 from typing import Final
 
 from shardraft.requests import Consistency
+from shardraft.shards.parts import learner_id
 from shardraft.sim.client import SimClient
 from shardraft.sim.process import Process
 from shardraft.sim.workloads.keys import COLD_KEYS, HOT_KEYS
@@ -21,6 +22,8 @@ def place_learners(world: World) -> None:
     if regions := world.options.regions:
         for number, learner in enumerate(world.learners()):
             world.network.regions[learner.node] = 1 + number % regions
+            # The parts of a learner share a machine.
+            world.network.regions[learner.node] = world.network.regions[learner_id(learner.node, learner.parts)]
 
 
 class ReadTree:

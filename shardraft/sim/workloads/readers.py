@@ -141,8 +141,10 @@ class ReplicaReaders:
         timeout_us = 5_000_000 if world.options.regions else 1_000_000
         for learner in world.learners():
             client.core.prefer(learner.endpoint)
+            keys = [*HOT_KEYS, *[b"absent %d" % number for number in range(100 * learner.parts)]]
+            key = next(key for key in keys if learner.follows(world.shard_map, world.shard_map.locate(key)[0].shard))
             for _ in range(_ATTEMPTS_AFTER_HEALING):
-                call = client.core.read(HOT_KEYS[0], Demand(0), client.clock.now_us() + timeout_us)
+                call = client.core.read(key, Demand(0), client.clock.now_us() + timeout_us)
                 client.pump()
                 world.run(1.5 if world.options.regions else 0.2)
                 if call.served_by == learner.endpoint:

@@ -1,9 +1,10 @@
-"""The learners that hosts have reported. Each host or learner reports only those below it in the read tree."""
+"""The learners that hosts have reported. Each process reports those below it, and a part also the other parts."""
 
 from __future__ import annotations
 
 from shardraft.requests import LearnerAddress
-from shardraft.types import HostId, is_url
+from shardraft.shards.parts import part_endpoints, part_ids
+from shardraft.types import NO_HOST, HostId, is_url
 from shardraft_router.core.routing.links import Link, Links
 
 
@@ -25,10 +26,28 @@ class LearnerReports:
             link = self._links.at(address.endpoint)
             if not link.up:
                 link.host = address.host
-            if link.host == address.host:
+            if link.host == address.host and (address.parent != NO_HOST or not link.tier):
                 link.tier = address.tier
         endpoints = {address.host: address.endpoint for address in learners}
         return former is not None and any(endpoints.get(address.host) != address.endpoint for address in former[1])
+
+    def add_parts(self, reporter: Link, parts: int) -> None:
+        """Record how many parts the learner of ``reporter`` has, on the links to all of them. Call ``add`` first."""
+        hosts = part_ids(reporter.host, parts)
+        self._links.changed |= parts != len(reporter.part_endpoints)
+        reporter.parts, reporter.part_endpoints = parts, part_endpoints(reporter.host, parts, reporter.endpoint)
+        if not parts:
+            return
+        advertised = [(each.host, each.endpoint) for each in self._reports[reporter.host][1] if each.host in hosts]
+        for host, endpoint in [*advertised, *zip(hosts, reporter.part_endpoints, strict=False)]:
+            link = self._links.at(endpoint)
+            if link.host in (NO_HOST, host):
+                link.host, link.tier, link.parts = host, link.tier or reporter.tier, parts
+
+    def _seeds(self) -> list[Link]:
+        """Return the seeds and the other parts of their learners, which may advertise no address that works here."""
+        links = self._links
+        return [*[links.at(endpoint) for seed in links.seeds for endpoint in seed.part_endpoints], *links.seeds]
 
     def forget_departed(self, in_use: list[Link]) -> None:
         """Delete the links and reports of learners that nobody reports any more.
@@ -38,7 +57,9 @@ class LearnerReports:
         links = self._links
         # Keep the links of all current reports: an unchanged report does not set their hosts and tiers again.
         current = [learners for host, (link, learners) in self._reports.items() if host in links.voters or link.up]
-        links.forget_learners({*in_use, *[links.at(each.endpoint) for learners in current for each in learners]})
+        links.forget_learners(
+            {*in_use, *self._seeds(), *[links.at(each.endpoint) for learners in current for each in learners]}
+        )
         for host, (reporter, _) in list(self._reports.items()):
             if host not in links.voters and (reporter.host != host or not reporter.up):
                 del self._reports[host]
@@ -52,6 +73,8 @@ class LearnerReports:
             # Nothing would update the report of a disconnected learner or a removed host.
             if host in voters or reporter.up or not has_voter_reported:
                 for address in learners:
+                    if address.parent == NO_HOST and address.host in by_host:
+                        continue  # A part only infers the position of the other parts, and their ancestors know it.
                     by_host.pop(address.host, None)
                     by_host[address.host] = address
         by_endpoint = {address.endpoint: address for address in by_host.values()}
@@ -60,7 +83,7 @@ class LearnerReports:
     def links(self) -> list[Link]:
         """Return one link to each learner, including the seeds that no host reports."""
         by_host = {address.host: self._links.at(address.endpoint) for address in self.known()}
-        for seed in self._links.seeds:
+        for seed in self._seeds():
             if seed.tier:
                 advertised = by_host.get(seed.host)
                 # The next connection to a URL may reach another member, so a URL yields to an address that works.

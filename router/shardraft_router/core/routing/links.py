@@ -65,6 +65,10 @@ class Link:
         """The id of the host at the endpoint; 0 until a hello or the shard map provides it."""
         self.tier = 0
         """The host's tier in the read tree, 0 for a voter. It is not meaningful while ``host`` is 0."""
+        self.parts = 0
+        """The number of parts of the host's learner; 0 unless the host is known to be a part."""
+        self.part_endpoints: list[str] = []
+        """The endpoints of those parts by index, derived from ``endpoint``. Empty until the host has sent its map."""
         self.feature_level: int | None = None
         """The feature level in use that the host last reported with its shard map; None before its first report."""
         self.state = LinkState.IDLE
@@ -278,6 +282,7 @@ class Links:
             if self.by_host.get(link.host) is link:  # A load balancer's address has led to another host this time.
                 self.by_host[link.host] = self._advertised.get(link.host, link)
             link.distance, link.latency = RecentMinimum(QUEUEING_US_MAX), RecentMinimum(0)
+            link.parts, link.part_endpoints = 0, []
         link.host, link.tier = host, tier
         link.state, link.reason, link.last_received_us = LinkState.UP, "", now_us
         link.confirming_id = 0

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from shardraft.requests import LearnerAddress
+from shardraft.shards.parts import learner_id
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.routing.learners import LearnerReports
 from shardraft_router.core.routing.links import Link, Links
@@ -87,8 +88,10 @@ class Ranking:
         """Return the links to stay connected to, apart from those that reads have used recently."""
         return [*self._nearest_learners, *self.probes.running, *self._surveyed]
 
-    def report(self, reporter: Link, learners: tuple[LearnerAddress, ...]) -> None:
-        if self.reports.add(reporter, learners):
+    def report(self, reporter: Link, learners: tuple[LearnerAddress, ...], parts: int) -> None:
+        has_departures = self.reports.add(reporter, learners)
+        self.reports.add_parts(reporter, parts)
+        if has_departures:
             self.reports.forget_departed([*self._order, *self.wanted()])
             if self.is_surveyed:
                 self._wants_all_reports = True  # The learner that has left may be below another voter now.
@@ -165,6 +168,8 @@ class Ranking:
         for link in replicas:
             if link not in ordered:
                 order.insert(self._exchange.random.randrange(len(order) + 1), link)
+        if any(link.parts for link in order):
+            _group_parts(order)
         groups: list[list[Link]] = []
         left = [link for link in order if not link.reason]
         while left:
@@ -173,7 +178,7 @@ class Ranking:
             left = [link for link in left if link.least_distance_us > limit_us]
             groups += [[link for link in near if link.tier], [link for link in near if not link.tier]]
         self.groups = [group for group in groups if group]
-        nearest = groups[0][: self.width] if groups else []
+        nearest = _first_learners(groups[0], self.width) if groups else []
         if nearest != self._nearest_learners:
             self._nearest_learners = nearest
             self._links.changed = True
@@ -219,15 +224,19 @@ class Ranking:
                 self.probes.start(link, now_us)
         wants_all = self._wants_all_learners or (not self._has_near_learner() and self._has_survey_widened(now_us))
         limit_us, places = near_limit_us(self._nearest_us()), self.width
+        placed: set[int] = set()  # The divided learners that have a place, which all their parts share.
         for link in self._order:
             is_unmeasured = link.distance.us == UNMEASURED_US and not link.futile_probes
             if link.reason or not (is_unmeasured or link.least_distance_us <= limit_us):
                 continue
-            is_wanted = places > 0 or wants_all or not link.tier
+            has_place = link.parts > 0 and learner_id(link.host, link.parts) in placed
+            is_wanted = has_place or places > 0 or wants_all or not link.tier
             if is_unmeasured and is_wanted and self._first_probes and link not in self.probes.running:
                 self._first_probes -= 1
                 self.probes.start(link, now_us)
-            if link.tier:
+            if link.parts and places > 0:
+                placed.add(learner_id(link.host, link.parts))
+            if link.tier and not has_place:
                 places -= 1
 
     def _probe_again(self, now_us: int) -> None:
@@ -269,11 +278,27 @@ class Ranking:
     def _rotate(self) -> None:
         """Move a learner to the end of the order, so that the router visits all equally near learners over time."""
         self._unrotated_reads += self.reads
-        movable = self._nearest_learners[1:] if self.has_watches else self._nearest_learners  # Watches use the first.
+        watched = _first_learners(self._nearest_learners, 1) if self.has_watches else []  # Watches use the first.
+        movable = [link for link in self._nearest_learners if link not in watched]
         if movable and self._unrotated_reads >= ROTATION_READS_MIN:
             self._unrotated_reads = 0
-            self._order.remove(movable[0])
-            self._order.append(movable[0])
+            for link in _first_learners(movable, 1):
+                self._order.remove(link)
+                self._order.append(link)
+
+
+def _group_parts(order: list[Link]) -> None:
+    """Move the parts of each learner next to its first part, so that all shards choose the same learners."""
+    positions = {link.host: position for position, link in enumerate(order)}
+    order.sort(key=lambda link: positions.get(learner_id(link.host, link.parts), positions[link.host]))
+
+
+def _first_learners(links: list[Link], count: int) -> list[Link]:
+    """Return the links to the first ``count`` learners, where all parts of a learner count as one."""
+    if not any(link.parts for link in links):
+        return links[:count]
+    first = list(dict.fromkeys([learner_id(link.host, link.parts) for link in links]))[:count]
+    return [link for link in links if learner_id(link.host, link.parts) in first]
 
 
 def _nearest_of(links: list[Link]) -> int:

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from shardraft.shards.parts import founding_shard, holds_founding, learner_id, part_index
+from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, NO_HOST, HostId, ShardId
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.limits import RouterLimits
@@ -66,6 +68,9 @@ class Replicas:
         self._has_answered = False
         self._survey_due_us = NEVER_US
         self._behind: dict[ShardId, dict[str, int]] = {}
+        self._shard_map: ShardMap | None = None
+        self._founding: dict[ShardId, ShardId] = {}
+        """A cache of the founding shard of each shard of ``_shard_map``."""
         self.ranking = Ranking(links, maps, exchange)
         self.needed = False
         """Whether the router has made a read that does not need the leader. Until then it connects to no learner."""
@@ -94,7 +99,39 @@ class Replicas:
             self._links.reactivate(endpoint)
 
     def wanted(self) -> list[Link]:
-        return self.ranking.wanted() + ([] if self.preferred is None else [self.preferred])
+        preferred = self.preferred
+        if preferred is None:
+            return self.ranking.wanted()
+        return [*self.ranking.wanted(), preferred, *[self._links.at(each) for each in preferred.part_endpoints]]
+
+    def _is_preferred(self, link: Link) -> bool:
+        """Returns whether ``link`` is the preferred replica. A preference for a part applies to its whole learner."""
+        preferred = self.preferred
+        return preferred is not None and (link is preferred or link.endpoint in preferred.part_endpoints)
+
+    def follow_map(self, shard_map: ShardMap) -> None:
+        if shard_map is not self._shard_map:
+            self._shard_map, self._founding = shard_map, {}
+
+    def _founding_of(self, shard: ShardId) -> ShardId:
+        if shard not in self._founding:
+            self._founding[shard] = founding_shard(self._shard_map, shard)
+        return self._founding[shard]
+
+    def _learner_holds(self, link: Link, shard: ShardId) -> bool:
+        return not link.parts or holds_founding(link.host, link.parts, self._founding_of(shard))
+
+    def _may_hold(self, link: Link, search: Search) -> bool:
+        if link.tier:
+            return self._learner_holds(link, search.shard)
+        return not search.holders or link.host in search.holders
+
+    def _preferred_holder(self, shard: ShardId) -> Link | None:
+        """Return the preferred replica or, if that is a part, the part of its learner that holds ``shard``."""
+        link = self.preferred
+        if link is None or not link.part_endpoints:
+            return link
+        return self._links.at(link.part_endpoints[part_index(self._founding_of(shard), len(link.part_endpoints))])
 
     def update(self, now_us: int) -> None:
         if now_us >= self._survey_due_us:
@@ -161,20 +198,20 @@ class Replicas:
         return None
 
     def _schedule_survey(self, chosen: Link | None, now_us: int) -> None:
-        if chosen is None or (chosen is not self.preferred and self._has_answered):
+        if chosen is None or (not self._is_preferred(chosen) and self._has_answered):
             self.ranking.begin_survey(now_us)
         elif self._survey_due_us == NEVER_US:
             delay_us = SEED_SURVEY_DELAY_US
-            if chosen is self.preferred:
+            if self._is_preferred(chosen):
                 delay_us = self._exchange.random.randrange(*PREFERRED_SURVEY_DELAY_US)
             self._survey_due_us = now_us + delay_us
             self._exchange.wake_at(self._survey_due_us)
 
     def _preferred_for(self, search: Search, now_us: int) -> Link | None:
-        link = self.preferred
+        link = self._preferred_holder(search.shard)
         if link is None or link.state is LinkState.DOWN or link.endpoint in search.tried:
             return None
-        return None if link.up and (_is_avoided(link, search, now_us) or not _may_hold(link, search)) else link
+        return None if link.up and (_is_avoided(link, search, now_us) or not self._may_hold(link, search)) else link
 
     def _seed_for(self, search: Search, now_us: int) -> Link | None:
         seeds = [seed for seed in self._links.seeds if seed.up and seed.tier and seed.map_reply is not None]
@@ -207,11 +244,13 @@ class Replicas:
         """Return the replicas of ``group`` that share the reads of ``search``."""
         tried = search.tried
         if tried:
-            tiers = [link.tier for link in group if link.tier and link.endpoint in tried]
+            tiers = [
+                link.tier for link in group if link.tier and link.endpoint in tried and self._may_hold(link, search)
+            ]
             group = [link for link in group if link.endpoint not in tried and tiers.count(link.tier) < TRIES_PER_TIER]
         found: list[Link] = []
         for link in group:
-            if _may_hold(link, search) and not (avoids and _is_avoided(link, search, now_us)):
+            if self._may_hold(link, search) and not (avoids and _is_avoided(link, search, now_us)):
                 found.append(link)
                 if link.tier and len(found) >= self.ranking.width:
                     break
@@ -239,13 +278,15 @@ class Replicas:
         if not search.may_fall_back:
             return None
         voters = self._links.voter_links()
-        holders = [link for link in voters if _may_hold(link, search)]
+        holders = [link for link in voters if self._may_hold(link, search)]
         has_holder = any(link.up for link in holders)
         for link in holders if has_holder else voters:
             self._links.use(link, now_us)
         others = [] if has_holder else [*voters, *self._links.seeds]
-        if self.preferred is not None and self.preferred.tier:
-            others.append(self.preferred)
+        preferred = self._preferred_holder(search.shard)
+        if preferred is not None and preferred.tier:
+            others.append(preferred)
+        others = [link for link in others if self._learner_holds(link, search.shard)]
         return next((link for link in others if link.up and link.endpoint not in search.tried), None)
 
     def is_fallback(self, link: Link, shard: ShardId) -> bool:
@@ -256,7 +297,7 @@ class Replicas:
             for other in group:
                 if other is link:
                     return False
-                if other.tier and other.up and shard not in other.lacking:
+                if other.tier and other.up and shard not in other.lacking and self._learner_holds(other, shard):
                     return True
         return False
 
@@ -266,11 +307,13 @@ class Replicas:
         A distant alternative lengthens the delay, because ``link`` may still answer first. That also covers the wait
         for a proof from a distant leader.
         """
-        least_us = self._exchange.limits.hedge_ms_min * 1000 * (PREFERRED_HEDGE_FACTOR if link is self.preferred else 1)
+        least_us = (
+            self._exchange.limits.hedge_ms_min * 1000 * (PREFERRED_HEDGE_FACTOR if self._is_preferred(link) else 1)
+        )
         delay_us = max(least_us, HEDGE_ROUND_TRIPS * _known_us(link.latency.us))
         for group in self.ranking.groups:
             for other in group:
-                if other.host != link.host and not other.is_stalled:
+                if learner_id(other.host, other.parts) != learner_id(link.host, link.parts) and not other.is_stalled:
                     return delay_us + 2 * _known_us(other.distance.us)
         return UNMEASURED_US
 
@@ -283,7 +326,7 @@ class Replicas:
         link.latency.add(sent_us, now_us)
         if link.lacking:
             link.lacking.pop(shard, None)
-        if link is not self.preferred:
+        if not self._is_preferred(link):
             self.ranking.count_reads(reads)
         self.hedge_budget.earn(1)
         if not self.is_fallback(link, shard):
@@ -297,10 +340,6 @@ class Replicas:
     def behind(self, shard: ShardId) -> dict[str, int]:
         """Return the ``Search.avoided`` that all bounded and causal reads of ``shard`` share."""
         return self._behind.setdefault(shard, {})
-
-
-def _may_hold(link: Link, search: Search) -> bool:
-    return link.tier > 0 or not search.holders or link.host in search.holders
 
 
 def _is_avoided(link: Link, search: Search, now_us: int) -> bool:

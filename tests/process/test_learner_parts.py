@@ -1,0 +1,55 @@
+"""A real learner with parts, with and without its supervisor."""
+
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
+
+import pytest
+
+from shardraft.cli import main
+from shardraft.types import Endpoint
+from shardraft_router import Stale, StatusReply
+from shardraft_router.blocking import open_router
+from tests.eventually import eventually
+from tests.ports import reserve_ports
+from tests.process.server_process import ServerProcess
+
+pytestmark = pytest.mark.slow
+
+ITEMS = {b"%d-key" % number: b"%d" % number for number in range(20)}
+
+
+def test_one_address_leads_to_all_data_after_a_restart_without_the_voters(tmp_path):
+    voter, first, second, _, http = (Endpoint("127.0.0.1", port) for port in reserve_ports(5))
+
+    def started(process):
+        stack.callback(process.destroy)
+        process.start()
+        return process
+
+    def learner(*options):
+        return started(ServerProcess("learner", 101, first, tmp_path / "learner", f"--parent={voter}", *options))
+
+    with ExitStack() as stack:
+        host = started(ServerProcess("host", 1, voter, tmp_path / "host", f"--peer=1={voter}", "--shards=2"))
+        assert learner("--part=3/3").exit_code() == 2
+        with open_router(str(voter), timeout_seconds=30) as router:
+            router.put_many(ITEMS)
+            supervisor = learner("--processes=2")
+            supervisor.wait_for_event("all-processes-ready")
+            eventually(lambda: [each.lag_entries for each in router.admin.view().learners] == [0, 0])
+            eventually(lambda: router.admin.health().verdict == "healthy")
+        assert (supervisor.stop(), host.stop()) == (0, 0)
+        learner("--part=1/2")
+        learner("--part=2/2", f"--http={http}")
+        with open_router(str(second), timeout_seconds=30) as router:
+            readings = {key: router.read(key, policy=Stale()) for key in ITEMS}
+            assert {key: each.value for key, each in readings.items()} == ITEMS
+            assert {each.served_by for each in readings.values()} == {str(first), str(second)}
+            assert len(list(router.scan(prefix=b"", policy=Stale()))) == len(ITEMS)
+            statuses = [each for each in router.status() if isinstance(each, StatusReply)]
+            assert {each.host: [held.shard for held in each.shards] for each in statuses} == {101: [1], 1101: [2]}
+        with closing(HTTPConnection(http.host, http.port, timeout=30)) as gateway:
+            for key, value in ITEMS.items():
+                gateway.request("GET", f"/v1/kv/{key.decode()}?policy=stale")
+                assert gateway.getresponse().read() == value
+        assert main.run(["backup", "--stale", str(tmp_path / "backup"), f"--endpoint={second}"]) == 0
