@@ -6,8 +6,9 @@ from contextlib import ExitStack
 import pytest
 
 from shardraft.gateway import Gateway, GatewayLimits
+from tests.eventually import eventually
 from tests.gateway.access import bearer
-from tests.gateway.calling import served
+from tests.gateway.calling import head, read_response, served
 from tests.gateway.test_streams import next_event
 from tests.ports import reserve_port
 
@@ -42,3 +43,18 @@ def test_a_temporary_error_is_an_event(cluster, call, tmp_path, cause):
 def test_a_permanent_error_keeps_its_status(call):
     call("GET", "/v1/watch/a", Accept=EVENTS, Last_Event_ID="invalid").problem(400)
     call("GET", "/v1/watch/a", Accept=EVENTS, Sec_Fetch_Site="cross-site").problem(403)
+
+
+@pytest.mark.parametrize("caller", ["surplus", "new"])
+def test_the_connection_limit_refuses_no_caller_while_another_connection_is_idle(cluster, caller):
+    gateway, probe = Gateway(cluster.endpoints, limits=GatewayLimits(connections_max=1)), head("GET", "/healthz")
+    with served(gateway) as call, call.connect(head("PUT", "/v1/kv/busy", "Content-Length: 1")) as busy:
+        eventually(lambda: gateway.usage.requests == 1)
+        with call.connect() as replaced, call.connect() as surplus:
+            assert replaced.recv(1) == b""  # So the gateway has accepted the surplus connection.
+            busy.sendall(b"v")
+            assert read_response(busy).status == 200
+            if caller == "surplus":
+                surplus.sendall(probe)
+            assert (read_response(surplus) if caller == "surplus" else call.raw(probe)).status == 200
+            assert busy.recv(1) == b""
