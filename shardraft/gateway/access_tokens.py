@@ -92,7 +92,7 @@ def parse_grant(text: str) -> Principal:
         raise InvalidArgument("a grant must be read, write or admin, with an optional prefix, as in write:shop/")
     if colon and not prefix:  # An unset shell variable must not grant all keys.
         raise InvalidArgument(f"the grant {text} has an empty prefix; leave out the colon to allow all keys")
-    if prefix and (LOCKS + b"{").startswith(prefix):
+    if prefix == b"{" or (prefix and (LOCKS + b"{").startswith(prefix)):  # A lock's name is stored in braces.
         raise InvalidArgument(f"the grant {text} would include the locks of all clients; use another prefix")
     return Principal("", role, prefix=prefix)
 

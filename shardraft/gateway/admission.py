@@ -15,7 +15,7 @@ from shardraft.gateway.https import CertificateWarningLog, RefusalLog
 from shardraft.gateway.parameters import shown
 from shardraft.gateway.routes import PUBLIC_PATHS, Access, HttpRoute, Touches
 from shardraft.requests.kinds import Right
-from shardraft.shards.keyspace import prefix_range
+from shardraft.shards.keyspace import LOCKS, KeyRange, prefix_range
 from shardraft.tls.credentials import Credentials
 from shardraft.tls.https_certificate import HttpsCertificate
 from shardraft.tls.roles import only
@@ -172,10 +172,17 @@ def _authorize(request: HttpRequest, route: HttpRoute) -> None:
     """
     if request.caller is None:
         return
-    keys = [only(request.arguments["lock"])] if "lock" in request.arguments else []
-    if route.touches not in (Touches.NOTHING, Touches.BODY):
+    keys = _keys_for_lock(request.arguments["lock"]) if "lock" in request.arguments else []
+    if route.touches is Touches.LOCK:
+        keys += _keys_for_lock(request.key)
+    elif route.touches not in (Touches.NOTHING, Touches.BODY):
         keys.append(prefix_range(request.key) if route.touches is Touches.PREFIX else only(request.key))
     request.caller.check(_RIGHTS[route.access], keys)
+
+
+def _keys_for_lock(name: bytes) -> list[KeyRange]:
+    # The name alone is not enough: the prefix a/ covers the key .locks/a/b, but not the keys of a lock with that name.
+    return [only(name), only(LOCKS + name)]
 
 
 def _authorize_body(request: HttpRequest, written: Sequence[bytes], checked: Sequence[bytes]) -> None:

@@ -122,6 +122,13 @@ def test_each_key_of_a_batch_and_its_guard_needs_a_grant(guarded, call, file):
     assert (item["revision"], "ttl_seconds" in item) == (revision, True)
 
 
+@pytest.mark.parametrize("name", [".locks/mine/a", ".locks/%7Bmine/a%7D"])
+def test_a_lock_that_is_named_like_the_key_of_a_granted_lock_is_refused(guarded, file, name):
+    own = bearer(add_token(file, "own", "write:mine/"))
+    guarded("POST", f"/v1/locks/{name}?ttl=1", **own).problem(403)
+    guarded("PUT", f"/v1/kv/mine/a?lock={name}&fencing=1", b"", **own).problem(403)
+
+
 def test_no_parameter_reaches_beyond_the_grants(guarded, call, file):
     own = bearer(add_token(file, "own", "read:wide/b/"))
     for key in ("a/1", "a/2", "b/1", "c/1"):

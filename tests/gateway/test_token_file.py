@@ -78,6 +78,7 @@ def test_create_list_and_revoke(tmp_path, capfd):
         ("create shop --grant=read", "already has"),
         ("create new --grant=write:", "empty prefix"),
         ("create new --grant=shop/", "a grant must"),
+        ("create new --grant=write:{", "locks of all clients"),
         ("create new --grant=read:.lo", "locks of all clients"),
         ("create new" + " --grant=read" * (GRANTS_MAX + 1), "grants, not"),
         (f"create {'n' * (NAME_CHARS_MAX + 1)} --grant=read", "the name"),
