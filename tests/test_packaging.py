@@ -85,6 +85,7 @@ def test_the_clients_wheel_holds_what_a_router_needs_and_no_server(tmp_path: Pat
     required = re.findall(r"Requires-Dist: (\w+)[<>][^;\n]+\n", metadata)
     assert required == ["anyio", "attrs", "cryptography", "pycapnp", "websockets"]
     assert re.search(r"Requires-Dist: trio.*>=.*extra == .trio.", metadata)
+    assert "uvloop" not in metadata
     assert not any(
         (tmp_path / "shardraft" / package).exists() for package in ("cli", "host", "raft", "storage", "testing")
     )
