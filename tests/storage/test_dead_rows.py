@@ -139,6 +139,29 @@ def test_a_small_flush_keeps_only_the_deletions_that_hide_an_older_value(disk_wo
     host.check()
 
 
+@pytest.mark.parametrize("is_put_flushed", [False, True])
+@pytest.mark.parametrize("merge_steps", range(4))
+def test_a_key_that_is_deleted_again_after_an_interrupted_merge_stays_deleted(
+    disk_world, low_limits, merge_steps, is_put_flushed
+):
+    host = UsedHost(disk_world, shards=1)
+    host.churn([b"lock"])
+    host.apply([put(b"%d" % number) for number in range(60)])
+    host.flush()
+    host.store.state.merge_demand.is_requested = True
+    for _ in range(merge_steps):  # The steps merge the rows, merge the key index, and drop the run.
+        host.store.state.merge_for_reads()
+    host.crash()
+    host.apply([put(b"lock")])
+    if is_put_flushed:
+        host.flush()
+    host.apply([delete(b"lock")])
+    host.flush()
+    assert reads_of(host, b"lock")["range check"]() == 0
+    host.store.state.purge()
+    host.check()
+
+
 @pytest.mark.parametrize(("is_in_tree", "batches"), [(True, 1), (False, DEAD_BATCHES_MAX)])
 def test_a_step_of_a_merge_passes_more_deletions_if_they_change_nothing(disk_world, low_limits, is_in_tree, batches):
     host = UsedHost(disk_world, Partitioning.RANGE, shards=1)

@@ -69,6 +69,10 @@ class Merger:
         self._checked.discard(run)
         self._filled_at[run] = time.monotonic()
 
+    def may_be_partly_merged(self, run: int) -> bool:
+        """Returns whether ``run`` is in the current merge, or may have been in one that a restart interrupted."""
+        return run in self.runs or run not in self._filled_at
+
     def check_runs(self) -> Iterator[None]:
         """Verify the current runs, and yield after each. A run that is merged or replaced meanwhile is skipped."""
         for run in tuple(self._digests.runs):

@@ -292,13 +292,15 @@ class StateEnvironment(StateReader):
     def _add_run(self, images: Sequence[MachineImage], *, is_small: bool) -> None:
         """Write the changes as a new run, which becomes visible together with the machine states.
 
-        A small flush absorbs and replaces the newest run, if that run is also small and is not being merged.
+        A small flush absorbs and replaces the newest run, if that run is also small and no merge has begun with it.
+        A merge deletes a row of the main tree before its entry in the key index. In between, the run's deletion looks
+        needless, but without it the index would list the key again.
         """
         changes = self._changes_of(images)
         run = self._run_to_fill()
         others = self._runs
         may_join = is_small and self._bytes_of(others[:1]) <= TRANSACTION_BYTES_MAX
-        if may_join and others and others[0] not in self._merging:
+        if may_join and others and not self._merger.may_be_partly_merged(others[0]):
             self._merger.check_next_run(others[:1])
             changes = self._joined(others[0], changes)
             # Leave the replaced run's data in place until its database is refilled, because a concurrent reader may
