@@ -94,7 +94,8 @@ class SimulationOptions:
         if not self.upgrades:
             return FEATURE_LEVEL
         random = Random(f"initial level {self.seed}")
-        return FEATURE_LEVEL - 1 if random.random() < 0.5 else random.randint(0, FEATURE_LEVEL)
+        # Level 0 is frequent too, because only its hosts send no level notices.
+        return random.choice((FEATURE_LEVEL - 1, FEATURE_LEVEL - 1, 0, random.randint(1, FEATURE_LEVEL)))
 
     @property
     def replay(self) -> str:

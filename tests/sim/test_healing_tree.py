@@ -259,6 +259,7 @@ def test_the_tree_heals_while_the_fault_lasts(mode: str) -> None:
         "seconds": 60 if mode == "upgrades" else 30,
     }
     reports = [simulate(SimulationOptions(seed=seed, learners=(2, 3, 2), kinds=KINDS, **options)) for seed in range(4)]
+    assert all(report.faults for report in reports)
     if mode == "snapshots":
         reports = [report for report in reports if report.copies]
     for name in ("healed_learners", "kept_parents"):

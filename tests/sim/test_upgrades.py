@@ -46,7 +46,7 @@ def test_a_release_is_upgraded_under_transactions_locks_and_watches(level) -> No
 def test_seeds_start_at_every_level_but_mostly_at_the_previous_one() -> None:
     levels = Counter(SimulationOptions(seed=seed, upgrades=True).initial_level for seed in range(200))
     assert sorted(levels) == list(range(FEATURE_LEVEL + 1))
-    assert levels[FEATURE_LEVEL - 1] > 100
+    assert [level for level, _ in levels.most_common(2)] == [FEATURE_LEVEL - 1, 0]
 
 
 def test_no_upgrade_faults_are_injected_without_the_upgrades_option() -> None:
