@@ -26,8 +26,11 @@ It reads ahead in every slot of every run, so a shorter scan would read mostly p
 """
 TRACKED_SCANS_MAX: Final = 64
 """The most unfinished scans whose length is remembered. The one that has paused longest is forgotten first."""
-TRACKED_BYTES_MIN: Final = 16 << 10
-"""A first page that is full with fewer bytes is taken for a short list, so that such lists displace no long scan."""
+TRACKED_BYTES_MIN: Final = 64 << 10
+"""A first page that is full with fewer bytes is taken for a short list, unless its time slice has ended.
+
+So such lists displace no long scan, and paging through cached keys does not pay for switching readahead.
+"""
 
 
 class Readahead:
