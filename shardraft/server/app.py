@@ -33,14 +33,16 @@ from shardraft.server.boot import (
 from shardraft.server.certificates import check_certificates
 from shardraft.server.disk import as_storage_error
 from shardraft.server.gateway_process import GatewayProcess, check_gateway_options, gateway_arguments, wait_for_port
-from shardraft.server.joining import fetch_cluster_id, fetch_shard_map
+from shardraft.server.joining import fetch_cluster_id, fetch_learners, fetch_shard_map
 from shardraft.server.learner_parts import check_enough_shards
+from shardraft.server.machine import check_unclaimed
 from shardraft.server.open_files import fit_open_files
 from shardraft.server.options import ServerOptions
 from shardraft.server.running import Running
 from shardraft.server.startup_check import long_check
 from shardraft.server.systemd import notify
 from shardraft.server.telemetry import Telemetry, log_to_stderr
+from shardraft.shards.shard_map import ShardMap
 from shardraft.storage.directory import DataDirectory
 from shardraft.storage.inspection import DATA_NAME, REPLACE_HOST
 from shardraft.storage.limits_file import write_limits
@@ -201,7 +203,7 @@ class ServerProcess:
         options = self._options
         install_sigbus_handler(DataDirectory(options.data_dir).state, self._telemetry.last_line, EXIT_FAILED)
         if options.join:
-            return await open_joining_store(options, lambda: fetch_shard_map(options, self._telemetry), on_checked)
+            return await open_joining_store(options, self._fetch_map_to_join, on_checked)
         if not options.parents:
             return open_voter_store(options, on_checked)
         cluster_id = None
@@ -210,6 +212,14 @@ class ServerProcess:
             if options.parts:
                 check_enough_shards(options.parts, await fetch_shard_map(options, self._telemetry))
         return open_learner_store(options, cluster_id, on_checked)
+
+    async def _fetch_map_to_join(self) -> ShardMap:
+        options = self._options
+        shard_map = await fetch_shard_map(options, self._telemetry)
+        if options.process_index:
+            is_new = shard_map.host_by_id(options.host) is None
+            check_unclaimed(options, shard_map, await fetch_learners(options, shard_map) if is_new else {})
+        return shard_map
 
     def _disk_failed(self, error: BaseException) -> None:
         """Log a disk failure and stop the process, because the disk cannot be trusted after a failed write.

@@ -17,7 +17,6 @@ from shardraft.host.identity.record import IdentityRecord, record_at_start
 from shardraft.host.identity.rejoin import RejoinPlan, install
 from shardraft.host.ports import Recovered
 from shardraft.server.clock_record import announce_start
-from shardraft.server.machine import check_unclaimed
 from shardraft.server.options import ServerOptions
 from shardraft.server.peer_book import PeerBook
 from shardraft.shards.shard_map import HostAddress, ShardMap
@@ -130,7 +129,6 @@ async def open_joining_store(
     fetched = None
     if is_first_start(options.data_dir):
         fetched = await fetch_map()
-        check_unclaimed(options, fetched)
         _lost_its_disk(options, fetched)
         create_data_directory(options.data_dir, fetched.cluster_id, options.host)
     store = open_store(

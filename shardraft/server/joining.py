@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Final, TypeAlias, TypeVar
 
 import trio
@@ -39,6 +40,8 @@ Further requests fail with ``Overloaded``.
 """
 ANSWER_SECONDS_MAX: Final = 1.0
 """Timeout of an address check. Below ``RouterLimits.silence_ms_max``, after which the client would disconnect."""
+LEARNERS_SECONDS_MAX: Final = 3.0
+"""How long a new sibling waits for the hosts to list their learners. A dead host must not keep it from joining."""
 
 RETRY_MS: Final = 200
 
@@ -82,14 +85,40 @@ async def fetch_shard_map(options: ServerOptions, telemetry: Telemetry) -> Shard
     )
 
 
+async def fetch_learners(options: ServerOptions, shard_map: ShardMap) -> dict[HostId, str]:
+    """Return the addresses of the learners below all hosts that reply in time. No single host knows them all."""
+    learners: dict[HostId, str] = {}
+    config = options.config
+
+    async def ask(connection: Connection) -> None:
+        await shake_hands_as_client(connection, Hello(role=Role.CLIENT, cluster_id=shard_map.cluster_id))
+        reply = await _request_map_reply(connection)
+        learners.update({each.host: each.endpoint for each in reply.learners})
+
+    async def ask_host(endpoint: Endpoint) -> None:
+        with suppress(ProtocolError, OSError, trio.TooSlowError):
+            await request_once(endpoint, config.limits.frame_bytes_max, ask, config, options.dialing, options.via)
+
+    with trio.move_on_after(LEARNERS_SECONDS_MAX):
+        async with trio.open_nursery() as nursery:
+            for address in shard_map.hosts:
+                if is_endpoint(address.endpoint):
+                    nursery.start_soon(ask_host, Endpoint.of(address.endpoint))
+    return learners
+
+
 async def request_map(connection: Connection) -> ShardMap:
     """Request the shard map on a client connection. Raises ``ProtocolError`` if the reply is anything else."""
+    return (await _request_map_reply(connection)).shard_map
+
+
+async def _request_map_reply(connection: Connection) -> MapReply:
     connection.send(encode_request(MapRequest(1)))
     frames = await connection.receive_frames()
     reply = decode_reply(frames[0]) if frames else None
     if not isinstance(reply, MapReply):
         raise ProtocolError(ErrorCode.UNAVAILABLE, "it sent no shard map")
-    return reply.shard_map
+    return reply
 
 
 async def _ask_in_turn(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -126,36 +127,46 @@ def check_collisions(machine: ServerOptions, process: ServerOptions) -> None:
     if process.address in (*dict(machine.peers).values(), *machine.parents):
         raise InvalidArgument(f"{ports}, and {process.address} belongs to another member: choose ports further apart")
     if process.host in dict(machine.peers):
-        raise InvalidArgument(_id_in_use(process, "a founder in --peer"))
+        raise InvalidArgument(_id_in_use(process.host, "a founder in --peer"))
 
 
-def check_unclaimed(process: ServerOptions, shard_map: ShardMap) -> None:
-    """Raise ``InvalidArgument`` if another host of the cluster has the id or the address of a new sibling.
+def check_unclaimed(sibling: ServerOptions, shard_map: ShardMap, learners: Mapping[HostId, str]) -> None:
+    """Raise ``InvalidArgument`` if another member has the id or the address of a new sibling, up to ``sibling``.
 
-    That host may be stopped, so neither the port nor the cluster would refuse the sibling.
+    Nothing else would refuse the sibling: a host may be stopped, and the cluster would reject a learner instead.
+    The lower siblings count because their remedy is a lower count, which data of ``sibling`` would then forbid.
     """
-    if not process.process_index:
-        return
     addresses = {each.host: each.endpoint for each in shard_map.hosts}
-    own = str(process.address)
+    for host in process_ids(sibling.host % ID_STEP, sibling.process_index + 1)[1:]:
+        if has_identity(sibling_directory(sibling.data_dir.parent, host)):
+            continue
+        if host in learners:
+            raise InvalidArgument(_id_in_use(host, f"the learner at {learners[host]}"))
+        port = sibling.address.port - sibling.process_index + host // ID_STEP
+        _check_against_hosts(host, str(Endpoint(sibling.address.host, port)), addresses)
+
+
+def _check_against_hosts(sibling: HostId, own: str, addresses: Mapping[HostId, str]) -> None:
+    index, first = divmod(sibling, ID_STEP)
     # A machine that was emptied and has moved is still listed with its former addresses.
-    name, _, port = addresses.get(process.host % ID_STEP, "").rpartition(":")
-    former = f"{name}:{int(port) + process.process_index}" if port.isdecimal() else own
-    if addresses.get(process.host, own) not in (own, former):
-        raise InvalidArgument(_id_in_use(process, f"the host at {addresses[process.host]}"))
+    name, _, port = addresses.get(first, "").rpartition(":")
+    former = f"{name}:{int(port) + index}" if port.isdecimal() else own
+    if addresses.get(sibling, own) not in (own, former):
+        raise InvalidArgument(_id_in_use(sibling, f"the host at {addresses[sibling]}"))
     for host, address in addresses.items():
         # Exempt the siblings of a lost machine, whose successor may have the same addresses under a new id.
-        if address == own and host // ID_STEP != process.process_index:
+        if address == own and host // ID_STEP != index:
             raise InvalidArgument(
-                f"host {process.host} would use {own}, the address of host {host}: drain and remove host {host} "
-                f"first, or use --processes {process.process_index}"
+                f"host {sibling} would use {own}, the address of host {host}: drain and remove host {host} "
+                f"first, or use --processes {index}"
             )
 
 
-def _id_in_use(process: ServerOptions, holder: str) -> str:
+def _id_in_use(sibling: HostId, holder: str) -> str:
+    index = sibling // ID_STEP
     return (
-        f"process {process.process_index} would have the id {process.host}, which belongs to {holder}: "
-        f"use --processes {process.process_index}, or another --id for this machine"
+        f"process {index} would have the id {sibling}, which belongs to {holder}: "
+        f"use --processes {index}, or replace that member by one with another --id"
     )
 
 

@@ -112,10 +112,11 @@ def test_only_its_own_siblings_leave_a_directory_blank(tmp_path):
     create_data_directory(tmp_path, b"c" * 16, 1)
 
 
-def test_a_new_sibling_takes_neither_the_id_nor_the_address_of_another_host():
-    def check(hosts):
+@pytest.mark.parametrize("index", [1, 2])
+def test_a_claimed_id_or_address_stops_that_new_sibling_and_all_higher_ones(tmp_path, index):
+    def check(hosts, learners=()):
         shard_map = ShardMap.bootstrap(b"c" * 16, tuple(HostAddress(*each) for each in hosts.items()), 1)
-        check_unclaimed(process_options(MACHINE, 1), shard_map)
+        check_unclaimed(process_options(attrs.evolve(MACHINE, data_dir=tmp_path), index), shard_map, dict(learners))
 
     check({1: "former:7400", 1001: "former:7401"})
     check({5: "a:7400", 1005: "a:7401"})
@@ -123,6 +124,10 @@ def test_a_new_sibling_takes_neither_the_id_nor_the_address_of_another_host():
         check({1: "a:7400", 1001: "c:7400"})
     with pytest.raises(InvalidArgument, match="remove host 4 first"):
         check({1: "a:7400", 4: "a:7401"})
+    with pytest.raises(InvalidArgument, match="belongs to the learner at c:7400: use --processes 1"):
+        check({1: "a:7400"}, {1001: "c:7400"})
+    create_data_directory(tmp_path / "host-1001", b"c" * 16, 1001)
+    check({1: "a:7400", 1001: "forwarded:7400"})
 
 
 def test_default_budgets_cover_the_machine_and_settings_apply_to_each_process(tmp_path):

@@ -14,6 +14,7 @@ from shardraft_router.blocking import open_router
 from tests.dev_cluster import is_running
 from tests.eventually import eventually
 from tests.ports import reserve_ports
+from tests.process.cluster import ProcessCluster
 from tests.process.server_process import ServerProcess
 
 pytestmark = pytest.mark.slow
@@ -77,6 +78,23 @@ def test_an_enlarged_host_has_one_gateway_and_no_process_outlives_the_supervisor
     assert machine.pids()[1] == second
     machine.kill()
     eventually(lambda: not any(map(is_running, machine.pids())))
+
+
+def test_the_id_of_a_learner_below_another_host_is_refused_although_a_host_hangs(tmp_path):
+    cluster = ProcessCluster(tmp_path, shards=1, learners={1004: (2,)})
+    address, seed = Endpoint("127.0.0.1", reserve_ports(3)[0]), cluster.processes[1].endpoint
+    joining = ServerProcess("host", 4, address, tmp_path / "joining", f"--join={seed}", "--processes=3")
+    try:
+        cluster.start()
+        cluster.wait_until_ready()
+        cluster.processes[3].send_signal(signal.SIGSTOP)
+        joining.start()
+        assert joining.exit_code(60) == 2
+        assert "the id 1004, which belongs to the learner at" in str(joining.events)
+        assert not list(joining.data_dir.glob("host-*"))
+    finally:
+        joining.destroy()
+        cluster.destroy()
 
 
 def test_the_count_is_lowered_and_raised_again_and_process_0_rejoins_alone(machine, capsys):
