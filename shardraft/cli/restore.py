@@ -139,7 +139,7 @@ def restore_command(
         if ticket is None
         else Restore.from_ticket(backup, addresses, ticket, now_us)
     )
-    directories = _directories(data_dir, ids, host, processes)
+    directories = _directories(data_dir, restore, host, processes)
     if host is not None and (processes > 1 or not peers):
         _check_count(restore, host, processes)
     _fill(restore, directories, limits, partial(inherit_owner, existing, data_dir.resolve()))
@@ -199,8 +199,9 @@ def _machines(ids: list[HostId], processes: int) -> list[HostId]:
     return [host for host in ids if processes == 1 or host < ID_STEP or host % ID_STEP not in ids]
 
 
-def _directories(data_dir: Path, ids: list[HostId], host: HostId | None, processes: int) -> dict[HostId, Path]:
-    """Return the directory of each host to restore. A sibling that is not in ``ids`` joins at its first start."""
+def _directories(data_dir: Path, restore: Restore, host: HostId | None, processes: int) -> dict[HostId, Path]:
+    """Return the directory of each host to restore. Any other sibling joins at its first start."""
+    ids, placed = [each.host for each in restore.hosts], {each.host for each in restore.placed_hosts}
     machines = {host: data_dir} if host else {each: data_dir / f"host-{each}" for each in _machines(ids, processes)}
     directories = dict(machines)
     if processes > 1:
@@ -208,6 +209,8 @@ def _directories(data_dir: Path, ids: list[HostId], host: HostId | None, process
             for existing in sibling_directories(directory, first).values():
                 check_vacant(existing)
             siblings = [each for each in ids if each != first and each % ID_STEP == first]
+            # The directory of a drained sibling beyond the count would make the machine refuse to start.
+            siblings = [each for each in siblings if each // ID_STEP < processes or each in placed]
             directories |= {each: sibling_directory(directory, each) for each in siblings}
     return directories
 

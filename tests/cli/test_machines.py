@@ -65,9 +65,10 @@ def test_revoking_a_former_key_spares_the_renewed_certificates(run, serials):
 
 @pytest.fixture
 def backup(tmp_path):
-    """The file ``saved``, from a cluster with two processes on machine 1, and one on machine 2."""
+    """The file ``saved``, from a cluster with two processes on machine 1, and on machine 2 one and two drained."""
     hosts = (HostAddress(1, "a:7400"), HostAddress(2, "b:7400"), HostAddress(1001, "a:7401"))
     shard_map = ShardMap.bootstrap(b"c" * 16, hosts, 1)
+    shard_map = attrs.evolve(shard_map, hosts=(*hosts, HostAddress(1002, "b:7401"), HostAddress(2002, "b:7402")))
     create_data_directory(tmp_path / "old", shard_map.cluster_id, 1)
     store, writer = open_store(tmp_path / "old", cluster_id=None, host=1), BackupFile(tmp_path / "saved")
     with closing(store), closing(writer):
@@ -93,6 +94,11 @@ def test_a_machine_is_restored_and_shrunk_as_a_whole(run, backup):
     assert [line.partition(":")[0] for line in run("shrink --data-dir new").splitlines()] == ["new", "new/host-1001"]
     total = json.loads(run("shrink --data-dir new --json"))["bytes"]
     assert total == sum(path.stat().st_size for path in Path("new").rglob("data.mdb"))
+
+
+def test_a_drained_sibling_beyond_the_count_gets_no_directory(run, backup):
+    run("restore saved --id 2 --data-dir new --processes 2")
+    assert hosts_in("new").keys() == {2, 1002}
 
 
 def test_each_peer_of_a_restore_stands_for_a_machine(run, backup):
