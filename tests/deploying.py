@@ -152,6 +152,13 @@ def test_only_evictions_within_the_disruption_budget_replace_pods():
     assert specs["PodDisruptionBudget"]["selector"] == specs["StatefulSet"]["selector"]
 
 
+def test_the_revocation_secret_overrides_only_the_list_in_each_certificate_volume():
+    volumes = MANIFESTS[-1]["spec"]["template"]["spec"]["volumes"]
+    last = [volume["projected"]["sources"][-1]["secret"] for volume in volumes if "projected" in volume]
+    items = [{"key": "ca.crl", "path": "ca.crl"}]
+    assert last == [{"name": "shardraft-revocations", "optional": True, "items": items}] * 4
+
+
 def test_the_unit_starts_reloads_and_stops(site):
     unit = settings(UNIT)
     files = {host: environment_file(host) for host in (1, 2, 3)}

@@ -122,26 +122,27 @@ spec:
       volumes:
         - {name: tmp, emptyDir: {}}
         # Each volume has all files of a secret, and the revocation list once there is one. See docs/revocation.md.
+        # The list comes last, so that it replaces an older ca.crl in the first secret.
         - name: host-1
           projected:
             sources:
               - secret: {name: shardraft-host-1}
-              - secret: {name: shardraft-revocations, optional: true}
+              - secret: {name: shardraft-revocations, optional: true, items: [{key: ca.crl, path: ca.crl}]}
         - name: host-2
           projected:
             sources:
               - secret: {name: shardraft-host-2}
-              - secret: {name: shardraft-revocations, optional: true}
+              - secret: {name: shardraft-revocations, optional: true, items: [{key: ca.crl, path: ca.crl}]}
         - name: host-3
           projected:
             sources:
               - secret: {name: shardraft-host-3}
-              - secret: {name: shardraft-revocations, optional: true}
+              - secret: {name: shardraft-revocations, optional: true, items: [{key: ca.crl, path: ca.crl}]}
         - name: gateway
           projected:
             sources:
               - secret: {name: shardraft-gateway}
-              - secret: {name: shardraft-revocations, optional: true}
+              - secret: {name: shardraft-revocations, optional: true, items: [{key: ca.crl, path: ca.crl}]}
   volumeClaimTemplates:
     - metadata:
         name: data
