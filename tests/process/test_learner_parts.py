@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 ITEMS = {b"%d-key" % number: b"%d" % number for number in range(20)}
 
 
-def test_one_address_leads_to_all_data_after_a_restart_without_the_voters(tmp_path):
+def test_one_address_leads_to_all_data_after_a_restart_without_the_voters(tmp_path, capsys):
     voter, first, second, _, http = (Endpoint("127.0.0.1", port) for port in reserve_ports(5))
 
     def started(process):
@@ -39,6 +39,8 @@ def test_one_address_leads_to_all_data_after_a_restart_without_the_voters(tmp_pa
             eventually(lambda: [each.lag_entries for each in router.admin.view().learners] == [0, 0])
             eventually(lambda: router.admin.health().verdict == "healthy")
         assert (supervisor.stop(), host.stop()) == (0, 0)
+        assert main.run(["shrink", f"--data-dir={supervisor.data_dir}"]) == 0
+        assert "learner-1101: state" in capsys.readouterr().out
         learner("--part=1/2")
         learner("--part=2/2", f"--http={http}")
         with open_router(str(second), timeout_seconds=30) as router:
