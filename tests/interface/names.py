@@ -21,7 +21,7 @@ import click
 import shardraft
 from shardraft.cli.main import group
 from shardraft.config import FORMER_SETTINGS, HostConfig
-from shardraft.gateway.metrics import TLS_GAUGES
+from shardraft.gateway.metrics import ACCESS_GAUGES, TLS_GAUGES
 from shardraft.gateway.routes import ROUTES
 from shardraft.host.turn import HostLogEvent
 from shardraft.requests import error_texts
@@ -32,6 +32,7 @@ from tests.rules import ROOT
 
 PINNED = Path(__file__).parent / "pinned"
 CLUSTER = ("--shards", "2", "--learners", "1,1")
+LOGGING_PACKAGES = ("cli", "gateway", "local", "server")
 
 PUBLIC_MODULES = {
     "shardraft": ("build", *shardraft._ROUTER_NAMES, *shardraft._EMBEDDING_MODULES),
@@ -120,12 +121,21 @@ def log_event_names():
     for event in typing.get_args(HostLogEvent) + typing.get_args(TransportLogEvent):
         yield (name := EVENT_NAMES[event])
         yield from (f"{name} {field.name}" for field in attrs.fields(event))
-    for path in (ROOT / "shardraft" / "server").rglob("*.py"):
-        for call in ast.walk(ast.parse(path.read_text())):
-            is_logging = isinstance(call, ast.Call) and ast.unparse(call.func).split(".")[-1] in ("log", "warn")
-            if is_logging and call.args and isinstance(call.args[0], ast.Constant):
-                yield (name := call.args[0].value)
-                yield from (f"{name} {keyword.arg}" for keyword in call.keywords if keyword.arg)
+    for path in [path for package in LOGGING_PACKAGES for path in (ROOT / "shardraft" / package).rglob("*.py")]:
+        for node in ast.walk(ast.parse(path.read_text())):
+            is_logging = isinstance(node, ast.Call) and ast.unparse(node.func).split(".")[-1] in ("log", "warn")
+            if is_logging and node.args and isinstance(node.args[0], ast.Constant):
+                yield (name := node.args[0].value)
+                yield from (f"{name} {keyword.arg}" for keyword in node.keywords if keyword.arg)
+            elif isinstance(event := _entries(node).get("event"), ast.Constant):  # The ``extra`` of a logging call.
+                yield event.value
+                yield from (f"{event.value} {field}" for field in _entries(_entries(node).get("fields")))
+
+
+def _entries(node):
+    """Return the entries of a dict literal that have constant keys, and none for any other node."""
+    pairs = zip(node.keys, node.values, strict=True) if isinstance(node, ast.Dict) else ()
+    return {key.value: value for key, value in pairs if isinstance(key, ast.Constant)}
 
 
 def error_text_values():
@@ -133,7 +143,7 @@ def error_text_values():
 
 
 def metric_names(cluster):
-    yield from (f"shardraft_{name} gauge" for name in TLS_GAUGES)
+    yield from (f"shardraft_{name} gauge" for name in TLS_GAUGES | ACCESS_GAUGES)
     for line in _fetch(cluster, "GET /metrics").splitlines():
         if line.startswith("# TYPE "):
             yield line.removeprefix("# TYPE ")
