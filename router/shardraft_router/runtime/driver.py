@@ -173,7 +173,7 @@ class Driver(ABC):
             self.certificates = CertificateMonitor(settings.credentials, self._log_certificate_warning)
         self.purpose = Purpose.DATA
         self.gateway_hosts: tuple[str, ...] = ()
-        """In a gateway, the endpoint of the host or learner that has started it."""
+        """In a gateway, the endpoints of the hosts or learners that it represents."""
         self.is_closing = False
         self.logs_outages = True
         """Whether unreachable endpoints are logged. False for probes that wait for a host to start."""
