@@ -79,6 +79,10 @@ class AdmissionPolicy:
             self.https_certificate.refresh()
             self._certificate_warnings.record(self.https_certificate.warning())
 
+    def https_warning(self) -> str:
+        """Return why the HTTPS certificate needs attention, or an empty string."""
+        return "" if self.https_certificate is None else self.https_certificate.warning()
+
     def gauges(self) -> dict[str, int | None]:
         """Return the values of those ``metrics.ACCESS_GAUGES`` that apply to this gateway."""
         gauges: dict[str, int | None] = {}

@@ -135,6 +135,7 @@ class Gateway:
                 survey,
                 self.policy.credentials,
                 siblings=self.siblings,
+                https_warning=self.policy.https_warning,
                 access_gauges=self.policy.gauges,
             )
             self._backends.set(backend)

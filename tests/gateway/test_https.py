@@ -1,15 +1,18 @@
 """Access tokens together with TLS, and the HTTPS certificate from any CA."""
 
+import json
 import shutil
+import socket
 import ssl
 import subprocess
+from contextlib import suppress
 
 import anyio
 import pytest
 
 from shardraft import testing
 from shardraft.errors import InvalidArgument
-from shardraft.gateway import Gateway
+from shardraft.gateway import Gateway, GatewayLimits
 from shardraft.gateway.admission import TLS_SESSION
 from shardraft.server.http_access import HttpAccess
 from shardraft.tls.authority import Authority
@@ -93,8 +96,27 @@ def test_a_renewal_applies_once_both_files_match(cluster, tmp_path, caplog):
         assert [before("GET", "/", Host=name).status for name in ("old.example", "new.example")] == [200, 403]
         eventually(lambda: "is not the key" in caplog.text)
         assert b"https_certificate_warning 1.0" in before("GET", "/metrics").body
+        finding = json.loads(before("GET", "/v1/health").body)["findings"][-1]
+        assert (finding["code"], "is not the key" in finding["reason"]) == ("certificate", True)
         shutil.copy(new / "tls.key", old)
         assert [after("GET", "/", Host=name).status for name in ("old.example", "new.example")] == [403, 200]
+        assert b"is not the key" not in after("GET", "/v1/health").body
+
+
+@pytest.mark.parametrize(("sent", "status"), [(b"", b""), (b"GET /", b"408")])
+def test_a_handshake_without_a_request_times_out_without_a_status(cluster, tmp_path, sent, status):
+    web = outside_certificate(tmp_path)
+    with served(with_https(Gateway(cluster.endpoints, limits=GatewayLimits(head_ms_max=300)), web)) as plain:
+
+        def gets_the_status():
+            # On a busy machine, the limit can pass during the handshake.
+            with suppress(OSError), trusting(web).wrap_socket(socket.socket(), server_hostname="127.0.0.1") as client:
+                client.connect(("127.0.0.1", plain.port))
+                client.sendall(sent)
+                return client.recv(12)[9:] == status
+            return False
+
+        eventually(gets_the_status)
 
 
 @pytest.mark.parametrize(("key", "cause"), [("absent", "absent: No such file"), ("ca.crt", "complete PEM files")])
