@@ -242,10 +242,11 @@ test-metrics: $(VENV)/developing
 	command -v promtool || $(call APT_INSTALL,prometheus)
 	$(BIN)/python -m pytest -s tests/gateway/conformance.py -k promtool
 
-# CHROMIUM=PATH uses a browser that is already installed.
+# CHROMIUM=PATH uses a browser that is already installed. The checks of the layout need the font Inter.
 ## the status page in headless Chromium, with axe; screenshots go to build/screenshots
 test-ui: $(VENV)/developing
-	command -v "$${CHROMIUM:-chromium}" || $(call APT_INSTALL,chromium fonts-inter openssl)
+	command -v "$${CHROMIUM:-chromium}" || $(call APT_INSTALL,chromium openssl)
+	fc-list --quiet Inter || $(call APT_INSTALL,fontconfig fonts-inter)
 	$(INSTALL) --group ui
 	$(BIN)/python -m pytest tests/gateway/browser.py
 
