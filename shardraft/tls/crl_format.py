@@ -24,6 +24,10 @@ from shardraft.tls.chain import ChainMember
 _PEM_BLOCK: Final = re.compile(rb"-----BEGIN ([A-Z0-9 ]{1,40})-----([^-]*)-----END \1-----")
 _BARE_BASE64: Final = re.compile(rb"^MI[A-Za-z0-9+/=]{30,}$(?:\n[A-Za-z0-9+/=]+$)*", re.MULTILINE)
 """Lines of base64 without PEM's header. "MI" encodes the beginning of a DER sequence of at least 128 bytes."""
+_EMBEDDED_BASE64: Final = re.compile(rb"^[^#\n]*MI[A-Za-z0-9+/]{60}", re.MULTILINE)
+"""The beginning of a DER sequence in base64, anywhere in a line but after a "#"."""
+_PEM_IN_BASE64: Final = base64.b64encode(b"-----BEGIN X509")
+_BYTE_ORDER_MARK: Final = re.compile(b"|".join((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)))
 _DER_TAG: Final = re.compile(rb"[\x02\x03\x06]")
 """Bytes that occur in every DER list, and in no text."""
 _EXPECTED: Final = "it must contain only complete X.509 CRLs in PEM or base64, or one in DER"
@@ -110,15 +114,33 @@ def decode_lists(data: bytes) -> list[x509.CertificateRevocationList]:
         raise InvalidArgument(f"it is empty or damaged: {_EXPECTED}") from None
 
 
-def _decode_text(data: bytes) -> list[x509.CertificateRevocationList]:
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # PowerShell's redirection writes UTF-16.
+def _normalize(data: bytes) -> bytes:
+    """Return the text with its lists in ASCII, and without empty lines, indentation or quotes around a line.
+
+    PowerShell's redirection writes UTF-16, even if it appends to ASCII, so one file can have both encodings.
+    """
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) and not re.search(rb"[ -~]{64}", data):
         data = data.decode("utf-16").encode()
-    text = b"\n".join(filter(None, map(bytes.strip, data.replace(codecs.BOM_UTF8, b"").splitlines())))
+    lines = _BYTE_ORDER_MARK.sub(b"", data).replace(b"\0", b"").splitlines()
+    return b"\n".join(filter(None, (line.strip().strip(b"\"'") for line in lines)))
+
+
+def _check_comments(text: bytes) -> None:
+    """Raise an error if text that would be skipped contains a list, whose revocations would be lost silently."""
+    if b"-----" in text or _DER_TAG.search(text):
+        raise ValueError("a list is truncated, or appended in DER")
+    if _PEM_IN_BASE64 in text:
+        raise InvalidArgument("it has PEM that is encoded in base64, as in a Kubernetes secret: decode it first")
+    if _EMBEDDED_BASE64.search(text):
+        raise InvalidArgument("it has base64 on a line with other text: put each list on lines of its own")
+
+
+def _decode_text(data: bytes) -> list[x509.CertificateRevocationList]:
+    text = _normalize(data)
     if re.match(rb'\{\s*"', text):
         raise InvalidArgument("it is JSON: save only the value of the field that contains the list")
     blocks, rest = _PEM_BLOCK.findall(text), _PEM_BLOCK.sub(b"\n", text)
-    if b"-----" in rest or _DER_TAG.search(rest):
-        raise ValueError("a truncated list, or an appended one in DER, must not be skipped as a comment")
+    _check_comments(_BARE_BASE64.sub(b"", rest))
     lists = []
     for label, body in blocks:
         try:

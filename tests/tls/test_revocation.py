@@ -1,5 +1,6 @@
 """Revocation lists and chains in memory: who is refused, which list is kept, and what operators are told."""
 
+import base64
 import json
 import ssl
 import subprocess
@@ -129,6 +130,12 @@ REVOKING = {
     "DER": MIDDLE.crl(LEAKED, encoding=Encoding.DER),
     "edited on Windows": b"\xef\xbb\xbfa comment\r\n" + LIST.replace(b"\n", b"\r\n"),
     "UTF-16": LIST.decode().encode("utf-16"),
+    "UTF-16 with a Greek comment": ("λίστα\n" + LIST.decode()).encode("utf-16"),
+    "UTF-16 after ASCII": ROOT.crl() + LIST.decode().encode("utf-16-le"),
+    "base64 in UTF-16 after ASCII": ROOT.crl() + bare(LIST).decode().encode("utf-16"),
+    "ASCII after UTF-16": ROOT.crl().decode().encode("utf-16") + LIST + LIST,
+    "quoted base64": ROOT.crl() + b'"%s"\n' % bare(LIST).strip(),
+    "base64 in a comment": b"# " + bare(MIDDLE.crl(number=6)) + LIST,
     "several lists": ROOT.crl(99) + LIST + MIDDLE.crl(number=4),
 }
 
@@ -191,6 +198,8 @@ UNUSABLE = {
     "truncated base64": (ROOT.crl() + bare(LIST)[:-41], "empty or damaged"),
     "DER after PEM": (ROOT.crl() + REVOKING["DER"], "empty or damaged"),
     "JSON": (json.dumps({"crl": LIST.decode()}).encode(), "it is JSON"),
+    "JSON after PEM": (ROOT.crl() + json.dumps({"result": bare(LIST).decode()}).encode(), "other text"),
+    "PEM in base64": (ROOT.crl() + base64.b64encode(LIST), "decode it"),
     "PKCS 7": (ROOT.pem.replace(b"CERTIFICATE", b"PKCS7"), "of type PKCS7"),
     "another CA with its certificate": (OTHER.pem + OTHER.crl(), "unknown CA"),
     "empty": (b"", "empty or damaged"),
