@@ -55,7 +55,8 @@ class EnvironmentCommand(click.Command):
             flag, value = option.opts[0], os.environ.get(name, "").strip()
             if value and flag not in flags and _ALTERNATIVES.get(flag) not in flags:
                 sources[option] = name
-                ctx.default_map[str(option.name)] = value.replace(",", " ").split() if option.multiple else value
+                values = [value] if isinstance(option.type, click.Path) else value.replace(",", " ").split()
+                ctx.default_map[str(option.name)] = values if option.multiple else value
         try:
             return super().parse_args(ctx, args)
         except click.BadParameter as error:

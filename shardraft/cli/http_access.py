@@ -8,6 +8,7 @@ import click
 
 from shardraft.cli.common import Decorated
 from shardraft.cli.paths import UserPath
+from shardraft.cli.selecting import single_option
 
 _FILE = UserPath(dir_okay=False, readable=False, path_type=Path)
 _OPTIONS = (
@@ -23,8 +24,9 @@ _OPTIONS = (
         is_flag=True,
         help="Do not ask HTTPS callers for a client certificate, so that browsers do not offer to choose one.",
     ),
-    click.option(
+    single_option(
         "--http-tokens",
+        remedy="put all access tokens into one file",
         type=_FILE,
         metavar="FILE",
         help="Require an access token from this file, or a client certificate; see shardraft tokens.",

@@ -298,6 +298,13 @@ def host_command(
     )
 
 
+def _part(text: str) -> tuple[int, int]:
+    match = re.fullmatch(r"([0-9]{1,9})/([0-9]{1,9})", text.strip())
+    if not match or not 1 <= int(match[1]) <= int(match[2]) <= PROCESSES_MAX:
+        raise click.BadParameter(f"give K/N, such as 2/4, with K from 1 to N and N at most {PROCESSES_MAX}")
+    return int(match[1]), int(match[2])
+
+
 @click.command("learner", cls=EnvironmentCommand)
 @serve_options
 @click.option(
@@ -316,9 +323,9 @@ def host_command(
     help="Divide the shards among this many processes, to use more cores. Each further one adds 1000 to the id and 1 "
     "to the port, and has a subdirectory in --data-dir.  [default: 1]",
 )
-@click.option(
+@single_option(
     "--part",
-    callback=lambda context, option, text: None if text is None else _part(text),
+    type=_part,
     metavar="K/N",
     help="Run only process K, from 1, of --processes N. Give all parts the same --id, --listen and --advertise.",
 )
@@ -331,13 +338,6 @@ def learner_command(processes: int | None, part: tuple[int, int] | None, **optio
     if processes not in (None, count):
         raise click.UsageError(f"--part {number}/{count} contradicts --processes {processes}: give only one of them")
     return _serve(processes=count, parts=count if count > 1 else 0, only_part=number, **options)
-
-
-def _part(text: str) -> tuple[int, int]:
-    match = re.fullmatch(r"([0-9]{1,9})/([0-9]{1,9})", text.strip())
-    if not match or not 1 <= int(match[1]) <= int(match[2]) <= PROCESSES_MAX:
-        raise click.BadParameter(f"give K/N, such as 2/4, with K from 1 to N and N at most {PROCESSES_MAX}")
-    return int(match[1]), int(match[2])
 
 
 def _is_restored(data_dir: Path) -> bool:

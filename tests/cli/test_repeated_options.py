@@ -14,7 +14,7 @@ LAST_WINS = """
     --log-format --log-level --max-age --only-faults --outage --partitioning --port --quoting --readers --ready-file
     --regions --saved-lists --seconds --seed --seeds --shards --socket --spares --ticket --timeout --tls --token --ttl
     --ttl-field --value-field --values --via --via-headers-file --wait --watchers --within
-    --process-index --processes --upgrade-from
+    --child --http-processes --https-certificate --https-key --parts --process-index --processes --upgrade-from
 """
 """Settings, which a script may override by appending another value."""
 
@@ -53,3 +53,20 @@ def test_a_second_value_is_refused_unless_it_is_the_same(line, tmp_path, monkeyp
     assert f"'{flag}': it takes one value" in capsys.readouterr().err
     assert run([*words, "read", flag, "write", f"{flag}=write"]) == 0
     assert received == ["write"]
+
+
+@pytest.mark.parametrize(
+    "line", ["learner --part", "host --http-tokens", "gateway --http-tokens", "tokens list --file"]
+)
+def test_a_second_part_or_token_file_is_refused(line, capsys):
+    *words, flag = line.split()
+    assert run([*words, flag, "1/2", flag, "2/2"]) == 2
+    assert "it takes one value" in capsys.readouterr().err
+
+
+def test_a_path_from_the_environment_is_one_value(monkeypatch):
+    command, received = group.get_command(click.Context(group), "gateway"), {}
+    monkeypatch.setattr(command, "callback", received.update)
+    monkeypatch.setenv("SHARDRAFT_GATEWAY_HTTP_TOKENS", "our tokens, new")
+    assert run(["gateway"]) == 0
+    assert received["http_tokens"].name == "our tokens, new"

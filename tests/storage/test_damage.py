@@ -165,8 +165,8 @@ def test_a_damaged_record_in_an_intact_block_is_detected(used: Path, disk_world:
 # Newer formats. Every record begins with checksum u32 | format u8.
 
 
-def newer(record: bytes) -> bytes:
-    changed = record[4:5].replace(b"\x01", b"\x02") + record[5:]
+def newer(record: bytes, number: int = 2) -> bytes:
+    changed = record[4:5].replace(b"\x01", bytes([number])) + record[5:]
     return struct.pack("<I", zlib.crc32(changed)) + changed
 
 
@@ -233,8 +233,8 @@ def test_a_log_of_a_newer_format_is_refused(used: Path, disk_world: DiskWorld) -
 
 
 def test_an_identity_file_of_a_newer_format_is_refused(used: Path) -> None:
-    (used / "identity").write_bytes(newer((used / "identity").read_bytes()))
-    with pytest.raises(StorageError, match=r"identity has format 2, .* start the newer version that wrote it"):
+    (used / "identity").write_bytes(newer((used / "identity").read_bytes(), 3))
+    with pytest.raises(StorageError, match=r"identity has format 3, .* start the newer version that wrote it"):
         open_store(used, cluster_id=CLUSTER, host=HOST)
 
 
