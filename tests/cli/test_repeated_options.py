@@ -65,8 +65,8 @@ def test_a_second_part_or_token_file_is_refused(line, capsys):
 
 
 def test_a_path_from_the_environment_is_one_value(monkeypatch):
-    command, received = group.get_command(click.Context(group), "gateway"), {}
+    command, received = group.get_command(click.Context(group), "learner"), {}
     monkeypatch.setattr(command, "callback", received.update)
-    monkeypatch.setenv("SHARDRAFT_GATEWAY_HTTP_TOKENS", "our tokens, new")
-    assert run(["gateway"]) == 0
+    monkeypatch.setenv("SHARDRAFT_LEARNER_HTTP_TOKENS", "our tokens, new")
+    assert run(["learner", "--id=101", "--listen=127.0.0.1:1", "--parent=127.0.0.1:2", "--data-dir=unused"]) == 0
     assert received["http_tokens"].name == "our tokens, new"

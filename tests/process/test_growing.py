@@ -73,7 +73,7 @@ class Operator:
 
 @contextmanager
 def reading_back(cluster: ProcessCluster) -> Iterator[None]:
-    command = [sys.executable, load.__file__, "growing", *cluster.voter_endpoints]
+    command = [sys.executable, load.__file__, "growing", "", *cluster.voter_endpoints]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as client:
         try:
             assert client.stdout is not None
