@@ -24,7 +24,7 @@ _ROW_BYTES: Final = 256
 def create_counter_file(processes: int) -> int:
     """Return the descriptor of an unnamed file with a row for each process."""
     if hasattr(os, "memfd_create"):  # It needs no writable directory.
-        descriptor = os.memfd_create("shardraft-gateway")
+        descriptor: int = os.memfd_create("shardraft-gateway")
     else:
         descriptor, path = tempfile.mkstemp()
         os.unlink(path)

@@ -22,8 +22,8 @@ AROUND_SNAPSHOTS = ("crash in copy", "wipe disk", "isolate", "crash learner")
 SNAPSHOT_SEEDS = range(6, 20)
 
 REQUIRED_CHECKS = ("elections", "entries_matched", "commits", "applied", "hard_states", "operations_linearized")
-TREE_CHECKS = ("healed_learners", "kept_parents")
-"""These need faults of the read tree alone, so ``test_healing_tree`` requires them."""
+TREE_CHECKS = ("healed_learners", "kept_parents", "new_replicas")
+"""These need faults of the read tree or late learners, so ``test_healing_tree`` and ``test_upgrades`` require them."""
 
 
 def must_have_been_tested(report: Report) -> None:
