@@ -337,6 +337,12 @@ class RouterCore:
         assert self._lanes is not None
         return self._lanes.writes[self._lanes.shard_map.shard_of(routing_key).shard]
 
+    def commit_session(self, routing_key: bytes) -> bytes:
+        """Return the session id of transactions that the shard of ``routing_key`` coordinates."""
+        assert self._lanes is not None
+        lane = self.write_lane(routing_key)
+        return self._lanes.transactions.get(lane.route.shard.shard, lane).session.session
+
     def is_leader_confirmed(self, key: bytes, now_us: int) -> bool:
         """Returns whether the router has a confirmed connection to the presumed leader for the user key ``key``."""
         lanes = self._lanes

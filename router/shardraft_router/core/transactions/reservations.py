@@ -46,6 +46,8 @@ class LeaderAccess(Protocol):
 
     def write_lane(self, routing_key: bytes) -> WriteLane: ...
 
+    def commit_session(self, routing_key: bytes) -> bytes: ...
+
 
 class ReserveAttempt:
     """One ``ReserveRequest``.
@@ -107,6 +109,8 @@ class Reservation:
         self._blocks = False
         self._accesses: dict[bytes, int] = {}
         self._ranges: Sequence[KeyRange] = ()
+        self._lowest_key = b""
+        """Its shard coordinates the commit, in a session that may be from before the router replaced its ids."""
         self._links: dict[ShardId, Link] = {}
         """For each shard, the link to the leader at which this reservation may be queued or granted."""
         self.is_granted = False
@@ -137,6 +141,8 @@ class Reservation:
         self._ticket = self._ticket or self._exchange.take_request_id()
         self._duration_us, self._blocks = duration_us, blocks
         parts = self._keys_by_shard(shard_map)
+        if blocks and parts:
+            self._lowest_key = min([min(keys) for keys in parts])
         if len(parts) > (1 if blocks else IN_TURN_SHARDS_MAX):
             yield from self._acquire_together(parts, only_if_contended, blocks)
             return
@@ -262,7 +268,7 @@ class Reservation:
             only_if_contended,
             blocks,
             tuple([bound for keys in self._ranges for bound in (keys.start, keys.end)]),
-            lane.session.session[:_SESSION_PREFIX_BYTES] if blocks else b"",
+            self._core.commit_session(self._lowest_key)[:_SESSION_PREFIX_BYTES] if blocks else b"",
         )
         self._links[request.shard] = link
         self._exchange.send(link, attempt, request, now_us)
