@@ -142,6 +142,8 @@ class IndexRead:
         self.db_keys: list[bytes] = []
         self.deletions = 0
         """The number of deletions in the blocks that the read has passed."""
+        self.row_bytes = 0
+        """The size of the records that were read, with their routing keys."""
         self._records: list[Record] = []
         self._record_bytes = 0
 
@@ -214,7 +216,8 @@ class IndexRead:
             raise StorageError(
                 f"the key index has the key {db_key[_HEAD_BYTES:][:64]!r}, but its row is missing: {CORRUPTION_ADVICE}"
             )
-        record = bytes(found)
+        record: bytes = found if isinstance(found, bytes) else found.tobytes()  # Faster than calling ``bytes``.
         self._time_slice.count_bytes(len(record))
         self._records.append(record)
         self._record_bytes += len(record) - HEADER_BYTES
+        self.row_bytes += len(db_key) - _PREFIX_BYTES + len(record)

@@ -252,8 +252,7 @@ class StateReader(Environment):
             raise damaged_index(within.start) from error
         self.merge_demand.add(reading.deletions)
         if found.last is not None and with_records:
-            read_bytes += sum(map(len, found.keys)) + sum(map(len, found.records))
-            self._long_scans.pause(scan, edge, found.last, read_bytes, time_slice.is_over)
+            self._long_scans.pause(scan, edge, found.last, read_bytes + reading.row_bytes, time_slice.is_over)
         return found
 
     def _select(self, namespaces: list[KeyNamespace], spans: list[KeyRange]) -> Bounds | None:
