@@ -221,6 +221,7 @@ class Connections:
             return
         if hello.role is not Role.CLIENT:
             self._others[connection] = hello
+        if hello.role is not Role.CLIENT or is_host_client(connection, hello):
             connection.probe_while_idle()
         try:
             await self._serve(connection, hello)

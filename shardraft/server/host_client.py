@@ -72,6 +72,7 @@ class _Channel:
     async def _receive(self, connection: Connection) -> None:
         if not await self._is_expected_host(connection):
             return  # Another host has taken over the address.
+        connection.probe_while_idle()
         self.connection, self._scope.deadline = connection, math.inf
         self._changed.unpark_all()
         while (frames := await connection.receive_frames()) and len(frames) <= self._awaited:
