@@ -95,3 +95,18 @@ def test_new_leaders_are_cut_off() -> None:
 @pytest.mark.heavy
 def test_leaders_are_cut_off_in_the_middle_of_a_change() -> None:
     assert lines_of("strand change", spares=2)
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_no_voter_is_removed_beside_a_replica_that_a_pause_keeps_from_stopping(is_paused) -> None:
+    simulation = Simulation(SimulationOptions(seed=1, spares=1, shards=1, learners=()))
+    world = simulation.world
+    world.start()
+    followers = []
+    while not followers or not all(each.host.voters[1].machine.hash_checks for each in followers):
+        world.run(0.5)
+        followers = [world.processes[host] for host in (1, 2, 3) if world.processes[host] is not world.leader_of(1)]
+    for follower in followers if is_paused else ():
+        follower.pause(1_500_000)
+    simulation.faults.moves._remove_beside_stopped()
+    assert any(each.stopped for each in followers) is not is_paused

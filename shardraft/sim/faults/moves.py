@@ -162,6 +162,8 @@ class MoveFaults:
         if any(shard in process.stopped for process in self._world.processes.values()):
             return
         stopped, leaves = self._voters_besides(shard, leader.node)[:2]
+        if self._world.processes[stopped].is_paused:
+            return  # It would answer its backlog before it stops, so the leader could rightly count it as live.
         if not self.stop(shard, leader, self._world.processes[stopped]):
             return
         clients = [client.node for client in self._world.clients]
