@@ -183,11 +183,11 @@ def test_the_reference_has_every_command_option_and_setting() -> None:
     assert "--can-stop" in sections["shardraft health"]
 
 
-def test_the_reference_has_every_pinned_metric_once() -> None:
+def test_the_reference_has_exactly_the_pinned_metrics() -> None:
     """tests/gateway/test_monitoring.py also compares the reference with a scrape."""
     rows = re.findall(r"^\| `(\w+)` \| (\w+) \|", generate.reference("all-metrics.md"), re.MULTILINE)
     assert len(rows) == len(dict(rows))
-    assert pinned("metrics") - {" ".join(row) for row in rows} == set()
+    assert {" ".join(row) for row in rows} == pinned("metrics")
 
 
 def test_the_reference_covers_every_module_that_exports_metrics() -> None:

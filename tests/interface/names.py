@@ -21,7 +21,7 @@ import click
 import shardraft
 from shardraft.cli.main import group
 from shardraft.config import FORMER_SETTINGS, HostConfig
-from shardraft.gateway.metrics import ACCESS_GAUGES, TLS_GAUGES
+from shardraft.gateway.metrics import ACCESS_GAUGES, CERTIFICATE_GAUGES, TLS_GAUGES
 from shardraft.gateway.routes import ROUTES
 from shardraft.host.turn import HostLogEvent
 from shardraft.requests import error_texts
@@ -58,7 +58,9 @@ PUBLIC_MODULES = {
 JSON_COMMANDS = (
     "put k v --token", "get k", "scan k", "delete k --token", "status", "tree", "hosts", "shards", "plan",
     "level --release", "transfer --shard 1 --to 2", "away 3 --for 1s", "away 3 --undo", "snapshot",
-    "backup {folder}/backup",
+    "put d/k v", "backup {folder}/backup", "archive {folder}/archive --once", "archive {folder}/archive --check",
+    "history d/k --from {folder}/archive", "ls", "ls d/", "du", "keep d/k 600", "add n", "delete d/k",
+    "revert d/k --from {folder}/backup --dry-run", "revert d/k --from {folder}/backup --yes",
 )  # fmt: skip
 JSON_ROUTES = ("PUT /v1/kv/k", "GET /v1/kv", "POST /v1/add/n", "GET /v1/status", "GET /v1/tree", "DELETE /v1/kv/k")
 
@@ -125,6 +127,8 @@ def log_event_names():
         for node in ast.walk(ast.parse(path.read_text())):
             is_logging = isinstance(node, ast.Call) and ast.unparse(node.func).split(".")[-1] in ("log", "warn")
             if is_logging and node.args and isinstance(node.args[0], ast.Constant):
+                if " " in node.args[0].value:  # The archiver logs sentences, which are not event names.
+                    continue
                 yield (name := node.args[0].value)
                 yield from (f"{name} {keyword.arg}" for keyword in node.keywords if keyword.arg)
             elif isinstance(event := _entries(node).get("event"), ast.Constant):  # The ``extra`` of a logging call.
@@ -144,6 +148,7 @@ def error_text_values():
 
 def metric_names(cluster):
     yield from (f"shardraft_{name} gauge" for name in TLS_GAUGES | ACCESS_GAUGES)
+    yield from (f"shardraft_gateway_{name} gauge" for name in CERTIFICATE_GAUGES)
     for line in _fetch(cluster, "GET /metrics").splitlines():
         if line.startswith("# TYPE "):
             yield line.removeprefix("# TYPE ")
