@@ -1,7 +1,8 @@
 """Runs simulations with new seeds on all cores for a given time (``make sim-soak MINUTES=30``).
 
 Each failure is shrunk and saved in ``regressions``, where the tests run it from then on. Exits with code 1 if any
-simulation failed. Ctrl-C stops the run early, and still prints the summary.
+simulation failed. Ctrl-C stops the run early, prints the summary and exits with code 130, because a
+failure that is being shrunk is not counted yet.
 """
 
 from __future__ import annotations
@@ -91,6 +92,7 @@ class Soak:
     def __init__(self, directory: Path, report: Callable[[str], None]) -> None:
         self.done = 0
         self.failed = 0
+        self.is_interrupted = False
         self.simulated_seconds = 0.0
         self._directory = directory
         self._report = report
@@ -146,6 +148,7 @@ def soak(minutes: float, first: int, processes: int) -> Soak:
                     reported_at = time.monotonic()
                     print(running.summary(), flush=True)
         except KeyboardInterrupt:
+            running.is_interrupted = True
             pool.terminate()
     return running
 
@@ -160,7 +163,9 @@ def main() -> int:
     print(f"seeds from {first} on, {arguments.minutes:g} minutes, {arguments.processes} processes", flush=True)
     ended = soak(arguments.minutes, first, arguments.processes)
     print(ended.summary())
-    return 1 if ended.failed else 0
+    if ended.failed:
+        return 1
+    return 130 if ended.is_interrupted else 0
 
 
 if __name__ == "__main__":
