@@ -68,6 +68,8 @@ class Copier:
         self._reports_lag = reports_lag
         self._map: ShardMap | None = None
         self._map_due_us = 0
+        self._hosts: list[str] = []
+        """Every address in the latest maps. They can disagree during a move, and ``_map`` keeps the oldest address."""
         self._reachable: list[str] = []
         self._leaders: dict[ShardId, _Leader] = {}
         self._limits: list[SessionLimits] = []
@@ -133,13 +135,14 @@ class Copier:
         """Report the positions to all hosts. Raises a host's error if none of them accepts the report."""
         now_us = yield from now()
         if not self._reachable or self.failures or now_us >= self._map_due_us:
-            known = self._hosts() if self._map is not None else []
-            asked, self._reachable = self._reachable or list(dict.fromkeys([*self._seeds, *known])), []
-            yield from self._update_map(asked)
+            asked, self._reachable = self._reachable or list(dict.fromkeys([*self._seeds, *self._hosts])), []
+            maps = yield from self._update_map(asked)
+            listed = [host.endpoint for each in maps for host in each.hosts if self.shard_map.host_by_id(host.host)]
+            self._hosts = [endpoint for endpoint in dict.fromkeys(listed) if is_endpoint(endpoint)]
             self._map_due_us = now_us + _MAP_INTERVAL_US
         indexes = tuple(each.index for each in self.positions.values())
         complete_us = self.complete_us if self._reports_lag else 0
-        report, hosts = ArchivedRequest(0, tuple(self.positions), indexes, complete_us), self._hosts()
+        report, hosts = ArchivedRequest(0, tuple(self.positions), indexes, complete_us), self._hosts
         sent_us = self._clock()
         outcomes = yield from request_all(hosts, report, (yield from now()) + _WAIT_US)
         received_us = self._clock()
@@ -187,14 +190,13 @@ class Copier:
         self.is_behind = bool(self._pages and self.positions.keys() - complete - self.failures.keys())
         return Segment(tuple(self.positions.values()), tuple(self._pages))
 
-    def _hosts(self) -> list[str]:
-        return [each.endpoint for each in self.shard_map.hosts if is_endpoint(each.endpoint)]
-
-    def _update_map(self, endpoints: Sequence[str]) -> Procedure[None]:
+    def _update_map(self, endpoints: Sequence[str]) -> Procedure[list[ShardMap]]:
+        """Merge the maps of those ``endpoints`` that reply, and return them."""
         outcomes = yield from request_all(endpoints, MapRequest(0))
         replies = [each for each in outcomes if isinstance(each, MapReply)] or [expect(outcomes[0], MapReply)]
         maps = [each.shard_map for each in replies]
         self._map = reduce(ShardMap.joined_with, maps, self._map or maps[0])
+        return maps
 
     def _check_unmapped_shards(self) -> None:
         """Forget a shard whose split a forced recovery has undone, once a later base confirms that it is gone."""

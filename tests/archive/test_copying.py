@@ -1,5 +1,7 @@
 """The copying procedure and the hosts' side of it, in a simulated cluster."""
 
+from contextlib import suppress
+
 import attrs
 import pytest
 
@@ -12,6 +14,8 @@ from shardraft.errors import Conflict, InvalidArgument, Unavailable, Unimplement
 from shardraft.host.control.archivers import ARCHIVER_IDLE_US_MAX, ENTRIES_BYTES_MAX
 from shardraft.requests.archive import ArchivedReply, ArchivedRequest, EntriesReply, EntriesRequest
 from shardraft.sim.operators.procedures import SimAdmin
+from shardraft.sim.scenarios.addresses import AddressChanges
+from shardraft.sim.scenarios.moved_peers import MovedPeers
 from tests.sim.cluster import Cluster
 from tests.sim.split_scenarios import BOUNDARY, CHILD, PARENT, WALL_US, RecoveryScene
 
@@ -130,6 +134,26 @@ def test_a_resumed_copier_follows_a_split_a_move_and_an_election():
         archive.copier = Copier(archive.endpoints, archive.clock, archive.copy().positions, archive.copier.base)
     assert {page.shard for page in archive.pages} == {PARENT, CHILD}
     assert all(archive.dates_of(b"value-%d" % number)[0] < archive.copier.complete_us for number in range(8))
+
+
+@pytest.mark.parametrize("moves", [[(1,), (2,), (3,)], [(1, 2, 3)]])
+def test_a_running_copier_follows_hosts_to_new_addresses(moves):
+    archive = Archive()
+    world = archive.cluster.world
+    archive.copier = Copier([*archive.endpoints, "moved1:7000"], archive.clock, base=archive.copier.base)
+    world.reassigned["moved1:7000"] = world.processes[1]
+    world.vacated.add("moved1:7000")
+    archive.copy()
+    world.vacated.clear()
+    changes, peers = AddressChanges(world), MovedPeers(world)
+    for hosts in moves:
+        changes._move({world.processes[host]: f"moved{host}:7000" for host in hosts}, peers)
+        archive.cluster.run(seconds=10)
+        with suppress(Unavailable):  # The first round after a complete move finds out that no host answers.
+            archive.copy()
+        moved_us = archive.clock()
+        archive.copy()
+        assert archive.copier.complete_us >= moved_us
 
 
 def test_a_shard_without_a_leader_holds_up_no_other():
