@@ -203,6 +203,49 @@ def test_connections_that_break_under_every_write_leave_few_sessions() -> None:
     assert list(world.cluster.applied.values()) == [1] * 40
 
 
+def remove_claim(world: World) -> None:
+    world.core.tasks.spawn(world.core.locks.remove(b"claim", 60_000_000))
+
+
+def delete_in_task(world: World) -> None:
+    def steps():
+        yield world.core.write(DELETE, b"old", b"", ANY_REVISION, world.now_us + 60_000_000)
+
+    world.core.tasks.spawn(steps())
+
+
+@pytest.mark.parametrize("resume", [cut_all, pause])
+@pytest.mark.parametrize("start", [remove_claim, delete_in_task])
+def test_copies_do_not_keep_the_session_of_an_interrupted_background_write(start, resume) -> None:
+    def before(world):
+        for number in range(UNCLOSED_SESSIONS_FEW):
+            lose_next_reply(world)
+            put(world, b"early %d" % number)
+        world.lose = writes
+        start(world)
+        world.settle()
+        world.lose = never
+
+    cluster = FakeCluster(hosts=1, shards=1)
+    copies = copies_of_one_router(cluster, before)
+    for world in copies:
+        resume(world)
+        world.pass_time(2)
+    for number, world in enumerate(copies):
+        put(world, b"%d" % number)
+    assert [cluster.applied[b"%d" % number] for number in range(3)] == [1, 1, 1]
+
+
+def test_connections_that_break_under_every_background_write_leave_few_sessions() -> None:
+    world = World(FakeCluster(hosts=1, shards=1)).ready()
+    for _ in range(20):
+        lose_next_reply(world)
+        remove_claim(world)
+        world.pass_time(SILENCE + 0.5)
+        assert world.core.tasks.count == 0
+    assert len(world.cluster.machines[1].sessions) <= UNCLOSED_SESSIONS_FEW + 2
+
+
 def abandon_applied_writes(world: World, start, count: int) -> None:
     for _ in range(count):
         world.lose = lambda endpoint, request: writes(endpoint, request) and world.cluster.answer(endpoint, request)

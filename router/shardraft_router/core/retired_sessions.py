@@ -19,7 +19,7 @@ from shardraft_router.core.routing.links import Link
 from shardraft_router.core.routing.route import ShardRoute
 
 UNCLOSED_SESSIONS_FEW: Final = 2
-"""After leaving this many sessions open within ``UNCLOSED_PERIOD_US``, a lane keeps one whose write was interrupted."""
+"""After leaving this many sessions open within ``UNCLOSED_PERIOD_US``, a lane keeps one whose call was interrupted."""
 UNCLOSED_SESSIONS_MAX: Final = 32
 """After this many, it also opens its sessions separately. That leaves none open, but takes further requests."""
 UNCLOSED_PERIOD_US: Final = 300_000_000
@@ -37,6 +37,7 @@ class RetiredSessions:
         """The sessions that have not ended, except those whose last request is in flight."""
         self._unclosed_us: list[int] = []
         """When the lane last retired sessions that it may be unable to close, oldest first."""
+        self._opens_separately_until_us = 0
 
     def add(self, session: Session, now_us: int) -> None:
         session.is_retired = True
@@ -50,6 +51,13 @@ class RetiredSessions:
     def has_left_open(self, count: int, now_us: int) -> bool:
         """Return whether at least ``count`` sessions were left open within ``UNCLOSED_PERIOD_US``."""
         return len(self._unclosed_us) >= count and now_us < self._unclosed_us[-count] + UNCLOSED_PERIOD_US
+
+    def open_separately(self, now_us: int) -> None:
+        """Leave no further session open for ``UNCLOSED_PERIOD_US``, because the lane cannot keep an interrupted one."""
+        self._opens_separately_until_us = now_us + UNCLOSED_PERIOD_US
+
+    def must_open_separately(self, now_us: int) -> bool:
+        return now_us < self._opens_separately_until_us or self.has_left_open(UNCLOSED_SESSIONS_MAX, now_us)
 
     def end_before(self, keys: Sequence[bytes], link: Link, now_us: int) -> None:
         """End the sessions whose batches are all settled. The lane writes ``keys`` next."""

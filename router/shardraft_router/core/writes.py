@@ -34,7 +34,7 @@ from shardraft_router.core.batches import (
     singles,
     take_atomic_calls,
 )
-from shardraft_router.core.calls import AtomicCall, PutsCall, RequestFactory, UrgentWrite, WriteCall
+from shardraft_router.core.calls import AtomicCall, Call, PutsCall, RequestFactory, UrgentWrite, WriteCall
 from shardraft_router.core.counters import SumWrite
 from shardraft_router.core.exchange import (
     FINAL_ERRORS,
@@ -48,16 +48,11 @@ from shardraft_router.core.exchange import (
     refusal,
 )
 from shardraft_router.core.pacing import Pace
-from shardraft_router.core.retired_sessions import (
-    UNCLOSED_SESSIONS_FEW,
-    UNCLOSED_SESSIONS_MAX,
-    RetiredSessions,
-    barrier,
-    session_request,
-)
+from shardraft_router.core.retired_sessions import UNCLOSED_SESSIONS_FEW, RetiredSessions, barrier, session_request
 from shardraft_router.core.routing.confirmation import confirm
 from shardraft_router.core.routing.links import Link
 from shardraft_router.core.routing.route import LeaderTarget, ShardRoute
+from shardraft_router.core.tasks import CoreTask
 from shardraft_router.core.transactions.blocked_calls import PROBES_MAX, BlockedCalls, is_key_held
 
 _LARGE_BYTES: Final = 64 << 10
@@ -183,17 +178,20 @@ class WriteLane:
             # again would starve the calls while a connection to another host keeps breaking.
             return
         if self.retired.has_left_open(UNCLOSED_SESSIONS_FEW, now_us):
-            # Connections keep breaking under writes. If the router was copied, it has already sent this batch in the
-            # shared session.
-            for batch in self.unsettled.values():
-                if batch.session is self.session and batch.lost_attempts and batch.is_live:
-                    return
+            # Connections keep breaking under writes. Copies share an interrupted batch only if their memory snapshot
+            # was taken during its calls. A program can avoid that for its own calls, but not for background writes.
+            lost = [each for each in self.unsettled.values() if each.session is self.session and each.lost_attempts]
+            calls = [call for batch in lost for call in batch.calls if not call.done]
+            if not all(_may_be_background(call) for call in calls):
+                return
+            if calls:
+                self.retired.open_separately(now_us)
         self.retired.add(self.session, now_us)
         self.session = self._sessions.fresh()
 
     def must_open_session(self, now_us: int) -> bool:
         """Return whether the session must be opened before it takes calls, so that it can always be closed."""
-        return self.session.next_sequence == 0 and self.retired.has_left_open(UNCLOSED_SESSIONS_MAX, now_us)
+        return self.session.next_sequence == 0 and self.retired.must_open_separately(now_us)
 
     def _open_session(self, call: PendingWrite, link: Link, now_us: int) -> None:
         keys = [call.key] if isinstance(call, WriteCall) else call.keys
@@ -661,6 +659,13 @@ def _revision_after(call: AtomicCall, result: BatchResult, start: int, offset: i
     if call.kinds[offset] != KEEP:
         return result.revision_of(start + offset)
     return 0 if call.conditions[offset] == ANY_REVISION else call.conditions[offset]
+
+
+def _may_be_background(call: Call) -> bool:
+    """Return whether ``call`` belongs to a lock, a registration or a task, which go on between the program's calls."""
+    if isinstance(call, SumWrite):
+        return False  # Its task abandons it once no caller waits.
+    return isinstance(call, UrgentWrite | CoreTask) or (call.group is not None and _may_be_background(call.group))
 
 
 def _is_ordinary(batch: FrozenBatch) -> bool:

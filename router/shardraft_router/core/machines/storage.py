@@ -13,7 +13,7 @@ from shardraft.errors import Conflict, InvalidArgument, Overloaded
 from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, PUT
 from shardraft.requests import Consistency
 from shardraft.shards.keyspace import prefix_range
-from shardraft_router.core.calls import AtomicCall, Call
+from shardraft_router.core.calls import AtomicCall, Call, Group
 from shardraft_router.core.core import RouterCore
 from shardraft_router.core.machines.errors import Diverged
 from shardraft_router.core.machines.format import MachineKeys, Manifest, decode_manifest
@@ -133,15 +133,22 @@ class MachineStorage:
         """
         keys = self._keys
         current, previous = keys.chunks_at(manifest.position), keys.chunks_at(manifest.trimmed)
-        deletes = []
+        old = []
         for key, _, revision, _ in (yield from self._scan(keys.prefix, keys_only=True)):
             is_old_chunk = keys.chunks <= key < current and not key.startswith(previous)
             if is_old_chunk or (key.startswith(keys.log) and revision <= manifest.trimmed):
-                deletes.append(self._core.write(DELETE, key, b"", ANY_REVISION, self.deadline_us()))
-            if len(deletes) == self._core.limits.batch_operations_max:
-                yield from deletes
-                deletes = []
-        yield from deletes  # The next trim repeats any deletes that fail.
+                old.append(key)
+        count = self._core.limits.batch_operations_max
+        for start in range(0, len(old), count):
+            yield self._delete(old[start : start + count])  # The next trim repeats any deletes that fail.
+
+    def _delete(self, keys: list[bytes]) -> Group:
+        """Start the deletes as one group, through which the write lane sees that a task waits for each of them."""
+        group = Group(self.deadline_us())
+        group.adopt([self._core.write(DELETE, key, b"", ANY_REVISION, group.deadline_us) for key in keys])
+        for part in group.parts:
+            part.group = group
+        return group
 
     def _get(self, key: bytes) -> Generator[Call, None, tuple[bytes | None, int]]:
         call = yield from finished(self._core.read(key, Consistency.LINEARIZABLE, self.deadline_us()))
