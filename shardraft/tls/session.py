@@ -238,6 +238,7 @@ def _plain_answer(data: bytes) -> ProtocolError:
 def _cause_of(error: ssl.SSLError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"the other side's certificate {_VERDICTS.get(error.verify_code, f'is refused: {error.verify_message}')}"
-    reason = error.reason or str(error)
+    # ``reason`` is None for an error code that is newer than Python. Its stub says ``str``, which compiled code checks.
+    reason: str = getattr(error, "reason", None) or str(error)
     known = (text for name, text in _REASONS.items() if reason.endswith(name))
     return next(known, f"TLS failed: {reason.casefold().replace('_', ' ')}")
