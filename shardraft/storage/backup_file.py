@@ -281,6 +281,10 @@ def _read_snapshot(reader: _Reader, shard: Shard) -> SavedShard:
     state = snapshot.complete_state()
     if state.key_range != shard.key_range:
         raise StorageError(f"shard {shard.shard} has another range than the map says")
+    try:
+        TransactionTable(state.transactions)
+    except (ValueError, IndexError) as error:
+        raise StorageError(f"the transactions of shard {shard.shard} cannot be read: {error}") from error
     return SavedShard(attrs.evolve(state, sessions=()), keys, snapshot.chunks, offset, reader.file.tell() - offset)
 
 

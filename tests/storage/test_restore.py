@@ -197,6 +197,19 @@ def test_a_backup_whose_snapshot_contradicts_its_map_does_not_replace_the_previo
     assert read_backup(backup.path).digest == backup.digest
 
 
+@pytest.mark.parametrize("transactions", [b"\1", bytes(64)])
+def test_a_backup_with_unreadable_transactions_is_refused(backup, tmp_path, transactions):
+    state = attrs.evolve(backup.shards[0].state, last_applied=4, transactions=transactions)
+    with opened(tmp_path / "old") as store, closing(BackupFile(tmp_path / "other")) as writer:
+        store.commit_state(StateBatch(1, (MachineImage(state, {}, {}),)))
+        writer.begin(MAP, NOW_US)
+        for number in range(store.spool_snapshot(1, 1, 1)[2]):
+            writer.write(store.read_chunk(1, number))
+        writer.commit_shard()
+        with pytest.raises(StorageError, match="the transactions of shard 1 cannot be read"):
+            writer.finish()
+
+
 def test_a_compressed_backup_is_refused_with_advice(backup):
     backup.path.write_bytes(gzip.compress(backup.path.read_bytes()))
     with pytest.raises(StorageError, match="unpack a compressed backup first"):
