@@ -211,6 +211,10 @@ def main() -> NoReturn:
             stream.reconfigure(errors="backslashreplace")  # Escape characters that the terminal's encoding lacks.
     sys.stdout, sys.stderr = escape_if_terminal(sys.stdout), escape_if_terminal(sys.stderr)
     code = run()
+    if code == EXIT_INTERRUPTED:
+        # After Ctrl-C inside ``exec`` of a string, as in many imports, ``python -m`` dies of SIGINT although the
+        # exception was handled. The next such ``exec`` resets that.
+        exec("")
     gc.freeze()  # Otherwise the collections at exit would take a tenth of a short command's time.
     sys.exit(code)
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 import subprocess
+import sys
 from typing import Any
 
 import pytest
@@ -93,6 +95,16 @@ def test_the_feature_level_cannot_be_held_below_the_level_in_use(cluster: DevClu
     ]
     assert out(cluster.shardraft("level")).startswith("not held; feature level ")
     refused(cluster.shardraft("level", "--release", "--hold", "1"), 2)
+
+
+def test_ctrl_c_inside_generated_code_has_the_usual_exit_code(tmp_path) -> None:
+    (tmp_path / "interrupted.py").write_text(
+        "from shardraft.cli.main import group, main\n"
+        "group.main = lambda *_, **__: exec('raise KeyboardInterrupt')\n"
+        "main()\n"
+    )
+    environment = os.environ | {"PYTHONPATH": str(tmp_path)}
+    assert subprocess.call([sys.executable, "-m", "interrupted"], env=environment) == 130
 
 
 def test_ctrl_c_reports_that_started_changes_continue() -> None:
