@@ -23,6 +23,12 @@ _STATE_SHARE_REGAINED: Final = 16
 """After the stored state has reached ``state_bytes_max``, it counts as full until 1/16 of that limit is free again, or
 ``disk_regained_bytes`` if that is less.
 """
+LEARNER_RESERVE_BYTES: Final = 128 << 20
+"""A learner pauses this far below its quota, or at half of a smaller one. The rest is for its last flush and merge."""
+_BUFFERS_PER_ROOM: Final = 64
+"""A learner's write buffer is at most this fraction of its unused quota. A flush can have twice that size, and a merge
+rewrites eight flushes into half-empty pages before it frees them.
+"""
 
 
 class DiskSpaceMonitor:
@@ -34,6 +40,7 @@ class DiskSpaceMonitor:
         "_host",
         "_limits",
         "_outbox",
+        "_reserve_bytes",
         "_state_is_full",
         "_touch",
         "_voters",
@@ -48,6 +55,8 @@ class DiskSpaceMonitor:
         self._voters = context.voters
         self._outbox = context.outbox
         self._touch = context.touch
+        reserve_bytes = min(LEARNER_RESERVE_BYTES, self._limits.state_bytes_max // 2)
+        self._reserve_bytes = 0 if context.tree.learner is None else reserve_bytes
         self._disk_is_low = False
         self._state_is_full = False
         self._deletes_fit = True
@@ -61,6 +70,12 @@ class DiskSpaceMonitor:
         """The free disk space above the reserve ``disk_free_bytes_min``. Before the first measurement, this is 1."""
         return 1 if self.usage is None else self.usage.disk_bytes - self._limits.disk_free_bytes_min
 
+    def learner_buffer_bytes_max(self, usage: DiskUsage) -> int:
+        """Return the size of write buffer that keeps a learner within its quota, or 0 if it must apply nothing."""
+        limits = self._limits
+        room_bytes = 0 if self._state_is_full else limits.state_bytes_max - usage.state_bytes
+        return min(limits.write_buffer_bytes_max, room_bytes // _BUFFERS_PER_ROOM)
+
     def measured(self, usage: DiskUsage, now_us: int) -> None:
         """Update ``is_low`` from a new measurement, with hysteresis, and notify the voters of a change."""
         limits = self._limits
@@ -71,7 +86,7 @@ class DiskSpaceMonitor:
         is_outside_low = usage.disk_bytes < limits.disk_free_bytes_min // 2 + regained_bytes
         self._disk_is_low = is_outside_low or usage.disk_bytes + usage.unused_bytes < disk_bytes_min
         self._deletes_fit = usage.disk_bytes >= limits.delete_free_bytes_min
-        state_bytes_max = limits.state_bytes_max
+        state_bytes_max = limits.state_bytes_max - self._reserve_bytes
         if self._state_is_full:
             state_bytes_max -= min(limits.disk_regained_bytes, state_bytes_max // _STATE_SHARE_REGAINED)
         self._state_is_full = usage.state_bytes >= state_bytes_max
@@ -104,7 +119,8 @@ class DiskSpaceMonitor:
         if usage is None or not self.is_low:
             return ""
         if not self._disk_is_low:
-            return f"its state holds {_mib(usage.state_bytes)} of {_mib(limits.state_bytes_max)} {AT_QUOTA}"
+            reserve = f" and reserves {_mib(self._reserve_bytes)}" if self._reserve_bytes else ""
+            return f"its state holds {_mib(usage.state_bytes)}{reserve} of {_mib(limits.state_bytes_max)} {AT_QUOTA}"
         unused = f" and {_mib(usage.unused_bytes)} in the state's file" if usage.unused_bytes >> 20 else ""
         return f"its disk has {_mib(usage.disk_bytes)} left{unused}, and {_mib(limits.disk_free_bytes_min)} are needed"
 
@@ -119,7 +135,8 @@ class DiskSpaceMonitor:
         return DiskStatus(self._free_bytes(usage), refused, self._reason())
 
     def _free_bytes(self, usage: DiskUsage) -> int:
-        return min(usage.disk_bytes + usage.unused_bytes, max(0, self._limits.state_bytes_max - usage.state_bytes))
+        room_bytes = self._limits.state_bytes_max - self._reserve_bytes - usage.state_bytes
+        return min(usage.disk_bytes + usage.unused_bytes, max(0, room_bytes))
 
 
 def _mib(size: int) -> str:

@@ -62,8 +62,8 @@ class Flusher:
     """
 
     def __init__(self, limits: Limits) -> None:
-        self._flushed_bytes_min = limits.write_buffer_bytes_max
-        self._stalled_bytes_min = 2 * limits.write_buffer_bytes_max
+        self.buffer_bytes_max = limits.write_buffer_bytes_max
+        """The size at which a flush begins. A learner lowers it as it nears its quota."""
         self._age_us_max = self._usual_age_us_max = 1000 * limits.flush_age_ms_max
         self._dirty: dict[ShardId, Replica] = {}
         """The replicas with applied entries that are in no flush yet."""
@@ -93,7 +93,7 @@ class Flusher:
     @property
     def stalled(self) -> bool:
         """Whether the write buffers are so large that no entry may be applied until a flush completes."""
-        return self.buffer_bytes >= self._stalled_bytes_min
+        return self.buffer_bytes >= 2 * self.buffer_bytes_max
 
     def must_postpone(self, replica: Replica) -> bool:
         """Returns whether ``replica`` must wait for the next turn, because others have used up this one.
@@ -164,7 +164,7 @@ class Flusher:
         if not self._dirty:
             self._wanted = False
             return False
-        if self._wanted or self.buffer_bytes >= self._flushed_bytes_min:
+        if self._wanted or self.buffer_bytes >= self.buffer_bytes_max:
             return True
         if now_us >= self._early_allowed_us and self._is_wanted_by_reads():
             return True

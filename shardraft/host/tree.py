@@ -249,7 +249,7 @@ class Tree:
         for replica in behind.values():
             if replica.installing:
                 continue
-            if self._flusher.must_postpone(replica):
+            if self._flusher.stalled or self._flusher.must_postpone(replica):
                 self._behind[replica.shard] = replica
                 continue
             self._flusher.apply(replica, now_us)

@@ -112,6 +112,7 @@ class Driver:
         self._on_addresses = on_addresses
         self._on_levels = on_levels
         self._on_dial = on_dial
+        self.on_state_written: Callable[[], object] = nothing
         self.on_fence: Callable[[FenceHosts], None] = lambda command: None
         self._log_thread = DiskThread("shardraft-log", on_failure, inbox.call_soon)
         self._writer = make_writer()
@@ -212,9 +213,13 @@ class Driver:
     def _flush(self, batch: StateBatch) -> None:
         def job() -> Callable[[], None]:
             self._store.commit_state(batch)
-            return lambda: self._inbox.put(StateFlushed(now_us(), batch.number))
+            return lambda: self._state_written(StateFlushed(now_us(), batch.number))
 
         self._state.submit(job)
+
+    def _state_written(self, event: StateFlushed | ChunkStaged) -> None:
+        self.on_state_written()  # First, because the event lets the host write more.
+        self._inbox.put(event)
 
     def _persist_map(self, shard_map: ShardMap) -> None:
         def job() -> Callable[[], None]:
@@ -320,7 +325,7 @@ class Driver:
             self._pace.yield_to_loop()
             if not command.is_awaited:
                 return nothing
-            return lambda: self._inbox.put(ChunkStaged(now_us(), command.shard, command.receipt))
+            return lambda: self._state_written(ChunkStaged(now_us(), command.shard, command.receipt))
 
         return job
 

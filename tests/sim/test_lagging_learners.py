@@ -6,6 +6,7 @@ from shardraft.admin.health import health_of
 from shardraft.admin.learner_health import LEARNER_AGE_SECONDS_MAX
 from shardraft.admin.view import Unreachable, view_of
 from shardraft.config import HostConfig, Limits
+from shardraft.host.disk_space import LEARNER_RESERVE_BYTES
 from shardraft.host.events import DiskSpace
 from shardraft.host.turn import DiskUsage
 from shardraft.requests import Consistency, ReadReply, StatusRequest
@@ -57,6 +58,17 @@ def test_a_learner_without_space_pauses_says_why_and_resumes(usage, cause):
     cluster.process(101).take(DiskSpace, PLENTY)
     cluster.settle()
     assert not findings(cluster)
+
+
+def test_a_learner_flushes_sooner_near_its_quota_and_keeps_a_reserve():
+    cluster = Cluster(learners=(1,))
+    cluster.run(seconds=2)
+    flusher, usable_bytes = cluster.host(101).flusher, AT_QUOTA.state_bytes - LEARNER_RESERVE_BYTES
+    for state_bytes, buffer_bytes in [(0, 48 << 20), (usable_bytes - 1, 2 << 20), (usable_bytes, 0)]:
+        cluster.process(101).take(DiskSpace, DiskUsage(1 << 40, 0, state_bytes))
+        cluster.run(seconds=1)
+        assert (flusher.buffer_bytes_max, flusher.stalled) == (buffer_bytes, not buffer_bytes)
+        assert [each.code for each in findings(cluster)] == ([] if buffer_bytes else ["disk-space"])
 
 
 def test_a_learner_compacts_its_log_although_its_write_buffer_stays_small():
