@@ -24,7 +24,7 @@ _STATE_SHARE_REGAINED: Final = 16
 ``disk_regained_bytes`` if that is less.
 """
 LEARNER_RESERVE_BYTES: Final = 128 << 20
-"""A learner pauses this far below its quota, or at half of a smaller one. The rest is for its last flush and merge."""
+"""A learner pauses this far below its quota, or at half of a smaller one. The rest is for the entries in flight."""
 _BUFFERS_PER_ROOM: Final = 64
 """A learner's write buffer is at most this fraction of its unused quota. A flush can have twice that size, and a merge
 rewrites eight flushes into half-empty pages before it frees them.
@@ -71,9 +71,12 @@ class DiskSpaceMonitor:
         return 1 if self.usage is None else self.usage.disk_bytes - self._limits.disk_free_bytes_min
 
     def learner_buffer_bytes_max(self, usage: DiskUsage) -> int:
-        """Return the size of write buffer that keeps a learner within its quota, or 0 if it must apply nothing."""
+        """Return the size of write buffer that keeps a learner within its quota.
+
+        It is never 0. A paused learner still applies the entries that it has, because backups and reads wait for them.
+        """
         limits = self._limits
-        room_bytes = 0 if self._state_is_full else limits.state_bytes_max - usage.state_bytes
+        room_bytes = max(limits.state_bytes_max - usage.state_bytes, self._reserve_bytes, _BUFFERS_PER_ROOM)
         return min(limits.write_buffer_bytes_max, room_bytes // _BUFFERS_PER_ROOM)
 
     def measured(self, usage: DiskUsage, now_us: int) -> None:

@@ -2,16 +2,16 @@
 
 import pytest
 
+from shardraft.host.disk_space import LEARNER_RESERVE_BYTES
 from shardraft_router.blocking import open_router
 from tests.process.cluster import ProcessCluster
 
 pytestmark = pytest.mark.slow
 
-QUOTA_BYTES = 20_000_000
+QUOTA_BYTES = 2 * LEARNER_RESERVE_BYTES
 
 
-@pytest.mark.parametrize("value_bytes", [2100, 100_000])
-def test_a_learner_pauses_within_its_quota_and_resumes_once_that_is_raised(tmp_path, request, value_bytes):
+def test_a_learner_pauses_within_its_quota_and_resumes_once_that_is_raised(tmp_path, request):
     cluster = ProcessCluster(tmp_path, hosts=1, learners={101: [1]})
     request.addfinalizer(cluster.destroy)
     learner, config = cluster.processes[101], tmp_path / "limits.toml"
@@ -21,7 +21,8 @@ def test_a_learner_pauses_within_its_quota_and_resumes_once_that_is_raised(tmp_p
         config.write_text(f"[limits]\nstate_bytes_max = {QUOTA_BYTES}\n")  # The host has read the file by now.
         learner.start()
         cluster.wait_until_ready()
-        router.put_many({f"key/{number}": bytes(value_bytes) for number in range(3 * QUOTA_BYTES // value_bytes)})
+        for step in range(QUOTA_BYTES // 10_000_000 + 2):
+            router.put_many({f"key/{step}/{number}": bytes(100_000) for number in range(100)})
         for _ in range(2):
             assert "state_bytes_max" in learner.wait_for_event("disk-space")["reason"]
             assert learner.stop() == 0

@@ -64,11 +64,25 @@ def test_a_learner_flushes_sooner_near_its_quota_and_keeps_a_reserve():
     cluster = Cluster(learners=(1,))
     cluster.run(seconds=2)
     flusher, usable_bytes = cluster.host(101).flusher, AT_QUOTA.state_bytes - LEARNER_RESERVE_BYTES
-    for state_bytes, buffer_bytes in [(0, 48 << 20), (usable_bytes - 1, 2 << 20), (usable_bytes, 0)]:
+    for state_bytes, buffer_bytes in [(0, 48 << 20), (usable_bytes - 1, 2 << 20), (usable_bytes, 2 << 20)]:
         cluster.process(101).take(DiskSpace, DiskUsage(1 << 40, 0, state_bytes))
         cluster.run(seconds=1)
-        assert (flusher.buffer_bytes_max, flusher.stalled) == (buffer_bytes, not buffer_bytes)
-        assert [each.code for each in findings(cluster)] == ([] if buffer_bytes else ["disk-space"])
+        assert flusher.buffer_bytes_max == buffer_bytes
+        assert [each.code for each in findings(cluster)] == ([] if state_bytes < usable_bytes else ["disk-space"])
+
+
+def test_a_paused_learner_applies_the_entries_that_it_has_received():
+    cluster = Cluster(learners=(1,))
+    cluster.run(seconds=2)
+    stop_applying(cluster, 101)
+    overwrite(cluster)
+    cluster.process(101).take(DiskSpace, AT_QUOTA)
+    cluster.run(seconds=1)
+    replica = cluster.host(101).replicas[1]
+    assert replica.last_applied < replica.last_index
+    cluster.host(101).flusher.buffer_bytes -= 1 << 30
+    cluster.run(seconds=2)
+    assert replica.last_applied == replica.last_index
 
 
 def test_a_learner_compacts_its_log_although_its_write_buffer_stays_small():
