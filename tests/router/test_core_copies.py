@@ -12,6 +12,7 @@ from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT
 from shardraft.requests import MapRequest, StatusRequest
 from shardraft.requests.error_texts import KEY_HELD, Reason, with_reason
 from shardraft_router.core import RouterLimits
+from shardraft_router.core.machines.storage import MachineStorage
 from shardraft_router.core.retired_sessions import UNCLOSED_PERIOD_US, UNCLOSED_SESSIONS_FEW, UNCLOSED_SESSIONS_MAX
 from shardraft_router.core.routing.links import PAUSE_US
 from tests.router.cluster import FakeCluster, World, at, never, writes
@@ -214,8 +215,15 @@ def delete_in_task(world: World) -> None:
     world.core.tasks.spawn(steps())
 
 
+def delete_entries_of_machine(world: World) -> None:
+    def steps():
+        yield MachineStorage(world.core, None, 60_000_000)._delete(KEYS)
+
+    world.core.tasks.spawn(steps())
+
+
 @pytest.mark.parametrize("resume", [cut_all, pause])
-@pytest.mark.parametrize("start", [remove_claim, delete_in_task])
+@pytest.mark.parametrize("start", [remove_claim, delete_in_task, delete_entries_of_machine])
 def test_copies_do_not_keep_the_session_of_an_interrupted_background_write(start, resume) -> None:
     def before(world):
         for number in range(UNCLOSED_SESSIONS_FEW):
