@@ -421,7 +421,8 @@ def _of_process(reply: StatusReply) -> Iterator[Finding]:
         yield _finding("warning", "readiness-unknown", reason, hosts)
         if any(shard.following == "diverged" for shard in reply.shards):
             yield _finding("degraded", DIVERGED, f"{name} has diverged from the cluster", hosts)
-    elif not readiness.ready:
+    elif not readiness.ready and not (readiness.code == CATCHING_UP and is_paused(reply)):
+        # Waiting does not help a paused learner, which has a finding of its own.
         yield _finding("degraded", readiness.code, f"{name} is not ready: {readiness.reason}", hosts)
     if reply.room.reason and not is_paused(reply):
         finding = _finding(

@@ -24,7 +24,10 @@ _STATE_SHARE_REGAINED: Final = 16
 ``disk_regained_bytes`` if that is less.
 """
 LEARNER_RESERVE_BYTES: Final = 128 << 20
-"""A learner pauses this far below its quota, or at half of a smaller one. The rest is for the entries in flight."""
+"""A learner pauses this far below its quota, or at half of a smaller one.
+
+Half of the reserve is for the entries that it has already received, and half for its last flush and merge.
+"""
 _BUFFERS_PER_ROOM: Final = 64
 """A learner's write buffer is at most this fraction of its unused quota. A flush can have twice that size, and a merge
 rewrites eight flushes into half-empty pages before it frees them.
@@ -71,12 +74,14 @@ class DiskSpaceMonitor:
         return 1 if self.usage is None else self.usage.disk_bytes - self._limits.disk_free_bytes_min
 
     def learner_buffer_bytes_max(self, usage: DiskUsage) -> int:
-        """Return the size of write buffer that keeps a learner within its quota.
+        """Return the size of write buffer that keeps a learner within its quota, or 0 if it must apply nothing.
 
-        It is never 0. A paused learner still applies the entries that it has, because backups and reads wait for them.
+        A paused learner applies the entries that it has for as long as they fit, because a recovery waits for them.
         """
         limits = self._limits
-        room_bytes = max(limits.state_bytes_max - usage.state_bytes, self._reserve_bytes, _BUFFERS_PER_ROOM)
+        room_bytes = limits.state_bytes_max - usage.state_bytes
+        if room_bytes < self._reserve_bytes // 2:
+            return 0
         return min(limits.write_buffer_bytes_max, room_bytes // _BUFFERS_PER_ROOM)
 
     def measured(self, usage: DiskUsage, now_us: int) -> None:
@@ -122,8 +127,10 @@ class DiskSpaceMonitor:
         if usage is None or not self.is_low:
             return ""
         if not self._disk_is_low:
-            reserve = f" and reserves {_mib(self._reserve_bytes)}" if self._reserve_bytes else ""
-            return f"its state holds {_mib(usage.state_bytes)}{reserve} of {_mib(limits.state_bytes_max)} {AT_QUOTA}"
+            held, quota, reserve = _mib(usage.state_bytes), _mib(limits.state_bytes_max), _mib(self._reserve_bytes)
+            if self._reserve_bytes:
+                return f"its state holds {held}, and it pauses {reserve} below its quota of {quota} {AT_QUOTA}"
+            return f"its state holds {held} of {quota} {AT_QUOTA}"
         unused = f" and {_mib(usage.unused_bytes)} in the state's file" if usage.unused_bytes >> 20 else ""
         return f"its disk has {_mib(usage.disk_bytes)} left{unused}, and {_mib(limits.disk_free_bytes_min)} are needed"
 

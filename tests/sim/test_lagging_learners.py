@@ -10,6 +10,7 @@ from shardraft.host.disk_space import LEARNER_RESERVE_BYTES
 from shardraft.host.events import DiskSpace
 from shardraft.host.turn import DiskUsage
 from shardraft.requests import Consistency, ReadReply, StatusRequest
+from shardraft.requests.recovery import FetchRequest, RecoveryReply
 from shardraft_router.core.speculation import KeyRead
 from tests.sim.catch_up_scenarios import ask, serves
 from tests.sim.cluster import Cluster
@@ -71,18 +72,33 @@ def test_a_learner_flushes_sooner_near_its_quota_and_keeps_a_reserve():
         assert [each.code for each in findings(cluster)] == ([] if state_bytes < usable_bytes else ["disk-space"])
 
 
-def test_a_paused_learner_applies_the_entries_that_it_has_received():
+@pytest.mark.parametrize(("room_bytes", "do_fit"), [(LEARNER_RESERVE_BYTES // 2, True), (1 << 20, False)])
+def test_a_paused_learner_applies_the_entries_that_it_has_received_while_they_fit(room_bytes, do_fit):
     cluster = Cluster(learners=(1,))
+    cluster.write(b"key", b"value")
     cluster.run(seconds=2)
     stop_applying(cluster, 101)
     overwrite(cluster)
-    cluster.process(101).take(DiskSpace, AT_QUOTA)
+    cluster.process(101).take(DiskSpace, DiskUsage(1 << 40, 0, AT_QUOTA.state_bytes - room_bytes))
     cluster.run(seconds=1)
     replica = cluster.host(101).replicas[1]
     assert replica.last_applied < replica.last_index
     cluster.host(101).flusher.buffer_bytes -= 1 << 30
     cluster.run(seconds=2)
-    assert replica.last_applied == replica.last_index
+    assert (replica.last_applied == replica.last_index) is do_fit
+    assert read(cluster, client_in(cluster)) == {101: 1}
+    reply = ask(cluster, 101, lambda number: FetchRequest(number, 1, 0, replica.last_index))
+    assert isinstance(reply, RecoveryReply) if do_fit else "raise state_bytes_max" in str(reply)
+    cluster.process(101).take(DiskSpace, PLENTY)
+    cluster.settle()
+
+
+def test_a_new_learner_that_pauses_is_not_reported_as_catching_up():
+    cluster = Cluster(learners=(1,))
+    cluster.process(101).take(DiskSpace, AT_QUOTA)
+    cluster.run(seconds=5)
+    assert not ask(cluster, 101, StatusRequest).readiness.ready
+    assert [each.code for each in findings(cluster)] == ["disk-space"]
 
 
 def test_a_learner_compacts_its_log_although_its_write_buffer_stays_small():

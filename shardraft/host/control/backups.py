@@ -194,7 +194,10 @@ class Backups:
                 self._drop(connection, Unavailable(f"this host does not serve shard {shard}"))
                 return
             if replica.machine.last_applied < snapshot.index_min:
-                if now_us - fetch.active_us > APPLY_US_MAX:
+                if not self._flusher.buffer_bytes_max:
+                    text = f"the last entries of shard {shard} do not fit in this learner's quota"
+                    self._drop(connection, Unavailable(f"{text}: raise state_bytes_max, and restart the learner"))
+                elif now_us - fetch.active_us > APPLY_US_MAX:
                     self._drop(connection, Unavailable(f"this replica of shard {shard} lags behind its leader"))
                 return
             # The last split must be flushed too. Otherwise the snapshot would have a wider key range than is reported
