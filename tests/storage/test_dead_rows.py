@@ -101,6 +101,17 @@ def test_a_queue_with_an_unfinished_job_keeps_its_cost(disk_world, monkeypatch, 
     assert sum(costs[200:]) <= 1.25 * sum(costs[:100])
 
 
+@pytest.mark.parametrize("are_rewritten", [True, False])
+def test_repeated_counts_request_a_merge_only_if_runs_have_the_same_keys(disk_world, low_limits, are_rewritten):
+    host, keys = UsedHost(disk_world, shards=1), [b"jobs/%080d" % number for number in range(DEAD)]
+    for run in range(2):
+        host.apply(list(map(put, keys if are_rewritten else keys[run::2])))
+        host.flush()
+    for _ in range(5):
+        assert reads_of(host, b"jobs/")["count"]() == DEAD
+    assert host.store.state.is_merge_requested is are_rewritten
+
+
 def test_reads_of_live_keys_request_nothing(disk_world, low_limits):
     host = UsedHost(disk_world, shards=1)
     host.apply([put(b"jobs/%d" % number) for number in range(DEAD)])

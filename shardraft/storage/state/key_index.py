@@ -36,6 +36,8 @@ _PREFIX_BYTES: Final[int] = SHARD_KEY.size
 _HEAD_BYTES: Final[int] = SHARD_KEY.size + SLOT_BYTES
 _ENTRY_BYTES: Final = 32
 """The typical size of an entry in a block, from which the work of reading a block is estimated."""
+_PARTS_PER_SAMPLE: Final = 8
+"""A read counts the shadowed entries in one of this many parts, because that takes as long as reading the part."""
 
 
 def bounds_of(ranges: Iterable[tuple[bytes, bytes]]) -> Bounds:
@@ -127,6 +129,11 @@ class _Source:
         return True
 
 
+def _count_entries(sources: list[_Source], part: KeyRange, bounds: Bounds) -> int:
+    """Return the number of entries with values that the current blocks have in ``part``, including shadowed ones."""
+    return sum([len(list_index((source.block,), part.start, part.end, bounds)[0]) for source in sources])
+
+
 class IndexRead:
     """One read of the index, in a read transaction whose default database is the main tree."""
 
@@ -140,8 +147,8 @@ class IndexRead:
         self._bytes_max = bytes_max
         self._time_slice = time_slice
         self.db_keys: list[bytes] = []
-        self.deletions = 0
-        """The number of deletions in the blocks that the read has passed."""
+        self.dead_rows = 0
+        """The deletions in the blocks that the read has passed, plus an estimate of the entries that runs shadow."""
         self.row_bytes = 0
         """The size of the records that were read, with their routing keys."""
         self._records: list[Record] = []
@@ -155,7 +162,7 @@ class IndexRead:
         sources.append(_Source(transaction.cursor(), None, reverse))
         sources = [source for source in sources if source.begin(within)]
         last: bytes | None = None
-        block_bytes = 0
+        block_bytes = parts = 0
         while sources:
             # All keys up to the nearest edge are in the current blocks.
             edges = [source.edge for source in sources]
@@ -175,7 +182,10 @@ class IndexRead:
                 if source.edge == edge:
                     block_bytes += len(source.block)
                     if source.database is not None:
-                        self.deletions += count_deletions(source.block)
+                        self.dead_rows += count_deletions(source.block)
+            parts += 1
+            if parts % _PARTS_PER_SAMPLE == 0 and len(sources) > 1:
+                self.dead_rows += _PARTS_PER_SAMPLE * (_count_entries(sources, part, bounds) - len(db_keys))
             is_full = self._is_full() or block_bytes // _ENTRY_BYTES * KEY_BYTES > self._bytes_max
             if is_full or not self._time_slice.count_read():
                 last = edge

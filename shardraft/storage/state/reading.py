@@ -250,7 +250,7 @@ class StateReader(Environment):
             raise self.read_error(error) from error
         except ValueError as error:
             raise damaged_index(within.start) from error
-        self.merge_demand.add(reading.deletions)
+        self.merge_demand.add(reading.dead_rows)
         if found.last is not None and with_records:
             self._long_scans.pause(scan, edge, found.last, read_bytes + reading.row_bytes, time_slice.is_over)
         return found
