@@ -127,9 +127,10 @@ class DiskSpaceMonitor:
         if usage is None or not self.is_low:
             return ""
         if not self._disk_is_low:
-            held, quota, reserve = _mib(usage.state_bytes), _mib(limits.state_bytes_max), _mib(self._reserve_bytes)
+            held, quota = _mib(usage.state_bytes), _mib(limits.state_bytes_max)
             if self._reserve_bytes:
-                return f"its state holds {held}, and it pauses {reserve} below its quota of {quota} {AT_QUOTA}"
+                usable = _mib(limits.state_bytes_max - self._reserve_bytes)
+                return f"its state holds {held}, and a learner pauses at {usable} of a quota of {quota} {AT_QUOTA}"
             return f"its state holds {held} of {quota} {AT_QUOTA}"
         unused = f" and {_mib(usage.unused_bytes)} in the state's file" if usage.unused_bytes >> 20 else ""
         return f"its disk has {_mib(usage.disk_bytes)} left{unused}, and {_mib(limits.disk_free_bytes_min)} are needed"

@@ -56,6 +56,8 @@ MERGE_FREE_BYTES_MIN: Final = 32 << 20
 
 The margin is necessary because merging consumes disk space before it frees any.
 """
+QUOTA_MARGIN_BYTES: Final = 4 << 20
+"""The room below a learner's quota that a step of background work needs, in addition to that for a merge."""
 
 
 def open_store(
@@ -187,6 +189,8 @@ class DiskStore:
         """A path that leads to the store's directory until ``close``, even if that is renamed."""
         self.snapshot_chunks = 0
         """Grows while snapshots are sent or received. Two threads update it, so the count is approximate."""
+        self.is_quota_strict = False
+        """Set for a learner: background work must fit in the quota. A host needs its merges to get below the quota."""
         paths = self._paths = opened.paths
         self._opened = opened
         snapshots = opened.pin(paths.snapshots)
@@ -307,7 +311,7 @@ class DiskStore:
                 pass
 
     def _is_low_on_space(self) -> bool:
-        limits, state_bytes = self._limits, self._state.used_bytes() - self._state.unused_bytes()
+        limits, state_bytes = self._limits, self._state_bytes()
         left_bytes = min(self._paths.free_bytes() - limits.disk_free_bytes_min, limits.state_bytes_max - state_bytes)
         return left_bytes < limits.disk_regained_bytes
 
@@ -333,7 +337,15 @@ class DiskStore:
         return self._state.is_indexing and self._has_space_to_merge() and self._state.build_index()
 
     def _has_space_to_merge(self) -> bool:
-        return self.free_bytes() >= self._disk_free_bytes_min + 2 * self._state.runs_bytes()
+        merge_bytes = 2 * self._state.runs_bytes()
+        # A merge that has begun continues, because only its end frees the runs.
+        must_fit = self.is_quota_strict and not self._state.is_merging
+        if must_fit and self._state_bytes() + merge_bytes + QUOTA_MARGIN_BYTES > self._limits.state_bytes_max:
+            return False
+        return self.free_bytes() >= self._disk_free_bytes_min + merge_bytes
+
+    def _state_bytes(self) -> int:
+        return self._state.used_bytes() - self._state.unused_bytes()
 
     def maintain(self) -> float:
         """Do a step of the background work that is due. Returns the seconds until the next call."""

@@ -112,6 +112,17 @@ def test_repeated_counts_request_a_merge_only_if_runs_have_the_same_keys(disk_wo
     assert host.store.state.is_merge_requested is are_rewritten
 
 
+def test_counts_during_a_merge_of_live_keys_request_no_further_merge(disk_world, low_limits):
+    host = UsedHost(disk_world, shards=1)
+    for run in range(2):
+        host.apply([put(b"jobs/%080d" % number) for number in range(run, DEAD, 2)])
+        host.flush()
+    while host.store.state.merge_when_idle():
+        for _ in range(5):
+            assert reads_of(host, b"jobs/")["count"]() == DEAD
+        assert not host.store.state.is_merge_requested
+
+
 def test_reads_of_live_keys_request_nothing(disk_world, low_limits):
     host = UsedHost(disk_world, shards=1)
     host.apply([put(b"jobs/%d" % number) for number in range(DEAD)])

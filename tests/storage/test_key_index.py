@@ -176,6 +176,19 @@ def test_a_build_waits_for_disk_space(disk_world):
     assert host.is_indexed()
 
 
+def test_a_learner_builds_nothing_at_its_quota(disk_world):
+    host = IndexedHost(disk_world, level=KEY_INDEX_LEVEL - 1)
+    host.fill(10)
+    store, limits = host.store, host.store._limits
+    store.is_quota_strict, store._limits = True, limits.replace(state_bytes_max=store.disk_usage().state_bytes)
+    host.upgrade()
+    host.settle()
+    assert not host.is_indexed()
+    store._limits = limits
+    host.flush()
+    assert host.is_indexed()
+
+
 def test_shrink_preserves_the_index(disk_world, small_steps):
     host = IndexedHost(disk_world)
     host.fill(100)

@@ -17,7 +17,7 @@ from shardraft.storage.state import digests, reading
 from shardraft.storage.state import runs as runs_module
 from shardraft.storage.state import writing as state_module
 from shardraft.storage.state.runs import MERGED_RUNS, RUNS_MAX, leaves_of, newest_rows, next_rows
-from shardraft.storage.store import DiskStore
+from shardraft.storage.store import QUOTA_MARGIN_BYTES, DiskStore
 from shardraft.storage.verify import DATABASES_MAX, read_environment
 from tests.contracts.store_world import SHARD_MAP, flush, image_of, scanned, state_at
 from tests.storage.conftest import DiskWorld
@@ -284,6 +284,19 @@ def test_idle_merging_is_skipped_when_disk_space_is_low(store: DiskStore, monkey
     assert len(store._state._runs) == 3
     monkeypatch.setattr(store, "free_bytes", lambda: enough)
     assert store.merge_when_idle()
+
+
+def test_a_learner_begins_a_merge_only_if_that_fits_in_its_quota(store: DiskStore) -> None:
+    random, table = Random(8), {}
+    for index in range(1, 4):
+        flush_at_random(store, table, random, index, 30)
+    enough = store.disk_usage().state_bytes + 2 * store._state.runs_bytes() + QUOTA_MARGIN_BYTES
+    store.is_quota_strict, store._limits = True, store._limits.replace(state_bytes_max=enough - 1)
+    assert not store.merge_when_idle()
+    store._limits = store._limits.replace(state_bytes_max=enough)
+    while store.merge_when_idle():
+        pass
+    assert not store._state.runs_bytes()
 
 
 def test_idle_merging_does_not_reduce_the_pause_budget_of_the_next_flush(store: DiskStore) -> None:

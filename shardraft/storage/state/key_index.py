@@ -14,6 +14,7 @@ Blocks and the marker are ordinary records, so the checksums, the digests and th
 
 from __future__ import annotations
 
+import itertools
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, TypeAlias
@@ -37,7 +38,9 @@ _HEAD_BYTES: Final[int] = SHARD_KEY.size + SLOT_BYTES
 _ENTRY_BYTES: Final = 32
 """The typical size of an entry in a block, from which the work of reading a block is estimated."""
 _PARTS_PER_SAMPLE: Final = 8
-"""A read counts the shadowed entries in one of this many parts, because that takes as long as reading the part."""
+"""Reads count the shadowed entries in one of this many parts, because that takes as long as reading the part twice."""
+_parts_passed: Final = itertools.count()
+"""Shared by all reads, so that short ones are sampled too."""
 
 
 def bounds_of(ranges: Iterable[tuple[bytes, bytes]]) -> Bounds:
@@ -129,9 +132,16 @@ class _Source:
         return True
 
 
-def _count_entries(sources: list[_Source], part: KeyRange, bounds: Bounds) -> int:
-    """Return the number of entries with values that the current blocks have in ``part``, including shadowed ones."""
-    return sum([len(list_index((source.block,), part.start, part.end, bounds)[0]) for source in sources])
+def _count_shadowed(sources: list[_Source], part: KeyRange, bounds: Bounds) -> int:
+    """Return the number of entries in ``part`` of the runs' current blocks that a newer run shadows.
+
+    The main tree is left out, because during a merge it also has the runs' live entries.
+    """
+    blocks = tuple([source.block for source in sources if source.database is not None])
+    if len(blocks) < 2:
+        return 0
+    stored = sum([len(list_index((block,), part.start, part.end, bounds)[0]) for block in blocks])
+    return stored - len(list_index(blocks, part.start, part.end, bounds)[0])
 
 
 class IndexRead:
@@ -148,7 +158,7 @@ class IndexRead:
         self._time_slice = time_slice
         self.db_keys: list[bytes] = []
         self.dead_rows = 0
-        """The deletions in the blocks that the read has passed, plus an estimate of the entries that runs shadow."""
+        """The deletions in the blocks that the read has passed, plus an estimate of the shadowed entries."""
         self.row_bytes = 0
         """The size of the records that were read, with their routing keys."""
         self._records: list[Record] = []
@@ -162,7 +172,7 @@ class IndexRead:
         sources.append(_Source(transaction.cursor(), None, reverse))
         sources = [source for source in sources if source.begin(within)]
         last: bytes | None = None
-        block_bytes = parts = 0
+        block_bytes = 0
         while sources:
             # All keys up to the nearest edge are in the current blocks.
             edges = [source.edge for source in sources]
@@ -183,9 +193,8 @@ class IndexRead:
                     block_bytes += len(source.block)
                     if source.database is not None:
                         self.dead_rows += count_deletions(source.block)
-            parts += 1
-            if parts % _PARTS_PER_SAMPLE == 0 and len(sources) > 1:
-                self.dead_rows += _PARTS_PER_SAMPLE * (_count_entries(sources, part, bounds) - len(db_keys))
+            if len(runs) > 1 and next(_parts_passed) % _PARTS_PER_SAMPLE == 0:
+                self.dead_rows += _PARTS_PER_SAMPLE * _count_shadowed(sources, part, bounds)
             is_full = self._is_full() or block_bytes // _ENTRY_BYTES * KEY_BYTES > self._bytes_max
             if is_full or not self._time_slice.count_read():
                 last = edge

@@ -488,6 +488,10 @@ class StateEnvironment(StateReader):
         return bool(self._merging)
 
     @property
+    def is_merging(self) -> bool:
+        return bool(self._merging)
+
+    @property
     def _merging(self) -> RunNumbers:
         return self._merger.runs
 
