@@ -16,12 +16,12 @@ def anyio_backend(request: pytest.FixtureRequest) -> str:
 @pytest.fixture
 def quiesce(monkeypatch):
     """Waits for a router's probes, and then stops its timers. Either would send a part of a wave that a test counts."""
+    # The clock goes back to before the router opened. At the present time, a timer could be due and not yet awake.
+    stopped_us = async_driver.now_us()
 
     async def wait_and_stop():
         await anyio.wait_all_tasks_blocked()
-        stopped_us = async_driver.now_us()
         monkeypatch.setattr(async_driver, "now_us", lambda: stopped_us)
-        with anyio.move_on_after(0.2):  # A timer that was nearly due now keeps waking, without ever firing.
-            await anyio.wait_all_tasks_blocked()
+        await anyio.wait_all_tasks_blocked()
 
     return wait_and_stop
