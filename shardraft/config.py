@@ -269,7 +269,7 @@ class Limits:
     """When disk space is low, the limit on the total size of a host's logs is reduced, but never below this."""
     state_bytes_max: int = 64 << 30
     """The storage quota of a host. At the limit the host transfers its leaderships, and accepts only deletes in the
-    shards that it still leads. A learner pauses its replication instead, about 128 MiB below the limit, and its default
+    shards that it still leads. A learner pauses its replication instead, up to 128 MiB below the limit, and its default
     is 128 GiB.
     """
     disk_free_bytes_min: int = 256 << 20

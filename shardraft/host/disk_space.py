@@ -78,11 +78,8 @@ class DiskSpaceMonitor:
 
         A paused learner applies the entries that it has for as long as they fit, because a recovery waits for them.
         """
-        limits = self._limits
-        room_bytes = limits.state_bytes_max - usage.state_bytes
-        if room_bytes < self._reserve_bytes // 2:
-            return 0
-        return min(limits.write_buffer_bytes_max, room_bytes // _BUFFERS_PER_ROOM)
+        room_bytes = self._limits.state_bytes_max - usage.state_bytes
+        return 0 if room_bytes < self._reserve_bytes // 2 else room_bytes // _BUFFERS_PER_ROOM
 
     def measured(self, usage: DiskUsage, now_us: int) -> None:
         """Update ``is_low`` from a new measurement, with hysteresis, and notify the voters of a change."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from shardraft.config import Limits
-from shardraft.host.replica import Replica
+from shardraft.host.replica import APPLY_BYTES_MAX, Replica
 from shardraft.host.turn import StateBatch
 from shardraft.host.watches.history import FLUSH_SAVED_BYTES_MAX, SAVED_BYTES_MAX
 from shardraft.kv.dead_rows import DeadRows
@@ -62,8 +62,9 @@ class Flusher:
     """
 
     def __init__(self, limits: Limits) -> None:
-        self.buffer_bytes_max = limits.write_buffer_bytes_max
+        self.buffer_bytes_max = self._usual_buffer_bytes_max = limits.write_buffer_bytes_max
         """The size at which a flush begins. A learner lowers it as it nears its quota."""
+        self._apply_bytes_max = APPLY_BYTES_MAX
         self._age_us_max = self._usual_age_us_max = 1000 * limits.flush_age_ms_max
         self._dirty: dict[ShardId, Replica] = {}
         """The replicas with applied entries that are in no flush yet."""
@@ -127,7 +128,7 @@ class Flusher:
         machine = replica.machine
         applied, buffered = machine.last_applied, machine.buffer_bytes
         work = _work_bytes(replica)
-        replica.apply_committed()
+        replica.apply_committed(self._apply_bytes_max)
         self._turn_apply_bytes += _work_bytes(replica) - work
         if machine.last_applied == applied:
             return
@@ -138,6 +139,11 @@ class Flusher:
     def space_changed(self, is_low: bool) -> None:
         """Limit the flush delay to two seconds on low disk space, because deletes free space only once flushed."""
         self._age_us_max = min(self._usual_age_us_max, 2_000_000) if is_low else self._usual_age_us_max
+
+    def limit_flushes(self, bytes_max: int) -> None:
+        """Keep each flush near ``bytes_max``, or apply no entries if that is 0."""
+        self.buffer_bytes_max = min(self._usual_buffer_bytes_max, bytes_max)
+        self._apply_bytes_max = min(APPLY_BYTES_MAX, bytes_max)
 
     def want(self) -> None:
         """Request a flush as soon as possible, whatever the buffer size, because a snapshot or compaction needs it."""

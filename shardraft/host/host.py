@@ -423,7 +423,7 @@ class Host:
         self.disk_space.measured(event.usage, event.now_us)
         self.flusher.space_changed(self.disk_space.is_low)
         if self.tree.learner is not None:
-            self.flusher.buffer_bytes_max = self.disk_space.learner_buffer_bytes_max(event.usage)
+            self.flusher.limit_flushes(self.disk_space.learner_buffer_bytes_max(event.usage))
             self.tree.learner.set_pause_reason(self.disk_space.status().reason, event.now_us)
         if self.compaction.space_measured(event.usage):
             self.compaction.review(event.now_us)

@@ -34,7 +34,7 @@ from shardraft.requests import Consistency, ReadReply, ReadRequest, ScanReply, S
 from shardraft.shards.splits import FIRST_EPOCH
 from shardraft.types import NO_REPLICA, NOT_CAUGHT_UP, HostId, Index, ShardId, Term
 
-_APPLY_BYTES_MAX: Final = 4 << 20
+APPLY_BYTES_MAX: Final = 4 << 20
 """The entry bytes that one shard may apply per turn. The rest waits for the next turn, to keep turns short."""
 _APPLY_LOOKUPS_MAX: Final = 1024
 """The number of store lookups after which a shard applies no more entries in this turn.
@@ -133,7 +133,7 @@ class Replica:
         """Whether committed entries are waiting to be applied, and no split blocks them."""
         return self.machine.last_applied < self.commit_index and self.split_entry is None
 
-    def apply_committed(self) -> None:
+    def apply_committed(self, bytes_max: int = APPLY_BYTES_MAX) -> None:
         """Apply committed entries in order, up to the limits of one turn (section 5.3)."""
         machine = self.machine
         low = machine.last_applied + 1
@@ -141,7 +141,7 @@ class Replica:
         if low >= high or self.split_entry is not None:
             return
         lookups_max = machine.lookups + _APPLY_LOOKUPS_MAX
-        for entry in self.log.entries(low, high, _APPLY_BYTES_MAX):
+        for entry in self.log.entries(low, high, bytes_max):
             self.apply_entry(entry, may_defer=True)
             self.is_prefetching = machine.last_applied < entry.index and self.applied_behind
             if machine.last_applied < entry.index:

@@ -204,6 +204,7 @@ def open_learner_store(
     store = open_store(
         options.data_dir, cluster_id=cluster_id, host=options.host, limits=options.config.limits, on_checked=on_checked
     )
+    store.is_quota_strict = True
     return store, store.recover()
 
 

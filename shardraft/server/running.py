@@ -119,9 +119,8 @@ class Running:
             self._parent_links.dial,
         )
         self._driver.on_fence = self._connections.fence
-        if options.parents:
-            self._driver.on_state_written = self._poll_disk  # A learner could pass its quota between two polls.
-            self._store.is_quota_strict = True
+        if options.parents:  # A learner could pass its quota between two polls.
+            self._driver.on_state_written = self._poll_disk
         self._host.clients.busiest = self._connections.clients.busiest
         self._listener = self._make_listener()
         self._certificates = self._watch_certificates()

@@ -334,15 +334,20 @@ class DiskStore:
 
     def _build_index(self) -> bool:
         """Do one step of building the key index, if the disk has room. One step completes it for empty shards."""
-        return self._state.is_indexing and self._has_space_to_merge() and self._state.build_index()
+        has_space = self._state.is_indexing and self._has_disk_space() and self._has_quota()
+        return has_space and self._state.build_index()
 
     def _has_space_to_merge(self) -> bool:
-        merge_bytes = 2 * self._state.runs_bytes()
-        # A merge that has begun continues, because only its end frees the runs.
-        must_fit = self.is_quota_strict and not self._state.is_merging
-        if must_fit and self._state_bytes() + merge_bytes + QUOTA_MARGIN_BYTES > self._limits.state_bytes_max:
-            return False
-        return self.free_bytes() >= self._disk_free_bytes_min + merge_bytes
+        # A merge in progress continues at the quota, because only its end frees the runs.
+        return self._has_disk_space() and (self._state.is_merging or self._has_quota())
+
+    def _has_disk_space(self) -> bool:
+        return self.free_bytes() >= self._disk_free_bytes_min + 2 * self._state.runs_bytes()
+
+    def _has_quota(self) -> bool:
+        if not self.is_quota_strict:
+            return True
+        return self._state_bytes() + 2 * self._state.runs_bytes() + QUOTA_MARGIN_BYTES <= self._limits.state_bytes_max
 
     def _state_bytes(self) -> int:
         return self._state.used_bytes() - self._state.unused_bytes()

@@ -93,6 +93,20 @@ def test_a_paused_learner_applies_the_entries_that_it_has_received_while_they_fi
     cluster.settle()
 
 
+def test_near_its_quota_a_learner_applies_a_backlog_in_small_steps():
+    limits = Limits(state_bytes_max=1 << 20)
+    cluster = Cluster(learners=(1,), config=HostConfig(limits=limits))
+    cluster.run(seconds=2)
+    stop_applying(cluster, 101)
+    overwrite(cluster)
+    cluster.process(101).take(DiskSpace, PLENTY)
+    flusher, replica = cluster.host(101).flusher, cluster.host(101).replicas[1]
+    flusher.buffer_bytes -= 1 << 30
+    before = replica.written_bytes
+    flusher.apply(replica, 0)
+    assert 0 < replica.written_bytes - before <= flusher.buffer_bytes_max
+
+
 def test_a_new_learner_that_pauses_is_not_reported_as_catching_up():
     cluster = Cluster(learners=(1,))
     cluster.process(101).take(DiskSpace, AT_QUOTA)

@@ -176,7 +176,9 @@ def test_a_build_waits_for_disk_space(disk_world):
     assert host.is_indexed()
 
 
-def test_a_learner_builds_nothing_at_its_quota(disk_world):
+@pytest.mark.parametrize("is_merging", [False, True])
+def test_a_learner_builds_nothing_at_its_quota(disk_world, monkeypatch, is_merging):
+    monkeypatch.setattr(writing.StateEnvironment, "is_merging", is_merging)
     host = IndexedHost(disk_world, level=KEY_INDEX_LEVEL - 1)
     host.fill(10)
     store, limits = host.store, host.store._limits

@@ -40,7 +40,7 @@ _ENTRY_BYTES: Final = 32
 _PARTS_PER_SAMPLE: Final = 8
 """Reads count the shadowed entries in one of this many parts, because that takes as long as reading the part twice."""
 _parts_passed: Final = itertools.count()
-"""Shared by all reads, so that short ones are sampled too."""
+"""Shared by all reads, so that those of a few parts are sampled too."""
 
 
 def bounds_of(ranges: Iterable[tuple[bytes, bytes]]) -> Bounds:
