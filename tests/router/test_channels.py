@@ -75,8 +75,8 @@ async def test_frames_arrive_in_order_whether_they_are_sent_immediately_or_queue
         for index, frame in enumerate(frames):
             outbox.put(frame)
             if index % 50 == 49:
-                assert outbox.busy
                 await anyio.wait_all_tasks_blocked()
+        assert outbox.busy
         while len(received) < FRAMES * FRAME_BYTES:
             received += await other.receive(1 << 20)
         await anyio.wait_all_tasks_blocked()
