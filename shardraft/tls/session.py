@@ -238,7 +238,13 @@ def _plain_answer(data: bytes) -> ProtocolError:
 def _cause_of(error: ssl.SSLError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"the other side's certificate {_VERDICTS.get(error.verify_code, f'is refused: {error.verify_message}')}"
+    reason = reason_of(error)
+    known = (text for name, text in _REASONS.items() if reason.endswith(name.casefold().replace("_", " ")))
+    return next(known, f"TLS failed: {reason}")
+
+
+def reason_of(error: ssl.SSLError) -> str:
+    """Return OpenSSL's reason for ``error`` in lowercase words, without its library and Python's source position."""
     # ``reason`` is None for an error code that is newer than Python. Its stub says ``str``, which compiled code checks.
-    reason: str = getattr(error, "reason", None) or str(error)
-    known = (text for name, text in _REASONS.items() if reason.endswith(name))
-    return next(known, f"TLS failed: {reason.casefold().replace('_', ' ')}")
+    reason: str = getattr(error, "reason", None) or str(error).removeprefix("[SSL] ").partition(" (_ssl.c:")[0]
+    return reason.casefold().replace("_", " ")

@@ -11,6 +11,7 @@ from typing import Final
 from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.tls.chain import ChainMember, verified_chain
 from shardraft.tls.credentials import Credentials
+from shardraft.tls.session import reason_of
 from shardraft.types import Endpoint
 
 _RECORD_BYTES: Final = 16 << 10
@@ -97,4 +98,4 @@ class HttpsSession:
                 "If this is a host's own port and not a gateway's, remove https://"
             )
         hint = "" if self._is_established else ": if it serves plain HTTP, use http://"
-        return f"HTTPS to {self._server} failed ({(error.reason or str(error)).lower().replace('_', ' ')}){hint}"
+        return f"HTTPS to {self._server} failed ({reason_of(error)}){hint}"

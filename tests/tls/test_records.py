@@ -2,6 +2,7 @@
 
 import shutil
 import socket
+import ssl
 import subprocess
 import tracemalloc
 from random import Random
@@ -14,7 +15,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 from shardraft.errors import ProtocolError
 from shardraft.tls.authority import Authority
 from shardraft.tls.credentials import Credentials
-from shardraft.tls.session import TlsSession
+from shardraft.tls.session import TlsSession, reason_of
 from tests.tls.test_handshakes import pair
 
 
@@ -85,6 +86,12 @@ def test_corruption_ends_the_session_and_alerts_the_other_side(sessions):
     with pytest.raises(ProtocolError, match="alert bad record mac"):
         client.open(server.seal(b"last words are dropped, and raise nothing"))
     assert server.close() == b""
+
+
+def test_an_error_that_is_newer_than_python_is_described_by_its_text():
+    error = ssl.SSLError(1, "[SSL] record layer failure (_ssl.c:2580)")
+    error.reason = None
+    assert reason_of(error) == "record layer failure"
 
 
 def test_a_failed_session_leaves_no_error_for_the_next_one(sessions, host):
