@@ -41,6 +41,7 @@ class DiskSpaceMonitor:
         "_deletes_fit",
         "_disk_is_low",
         "_host",
+        "_learner",
         "_limits",
         "_outbox",
         "_reserve_bytes",
@@ -54,12 +55,13 @@ class DiskSpaceMonitor:
         self.usage: DiskUsage | None = None
         """The latest measurement, or None before the first."""
         self._host = context.host
+        self._learner = context.tree.learner
         self._limits = context.config.limits
         self._voters = context.voters
         self._outbox = context.outbox
         self._touch = context.touch
         reserve_bytes = min(LEARNER_RESERVE_BYTES, self._limits.state_bytes_max // 2)
-        self._reserve_bytes = 0 if context.tree.learner is None else reserve_bytes
+        self._reserve_bytes = 0 if self._learner is None else reserve_bytes
         self._disk_is_low = False
         self._state_is_full = False
         self._deletes_fit = True
@@ -98,7 +100,7 @@ class DiskSpaceMonitor:
         for voter in self._voters.values():
             self.notify(voter, now_us)
         if self.is_low is not was_low:
-            self._outbox.log_events.append(DiskSpaceLogEvent(self.is_low, self._free_bytes(usage), self._reason()))
+            self._outbox.log_events.append(DiskSpaceLogEvent(self.is_low, self._free_bytes(usage), self.reason()))
 
     def notify(self, voter: Voter, now_us: int) -> None:
         """Notify ``voter`` if its view of whether the host is low on disk space is outdated."""
@@ -116,10 +118,11 @@ class DiskSpaceMonitor:
         if leading is None or leading.transfer.will_transfer or (self._deletes_fit and voter.only_deletes(request)):
             return None
         what = "deletes only" if self._deletes_fit else "no writes"
-        text = f"host {self._host} takes {what}, and no other host has more disk space: {self._reason()}"
+        text = f"host {self._host} takes {what}, and no other host has more disk space: {self.reason()}"
         return Overloaded(text, retry_after_ms=RETRY_MS, shard=voter.shard)
 
-    def _reason(self) -> str:
+    def reason(self) -> str:
+        """Describe why the host is low on disk space. Empty if it is not."""
         usage, limits = self.usage, self._limits
         if usage is None or not self.is_low:
             return ""
@@ -135,12 +138,13 @@ class DiskSpaceMonitor:
     def status(self) -> DiskStatus:
         """Return the free space, and which writes this host refuses in shards that no other host can lead."""
         usage = self.usage
+        reason = self.reason() or ("" if self._learner is None else self._learner.storage_failure())
         if usage is None:
-            return DiskStatus()
+            return DiskStatus(reason=reason)
         refused = Refused.NOTHING
         if self.is_low and self._voters:
             refused = Refused.PUTS if self._deletes_fit else Refused.WRITES
-        return DiskStatus(self._free_bytes(usage), refused, self._reason())
+        return DiskStatus(self._free_bytes(usage), refused, reason)
 
     def _free_bytes(self, usage: DiskUsage) -> int:
         room_bytes = self._limits.state_bytes_max - self._reserve_bytes - usage.state_bytes

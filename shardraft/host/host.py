@@ -424,7 +424,7 @@ class Host:
         self.flusher.space_changed(self.disk_space.is_low)
         if self.tree.learner is not None:
             self.flusher.limit_flushes(self.disk_space.learner_buffer_bytes_max(event.usage))
-            self.tree.learner.set_pause_reason(self.disk_space.status().reason, event.now_us)
+            self.tree.learner.set_pause_reason(self.disk_space.reason(), event.now_us)
         if self.compaction.space_measured(event.usage):
             self.compaction.review(event.now_us)
 

@@ -10,6 +10,7 @@ The caller's contract::
     learner.persisted(shard, index)                        # the shard's log is durable and applied up to index
     learner.set_pause_reason(reason, now_us)               # after each measurement of the disk
     learner.snapshot_installed(shard)                      # a snapshot has replaced the state and the log
+    learner.set_storage_failure(shard, reason)             # the disk could not store a chunk, or has stored one
     learner.snapshot_failed(shard, now_us)                 # a received snapshot could not be installed
     learner.set_descendants(feed.descendants)              # every turn
     learner.tick(now_us)                                   # every turn, and at next_deadline_us
@@ -152,14 +153,32 @@ class Learner:
         learner connects again without attaching, so that routers and health checks still find it.
         """
         parents = self._parents
-        if bool(reason) == bool(parents.child_hello.pause_reason):
+        if bool(reason) == parents.is_paused:
+            self._report_storage_failure()
             return
-        parents.child_hello = attrs.evolve(parents.child_hello, pause_reason=reason)
+        parents.is_paused = bool(reason)
+        parents.child_hello = attrs.evolve(parents.child_hello, pause_reason=reason or self.storage_failure())
         for link in list(self._links.values()):
             self._close(link, f"replication pauses, because {reason}" if reason else "replication resumes", now_us)
         for followed in self._shards.values():
             if followed.peer_snapshot is not None:
                 followed.peer_snapshot, followed.following = None, Following.DETACHED
+
+    def set_storage_failure(self, shard: ShardId, reason: str) -> None:
+        """Record why the disk could not store a chunk of a snapshot of ``shard``, or with "" that it has stored one."""
+        followed = self._shards[shard]
+        followed.storage_failure, followed.storage_failure_index = reason, followed.replica.last_index
+        self._report_storage_failure()
+
+    def storage_failure(self) -> str:
+        """Return why the disk could not store a snapshot that some shard still needs, or an empty string."""
+        return next(filter(None, map(_storage_failure, self._shards.values())), "")
+
+    def _report_storage_failure(self) -> None:
+        """Tell the parents of a new or resolved ``storage_failure``, unless they know of a pause of all shards."""
+        parents, reason = self._parents, self.storage_failure()
+        if not parents.is_paused and reason != parents.child_hello.pause_reason:
+            parents.change_hello(attrs.evolve(parents.child_hello, pause_reason=reason))
 
     def snapshot_installed(self, shard: ShardId) -> None:
         """Record that a snapshot has replaced the state and log of ``shard``.
@@ -170,6 +189,7 @@ class Learner:
         followed.acknowledged_index = followed.persisted_index = followed.replica.last_index
         followed.stalled_since_us = followed.partial = None
         self._sources.due_us = 0
+        self._report_storage_failure()
 
     def chunk_received(self, shard: ShardId, now_us: int) -> None:
         """Record a chunk from ``snapshot_source``, so that the shard returns to that host if the link breaks."""
@@ -195,7 +215,7 @@ class Learner:
         The lists are compared by identity, because ``Feed.descendants`` is replaced only when it changes.
         """
         if descendants is not self._parents.child_hello.descendants:
-            self._parents.send_descendants(descendants)
+            self._parents.change_hello(attrs.evolve(self._parents.child_hello, descendants=descendants))
 
     # Freshness proofs.
 
@@ -488,9 +508,16 @@ class Learner:
                 self._parents.post(link, FeedAck(shard, followed.persisted_index))
 
 
+def _storage_failure(followed: FollowedShard) -> str:
+    """Return the shard's storage failure, unless it has since advanced, with a snapshot or another host's log."""
+    return followed.storage_failure if followed.storage_failure_index == followed.replica.last_index else ""
+
+
 def _status(followed: FollowedShard) -> FollowedShardStatus:
     replica, parent = followed.replica, followed.parent
     following = followed.following if followed.peer_snapshot is None else Following.COPYING
+    if following is not Following.DIVERGED and _storage_failure(followed):
+        following = Following.PAUSED
     host = NO_HOST if parent is None else parent.host
     return FollowedShardStatus(replica.shard, following, replica.last_index, followed.parent_commit_index, host)
 

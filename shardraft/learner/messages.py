@@ -43,7 +43,7 @@ class ChildHello:
     parts: int = 0
     """The number of parts of the sender's learner; 0 unless the sender is a part."""
     pause_reason: str = ""
-    """Why the child has paused replication, for operators who can reach only the parent. Empty if it has not."""
+    """Why the child has paused some or all shards, for operators who can reach only the parent; otherwise empty."""
 
 
 @attrs.frozen(slots=True)

@@ -8,7 +8,7 @@ from random import Random
 import attrs
 
 from shardraft.config import TransportConfig
-from shardraft.learner.messages import ChildHello, DescendantAddress, LearnerMessage, ParentHello
+from shardraft.learner.messages import ChildHello, LearnerMessage, ParentHello
 from shardraft.shards.parts import holds_founding, learner_id, part_endpoints, part_ids, part_index
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, NO_HOST, HostId, ShardId
@@ -84,6 +84,8 @@ class Parents:
         self._resolved: dict[str, tuple[str, ...]] = {name: (name,) for name in configured}
         self.child_hello = child_hello
         """The first message on each link."""
+        self.is_paused = False
+        """Whether the replication of all shards is paused, so that none attaches."""
         self.referred: tuple[str, ...] = ()
         """The alternative parents from the last ``FULL`` referral: the children of a host that had no capacity left."""
         self.ancestors: tuple[str, ...] = ()
@@ -262,9 +264,9 @@ class Parents:
             link.is_guest = False
             self._send_hello(link)
 
-    def send_descendants(self, descendants: tuple[DescendantAddress, ...]) -> None:
-        """Send the new list of this learner's descendants to all parents."""
-        self.child_hello = attrs.evolve(self.child_hello, descendants=descendants)
+    def change_hello(self, child_hello: ChildHello) -> None:
+        """Replace ``child_hello``, and send the new one to all parents."""
+        self.child_hello = child_hello
         for link in self.links.values():
             if not link.is_guest:
                 self._send_hello(link)

@@ -192,7 +192,10 @@ class Following(Enum):
     needs, or already has ``children_max`` children.
     """
     PAUSED = "paused"
-    """The learner lacks space. The shard has a source for its proofs, but has not attached to it."""
+    """The learner lacks space. The shard has a source for its proofs, but has not attached to it.
+
+    The status also reports this state while the shard needs a snapshot that the disk could not store.
+    """
     DIVERGED = "diverged"
     """The shard's log differs from the committed log. It serves no reads and accepts no entries until it is rebuilt."""
 

@@ -157,6 +157,9 @@ class FollowedShard:
     refused_index: Index = 0
     refused_snapshots: int = 0
     """The number of snapshots that failed to install while the log ended at ``refused_index``. It sets the backoff."""
+    storage_failure: str = ""
+    storage_failure_index: Index = 0
+    """The disk could not store a snapshot because of ``storage_failure``, while the log ended at this index."""
 
     proof_number: int | None = None
     """The number of the newest proof request, or None if there has been none."""
@@ -344,7 +347,7 @@ class Sources:
 
     def _attach(self, followed: FollowedShard, link: Uplink) -> None:
         followed.source, followed.following, followed.stalled_since_us = link, Following.ATTACHING, None
-        if self._parents.child_hello.pause_reason:
+        if self._parents.is_paused:
             followed.following = Following.PAUSED
         else:
             followed.acknowledged_index = self._post_attach(followed.replica, link)

@@ -219,3 +219,30 @@ def test_a_child_with_readers_leaves_a_paused_parent():
         assert serves(cluster, 103)
         cluster.run(seconds=1)
     assert cluster.host(103).replicas[1].last_applied == cluster.host(1).replicas[1].commit_index
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+def test_a_learner_without_space_for_a_snapshot_says_why_and_resumes(shards):
+    cluster = Cluster(shards=shards, learners=(1,), config=SMALL_LOGS)
+    cluster.write(b"key", b"value")
+    cluster.run(seconds=2)
+    store = cluster.process(101).disk.store
+    store.snapshot_space_bytes = 100
+    cluster.process(101).take(DiskSpace, AT_QUOTA)
+    overwrite(cluster)
+    cluster.process(101).take(DiskSpace, PLENTY)
+    cluster.run(seconds=5)
+    for _ in range(20):
+        cluster.run(seconds=3)
+        cluster.process(101).take(DiskSpace, PLENTY)
+        # Between its attempts, a learner with no other shard has no parent that could report it.
+        for found in (findings(cluster), findings(cluster, 101))[:shards]:
+            assert [(each.severity, each.code, "a snapshot takes" in each.reason) for each in found] == [
+                ("degraded", "disk-space", True)
+            ]
+    store.snapshot_space_bytes = None
+    cluster.run(seconds=60)
+    cluster.settle()
+    assert cluster.world.snapshots_installed == 1
+    assert not findings(cluster)
+    assert [each.severity for each in findings(cluster, 101)] == ["warning"]

@@ -365,6 +365,8 @@ class SnapshotService:
         if event.shard in self._voters:
             self._outbox.to_host(self._sources[event.shard], reply)
         else:
+            assert self._tree.learner is not None
+            self._tree.learner.set_storage_failure(event.shard, "")
             self._outbox.to_link(self._sources[event.shard], reply)
 
     def not_staged(self, event: SnapshotNotStaged) -> None:
@@ -374,6 +376,8 @@ class SnapshotService:
             return
         failures = self._staging_failures[event.shard] = self._staging_failures.get(event.shard, 0) + 1
         self._outbox.log_events.append(SnapshotImpossible(event.shard, failures, event.reason))
+        if self._tree.learner is not None:
+            self._tree.learner.set_storage_failure(event.shard, event.reason)
         reply = receiver.take_refusal()
         if reply is None:
             return
