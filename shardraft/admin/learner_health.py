@@ -22,7 +22,7 @@ _STALE_REMEDY: Final = (
 _DOWN_REMEDY: Final = "start it, or check the address that it advertises"
 _FIREWALL_REMEDY: Final = "nothing if it is behind a firewall; otherwise check it, and the address that it advertises"
 _QUOTA_REMEDY: Final = "raise state_bytes_max under [limits] in the learner's --config file, and restart it"
-_DISK_REMEDY: Final = "free disk space on that machine; the learner then resumes by itself"
+_DISK_REMEDY: Final = "free disk space on that machine, or repair its disk; the learner then resumes within minutes"
 
 
 @attrs.frozen(slots=True)

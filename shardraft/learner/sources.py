@@ -224,9 +224,11 @@ class Sources:
         for followed in self.shards.values():
             if followed.following is Following.DIVERGED or followed.replica.installing:
                 continue
-            if self.is_undone(followed) or not self._is_due(followed.waits_until_us, now_us):
-                continue
-            if followed.peer_snapshot is not None:
+            if self.is_undone(followed):
+                followed.storage_failure = ""
+            elif not self._is_due(followed.waits_until_us, now_us):
+                self._keep_reporting(followed, now_us)
+            elif followed.peer_snapshot is not None:
                 self._fetch_from_peer(followed, followed.peer_snapshot, now_us)
             elif followed.source is None:
                 self._search(followed, now_us)
@@ -235,6 +237,11 @@ class Sources:
             elif followed.following not in (Following.COPYING, Following.PAUSED):
                 self._check_source(followed, followed.source, now_us)
         self._release_links(now_us)
+
+    def _keep_reporting(self, followed: FollowedShard, now_us: int) -> None:
+        """Stay connected during the backoff after a storage failure, because operators may reach only the parent."""
+        if followed.storage_failure and all(link.hello is None for link in self._parents.links.values()):
+            self._reach(self._candidates(followed, self.tier == 1), set(), now_us, False)
 
     def is_undone(self, followed: FollowedShard) -> bool:
         """Returns whether the shard is missing from the map, because a forced recovery undid the split that

@@ -235,8 +235,7 @@ def test_a_learner_without_space_for_a_snapshot_says_why_and_resumes(shards):
     for _ in range(20):
         cluster.run(seconds=3)
         cluster.process(101).take(DiskSpace, PLENTY)
-        # Between its attempts, a learner with no other shard has no parent that could report it.
-        for found in (findings(cluster), findings(cluster, 101))[:shards]:
+        for found in (findings(cluster), findings(cluster, 101)):
             assert [(each.severity, each.code, "a snapshot takes" in each.reason) for each in found] == [
                 ("degraded", "disk-space", True)
             ]
