@@ -449,8 +449,10 @@ class Sources:
 
     def referred(self, followed: FollowedShard, link: Uplink, endpoint: str) -> None:
         """Handle the parent's referral to the sibling at ``endpoint``, if the shard is waiting for a snapshot."""
-        if link is followed.source and followed.following is Following.COPYING and followed.peer_snapshot is None:
-            if followed.partial is not None and followed.partial.host == link.host:
+        if link is followed.source and followed.following is Following.COPYING:
+            # A sibling refers this learner too if it is also its parent for another shard.
+            is_sibling = followed.peer_snapshot is not None
+            if is_sibling or (followed.partial is not None and followed.partial.host == link.host):
                 self._attach(followed, link)  # This declines the referral.
                 return
             self.log_event(followed.replica.shard, link, f"taking a copy from {endpoint}")

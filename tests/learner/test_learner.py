@@ -18,6 +18,8 @@ from shardraft.learner.messages import (
     FeedHeartbeat,
     LearnerMessage,
     ParentHello,
+    Referral,
+    ReferralReason,
 )
 from shardraft.learner.ready import Following, LearnerReady
 from shardraft.levels import FEATURE_LEVEL
@@ -339,6 +341,18 @@ def test_a_learner_accepts_the_entries_after_a_snapshot() -> None:
     child.sent.clear()
     child.persist()
     assert child.sent == [FeedAck(SHARD, 42)]
+
+
+def test_a_learner_declines_a_referral_by_the_sibling_that_it_was_referred_to() -> None:
+    child = Child(ListLog(entries(1, 5)))
+    child.attach(AttachOutcome.COPYING)
+    child.receive(Referral(ReferralReason.SNAPSHOT, SHARD, ("sibling:1",)))
+    child.learner.connected(2, child.now_us, "sibling:1")
+    child.receive(attrs.evolve(HELLO, parent=200, tier=1, path=(PARENT, 200)), connection=2)
+    child.receive(AttachReply(SHARD, AttachOutcome.COPYING, 40), connection=2)
+    assert child.learner.snapshot_source(2, SHARD) == 200
+    child.receive(Referral(ReferralReason.SNAPSHOT, SHARD, ("other:1",)), connection=2)
+    assert child.ready.messages == ((2, (Attach(SHARD, 5, 1, 0, 3),)),)
 
 
 def test_a_shard_neither_attaches_nor_accepts_entries_while_installing_a_snapshot() -> None:
