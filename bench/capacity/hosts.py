@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import os
 from contextlib import ExitStack
 
 from bench.capacity import callers, clients
@@ -24,10 +25,15 @@ ROWS: dict[str, tuple[str, callers.Workload, int]] = {
     "watched-puts": ("puts while every client has an idle watch", callers.watched_puts, 8),
 }
 """The label, the workload and the callers per host. Watches come last, because hosts keep their ranges for a while."""
+WATCHED_HOSTS_PER_CORE_MAX = 6
+"""Each watching caller polls most hosts. In a larger cluster the polls overload the machine, and calls time out."""
 
 
 def measure_gains(report: Report, hosts: int, options: argparse.Namespace) -> None:
     rows = [row for name, row in ROWS.items() if name in options.only]
+    if ROWS["watched-puts"] in rows and hosts > WATCHED_HOSTS_PER_CORE_MAX * (os.cpu_count() or 1):
+        rows.remove(ROWS["watched-puts"])
+        print(f"watched-puts is skipped for {hosts} hosts: it needs a core per {WATCHED_HOSTS_PER_CORE_MAX} hosts")
     if not rows:
         return
     with ExitStack() as stack:

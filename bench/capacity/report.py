@@ -79,7 +79,10 @@ class Report:
 
     def _by_size(self, title: str, show: Callable[[dict[str, Any]], str]) -> str:
         sizes = sorted({size for cells in self._gains.values() for size in cells})
-        rows = [[row, *[show(cells[size]) for size in sizes]] for row, cells in self._gains.items()]
+        rows = [
+            [row, *[show(cells[size]) if size in cells else "omitted" for size in sizes]]
+            for row, cells in self._gains.items()
+        ]
         return markdown_table([title, *map(str, sizes)], rows)
 
 

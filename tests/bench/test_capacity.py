@@ -1,12 +1,14 @@
 """The arithmetic and the reports of ``make bench-scaling`` and ``make bench-learners``."""
 
 import json
+from argparse import Namespace
 from collections import Counter
 
 import pytest
 
 from bench.capacity import callers
 from bench.capacity.callers import Deployment
+from bench.capacity.hosts import WATCHED_HOSTS_PER_CORE_MAX, measure_gains
 from bench.capacity.report import Report
 
 
@@ -56,3 +58,15 @@ def test_a_report_has_the_medians_and_ranges_as_json_markdown_and_a_plot(tmp_pat
         "Two cores.",
     } <= lines
     assert (tmp_path / "capacity.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_a_row_that_is_too_large_for_the_machine_is_skipped_and_reported_as_omitted(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr("bench.capacity.report.describe_machine", lambda _: "Two cores.")
+    monkeypatch.setattr("os.cpu_count", lambda: 2)
+    report = Report("hosts", tmp_path)
+    measure_gains(report, 2 * WATCHED_HOSTS_PER_CORE_MAX + 3, Namespace(only=["watched-puts"]))
+    assert "watched-puts is skipped for 15 hosts" in capsys.readouterr().out
+    report.add_gain("puts", 15, [(1_000, 4.0)])
+    report.add_gain("watched puts", 12, [(1_000, 3.0)])
+    report.finish()
+    assert "| watched puts | 3.0 | omitted |" in (tmp_path / "hosts.md").read_text()
