@@ -355,6 +355,16 @@ def test_a_learner_declines_a_referral_by_the_sibling_that_it_was_referred_to() 
     assert child.ready.messages == ((2, (Attach(SHARD, 5, 1, 0, 3),)),)
 
 
+def test_a_storage_failure_is_reported_until_the_shard_advances(child: Child) -> None:
+    child.learner.set_storage_failure(SHARD, "the disk is full")
+    child.turn()
+    assert (child.following, child.sent[-1].pause_reason) == (Following.PAUSED, "the disk is full")
+    child.receive(feed(6, 7))
+    child.learner.set_pause_reason("", child.now_us)
+    child.turn()
+    assert (child.following, child.sent[-1].pause_reason) == (Following.STREAMING, "")
+
+
 def test_a_shard_neither_attaches_nor_accepts_entries_while_installing_a_snapshot() -> None:
     child = Child(ListLog(entries(1, 5)))
     child.attach(AttachOutcome.COPYING)
