@@ -284,7 +284,8 @@ class Sources:
         for followed in self.shards.values():
             is_searching |= followed.source is None or followed.following is Following.ATTACHING
             for used in (followed.source, followed.parent, followed.trial.link if followed.trial else None):
-                if used is not None:
+                # The link to the parent may have closed during a transfer from a sibling.
+                if used is not None and used.connection in self._parents.links:
                     needed.add(used.connection)
         for link in tuple(self._parents.links.values()):
             if link.connection in needed or not needed:

@@ -355,6 +355,22 @@ def test_a_learner_declines_a_referral_by_the_sibling_that_it_was_referred_to() 
     assert child.ready.messages == ((2, (Attach(SHARD, 5, 1, 0, 3),)),)
 
 
+def test_a_learner_stays_connected_to_report_that_it_cannot_store_the_snapshot_of_a_sibling() -> None:
+    child = Child(ListLog(entries(1, 5)))
+    child.attach(AttachOutcome.COPYING)
+    child.receive(Referral(ReferralReason.SNAPSHOT, SHARD, ("sibling:1",)))
+    child.learner.set_storage_failure(SHARD, "the disk is full")
+    for _ in range(20):  # The backoff grows to its limit.
+        child.learner.snapshot_failed(SHARD, child.now_us)
+    child.learner.disconnected(1, child.now_us)
+    child.connect(2)
+    child.receive(HELLO, connection=2)
+    for _ in range(30):
+        child.now_us += SECOND_US
+        child.receive(HELLO, connection=2)
+        assert child.ready.closes == ()
+
+
 def test_a_storage_failure_is_reported_until_the_shard_advances(child: Child) -> None:
     child.learner.set_storage_failure(SHARD, "the disk is full")
     child.turn()
