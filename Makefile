@@ -197,7 +197,7 @@ test-install: $(VENV)/developing
 	$(BIN)/python -m pytest tests/installing.py
 
 ROUNDS ?= 10
-## rolling upgrades from each earlier version, and back, under transactions, locks and watches; ROUNDS=N
+## rolling upgrades from each earlier version and back, under load; from the last two also under watches; ROUNDS=N
 upgrade: $(VENV)/developing
 	UPGRADE_ROUNDS=$(ROUNDS) $(BIN)/python -m pytest -s tests/upgrade
 
