@@ -58,7 +58,13 @@ def test_reads_and_stale_backups_are_complete_or_fail(tmp_path, released):
             process.start()
         with open_router(str(voter), timeout_seconds=30) as router:
             router.put_many(dict.fromkeys(KEYS, b"value"))
-            eventually(lambda: [each.lag_entries for each in router.admin.view().learners] == [0, 0])
+            for part in parts:
+                part.wait_for_event("started")
+            try:
+                eventually(lambda: [each.lag_entries for each in router.admin.view().learners] == [0, 0])
+            except AssertionError as error:
+                error.add_note(f"{router.admin.view().learners}; logs: {[each.events for each in (host, *parts)]}")
+                raise
         assert read(30) == {"found"}
         host.kill()
         assert back_up("complete") == 0
