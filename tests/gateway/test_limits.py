@@ -7,6 +7,7 @@ from contextlib import ExitStack
 import pytest
 
 from shardraft.gateway import Gateway, GatewayLimits
+from shardraft.gateway.serving import BoundedProtocol
 from shardraft.testing import BlockingCluster
 from tests.eventually import eventually
 from tests.gateway.calling import Caller, head, read_response, rest_of, served
@@ -64,6 +65,22 @@ def test_a_put_whose_caller_disconnects_is_applied_only_if_its_body_is_complete(
     call.connect(head("PUT", "/v1/kv/left", "Content-Length: 5") + b"whole").close()
     eventually(lambda: call("GET", "/v1/kv/left").body == b"whole")
     assert call("GET", "/v1/kv/refused").status == 404
+
+
+def test_a_complete_put_is_applied_if_the_disconnect_precedes_its_handler(cluster, monkeypatch) -> None:
+    receive = BoundedProtocol.data_received
+
+    def receive_and_disconnect(protocol, data):
+        receive(protocol, data)
+        if data.startswith(b"PUT"):
+            protocol.connection_lost(None)
+
+    monkeypatch.setattr(BoundedProtocol, "data_received", receive_and_disconnect)
+    with served(limited(cluster)) as call:
+        call.connect(HALF_A_BODY).close()
+        call.connect(head("PUT", "/v1/kv/early", "Content-Length: 5") + b"whole").close()
+        eventually(lambda: call("GET", "/v1/kv/early").body == b"whole")
+        assert call("GET", "/v1/kv/refused").status == 404
 
 
 def test_an_offer_of_http2_does_not_lose_the_body(call: Caller) -> None:
