@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import signal
 import socket
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from importlib import import_module
 from importlib.util import find_spec
@@ -160,12 +161,24 @@ def test_a_wait_runs_signal_handlers_and_passes_on_their_exceptions(functions: F
         signal.signal(signal.SIGALRM, former)
 
 
+RAW_FORK = """
+import ctypes, os
+from shardraft.platform import at_once
+
+assert at_once.process_id() == os.getpid()
+child = ctypes.PyDLL(None).fork()
+if child == 0:
+    os._exit(at_once.process_id() != os.getpid())
+assert os.waitpid(child, 0) == (child, 0)
+print(at_once.__file__)
+"""
+
+
 def test_the_process_id_changes_in_a_fork_that_bypasses_python() -> None:
-    assert at_once.process_id() == os.getpid()
-    child = ctypes.PyDLL(None).fork()
-    if child == 0:
-        os._exit(at_once.process_id() != os.getpid())
-    assert os.waitpid(child, 0) == (child, 0)
+    # Such a child hangs if another thread was waiting for the GIL, so the fork needs a process without other threads.
+    variables = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
+    output = subprocess.check_output([sys.executable, "-P", "-c", RAW_FORK], env=variables, text=True)
+    assert output.strip() == at_once.__file__
 
 
 def test_both_builds_read_the_same_clock() -> None:
