@@ -243,6 +243,21 @@ def is_mid_split(view: ClusterView) -> bool:
     return any(split.parent in each and split.child not in each for each in filled)
 
 
+def is_mid_election(view: ClusterView) -> bool:
+    """Returns whether a shard whose voters all work is between two leaders, as it briefly is in every transfer.
+
+    A voter is then a candidate, or still follows a host that no longer leads. Neither state lasts: voters that cannot
+    reach each other become pre-candidates.
+    """
+    voters = {shard.shard: shard.voting for shard in view.shards if shard.leader == NO_HOST and not shard.missing}
+    return any(
+        status.role == "candidate" or (status.role == "follower" and status.leader != NO_HOST)
+        for reply in view.hosts
+        for status in reply.shards
+        if reply.host in voters.get(status.shard, ())
+    )
+
+
 def _level_view(hosts: Sequence[StatusReply]) -> LevelView:
     levels = {reply.host: reply.level for reply in hosts}
     in_use = max((level.in_use for level in levels.values()), default=0)

@@ -92,15 +92,15 @@ async def collect_clients(driver: Driver, limit: int, deadline_us: int) -> tuple
 
 
 async def collect_view(driver: Driver, deadline_us: int, *, prove_ages: bool, learners: bool) -> ClusterView:
-    """Build the cluster view. Waits briefly if a split or an election could otherwise look like a lost quorum."""
+    """Build the cluster view. Waits briefly if a split or an election could otherwise look like an outage."""
     from shardraft.admin.contact import needs_confirmation
-    from shardraft.admin.view import is_mid_split
+    from shardraft.admin.view import is_mid_election, is_mid_split
 
     began_us = now_us()
     until_us = min(began_us + NEW_SHARD_WAIT_US_MAX, (began_us + deadline_us) // 2)
     while True:
         view = await _collect_once(driver, deadline_us, prove_ages=prove_ages, learners=learners)
-        if not (is_mid_split(view) or needs_confirmation(view)) or now_us() >= until_us:
+        if not (is_mid_split(view) or is_mid_election(view) or needs_confirmation(view)) or now_us() >= until_us:
             return view
         await driver.sleep(_NEW_SHARD_POLL_SECONDS)
 
