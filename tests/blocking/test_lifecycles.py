@@ -55,7 +55,7 @@ def test_a_transaction_under_a_lease_retries_conflicts_but_never_outlives_the_lo
     assert router.get("{guard}/n") == b"1+"
     with pytest.raises(LeaseLost):
         lease.release()
-    assert sum("{guard} is lost" in message for message in caplog.messages) == 1
+    assert eventually(lambda: sum("{guard} is lost" in message for message in caplog.messages)) == 1
 
 
 @pytest.mark.parametrize("step", ["pump", "_lock"])
@@ -165,6 +165,7 @@ def test_an_outage_and_the_reconnection_are_each_logged_once(cluster, router, ca
         router.get("key", timeout_seconds=0.2)
     cluster.restart(1)
     router.get("key")
+    eventually(lambda: len(caplog.records) >= 2)  # The background thread may still be logging.
     outage, recovery = caplog.records
     assert (outage.levelname, recovery.levelname) == ("WARNING", "INFO")
     assert outage.message.startswith(f"{cluster.endpoint} is unreachable")

@@ -107,7 +107,7 @@ def test_an_unusable_file_is_ignored_with_a_warning_and_replaced(cluster, router
     save(cluster, "one/", path)
     with paused(cluster), pytest.raises(DeadlineExceeded):
         router.open_replica("two/", Stale(), cache_file=path, timeout_seconds=0.05).open()
-    assert f"ignores its cache file {str(path)!r}: it is for another prefix, b'one/'" in caplog.text
+    eventually(lambda: f"ignores its cache file {str(path)!r}: it is for another prefix, b'one/'" in caplog.text)
     path.write_bytes(path.read_bytes()[:30])
     with router.open_replica("one/", Stale(), cache_file=path):
         assert b"saved" in path.read_bytes()
@@ -118,7 +118,7 @@ def test_a_file_that_cannot_be_saved_is_reported_once_and_left_alone(router, tmp
     with router.open_replica("unsaved/", cache_file=pipe) as flags:
         router.put("unsaved/a", b"1")
         assert flags.get("unsaved/a", router.causal()) == b"1"
-    assert (caplog.text.count("cannot save its cache file"), pipe.is_fifo()) == (1, True)
+    assert (eventually(lambda: caplog.text.count("cannot save its cache file")), pipe.is_fifo()) == (1, True)
 
 
 def test_only_an_empty_file_or_a_cache_is_replaced_or_deleted(router, tmp_path, caplog):
@@ -126,7 +126,7 @@ def test_only_an_empty_file_or_a_cache_is_replaced_or_deleted(router, tmp_path, 
     router.open_replica("defaults/", Stale(), cache_file=path).open().close()
     with pytest.raises(OSError, match="not a cache file"):
         CacheFile(path, b"p/", []).save(None, 1)
-    assert (path.read_text(), caplog.text.count("it is left unchanged")) == ("{}", 1)
+    assert (path.read_text(), eventually(lambda: caplog.text.count("it is left unchanged"))) == ("{}", 1)
     for content in (b"", b"shardraft replica cache 2\n"):
         path.write_bytes(content)
         CacheFile(path, b"p/", []).save(STATE, 1)

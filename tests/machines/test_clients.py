@@ -183,7 +183,7 @@ def test_a_warning_is_logged_and_is_also_issued_if_logging_is_not_configured(rou
                 table.snapshot()
 
     write("logged")
-    assert "machine 'logged': snapshot() and restore() do not reproduce Forgetful.rows" in caplog.text
+    eventually(lambda: "machine 'logged': snapshot() and restore() do not reproduce Forgetful.rows" in caplog.text)
     with monkeypatch.context() as patch:
         patch.setattr(logging.getLogger(), "handlers", [])
         with pytest.warns(RuntimeWarning, match="Forgetful.rows"):
