@@ -7,6 +7,7 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+import attrs
 import click
 
 from shardraft.admin.procedure import listed
@@ -19,7 +20,7 @@ from shardraft.cli.common import (
 )
 from shardraft.placement.state import ClusterState, ShardState, state_of
 from shardraft.reporting import shown, size_in_words
-from shardraft.requests.placement import map_of
+from shardraft.requests.placement import HostReport, map_of
 from shardraft.shards.shard_map import Partitioning, Shard, ShardMap
 from shardraft.types import ShardId
 
@@ -76,9 +77,22 @@ async def measure_load(router: Router) -> tuple[ClusterState, dict[ShardId, int]
     before = {shard.shard: shard.revision for shard in (state_of(await router.admin.survey())).shards if shard.leader}
     await trio.sleep(_SAMPLE_SECONDS)
     seconds = time.monotonic() - began
-    state = state_of(await router.admin.survey())
+    state = state_of(_with_own_addresses(await router.admin.survey()))
     writes = {shard.shard: shard.revision - before.get(shard.shard, shard.revision) for shard in state.shards}
     return state, {shard: max(0, round(count / seconds)) for shard, count in writes.items()}
+
+
+def _with_own_addresses(reports: Sequence[HostReport]) -> list[HostReport]:
+    """Return ``reports`` with each reporting host at the address in its own map.
+
+    Otherwise the first map decides, and one host with a wrong --peer list makes the others appear where they are not.
+    """
+    own = {each.host: each for report in reports for each in report.shard_map.hosts if each.host == report.host}
+    corrected = []
+    for report in reports:
+        hosts = tuple(own.get(each.host, each) for each in report.shard_map.hosts)
+        corrected.append(attrs.evolve(report, shard_map=attrs.evolve(report.shard_map, hosts=hosts)))
+    return corrected
 
 
 def _shard_value(state: ClusterState, shard: ShardState, load: int) -> dict[str, Any]:

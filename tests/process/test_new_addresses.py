@@ -137,6 +137,27 @@ def test_a_rolling_move_keeps_busy_and_idle_clients_that_have_both_addresses(clu
     cluster.assert_serves()
 
 
+def test_hosts_shows_the_true_addresses_after_one_founder_got_the_final_list_too_early(cluster, capsys):
+    cluster.kill(1)
+    cluster.renumber(1)
+    cluster.given = {1: cluster.endpoints[1], 2: free_endpoint(), 3: free_endpoint()}
+    cluster.start(1)
+
+    def shown():
+        capsys.readouterr()
+        if run(["hosts", "--json", "--endpoint", ",".join(cluster.voter_endpoints)]) != 0:
+            return []
+        hosts = json.loads(capsys.readouterr().out)["hosts"]
+        return all(each["state"] == "up" for each in hosts) and [each["endpoint"] for each in hosts]
+
+    assert eventually(shown) == cluster.voter_endpoints
+
+    cluster.kill(1)
+    cluster.given = cluster.endpoints
+    cluster.start(1)
+    cluster.assert_serves()
+
+
 def test_a_grown_cluster_moves_swaps_addresses_and_restarts(cluster):
     eventually(lambda: cluster.command("plan --off") == 0)
     cluster.hosts, cluster.learners = (1, 2, 3, 4, 5), {LEARNER: (4,)}
