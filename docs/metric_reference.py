@@ -33,7 +33,12 @@ _GATEWAY_RESOURCES: Final = {
 """prometheus_client defines these, and only on Linux, but the reference must be the same on every system."""
 
 SECTIONS: Final = (
-    Section("The cluster", "Aggregate these with `max`.", (), _texts(metrics.OF_CLUSTER)),
+    Section(
+        "The cluster",
+        "Aggregate these with `max`. A learner reports no samples of them.",
+        (),
+        _texts(metrics.OF_CLUSTER),
+    ),
     Section(
         "Hosts and learners",
         "Counters begin at zero when the process starts.",

@@ -195,7 +195,7 @@ def serve_options(command: Decorated) -> Decorated:
     multiple=True,
     metavar="ID=HOST:PORT",
     help="A founding host of the cluster. Repeat for each, including this one. Use the same list on every host, even "
-    "after hosts were added or removed.  [1, 3 or 5]",
+    "after hosts were added or removed. The addresses differ only while hosts move to new ones.  [1, 3 or 5]",
 )
 @click.option(
     "--join",
