@@ -8,7 +8,7 @@ from typing import Final
 import attrs
 
 from shardraft.requests import ShardStatus, StatusReply
-from shardraft.requests.admin import IdConflict, LearnerAddress
+from shardraft.requests.admin import DISK_STALLED, IdConflict, LearnerAddress
 from shardraft.shards.parts import holds_shard
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.types import NO_HOST, HostId, Index, Membership, ReplicaId, ShardId, Term
@@ -246,13 +246,14 @@ def is_mid_split(view: ClusterView) -> bool:
 def is_mid_election(view: ClusterView) -> bool:
     """Returns whether a shard whose voters all work is between two leaders, as it briefly is in every transfer.
 
-    A voter is then a candidate, or still follows a host that no longer leads. Neither state lasts: voters that cannot
-    reach each other become pre-candidates.
+    A voter is then a candidate, or still follows a host that no longer leads. Voters that cannot reach each other
+    soon become pre-candidates, except while they may not campaign. So the caller must limit its wait.
     """
     voters = {shard.shard: shard.voting for shard in view.shards if shard.leader == NO_HOST and not shard.missing}
     return any(
         status.role == "candidate" or (status.role == "follower" and status.leader != NO_HOST)
         for reply in view.hosts
+        if reply.readiness.code != DISK_STALLED
         for status in reply.shards
         if reply.host in voters.get(status.shard, ())
     )

@@ -4,6 +4,7 @@ import attrs
 import pytest
 
 from shardraft.admin.view import is_mid_election, view_of
+from shardraft.requests.admin import DISK_STALLED, Readiness
 from shardraft_router import open_router
 from tests.admin.test_view import process, shard
 from tests.router.server import serving
@@ -32,6 +33,11 @@ def view(*replicas):
 )
 def test_only_a_brief_lack_of_a_leader_counts_as_an_election(replicas, expected):
     assert is_mid_election(view(*replicas)) is expected
+
+
+def test_a_follower_whose_disk_has_stalled_is_no_sign_of_an_election():
+    stalled = attrs.evolve(process(2, FOLLOWING_1), readiness=Readiness(False, DISK_STALLED, "a sync has hung"))
+    assert not is_mid_election(view_of([process(1, CUT_OFF), stalled, process(3, CUT_OFF)]))
 
 
 @pytest.mark.trio
