@@ -22,7 +22,8 @@ from tests.ports import reserve_port
 
 pytestmark = pytest.mark.trio
 
-STEADY = "import signal, sys; signal.signal(15, lambda *_: sys.exit(0)); print('up', flush=True); signal.pause()"
+# A Python handler would not run for a signal that arrives just before the call of pause().
+STEADY = "import signal; signal.pthread_sigmask(signal.SIG_BLOCK, [15]); print('up', flush=True); signal.sigwait([15])"
 STUBBORN = "import signal; signal.signal(15, signal.SIG_IGN); print('up', flush=True)\nwhile True: signal.pause()"
 DYING = "raise SystemExit('error: the disk belongs to another')"
 
