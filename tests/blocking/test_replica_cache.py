@@ -127,6 +127,7 @@ def test_only_an_empty_file_or_a_cache_is_replaced_or_deleted(router, tmp_path, 
     with pytest.raises(OSError, match="not a cache file"):
         CacheFile(path, b"p/", []).save(None, 1)
     assert (path.read_text(), eventually(lambda: caplog.text.count("it is left unchanged"))) == ("{}", 1)
+    path = tmp_path / "another"  # A background save of the closed replica may still try the first file.
     for content in (b"", b"shardraft replica cache 2\n"):
         path.write_bytes(content)
         CacheFile(path, b"p/", []).save(STATE, 1)
