@@ -13,6 +13,7 @@ import pytest
 from shardraft.cli.main import run
 from shardraft.errors import ShardraftError
 from shardraft.local.layout import LOOPBACK, SHARDRAFT
+from shardraft.requests.revocation_gauges import OF_GATEWAY
 from shardraft.tls.authority import Authority
 from shardraft.tls.credentials import Credentials
 from shardraft_router import blocking, open_router
@@ -104,6 +105,9 @@ def test_a_gateway_reports_a_vanished_list_itself_and_through_its_host(host):
         return [each["reason"] for each in json.loads(host.https(host.admin, "GET", "/v1/health")[1])["findings"]]
 
     host.ca.revoke([1])
+    # The host reads its gateway's files on a timer, and cannot miss a list that it has never loaded.
+    with blocking.open_router(host.endpoint, certificates=host.admin, timeout_seconds=60) as router:
+        eventually(lambda: dict(router.status()[0].counters).get(f"{OF_GATEWAY}revocation_list_timestamp_seconds"))
     eventually(lambda: not reasons())
     (host.ca.folder / "gateway" / "ca.crl").unlink()
     eventually(
