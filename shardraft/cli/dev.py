@@ -39,11 +39,12 @@ from shardraft.local.layout import (
     write_atomically,
 )
 from shardraft.local.sizes import tiers
-from shardraft.local.supervisor import LEVELS, ChildCommand, Supervisor, take_lock
+from shardraft.local.supervisor import LEVELS, Supervisor, take_lock
 from shardraft.platform.tcp import is_listening
 from shardraft.reporting import EXIT_REFUSED, counted
 from shardraft.requests import StatusReply
-from shardraft.server.gateway_process import GatewayProcess, listen_for_http
+from shardraft.server.processes.gateway import GatewayProcess, listen_for_http
+from shardraft.server.processes.supervisor import ChildCommand
 from shardraft.shards.splits import SHARDS_MAX
 from shardraft.transport.sockets import check_listen_address, why_not_connected
 from shardraft.types import Endpoint

@@ -20,8 +20,8 @@ def supervise(listener: socket.socket, processes: int, arguments: Sequence[str])
     # Only the supervisor imports trio. Once it is loaded, each call of a router checks whether trio is running.
     import trio
 
-    from shardraft.local.shared_port import SharedPortService
-    from shardraft.local.supervisor import ChildCommand
+    from shardraft.server.processes.shared_port import SharedPortService
+    from shardraft.server.processes.supervisor import ChildCommand
 
     counters = create_counter_file(processes)
 

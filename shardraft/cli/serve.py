@@ -383,8 +383,8 @@ def _serve(
 ) -> int:
     require_assertions("a host")
     from shardraft.server.options import ServerOptions
+    from shardraft.server.processes.supervised import stop_with_supervisor
     from shardraft.server.saved_lists import OWN_LISTS
-    from shardraft.server.supervision import stop_with_supervisor
     from shardraft.tls.credentials import Credentials
 
     index, processes = options.pop("process_index"), options.get("processes", 1)
@@ -412,8 +412,8 @@ def _serve(
 
 def _run_command(machine: ServerOptions, only_part: int) -> int:
     from shardraft.server.app import run
-    from shardraft.server.learner_parts import check_stored_parts
-    from shardraft.server.machine import check_count, lone_part_options
+    from shardraft.server.processes.learner_parts import check_stored_parts
+    from shardraft.server.processes.options import check_count, lone_part_options
 
     if machine.parents:
         check_stored_parts(machine)
@@ -426,15 +426,15 @@ def _run_command(machine: ServerOptions, only_part: int) -> int:
         return run(part)
     if machine.processes == 1:
         return run(machine)
-    from shardraft.local.machine import run_machine
+    from shardraft.server.processes.host_service import run_service
 
     _check_shards_chosen(machine)
-    return run_machine(machine, click.get_current_context().meta[ARGUMENTS])
+    return run_service(machine, click.get_current_context().meta[ARGUMENTS])
 
 
 def _run_child(machine: ServerOptions, index: int) -> int:
     from shardraft.server.app import EXIT_FAILED, run
-    from shardraft.server.machine import emptying_advice, process_options
+    from shardraft.server.processes.options import emptying_advice, process_options
     from shardraft.server.telemetry import Telemetry
 
     process = process_options(machine, index)
@@ -447,7 +447,7 @@ def _run_child(machine: ServerOptions, index: int) -> int:
 def _check_shards_chosen(machine: ServerOptions) -> None:
     """Require ``--shards`` for founding. It is part of the cluster id, so its default cannot follow ``--processes``."""
     from shardraft.server.boot import is_first_start
-    from shardraft.server.machine import is_emptied_founder
+    from shardraft.server.processes.options import is_emptied_founder
 
     is_default = click.get_current_context().get_parameter_source("shards") is click.core.ParameterSource.DEFAULT
     is_founder = machine.peers and not (machine.no_bootstrap or machine.rejoin_if_empty or is_emptied_founder(machine))

@@ -20,7 +20,7 @@ from shardraft.errors import InvalidArgument
 from shardraft.reporting import CANNOT_LISTEN, EXIT_REFUSED, EXIT_USAGE
 from shardraft.server.app import run
 from shardraft.server.options import LocalSockets, ServerOptions
-from shardraft.server.supervision import stop_with_supervisor
+from shardraft.server.processes.supervised import stop_with_supervisor
 from shardraft.shards.splits import SHARDS_MAX
 from shardraft.storage.directory import rename_file, sync_directory
 from shardraft.tls.credentials import Credentials

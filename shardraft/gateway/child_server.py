@@ -1,4 +1,4 @@
-"""The server in each process of ``gateway --processes``. Its connections come from ``local.shared_port``."""
+"""The server in each process of ``gateway --processes``. Its connections come from ``server.processes.shared_port``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Child processes on this machine, for ``--processes``, ``shardraft dev`` and ``shardraft.testing``.
+"""Clusters of child processes, for ``shardraft dev`` and ``shardraft.testing``.
 
 A child must never keep running after the process that started it has exited. Start with ``layout``.
 The host of ``open_local`` is not here, but in ``shardraft.embedding``.
@@ -7,8 +7,5 @@ The host of ``open_local`` is not here, but in ``shardraft.embedding``.
 - ``sizes``: validation of the numbers of hosts and learners.
 - ``certificates``: a CA and certificates for a cluster with TLS.
 - ``fork_server``: starts processes quickly, by forking a process that has already imported the server.
-- ``shared_port``: a service whose processes share the connections of one port.
-- ``supervisor``: restarts the processes of ``shardraft dev`` and collects their logs.
-- ``service``: runs the processes of a command with ``--processes`` as one service.
-- ``machine``: that service for hosts and learners, with their gateway.
+- ``supervisor``: forks the processes of ``shardraft dev`` and collects their logs.
 """

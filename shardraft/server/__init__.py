@@ -10,18 +10,15 @@ Startup and shutdown:
 - ``app``: the entry point, signal handling and exit codes.
 - ``open_files``: divides the limit on open files between files and sockets.
 - ``options``: the validated command line.
-- ``learner_parts``: checks of a learner's number of parts.
-- ``machine``: the options of each process of ``--processes``, and their checks.
+- ``processes``: the supervisor, which runs the processes of ``--processes`` and the HTTP gateway.
 - ``config_file``: the TOML configuration file.
 - ``boot``: creates or opens the data directory.
 - ``running``: assembles a host, serves, and shuts down gracefully.
 - ``collector``: when garbage is collected.
 - ``startup_check``: the progress of checking a large state at startup.
 - ``systemd``: notifications for the service manager.
-- ``supervision``: stops the process when its supervisor exits.
 - ``local_store``: the additions for the host of ``open_local``.
 - ``clock_record``: the file with which a local store counts the time while it is closed.
-- ``gateway_process``: supervises the HTTP gateway as a child process.
 - ``http_access``: the gateway's options for access tokens and HTTPS.
 
 The main loop:

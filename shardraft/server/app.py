@@ -32,12 +32,12 @@ from shardraft.server.boot import (
 )
 from shardraft.server.certificates import check_certificates
 from shardraft.server.disk import as_storage_error
-from shardraft.server.gateway_process import GatewayProcess, check_gateway_options, gateway_arguments, wait_for_port
 from shardraft.server.joining import fetch_cluster_id, fetch_learners, fetch_map_from_process_0, fetch_shard_map
-from shardraft.server.learner_parts import check_enough_shards
-from shardraft.server.machine import check_unclaimed
 from shardraft.server.open_files import fit_open_files
 from shardraft.server.options import ServerOptions
+from shardraft.server.processes.gateway import GatewayProcess, check_gateway_options, gateway_arguments, wait_for_port
+from shardraft.server.processes.learner_parts import check_enough_shards
+from shardraft.server.processes.options import check_unclaimed
 from shardraft.server.running import Running
 from shardraft.server.startup_check import long_check
 from shardraft.server.systemd import notify

@@ -2,7 +2,7 @@
 
 import socket
 
-from shardraft.server.gateway_process import listen_for_http
+from shardraft.server.processes.gateway import listen_for_http
 from shardraft.types import Endpoint
 
 

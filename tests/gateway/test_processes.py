@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from shardraft.server.gateway_process import EARLY_EXITS_MAX, GatewayProcess, listen_for_http
+from shardraft.server.processes.gateway import GatewayProcess, listen_for_http
+from shardraft.server.processes.supervisor import ChildCommand
 from shardraft.testing import BlockingCluster
 from shardraft.types import Endpoint
 from tests.dev_cluster import SHARDRAFT
@@ -80,13 +81,16 @@ def test_a_starting_learner_is_healthy_but_not_ready(tmp_path: Path) -> None:
 
 
 @pytest.mark.trio
-async def test_the_port_of_a_gateway_that_keeps_dying_is_closed() -> None:
+async def test_the_port_of_a_gateway_that_keeps_dying_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("shardraft.server.processes.supervisor.BACK_OFF_SECONDS", 0.001)
     listener = listen_for_http(Endpoint("127.0.0.1", 0))
     warnings: list[str] = []
     gateway = GatewayProcess(listener, [], warnings.append)
-    gateway.command = ["false"]
+    (child,) = gateway.children.values()
+    child.command = ChildCommand(child.name, ("false",))
     await gateway.run()
-    assert len(warnings) == EARLY_EXITS_MAX + 1
+    assert ["ended with exit code 1" in each for each in warnings] == [True] * 5 + [False]
+    assert warnings[-1].endswith("is closed")
     assert listener.fileno() == -1
 
 

@@ -14,9 +14,9 @@ from click.testing import CliRunner
 
 from shardraft.cli.gateway import gateway_command
 from shardraft.gateway.counters import CPU_SECONDS, CounterTable, create_counter_file
-from shardraft.local.shared_port import SharedPortService
 from shardraft.local.sizes import PROCESSES_MAX
-from shardraft.local.supervisor import ChildCommand
+from shardraft.server.processes.shared_port import SharedPortService
+from shardraft.server.processes.supervisor import ChildCommand
 from shardraft.server.telemetry import Telemetry
 from shardraft.testing import BlockingCluster
 from tests.eventually import eventually

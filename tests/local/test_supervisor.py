@@ -14,7 +14,8 @@ import pytest
 import trio
 
 from shardraft.local import supervisor as supervisor_module
-from shardraft.local.supervisor import ChildCommand, Supervisor, describe_exit, level_of, open_log, take_lock
+from shardraft.local.supervisor import Supervisor, level_of, open_log, take_lock
+from shardraft.server.processes.supervisor import ChildCommand, describe_exit
 from shardraft.types import Endpoint
 from tests.dev_cluster import is_running
 from tests.eventually import eventually, eventually_async
@@ -72,7 +73,7 @@ async def test_stop_terminates_children_gracefully(tmp_path: Path, lock: int) ->
 
 
 async def test_a_child_that_does_not_stop_is_killed(tmp_path: Path, lock: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(supervisor_module, "STOP_SECONDS_MAX", 0.2)
+    monkeypatch.setattr("shardraft.server.processes.supervisor.STOP_SECONDS_MAX", 0.2)
     stage = Stage(tmp_path, lock, STUBBORN)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(stage.supervisor.run)
@@ -184,7 +185,7 @@ async def test_a_child_starts_after_its_dependency_is_listening(tmp_path: Path, 
 
 
 async def test_children_end_when_their_supervisor_is_killed(tmp_path: Path) -> None:
-    child = "from shardraft.server.supervision import stop_when_input_ends as f; print('up', flush=True); f()"
+    child = "from shardraft.server.processes.supervised import stop_when_input_ends as f; print('up', flush=True); f()"
     program = f"""
         import os, sys, trio
         from pathlib import Path

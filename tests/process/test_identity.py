@@ -10,8 +10,8 @@ import pytest
 
 from shardraft.cli.main import run
 from shardraft.errors import InvalidArgument, ShardraftError
-from shardraft.server.gateway_process import GatewayProcess, gateway_arguments
 from shardraft.server.options import ServerOptions
+from shardraft.server.processes.gateway import GatewayProcess, gateway_arguments
 from shardraft.storage.backup_file import BackupFile
 from shardraft_router import AtLeast
 from shardraft_router.blocking import open_router

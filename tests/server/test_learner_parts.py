@@ -6,7 +6,7 @@ import pytest
 
 from shardraft.cli import main
 from shardraft.errors import InvalidArgument
-from shardraft.server.learner_parts import check_enough_shards
+from shardraft.server.processes.learner_parts import check_enough_shards
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.shards.splits import Split
 from shardraft.storage.identity import create_data_directory

@@ -12,9 +12,9 @@ from typing import Final
 
 import trio
 
-from shardraft.local.supervisor import EARLY_EXITS_MAX, BaseSupervisor, Child, ChildCommand
 from shardraft.platform.processes import child_environment
 from shardraft.reporting import EXIT_REFUSED, EXIT_USAGE
+from shardraft.server.processes.supervisor import EARLY_EXITS_MAX, BaseSupervisor, Child, ChildCommand
 from shardraft.server.systemd import TO_SUPERVISOR, notify
 from shardraft.server.telemetry import Telemetry
 
@@ -97,30 +97,15 @@ class Service(BaseSupervisor):
         return not any(child.runs for child in self.children.values())
 
     async def _run_process(self, child: Child) -> int:
-        process = await trio.lowlevel.open_process(
-            child.command.command,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            pass_fds=self._inherited,
-            start_new_session=True,  # Otherwise Ctrl-C would reach a child twice, and cut its stop short.
-            env=self._environment,
-        )
-        assert process.stdin is not None
-        assert process.stdout is not None
-        child.process, child.pid, child.ended = process, process.pid, trio.Event()
-        try:
-            if self._stopping:
-                process.terminate()
-            await self._read_notifications(child, process.stdout)
-            return await process.wait()
-        finally:
-            self._ready.discard(child)
-            with trio.CancelScope(shield=True):
-                process.kill()
-                await process.wait()
-                await process.stdin.aclose()
-                await process.stdout.aclose()
-            child.ended.set()
+        async with self._execute(
+            child, stdout=subprocess.PIPE, inherited=self._inherited, environment=self._environment
+        ) as process:
+            assert process.stdout is not None
+            try:
+                await self._read_notifications(child, process.stdout)
+                return await process.wait()
+            finally:
+                self._ready.discard(child)
 
     async def _read_notifications(self, child: Child, output: trio.abc.ReceiveStream) -> None:
         rest = b""

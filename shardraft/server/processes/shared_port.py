@@ -12,8 +12,8 @@ from typing import Final
 
 import trio
 
-from shardraft.local.service import Service
-from shardraft.local.supervisor import Child, ChildCommand
+from shardraft.server.processes.service import Service
+from shardraft.server.processes.supervisor import Child, ChildCommand
 from shardraft.server.telemetry import Telemetry
 
 QUEUE_BYTES_MAX: Final = 16 << 10

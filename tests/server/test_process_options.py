@@ -9,13 +9,12 @@ import pytest
 from shardraft.cli import main
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import InvalidArgument, StorageError
-from shardraft.local import machine as machine_module
 from shardraft.local.sizes import PROCESSES_MAX
 from shardraft.platform.processes import machine_memory_bytes
-from shardraft.server import gateway_process
 from shardraft.server.config_file import default_config, read_config
-from shardraft.server.machine import check_unclaimed, process_options
 from shardraft.server.options import ServerOptions
+from shardraft.server.processes import gateway, host_service
+from shardraft.server.processes.options import check_unclaimed, process_options
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.storage.identity import create_data_directory
 from shardraft.tls.authority import Authority
@@ -62,8 +61,8 @@ def refusal(tmp_path, monkeypatch, capsys, caplog, ports):
         return capsys.readouterr().err + str([(each.msg, each.fields) for each in caplog.records])
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(machine_module, "log_to_stderr", lambda *_: None)
-    monkeypatch.setattr(machine_module.signal, "signal", lambda *_: None)
+    monkeypatch.setattr(host_service, "log_to_stderr", lambda *_: None)
+    monkeypatch.setattr(host_service.signal, "signal", lambda *_: None)
     return run
 
 
@@ -88,8 +87,8 @@ def test_unusable_options_are_refused_before_anything_is_written(refusal, argume
 
 
 def test_a_port_in_use_is_refused_and_low_memory_is_logged(refusal, ports, monkeypatch):
-    monkeypatch.setattr(gateway_process, "PORT_WAIT_SECONDS", 0)
-    monkeypatch.setattr(machine_module, "machine_memory_bytes", lambda: (2 << 30) - 1)
+    monkeypatch.setattr(gateway, "PORT_WAIT_SECONDS", 0)
+    monkeypatch.setattr(host_service, "machine_memory_bytes", lambda: (2 << 30) - 1)
     with socket.create_server(("127.0.0.1", ports[1])):
         log = refusal("--id 1 --join {3} --processes 2", 1)
     assert f"{ports[1]} for host 1001: stop the program" in log

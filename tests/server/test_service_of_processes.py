@@ -12,10 +12,10 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from shardraft.local import service as service_module
-from shardraft.local import supervisor
-from shardraft.local.service import Service
-from shardraft.local.supervisor import ChildCommand
+from shardraft.server.processes import service as service_module
+from shardraft.server.processes import supervisor
+from shardraft.server.processes.service import Service
+from shardraft.server.processes.supervisor import ChildCommand
 from shardraft.server.telemetry import Telemetry
 
 pytestmark = pytest.mark.trio

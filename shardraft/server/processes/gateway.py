@@ -17,7 +17,9 @@ import trio
 
 from shardraft.errors import StorageError
 from shardraft.platform.processes import child_environment
+from shardraft.reporting import EXIT_REFUSED
 from shardraft.server.options import ServerOptions
+from shardraft.server.processes.supervisor import BaseSupervisor, Child, ChildCommand
 from shardraft.server.saved_lists import GATEWAY_LISTS
 from shardraft.shards.founding import UPGRADED
 from shardraft.storage.identity import has_identity
@@ -28,10 +30,6 @@ from shardraft.types import Endpoint
 
 PORT_WAIT_SECONDS: Final = 5.0
 """How long a starting host waits for the HTTP port, which the gateway of a killed predecessor holds briefly."""
-EARLY_EXITS_MAX: Final = 5
-"""After this many consecutive early exits of the gateway, the port is closed so that clients do not hang."""
-EARLY_SECONDS: Final = 10.0
-"""An exit of the gateway counts as early within this time after its start."""
 _STOP_SECONDS_MAX: Final = 4.0
 _PAUSE_SECONDS: Final = 0.1
 
@@ -107,69 +105,60 @@ def _stored_founding_id(data_dir: Path) -> bytes:
     return record.founding_id
 
 
-class GatewayProcess:
-    """Runs ``shardraft gateway`` on ``listener``, and restarts it when it exits. ``warn`` receives each failure."""
+class GatewayProcess(BaseSupervisor):
+    """Runs ``shardraft gateway`` on ``listener``, and restarts it when it exits. ``warn`` receives each failure.
+
+    The port is closed if the gateway cannot start, so that clients do not hang.
+    """
 
     def __init__(self, listener: socket.socket, arguments: Sequence[str], warn: Callable[[str], None]) -> None:
         self.endpoint = Endpoint(*listener.getsockname()[:2])
-        self.command = [sys.executable, "-m", "shardraft", "gateway", "--socket", str(listener.fileno()), *arguments]
+        self.command = (sys.executable, "-m", "shardraft", "gateway", "--socket", str(listener.fileno()), *arguments)
+        super().__init__([ChildCommand("the HTTP gateway", self.command)], restart=True, print_line=warn)
         self._listener = listener
-        self._warn = warn
-        self._scope = trio.CancelScope()
-        self._running = trio.Lock()
+        self._task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Supervise the gateway until ``stop`` or cancellation. Calls ``task_status.started`` after the first spawn."""
-        async with self._running:
-            with self._listener, self._scope:
-                child = await self._spawn()
-                task_status.started()
-                early_exits = 0
-                while True:
-                    began = trio.current_time()
-                    if child is not None:
-                        self._warn(f"the HTTP gateway ended with code {await self._wait_for_exit(child)}")
-                    early_exits = early_exits + 1 if trio.current_time() - began < EARLY_SECONDS else 0
-                    if early_exits >= EARLY_EXITS_MAX:
-                        self._warn(f"the HTTP gateway keeps failing, so {self.endpoint} is closed")
-                        return
-                    await trio.sleep(_PAUSE_SECONDS)
-                    child = await self._spawn()
+        self._task_status = task_status
+        with self._listener:
+            await super().run()
+            if not self._stopping:
+                self._print_line(f"the HTTP gateway keeps failing, so {self.endpoint} is closed")
 
-    async def stop(self) -> None:
+    async def stop(self, grace_seconds: float = 0.0) -> bool:
         """Close the port, and wait until the requests in flight are answered."""
-        self._scope.cancel()
-        async with self._running:
-            self._listener.close()
+        self._listener.close()
+        return await super().stop(grace_seconds)
 
-    async def _spawn(self) -> trio.Process | None:
+    def _should_restart(self, child: Child) -> bool:
+        return self.find_failed_child() is None
+
+    async def _run_once(self, child: Child) -> int:
+        # The gateway must not inherit the operator's certificates, or report its own state to systemd.
+        environment = {**child_environment(), "SHARDRAFT_CERTIFICATES": "", "NOTIFY_SOCKET": ""}
         try:
-            # The child exits when its stdin closes, which happens however the parent ends. It runs in its own POSIX
-            # session, so that Ctrl-C in the terminal does not reach it.
-            return await trio.lowlevel.open_process(
-                self.command,
-                stdin=subprocess.PIPE,
-                stdout=subprocess.DEVNULL,
-                pass_fds=[self._listener.fileno()],
-                start_new_session=True,
-                # The gateway must not inherit the operator's certificates, or report its own state to systemd.
-                env={**child_environment(), "SHARDRAFT_CERTIFICATES": "", "NOTIFY_SOCKET": ""},
-            )
+            async with self._execute(
+                child, stdout=subprocess.DEVNULL, inherited=[self._listener.fileno()], environment=environment
+            ) as process:
+                self._report_start()
+                return await self._wait_for_exit(process)
         except OSError as error:
-            self._warn(f"the HTTP gateway cannot be started: {error}")
-            return None
+            self._print_line(f"{child.name} cannot be started: {error}")
+            self._report_start()
+            return EXIT_REFUSED
 
-    async def _wait_for_exit(self, child: trio.Process) -> int:
+    def _report_start(self) -> None:
+        self._task_status.started()
+        self._task_status = trio.TASK_STATUS_IGNORED
+
+    async def _wait_for_exit(self, process: trio.Process) -> int:
+        """Return the exit code. After a cancellation, the gateway still answers the requests in flight."""
         try:
-            return await child.wait()
-        finally:
-            with trio.CancelScope(shield=True):
-                if child.returncode is None:
-                    self._listener.close()
-                    child.terminate()
-                    with trio.move_on_after(_STOP_SECONDS_MAX):
-                        await child.wait()
-                    child.kill()
-                    await child.wait()
-                assert child.stdin is not None
-                await child.stdin.aclose()
+            return await process.wait()
+        except trio.Cancelled:
+            self._listener.close()
+            process.terminate()
+            with trio.CancelScope(deadline=trio.current_time() + _STOP_SECONDS_MAX, shield=True):
+                await process.wait()
+            raise

@@ -12,15 +12,15 @@ from typing import Final
 import trio
 
 from shardraft.errors import InvalidArgument, StorageError
-from shardraft.local.service import Service
-from shardraft.local.supervisor import Child, ChildCommand
 from shardraft.platform.processes import machine_memory_bytes
 from shardraft.reporting import CANNOT_LISTEN, EXIT_REFUSED, EXIT_USAGE
 from shardraft.server.app import EXIT_FAILED, PortRefused, first_error, open_gateway
 from shardraft.server.certificates import check_certificates
-from shardraft.server.gateway_process import check_gateway_options, wait_for_port
-from shardraft.server.machine import check_collisions, has_sibling_with_data, process_options
 from shardraft.server.options import ServerOptions
+from shardraft.server.processes.gateway import check_gateway_options, wait_for_port
+from shardraft.server.processes.options import check_collisions, has_sibling_with_data, process_options
+from shardraft.server.processes.service import Service
+from shardraft.server.processes.supervisor import Child, ChildCommand
 from shardraft.server.telemetry import Telemetry, log_to_stderr
 from shardraft.storage.directory import DataDirectory
 from shardraft.storage.identity import read_identity_file
@@ -30,7 +30,7 @@ PROCESS_MEMORY_BYTES: Final = 1 << 30
 """The memory to plan for each process with the default settings."""
 
 
-class MachineService(Service):
+class HostService(Service):
     """Runs ``processes``. Each receives the command's own ``arguments``, and derives its options from its index."""
 
     def __init__(self, processes: Sequence[ServerOptions], arguments: Sequence[str], telemetry: Telemetry) -> None:
@@ -112,7 +112,7 @@ def log_budgets(machine: ServerOptions, telemetry: Telemetry) -> None:
         telemetry.warn("low-memory", available_bytes=available, remedy="provide 1 GiB for each of --processes")
 
 
-def run_machine(machine: ServerOptions, arguments: Sequence[str]) -> int:
+def run_service(machine: ServerOptions, arguments: Sequence[str]) -> int:
     """Check the options of all processes, then supervise them. Returns an exit code like ``server.app.run``."""
     log_to_stderr(machine.log_level, machine.log_format)
     signal.signal(signal.SIGHUP, lambda *_: None)  # The default action would kill a supervisor that is still starting.
@@ -130,7 +130,7 @@ def run_machine(machine: ServerOptions, arguments: Sequence[str]) -> int:
     log_budgets(machine, telemetry)
     exit_code = EXIT_REFUSED
     try:
-        exit_code = trio.run(MachineService(processes, arguments, telemetry).serve)
+        exit_code = trio.run(HostService(processes, arguments, telemetry).serve)
     except* PortRefused as errors:
         telemetry.fail(first_error(errors))
     return exit_code
