@@ -7,7 +7,7 @@ uncommitted entry. It is pure: the host opens the connections and stores the ent
 - ``ready``: the interface to the host: the logs that it provides, the output that it handles, and status.
 - ``feed``: the parent's side, for all shards and children of a host.
 - ``shard_feed``: one shard of a feed: a cursor per child, flow control and the divergence check.
-- ``peer_snapshots``: whether the parent or a sibling sends a child its snapshot.
+- ``peer_snapshots``: whether the parent or a neighbor sends a child its snapshot.
 - ``conflicts``: how a parent detects learners that share an id.
 - ``learner``: the child's side, which validates, appends and acknowledges entries.
 - ``sources``: which parent feeds each shard of a learner, and when the shard switches to another.

@@ -16,7 +16,7 @@ Only entries up to the commit index are sent. Because they are committed, it is 
 applied or even persisted them.
 
 Each child has a flow-control window in bytes. A slow child is fed from memory, then from the stored log, and finally
-with a snapshot. It neither delays its siblings nor prevents compaction.
+with a snapshot. It neither delays its neighbors nor prevents compaction.
 """
 
 from __future__ import annotations

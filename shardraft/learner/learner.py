@@ -196,7 +196,7 @@ class Learner:
         followed = self._shards[shard]
         link, partial = followed.source, followed.partial
         if link is None or followed.peer_snapshot is not None:
-            followed.partial = None  # A parent refers a returning child to the same sibling by itself.
+            followed.partial = None  # A parent refers a returning child to the same neighbor by itself.
         elif partial is None or partial.host != link.host:
             followed.partial = PartialSnapshot(link.host, link.endpoint, now_us)
         else:

@@ -147,7 +147,7 @@ class ReferralReason(IntEnum):
     """The reason why a parent redirects a child. The numbers are part of the wire format, and are never reused."""
 
     SNAPSHOT = 1
-    """The child should fetch the shard's snapshot from the listed sibling, and then attach to the parent again."""
+    """The child should fetch the shard's snapshot from the listed neighbor, and then attach to the parent again."""
     FULL = 2
     """The parent has no capacity for another child. The endpoints are some of its children, which may have capacity."""
     LEADS = 3

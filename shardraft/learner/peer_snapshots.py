@@ -1,7 +1,7 @@
 """Chooses the sender of each snapshot that a child needs.
 
-A sibling is preferred, so that the parent sends only about one snapshot itself. Each child that has the shard serves
-one sibling at a time, so the number of children that have it doubles with each round of transfers. A referred child
+A neighbor is preferred, so that the parent sends only about one snapshot itself. Each child that has the shard serves
+one neighbor at a time, so the number of children that have it doubles with each round of transfers. A referred child
 attaches to the parent again when its transfer has finished or failed.
 """
 
@@ -25,7 +25,7 @@ class _Need:
     is_begun: bool = False
     """Whether a sender has been chosen."""
     peer: Link | None = None
-    """The sibling that sends the snapshot. None if this host sends it, or if no sender has been chosen yet."""
+    """The neighbor that sends the snapshot. None if this host sends it, or if no sender has been chosen yet."""
 
 
 class PeerSnapshots:
@@ -42,7 +42,7 @@ class PeerSnapshots:
         self.needs.setdefault(shard, {})[connection] = _Need(self._links[connection].cursors[shard], now_us)
 
     def arrange(self, now_us: int) -> list[tuple[int, ShardId]]:
-        """Refer waiting children to siblings where possible.
+        """Refer waiting children to neighbors where possible.
 
         Returns the (connection, shard) of each snapshot that this host must start sending itself.
         """
@@ -80,7 +80,7 @@ class PeerSnapshots:
                     busy.add(peer.child)
                     link.post(Referral(ReferralReason.SNAPSHOT, shard, (peer.endpoint,)))
                     continue
-                # Limit how long a child waits for a free sibling, so that one slow transfer cannot block all other
+                # Limit how long a child waits for a free neighbor, so that one slow transfer cannot block all other
                 # children.
                 is_overdue = (
                     now_us - need.since_us >= limits.snapshot_queue_ms_max * 1000 and sending < limits.snapshots_max
@@ -93,5 +93,5 @@ class PeerSnapshots:
 
 
 def _supports_referrals(link: Link) -> bool:
-    """Returns whether the learner on ``link`` can send snapshots to its siblings, and be referred to them."""
+    """Returns whether the learner on ``link`` can send snapshots to its neighbors, and be referred to them."""
     return link.level >= HEALING_LEVEL and not link.is_guest

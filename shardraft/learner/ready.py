@@ -185,7 +185,7 @@ class Following(Enum):
     COPYING = "copying"
     """The shard is waiting for a snapshot, or is receiving or installing one.
 
-    The status also reports this state while the shard fetches the entries after the snapshot from a sibling.
+    The status also reports this state while the shard fetches the entries after the snapshot from a neighbor.
     """
     UNKNOWN = "unknown"
     """The source has sent ``UNKNOWN_SHARD``: it does not have the shard, cannot create the snapshot that this learner
@@ -204,7 +204,7 @@ class Following(Enum):
 class FollowedShardStatus:
     """The status of one shard of a learner.
 
-    ``parent_commit_index`` is the highest commit index that any parent or sibling has reported for the shard.
+    ``parent_commit_index`` is the highest commit index that any parent or neighbor has reported for the shard.
     """
 
     shard: ShardId

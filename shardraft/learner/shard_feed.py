@@ -117,7 +117,7 @@ class Cursor:
     in_flight: deque[tuple[Index, int]] = attrs.field(factory=deque)
     """The (last index, entry bytes) of each unacknowledged message, oldest first."""
     peers: tuple[HostId, ...] = ()
-    """The siblings that the child has been referred to for its current snapshot. None of them is chosen twice."""
+    """The neighbors that the child has been referred to for its current snapshot. None of them is chosen twice."""
     awaited_index: Index = 0
     """The commit index at the time ``awaited_us``. Both are renewed only after the child has acknowledged it."""
     awaited_us: int = 0

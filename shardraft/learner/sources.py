@@ -6,7 +6,7 @@ from, so that the tree keeps its shape. A shard is in one of these phases::
     searching      it has no source, and attaches to the first candidate that answers and has the shard
     following      it receives entries from its source
     switching      it also tries another candidate, and switches only once that one has proved to be better
-    peer snapshot  it receives a snapshot from a sibling, and then returns to its parent
+    peer snapshot  it receives a snapshot from a neighbor, and then returns to its parent
 
 A new source always continues from the end of the shard's log. So a switch never leaves a gap, and does not affect the
 entries that the learner's children receive.
@@ -41,8 +41,8 @@ That applies to a link that is only for proofs or snapshots, and to all links wh
 """
 SENDER_WAIT_US_MAX: Final = 10_000_000
 """The longest wait for the sender of a partial snapshot while another parent is reachable."""
-SIBLING_MARGIN_US: Final = 30_000
-"""A sibling's snapshot is declined if its round trip exceeds twice the parent's by more than this."""
+NEIGHBOR_MARGIN_US: Final = 30_000
+"""A neighbor's snapshot is declined if its round trip exceeds twice the parent's by more than this."""
 BUSY_US: Final = 3_600_000_000
 """How long a learner stays with a later parent after an earlier one has sent it away because it leads."""
 
@@ -95,15 +95,15 @@ class Trial:
 
 @attrs.define(slots=True, eq=False)
 class PeerSnapshot:
-    """A snapshot transfer from the sibling at ``endpoint``, after which the shard returns to ``parent``."""
+    """A snapshot transfer from the neighbor at ``endpoint``, after which the shard returns to ``parent``."""
 
     parent: Uplink
     endpoint: str
     index: Index | None = None
-    """The index that the log must reach before the shard switches back from the sibling to its parent.
+    """The index that the log must reach before the shard switches back from the neighbor to its parent.
 
-    It is the sibling's commit index, or 0 if the link to the sibling was lost. None until the snapshot is installed and
-    the sibling has sent its next ``AttachReply``.
+    It is the neighbor's commit index, or 0 if the link to the neighbor was lost. None until the snapshot is installed
+    and the neighbor has sent its next ``AttachReply``.
     """
 
 
@@ -180,7 +180,7 @@ class FollowedShard:
 
     @property
     def parent(self) -> Uplink | None:
-        """The shard's parent. This is ``source``, except during a snapshot transfer from a sibling."""
+        """The shard's parent. This is ``source``, except during a snapshot transfer from a neighbor."""
         return self.source if self.peer_snapshot is None else self.peer_snapshot.parent
 
     @property
@@ -284,7 +284,7 @@ class Sources:
         for followed in self.shards.values():
             is_searching |= followed.source is None or followed.following is Following.ATTACHING
             for used in (followed.source, followed.parent, followed.trial.link if followed.trial else None):
-                # The link to the parent may have closed during a transfer from a sibling.
+                # The link to the parent may have closed during a transfer from a neighbor.
                 if used is not None and used.connection in self._parents.links:
                     needed.add(used.connection)
         for link in tuple(self._parents.links.values()):
@@ -446,14 +446,14 @@ class Sources:
         followed.partial = None
         self.due_us = 0
 
-    # Snapshots from siblings.
+    # Snapshots from neighbors.
 
     def referred(self, followed: FollowedShard, link: Uplink, endpoint: str) -> None:
-        """Handle the parent's referral to the sibling at ``endpoint``, if the shard is waiting for a snapshot."""
+        """Handle the parent's referral to the neighbor at ``endpoint``, if the shard is waiting for a snapshot."""
         if link is followed.source and followed.following is Following.COPYING:
-            # A sibling refers this learner too if it is also its parent for another shard.
-            is_sibling = followed.peer_snapshot is not None
-            if is_sibling or (followed.partial is not None and followed.partial.host == link.host):
+            # A neighbor refers this learner too if it is also its parent for another shard.
+            is_neighbor = followed.peer_snapshot is not None
+            if is_neighbor or (followed.partial is not None and followed.partial.host == link.host):
                 self._attach(followed, link)  # This declines the referral.
                 return
             self.log_event(followed.replica.shard, link, f"taking a copy from {endpoint}")
@@ -461,11 +461,11 @@ class Sources:
             self.due_us = 0
 
     def _fetch_from_peer(self, followed: FollowedShard, peer_snapshot: PeerSnapshot, now_us: int) -> None:
-        """Attach to the sibling, and return to the parent once the transfer has finished or failed."""
+        """Attach to the neighbor, and return to the parent once the transfer has finished or failed."""
         if followed.source is None and peer_snapshot.index is None:
             reach = self._parents.reach((peer_snapshot.endpoint,), set(), self._lacks_us, now_us, True)
             if reach.link is not None:
-                if reach.link.round_trip_us <= 2 * peer_snapshot.parent.round_trip_us + SIBLING_MARGIN_US:
+                if reach.link.round_trip_us <= 2 * peer_snapshot.parent.round_trip_us + NEIGHBOR_MARGIN_US:
                     self._attach(followed, reach.link)
                     return
                 self.log_event(followed.replica.shard, reach.link, "declined its copy: the parent is much nearer")
@@ -473,7 +473,7 @@ class Sources:
                 self._is_due(reach.due_us, now_us)
                 return
         elif peer_snapshot.index is None or followed.replica.last_index < peer_snapshot.index:
-            return  # Take the entries after the snapshot from the sibling too: the parent may have compacted them.
+            return  # Take the entries after the snapshot from the neighbor too: the parent may have compacted them.
         self._detach(followed, followed.source)
         followed.peer_snapshot, followed.source, followed.following = None, None, Following.DETACHED
         if peer_snapshot.parent.connection in self._parents.links:

@@ -45,7 +45,7 @@ def test_an_acknowledgement_is_capped_at_the_last_index_sent() -> None:
     assert parent.feed.children()[0].lag_entries == 7, "it holds what it was sent, no more"
 
 
-def test_a_slow_child_does_not_delay_its_sibling() -> None:
+def test_a_slow_child_does_not_delay_its_neighbor() -> None:
     limits = Limits(feed_bytes_in_flight_max=2 * ENTRY_BYTES, feed_message_bytes_max=ENTRY_BYTES)
     parent = Parent(limits)
     parent.attach(8, 0, 0)
@@ -169,7 +169,7 @@ def test_one_message_carries_a_bounded_number_of_bytes() -> None:
 # Cost.
 
 
-def test_siblings_at_the_same_index_share_one_message_made_from_one_read() -> None:
+def test_neighbors_at_the_same_index_share_one_message_made_from_one_read() -> None:
     parent = Parent()
     for connection in (7, 8, 9):
         parent.attach(connection, 0, 0)

@@ -343,11 +343,11 @@ def test_a_learner_accepts_the_entries_after_a_snapshot() -> None:
     assert child.sent == [FeedAck(SHARD, 42)]
 
 
-def test_a_learner_declines_a_referral_by_the_sibling_that_it_was_referred_to() -> None:
+def test_a_learner_declines_a_referral_by_the_neighbor_that_it_was_referred_to() -> None:
     child = Child(ListLog(entries(1, 5)))
     child.attach(AttachOutcome.COPYING)
-    child.receive(Referral(ReferralReason.SNAPSHOT, SHARD, ("sibling:1",)))
-    child.learner.connected(2, child.now_us, "sibling:1")
+    child.receive(Referral(ReferralReason.SNAPSHOT, SHARD, ("neighbor:1",)))
+    child.learner.connected(2, child.now_us, "neighbor:1")
     child.receive(attrs.evolve(HELLO, parent=200, tier=1, path=(PARENT, 200)), connection=2)
     child.receive(AttachReply(SHARD, AttachOutcome.COPYING, 40), connection=2)
     assert child.learner.snapshot_source(2, SHARD) == 200
@@ -355,10 +355,10 @@ def test_a_learner_declines_a_referral_by_the_sibling_that_it_was_referred_to() 
     assert child.ready.messages == ((2, (Attach(SHARD, 5, 1, 0, 3),)),)
 
 
-def test_a_learner_stays_connected_to_report_that_it_cannot_store_the_snapshot_of_a_sibling() -> None:
+def test_a_learner_stays_connected_to_report_that_it_cannot_store_the_snapshot_of_a_neighbor() -> None:
     child = Child(ListLog(entries(1, 5)))
     child.attach(AttachOutcome.COPYING)
-    child.receive(Referral(ReferralReason.SNAPSHOT, SHARD, ("sibling:1",)))
+    child.receive(Referral(ReferralReason.SNAPSHOT, SHARD, ("neighbor:1",)))
     child.learner.set_storage_failure(SHARD, "the disk is full")
     for _ in range(20):  # The backoff grows to its limit.
         child.learner.snapshot_failed(SHARD, child.now_us)

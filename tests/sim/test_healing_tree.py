@@ -220,13 +220,13 @@ def test_new_learners_get_snapshots_from_each_other(learners: int, referrals: in
     assert scenario.get_everywhere(b"k0") == b"v" * 500
 
 
-def test_siblings_that_cannot_reach_each_other_are_served_by_their_parent() -> None:
+def test_neighbors_that_cannot_reach_each_other_are_served_by_their_parent() -> None:
     scenario = Scenario(dict.fromkeys(range(101, 105), (1,)), **SHORT_LOGS)
     scenario.world.cut(both_ways(scenario.learners(), scenario.learners()))
     assert scenario.begin().get_everywhere(b"k0") == b"v" * 500
 
 
-def test_a_slow_snapshot_transfer_delays_a_sibling_only_for_a_limited_time() -> None:
+def test_a_slow_snapshot_transfer_delays_a_neighbor_only_for_a_limited_time() -> None:
     scenario = Scenario({101: (1,), 102: (1,)}, snapshot_queue_ms_max=1_000, **SHORT_LOGS)
     scenario.world.network.special[1, 101] = LinkQuality(bytes_per_second=1_000)
     scenario.restart(101)

@@ -97,7 +97,7 @@ def test_a_learner_does_not_return_to_a_leader_that_sent_it_away():
 
 
 @pytest.mark.parametrize(("round_trip_ms", "sender"), [(2, 101), (160, 1)])
-def test_a_learner_copies_only_from_a_near_sibling(round_trip_ms, sender):
+def test_a_learner_copies_only_from_a_near_neighbor(round_trip_ms, sender):
     scenario = Scenario({101: (1,), 102: (1,)}, **SHORT_LOGS)
     separate(scenario, [101], [*VOTERS, 102], round_trip_ms)
     scenario.restart(101)

@@ -1,10 +1,10 @@
-// Decides which nodes of the learner tree are drawn, and where. In a large tree, siblings are folded into groups.
+// Decides which nodes of the learner tree are drawn, and where. In a large tree, neighbors are folded into groups.
 
 export const EDGE_SPACING = 20;
 export const LABELLED_EDGES_MAX = 4;
 const ROW_HEIGHT = 50;
 const UNFOLDED_LEARNERS_MAX = 16;
-const SIBLINGS_SHOWN = 3;
+const NEIGHBORS_SHOWN = 3;
 
 /** Returns the visible nodes, each with a `column` and a `y`. `unfolded` has the ids of parents whose group is open. */
 export function layOut(data, unfolded) {
@@ -56,7 +56,7 @@ const containsProblem = (node) => subtree(node).some((each) => each.hasProblem);
 /** The children to draw: those with problems first, and one group for the rest. */
 function fold(parent, isOpen) {
   const others = parent.kind === "learner" ? [] : parent.children.filter((child) => !containsProblem(child));
-  const shown = [...parent.children.filter(containsProblem), ...others].slice(0, SIBLINGS_SHOWN);
+  const shown = [...parent.children.filter(containsProblem), ...others].slice(0, NEIGHBORS_SHOWN);
   const folded = parent.children.filter((child) => !shown.includes(child));
   if (folded.length < 2) return parent.children;
   const group = { kind: "group", parent, isOpen, members: folded.flatMap(subtree), edges: [], children: [] };
