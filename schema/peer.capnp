@@ -187,7 +187,7 @@ struct Referral {
   # A parent redirects a child to other hosts.
 
   reason @0 :UInt16;
-  # 1: fetch the shard's snapshot from the listed sibling, then attach again.
+  # 1: fetch the shard's snapshot from the listed neighbor, then attach again.
   # 2: the parent has no capacity for another child; try the listed children of the parent.
   # 3: the parent leads most of its shards; move to another configured parent if possible.
   shard @1 :UInt32;

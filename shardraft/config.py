@@ -334,11 +334,11 @@ class Limits:
     freshness proof, a snapshot or a redirect.
     """
     snapshot_referrals_max: int = 2
-    """The number of siblings from which a learner requests a snapshot before its parent sends one. With 0, the parent
+    """The number of neighbors from which a learner requests a snapshot before its parent sends one. With 0, the parent
     sends all snapshots.
     """
     snapshot_queue_ms_max: int = 10_000
-    """How long a learner waits for a busy sibling before its parent sends the snapshot."""
+    """How long a learner waits for a busy neighbor before its parent sends the snapshot."""
     descendants_max: int = 4096
     """The maximum number of downstream learners that a host reports to clients and in its status; further learners work
     but are not listed.
