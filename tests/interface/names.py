@@ -9,10 +9,8 @@ import ast
 import enum
 import importlib
 import inspect
-import json
 import tempfile
 import typing
-import urllib.request
 from pathlib import Path
 
 import attrs
@@ -28,6 +26,7 @@ from shardraft.requests import error_texts
 from shardraft.server.event_names import EVENT_NAMES
 from shardraft.transport.log_events import TransportLogEvent
 from tests.dev_cluster import dev_cluster
+from tests.interface.json_fields import fetch, json_names
 from tests.rules import ROOT
 
 PINNED = Path(__file__).parent / "pinned"
@@ -54,15 +53,6 @@ PUBLIC_MODULES = {
     "shardraft_router.telemetry": None,
 }
 """The public names of each module. None stands for ``__all__``, or else for everything that the module defines."""
-
-JSON_COMMANDS = (
-    "put k v --token", "get k", "scan k", "delete k --token", "status", "tree", "hosts", "shards", "plan",
-    "level --release", "transfer --shard 1 --to 2", "away 3 --for 1s", "away 3 --undo", "snapshot",
-    "put d/k v", "backup {folder}/backup", "archive {folder}/archive --once", "archive {folder}/archive --check",
-    "history d/k --from {folder}/archive", "ls", "ls d/", "du", "keep d/k 600", "add n", "delete d/k",
-    "revert d/k --from {folder}/backup --dry-run", "revert d/k --from {folder}/backup --yes",
-)  # fmt: skip
-JSON_ROUTES = ("PUT /v1/kv/k", "GET /v1/kv", "POST /v1/add/n", "GET /v1/status", "GET /v1/tree", "DELETE /v1/kv/k")
 
 
 def python_names():
@@ -149,37 +139,9 @@ def error_text_values():
 def metric_names(cluster):
     yield from (f"shardraft_{name} gauge" for name in TLS_GAUGES | ACCESS_GAUGES)
     yield from (f"shardraft_gateway_{name} gauge" for name in CERTIFICATE_GAUGES)
-    for line in _fetch(cluster, "GET /metrics").splitlines():
+    for line in fetch(cluster, "GET /metrics").splitlines():
         if line.startswith("# TYPE "):
             yield line.removeprefix("# TYPE ")
-
-
-def json_names(cluster):
-    yield from _fields("ready file ", cluster.ready_info)
-    for route in JSON_ROUTES:
-        yield from _fields(f"{route} ", json.loads(_fetch(cluster, route)))
-    for command in JSON_COMMANDS:
-        ran = cluster.shardraft(*[word.format(folder=cluster.directory) for word in command.split()], "--json")
-        assert ran.returncode == 0, (command, ran.stderr)
-        for line in ran.stdout.splitlines():
-            yield from _fields(f"{command.split()[0]} ", json.loads(line))
-
-
-def _fields(path, value):
-    if isinstance(value, dict):
-        for name, inner in value.items():
-            yield (field := f"{path}.{'N' if name.isdecimal() else name}")
-            yield from _fields(field, inner)
-    elif isinstance(value, list):
-        for inner in value:
-            yield from _fields(f"{path}[]", inner)
-
-
-def _fetch(cluster, route):
-    method, path = route.split()
-    request = urllib.request.Request(f"http://{cluster.ready_info['http']}{path}", method=method)
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60) as response:
-        return response.read().decode()
 
 
 FROM_CODE = {

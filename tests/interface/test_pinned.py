@@ -6,7 +6,7 @@ Many of these names derive from class and attribute names, so an internal rename
 import pytest
 
 from tests.dev_cluster import dev_cluster
-from tests.interface import names
+from tests.interface import json_fields, names
 
 
 def compare(kind, current):
@@ -27,3 +27,9 @@ def test_a_cluster_reports_exactly_the_pinned_metrics_and_every_pinned_json_fiel
         # Further fields appear with the cluster's state, such as the steps of a plan.
         assert names.pinned("json")
         assert sorted(names.pinned("json") - set(names.json_names(cluster))) == []
+
+
+def test_the_fields_of_every_command_that_prints_json_are_pinned():
+    flags = [name.removeprefix("shardraft ") for name in names.command_names()]
+    printing = {flag.removesuffix(" --json") for flag in flags if flag.endswith(" --json")}
+    assert printing == {json_fields.name_of(command) for command in json_fields.COMMANDS}

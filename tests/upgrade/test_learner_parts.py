@@ -74,9 +74,13 @@ def test_reads_and_stale_backups_are_complete_or_fail(tmp_path, released):
         assert back_up("incomplete") != 0
         assert not (tmp_path / "incomplete").exists()
         parts[0].kill()
-        rolled_back = ServerProcess(*learner)
+        knows_parts = (released / "shardraft/server/learner_parts.py").exists()
+        rolled_back = ServerProcess(*learner, *(["--part=1/2"] if knows_parts else []))
         rolled_back.source_tree = released
         stack.callback(rolled_back.destroy)
         rolled_back.start()
-        assert rolled_back.exit_code() == 1
-        assert "has format 2" in str(rolled_back.events)
+        if knows_parts:
+            rolled_back.wait_for_event("started")
+        else:
+            assert rolled_back.exit_code() == 1
+            assert "has format 2" in str(rolled_back.events)
