@@ -242,6 +242,7 @@ class Tree:
         if ready is not EMPTY_LEARNER_READY:
             self._send_learner(learner, ready)
         self.feed.set_hello(learner.hello)
+        self.feed.withhold(learner.stuck)
 
     def _apply(self, now_us: int) -> None:
         behind, self._behind = self._behind, {}

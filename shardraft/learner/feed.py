@@ -89,6 +89,7 @@ class Feed:
         """The links whose outbox is not empty."""
         self._pending: dict[ShardId, ShardFeed] = {}
         """The shards that may have entries to send, in the order in which they are served."""
+        self._withheld: frozenset[ShardId] = frozenset()
         self._closes: list[int] = []
         self._log_events: list[LearnerLogEvent] = []
         self._peer_snapshots = PeerSnapshots(limits, self._shards, self._links)
@@ -119,10 +120,24 @@ class Feed:
         if feed is None:
             return
         self._pending.pop(shard, None)
+        self._send_away(feed)
+
+    def withhold(self, shards: frozenset[ShardId]) -> None:
+        """Feed no child with ``shards``, in which this learner is stuck. Children of any version then search for
+        another source, and do not return too early.
+        """
+        if shards is self._withheld:
+            return
+        self._withheld = shards
+        for shard, feed in self._shards.items():
+            if shard in shards:
+                self._send_away(feed)
+
+    def _send_away(self, feed: ShardFeed) -> None:
         for link in self._links.values():
-            if shard in link.cursors:
+            if feed.shard in link.cursors:
                 feed.detach(link)
-                link.post(AttachReply(shard, AttachOutcome.UNKNOWN_SHARD, 0))
+                link.post(AttachReply(feed.shard, AttachOutcome.UNKNOWN_SHARD, 0))
                 self._reopen_waiting(link)
 
     def set_hello(self, hello: ParentHello | None) -> None:
@@ -222,7 +237,7 @@ class Feed:
         if link is None:
             raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "a child says hello before it attaches")
         feed = self._shards.get(attach.shard)
-        if feed is None or link.is_rejected:
+        if feed is None or link.is_rejected or attach.shard in self._withheld:
             link.post(AttachReply(attach.shard, AttachOutcome.UNKNOWN_SHARD, 0))
             return AttachOutcome.UNKNOWN_SHARD
         outcome = feed.attach(link, attach)

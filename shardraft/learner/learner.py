@@ -16,6 +16,7 @@ The caller's contract::
     learner.tick(now_us)                                   # every turn, and at next_deadline_us
     ready = learner.take_ready()                           # once per turn
     feed.set_hello(learner.hello)                          # passes this learner's position on to its children
+    feed.withhold(learner.stuck)                           # makes its children look for a parent that advances
 
 A learner's log is always a gapless prefix of the committed log:
 
@@ -64,6 +65,8 @@ from shardraft.types import NEVER_US, NO_HOST, HostId, Index, ShardId
 
 SILENT_ROUND_TRIPS: Final = 8
 """A parent may be silent for this many round trips, up to four times ``silence_ms_max``."""
+STUCK_US: Final = 5_000_000
+"""A shard that is behind and has made no progress for this long is stuck."""
 
 
 class BadParent(Exception):
@@ -99,6 +102,11 @@ class Learner:
         """
         self.parent: HostId = NO_HOST
         """The parent that feeds the most shards, or ``NO_HOST`` if there is no parent."""
+        self.stuck: frozenset[ShardId] = frozenset()
+        """The shards that cannot advance, because they are paused or the disk has stopped taking their entries.
+
+        The object is replaced only when the set changes.
+        """
         child_hello = ChildHello(host, endpoint, (), level, limits.silence_ms_max, parts=parts)
         self._parents = Parents(parents, child_hello, timing or TransportConfig())
         self._sources = Sources(host, limits, self._parents, shard_map)
@@ -126,6 +134,8 @@ class Learner:
             replica, founding, persisted_index=replica.last_index, waits_until_us=from_us
         )
         self._sources.due_us = 0
+        if self._parents.is_paused:
+            self._list_stuck()
 
     def end_wait(self, shard: ShardId) -> None:
         """Record that a local split has filled ``shard``. It then searches for a source at once, without waiting for
@@ -142,6 +152,9 @@ class Learner:
     def persisted(self, shard: ShardId, index: Index) -> None:
         """Record that the log of ``shard`` is durable and applied up to ``index``, so that it can be acknowledged."""
         followed = self._shards[shard]
+        if index > followed.persisted_index and followed.blocked_since_us is not None:
+            followed.blocked_since_us = None
+            self._set_blocked(followed, False)
         followed.persisted_index = index
         if index > followed.acknowledged_index:
             self._acks[shard] = followed
@@ -163,6 +176,7 @@ class Learner:
         for followed in self._shards.values():
             if followed.peer_snapshot is not None:
                 followed.peer_snapshot, followed.following = None, Following.DETACHED
+        self._list_stuck()
 
     def set_storage_failure(self, shard: ShardId, reason: str) -> None:
         """Record why the disk could not store a chunk of a snapshot of ``shard``, or with "" that it has stored one."""
@@ -179,6 +193,20 @@ class Learner:
         parents, reason = self._parents, self.storage_failure()
         if not parents.is_paused and reason != parents.child_hello.pause_reason:
             parents.change_hello(attrs.evolve(parents.child_hello, pause_reason=reason))
+        self._list_stuck()
+
+    def _set_blocked(self, followed: FollowedShard, is_blocked: bool) -> None:
+        if is_blocked != followed.is_blocked:
+            followed.is_blocked = is_blocked
+            self._list_stuck()
+
+    def _list_stuck(self) -> None:
+        is_paused = self._parents.is_paused
+        stuck = frozenset(
+            [shard for shard, each in self._shards.items() if is_paused or each.is_blocked or _storage_failure(each)]
+        )
+        if stuck != self.stuck:
+            self.stuck = stuck
 
     def snapshot_installed(self, shard: ShardId) -> None:
         """Record that a snapshot has replaced the state and log of ``shard``.
@@ -188,6 +216,7 @@ class Learner:
         followed = self._shards[shard]
         followed.acknowledged_index = followed.persisted_index = followed.replica.last_index
         followed.stalled_since_us = followed.partial = None
+        followed.blocked_since_us, followed.is_blocked = None, False
         self._sources.due_us = 0
         self._report_storage_failure()
 
@@ -506,6 +535,10 @@ class Learner:
                 # The parent is waiting for an ack that was already sent. Send it again: only sending reveals that the
                 # connection is broken in this direction.
                 self._parents.post(link, FeedAck(shard, followed.persisted_index))
+            elif followed.is_replicating:
+                # The parent has more entries, and waits until this learner has stored and applied the earlier ones.
+                since_us = followed.blocked_since_us = followed.blocked_since_us or link.received_us
+                self._set_blocked(followed, link.received_us - since_us >= STUCK_US)
 
 
 def _storage_failure(followed: FollowedShard) -> str:

@@ -95,7 +95,8 @@ class AttachOutcome(IntEnum):
     """The parent cannot feed the shard to this child, which retries later or at another parent.
 
     The parent does not have the shard (or has just removed it), cannot create the snapshot that the child needs (for
-    example for lack of disk space), or rejected the child because it already had ``children_max`` children.
+    example for lack of disk space), is a stuck learner, or rejected the child because it already had ``children_max``
+    children.
     """
 
 

@@ -160,6 +160,13 @@ class FollowedShard:
     storage_failure: str = ""
     storage_failure_index: Index = 0
     """The disk could not store a snapshot because of ``storage_failure``, while the log ended at this index."""
+    blocked_since_us: int | None = None
+    """When the source first held back entries because this learner had not stored and applied the earlier ones.
+
+    Reset to None when ``persisted_index`` advances.
+    """
+    is_blocked: bool = False
+    """Whether that has lasted for ``STUCK_US``."""
 
     proof_number: int | None = None
     """The number of the newest proof request, or None if there has been none."""

@@ -29,6 +29,11 @@ The router then fails the transaction instead of retrying it.
 """
 UNKNOWN_FLAG: Final = "a flag that this program does not know"
 """Part of the ``InvalidArgument`` with which a host of 0.1.0 refuses a transaction across shards."""
+LEARNER_STUCK: Final = "this learner cannot advance"
+"""The start of the error with which a stuck learner refuses a bounded or causal read.
+
+The router then sends such reads to the voters without a limit, as it does if the learner is dead.
+"""
 
 ANOTHER_CLUSTER: Final = "another cluster"
 """Part of the error for a connection whose other side has a certificate or shard map of another cluster."""
@@ -53,6 +58,7 @@ class Reason(Enum):
     OTHER_CLUSTER_ID = 6
     """``THIS_IS_CLUSTER``."""
     CONNECTION_LIMIT = 7
+    LEARNER_STUCK = 8
 
 
 AnyError = TypeVar("AnyError", bound=ShardraftError)

@@ -18,10 +18,13 @@ from shardraft.errors import InvalidArgument, NotYet, ShardraftError, TooStale, 
 from shardraft.host.context import HostContext
 from shardraft.host.messages import Ask, Proof
 from shardraft.host.pending import Pending
+from shardraft.host.reads.stuck import StuckRefusals
 from shardraft.host.replica import Replica
 from shardraft.host.voter import Voter
+from shardraft.learner.learner import STUCK_US
 from shardraft.levels import HEALING_LEVEL
 from shardraft.requests import NO_KEYS, Consistency, ReadRequest, ScanRequest
+from shardraft.requests.error_texts import LEARNER_STUCK, Reason, with_reason
 from shardraft.types import NEVER_US, NO_HOST, HostId, Index, ShardId
 
 ASKS_MAX: Final = 8
@@ -162,6 +165,9 @@ class _ShardProofs:
         """When the waiters must be checked again."""
         self.due_index: Index = 0
         """The lowest index that a reader waits for, or 0 if none does. The waiters are checked once it is applied."""
+        self.refused_index: Index = -1
+        self.refused_us = 0
+        """When the replica first refused a read while its applied index was ``refused_index``."""
 
     def applied(self) -> _HeldProof | None:
         """Return the freshest proof that is in effect, which means that its index is applied, or None."""
@@ -253,7 +259,7 @@ class _ShardProofs:
         )
         return age_us_max if arrived_later or age_us_max < newest.age_us_max else None
 
-    def is_stuck_since(self, since_us: int) -> bool:
+    def is_waiting_since(self, since_us: int) -> bool:
         """Returns whether a request has been unanswered, or a proof's index unapplied, ever since ``since_us``."""
         self.applied()
         return self.unanswered_since_us <= since_us or (self._next is not None and self._next.received_us <= since_us)
@@ -283,6 +289,7 @@ class Proofs:
         self._shards: dict[ShardId, _ShardProofs] = {}
         self._active: dict[ShardId, _ShardProofs] = {}
         """The shards that have waiters, or whose timer is running."""
+        self._stuck_refusals = StuckRefusals()
 
     @property
     def can_ask(self) -> bool:
@@ -314,16 +321,23 @@ class Proofs:
         if is_young and replica.machine.last_applied >= request.index_min:
             pending.age_us = age_us
             self._reads.add(replica, pending)
+            if request.consistency is Consistency.STALE:
+                self._stuck_refusals.stale_read(pending.connection, now_us)
         else:
             if isinstance(request, ScanRequest) and request.within == NO_KEYS:
                 # A watch scans the empty range to get the revision at which it starts. Pin the changes after the
                 # current revision, so that an operator's compaction does not discard them before the watch's first poll
                 # arrives.
                 replica.history.pin(replica.machine.revision, now_us)
-            done = partial(self._reads.waited, replica, pending)
+            done = partial(self._waited, replica, pending)
             is_page = isinstance(request, ScanRequest) and request.within != NO_KEYS
             waits = _SCAN_WAITS if is_page and not isinstance(replica, Voter) else 1
             self.wait(replica, age_us_max, request.index_min, request.timeout_ms, now_us, done, waits)
+
+    def _waited(self, replica: Replica, pending: Pending, age_us: int | None, error: ShardraftError | None) -> None:
+        if error is not None and not pending.answered:
+            error = self._stuck_refusals.error_for(pending.connection, replica.shard, error, self.answered_us)
+        self._reads.waited(replica, pending, age_us, error)
 
     def age_us(self, replica: Replica, now_us: int) -> int | None:
         """Return an upper bound on the age of the applied state, or None before the first proof. Sends nothing."""
@@ -386,12 +400,12 @@ class Proofs:
         Returns ``now_us`` if none is expected, or if the replica has one that is not much older than ``age_us_max``.
         """
         shard, age_us = self._of(replica), self.age_us(replica, now_us)
-        if (age_us is not None and age_us <= 2 * age_us_max) or self._is_stuck(shard, now_us):
+        if (age_us is not None and age_us <= 2 * age_us_max) or self._is_overdue(shard, now_us):
             return now_us
         return now_us + shard.round_trip_us * 5 // 4
 
-    def _is_stuck(self, shard: _ShardProofs, now_us: int) -> bool:
-        return shard.is_stuck_since(now_us - max(self._wait_us, 2 * shard.round_trip_us))
+    def _is_overdue(self, shard: _ShardProofs, now_us: int) -> bool:
+        return shard.is_waiting_since(now_us - max(self._wait_us, 2 * shard.round_trip_us))
 
     def _ask_ahead(self, shard: _ShardProofs, age_us_max: int, now_us: int) -> None:
         former = shard.background
@@ -417,12 +431,12 @@ class Proofs:
         is applied.
 
         Otherwise ``done`` gets an error within a quarter of ``timeout_ms``, so that the client can try other replicas.
-        It gets the error without a wait if no proof can be requested, or if the replica has been stuck for
+        It gets the error without a wait if no proof can be requested, or if a proof has been overdue for
         ``replica_wait_ms_max`` and two round trips. It waits for ``waits`` times that setting, or two round trips.
         """
         shard = self._of(replica)
         wait_us = max(waits * self._wait_us, 2 * shard.round_trip_us)
-        is_futile = self._is_stuck(shard, now_us)
+        is_futile = self._is_overdue(shard, now_us)
         is_futile |= age_us_max is not None and not self._can_prove(replica)
         waiter = self._waiter(shard, age_us_max, now_us, 0 if is_futile else min(wait_us, timeout_ms * 250))
         shard.readers.append((waiter, index_min, done))
@@ -485,6 +499,7 @@ class Proofs:
             self._outbox.to_link(connection, proof)
 
     def connection_closed(self, connection: int) -> None:
+        self._stuck_refusals.connection_closed(connection)
         for shard in self._active.values():
             if shard.children.pop((NO_HOST, connection), None) is not None:
                 shard.due_us = 0
@@ -585,16 +600,32 @@ class Proofs:
                 done(None, self._refusal(shard, index_min, now_us))
 
     def _refusal(self, shard: _ShardProofs, index_min: Index, now_us: int) -> ShardraftError:
+        if self._is_stuck_learner(shard, now_us):
+            prefix = f"{LEARNER_STUCK} (see `shardraft health`): "
+            return with_reason(Reason.LEARNER_STUCK, self._lag_error(prefix, shard, index_min, now_us))
+        return self._lag_error("", shard, index_min, now_us)
+
+    def _is_stuck_learner(self, shard: _ShardProofs, now_us: int) -> bool:
+        """Returns whether a learner that refuses a read cannot advance, so that readers should not wait for it."""
+        replica, learner = shard.replica, self._tree.learner
+        if learner is None:
+            return False
+        if replica.machine.last_applied != shard.refused_index:
+            shard.refused_index, shard.refused_us = replica.machine.last_applied, now_us
+        since_us = now_us - STUCK_US
+        return replica.shard in learner.stuck or (shard.refused_us <= since_us and shard.is_waiting_since(since_us))
+
+    def _lag_error(self, prefix: str, shard: _ShardProofs, index_min: Index, now_us: int) -> ShardraftError:
         replica = shard.replica
         applied = replica.machine.last_applied
         if applied < index_min:
-            text = f"the replica has applied index {applied}, and the token names {index_min}"
+            text = f"{prefix}the replica has applied index {applied}, and the token names {index_min}"
             return NotYet(text, applied_index=applied, shard=replica.shard)
         age_us = shard.age_us(shard.applied(), now_us)
         if age_us is None:
             why = "it is behind, or reaches no leader" if self.can_ask else "not all hosts are upgraded"
-            return TooStale(f"the replica cannot prove any age: {why}", shard=replica.shard)
-        text = f"the replica may be up to {age_us / 1e6:.3f} s behind"
+            return TooStale(f"{prefix}the replica cannot prove any age: {why}", shard=replica.shard)
+        text = f"{prefix}the replica may be up to {age_us / 1e6:.3f} s behind"
         return TooStale(text, age_seconds=age_us / 1e6, shard=replica.shard)
 
     def _plan(self, shard: _ShardProofs, now_us: int) -> None:

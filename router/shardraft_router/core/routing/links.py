@@ -118,6 +118,8 @@ class Link:
         self.stalled_us = 0
         self.lacking: dict[ShardId, tuple[int, int]] = {}
         """For each shard that the host does not serve: since when, and until when the host is tried last."""
+        self.stuck: set[ShardId] = set()
+        """The shards in which the learner cannot advance, according to its last reply to a bounded or causal read."""
 
     @property
     def least_distance_us(self) -> int:

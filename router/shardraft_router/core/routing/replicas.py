@@ -306,16 +306,20 @@ class Replicas:
         return next((link for link in others if link.up and link.endpoint not in search.tried), None)
 
     def is_fallback(self, link: Link, shard: ShardId) -> bool:
-        """Returns whether ``link`` is a voter, although a learner that has ``shard`` is at least about as near."""
+        """Returns whether ``link`` is a voter, although a learner that follows ``shard`` is at least about as near."""
         if link.tier or link is self.preferred:
             return False
         for group in self.ranking.groups:
             for other in group:
                 if other is link:
                     return False
-                if other.tier and other.up and shard not in other.lacking and self._learner_holds(other, shard):
+                if other.tier and other.up and self._follows(other, shard):
                     return True
         return False
+
+    def _follows(self, learner: Link, shard: ShardId) -> bool:
+        """Returns whether ``learner`` serves ``shard`` and can advance in it, so that reads may wait for it."""
+        return shard not in learner.lacking and shard not in learner.stuck and self._learner_holds(learner, shard)
 
     def hedge_delay_us(self, link: Link) -> int:
         """Return how long ``link`` may be silent before its reads also go to another replica.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from shardraft.errors import NotLeader, NotYet, Overloaded, ShardraftError, TooStale, Unavailable, Unimplemented
 from shardraft.requests import Consistency
+from shardraft.requests.error_texts import Reason, has_reason
 from shardraft.shards.lineage import NUMBERS_GAP, NUMBERS_PER_SECOND
 from shardraft.types import NO_HOST, Index
 from shardraft_router.core.exchange import Exchange
@@ -136,6 +137,8 @@ class DemandTarget(ReplicaTarget):
 
     def reached(self, link: Link) -> None:
         self._search.tried.clear()
+        if link.stuck:
+            link.stuck.discard(self._search.shard)
         if not self._replicas.is_fallback(link, self._search.shard):
             self._failures = 0
             self.refusal = None
@@ -150,3 +153,7 @@ class DemandTarget(ReplicaTarget):
         if isinstance(error, (TooStale, NotYet)):
             self.refusal = error
             link.lacking.pop(self._search.shard, None)
+            link.stuck.discard(self._search.shard)
+        if has_reason(error, Reason.LEARNER_STUCK):
+            link.lacking.pop(self._search.shard, None)  # The learner still answers stale reads.
+            link.stuck.add(self._search.shard)
