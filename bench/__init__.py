@@ -15,6 +15,7 @@ The other modules are separate programs (``python -m bench.NAME``):
 
 - ``busy_ranges``: the duration of contending transactions in distant shards, in the simulator.
 - ``first_minutes``: cluster startup time, and the latency of a blocking put.
+- ``full_logs``: the time that a host takes to start with full logs.
 - ``gateway``: the cost of idle and stalled connections to the HTTP gateway.
 - ``http_comparison``: the HTTP gateway beside etcd, and with several processes.
 - ``large_tree``: the cost of large read trees to the voters, in the simulator.

@@ -36,6 +36,7 @@ COMPILED_PATHS: Final = (
     "shardraft/storage/log/segment.py",
     "shardraft/storage/log/segments.py",
     "shardraft/storage/log/shard_logs.py",
+    "shardraft/storage/log/start.py",
     "shardraft/storage/state/key_index.py",
     "shardraft/storage/state/lookups.py",
     "shardraft/tls/session.py",

@@ -204,3 +204,53 @@ def test_a_queue_that_changes_between_pages_does_not_begin_with_a_waiter(change,
     observer.pump()
     cluster.wait(call)
     assert [each.fencing for each in call.contenders] == [each.fencing for each in expected]
+
+
+def grants_in_one_second(wait_us, routers):
+    """Offer 300 claims a second, about four times what a disk with syncs of up to 10 ms can grant."""
+    cluster, served = started(), []
+    cluster.process(1).disk.log_slowness = 15
+    clients = [cluster.world.add_client(RouterLimits()) for _ in range(routers)]
+    for number in range(400):
+        if number == 100:
+            served.clear()
+        client = clients[number % routers]
+        claim(client, client.clock.now_us() + wait_us, served=served)
+        cluster.run(seconds=1 / 300)
+    return len(served)
+
+
+@pytest.mark.parametrize("routers", [1, 16])
+def test_a_lock_is_granted_about_as_often_if_its_waiters_give_up(routers):
+    assert grants_in_one_second(100_000, routers) > 0.8 * grants_in_one_second(60_000_000, routers)
+
+
+def test_a_claim_that_becomes_first_does_not_wait_for_its_withdrawal_to_fail():
+    cluster = started()
+    holder, client = hold(cluster), cluster.world.add_client(RouterLimits())
+    waiter = claim(client, client.clock.now_us() + 100_000)
+    cluster.run(seconds=0.09)
+    cluster.world.network.special[client.node, 1] = LinkQuality(delay_us=300_000)
+    cluster.run_until(lambda: waiter.is_withdrawing)
+    release(cluster, holder)
+    began_ms = cluster.now_ms
+    cluster.run_until(lambda: waiter.is_acquired)
+    assert cluster.now_ms - began_ms < 100
+    cluster.run(seconds=1)
+    assert waiter.holds(client.clock.now_us())
+    assert cluster.read(waiter.key) == b""
+
+
+@pytest.mark.parametrize(("other_write", "waits"), [("claim", False), ("put", True)])
+def test_a_release_waits_for_the_programs_writes_but_not_for_those_of_other_waiters(other_write, waits):
+    cluster = started()
+    holder, client = hold(cluster), cluster.client()
+    cluster.world.network.special[1, client.node] = LinkQuality(delay_us=300_000)
+    if other_write == "claim":
+        claim(client)
+    else:
+        cluster.put(b"result", b"")
+    cluster.run(seconds=0.05)
+    release(cluster, holder)
+    cluster.run(seconds=0.1)
+    assert bool(cluster.host(1).voters[1].machine.get(client.core.shard_map.routing_key(holder.key))) == waits

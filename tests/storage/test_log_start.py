@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
-from pathlib import Path
+from pathlib import Path, PosixPath
 
 import pytest
 
@@ -289,3 +289,19 @@ def test_an_unreadable_segment_raises_a_storage_error(used: Path) -> None:
     segment.mkdir()
     with pytest.raises(StorageError, match=r"log cannot be read \(.*Is a directory.*check the disk"):
         open_store(used, cluster_id=CLUSTER, host=HOST)
+
+
+def test_reading_an_intact_log_formats_no_path(used: Path) -> None:
+    """Formatting a pinned path costs many times as much as verifying an entry."""
+    formatted = []
+
+    class CountedPath(PosixPath):
+        def __format__(self, specification: str) -> str:
+            formatted.append(self)
+            return str(self)
+
+    assert len(read_log(CountedPath(used / "log"), CLUSTER, HOST).logs.logs[1].terms) == 50
+    assert formatted == []
+    with pytest.raises(StorageError, match="belongs to host"):
+        read_log(CountedPath(used / "log"), CLUSTER, HOST + 1)
+    assert formatted == [used / "log"]

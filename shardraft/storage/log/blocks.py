@@ -31,7 +31,6 @@ earlier segment is needed only for the entries that it contains.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
 from enum import IntEnum
 from typing import Final
 
@@ -47,6 +46,8 @@ _CHECKED_HEADER: Final = struct.Struct("<BBHIII")
 _CHECKSUM: Final = struct.Struct("<I")
 _TRAILER: Final = struct.Struct("<IB")
 _ITEM: Final = struct.Struct("<BBHI")
+_CHECKED_HEADER_BYTES: Final = _CHECKED_HEADER.size
+_TRAILER_BYTES: Final = _TRAILER.size
 BLOCK_HEADER_BYTES: Final = _CHECKED_HEADER.size + _CHECKSUM.size
 BLOCK_EXTRA_BYTES: Final = BLOCK_HEADER_BYTES + _TRAILER.size
 """The size of a block's header and trailer together."""
@@ -129,8 +130,8 @@ def read_header(content: bytes, at: int) -> BlockHeader | None:
     if at + BLOCK_HEADER_BYTES > len(content):
         return None
     begin, version, in_flight, segment, number, body_bytes = _CHECKED_HEADER.unpack_from(content, at)
-    checksum_at = at + _CHECKED_HEADER.size
-    if begin != _BEGIN or crc32(content[at:checksum_at]) != _CHECKSUM.unpack_from(content, checksum_at)[0]:
+    checksum_at = at + _CHECKED_HEADER_BYTES
+    if begin != _BEGIN or crc32(content[at:checksum_at]) != _u32_at(content, checksum_at):
         return None
     if version != FORMAT_VERSION:
         raise StorageError(
@@ -144,10 +145,15 @@ def read_body(content: bytes, at: int, header: BlockHeader) -> bytes | None:
     """Return the body of the block that starts at offset ``at``, or None if it is incomplete or damaged."""
     begin = at + BLOCK_HEADER_BYTES
     end = begin + header.body_bytes
-    if end + _TRAILER.size > len(content):
+    if end + _TRAILER_BYTES > len(content):
         return None
     body = content[begin:end]
-    return body if (crc32(body), _END) == _TRAILER.unpack_from(content, end) else None
+    return body if crc32(body) == _u32_at(content, end) and content[end + _TRAILER_BYTES - 1] == _END else None
+
+
+def _u32_at(content: bytes, at: int) -> int:
+    # Compiled, this is several times as fast as ``struct``. A host that starts may read millions of blocks.
+    return content[at] | content[at + 1] << 8 | content[at + 2] << 16 | content[at + 3] << 24
 
 
 def shows_durable(content: bytes, at: int, segment: int, number: int) -> bool:
@@ -176,11 +182,12 @@ def shows_durable(content: bytes, at: int, segment: int, number: int) -> bool:
     return False
 
 
-def items(body: bytes) -> Iterator[tuple[int, int, int]]:
-    """Yield the kind of each item in a verified body, with the start and end offsets of its content in the body."""
+def items(body: bytes) -> list[tuple[int, int, int]]:
+    """Return the kind of each item in a verified body, with the start and end offsets of its content in the body."""
+    found: list[tuple[int, int, int]] = []
     at = 0
     while at < len(body):
-        kind, _, _, content_bytes = _ITEM.unpack_from(body, at)
-        begin = at + ITEM_HEADER_BYTES
-        at = begin + content_bytes
-        yield kind, begin, at
+        kind, begin = body[at], at + ITEM_HEADER_BYTES
+        at = begin + _u32_at(body, begin - 4)  # ``content_bytes`` is the last field of an item's header.
+        found.append((kind, begin, at))
+    return found

@@ -14,6 +14,8 @@ A segment reads as zeros until it is written, and disks write sectors atomically
 or lacks its end. A block that shows neither sign but fails its checksum was written completely and corrupted later, and
 may have been acknowledged (etcd makes the same distinction in ``wal/decoder.go``). Each header also records how many
 earlier blocks were still in flight, and a block that a later header shows as durable cannot be torn.
+
+Errors call ``format`` on each path, because a compiled f-string would bypass the ``__format__`` of a pinned path.
 """
 
 from __future__ import annotations
@@ -115,7 +117,7 @@ def read_log(directory: Path, cluster_id: bytes, host: int) -> FoundLog:
     if len(numbers) > 1 and not _has_head(segment_path(directory, numbers[-1])):
         leftovers.append(segment_path(directory, numbers.pop()))
     if not numbers:
-        raise StorageError(f"{directory} holds no segment of a log, its contents were lost: {REPLACE_HOST}")
+        raise StorageError(f"{format(directory)} holds no segment of a log, its contents were lost: {REPLACE_HOST}")
     # The newest segment is read twice. The first pass finds which other segments belong to the log. A segment that was
     # released for deletion may still exist, but need not be intact and must not be read.
     newest = _SegmentReader(directory, numbers[-1], ShardLogs(), newest=numbers[-1])
@@ -145,7 +147,7 @@ def _header_at(path: Path, content: bytes, at: int, number: int) -> BlockHeader 
     try:
         return read_header(content, at)
     except StorageError as error:
-        raise StorageError(f"{path}, block {number}: {error}") from None
+        raise StorageError(f"{format(path)}, block {number}: {error}") from None
 
 
 def _check_present(directory: Path, newest: _SegmentReader, numbers: list[int]) -> list[int]:
@@ -159,7 +161,7 @@ def _check_present(directory: Path, newest: _SegmentReader, numbers: list[int]) 
     for missing in sorted(present - {*numbers}):
         path = segment_path(directory, missing)
         what = "has lost its first block" if path.exists() else "is missing"
-        raise StorageError(f"{path} {what}, the log of this host needs it: {REPLACE_HOST}")
+        raise StorageError(f"{format(path)} {what}, the log of this host needs it: {REPLACE_HOST}")
     return sorted(present)
 
 
@@ -168,15 +170,15 @@ def _check_blocks(readers: list[_SegmentReader]) -> None:
     for before, reader in pairwise(readers):
         if before.number == reader.number - 1 and before.blocks - before.is_sealed != reader.head.blocks_before:
             raise StorageError(
-                f"{before.path} has {before.blocks} blocks and had {reader.head.blocks_before}: {REPLACE_HOST}"
+                f"{format(before.path)} has {before.blocks} blocks and had {reader.head.blocks_before}: {REPLACE_HOST}"
             )
 
 
 def _check_owner(directory: Path, head: SegmentHead, cluster_id: bytes, host: int) -> None:
     if (head.cluster_id, head.host) != (cluster_id, host):
         raise StorageError(
-            f"{directory} holds segments of host {head.host} of cluster {head.cluster_id.hex()}, but belongs to host "
-            f"{host} of cluster {cluster_id.hex()}: put back the directory that belongs here"
+            f"{format(directory)} holds segments of host {head.host} of cluster {head.cluster_id.hex()}, but belongs "
+            f"to host {host} of cluster {cluster_id.hex()}: put back the directory that belongs here"
         )
 
 
@@ -189,10 +191,10 @@ def _check_complete(directory: Path, logs: ShardLogs) -> None:
     for shard, log in sorted(logs.logs.items()):
         before = log.base_term
         for index, (position, term) in enumerate(zip(log.positions, log.terms, strict=True), log.base + 1):
-            where = f"{directory}: the entry of shard {shard} at {index}"
             if not position:
-                raise StorageError(f"{where} is missing: {REPLACE_HOST}")
+                raise StorageError(f"{_name_entry(directory, shard, index)} is missing: {REPLACE_HOST}")
             if term < before:
+                where = _name_entry(directory, shard, index)
                 raise StorageError(f"{where} has a lower term than the one before: {REPLACE_HOST}")
             before = term
 
@@ -232,28 +234,30 @@ class _SegmentReader:
     def read(self) -> None:
         self._content = self.path.read_bytes()
         if not self._content:
-            raise StorageError(f"{self.path} is empty (0 bytes), its contents were lost: {REPLACE_HOST}")
-        while not self.is_sealed and (block := self._next_block()) is not None:
-            self._apply_block(*block)
+            raise StorageError(f"{format(self.path)} is empty (0 bytes), its contents were lost: {REPLACE_HOST}")
+        self._read_blocks()
         self._torn_end = self._end
         if not self.blocks:
             raise self._damaged("its first block is damaged or missing")
         if len(self._content) != self.head.segment_bytes:
-            raise StorageError(
-                f"{self.path} was truncated to {len(self._content)} bytes of {self.head.segment_bytes}: {REPLACE_HOST}"
-            )
+            sizes = f"{len(self._content)} bytes of {self.head.segment_bytes}"
+            raise StorageError(f"{format(self.path)} was truncated to {sizes}: {REPLACE_HOST}")
         rest = self._content[self._end :].rstrip(b"\0")
         if rest:
             self._torn_end = self._end + len(rest)
             self._check_torn(rest)
         self._content = b""
 
-    def _next_block(self) -> tuple[BlockHeader, bytes] | None:
-        header = _header_at(self.path, self._content, self._end, self.blocks)
-        if header is None or (header.segment, header.number) != (self.number, self.blocks):
-            return None
-        body = read_body(self._content, self._end, header)
-        return None if body is None else (header, body)
+    def _read_blocks(self) -> None:
+        """Apply the blocks in order, up to the seal or the first invalid block."""
+        while not self.is_sealed:
+            header = _header_at(self.path, self._content, self._end, self.blocks)
+            if header is None or header.segment != self.number or header.number != self.blocks:
+                return
+            body = read_body(self._content, self._end, header)
+            if body is None:
+                return
+            self._apply_block(header, body)
 
     def _apply_block(self, header: BlockHeader, body: bytes) -> None:
         listed: set[ShardId] = set()
@@ -273,14 +277,14 @@ class _SegmentReader:
         try:
             self._logs.apply_block(self.number, self._end + BLOCK_HEADER_BYTES, body)
         except StorageError as error:
-            raise StorageError(f"{self.path}, block {self.blocks}: {error}") from error
+            raise StorageError(f"{format(self.path)}, block {self.blocks}: {error}") from error
         self._begins.append(self._end)
         self._last_in_flight = header.in_flight
         self._end += len(body) + BLOCK_EXTRA_BYTES
         self.blocks += 1
 
     def _verify_entry(self, encoded: bytes) -> None:
-        shard, _, index = ENTRY_HEADER.unpack_from(encoded)[4:7]
+        _, _, _, _, shard, _, index, _, _ = ENTRY_HEADER.unpack_from(encoded)
         verify_entry(self.path, shard, index, encoded)
 
     def _check_torn(self, rest: bytes) -> None:
@@ -310,16 +314,21 @@ class _SegmentReader:
         return False
 
     def _damaged(self, why: str) -> StorageError:
-        return StorageError(f"{self.path} is damaged at {self._end} (block {self.blocks}), {why}: {REPLACE_HOST}")
+        where = f"{self._end} (block {self.blocks})"
+        return StorageError(f"{format(self.path)} is damaged at {where}, {why}: {REPLACE_HOST}")
 
 
 def verify_entry(path: Path, shard: ShardId, index: Index, encoded: bytes) -> None:
     """Raise ``StorageError`` unless ``encoded`` is an intact entry of ``shard`` at ``index``."""
-    where = f"{path}: the entry of shard {shard} at {index}"
     try:
         entry = decode_entry(encoded, shard)
     except EntryError as error:
         advice = "start the newer version that wrote it" if isinstance(error, NewerEntryFormat) else REPLACE_HOST
-        raise StorageError(f"{where}: {error}; {advice}") from error
+        raise StorageError(f"{_name_entry(path, shard, index)}: {error}; {advice}") from error
     if entry.index != index:
-        raise StorageError(f"{where} says that its index is {entry.index}: {REPLACE_HOST}")
+        raise StorageError(f"{_name_entry(path, shard, index)} says that its index is {entry.index}: {REPLACE_HOST}")
+
+
+def _name_entry(path: Path, shard: ShardId, index: Index) -> str:
+    """Name an entry for an error. Call it only then: formatting a path costs more than verifying the entry."""
+    return f"{format(path)}: the entry of shard {shard} at {index}"

@@ -253,6 +253,20 @@ class Locks:
         if (yield from self.settle_writes(key, deadline_us)):  # Otherwise the key expires by its TTL.
             yield self.write(DELETE, key, b"", ANY_REVISION, deadline_us)
 
+    def has_only_queue_writes(self, key: bytes) -> bool:
+        """Return whether every unsettled write to the shard of the claim ``key`` affects only claims of its lock."""
+        routing = self._shard_map.routing_key(key)
+        lane, prefix = self.core.write_lane(routing), routing[:-CLAIM_ID_BYTES]
+        session = lane.session
+        if lane.inherited or session.unresolved_batches:
+            return False
+        harmless = 0
+        for batch in lane.unsettled.values():
+            if batch.session is not session or not all(_writes_only_below(call, prefix) for call in batch.calls):
+                return False
+            harmless += 1
+        return harmless == sum(session.outstanding.values())  # A batch that is being rerouted is in no lane.
+
     def settle_writes(self, key: bytes, deadline_us: int) -> Generator[Call, None, bool]:
         """Wait until no earlier write to the shard of ``key`` can be applied after the next; False on failure."""
         routing = self._shard_map.routing_key(key)
@@ -332,7 +346,11 @@ class Claim:
         """Whether a conditional delete of ``key`` is in flight."""
         self._withdrawals = 0
         self.is_withdrawn = False
+        self._withdrawal: AtomicCall | None = None
+        """The latest conditional delete of ``key``."""
         self._early_query: LockQuery | None = None
+        self._held_query: LockQuery | None = None
+        """The latest query that the leader holds until this claim is first."""
         self._locks = locks
         self._tasks = locks.tasks
         self._name = name
@@ -465,7 +483,28 @@ class Claim:
         waiters.remove(fencing)
 
     def _query_leader(self) -> LockQuery:
-        return self._locks.query_leader(self.lock, self.key[-CLAIM_ID_BYTES:], self.fencing, self._may_wait, self._wake)
+        if self._may_wait:
+            return self._query_until_first()
+        return self._locks.query_leader(self.lock, self.key[-CLAIM_ID_BYTES:], self.fencing, False, self._wake)
+
+    def _query_until_first(self) -> LockQuery:
+        claim_id = self.key[-CLAIM_ID_BYTES:]
+        query = self._locks.query_leader(self.lock, claim_id, self.fencing, True, self._held_query_done)
+        self._held_query = query
+        return query
+
+    def _held_query_done(self) -> None:
+        """Wake this claim, and stop waiting for its withdrawal if the claim is first.
+
+        No claim is ahead any longer, so the withdrawal can only fail. The lock would stay unused until that commit.
+        """
+        self._wake()
+        query, withdrawal = self._held_query, self._withdrawal
+        if query is None or query.reply is None or withdrawal is None or withdrawal.done:
+            return
+        if self.fencing and query.reply.holder_revision == self.fencing:
+            self._early_query = query
+            self._locks.exchange.fail(withdrawal, Conflict("the claim is first in the lock's queue"))
 
     def _check_position(self) -> Steps:
         query, self._early_query = self._early_query, None
@@ -548,6 +587,9 @@ class Claim:
         writes = [(KEEP, self.key[:-CLAIM_ID_BYTES] + ahead, b"", revision), (DELETE, self.key, b"", ANY_REVISION)]
         call = self._locks.core.write_atomic(writes, self._tasks.now_us + self._timeout_us)
         self.is_withdrawing = True
+        self._withdrawal = call
+        if self._held_query is None or self._held_query.is_done:
+            self._query_until_first()
         yield from self._await(call)
         self.is_withdrawing, self.is_withdrawn = False, call.error is None
         if not isinstance(call.error, Conflict):  # After any other error the delete may still be applied.
@@ -637,7 +679,11 @@ class Claim:
             self._locks.exchange.fail(call, Unavailable("the claim has ended", applied="unknown"))
 
     def _release(self) -> Steps:
-        if self.key and not self.is_withdrawn:
+        if self.is_acquired and self._locks.has_only_queue_writes(self.key):
+            # The put was answered, and no write of the critical section can still be applied. Waiting for the writes
+            # of this router's other waiters would leave the lock unused.
+            yield self._locks.write(DELETE, self.key, b"", ANY_REVISION, self._tasks.now_us + self._timeout_us)
+        elif self.key and not self.is_withdrawn:
             yield from self._locks.remove(self.key, self._timeout_us)
         self._released()
 
@@ -645,6 +691,12 @@ class Claim:
         self._locks.claims.pop(self, None)
         self.is_released = True
         self._on_change()
+
+
+def _writes_only_below(call: Call, prefix: bytes) -> bool:
+    if isinstance(call, AtomicCall):
+        return all(key.startswith(prefix) for key in call.keys)
+    return isinstance(call, UrgentWrite) and call.key.startswith(prefix)
 
 
 def _fencing_of(contender: Contender) -> Revision:
