@@ -135,7 +135,7 @@ class Admin:
         """Return the cluster's health, with reasons and remedies. An unreachable cluster is reported, not raised.
 
         With ``can_stop``, the result's ``can_stop.safe`` says whether those hosts can be stopped together now. It is a
-        host id, the name of a failure domain, or a list of these.
+        host id, a failure domain, a machine (its address, or ``machine:ID`` with any of its hosts), or a list of these.
         """
         can_stop = None if can_stop is None else _selection_of(can_stop, "can_stop")
         deadline_us = self._driver.begin(timeout_seconds)
@@ -243,8 +243,8 @@ class Admin:
         With ``check``, raises ``Conflict`` if the planner is off or too few hosts would remain. Without it, the drain
         is accepted and waits until it becomes possible.
 
-        ``host`` is an id, the name of a failure domain, or a list of these. A drain may put a majority of a shard's
-        voters in one failure domain, which ``health`` then reports.
+        ``host`` is an id, a failure domain, a machine, or a list of these. A drain may put a majority of a shard's
+        voters in one failure domain or on one machine, which ``health`` then reports.
         """
         host = _selection_of(host, "host")
         precondition = checks.check_drain if check and not undo else None
@@ -256,7 +256,7 @@ class Admin:
         """Put ``host`` into maintenance mode for ``seconds``: it leads no shard and is not replaced. 0 ends that.
 
         With ``check``, raises ``Conflict`` if a shard would lose its quorum while the host is down. ``host`` is an id,
-        the name of a failure domain, or a list of these.
+        a failure domain, a machine, or a list of these.
         """
         host = _selection_of(host, "host")
         seconds = float(seconds) if isinstance(seconds, Decimal) else seconds_of(seconds, "seconds")
@@ -344,7 +344,7 @@ class Admin:
     ) -> tuple[ShardChange, ...]:
         """Remove ``host`` from ``shard``, or from all shards and from the cluster. Otherwise like ``add_host``.
 
-        ``host`` is an id, the name of a failure domain, or a list of these. Several hosts leave one after the other.
+        ``host`` is an id, a failure domain, a machine, or a list of these. Several hosts leave one after the other.
         """
         _check_progress(on_progress)
         procedure = remove_hosts(
@@ -415,7 +415,7 @@ class Admin:
         hosts, which are fenced permanently. ``backup``, from ``shardraft.storage.backup_file.read_backup``, is used
         where it is newer than every survivor. ``allow_empty`` lets a shard with no data left restart empty.
 
-        In ``lost``, the name of a failure domain stands for all its hosts.
+        In ``lost``, a failure domain or a machine stands for all its hosts.
 
         Shards that an earlier recovery left out of the shard map are added again. ``repair`` does so without ``lost``.
         """

@@ -8,7 +8,7 @@ Start with ``procedure``, then read ``operations``.
 - ``operations``: short operations, such as a leadership transfer.
 - ``members``: adding, removing and replacing hosts.
 - ``splits``: splitting a shard.
-- ``selection``: selecting hosts by id or by failure domain.
+- ``selection``: selecting hosts by id, failure domain or machine.
 - ``machines``: grouping hosts by machine and failure domain.
 - ``checks``: safety checks and warnings before a drain, maintenance or a change of voters.
 - ``inventory``: finding and downloading replicas without a leader.
@@ -19,7 +19,7 @@ Start with ``procedure``, then read ``operations``.
 - ``recover_health``: findings and remedies after an interrupted or faulty recovery.
 - ``view``: the cluster view, built from status replies.
 - ``contact``: whether unreachable hosts are lost, or only unreachable from here.
-- ``redundancy``: the number of voters that shards should have.
+- ``redundancy``: the voters and machines that shards should have.
 - ``certificate_health``: processes with outdated revocation lists.
 - ``learner_health``: the findings about learners.
 - ``health``: the health verdict.

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from shardraft.admin.procedure import listed
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.placement.domains import Domains
-from shardraft.placement.draft import Draft, admitted_drains, hosts_needed
+from shardraft.placement.draft import VOTERS, Draft, admitted_drains, hosts_needed, voters_for, without
 from shardraft.placement.state import ClusterState, HostState, ShardState
 from shardraft.reporting import counted
 from shardraft.requests.admin import named
@@ -58,7 +58,7 @@ def check_maintenance(state: ClusterState, hosts: Sequence[HostId]) -> None:
 
 
 def drain_warnings(state: ClusterState, hosts: Sequence[HostId]) -> list[str]:
-    """Return a warning if the hosts that can take over from ``hosts`` would hold a majority in one failure domain."""
+    """Return a warning if the hosts that can take over from ``hosts`` would put a majority in one domain or machine."""
     domains, draft, changes = Domains(state), Draft(state), []
     usable = [host for host, each in state.hosts.items() if each.answers and not (each.drain or each.away_ms)]
     for shard in shards_on(state, *hosts):
@@ -66,21 +66,29 @@ def drain_warnings(state: ClusterState, hosts: Sequence[HostId]) -> list[str]:
         with_space = {host for host in usable if draft.has_space(host, shard.size_bytes)}
         while len(voters) < len(shard.voters) and (free := with_space - voters - {*hosts}):
             voters.add(min([(domains.shared_pairs([*voters, host]), host) for host in free])[1])
+        # If too few hosts remain, the planner reduces the voters to an odd number.
+        if VOTERS < len(voters) < len(shard.voters) and len(voters) > voters_for(len(voters)):
+            voters.remove(min([(domains.shared_pairs(without(voters, host)), host) for host in voters])[1])
         changes.append((shard, voters))
     return _majority_warnings(domains, changes)
 
 
 def member_warnings(state: ClusterState, add: HostId, remove: HostId, shards: Sequence[ShardId]) -> list[str]:
-    """Return a warning if adding and removing these voters of ``shards`` puts a majority in one failure domain."""
+    """Return a warning if adding and removing these voters of ``shards`` puts a majority in one domain or machine."""
     added = {add} & state.hosts.keys()
     changes = [(each, ({*each.voters} | added) - {remove}) for each in state.shards if each.shard in shards]
     return _majority_warnings(Domains(state), changes)
 
 
 def _majority_warnings(domains: Domains, changes: Iterable[tuple[ShardState, set[HostId]]]) -> list[str]:
-    shards = [shard.shard for shard, voters in changes if domains.new_majority(shard.voters, voters)]
-    warning = (
-        f"warning: one failure domain will hold a majority of the voters of {named('shard', shards)}, so its failure "
-        "stops all writes there and its loss can lose data; to avoid that, add a host in another domain"
-    )
-    return [warning] if shards else []
+    affected: dict[tuple[str, str], list[ShardId]] = {}
+    for shard, voters in changes:
+        if domains.new_majority(shard.voters, voters):
+            affected.setdefault(("failure domain", "in another domain"), []).append(shard.shard)
+        elif domains.new_machine_majority(shard.voters, voters):
+            affected.setdefault(("machine", "on another machine"), []).append(shard.shard)
+    return [
+        f"warning: one {unit} will hold a majority of the voters of {named('shard', shards)}, so its failure "
+        f"stops all writes there and its loss can lose data; to avoid that, add a host {where}"
+        for (unit, where), shards in affected.items()
+    ]

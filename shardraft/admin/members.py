@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import reduce
 from typing import Final
@@ -29,11 +29,12 @@ from shardraft.admin.view import ClusterView, ShardView, change_of, view_of
 from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, ShardraftError
 from shardraft.levels import PLANNER_LEVEL
 from shardraft.placement.domains import Domains
-from shardraft.placement.state import ClusterState, state_of
+from shardraft.placement.state import ClusterState, ShardState, state_of
 from shardraft.reporting import line_of
 from shardraft.requests import MapReply, MapRequest, StatusReply, StatusRequest
 from shardraft.requests.admin import named
-from shardraft.shards.marks import MarkKind
+from shardraft.shards.machines import Machine, machine_count
+from shardraft.shards.marks import DRAIN_REMOVED, MarkKind
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, HostId, ShardId
 
@@ -110,7 +111,7 @@ def change_hosts(
         raise InvalidArgument(f"no host holds shard {shard} (see shardraft shards)")
     yield from _check_removed_host_exists(change, cluster)
     if not change.add:
-        for warning in removal_warnings(cluster, change.remove, shard):
+        for warning in removal_warnings(cluster, change.remove, shard, leaving):
             yield from report(on_progress, warning)
     if address is not None:
         yield from _announce(change.add, address, on_progress)
@@ -128,7 +129,7 @@ def change_hosts(
         if planner and change.remove in planner.hosts:
             # Drain the host, or the planner would move replicas back onto it. Then repeat the removal, because the
             # planner may already have started such moves.
-            yield from operations.set_mark(MarkKind.DRAIN, change.remove, 1)
+            yield from _mark_removed([change.remove], planner.machines)
             cluster = yield from _view()
             yield from rollout.run(cluster.shards, cluster.shard_map)
         yield from _forget(change.remove, leaving, on_progress)
@@ -147,7 +148,7 @@ def remove_hosts(
     cluster = yield from _view()
     reachable = {reply.host for reply in cluster.hosts}
     # Dead hosts go first: while they still count as voters, a shard may need the running ones for its quorum.
-    hosts = sorted(selected_hosts(selection, cluster.domains), key=lambda host: host in reachable)
+    hosts = sorted(selected_hosts(selection, cluster.domains, cluster.endpoints), key=lambda host: host in reachable)
     if NO_HOST in hosts:
         raise InvalidArgument("0 is not a valid host id")
     if len(hosts) > 1:
@@ -174,11 +175,17 @@ def _prepare_removals(hosts: Sequence[HostId], shard: ShardId | None, cluster: C
         )
     if shard is None and cluster.level.in_use >= PLANNER_LEVEL:
         # Otherwise the planner would replace each removed host with the next one of the same machine.
-        yield from operations.set_mark(MarkKind.DRAIN, [host for host in hosts if host in cluster.domains], 1)
+        yield from _mark_removed(hosts, cluster.machines)
+
+
+def _mark_removed(hosts: Sequence[HostId], machines: Mapping[HostId, Machine]) -> Procedure[None]:
+    """Drain those of ``hosts`` that the cluster has, and record how many machines it has while it still has them."""
+    known = [host for host in hosts if host in machines]
+    yield from operations.set_mark(MarkKind.DRAIN, known, DRAIN_REMOVED + machine_count(machines))
 
 
 def substitute_host(state: ClusterState, stay: Sequence[HostId], others: Sequence[HostId], shard: ShardId) -> HostId:
-    """Return one of ``others`` whose failure domain has the fewest voters in ``stay``. Shards spread over equals."""
+    """Return one of ``others`` whose domain, then machine, has the fewest of ``stay``. Shards spread over equals."""
     domains, known = Domains(state), [host for host in stay if host in state.hosts]
     pairs = {host: domains.shared_pairs([*known, host]) for host in others}
     best = [host for host in others if pairs[host] == min(pairs.values())]
@@ -381,6 +388,10 @@ class _Rollout:
         elif is_idle and remove and add in shard.voters and others and self._planner:
             stay = [host for host in shard.voters if host != remove]
             task.change = MemberChange(substitute_host(self._planner, stay, others, task.shard), remove)
+            current = attrs.evolve(self._planner, shards=(ShardState(shard=task.shard, voters=shard.voters),))
+            if set(shard.voters) <= current.hosts.keys():
+                for warning in member_warnings(current, task.change.add, remove, [task.shard]):
+                    yield from report(self._on_progress, warning)
         yield from self._request(task, may_retry=not is_idle)
 
     def _follow(self, task: _Task, shard: ShardView | None) -> Procedure[None]:

@@ -150,7 +150,7 @@ def set_mark(
     deadline_us = yield from new_deadline()
     replies = yield from host_reports()
     state, shard_map = state_of(replies), map_of(replies)
-    hosts = selected_hosts(selection, state.domains)
+    hosts = selected_hosts(selection, state.domains, state.endpoints)
     if check is not None:
         check(state, hosts)
     for host in hosts:

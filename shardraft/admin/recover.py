@@ -139,7 +139,8 @@ def recover(
         raise Conflict(f"shards {shards} have no quorum: start their hosts, or name those with --lost")
     if not plan.shards or not lost:
         return plan
-    lost = selected_hosts(lost, {each.host: before.shard_map.domain_of(each.host) for each in before.shard_map.hosts})
+    addresses = {each.host: each.endpoint for each in before.shard_map.hosts}
+    lost = selected_hosts(lost, {host: before.shard_map.domain_of(host) for host in addresses}, addresses)
     _check_lost(before, plan, lost, allow_empty)
     wait_ms = yield from _retry_window_ms(before, lost)
     yield from _fence(before, lost)

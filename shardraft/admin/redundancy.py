@@ -1,14 +1,20 @@
-"""The number of voters that a cluster's shards should have, for the health verdict and for ``member remove``."""
+"""The voters and machines that a cluster's shards should have, for the health verdict and for ``member remove``."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
+from typing import Final
 
+from shardraft.admin.machines import distinct_machines
 from shardraft.admin.view import ClusterView
+from shardraft.placement.domains import MACHINES_MIN
 from shardraft.placement.draft import VOTERS
 from shardraft.requests.admin import named
+from shardraft.shards.machines import Machine, machine_count, machines_max
 from shardraft.shards.marks import MarkKind
 from shardraft.types import NO_HOST, HostId, ShardId
+
+_NEEDED: Final = {1: "a third machine is needed", 2: "a second and a third machine are needed"}
 
 
 def intended_voters(view: ClusterView) -> int:
@@ -40,11 +46,56 @@ def shortages(view: ClusterView, without: HostId = NO_HOST) -> Iterator[tuple[li
         yield pairs, "2 voters, so the failure of either host stops all writes"
 
 
-def removal_warnings(view: ClusterView, host: HostId, shard: ShardId | None) -> Iterator[str]:
-    """Yield the warnings for removing ``host`` from ``shard``, or from all shards if that is None."""
+def machine_shortage(view: ClusterView, without: Collection[HostId] = ()) -> str:
+    """Return "a third machine is needed" or the like, if the hosts in use, other than ``without``, are on too few.
+
+    Returns an empty string for a cluster that has always been on one machine.
+    """
+    shard_map, machines = view.shard_map, view.machines
+    if shard_map is None or machines_max(shard_map, machines) <= 1:
+        return ""
+    unused = {*without, *(mark.host for mark in shard_map.marks if mark.kind is MarkKind.DRAIN and mark.value)}
+    in_use = machine_count({host: each for host, each in machines.items() if host not in unused})
+    return _NEEDED.get(MACHINES_MIN - in_use, "")
+
+
+def machine_remedy(view: ClusterView) -> str:
+    """Return the remedy for shards with too few voters or machines, if more hosts alone would not help."""
+    shortage = machine_shortage(view)
+    return shortage and f"{shortage}: start hosts there with `shardraft host --join`; see `shardraft plan`"
+
+
+def machine_majorities(view: ClusterView) -> Iterator[tuple[Machine, list[ShardId], str]]:
+    """Yield each machine whose failure would stop shards, those shards, and a description.
+
+    A machine that is a whole failure domain is left out where that domain is reported to hold the majority.
+    """
+    machines = distinct_machines(view.machines)
+    domains = [machine.domain for machine in machines]
+    for machine in machines:
+        shards = [shard for shard in view.shards if shard.majority_machine == machine.name]
+        if domains.count(machine.domain) == 1:
+            shards = [shard for shard in shards if shard.majority_domain != machine.domain]
+        if ids := [shard.shard for shard in shards]:
+            is_half = any(2 * len({*shard.voters} & {*machine.hosts}) == len(shard.voters) for shard in shards)
+            share = "at least half" if is_half else "a majority"
+            yield machine, ids, f"{machine.in_words()} holds {share} of the voters of {named('shard', ids)}"
+
+
+def removal_warnings(
+    view: ClusterView, host: HostId, shard: ShardId | None, leaving: Collection[HostId] = ()
+) -> Iterator[str]:
+    """Yield the warnings for removing ``host`` from ``shard``, or from all shards if that is None.
+
+    ``leaving`` has the hosts that the same command removes.
+    """
+    needed = machine_shortage(view, {host, *leaving} if shard is None else ())
+    advice = "use shardraft member replace, or add a host afterwards"
+    if needed and view.shard_map is not None and machines_max(view.shard_map, view.machines) >= MACHINES_MIN:
+        advice = f"{needed}: start hosts there"
     for shards, shortage in shortages(view, host):
         if affected := [each for each in shards if shard in (None, each)]:
             yield (
                 f"warning: without host {host}, {named('shard', affected)} will have {shortage}; "
-                "to keep the number of voters, use shardraft member replace, or add a host afterwards"
+                f"to keep the number of voters, {advice}"
             )

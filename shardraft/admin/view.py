@@ -9,6 +9,7 @@ import attrs
 
 from shardraft.requests import ShardStatus, StatusReply
 from shardraft.requests.admin import DISK_STALLED, IdConflict, LearnerAddress
+from shardraft.shards.machines import Machine, machines_max, machines_of
 from shardraft.shards.parts import holds_shard
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.types import NO_HOST, HostId, Index, Membership, ReplicaId, ShardId, Term
@@ -82,6 +83,11 @@ class ShardView:
     """The failure domain that holds a majority of the voters; empty if none does, or the cluster has only one."""
     silent: tuple[HostId, ...] = ()
     """The voters in ``stalled`` that do not respond to the leader."""
+    majority_machine: str = ""
+    """The name of a machine that holds several voters, and at least half of all, so that its failure stops the shard.
+
+    Empty if none does, or the cluster has always been on one machine.
+    """
 
     @property
     def voting(self) -> set[HostId]:
@@ -193,6 +199,16 @@ class ClusterView:
         return _domains(self.hosts, self.shard_map)
 
     @property
+    def endpoints(self) -> dict[HostId, str]:
+        """The endpoint of each voter host in the shard map."""
+        return _endpoints(self.shard_map)
+
+    @property
+    def machines(self) -> dict[HostId, Machine]:
+        """The machine of each voter host, including those that are down."""
+        return machines_of(self.endpoints, self.domains)
+
+    @property
     def all_led(self) -> bool:
         return bool(self.shards) and all(shard.leader != NO_HOST for shard in self.shards)
 
@@ -212,9 +228,12 @@ def view_of(
         for status in reply.shards:
             replicas.setdefault(status.shard, {})[reply.host] = status
     shards = tuple(_shard_view(number, replicas[number], mapped.get(number)) for number in sorted(replicas))
-    domains = _domains(hosts, shard_map)
+    machines = machines_of(_endpoints(shard_map), _domains(hosts, shard_map))
+    domains = {host: machine.domain for host, machine in machines.items()}
     if len(set(domains.values())) > 1:
         shards = tuple(attrs.evolve(shard, majority_domain=_majority_domain(shard, domains)) for shard in shards)
+    if shard_map is not None and machines_max(shard_map, machines) > 1:
+        shards = tuple(attrs.evolve(shard, majority_machine=_majority_machine(shard, machines)) for shard in shards)
     learners = tuple(
         LearnerView(
             reply.host, reply.tier, reply.parent, _process_lag(reply, shards, shard_map), _age_seconds(reply.shards)
@@ -392,6 +411,16 @@ def _works(replica: ShardStatus | None) -> bool:
 def _domains(hosts: Sequence[StatusReply], shard_map: ShardMap | None) -> dict[HostId, str]:
     stored = {each.host: shard_map.domain_of(each.host) for each in shard_map.hosts} if shard_map else {}
     return stored | {reply.host: reply.domain or stored.get(reply.host, "") for reply in hosts}
+
+
+def _endpoints(shard_map: ShardMap | None) -> dict[HostId, str]:
+    return {each.host: each.endpoint for each in shard_map.hosts} if shard_map else {}
+
+
+def _majority_machine(shard: ShardView, machines: dict[HostId, Machine]) -> str:
+    """Return ``ShardView.majority_machine``. Two voters count only if they share it: apart, they are merely too few."""
+    held = [machines[host].name for host in shard.voters if host in machines]
+    return next((name for name in held if 2 * held.count(name) >= max(3, len(shard.voters))), "")
 
 
 def _majority_domain(shard: ShardView, domains: dict[HostId, str]) -> str:

@@ -37,7 +37,7 @@ def duration(text: str) -> float:
 
 
 @click.command("away")
-@click.argument("selection", type=host_or_domain, nargs=-1, required=True, metavar="ID|DOMAIN...")
+@click.argument("selection", type=host_or_domain, nargs=-1, required=True, metavar="ID|DOMAIN|MACHINE...")
 @click.option("--for", "seconds", type=duration, metavar="TIME", help="How long from now, such as 30m, 1h or 2d.")
 @click.option("--undo", is_flag=True, help="End maintenance mode now.")
 @json_option
@@ -48,16 +48,18 @@ def away_command(selection: Selection, seconds: float | None, undo: bool, as_jso
     \b
     shardraft away 2 --for 1h
     shardraft away 2 --undo
-    shardraft away machine-1 --for 1h
+    shardraft away machine:1 --for 1h
 
-    A failure domain stands for all its hosts. Refused if a shard would lose its quorum, counting hosts that are already
-    down or in maintenance.
+    A failure domain or a machine stands for all its hosts. Name a machine by its address, or as machine:ID with the id
+    of one of its hosts. Refused if a shard would lose its quorum, counting hosts that are already down or in
+    maintenance.
     """
     if (seconds is None) != undo:
         raise click.UsageError("give either --for TIME or --undo")
 
     async def away(router: Router) -> int:
-        hosts = selected_hosts(selection, state_of(await router.admin.survey()).domains)
+        state = state_of(await router.admin.survey())
+        hosts = selected_hosts(selection, state.domains, state.endpoints)
         await router.admin.away(hosts, seconds or 0, check=True)
         away_ms = round((seconds or 0) * 1000)
         line = (

@@ -34,7 +34,7 @@ _POLL_SECONDS: Final = 0.5
 
 
 @click.command("drain")
-@click.argument("selection", type=host_or_domain, nargs=-1, required=True, metavar="ID|DOMAIN...")
+@click.argument("selection", type=host_or_domain, nargs=-1, required=True, metavar="ID|DOMAIN|MACHINE...")
 @click.option("--undo", is_flag=True, help="Cancel the drain: the host gets replicas again.")
 @click.option("--no-wait", is_flag=True, help="Return once the cluster knows of the drain.")
 @click.option(
@@ -59,24 +59,27 @@ def drain_command(
     \b
     shardraft drain 4
     shardraft drain 4 --undo
-    shardraft drain machine-3
+    shardraft drain machine:3
 
-    A failure domain stands for all its hosts. A drain that would leave fewer than three live hosts is refused. One that
-    puts a majority of a shard's voters in one failure domain proceeds with a warning. After Ctrl-C the drain continues;
+    A failure domain or a machine stands for all its hosts. Name a machine by its address, or as machine:ID with the id
+    of one of its hosts. A drain that would leave fewer than three live hosts is refused. One that puts a majority of a
+    shard's voters in one failure domain or on one machine proceeds with a warning. After Ctrl-C the drain continues;
     run the same command to resume waiting.
     """
 
     async def drain(router: Router) -> int:
         state = state_of(await router.admin.survey())
-        hosts = selected_hosts(selection, state.domains)
+        hosts = selected_hosts(selection, state.domains, state.endpoints)
         in_use = [host for host in hosts if not find_host(state, host).drain]
         if undo:
             await router.admin.drain(hosts, undo=True)
             condition, line = "in use", "takes replicas again"
         else:
-            if in_use:
-                await router.admin.drain(in_use, check=True)
-            for warning in drain_warnings(state, hosts):
+            warnings = drain_warnings(state, hosts)
+            # The drain of a removed or lost host must be renewed to accept what the warning describes.
+            if new := [host for host in hosts if host in in_use or (warnings and state.hosts[host].is_drain_implied)]:
+                await router.admin.drain(new, check=True)
+            for warning in warnings:
                 print(warning, file=sys.stderr, flush=True)
             condition, line = "draining", "is being drained (see shardraft plan)"
             if not no_wait:

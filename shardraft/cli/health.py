@@ -29,9 +29,9 @@ _STYLES: Final = {
     "--can-stop",
     type=host_or_domain,
     multiple=True,
-    metavar="ID|DOMAIN",
-    help="Check whether this host, or all hosts of this failure domain, can be stopped now. To check several together, "
-    "repeat it or separate them with commas.",
+    metavar="ID|DOMAIN|MACHINE",
+    help="Check whether this host, or all hosts of this failure domain or machine, can be stopped now. Name a machine "
+    "by its address, or as machine:ID. To check several together, repeat it or separate them with commas.",
 )
 @json_option
 @target_options
@@ -41,7 +41,7 @@ def health_command(can_stop: Selection, as_json: bool, endpoints: tuple[str, ...
     \b
     shardraft health
     shardraft health --can-stop 2
-    shardraft health --can-stop machine-1
+    shardraft health --can-stop machine:1
 
     \b
     Exit codes:

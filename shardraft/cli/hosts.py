@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from shardraft.admin.checks import shards_on
-from shardraft.admin.machines import hosts_by_domain
+from shardraft.admin.machines import distinct_machines, hosts_by_domain
 from shardraft.cli.common import (
     json_option,
     print_json,
@@ -26,20 +26,23 @@ from shardraft.types import ShardId
 def hosts_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: float) -> None:
     """Show each voter host: its state, its replicas and leaders, their size, its free disk space and its load.
 
-    Hosts are grouped by failure domain. The state is up, silent (unreachable, but not yet considered dead), dead, away
-    (in maintenance), draining or drained.
+    Hosts are grouped by failure domain, and then by machine. The state is up, silent (unreachable, but not yet
+    considered dead), dead, away (in maintenance), draining or drained.
 
     Sizes are estimates. Load is the writes per second that its replicas apply, measured for half a second. Busy is the
     share of the last minute (load_window_ms) for which its main loop was working; at 100% the host can serve no more.
     Leader priorities are shown if they differ.
     """
     state, loads = with_router(target_of(endpoints, timeout_seconds), measure_load, awaits="host")
-    values = [_host_value(state, host, loads) for host in state.hosts.values()]
+    machines = state.machines
+    values = [_host_value(state, each, loads) | {"machine": machines[host].name} for host, each in state.hosts.items()]
     groups = hosts_by_domain(state.domains)
     if as_json:
-        print_json({"hosts": values, "domains": [{"name": name, "hosts": hosts} for name, hosts in groups.items()]})
+        domains = [{"name": name, "hosts": hosts} for name, hosts in groups.items()]
+        grouped = [{"name": each.name, "hosts": list(each.hosts)} for each in distinct_machines(machines)]
+        print_json({"hosts": values, "domains": domains, "machines": grouped})
         return
-    values.sort(key=lambda each: groups[each["domain"]][0])
+    values.sort(key=lambda each: (groups[each["domain"]][0], machines[each["id"]].hosts[0]))
     rows = [
         [
             *(each[name] for name in ("id", "endpoint", "domain", "state", "replicas", "leads")),

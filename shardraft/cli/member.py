@@ -87,8 +87,9 @@ def add_command(host: HostId, address: Endpoint | None, **options: Any) -> int:
     "--host",
     type=host_or_domain,
     required=True,
-    metavar="ID|DOMAIN[,...]",
-    help="The hosts or failure domains that leave. Write a domain whose name is a number as domain:2.",
+    metavar="ID|DOMAIN|MACHINE[,...]",
+    help="The hosts, failure domains or machines that leave. Write a domain whose name is a number as domain:2. "
+    "Name a machine by its address, or as machine:ID with the id of one of its hosts.",
 )
 @member_options
 def remove_command(host: HostId | str, **options: Any) -> int:
@@ -96,11 +97,12 @@ def remove_command(host: HostId | str, **options: Any) -> int:
 
     \b
     shardraft member remove --host 3
-    shardraft member remove --host machine-3
+    shardraft member remove --host machine:3
 
     Without --shard, the host also leaves the cluster. You can then stop it and delete its data, but keep the
     subdirectories host-* of its data directory: they belong to the other hosts of --processes.
-    A warning comes first if a shard will have too few voters to survive the failure of a host.
+    A warning comes first if a shard will have too few voters to survive the failure of a host. If only two of three
+    machines remain, the shards keep two voters until hosts on a third machine join.
     """
     return _change(Admin.remove_host, host=host, **options)
 

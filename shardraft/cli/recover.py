@@ -24,7 +24,7 @@ from shardraft.types import NO_HOST, HostId, ShardId
 
 
 def lost_hosts(text: str) -> tuple[HostId | str, ...]:
-    """Parse the value of ``--lost``: host ids or failure domains, separated by commas."""
+    """Parse the value of ``--lost``: host ids, failure domains or machines, separated by commas."""
     if not re.fullmatch(r"[-+,\s\d]*", text):
         return (text,)  # Only the cluster knows whether a comma is part of a domain's name.
     parts = [part.strip() for part in text.split(",")]
@@ -38,8 +38,9 @@ def lost_hosts(text: str) -> tuple[HostId | str, ...]:
     "--lost",
     type=lost_hosts,
     multiple=True,
-    metavar="ID|DOMAIN[,...]",
-    help="The hosts or failure domains that are permanently lost. Without this option, only the plan is printed.",
+    metavar="ID|DOMAIN|MACHINE[,...]",
+    help="The hosts, failure domains or machines (an address, or machine:ID) that are permanently lost. Without this "
+    "option, only the plan is printed.",
 )
 @click.option(
     "--backup",

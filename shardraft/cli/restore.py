@@ -32,6 +32,7 @@ from shardraft.errors import StorageError
 from shardraft.local.layout import LayoutOptions, ensure_layout
 from shardraft.local.sizes import PROCESSES_MAX
 from shardraft.reporting import size_in_words
+from shardraft.requests.admin import named
 from shardraft.server.config_file import read_config
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.parts import ID_STEP
@@ -39,6 +40,7 @@ from shardraft.shards.shard_map import HostAddress
 from shardraft.storage.directory import data_directory_in
 from shardraft.storage.ownership import ROOT, inherit_owner, nearest_existing
 from shardraft.storage.restore import Restore, check_vacant, discard, finish
+from shardraft.storage.restore_placement import crowded_shards
 from shardraft.storage.siblings import process_endpoints, process_ids, sibling_directories, sibling_directory
 from shardraft.types import NO_HOST, Endpoint, HostId
 
@@ -148,6 +150,9 @@ def restore_command(
     _fill(restore, directories, limits, partial(inherit_owner, existing, data_dir.resolve()))
     if not is_for_dev:
         _report_owner(given)
+    if crowded := crowded_shards(restore.shard_map):
+        warning = f"one machine holds a majority of the voters of {named('shard', crowded)}"
+        print(f"warning: {warning}; run shardraft health once the cluster has started", file=sys.stderr)
     if as_json:
         value = {"cluster": restore.cluster_id.hex(), "ticket": restore.ticket, "start": restore.start}
         print_done(json_of({**value, "hosts": [{"id": n, "data_dir": str(at)} for n, at in directories.items()]}))

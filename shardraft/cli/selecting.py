@@ -16,7 +16,7 @@ Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
 
 def host_or_domain(text: str) -> HostId | str:
-    """Parse a host id. Any text other than a number is the name of a failure domain, or a list with commas."""
+    """Parse a host id. Any text other than a number names a failure domain or a machine, or is a list with commas."""
     return int(positive_id(text)) if re.fullmatch(r"\s*[-+]?\d*\s*", text) else text
 
 

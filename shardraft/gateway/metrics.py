@@ -93,6 +93,10 @@ OF_CLUSTER: Final[dict[str, tuple[str, Callable[[ShardView], int]]]] = {
         "Shards whose majority is in one of several failure domains.",
         lambda shard: bool(shard.majority_domain),
     ),
+    "shards_with_majority_on_one_machine": (
+        "Shards with at least half of their voters on one machine, unless the cluster has always had only one.",
+        lambda shard: bool(shard.majority_machine),
+    ),
 }
 OF_PROCESSES: Final[dict[str, tuple[str, Callable[[StatusReply], float | None]]]] = {
     "uptime_seconds": ("Time since the process started.", lambda reply: reply.uptime_ms / 1000),

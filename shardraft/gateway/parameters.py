@@ -121,12 +121,14 @@ NEW_TTL: Final = attrs.evolve(TTL, is_required=True)
 LOCK_TTL: Final = Parameter("ttl", _seconds(0.1, TTL_MS_MAX // 1000), "Seconds until the lock expires, 10 by default.")
 BY: Final = Parameter("by", _integer(-INTEGER_MAX, INTEGER_MAX), "What to add, 1 by default.")
 _SELECTION: Final = _text(
-    "host ids or failure domains, separated by commas",
+    "host ids, failure domains or machines, separated by commas",
     "[^,]{1,400}(,[^,]{1,400})*",
     lambda text: [int(each) if each.isdigit() else each.decode(errors="replace") for each in text.split(b",")],
 )
 CAN_STOP: Final = Parameter(
-    "can_stop", _SELECTION, "Also check whether these hosts or failure domains can be stopped together, as in `1,4`."
+    "can_stop",
+    _SELECTION,
+    "Also check whether these hosts, failure domains or machines can be stopped together, as in `1,4` or `machine:1`.",
 )
 WAIT: Final = Parameter("wait", _seconds(0, 86_400), "Seconds to wait in line; by default not at all.")
 HOLDER: Final = Parameter("holder", _BYTES, "What others are told of who holds the lock.")

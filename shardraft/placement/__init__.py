@@ -9,7 +9,7 @@ Start with ``state``, then read ``planner``.
 - ``steps``: the steps of a plan, and their descriptions.
 - ``draft``: a plan under construction.
 - ``replicas``, ``leaders``: the rules for membership changes and for leadership transfers.
-- ``domains``: the rule against a majority in one failure domain.
+- ``domains``: the rules against a majority in one failure domain or on one machine.
 - ``reshaping``: which shard to split next.
 - ``splits``: the requests that start and finish a split.
 - ``coordinator``: turns steps into requests, and tracks stalled and failed moves.

@@ -30,6 +30,11 @@ def hosts_needed(state: ClusterState) -> int:
     return min(VOTERS, max(len(shard.voters) for shard in state.shards))
 
 
+def voters_for(hosts: int) -> int:
+    """Return the most voters for this many hosts. It is odd, because an even number tolerates no additional failure."""
+    return (hosts - 1) | 1
+
+
 def admitted_drains(state: ClusterState) -> set[HostId]:
     """Return the hosts whose drain may proceed. Drains are admitted oldest first, while enough live hosts remain."""
     staying = {host for host in state.hosts if not state.is_dead(host)}

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from shardraft.placement.domains import Domains
-from shardraft.placement.draft import IMBALANCE_MIN, VOTERS, Draft, hosts_needed, without
+from shardraft.placement.draft import IMBALANCE_MIN, VOTERS, Draft, hosts_needed, voters_for, without
 from shardraft.placement.state import ShardState
 from shardraft.placement.steps import Action, Step, hosts_in_words, in_words
 from shardraft.reporting import counted
@@ -26,10 +26,12 @@ class ReplicaPlanner:
         self._open = {shard.shard: shard for shard in state.shards if shard.leader and not shard.is_changing}
         """The shards that can still get a membership change in this plan."""
         self._domains = Domains(state)
-        self._groups = {host: (each.domain, each.leader_priority) for host, each in state.hosts.items()}
-        """Hosts of one group are interchangeable in ``_risk``, so a search needs to try only one of them."""
+        machines = self._domains.machines
+        self._machines = {host: each.name for host, each in machines.items()}
+        self._groups = {host: (machines[host].domain, each.leader_priority) for host, each in state.hosts.items()}
+        """Hosts of one group have the same ``_risk`` unless their machine holds a voter, so a search tries few."""
         self._priority_max = max((state.hosts[host].leader_priority for host in draft.available), default=0)
-        self._ranked: dict[bool, list[list[HostId]]] = {}
+        self._ranked: dict[bool, list[list[list[HostId]]]] = {}
         """Caches ``_ranked_groups`` until the next change is planned."""
 
     def plan(self) -> None:
@@ -108,21 +110,13 @@ class ReplicaPlanner:
         if len(shard.voters) <= max(VOTERS, len(draft.staying)) or draft.draining.isdisjoint(shard.voters):
             return
         stay = [host for host in shard.voters if host not in draft.draining and draft.is_active(shard, host)]
-        # Round down to an odd number: an even number tolerates no additional failure.
-        count = (len(draft.staying) - 1) | 1
+        count = voters_for(len(draft.staying))
         while len(stay) > count:
-            stay.remove(
-                max(
-                    stay,
-                    key=lambda host: (
-                        -self._domains.shared_pairs(without(stay, host)),
-                        draft.replica_counts[host],
-                        host,
-                    ),
-                )
-            )
-        if len(stay) == count:
-            remove = [host for host in shard.voters if host not in stay]
+            pairs = {host: self._domains.shared_pairs(without(stay, host)) for host in stay}
+            stay.remove(min(stay, key=lambda host: (pairs[host], -draft.replica_counts[host], -host)))
+        remove = [host for host in shard.voters if host not in stay]
+        is_accepted = any(map(self._may_crowd_machine, remove))
+        if len(stay) == count and (is_accepted or not self._domains.new_machine_majority(shard.voters, stay)):
             self._change(shard, (), remove, f"{len(draft.staying)} hosts remain, enough for {count} voters")
 
     def _why_lost(self, shard: ShardState, host: HostId) -> str:
@@ -160,25 +154,39 @@ class ReplicaPlanner:
             self._postpone(shard, *waits[0])
 
     def _majority_obstacle(self, shard: ShardState, add: Sequence[HostId], remove: HostId) -> str:
-        """Return why the change would make the shard depend on one failure domain, or "" if it may proceed.
+        """Return why the change would make the shard depend on one domain or machine, or "" if it may proceed.
 
         A missing voter returns with its machine. After such a change, the loss of one other machine would stop the
         shard even then, and could lose acknowledged writes. Only an operator may accept that, with a drain.
         """
         stay = without(shard.voters, remove)
-        if not self._domains.new_majority(shard.voters, [*stay, *add]):
+        domain = self._domains.new_majority(shard.voters, [*stay, *add])
+        machine = self._domains.new_machine_majority(shard.voters, [*stay, *add])
+        if not domain and not machine:
             return ""
-        if remove in self._draft.draining:
+        where = "in one failure domain" if domain else "on one machine"
+        if self._may_crowd_machine(remove) if machine else remove in self._draft.draining:
             # The drain command gives no warning if a host that has just started avoids the majority.
             best = self._target(shard, stay, must_be_ready=False)
-            if best not in self._draft.starting or self._domains.new_majority(shard.voters, [*stay, best]):
+            if best not in self._draft.starting or self._majority_warning(shard, [*stay, best]):
                 return ""
-            return f"host {best}, which avoids a majority in one failure domain, is not ready yet"
+            return f"host {best}, which avoids a majority {where}, is not ready yet"
         override = f"shardraft drain {remove}" if remove else "shardraft member add"
         return (
-            "a new replica would put a majority of the voters in one failure domain: "
-            f"start a host in another domain, or accept that with `{override}`"
+            f"a new replica would put a majority of the voters {where}: "
+            f"start a host {'in another domain' if domain else 'on another machine'}, or accept that with `{override}`"
         )
+
+    def _may_crowd_machine(self, host: HostId) -> bool:
+        """Returns whether an operator has accepted, with ``drain``, that the host's replicas may move anywhere."""
+        return host in self._draft.draining and not self._state.hosts[host].is_drain_implied
+
+    def _majority_warning(self, shard: ShardState, voters: Sequence[HostId]) -> str:
+        if domain := self._domains.new_majority(shard.voters, voters):
+            return f"; warning: failure domain {domain!r} will hold a majority of the voters"
+        if machine := self._domains.new_machine_majority(shard.voters, voters):
+            return f"; warning: {machine.in_words()} will hold a majority of the voters"
+        return ""
 
     def _can_recreate(self, shard: ShardState, host: HostId) -> bool:
         """Returns whether a stopped replica can be removed and later recreated on the same host.
@@ -187,6 +195,8 @@ class ReplicaPlanner:
         before it has a replacement adds no risk.
         """
         is_overdue = host in shard.stopped and self._is_silent(shard, host)
+        if self._domains.new_machine_majority(without(shard.voters, host), shard.voters):
+            return False  # The planner would not add the replica again.
         return is_overdue and len(shard.voters) == VOTERS and host in self._ready and self._fits(shard, host)
 
     def _drain(self, shard: ShardState) -> None:
@@ -224,9 +234,9 @@ class ReplicaPlanner:
             self._postpone(shard, NO_HOST, reason)
 
     def _separate(self, shard: ShardState) -> None:
-        """Move a replica if that spreads the voters over more domains, or adds a host with a higher leader priority."""
+        """Move a replica if that spreads the voters over more domains or machines, or adds a higher leader priority."""
         risk = self._risk(shard.voters)
-        if risk == (0, 0):
+        if risk == (0, 0, 0):
             return
         for host in sorted(shard.voters, key=lambda each: -self._draft.replica_counts[each]):
             stay = without(shard.voters, host)
@@ -234,6 +244,8 @@ class ReplicaPlanner:
             if target and (lower := self._risk([*stay, target])) < risk:
                 if lower[0] < risk[0]:
                     self._move(shard, host, f"host {host} shares a failure domain with another voter")
+                elif lower[1] < risk[1]:
+                    self._move(shard, host, f"host {host} shares a machine with another voter")
                 else:
                     self._move(shard, host, f"host {target} has a higher leader priority than any voter")
                 return
@@ -261,11 +273,12 @@ class ReplicaPlanner:
         """Plan to move one of ``shards`` from ``host`` to the emptiest host that can take one. Returns if it did."""
         counts, held_bytes = self._draft.replica_counts, self._draft.held_bytes
         targets = [each for each in self._ready if counts[host] - counts[each] >= IMBALANCE_MIN]
-        safe: dict[tuple[str, int], list[ShardState]] = {}
+        occupied = {self._machines[voter] for shard in shards for voter in shard.voters}
+        safe: dict[tuple[str, int, str], list[ShardState]] = {}
         for target in sorted(targets, key=counts.__getitem__):
             if self._is_at_moves_max(target):
                 continue
-            group = self._groups[target]
+            group = *self._groups[target], self._machines[target] if self._machines[target] in occupied else ""
             if group not in safe:
                 safe[group] = [shard for shard in shards if not self._adds_risk(shard, host, target)]
             moves = [
@@ -285,7 +298,7 @@ class ReplicaPlanner:
         """Plan to move the shard's working replica from ``host`` to another host.
 
         Unlike a repair, the move is not urgent. So it is postponed while a voter is down, or while a host in a better
-        failure domain is not ready yet.
+        failure domain or on a better machine is not ready yet.
         """
         stay = without(shard.voters, host)
         target, best = self._target(shard, stay), self._target(shard, stay, must_be_ready=False)
@@ -303,8 +316,7 @@ class ReplicaPlanner:
         if add and (not source or any(map(self._is_at_moves_max, add))):
             self._postpone(shard, remove[0] if remove else NO_HOST, f"{reason}; other snapshot transfers come first")
             return
-        if add and (domain := self._domains.new_majority(shard.voters, {*shard.voters, *add} - {*remove})):
-            reason += f"; warning: failure domain {domain!r} will hold a majority of the voters"
+        reason += self._majority_warning(shard, [host for host in (*shard.voters, *add) if host not in remove])
         self._ranked.clear()
         draft.count(shard, add, remove)
         draft.snapshots[source] += bool(add)
@@ -320,33 +332,37 @@ class ReplicaPlanner:
 
         ``stay`` lists the hosts of the voters that remain. Prefers the lowest ``_risk``, then the lowest ``_rank``.
         """
-        taken = {*shard.voters, *stay}
-        candidates = [
-            next((host for host in group if host not in taken and self._fits(shard, host)), NO_HOST)
-            for group in self._ranked_groups(must_be_ready)
-        ]
-        return min(
-            filter(None, candidates), key=lambda host: (self._risk([*stay, host]), self._rank(host)), default=NO_HOST
-        )
+        candidates = self._candidates(shard, stay, must_be_ready)
+        return min(candidates, key=lambda host: (self._risk([*stay, host]), self._rank(host)), default=NO_HOST)
 
-    def _ranked_groups(self, must_be_ready: bool) -> list[list[HostId]]:
-        """Return the ready or the available hosts by group, each group in order of ``_rank``."""
+    def _candidates(self, shard: ShardState, stay: Sequence[HostId], must_be_ready: bool) -> Iterator[HostId]:
+        """Yield a few hosts of each group that can take a replica of the shard, among them the group's best."""
+        taken, occupied = {*shard.voters, *stay}, {self._machines[host] for host in stay}
+        for group in self._ranked_groups(must_be_ready):
+            for hosts in group:
+                if best := next((host for host in hosts if host not in taken and self._fits(shard, host)), NO_HOST):
+                    yield best
+                if best == hosts[0] and self._machines[best] not in occupied:
+                    break  # No later host of the group has a lower risk or rank.
+
+    def _ranked_groups(self, must_be_ready: bool) -> list[list[list[HostId]]]:
+        """Return the ready or the available hosts by group and then by machine, both in order of ``_rank``."""
         if must_be_ready not in self._ranked:
-            groups: dict[tuple[str, int], list[HostId]] = {}
+            groups: dict[tuple[str, int], dict[str, list[HostId]]] = {}
             for host in sorted(self._ready if must_be_ready else self._draft.available, key=self._rank):
-                groups.setdefault(self._groups[host], []).append(host)
-            self._ranked[must_be_ready] = list(groups.values())
+                groups.setdefault(self._groups[host], {}).setdefault(self._machines[host], []).append(host)
+            self._ranked[must_be_ready] = [list(machines.values()) for machines in groups.values()]
         return self._ranked[must_be_ready]
 
     def _rank(self, host: HostId) -> tuple[bool, int, HostId]:
         return self._is_at_moves_max(host), self._draft.replica_counts[host], host
 
-    def _risk(self, voters: Sequence[HostId]) -> tuple[int, int]:
-        """Rate a set of voters: first by shared failure domains, then by the lack of a host with the highest leader
-        priority. (0, 0) is best.
+    def _risk(self, voters: Sequence[HostId]) -> tuple[int, int, int]:
+        """Rate a set of voters: first by shared failure domains, then by shared machines, then by the lack of a host
+        with the highest leader priority. (0, 0, 0) is best.
         """
         priority = max([self._state.hosts[host].leader_priority for host in voters])
-        return self._domains.shared_pairs(voters), max(0, self._priority_max - priority)
+        return *self._domains.shared_pairs(voters), max(0, self._priority_max - priority)
 
     def _adds_risk(self, shard: ShardState, host: HostId, target: HostId) -> bool:
         return self._risk([*without(shard.voters, host), target]) > self._risk(shard.voters)

@@ -12,6 +12,7 @@ from shardraft.placement.splits import unfinished_split
 from shardraft.requests.placement import HostReport, ReplicaReport, map_of
 from shardraft.shards.boundaries import is_inside
 from shardraft.shards.labels import LEADER_PRIORITY_DEFAULT
+from shardraft.shards.machines import Machine, machines_max, machines_of
 from shardraft.shards.marks import DRAIN_LOST, MarkKind
 from shardraft.shards.shard_map import HostAddress, Shard, ShardMap
 from shardraft.types import NO_HOST, HostId, Index, Revision, ShardId
@@ -53,6 +54,8 @@ class HostState:
     busy_percent: int | None = None
     sustained_percent: int = 0
     """``HostReport`` documents this field and ``busy_percent``."""
+    is_drain_implied: bool = False
+    """Whether the drain is only a part of ``member remove`` or ``recover``, which do not warn of where replicas go."""
 
 
 @attrs.frozen(slots=True, kw_only=True)
@@ -128,6 +131,8 @@ class ClusterState:
     """The shards that have given up keys in a split that the map should have, but lacks."""
     swap_backoff_ms: int = 0
     """How much longer no leaders are swapped because of busy shares. Only the placement coordinator sets this."""
+    machines_max: int = 0
+    """The most machines that the cluster has had."""
 
     @property
     def steward(self) -> HostId:
@@ -138,6 +143,15 @@ class ClusterState:
     def domains(self) -> dict[HostId, str]:
         """The failure domain of each host, including those that are down."""
         return {host: each.domain for host, each in self.hosts.items()}
+
+    @property
+    def endpoints(self) -> dict[HostId, str]:
+        return {host: each.endpoint for host, each in self.hosts.items()}
+
+    @property
+    def machines(self) -> dict[HostId, Machine]:
+        """The machine of each host, including those that are down."""
+        return machines_of(self.endpoints, self.domains)
 
     def has_high_busy_share(self, host: HostId) -> bool:
         return (self.hosts[host].busy_percent or 0) >= self.config.busy_percent
@@ -165,7 +179,7 @@ def state_of(replies: Sequence[HostReport]) -> ClusterState:
     addresses.update((address.host, address) for address in shard_map.hosts)
     configs = {reply.host: reply.config for reply in replies}
     config = next((configs[shard.leader] for shard in shards if shard.leader), replies[0].config)
-    return ClusterState(
+    state = ClusterState(
         hosts={host: _host(addresses[host], replies, shard_map, config) for host in sorted(addresses)},
         shards=shards,
         config=config,
@@ -176,6 +190,7 @@ def state_of(replies: Sequence[HostReport]) -> ClusterState:
         unfinished_split=0 if unfinished is None else unfinished.parent,
         narrowed=tuple(each.shard for each in ordered if _is_narrowed(each, reports[each.shard], shard_map.epoch)),
     )
+    return attrs.evolve(state, machines_max=machines_max(shard_map, state.machines))
 
 
 def _is_narrowed(shard: Shard, reports: _Reports, epoch: int) -> bool:
@@ -206,6 +221,7 @@ def _host(address: HostAddress, replies: Sequence[HostReport], shard_map: ShardM
         leader_priority=shard_map.label_of(host).leader_priority,
         busy_percent=own.busy_percent if own else None,
         sustained_percent=own.sustained_percent if own else 0,
+        is_drain_implied=MarkKind.DRAIN in marks and marks[MarkKind.DRAIN].value >= DRAIN_LOST,
     )
 
 

@@ -11,6 +11,7 @@ should be.
 - ``boundaries``: finds the key at which to split a shard.
 - ``marks``: operator settings that are stored with the map, such as draining a host.
 - ``labels``: each host's failure domain and leader priority, which are also stored with the map.
+- ``machines``: which hosts share a machine.
 - ``removals``: the records of removed hosts, which are also stored with the map.
 - ``lineage``: the first index and revision after a forced recovery or a restore.
 - ``founding``: founding ids, and the identity that hosts present to each other.

@@ -16,6 +16,11 @@ MAINTENANCE_MS_MAX: Final = 30 * 86_400_000
 """The longest maintenance period. A host that will be down for longer must be drained instead."""
 DRAIN_LOST: Final = 2
 """The value of a ``DRAIN`` mark for a host that ``recover`` fenced. Older versions read it as an ordinary drain."""
+DRAIN_REMOVED: Final = 3
+"""The least value of a ``DRAIN`` mark that ``member remove`` sets, which adds the number of machines at that time.
+
+Older versions pass the value on, and read it as an ordinary drain.
+"""
 
 
 class MarkKind(IntEnum):
@@ -42,7 +47,10 @@ class Mark:
     A new mark exceeds every version its author has seen.
     """
     value: int
-    """The remaining milliseconds for ``AWAY``, and 1 or ``DRAIN_LOST`` for other kinds. 0 if cleared or expired."""
+    """The remaining milliseconds for ``AWAY``, and otherwise 1; 0 if cleared or expired.
+
+    ``DRAIN_LOST`` and ``DRAIN_REMOVED`` describe the other values of a ``DRAIN`` mark.
+    """
 
 
 def newest(marks: Iterable[Mark]) -> tuple[Mark, ...]:

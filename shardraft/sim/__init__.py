@@ -17,6 +17,7 @@ Start reading at ``run``, then ``world`` and ``process``.
 - ``failure``: the exception that a failed check raises.
 - ``trace``: the hash of all events, and their readable form.
 - ``world``: one cluster with its clients, and the operations that faults and tests apply to it.
+- ``machines``: the layout of worlds whose hosts share machines within failure domains.
 - ``clock``: the queue of scheduled actions, and each machine's drifting clock.
 - ``process``: the main loop that drives one host.
 - ``client``: the driver of one router core.

@@ -44,6 +44,7 @@ from shardraft.sim.failure import TRAIL_LINES, SimulationFailure
 from shardraft.sim.faults.crash_points import CrashPoint
 from shardraft.sim.faults.upgrades import UpgradeFaults
 from shardraft.sim.levels import LevelLinks
+from shardraft.sim.machines import Zones
 from shardraft.sim.network import LinkQuality, Network, Node
 from shardraft.sim.operators.operator import Operator
 from shardraft.sim.operators.placement import SimPlacement
@@ -114,6 +115,7 @@ class World:
         """Endpoints at which no process listens any more, because the process has moved."""
         self.leases = Leases(self.processes)
         self.parents: dict[HostId, ParentDialer] = {}
+        self.zones = Zones(options)
         self.shard_map = self._make_map()
         """The shard map with all committed splits. Its memberships are the initial ones, and are not updated."""
         self.split_listeners: list[SplitListener] = []
@@ -122,6 +124,7 @@ class World:
         for address in self.shard_map.hosts:
             self._make_process(address.host, is_learner=False)
         voters = dict(self.processes)
+        self.reassigned.update({endpoint: voters[host] for host, endpoint in self.zones.endpoints.items()})
         self.operator = Operator(self.leader_of)
         self.peers = PeerLinks(self.agenda, self.random, self.network, voters, self.refused)
         self._make_learners()
@@ -170,9 +173,12 @@ class World:
             config = attrs.evolve(config, limits=config.limits.replace(expiry_rows_max=1))
         return config
 
+    def _endpoint(self, node: Node) -> str:
+        return self.zones.endpoints.get(node, f"node{node}:7000")
+
     def _make_map(self) -> ShardMap:
         options, cluster_id = self.options, self.random.randbytes(16)
-        hosts = tuple(HostAddress(host, _endpoint(host)) for host in range(1, options.hosts + options.spares + 1))
+        hosts = tuple(HostAddress(host, self._endpoint(host)) for host in range(1, options.hosts + options.spares + 1))
         marks = [Mark(MarkKind.PLANNER_OFF, 0, 1, 1)] if options.splits and not options.planner else []
         marks += [Mark(MarkKind.RESHAPE, 0, 1, 1)] if options.splits else []
         founded = ShardMap.bootstrap(cluster_id, hosts[: options.hosts], options.shards)
@@ -196,7 +202,7 @@ class World:
         disk = SimDisk(self.agenda, self.random, store)
         process = self.processes[node] = Process(
             node,
-            _endpoint(node),
+            self._endpoint(node),
             self.agenda,
             self.random,
             self._make_clock(),
@@ -259,7 +265,7 @@ class World:
             random=Random(self.random.getrandbits(64)),
             limits=limits,
             codec=self.codec,
-            endpoints=endpoints or tuple(_endpoint(host) for host in range(1, self.options.hosts + 1)),
+            endpoints=endpoints or tuple(self._endpoint(host) for host in range(1, self.options.hosts + 1)),
         )
         client = SimClient(
             max(CLIENTS_FROM, max(self.processes) + 1) + len(self.clients),
@@ -645,7 +651,3 @@ class World:
             raise SimulationFailure(f"{process.node} stopped: {error}") from error
         self.record(f"{process.node} stops: {error}")
         self.count(STOPPED if store.flipped is not None else FULL)
-
-
-def _endpoint(node: Node) -> str:
-    return f"node{node}:7000"

@@ -1,4 +1,4 @@
-"""Spreads the voters of a restored cluster over failure domains. Every machine must compute the same placement."""
+"""Spreads the voters of a restored cluster over domains and machines. Every machine must compute the same result."""
 
 from __future__ import annotations
 
@@ -7,9 +7,10 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import NamedTuple, TypeAlias
 
+from shardraft.shards.machines import address_of, machine_count, machines_of
 from shardraft.shards.parts import ID_STEP
 from shardraft.shards.shard_map import HostAddress, ShardMap
-from shardraft.types import HostId
+from shardraft.types import HostId, ShardId
 
 Placement: TypeAlias = tuple[tuple[HostId, ...], ...]
 """The hosts of each shard's voters. The first is the shard's initial leader."""
@@ -26,16 +27,28 @@ def locations_of(hosts: Sequence[HostAddress], old: ShardMap) -> tuple[Location,
     """Return each host's failure domain: its label in the backup's map ``old``, or else its address.
 
     A new sibling has the label of its process 0. Any other new id means that the hosts were numbered anew, so that no
-    label applies.
+    label applies. The hosts of one ``--processes`` command have one location, whatever their labels say.
     """
     former = [each.host if old.host_by_id(each.host) else each.host % ID_STEP for each in hosts]
     has_same_ids = all(old.host_by_id(host) for host in former)
-    locations = []
-    for address, host in zip(hosts, former, strict=True):
-        machine = address.endpoint.rpartition(":")[0]
-        label = old.label_of(host).domain if has_same_ids else ""
-        locations.append(Location(address.host, label or machine, machine))
-    return tuple(locations)
+    domains = {
+        each.host: (old.label_of(host).domain if has_same_ids else "") or address_of(each.endpoint)
+        for each, host in zip(hosts, former, strict=True)
+    }
+    machines = machines_of({each.host: each.endpoint for each in hosts}, domains)
+    return tuple(Location(each.host, machines[each.host].domain, machines[each.host].address) for each in hosts)
+
+
+def crowded_shards(shard_map: ShardMap) -> list[ShardId]:
+    """Return the shards with several voters of which one machine holds a majority, if the map has several machines."""
+    endpoints = {each.host: each.endpoint for each in shard_map.hosts}
+    machines = machines_of(endpoints, {host: shard_map.domain_of(host) for host in endpoints})
+    crowded = []
+    for shard in shard_map.shards if machine_count(machines) > 1 else ():
+        held = Counter(machines[member.host].name for member in shard.membership.members)
+        if 2 * max(held.values()) > held.total() > 1:
+            crowded.append(shard.shard)
+    return crowded
 
 
 @lru_cache(maxsize=1)

@@ -97,6 +97,8 @@ KNOWN = {
         "failed-target-chosen-again",
         "every-drain-admitted",
         "healed-into-a-majority",
+        "healed-onto-one-machine",
+        "machines-of-a-domain-ignored",
     ),
     "reads and leases": (
         "stale-read-of-a-deposed-leader",

@@ -69,11 +69,17 @@ def _steps(state: ClusterState) -> list[dict[str, Any]]:
 
 
 def _hosts(view: ClusterView, rates: Rates) -> list[dict[str, Any]]:
-    endpoints = {each.host: each.endpoint for each in view.shard_map.hosts} if view.shard_map else {}
+    endpoints = view.endpoints
     ids = {*endpoints, *(reply.host for reply in view.hosts), *(host for shard in view.shards for host in shard.hosts)}
-    domains = view.domains
+    machines = view.machines
     hosts = {
-        host: {"id": host, "endpoint": endpoints.get(host), "domain": domains.get(host, ""), "is_reachable": False}
+        host: {
+            "id": host,
+            "endpoint": endpoints.get(host),
+            "domain": machines[host].domain if host in machines else "",
+            "machine": machines[host].name if host in machines else "",
+            "is_reachable": False,
+        }
         for host in sorted(ids)
     }
     details = {

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from shardraft.host.events import PeerConnected, PeerDisconnected, PeerFrameReceived
@@ -41,12 +41,42 @@ def _concentrates(state: ClusterState, before: Iterable[HostId], after: Iterable
     """
     holders = {host for shard in state.shards for host in shard.hosts}
     in_use = {each.domain for each in state.hosts.values() if each.domain and (each.host in holders or not each.drain)}
-    return len(in_use) >= 3 and _largest_share(state, after) > max(0.5, _largest_share(state, before))
+    domains = state.domains
+    return len(in_use) >= 3 and _largest_share(domains, after) > max(0.5, _largest_share(domains, before))
 
 
-def _largest_share(state: ClusterState, voters: Iterable[HostId]) -> float:
-    counts = Counter([state.hosts[host].domain for host in voters])
+def _crowds_machine(state: ClusterState, before: Iterable[HostId], after: Iterable[HostId]) -> bool:
+    """Returns whether a change of voters creates or enlarges a majority on one machine, where that is forbidden.
+
+    Creating one is forbidden if the cluster has ever had three machines, and enlarging one if three are in use.
+    """
+    machines = {host: _machine(each.endpoint or f"{host}:", each.domain) for host, each in state.hosts.items()}
+    holders = {host for shard in state.shards for host in shard.hosts}
+    known = [host for host, each in state.hosts.items() if each.endpoint]
+    share = _largest_share(machines, before)
+    if share > 0.5:
+        count = len({machines[host] for host in known if host in holders or not state.hosts[host].drain})
+    else:
+        count = max(state.machines_max, len({machines[host] for host in known}))
+    return count >= 3 and _largest_share(machines, after) > max(0.5, share)
+
+
+def _is_drained_by_operator(state: ClusterState, host: HostId) -> bool:
+    return bool(state.hosts[host].drain) and not state.hosts[host].is_drain_implied
+
+
+def _machine(endpoint: str, domain: str) -> str:
+    """Name a host's machine without the planner's code. Simulated voter hosts have no ``--processes`` command."""
+    return f"{endpoint.rpartition(':')[0]} in {domain}"
+
+
+def _largest_share(groups: Mapping[HostId, str], voters: Iterable[HostId]) -> float:
+    counts = Counter([groups[host] for host in voters])
     return max(counts.values()) / sum(counts.values())
+
+
+def _evenness(groups: Iterable[str]) -> int:
+    return -sum([count * count for count in Counter(groups).values()])
 
 
 class Placement:
@@ -141,9 +171,11 @@ class Placement:
         _must(len(after) >= min(3, len(working)), f"a shard is left with too few voters: {what}")
         _must(len(after) != 2 or len(shard.voters) > 1, f"a shard grows to two voters: {what}")
         is_needless = " holds " in step.reason and self._spread(after) < self._spread(shard.voters)
-        _must(not is_needless, f"replicas were put together in a domain for evenness: {what}")
+        _must(not is_needless, f"replicas were put together in a domain or on a machine for evenness: {what}")
         if step.add and not any(state.hosts[host].drain for host in step.remove):
             _must(not _concentrates(state, shard.voters, after), f"a majority is put in one failure domain: {what}")
+        if step.add and not any(_is_drained_by_operator(state, host) for host in step.remove):
+            _must(not _crowds_machine(state, shard.voters, after), f"a majority is put on one machine: {what}")
         _must(not (" holds " in step.reason and shard.together_ms), f"the halves of a split are separated: {what}")
         for host in step.remove:
             is_spared = state.hosts[host].away_ms > 0 and not state.hosts[host].drain and bool(step.add)
@@ -187,6 +219,7 @@ class Placement:
                     for other in free if is_whole else []:
                         before, after = self._rating(hosts), self._rating(list({*hosts, other} - {host}))
                         _must(after[0] <= before[0], f"replicas of shard {shard} share a domain, and need not")
+                        _must(after[:2] <= before[:2], f"replicas of shard {shard} share a machine, and need not")
                         _must(after <= before, f"shard {shard} has no voter with the highest leader priority")
                         _must(after < before or holds[host] - holds[other] < 2, f"replicas are not even: {voters}")
             if world.shard_map.is_reshaping and all(self._works(shard, host) for host in hosts):
@@ -195,7 +228,10 @@ class Placement:
     def _can_add(self, voters: list[HostId], lost: HostId, free: list[HostId]) -> bool:
         """Returns whether the planner may add a ``free`` host to ``voters``, in place of ``lost`` if given."""
         state = self._last_state
-        if state is None or (lost and state.hosts[lost].drain):
+        if state is None or (lost and _is_drained_by_operator(state, lost)):
+            return bool(free)
+        free = [other for other in free if not _crowds_machine(state, voters, {*voters, other} - {lost})]
+        if lost and state.hosts[lost].drain:
             return bool(free)
         return any(not _concentrates(state, voters, {*voters, other} - {lost}) for other in free)
 
@@ -236,9 +272,10 @@ class Placement:
                 usable.remove(mark.host)
         return usable
 
-    def _spread(self, hosts: Iterable[HostId]) -> int:
-        """Return a number that is higher the more evenly ``hosts`` are spread over failure domains."""
-        return -sum([count * count for count in Counter([self._domains[host] for host in hosts]).values()])
+    def _spread(self, hosts: Collection[HostId]) -> list[int]:
+        """Return numbers that are higher the more evenly ``hosts`` are spread over domains, and over machines."""
+        machines = [_machine(self._world.processes[host].endpoint, self._domains[host]) for host in hosts]
+        return [_evenness([self._domains[host] for host in hosts]), _evenness(machines)]
 
     def _rating(self, voters: list[HostId]) -> list[int]:
-        return [self._spread(voters), max([self._priorities[host] for host in voters])]
+        return [*self._spread(voters), max([self._priorities[host] for host in voters])]

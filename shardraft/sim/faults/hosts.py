@@ -75,8 +75,10 @@ class HostFaults:
         return self._set_mark(MarkKind.AWAY, process.node, 4_500)
 
     def _stop_domain(self) -> None:
-        """Crash all hosts of a failure domain at once, mostly for longer than ``dead_after_ms``."""
+        """Crash all hosts of a failure domain, or of a machine in a zone, mostly for longer than ``dead_after_ms``."""
         domains, present = self._placement.domains, self._present()
+        if self._world.zones.domains:
+            domains = {process.node: process.endpoint.rpartition(":")[0] for process in present}
         domain = domains[self._schedule.random.choice(present).node]
         self._world.record(f"{domain} stops")
         for process in present:

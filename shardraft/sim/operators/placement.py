@@ -57,6 +57,7 @@ class SimPlacement:
         layout = Random(f"layout {world.options.seed}")
         if layout.random() < _THREE_MACHINES_SHARE:
             self.domains = {host: f"machine {(host - 1) % 3 + 1}" for host in self.domains}
+        self.domains.update(world.zones.domains)
         distant = self.domains[1] if layout.random() < _DISTANT_DOMAIN_SHARE else None
         self.priorities = {host: int(domain != distant) for host, domain in self.domains.items()}
         self.placement = Placement(world, self.domains, self.priorities)

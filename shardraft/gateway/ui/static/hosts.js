@@ -24,19 +24,28 @@ export function renderHosts({ hosts, shards, placement }) {
       (host) => row(host, shards.filter((shard) => host.id in shard.replicas), placement))));
 }
 
-/** Returns a table body for each failure domain, or a single one if headings would group nothing. */
+/** Returns a table body for each group of hosts, or a single one if headings would group nothing. */
 export function bodiesByDomain(hosts, columns, rowOf) {
-  const domains = [...new Set(hosts.map((host) => host.domain))];
-  if (domains.length === 1 || domains.length === hosts.length) return html("tbody", {}, hosts.map(rowOf));
-  return domains.map((domain) => {
-    const members = hosts.filter((host) => host.domain === domain);
+  const groups = groupedBy(hosts, "domain").flatMap(groupsOfDomain);
+  if (groups.length === 1 || groups.length === hosts.length) return html("tbody", {}, hosts.map(rowOf));
+  return groups.map(({ heading, members }) => {
     const reachable = members.filter((host) => host.is_reachable).length;
-    return html("tbody", { "data-domain": domain },
+    return html("tbody", { "data-domain": members[0].domain },
       html("tr", { class: "domain" }, html("th", { scope: "rowgroup", colspan: columns },
-        `${domain || "Unknown failure domain"} `, html("span", {}, `${reachable} of ${members.length} reachable`))),
+        `${heading} `, html("span", {}, `${reachable} of ${members.length} reachable`))),
       members.map(rowOf));
   });
 }
+
+/** A failure domain is one group, unless several machines divide its hosts into smaller groups. */
+function groupsOfDomain(hosts) {
+  const [domain, machines] = [hosts[0].domain || "Unknown failure domain", groupedBy(hosts, "machine")];
+  if (machines.length === 1 || machines.length === hosts.length) return [{ heading: domain, members: hosts }];
+  return machines.map((members) => ({ heading: `${domain}, ${members[0].machine || "unknown machine"}`, members }));
+}
+
+const groupedBy = (hosts, field) =>
+  [...new Set(hosts.map((host) => host[field]))].map((value) => hosts.filter((host) => host[field] === value));
 
 function row(host, held, placement) {
   const title = `Version ${host.version ?? "unknown"}, failure domain ${host.domain || "unknown"}`;

@@ -1,0 +1,98 @@
+"""Which hosts share a machine, and so fail together whatever their labels say (docs/shards.md, "Machines")."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import Final
+
+import attrs
+
+from shardraft.shards.marks import DRAIN_REMOVED, MarkKind
+from shardraft.shards.parts import ID_STEP
+from shardraft.shards.shard_map import ShardMap
+from shardraft.types import HostId
+
+MACHINE_PREFIX: Final = "machine:"
+"""Precedes the id of a host, to name that host's machine."""
+
+
+@attrs.frozen(slots=True)
+class Machine:
+    """The hosts that share an address, and either a failure domain or one ``--processes`` command."""
+
+    name: str
+    """The address, or ``machine:ID`` with the lowest host id if the address is unknown or belongs to several."""
+    address: str
+    """The endpoint of the lowest host without its port; empty if unknown."""
+    domain: str
+    hosts: tuple[HostId, ...]
+    """In ascending order."""
+
+    def in_words(self) -> str:
+        return f"machine {self.name}" if self.name == self.address else f"the machine of host {self.hosts[0]}"
+
+
+def address_of(endpoint: str) -> str:
+    return endpoint.rpartition(":")[0]
+
+
+def machines_of(endpoints: Mapping[HostId, str], domains: Mapping[HostId, str]) -> dict[HostId, Machine]:
+    """Return the machine of each host in ``domains``, in ascending order of host.
+
+    A host whose endpoint is unknown is a machine of its own.
+    """
+    groups: dict[tuple[str, str, HostId], list[HostId]] = {}
+    for hosts in _commands(endpoints, domains):
+        address = address_of(endpoints.get(hosts[0], ""))
+        # A host has its address as its domain until its label is known, so a label of its siblings takes precedence.
+        labels = [domains[host] for host in hosts if domains[host] not in ("", address_of(endpoints.get(host, "")))]
+        domain = labels[0] if labels else domains[hosts[0]]
+        groups.setdefault((address, domain, 0 if address else hosts[0]), []).extend(hosts)
+    counts = Counter([key[0] for key in groups])
+    machines: dict[HostId, Machine] = {}
+    for (address, domain, _), hosts in groups.items():
+        name = address if address and counts[address] == 1 else f"{MACHINE_PREFIX}{min(hosts)}"
+        machines.update(dict.fromkeys(hosts, Machine(name, address, domain, tuple(sorted(hosts)))))
+    return {host: machines[host] for host in sorted(machines)}
+
+
+def machine_count(machines: Mapping[HostId, Machine]) -> int:
+    """Return the number of machines, without the hosts whose address is unknown."""
+    return len({each.name for each in machines.values() if each.address})
+
+
+def machines_max(shard_map: ShardMap, machines: Mapping[HostId, Machine]) -> int:
+    """Return the most machines that the cluster has had, given its present ``machines``.
+
+    A host that has left keeps only its drain mark, in which ``member remove`` records the number. ``recover`` and
+    versions up to 0.5.0 record nothing, so each ``--id`` that they removed counts as one more machine.
+    """
+    marks = [mark for mark in shard_map.marks if mark.kind is MarkKind.DRAIN and mark.value]
+    recorded = max([mark.value - DRAIN_REMOVED for mark in marks], default=0)
+    unrecorded = [mark.host for mark in marks if mark.value < DRAIN_REMOVED and mark.host not in machines]
+    count = machine_count(machines)
+    # Without --processes, a cluster on one machine has most likely always been there, like that of `shardraft dev`.
+    if count > 1 or max([0, *machines, *unrecorded]) > ID_STEP:
+        count += len({host % ID_STEP for host in unrecorded} - {host % ID_STEP for host in machines})
+    return max(count, recorded)
+
+
+def _commands(endpoints: Mapping[HostId, str], domains: Mapping[HostId, str]) -> list[list[HostId]]:
+    """Group the hosts that one ``--processes`` command runs, which their ids and consecutive ports show.
+
+    Their addresses differ if ``--peer`` and ``--advertise`` give the machine two names. They then share a domain.
+    """
+    commands: list[list[HostId]] = []
+    by_first: dict[tuple[HostId, int], list[HostId]] = {}
+    for host in sorted(domains):
+        address, _, port = endpoints.get(host, "").rpartition(":")
+        hosts: list[HostId] = []
+        if address and port.isdecimal():
+            hosts = by_first.setdefault((host % ID_STEP, int(port) - host // ID_STEP), [])
+        if hosts and address != address_of(endpoints[hosts[0]]) and domains[host] != domains[hosts[0]]:
+            hosts = []
+        if not hosts:
+            commands.append(hosts)
+        hosts.append(host)
+    return commands

@@ -1,0 +1,135 @@
+"""Health and removals count machines, and not only voters."""
+
+import attrs
+import pytest
+
+from shardraft.admin.health import health_of
+from shardraft.admin.members import MemberChange, change_hosts, remove_hosts
+from shardraft.admin.operations import host_reports
+from shardraft.admin.view import Unreachable, view_of
+from shardraft.config import HostConfig, PlannerConfig
+from shardraft.gateway.ui.overview import overview_of
+from shardraft.gateway.ui.rates import Rates
+from shardraft.placement.state import state_of
+from shardraft.shards.labels import HostLabel
+from shardraft.shards.marks import DRAIN_REMOVED, Mark, MarkKind
+from shardraft.shards.shard_map import HostAddress, ShardMap
+from shardraft.sim.machines import Zones
+from shardraft.sim.operators.procedures import SimAdmin
+from shardraft.sim.options import SimulationOptions
+from shardraft.sim.workloads.keys import WorkloadOptions
+from shardraft.sim.world import World
+from shardraft.types import Membership
+from tests.admin.test_health import cluster, losing
+
+THIRD = "a third machine is needed"
+
+
+def view_on(machines, voters=3, domain="zone", removed=0, down=()):
+    """Return a view with one of ``machines`` for each host. ``removed`` is the drain mark of a host that has left."""
+    addresses = tuple(HostAddress(host, f"{machine}:{host}") for host, machine in enumerate(machines, 1))
+    shard_map = attrs.evolve(
+        ShardMap.bootstrap(b"id", addresses, 1, voters_max=3),
+        labels=tuple(HostLabel(each.host, 1, domain) for each in addresses),
+        marks=(Mark(MarkKind.DRAIN, 9, 1, removed),) if removed else (),
+    )
+    replies = losing(cluster(Membership.of({host: host for host in range(1, voters + 1)})), *down)
+    return view_of(replies, shard_map, [Unreachable(host, "", "refused") for host in down])
+
+
+@pytest.mark.parametrize(
+    ("view", "code", "remedy"),
+    [
+        (view_on("aabc"), "machine-majority", "wait for the planner"),
+        (view_on("aab"), "machine-majority", THIRD),
+        (view_on("aab", domain=""), "domain-majority", THIRD),
+        (view_on("aaa", removed=DRAIN_REMOVED + 3), "machine-majority", "a second and a third machine are needed"),
+        (view_on("abab", voters=2, removed=DRAIN_REMOVED + 3), "low-redundancy", THIRD),
+        (view_on("abc", voters=2), "low-redundancy", "until three are in use"),
+        (view_on("aa", voters=2), "low-redundancy", "until three are in use"),
+    ],
+)
+def test_a_shard_that_one_machine_can_stop_is_a_warning(view, code, remedy):
+    (finding,) = health_of(view).findings
+    assert (finding.severity, finding.code, finding.shards) == ("warning", code, (1,))
+    assert remedy in finding.remedy
+
+
+def test_the_finding_names_the_machine_and_its_hosts():
+    (finding,) = health_of(view_on("abaca")).findings
+    assert (finding.hosts, finding.domain) == ((1, 3, 5), "zone")
+    assert finding.reason == "machine a holds a majority of the voters of shard 1"
+
+
+@pytest.mark.parametrize("removed", [0, 1, DRAIN_REMOVED + 1])
+@pytest.mark.parametrize("domain", ["", "zone"])
+def test_a_cluster_that_was_always_on_one_machine_has_no_finding(domain, removed):
+    assert health_of(view_on("aaa", domain=domain, removed=removed)).findings == ()
+
+
+def test_one_machine_of_a_zone_can_be_checked_and_is_shown():
+    view = view_on("aab")
+    assert [health_of(view, name).can_stop.safe for name in ("a", "machine:2", "b", "zone")] == [0, 0, 1, 0]
+    assert [each["machine"] for each in overview_of(view, Rates())["hosts"]] == ["a", "a", "b"]
+
+
+def test_the_remedy_for_a_dead_machine_of_three_asks_for_a_third():
+    (finding,) = health_of(view_on("abcc", down=(3, 4))).findings
+    assert finding.remedy.endswith(f"`shardraft member remove --host 3,4`; after that, {THIRD}")
+
+
+def running_on(layout):
+    """Return a converged simulated cluster in one zone, whose host n is on machine ``layout[n - 1]``."""
+    planner = PlannerConfig(dead_after_ms=4_000, suspect_after_ms=1_000, poll_ms=100, settle_ms=0, manual_ms=0)
+    options = SimulationOptions(
+        seed=0, spares=len(layout) - 3, shards=2, learners=(), planner=True, config=HostConfig(planner=planner),
+        workload=WorkloadOptions(clients=0),
+    )  # fmt: skip
+    endpoints = {host: f"machine{machine}:{7000 + host}" for host, machine in enumerate(layout, 1)}
+    while (zones := Zones(options)).endpoints != endpoints or len(set(zones.domains.values())) > 1:
+        options = attrs.evolve(options, seed=options.seed + 1)
+    world = World(options)
+    world.placement.priorities.update(dict.fromkeys(endpoints, 1))
+    world.start()
+    for _ in range(options.spares):
+        world.placement.join(world.processes[1])
+    world.run(4)
+    return world, SimAdmin(world, list(endpoints.values())[:3])
+
+
+def voters_by_machine(admin, layout):
+    shards = state_of(admin.run(host_reports())).shards
+    return {"".join(sorted(layout[host - 1] for host in shard.voters)) for shard in shards}
+
+
+@pytest.mark.parametrize("selections", [["machine2"], [3, 6]])
+def test_the_shards_of_a_removed_machine_keep_two_voters_until_an_operator_accepts_a_majority(selections):
+    world, admin = running_on("012012")
+    assert voters_by_machine(admin, "012012") == {"012"}
+    for host in (3, 6):
+        world.crash(host)
+    world.run(6)
+    events = []
+    for selection in selections:
+        admin.run(remove_hosts(selection, on_progress=events.append))
+    assert any(THIRD in event.message for event in events)
+    world.run(6)
+    assert voters_by_machine(admin, "012012") == {"01"}
+    (first, _), events = state_of(admin.run(host_reports())).shards, []
+    sibling = min({1, 4} - {*first.voters})
+    admin.run(change_hosts(MemberChange(add=sibling), shard=1, on_progress=events.append))
+    assert events[0].message.startswith("warning: one machine will hold a majority of the voters of shard 1")
+    assert voters_by_machine(admin, "012012") == {"001", "01"}
+
+
+def test_a_cluster_that_was_founded_on_two_machines_heals_after_a_removal():
+    world, admin = running_on("0101")
+    admin.run(remove_hosts(3))
+    world.run(6)
+    assert voters_by_machine(admin, "0101") == {"011"}
+
+
+def test_founders_that_share_a_machine_are_separated():
+    world, admin = running_on("0012")
+    world.run(2)
+    assert voters_by_machine(admin, "0012") == {"012"}
