@@ -264,7 +264,8 @@ struct Mark {
   # Of two marks with the same kind and host, the higher version wins. If the versions are equal, the lower value wins.
   value @3 :UInt64;
   # 0 if the mark is cleared or has expired. Otherwise the remaining milliseconds for maintenance, 2 for the drain of a
-  # host that `recover` has fenced, and 1 in all other cases.
+  # host that `recover` has fenced, 3 plus the number of the cluster's machines for the drain of a host that `member
+  # remove` takes out, and 1 in all other cases.
 }
 
 struct ShardMap {

@@ -60,12 +60,12 @@ groups:
           description: "Find it with `shardraft status`, and check its network and disk."
 
       - alert: ShardraftMajorityInOneDomain
-        expr: max by (job) (shardraft_shards_with_majority_in_one_domain) > 0
+        expr: max by (job) (shardraft_shards_with_majority_in_one_domain > 0 or shardraft_shards_with_majority_on_one_machine > 0)
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} shards of {{ $labels.job }} have their majority in one failure domain."
-          description: "Run hosts in at least three failure domains."
+          summary: "{{ $value }} shards of {{ $labels.job }} have their majority in one failure domain or on one machine."
+          description: "Run hosts in at least three failure domains, or on three machines of one; see `shardraft health`."
 
       - alert: ShardraftDiskFull
         expr: shardraft_disk_refusing == 1

@@ -12,7 +12,7 @@ from shardraft.admin.contact import CONNECTING_MS_MAX, Contact, contact_of
 from shardraft.admin.learner_health import is_paused, learner_findings
 from shardraft.admin.machines import whole_machines
 from shardraft.admin.recover_health import FencedHosts, may_be_recovered, unreachable_ranges
-from shardraft.admin.redundancy import shortages
+from shardraft.admin.redundancy import machine_majorities, machine_remedy, machine_shortage, shortages
 from shardraft.admin.selection import Selection, selected_hosts
 from shardraft.admin.view import ClusterView, ShardView
 from shardraft.errors import InvalidArgument
@@ -58,6 +58,7 @@ _REMEDIES: Final = {
     "certificate": "renew or correct the files, and check them with `shardraft certificates show`",
     "revocation-list-outdated": "copy the newest ca.crl beside its ca.crt; versions up to 0.3.0 also need an upgrade",
     "domain-majority": "run hosts in at least three failure domains; `shardraft plan` shows pending moves",
+    "machine-majority": "wait for the planner to move a voter to another machine; `shardraft plan` shows what it needs",
     "readiness-unknown": "upgrade it; until then use `shardraft health --can-stop` instead of its /readyz",
     "would-lose-quorum": "wait until the other voters are running and have caught up",
     "too-few-voters": "add voters with `shardraft member add`, or accept the outage",
@@ -82,7 +83,7 @@ class Finding:
     hosts: tuple[HostId, ...] = ()
     shards: tuple[ShardId, ...] = ()
     domain: str = ""
-    """The failure domain of ``hosts`` in ``host-unreachable`` and ``domain-majority``, if known; otherwise empty."""
+    """The failure domain of ``hosts`` in ``host-unreachable`` and the ``-majority`` findings; otherwise empty."""
 
 
 @attrs.frozen(slots=True)
@@ -155,7 +156,7 @@ def needs_planner_state(view: ClusterView) -> bool:
 def check_stop(view: ClusterView, selection: Selection) -> StopCheck:
     """Check whether the selected hosts can be stopped together now. If information is missing, that is unsafe."""
     try:
-        hosts = selected_hosts(selection, view.domains)
+        hosts = selected_hosts(selection, view.domains, view.endpoints)
     except InvalidArgument as error:
         unknown = _finding("unavailable", "unknown-domain", str(error))
         return StopCheck(NO_HOST, False, (unknown if view.hosts else _cluster_unreachable(view),))
@@ -175,14 +176,18 @@ def conflict_findings(view: ClusterView) -> list[Finding]:
 
 
 def domain_warnings(view: ClusterView) -> list[Finding]:
-    """One warning for each failure domain that holds a majority of some shard's voters."""
+    """One warning for each failure domain and each machine that holds a majority of some shard's voters."""
     findings = []
     for domain in sorted({shard.majority_domain for shard in view.shards} - {""}):
         shards = [shard.shard for shard in view.shards if shard.majority_domain == domain]
         hosts = [host for host, each in view.domains.items() if each == domain]
         reason = f"failure domain {domain!r} holds a majority of the voters of {named('shard', shards)}"
         findings.append(attrs.evolve(_finding("warning", "domain-majority", reason, hosts, shards), domain=domain))
-    return findings
+    for machine, shards, reason in machine_majorities(view):
+        finding = _finding("warning", "machine-majority", reason, machine.hosts, shards)
+        findings.append(attrs.evolve(finding, domain=machine.domain))
+    remedy = machine_remedy(view) if findings else ""
+    return [attrs.evolve(each, remedy=remedy or each.remedy) for each in findings]
 
 
 def describe_disk_status(reply: StatusReply) -> str:
@@ -291,7 +296,8 @@ def _failed_links(view: ClusterView) -> Iterator[Finding]:
 def _few_voters(view: ClusterView) -> Iterator[Finding]:
     for shards, shortage in shortages(view):
         reason = f"{named('shard', shards)} {'has' if len(shards) == 1 else 'have'} {shortage}"
-        yield _finding("warning", "low-redundancy", reason, (), shards)
+        finding = _finding("warning", "low-redundancy", reason, (), shards)
+        yield attrs.evolve(finding, remedy=machine_remedy(view) or finding.remedy)
 
 
 def _unreachable(view: ClusterView, contact: Contact) -> Iterator[Finding]:
@@ -321,6 +327,8 @@ def _by_machine(findings: list[Finding], view: ClusterView, contact: Contact) ->
         cause = next(each for each in view.unreachable if each.host == hosts[0])
         reason = f"{name} is unreachable, with {named('host', hosts)} ({cause})"
         remedy = _MACHINE_REMEDY.format(",".join(map(str, hosts)))
+        if shortage := machine_shortage(view, hosts):
+            remedy += f"; after that, {shortage}"
         if hosts[0] in contact.unjudged:
             reason, remedy = f"{reason}, and cannot be judged from here", _UNJUDGED_REMEDY
         elif shards:
