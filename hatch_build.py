@@ -17,6 +17,7 @@ sys.path.insert(0, str(Path(__file__).parent))  # Hatchling loads this file by i
 
 from compiling.metadata import BUILD_INFO, build_info, must_compile, source_version, why_not_compile
 from compiling.modules import generated_files
+from compiling.progress import heartbeat
 from compiling.toolchain import error_of
 
 
@@ -58,7 +59,9 @@ class CompilingHook(BuildHookInterface):  # type: ignore[type-arg]  # Hatchling'
         tree = cache / "compiled"
         program = "import sys; sys.path.insert(0, sys.argv.pop(1)); from compiling.__main__ import main; main()"
         arguments = [self.root, str(tree), "--scratch", str(cache / "compiling"), "--for-wheel"]
-        if error := error_of([sys.executable, "-P", "-c", program, *arguments]):
+        with heartbeat():
+            error = error_of([sys.executable, "-P", "-c", program, *arguments])
+        if error:
             return f"compilation failed (pip install --verbose shows the output): {error}"
         for path in generated_files(tree):
             build_data["force_include"][str(tree / path)] = str(path)

@@ -23,6 +23,7 @@ Start with ``tree``.
 - ``dependencies``, ``reimports``: let a process import the packages a second time.
 - ``compiler``: runs mypyc and the C compiler.
 - ``toolchain``: finds and checks the C compiler.
+- ``progress``: shows the progress of a build.
 - ``metadata``: build options and the version string.
 - ``backend``: the build backend.
 - ``client``: builds the client-only wheel.

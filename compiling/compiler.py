@@ -20,6 +20,7 @@ from mypyc.build import mypycify
 from compiling.corrections import correct
 from compiling.lines import original_numbers, restore_numbers
 from compiling.modules import HOT_MODULES
+from compiling.progress import report
 from compiling.toolchain import compiler_command, link_flags
 from compiling.weak_references import add_weak_references
 
@@ -30,6 +31,8 @@ HOT_OPTIMIZATION: Final = "1"
 
 Level 2 takes two thirds longer again, and is not measurably faster.
 """
+
+FILES_PER_REPORT: Final = 10
 
 _MODULES_HEADER: Final = """\
 #define inline inline __attribute__((always_inline))
@@ -75,6 +78,7 @@ def compile_in_place(tree: Path, modules: list[str], in_c: Sequence[str], scratc
     cc = compiler_command()
     settings = sys.version, mypy_version, cc, OPTIMIZATION, HOT_OPTIMIZATION, HOT_MODULES, _MODULES_HEADER
     scratch /= hashlib.sha256(repr(settings).encode()).hexdigest()[:12]
+    report(f"generating C for {len(modules)} modules")
     library, *shims = _generate_c(tree, modules, scratch)
     line_numbers = {module: original_numbers((tree / module).read_text()) for module in modules}
     _edit_c(scratch / "generated", scratch / "c", line_numbers)
@@ -102,8 +106,8 @@ def compile_in_place(tree: Path, modules: list[str], in_c: Sequence[str], scratc
         warnings = ["-Wall", "-Wsign-compare", "-Werror"] if strict else []
         jobs.append([*cc, "-O3", *warnings, str(tree / name), *output(name.removesuffix(".c"))])
     jobs += [[*for_shims, *map(str, shim.sources), *output(shim.name)] for shim in shims]
-    with ThreadPoolExecutor(len(os.sched_getaffinity(0)) if sys.platform == "linux" else 1) as pool:
-        list(pool.map(_run, jobs))
+    _run_all(jobs)
+    report("linking")
     _run([*cc, *(f"{source}.o" for source in sources), *output(library.name)])
 
 
@@ -146,6 +150,13 @@ def _precompile(command: list[str], header: Path, text: str) -> list[str]:
 
 def _is_newer(target: Path, sources: list[Path]) -> bool:
     return target.exists() and target.stat().st_mtime > max(path.stat().st_mtime for path in sources)
+
+
+def _run_all(jobs: list[list[str]]) -> None:
+    with ThreadPoolExecutor(len(os.sched_getaffinity(0)) if sys.platform == "linux" else 1) as pool:
+        for done, _ in enumerate(pool.map(_run, jobs), 1):
+            if done % FILES_PER_REPORT == 0 or done == len(jobs):
+                report(f"compiled {done} of {len(jobs)} C files")
 
 
 def _run(command: list[str]) -> None:

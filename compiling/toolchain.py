@@ -49,15 +49,20 @@ def why_unusable() -> str:
 
 
 def error_of(command: list[str]) -> str:
-    """Run a command. If it fails, print its output and return the most useful line; else return an empty string."""
+    """Run a command, and print its output as it arrives. Returns the most useful line if it fails, else ""."""
+    lines: list[str] = []
     try:
-        done = subprocess.run(
-            command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", check=False
-        )
+        with subprocess.Popen(
+            command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace"
+        ) as child:
+            for line in child.stdout or ():
+                print(line, end="", file=sys.stderr, flush=True)
+                lines += line.strip().splitlines()
     except OSError as error:
         return str(error)
-    if done.returncode == 0:
+    if child.returncode == 0:
         return ""
-    print(done.stdout, file=sys.stderr)
-    lines = done.stdout.strip().splitlines() or [f"exit code {done.returncode}"]
+    if child.returncode < 0:  # The last line is then only the progress at which, for example, memory ran out.
+        lines.append(f"killed by signal {-child.returncode}")
+    lines = lines or [f"exit code {child.returncode}"]
     return next((line for line in lines if "error:" in line), lines[-1])[-300:]

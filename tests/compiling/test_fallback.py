@@ -55,6 +55,7 @@ def test_a_failed_compilation_gives_a_plain_wheel_that_records_the_reason(projec
     output = subprocess.check_output([sys.executable, "-Sc", program], cwd=tmp_path, text=True)
     assert output.startswith(f"{source_version(project)} plain Python at installation, compilation failed")
     assert "out of memory" in output
+    assert "generating C for 1 modules" in done.stderr
 
 
 def test_a_wheel_that_must_be_compiled_does_not_fall_back(project):
