@@ -21,14 +21,14 @@ from bench.harness.machine import describe_machine
 from bench.harness.picture import draw
 from bench.harness.plan import FULL, QUICK, make_plan
 from bench.harness.ports import System
+from bench.harness.published import save_tables
 from bench.harness.results import Line, Results
 from bench.harness.rows import Block, Outcome
 from bench.harness.runner import run_blocks
+from bench.harness.saved import DEFAULT_OUT
 from bench.harness.table import print_table, rates_as_markdown
 from bench.harness.targets import targets_of
 from bench.systems import all_systems
-
-DEFAULT_OUT = Path(__file__).resolve().parent / "out"
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -62,6 +62,7 @@ def main(arguments: list[str] | None = None) -> int:
     saved = [save(results, out / f"{name}.json", caption, sentences), draw(results, out / f"{name}.png", caption)]
     (out / f"{name}.md").write_text(f"{rates_as_markdown(results)}\n{caption}\n")
     saved.append(f"Markdown: {out / name}.md")
+    save_tables(results, out)
     print_table(results, [*promises, *sentences, caption, *saved])
     if not results.failed:
         shutil.rmtree(directory, ignore_errors=True)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import argparse
 
-from bench.harness.spread import spread
+from bench.harness.saved import Cell, Figure, save_table
 from tests.sim.fairness_scenarios import Contest
 
 ROUND_TRIP_MS = 50
@@ -18,6 +18,12 @@ ROWS = (
     ("scanning_writer", ("wide_batch",)),
 )
 """The measured change and its rivals, as methods of ``Contest``."""
+LABELS = {
+    "scanning_writer": "a writer that scans",
+    "scanning_reader": "a reader that scans",
+    "scattered_put": "a put",
+    "wide_batch": "a batch in several shards",
+}
 
 
 def main() -> None:
@@ -26,9 +32,13 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3, help="the number of seeds (default: %(default)s)")
     options = parser.parse_args()
     print(f"simulated seconds; three hosts, {options.shards} shards, round trips of {ROUND_TRIP_MS} ms")
+    rows: list[list[Cell]] = []
     for source, rivals in ROWS:
         seconds = [Contest(seed, options.shards, ROUND_TRIP_MS).check(source, rivals) for seed in range(options.rounds)]
-        print(f"{source} beside {' and '.join(rivals)}: {spread(seconds, '.1f')}", flush=True)
+        label = f"{LABELS[source]}, beside {' and '.join(LABELS[rival] for rival in rivals)}"
+        rows.append([label, Figure.of(seconds, ".1f")])
+        print(*rows[-1], sep=": ", flush=True)
+    save_table("busy-ranges", ["change", "simulated seconds"], rows)
 
 
 if __name__ == "__main__":

@@ -30,7 +30,7 @@ from bench.gateway import start_gateway
 from bench.harness.launching import LOOPBACK, find_program, output_of
 from bench.harness.process import cpu_seconds
 from bench.harness.rows import Cluster
-from bench.harness.spread import comparison, spread
+from bench.harness.saved import Cell, Figure, save_table
 from bench.systems import etcd_messages as messages
 from bench.systems.etcd import EtcdServers, etcd_program, etcd_version
 from shardraft import testing
@@ -142,24 +142,21 @@ def gets_per_cpu_second(call: Call, pid: int, connections: int, seconds: float) 
     return gets / max(cpu_seconds(each) - began for each, began in before.items())
 
 
-def measure(systems: Sequence[Callable[[float], float]], options: argparse.Namespace) -> list[str]:
+def measure(systems: Sequence[Callable[[float], float]], options: argparse.Namespace) -> list[Cell]:
     """Return the first system's rate, and for each other system its rate and the first system's ratio to it."""
     for system in systems:
         system(WARM_UP_SECONDS)
     rounds = [[system(options.seconds) for system in systems] for _ in range(options.rounds)]
-    cells = [spread([rates[0] for rates in rounds], ",.0f")]
+    cells: list[Cell] = [Figure.of([rates[0] for rates in rounds], ",.0f")]
     for index in range(1, len(systems)):
-        cells.append(spread([rates[index] for rates in rounds], ",.0f"))
-        cells.append(comparison([rates[0] for rates in rounds], [rates[index] for rates in rounds]))
+        cells.append(Figure.of([rates[index] for rates in rounds], ",.0f"))
+        cells.append(Figure.ratio([rates[0] for rates in rounds], [rates[index] for rates in rounds]))
     return cells
 
 
-def print_row(*cells: str) -> None:
-    print(f"| {' | '.join(cells)} |", flush=True)
-
-
-def print_heading(*cells: str) -> None:
-    print(f"\n| {' | '.join(cells)} |\n{'|---' * len(cells)}|")
+def add_row(rows: list[list[Cell]], *cells: Cell) -> None:
+    rows.append([*cells])
+    print(*cells, sep=" | ", flush=True)
 
 
 def compare_with_etcd(ours: int, etcd: int, options: argparse.Namespace) -> None:
@@ -168,34 +165,38 @@ def compare_with_etcd(ours: int, etcd: int, options: argparse.Namespace) -> None
         json_call(etcd, "kv/range", key=b"list/", range_end=b"list0"),
         grpc_call(etcd, messages.RANGE, messages.bounded_request(b"list/", b"list0", 0)),
     ]
-    print_heading("per second", "one gateway process", "etcd's JSON gateway", "ratio", "etcd's gRPC", "ratio")
+    rows: list[list[Cell]] = []
     for name, calls, response_bytes_min in (
         ("put", puts_of(ours, etcd, b"written"), 10),
         ("linearizable get", gets_of(ours, etcd, is_stale=False), len(VALUE)),
         ("stale get", gets_of(ours, etcd, is_stale=True), len(VALUE)),
         (f"list of {LISTED_KEYS}", lists, LISTED_KEYS * len(VALUE)),
     ):
-        print_row(name, *measure([partial(request_rate, call, response_bytes_min) for call in calls], options))
+        add_row(rows, name, *measure([partial(request_rate, call, response_bytes_min) for call in calls], options))
     our_put, etcd_put, _ = puts_of(ours, etcd, b"watched/key")
     etcd_watch = json_call(etcd, "watch", create_request={"key": b"watched/", "range_end": b"watched0"})
     watches = [
         partial(delivery_rate, Call(ours, "GET", "/v1/watch?prefix=watched/"), b"event: ready", our_put),
         partial(delivery_rate, etcd_watch, b"created", etcd_put),
     ]
-    print_row(f"changes delivered to {WATCHERS} watchers", *measure(watches, options), "not measured", "")
+    add_row(rows, f"changes delivered to {WATCHERS} watchers", *measure(watches, options), "not measured", "")
+    header = ["per second", "one gateway process", "etcd's JSON gateway", "ratio", "etcd's gRPC", "ratio"]
+    save_table("http", header, rows)
 
 
 def compare_processes(several: tuple[int, int], one: tuple[int, int], options: argparse.Namespace) -> None:
     """Compare two gateways, each given as its port and pid, with the same number of connections."""
     for _ in range(PROCESSES):
         Call(several[0], "GET", "/v1/count").send()  # Waits until the next process has started.
-    print_heading("stale gets per CPU second of the busiest process", f"{PROCESSES} processes", "one process", "ratio")
+    rows: list[list[Cell]] = []
     for connections in (CONNECTIONS, PROCESSES * CONNECTIONS):
         gateways = [
             partial(gets_per_cpu_second, Call(port, "GET", "/v1/kv/list/7?policy=stale"), pid, connections)
             for port, pid in (several, one)
         ]
-        print_row(f"{connections} connections", *measure(gateways, options))
+        add_row(rows, f"{connections} connections", *measure(gateways, options))
+    header = ["stale gets per CPU second of the busiest process", f"{PROCESSES} processes", "one process", "ratio"]
+    save_table("gateway-processes", header, rows)
 
 
 def leader_port(servers: EtcdServers) -> int:

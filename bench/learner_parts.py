@@ -19,7 +19,7 @@ from pathlib import Path
 
 from bench.harness.launching import LOOPBACK, Processes, free_ports
 from bench.harness.process import cpu_seconds
-from bench.harness.spread import spread
+from bench.harness.saved import Cell, Figure, save_table
 from shardraft import __version__, build
 from shardraft.testing import cluster
 from shardraft.types import Endpoint
@@ -120,8 +120,12 @@ async def main(rounds: int, seconds: float) -> None:
             start_learner(learners, 101 + number, parts, port + number, server.sockets[0].getsockname()[1])
         await wait_until_current(router, learners)
         results = [await measure(router, learners, relays, seconds) for _ in range(rounds)]
-    capacity, traffic = (spread(column, ".2f") for column in zip(*results, strict=True))
-    print(f"relative to the undivided learner: puts per CPU second {capacity}, bytes {traffic}")
+    capacity, traffic = (Figure.of(column, ".2f", "times") for column in zip(*results, strict=True))
+    rows: list[list[Cell]] = [
+        ["bulk puts per CPU second of the busiest part", capacity],
+        ["bytes that the parts receive together", traffic],
+    ]
+    save_table("learner-parts", ["four parts, against an undivided learner", "measured"], rows)
 
 
 if __name__ == "__main__":

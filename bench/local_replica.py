@@ -16,6 +16,7 @@ from random import Random
 from typing import Any
 
 from bench.harness.launching import LOOPBACK, find_program, free_ports
+from bench.harness.saved import Cell, Figure, save_table
 from bench.harness.spread import spread
 from bench.systems.redis import Redis
 from shardraft.testing import cluster
@@ -26,6 +27,7 @@ VALUE = bytes(100)
 ROUNDS = 9
 LOCAL_READS = 200_000
 SLOW_READS = 2_000
+COLUMNS = ("blocking `get`", "asyncio `get`", "blocking `read`", "redis-py `get`")
 
 
 def sample(keys: int, reads: int) -> list[bytes]:
@@ -72,9 +74,10 @@ def measure_redis(items: dict[bytes, bytes]) -> list[float]:
             server.terminate()
 
 
-def compare(count: int) -> None:
+def compare(count: int) -> list[Cell]:
+    """Measure replicas of ``count`` keys, and return their row of the table."""
     items = {PREFIX + b"%d" % number: VALUE for number in range(count)}
-    keys, results = sample(count, LOCAL_READS), {"redis-py get": measure_redis(items)}
+    keys, results = sample(count, LOCAL_READS), {"redis-py `get`": measure_redis(items)}
     with cluster(hosts=3, shards=4) as hosts, blocking.open_router(hosts.endpoints, timeout_seconds=60) as router:
         router.put_many(items)
         began = time.perf_counter()
@@ -83,12 +86,13 @@ def compare(count: int) -> None:
                 f"{count:,} keys: opened in {time.perf_counter() - began:.2f} s, {replica.size_bytes / 2**20:.1f} MiB"
             )
             assert replica.get_all() == items
-            results["replica get, blocking"] = microseconds_per_read(replica.get, keys)
-            results["replica read, blocking"] = microseconds_per_read(replica.read, keys[:SLOW_READS])
-        results["replica get, asyncio"] = asyncio.run(measure_async(hosts.endpoints, keys))
+            results["blocking `get`"] = microseconds_per_read(replica.get, keys)
+            results["blocking `read`"] = microseconds_per_read(replica.read, keys[:SLOW_READS])
+        results["asyncio `get`"] = asyncio.run(measure_async(hosts.endpoints, keys))
     for name, microseconds in results.items():
-        speedup = statistics.median(results["redis-py get"]) / statistics.median(microseconds)
+        speedup = statistics.median(results["redis-py `get`"]) / statistics.median(microseconds)
         print(f"  {name:24}{spread(microseconds, '.2f'):>28} us {speedup:6.0f}x")
+    return [f"{count:,}", *(Figure.of(results[name], ".2f") for name in COLUMNS)]
 
 
 def main() -> None:
@@ -98,8 +102,7 @@ def main() -> None:
     if missing := Redis().missing():
         raise SystemExit(missing)
     print(f"{Redis().version()}. Redis returns the current value; the replica's may be up to one second old.")
-    for count in counts:
-        compare(count)
+    save_table("local-caches", ["keys", *COLUMNS], [compare(count) for count in counts])
 
 
 if __name__ == "__main__":

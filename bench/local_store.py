@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 import shardraft
-from bench.harness.spread import comparison, markdown_table, spread
+from bench.harness.saved import Cell, Figure, save_table
 
 KEYS: Final = [b"key-%04d" % number for number in range(500)]
 VALUE: Final = bytes(256)
@@ -71,13 +71,13 @@ def main() -> None:
     with tempfile.TemporaryDirectory(dir=parser.parse_args().directory) as directory:
         found = measure(Path(directory))
     print(f"shardraft {shardraft.__version__} ({shardraft.build()}), SQLite {sqlite3.sqlite_version}; one process")
-    rows = [
-        ["open_local", spread(found["local put"], ".0f"), spread(found["local get"], ".1f")],
-        ["open_local, open_replica", "", spread(found["replica get"], ".1f")],
-        ["sqlite3, WAL, synchronous=FULL", spread(found["sqlite put"], ".0f"), spread(found["sqlite get"], ".1f")],
+    rows: list[list[Cell]] = [
+        ["`open_local`", Figure.of(found["local put"], ".0f"), Figure.of(found["local get"], ".1f")],
+        ["`open_local` with `open_replica`", "", Figure.of(found["replica get"], ".1f")],
+        ["sqlite3", Figure.of(found["sqlite put"], ".0f"), Figure.of(found["sqlite get"], ".1f")],
     ]
-    print(markdown_table(["microseconds", "put", "get"], rows), end="")
-    print(f"The time of a put, relative to SQLite: {comparison(found['local put'], found['sqlite put'])}")
+    print(f"The time of a put, relative to SQLite: {Figure.ratio(found['local put'], found['sqlite put'])}")
+    save_table("local-store", ["µs per call", "put", "get"], rows)
 
 
 if __name__ == "__main__":

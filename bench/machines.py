@@ -15,7 +15,7 @@ from typing import NamedTuple
 import shardraft
 from bench.harness.process import cpu_seconds
 from bench.harness.rows import Cluster
-from bench.harness.spread import spread
+from bench.harness.saved import Cell, Figure, save_table
 from bench.systems.pysyncobj import PySyncObj
 from shardraft.testing import cluster
 from shardraft_router import Bounded, Router, command, open_router
@@ -58,14 +58,19 @@ async def measure(call: Callable[[str], Awaitable[object]], tasks: int, pids: Se
     return Sample(calls / elapsed, members / calls * 1e6, client / calls * 1e6)
 
 
-def report(name: str, tasks: int, samples: list[Sample]) -> Sample:
+Rates = dict[str, list[Cell]]
+"""The calls per second of each system, for each number of ``IN_FLIGHT``."""
+
+
+def report(rates: Rates, name: str, tasks: int, samples: list[Sample]) -> Sample:
     median = Sample(*map(statistics.median, zip(*samples, strict=True)))
-    rate = spread((each.per_second for each in samples), ",.0f")
-    print(f"{name:26}{tasks:10}{rate:>30}{median.members_us:17.1f}{median.client_us:16.1f}", flush=True)
+    rate = Figure.of((each.per_second for each in samples), ",.0f")
+    rates.setdefault(name, []).append(rate)
+    print(f"{name:28}{tasks:10}{rate!s:>30}{median.members_us:17.1f}{median.client_us:16.1f}", flush=True)
     return median
 
 
-async def measure_commands(router: Router, pids: list[int], seconds: float) -> list[str]:
+async def measure_commands(rates: Rates, router: Router, pids: list[int], seconds: float) -> list[str]:
     notes, value = [], VALUE.encode()
     for tasks in IN_FLIGHT:
         puts, commands = [], []
@@ -74,8 +79,8 @@ async def measure_commands(router: Router, pids: list[int], seconds: float) -> l
             puts.append(await measure(lambda key: router.put(key.encode(), value), tasks, pids, seconds))
             async with router.machine("table", Table) as table:
                 commands.append(await measure(lambda key: table.do(Table.put, key, VALUE), tasks, pids, seconds))
-        put = report("shardraft put", tasks, puts)
-        ratio = report("shardraft command", tasks, commands).members_us / put.members_us
+        put = report({}, "shardraft put", tasks, puts)
+        ratio = report(rates, "shardraft", tasks, commands).members_us / put.members_us
         notes.append(f"Host CPU per command with {tasks} in flight: {ratio:.2f} puts.")
     return notes
 
@@ -96,7 +101,7 @@ async def measure_local_work(router: Router) -> list[str]:
     return [f"CPU per bounded query: {query_us:.1f} us.", f"CPU for a state of {len(text) / 2**20:.0f} MiB: {pauses}."]
 
 
-async def measure_pysyncobj(system: PySyncObj, seconds: float) -> None:
+async def measure_pysyncobj(rates: Rates, system: PySyncObj, seconds: float) -> None:
     with tempfile.TemporaryDirectory() as directory:
         servers, value = system.start(Path(directory), Cluster(members=3)), VALUE.encode()
         try:
@@ -106,7 +111,7 @@ async def measure_pysyncobj(system: PySyncObj, seconds: float) -> None:
                     await measure(lambda key: client.put(key.encode(), value), tasks, servers.pids, seconds)
                     for _ in range(ROUNDS)
                 ]
-                report(system.name, tasks, samples)
+                report(rates, system.name, tasks, samples)
             await client.close()
         finally:
             servers.stop()
@@ -114,21 +119,24 @@ async def measure_pysyncobj(system: PySyncObj, seconds: float) -> None:
 
 async def main(seconds: float) -> None:
     print(f"shardraft {shardraft.__version__} ({shardraft.build()}), one shard; median of {ROUNDS} x {seconds:g} s")
-    print(f"{'':26}{'in flight':>10}{'per second':>30}{'members CPU us':>17}{'client CPU us':>16}")
+    print(f"{'':28}{'in flight':>10}{'per second':>30}{'members CPU us':>17}{'client CPU us':>16}")
+    rates: Rates = {}
     async with cluster(hosts=3, shards=1) as hosts, open_router(hosts.endpoints) as router:
         await router.put(b"ready", b"")
-        notes = await measure_commands(router, list(hosts.pids.values()), seconds)
+        notes = await measure_commands(rates, router, list(hosts.pids.values()), seconds)
         notes += await measure_local_work(router)
     notes.append("shardraft: a command is acknowledged once a majority has synced it to disk.")
-    peer = PySyncObj("PySyncObj", sends_at_once=False)
+    peer = PySyncObj("PySyncObj, default settings", sends_at_once=False)
     if missing := peer.missing():
         notes.append(f"Not measured: {missing}.")
     else:
-        await measure_pysyncobj(peer, seconds)
-        await measure_pysyncobj(PySyncObj("PySyncObj, batching off", sends_at_once=True), seconds)
+        await measure_pysyncobj(rates, peer, seconds)
+        await measure_pysyncobj(rates, PySyncObj("PySyncObj, batching off", sends_at_once=True), seconds)
         notes.append(f"{peer.version()}: {peer.promise_in_full}")
         notes.append("PySyncObj's client is a member, and all three run each command; one shardraft copy does.")
     print("", *notes, sep="\n")
+    header = ["system", *(f"{tasks} in flight" for tasks in IN_FLIGHT)]
+    save_table("machines", header, [[name, *cells] for name, cells in rates.items()])
 
 
 if __name__ == "__main__":

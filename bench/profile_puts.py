@@ -19,11 +19,11 @@ from pathlib import Path
 
 import anyio
 
-from bench.__main__ import DEFAULT_OUT
 from bench.harness.keys import value_of
 from bench.harness.launching import find_program, output_of
 from bench.harness.load import Operation, run_load
 from bench.harness.rows import Cluster
+from bench.harness.saved import DEFAULT_OUT
 from bench.harness.stage import Stage
 from bench.systems.shardraft import Shardraft, ShardraftServers
 

@@ -28,7 +28,7 @@ import shardraft
 from bench.harness.launching import StartError
 from bench.harness.process import cpu_seconds
 from bench.harness.rows import Cluster
-from bench.harness.spread import markdown_table, spread
+from bench.harness.saved import Cell, Figure, save_table
 from bench.systems.shardraft import ShardraftServers
 from shardraft.config import Limits, RaftConfig
 from shardraft.errors import ShardraftError
@@ -224,9 +224,11 @@ def combined(rounds: list[Result]) -> Result:
     return Result(row=rounds[0].row, elections=sum(each.elections for each in rounds), **medians)
 
 
-def summary_row(rounds: list[Result]) -> list[str]:
+def summary_row(rounds: list[Result]) -> list[Cell]:
     columns = zip(*[(each.cpu_us_per_call, each.memory_mib, each.turn_cpu_ms) for each in rounds], strict=True)
-    return [rounds[0].row, *(spread(column, ",.0f") for column in columns), str(combined(rounds).elections)]
+    shards, is_grown, _ = rounds[0].row.partition("-grown")
+    label = f"{int(shards):,}, grown by splits" if is_grown else f"{int(shards):,}"
+    return [label, *(Figure.of(column, ",.0f") for column in columns), Figure.of([combined(rounds).elections], "d")]
 
 
 def goals_of(results: list[Result]) -> dict[str, bool]:
@@ -286,8 +288,8 @@ def main() -> None:
         costs = f"{each.cpu_us_per_call:9.0f} us{each.client_cpu_us_per_call:11.0f} us{each.memory_mib:5.0f} MiB"
         turns = f"{each.turn_cpu_ms:11.0f} ms{each.turn_ms:7.0f} ms{each.elections:11}"
         print(f"{each.row:>10}{each.calls_per_second:9,.0f}{costs}{turns}", file=table, flush=True)
-    header = ["shards", "CPU per call, µs", "memory, MiB", "longest turn, ms of CPU time", "elections"]
-    print(markdown_table(header, [summary_row(each) for each in rounds.values()]), end="", file=table)
+    header = ["shards", "µs of CPU per call", "MiB of memory", "longest turn, ms of CPU", "elections"]
+    save_table("shards", header, [summary_row(each) for each in rounds.values()])
     results = [combined(each) for each in rounds.values()]
     goals = goals_of(results)
     for goal, is_met in goals.items():

@@ -21,7 +21,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -30,7 +30,7 @@ from typing import NamedTuple
 import shardraft
 from bench.harness.machine import describe_machine
 from bench.harness.process import cpu_seconds, own_seconds, read_bytes
-from bench.harness.spread import markdown_table, spread
+from bench.harness.saved import Cell, Figure, Rows, save_table
 from bench.used_store import compare_with_fresh, run_queues
 from shardraft.local.layout import free_ports
 from shardraft_router import ShardraftError
@@ -45,6 +45,12 @@ STEADY_KEYS, STEADY_PAUSE_SECONDS = 100, 0.1
 WAIT_SECONDS_MAX = 3600
 STEPS = ("load", "restart", "get", "scan", "backup", "restore", "learner", "voter")
 USED_STEPS = ("used", "queue")
+LABELS = {
+    "get": f"{GETS:,} single gets",
+    "scan": f"scan of {SCANNED_KEYS:,} keys",
+    "learner": "new learner",
+    "voter": "new voter",
+}
 CACHED_READ_BYTES_MAX = len(VALUE) // 2
 """A step counts as cached if it reads at most this many bytes per key from the disk, and otherwise as uncached."""
 UNCACHED_GET_BYTES_MIN = 2_048
@@ -83,18 +89,19 @@ def cache_warning(name: str, read_bytes_per_key: float) -> str:
     return "" if name.partition(", ")[2] in ("", found) else f"INVALID: too much of the data was {found}"
 
 
-def summary(costs: list[Cost]) -> str:
-    """Return the valid rounds of each step and size as a Markdown table."""
+def summary(costs: list[Cost]) -> tuple[list[str], Rows]:
+    """Return the header and the rows of a table with the valid rounds of each step and size."""
     sizes = sorted({cost.keys for cost in costs})
-    rows = []
+    rows: list[list[Cell]] = []
     for name in dict.fromkeys(cost.name for cost in costs):
         cells = [[cost for cost in costs if (cost.name, cost.keys) == (name, size) and cost.is_valid] for size in sizes]
-        cpu = [f"{spread((cost.cpu_us for cost in cell), '.1f')} µs" if cell else "omitted" for cell in cells]
-        read = [f"{spread((cost.read_bytes for cost in cell), ',.0f')} B" if cell else "omitted" for cell in cells]
-        rows.append([name, *cpu, *read])
-    return markdown_table(
-        ["operation", *(f"{what}, {size:,} keys" for what in ("CPU", "read") for size in sizes)], rows
-    )
+        cpu: list[Cell] = [Figure.of((cost.cpu_us for cost in cell), ".1f") if cell else "omitted" for cell in cells]
+        read: list[Cell] = [
+            Figure.of((cost.read_bytes for cost in cell), ",.0f") if cell else "omitted" for cell in cells
+        ]
+        step, comma, cache = name.partition(",")
+        rows.append([LABELS.get(step, step) + comma + cache, *cpu, *read])
+    return ["operation", *(f"{what}, {size:,} keys" for what in ("µs of CPU", "bytes read") for size in sizes)], rows
 
 
 def command(*arguments: object) -> None:
@@ -285,17 +292,18 @@ def run_step(site: Site, step: str, caches: list[str]) -> None:
         getattr(site, step)(f"{step}, {cache}")
 
 
-def run_used_step(step: str, partitioning: str, minutes: int, parent: Path | None) -> None:
+def run_used_step(step: str, partitioning: str, minutes: int, parent: Path | None) -> Rows:
+    """Run the step on a new host. Returns its rows for the table of used stores."""
     if parent is not None:
         parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=parent) as directory, ExitStack() as cleanup:
         print(f"\n{step}, {partitioning} partitioning; {describe_machine(Path(directory))}", flush=True)
         site = Site(Path(directory), 0, cleanup, partitioning)
         if step == "used":
-            compare_with_fresh(site.router, site.processes[1].pid)
-        else:
-            (fresh := Path(directory, "fresh")).mkdir()
-            run_queues(site.router, Site(fresh, 0, cleanup, partitioning).router, minutes)
+            return [[partitioning, compare_with_fresh(site.router, site.processes[1].pid)]]
+        (fresh := Path(directory, "fresh")).mkdir()
+        run_queues(site.router, Site(fresh, 0, cleanup, partitioning).router, minutes)
+        return []
 
 
 def main() -> None:
@@ -331,10 +339,12 @@ def main() -> None:
                 if step in arguments.steps or (step == "load" and site.router.get(key_of(keys - 1)) is None):
                     run_step(site, step, arguments.cache)
             costs += site.costs
-    print(summary(costs), end="")
+    save_table("size", *summary(costs))
     for step in USED_STEPS:
+        rows: list[Sequence[Cell]] = []
         for partitioning in arguments.partitioning if step in arguments.steps else ():
-            run_used_step(step, partitioning, arguments.minutes, arguments.directory)
+            rows += run_used_step(step, partitioning, arguments.minutes, arguments.directory)
+        save_table("used-store", ["partitioning", "the worst call, against a fresh store"], rows)
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import trio
 
 import shardraft
-from bench.harness.spread import spread
+from bench.harness.saved import Cell, Figure, save_table
 from shardraft.admin.procedure import Progress
 from shardraft.testing import cluster
 from shardraft_router import Router, open_router
@@ -73,6 +73,7 @@ async def run(sizes: list[int], rounds: int) -> bool:
     print(f"shardraft {shardraft.__version__}, {shardraft.build()}")
     print("     keys  slowest put before  finding the middle     split  longest pause")
     worst = 0.0
+    rows: list[list[Cell]] = []
     for keys in sizes:
         results = []
         for _ in range(rounds):
@@ -82,9 +83,10 @@ async def run(sizes: list[int], rounds: int) -> bool:
             print(f"{line}{each.pause * 1e3:12.0f} ms", flush=True)
             worst = max(worst, each.pause)
             results.append(each)
-        search = spread((each.search for each in results), ".1f")
-        pause = spread((each.pause * 1e3 for each in results), ".0f")
-        print(f"{keys:,} keys: finding the middle {search} s, longest pause {pause} ms")
+        search = Figure.of((each.search for each in results), ".1f")
+        pause = Figure.of((each.pause * 1e3 for each in results), ".0f")
+        rows.append([f"{keys:,}", pause, search])
+    save_table("splits", ["keys in the shard", "ms for which writes pause", "seconds to find the middle"], rows)
     print(f"goal of {GOAL_SECONDS * 1e3:.0f} ms: {'met' if worst < GOAL_SECONDS else 'missed'}")
     return worst < GOAL_SECONDS
 

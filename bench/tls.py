@@ -15,7 +15,8 @@ from typing import Final
 import trio
 
 from bench.harness.plan import WORKERS
-from bench.harness.rows import Kind, Row
+from bench.harness.rows import CONTENTION_MIXES, Kind, Row
+from bench.harness.saved import Cell, Figure, save_table
 from bench.harness.spread import spread
 from bench.harness.workers import run_all, start_workers
 from bench.systems.shardraft import ShardraftWorker
@@ -52,8 +53,8 @@ async def put_rate(router: Router) -> float:
     return count / (time.monotonic() - began)
 
 
-async def compare_workers(plain: testing.AsyncCluster, secure: testing.AsyncCluster, mix: str) -> None:
-    """Print the rates of blocking worker processes on both clusters, and their ratio."""
+async def compare_workers(plain: testing.AsyncCluster, secure: testing.AsyncCluster, mix: str) -> Figure:
+    """Print the rates of blocking worker processes on both clusters, and return their ratio."""
     row = Row(key=mix, kind=Kind.WORKERS, mix=mix, in_flight=WORKERS)
     rates: list[list[float]] = [[], []]
     with (
@@ -66,9 +67,10 @@ async def compare_workers(plain: testing.AsyncCluster, secure: testing.AsyncClus
                 began_ns = time.monotonic_ns()
                 reports = await run_all(pipes, began_ns + WORKER_ROUND_NS)
                 found.append(1e9 * sum(len(each.latencies_ns) for each in reports) / (time.monotonic_ns() - began_ns))
-    ratio = spread((after / before for before, after in zip(*rates, strict=True)), ".2f")
+    ratio = Figure.ratio(rates[1], rates[0])
     before, after = (spread(each, ",.0f") for each in rates)
     print(f"{mix}s per second of {WORKERS} blocking processes: plain {before}, TLS {after}, ratio {ratio}")
+    return ratio
 
 
 async def campaigns(router: Router) -> int:
@@ -119,8 +121,10 @@ async def main() -> None:
             ratios.append(after / before)
             print(f"plain {before:9,.0f} puts/s   TLS {after:9,.0f} puts/s   {ratios[-1]:.2f}")
         print(f"TLS keeps {spread(ratios, '.2f')} of the rate")
-        for mix in ("put", "get"):
-            await compare_workers(plain, secure, mix)
+        rows: list[list[Cell]] = [
+            [CONTENTION_MIXES[mix], await compare_workers(plain, secure, mix)] for mix in ("put", "get")
+        ]
+        save_table("tls", [f"{WORKERS} blocking processes", "ratio of the rates with and without TLS"], rows)
         assert secure.certificates
         leader, earlier, began = await secure.leader(), await campaigns(router), time.monotonic()
         attempts = await trio.to_thread.run_sync(

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from bench.harness.saved import Figure
 from bench.harness.spread import markdown_table, spread
 from shardraft_router.blocking import Router, Transaction
 
@@ -83,8 +84,11 @@ def repeated_costs_ms(router: Router, pid: int) -> dict[str, list[float]]:
     return {name: [cost_ms(call, pid) for _ in range(TRIES)] for name, call in calls.items()}
 
 
-def compare_with_fresh(router: Router, pid: int) -> None:
-    """Print what each call costs the empty host ``pid`` on the same live keys, before and after ``use_store``."""
+def compare_with_fresh(router: Router, pid: int) -> Figure:
+    """Print what each call costs the empty host ``pid`` on the same live keys, before and after ``use_store``.
+
+    Returns the worst ratio.
+    """
     router.put_many({key: VALUE for prefix in PREFIXES for key in live_keys(prefix)})
     router.admin.compact(1, 1)
     fresh = repeated_costs_ms(router, pid)
@@ -97,6 +101,7 @@ def compare_with_fresh(router: Router, pid: int) -> None:
     print(markdown_table(["call", "fresh ms", "used ms", "ratio"], rows), end="")
     worst = max(ratios, key=lambda name: statistics.median(ratios[name]))
     print(f"worst ratio: {spread(ratios[worst], '.1f')}, for {worst}", flush=True)
+    return Figure.of(ratios[worst], ".1f", "times")
 
 
 def replace_job(prefix: bytes, taken: int, transaction: Transaction) -> bool:

@@ -71,6 +71,9 @@ def main(arguments: list[str] | None = None) -> None:
     for hosts in sorted(options.hosts):
         measure_gains(report, hosts, options)
     report.finish()
+    larger = sorted(hosts for hosts in options.hosts if hosts > FOUNDERS)
+    report.save_gains("hosts", ["gain over three hosts", *(f"{hosts} hosts" for hosts in larger)], larger)
+    report.save_figures("idle-watches", "")
 
 
 if __name__ == "__main__":

@@ -58,16 +58,16 @@ async def _fill(stack: ExitStack, system: Etcd | Redis, servers: Processes) -> N
 
 
 SYSTEMS = {
-    "shardraft": ("shardraft learners, Stale() reads", start_shardraft, callers.stale_reads),
-    "etcd": ("etcd members, serializable reads", start_etcd, callers.etcd_reads),
-    "redis": ("Redis replicas", start_redis, callers.redis_reads),
+    "shardraft": ("shardraft, `Stale()`", start_shardraft, callers.stale_reads),
+    "etcd": ("etcd, serializable", start_etcd, callers.etcd_reads),
+    "redis": ("Redis", start_redis, callers.redis_reads),
 }
 
 
 async def measure_gains(report: Report, system: str, options: argparse.Namespace) -> None:
     label, start, workload = SYSTEMS[system]
     if system == "etcd":
-        label += f" (etcd {etcd_version()})"
+        print(f"etcd {etcd_version()}")
     with ExitStack() as outer:
         reference: list[Deployment] = []
         for size in sorted(options.learners):
@@ -113,6 +113,10 @@ async def main(arguments: list[str] | None = None) -> None:
         else:
             await measure_gains(report, system, options)
     report.finish()
+    several = sorted(size for size in options.learners if size > 1)
+    header = ["system", "reads per CPU second of one replica", *(f"gain of {size}" for size in several)]
+    report.save_gains("learners", header, several, capacity_at=1)
+    report.save_figures("read-routing", "with default settings")
 
 
 if __name__ == "__main__":

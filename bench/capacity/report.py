@@ -10,6 +10,7 @@ from statistics import median
 from typing import Any
 
 from bench.harness.machine import describe_machine
+from bench.harness.saved import DEFAULT_OUT, Cell, Figure, save_table
 from bench.harness.spread import markdown_table, spread
 
 SMALLEST = {"hosts": 3, "learners": 1}
@@ -20,8 +21,9 @@ def parser_for(description: str | None, rows: Sequence[str]) -> argparse.Argumen
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="three rounds of one second instead of five of three")
     parser.add_argument("--only", nargs="+", choices=rows, default=rows, help="measure only these rows")
-    out = Path(__file__).resolve().parents[1] / "out"
-    parser.add_argument("--out", type=Path, default=out, help="the directory for the results (default: bench/out)")
+    parser.add_argument(
+        "--out", type=Path, default=DEFAULT_OUT, help="the directory for the results (default: bench/out)"
+    )
     return parser
 
 
@@ -76,6 +78,22 @@ class Report:
         (self._out / f"{self._name}.md").write_text(text)
         _plot(self._out)
         print(f"\n{text}Saved in {self._out}: {self._name}.json, {self._name}.md and capacity.png")
+
+    def save_gains(self, name: str, header: Sequence[str], sizes: Sequence[int], capacity_at: int = 0) -> None:
+        """Save the gains at ``sizes`` as a table. With ``capacity_at``, rows begin with the capacity at that size."""
+        columns = [(capacity_at, "capacity_by_round", ",.0f")] if capacity_at else []
+        columns += [(size, "gain_by_round", ".1f") for size in sizes]
+        rows: list[list[Cell]] = [
+            [row, *(Figure.of(cells[size][key], style) if size in cells else "omitted" for size, key, style in columns)]
+            for row, cells in self._gains.items()
+        ]
+        save_table(name, header, rows, self._out)
+
+    def save_figures(self, name: str, title: str) -> None:
+        rows: list[list[Cell]] = [
+            [each["row"], Figure.of(each["rounds"], ".3g", each["unit"])] for each in self._figures
+        ]
+        save_table(name, [title, "measured"], rows, self._out)
 
     def _by_size(self, title: str, show: Callable[[dict[str, Any]], str]) -> str:
         sizes = sorted({size for cells in self._gains.values() for size in cells})

@@ -1,12 +1,9 @@
-"""Formats the rounds of a measurement as docs/performance.md shows them."""
+"""Formats the rounds of a measurement for the terminal, and tables as Markdown."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from statistics import median
-
-TIE_FACTOR = 4 / 3
-"""A ratio differs by up to this factor between runs, even if the rounds of one run agree."""
 
 
 def spread(rounds: Iterable[float], style: str) -> str:
@@ -14,13 +11,6 @@ def spread(rounds: Iterable[float], style: str) -> str:
     values = sorted(rounds)
     middle = f"{median(values):{style}}"
     return f"{middle} ({values[0]:{style}} to {values[-1]:{style}})" if len(values) > 1 else middle
-
-
-def comparison(ours: Sequence[float], theirs: Sequence[float]) -> str:
-    """Return the spread of the ratios of corresponding rounds, marked as a tie if noise can explain the difference."""
-    ratios = [own / other for own, other in zip(ours, theirs, strict=True)]
-    is_tie = 1 / TIE_FACTOR < median(ratios) < TIE_FACTOR or min(ratios) <= 1 <= max(ratios)
-    return spread(ratios, ".2f") + (", a tie" if is_tie else "")
 
 
 def markdown_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:

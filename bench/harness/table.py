@@ -9,9 +9,10 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from bench.harness.published import ratio_of
 from bench.harness.results import Line, Results
 from bench.harness.rows import Kind
-from bench.harness.spread import comparison, markdown_table, spread
+from bench.harness.spread import markdown_table, spread
 from bench.harness.targets import OWN, targets_of
 
 WIDTH = 220
@@ -39,7 +40,7 @@ def print_table(results: Results, sentences: Iterable[str], *, console: Console 
 
 
 def rates_as_markdown(results: Results) -> str:
-    """Return the rates of all systems side by side, and shardraft's ratio to etcd, for docs/performance.md."""
+    """Return the rates of all systems side by side, and shardraft's ratio to etcd, for all rows."""
     lines = [line for line in results if line.rounds and not line.outcome.key.startswith((Kind.FAILOVER, Kind.MEMORY))]
     systems = {line.outcome.system: f"{line.outcome.version}; {line.outcome.promise}" for line in reversed(lines)}
     names = list(dict.fromkeys(line.outcome.system for line in lines))
@@ -47,8 +48,7 @@ def rates_as_markdown(results: Results) -> str:
     for key, workload in {line.outcome.key: line.outcome.workload for line in lines}.items():
         rounds = {line.outcome.system: line.rounds for line in lines if line.outcome.key == key}
         style = ",.0f" if max(map(max, rounds.values())) >= 100 else ".1f"
-        ours, etcd = rounds.get(OWN, ()), rounds.get("etcd", ())
-        ratio = comparison(ours, etcd) if ours and len(ours) == len(etcd) else ""
+        ratio = str(ratio_of(results.line(key, OWN), results.line(key, "etcd")))
         rows.append([workload, *(spread(rounds[name], style) if name in rounds else "" for name in names), ratio])
     legend = "".join(f"- {name}: {systems[name]}\n" for name in names)
     return markdown_table(["workload", *names, "ratio to etcd"], rows) + legend

@@ -64,11 +64,11 @@ def test_rates_are_computed_from_the_sums_of_all_rounds() -> None:
     assert line.percentiles == pytest.approx((2, 2, 9), rel=1e-3)
 
 
-def test_the_markdown_table_has_ranges_ties_and_versions() -> None:
+def test_the_markdown_table_has_ranges_ratios_and_versions() -> None:
     faster = attrs.evolve(MEASURED, operations=12_000)
     ours = [outcome("puts-1", "shardraft"), outcome("puts-1", "shardraft", faster), outcome("scan", "shardraft")]
     text = rates_as_markdown(Results([*ours, *[outcome("puts-1", "etcd")] * 2, outcome("scan", "etcd", None, "died")]))
-    assert "| 5,500 (5,000 to 6,000) | 5,000 (5,000 to 5,000) | 1.10 (1.00 to 1.20), a tie |" in text
+    assert "| 5,500 (5,000 to 6,000) | 5,000 (5,000 to 5,000) | 1.10 (1.00 to 1.20) |" in text
     assert "| scan in words | 5,000 |  |  |" in text
     assert "etcd 1.0; on a majority" in text
 

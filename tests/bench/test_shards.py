@@ -16,7 +16,7 @@ def test_rows_are_parsed_and_invalid_ones_refused():
 
 def test_a_summary_has_the_range_of_the_rounds_and_all_their_elections():
     rounds = [Result("8", 1, cpu, 1, 50, 9, 9, elections) for cpu, elections in ((300, 0), (100, 1), (110, 0))]
-    assert summary_row(rounds) == ["8", "110 (100 to 300)", "50 (50 to 50)", "9 (9 to 9)", "1"]
+    assert list(map(str, summary_row(rounds))) == ["8", "110 (100 to 300)", "50 (50 to 50)", "9 (9 to 9)", "1"]
 
 
 @pytest.mark.parametrize(

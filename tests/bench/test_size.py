@@ -19,5 +19,5 @@ def test_a_few_disk_reads_do_not_make_gets_uncached():
 
 def test_the_summary_omits_invalid_rounds():
     rounds = [(10, 1, 0, True), (10, 3, 0, True), (10, 500, 9_000, False), (20, 500, 9_000, False)]
-    text = summary([Cost("get, cached", *each) for each in rounds])
-    assert "| get, cached | 2.0 (1.0 to 3.0) µs | omitted | 0 (0 to 0) B | omitted |" in text
+    _, (row,) = summary([Cost("get, cached", *each) for each in rounds])
+    assert list(map(str, row)) == ["2,000 single gets, cached", "2.0 (1.0 to 3.0)", "omitted", "0 (0 to 0)", "omitted"]
