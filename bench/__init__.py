@@ -24,6 +24,7 @@ The other modules are separate programs (``python -m bench.NAME``):
 - ``local_store``: puts and gets of ``open_local``, compared with sqlite3.
 - ``machines``: throughput of ``router.machine``.
 - ``profile_puts``: a CPU profile of puts.
+- ``publish``: writes the tables of docs/performance.md from the saved results in ``results``.
 - ``read_tree``: replication delay at each tier of learners.
 - ``replica_reads``: read throughput of a learner under each read policy.
 - ``shards``: CPU, memory and turn length by the number of shards. Its hosts run in ``timed_host``.

@@ -20,6 +20,7 @@ import attrs
 import pytest
 
 import shardraft_router
+from bench import publish
 from docs import generate, metric_reference
 from shardraft.config import FORMER_SETTINGS, HostConfig, Limits
 from shardraft.local.layout import LOOPBACK
@@ -216,7 +217,8 @@ def test_the_api_reference_has_every_public_name_and_method_of_the_client() -> N
 
 
 def test_each_page_of_the_guide_is_short() -> None:
-    too_long = [name for name, text in GUIDE.items() if text.count("\n") > GUIDE_PAGE_LINES_MAX]
+    handwritten = {name: publish.GENERATED.sub("", text) for name, text in GUIDE.items()}
+    too_long = [name for name, text in handwritten.items() if text.count("\n") > GUIDE_PAGE_LINES_MAX]
     assert too_long == [], "divide the page by topic"
 
 
