@@ -47,6 +47,8 @@ NOT_RUN = {
     "import shardraft_router.adapters.limits  # Registers shardraft://": "needs an extra; see make test-adapters",
     "from shardraft_router.adapters.key_value import ShardraftStore": "needs an extra; see make test-adapters",
     "curl -X PUT 127.0.0.1:7480/v1/kv/color -d blue": "its watch never ends; tests/gateway runs it",
+    "import rq": "needs RQ and Redis; see make test-frameworks",
+    "from celery.signals import worker_process_shutdown": "needs Celery; see make test-frameworks",
     "pip install .": "installs the package that is being tested; see make test-install",
     "shardraft dev": "never ends; its cluster is this module's fixture",
     "shardraft member replace --host 3 --by 4": "its machines are those of the test about machines",

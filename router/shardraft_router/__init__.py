@@ -110,6 +110,7 @@ if TYPE_CHECKING:
     from shardraft_router.registration import Registration
     from shardraft_router.replica import Replica
     from shardraft_router.router import Router
+    from shardraft_router.runtime.process_exit import prepare_exit
     from shardraft_router.scan import Scan
     from shardraft_router.shared_router import open_router
     from shardraft_router.transaction import Transaction
@@ -130,6 +131,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "open_router",
+    "prepare_exit",
     "Router",
     "Admin",
     "Scan",
@@ -224,6 +226,7 @@ _MODULES: Final = {
     ),
     "shardraft_router.admin": "Admin",
     "shardraft_router.shared_router": "open_router",
+    "shardraft_router.runtime.process_exit": "prepare_exit",
     "shardraft_router.registration": "Registration",
     "shardraft_router.bucket": "Bucket BucketScan BucketTransaction BucketWatch",
     "shardraft_router.bucket_replica": "BucketReplica",

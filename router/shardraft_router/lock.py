@@ -62,7 +62,7 @@ class Lease:
         wait_seconds = inf if wait_seconds is None else seconds_of(wait_seconds, "wait_seconds")
         if not wait_seconds >= 0:
             raise InvalidArgument(f"wait_seconds must be at least 0, or None, not {wait_seconds:g}")
-        self._driver = driver
+        self._driver, self._owner = driver, driver.owner()
         self._lock = driver.core.locks.tagged(lock)
         self._name = name
         self._ttl_ms = ttl_ms_of(ttl_seconds)

@@ -37,6 +37,8 @@ class Machine(Generic[State]):
     ``Diverged`` or ``Outdated``.
     """
 
+    _writer: LogWriter | None = None
+
     def __init__(
         self,
         driver: Driver,
@@ -53,7 +55,7 @@ class Machine(Generic[State]):
             raise InvalidArgument(f"state_bytes_max must be a positive int, not {state_bytes_max!r}")
         keys = MachineKeys(encode_key(name, "name"))
         timeout_us = driver.begin(timeout_seconds) - now_us()
-        self._driver = driver
+        self._driver, self._owner = driver, driver.owner()
         self._definition = Definition(cls)
         writer_id = driver.core.sessions.entropy(WRITER_ID_BYTES).hex() + CHECKED
         self._local = LocalCopy(driver.core, keys, self._definition, writer_id, timeout_us, bool(repair))
@@ -61,8 +63,12 @@ class Machine(Generic[State]):
         self._local.listeners.append(self._changed.notify)
         self._local.on_warning = driver.warn
         self._state_bytes_max = state_bytes_max
-        self._writer: LogWriter | None = None
         self._closed = driver.signal()
+
+    def __del__(self) -> None:
+        if self._writer is not None and not self._local.is_closed:
+            self._driver.call_soon(self._local.close)
+            self._driver.call_soon(self._closed.set)
 
     def __repr__(self) -> str:
         return f"<{self._local.keys.label} of {self._definition.cls.__name__}>"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import weakref
 from collections.abc import Iterable
 from copy import copy
 from functools import partial
@@ -45,6 +46,7 @@ class Replica:
     """
 
     _driver: Driver
+    _local: LocalReplica | None = None
 
     def __init__(
         self,
@@ -66,13 +68,17 @@ class Replica:
         self._bytes_max = bytes_max
         self._timeout_seconds = timeout_seconds
         self._cache_path = None if cache_file is None else Path(path_of(cache_file, "cache_file")).absolute()
-        self._local: LocalReplica | None = None
+        self._local = None
         self._saver: ReplicaSaver | None = None
         self._cached: CachedState | None = None
         """The state for ``Stale()`` reads until ``_local`` is loaded: from the file, or from before a fork."""
         self._inherited: CachedState | None = None
         """The state from before a fork. It becomes ``_cached`` if no host answers by ``_answer_due_us``."""
         self._answer_due_us = self._yield_due_us = self._version = 0
+
+    def __del__(self) -> None:
+        if self._local is not None and not self._local.is_closed:
+            self._driver.call_soon(self._local.close)
 
     def __repr__(self) -> str:
         return f"<Replica of {self._prefix!r}>"
@@ -135,18 +141,13 @@ class Replica:
         if self._start(router).options.policy is Consistency.STALE:
             self._inherited = state
 
-    def _updated(self, local: LocalReplica, saver: ReplicaSaver | None, updates: Broadcast) -> None:
+    def _updated(self, local: LocalReplica) -> None:
         if self._local in (local, None):
             self._inherited = None
             self._drop_foreign_state()
             if local.is_loaded or local.is_closed:
                 self._cached = None
             self._version += local.is_loaded
-        if saver is not None and local.is_loaded:
-            saver.changed()
-        elif saver is not None and local.is_closed:
-            saver.close()
-        updates.notify()
 
     def _drop_foreign_state(self) -> None:
         if self._cached is not None and self._cached.is_foreign_to(self._driver.core):
@@ -179,7 +180,7 @@ class Replica:
         self._answer_due_us, self._updates = now_us() + ANSWER_WAIT_US, Broadcast(driver)
         if self._cache_path is not None:
             self._saver = ReplicaSaver(driver, local, CacheFile(self._cache_path, self._prefix, driver.endpoints))
-        local.on_update = partial(self._updated, local, self._saver, self._updates)
+        local.on_update = partial(_handle_update, weakref.ref(self), local, self._saver, self._updates)
         driver.run_until(closed, 0)
         driver.dispatcher.flush_soon()
         return local
@@ -344,6 +345,19 @@ class Replica:
         if local.is_closed:
             raise RuntimeError(f"{local.label} is closed")
         return local
+
+
+def _handle_update(
+    reference: weakref.ref[Replica], local: LocalReplica, saver: ReplicaSaver | None, updates: Broadcast
+) -> None:
+    """Handle a change of ``local``. The reference is weak, so that a dropped replica is garbage-collected."""
+    if (replica := reference()) is not None:
+        replica._updated(local)
+    if saver is not None and local.is_loaded:
+        saver.changed()
+    elif saver is not None and local.is_closed:
+        saver.close()
+    updates.notify()
 
 
 def refuse_default_as_policy(policy: object) -> None:

@@ -44,7 +44,7 @@ class Scan:
     def __init__(
         self, driver: Driver, keys: KeyRange, plan: Callable[[ShardMap], ScanCursor], timeout_seconds: Duration | None
     ) -> None:
-        self._driver = driver
+        self._driver, self._owner = driver, driver.owner()
         self._keys = keys
         self._plan = plan
         self._timeout_seconds = timeout_seconds

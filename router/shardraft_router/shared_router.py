@@ -5,7 +5,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from shardraft.tunnel.headers import GivenHeaders
 from shardraft_router import environment
@@ -13,7 +13,7 @@ from shardraft_router.core.arguments import Duration, plain
 from shardraft_router.endpoints import Certificates, parse_endpoints
 from shardraft_router.router import Router
 from shardraft_router.runtime.async_driver import AsyncDriver
-from shardraft_router.runtime.driver import Settings
+from shardraft_router.runtime.driver import Settings, cannot_pickle
 from shardraft_router.runtime.event_loops import current_loop
 from shardraft_router.wrong_client import async_only, refuse_await
 
@@ -30,7 +30,7 @@ def open_router(
     """Open a router for trio or asyncio: ``async with open_router("shardraft://h1:7001,h2:7001") as router``.
 
     It also works without ``async with``, as a module global: ``router = open_router()`` connects at the first call in
-    each event loop, and disconnects when that loop ends.
+    each event loop, and disconnects when that loop ends or the router is garbage-collected.
 
     ``endpoints``: any hosts or learners of the cluster, "HOST:PORT"; the others are discovered. The default is
     ``SHARDRAFT_ENDPOINT``, else the cluster of ``shardraft dev``. Connections are made in the background, and a call
@@ -77,15 +77,26 @@ class LoopDrivers:
         self.bound: weakref.WeakSet[Router] = weakref.WeakSet()
         """The routers that ``async with`` returned."""
 
+    def __del__(self) -> None:
+        for driver in self.by_loop.values():
+            driver.close_soon()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle only the settings. The copy makes its own connections, as after a fork."""
+        if self.settings.credentials is not None or self.settings.local is not None:
+            raise cannot_pickle("a router with certificates or a local store")
+        return LoopDrivers, (self.settings,), {"preferred": self.preferred, "pinned": self.pinned}
+
     def current(self) -> AsyncDriver:
         loop = current_loop()
         driver = self.by_loop.get(loop)
         if driver is None or driver.dispatcher.closed:
             for other_loop, other in self.by_loop.copy().items():
-                if other.is_loop_closed():
-                    self.by_loop.pop(other_loop, None)
+                if other.is_loop_closed() and self.by_loop.pop(other_loop, None) is not None:
+                    other.abandon()
             self.settings = environment.with_endpoints(self.settings)
             driver = self.by_loop[loop] = AsyncDriver(self.settings)
+            driver.owner = weakref.ref(self)
             if self.preferred is not None:
                 driver.core.prefer(self.preferred)
             if self.pinned is not None:

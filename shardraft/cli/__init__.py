@@ -26,6 +26,7 @@ others are:
 - ``escaping``: escaping control characters for terminals.
 - ``output_files``: replacing an output file atomically.
 - ``interrupts``: deleting temporary files when a signal stops a command.
+- ``lock_signals``: the signals of a ``lock`` that waits.
 - ``sources``: reading a prefix from a cluster or a backup.
 - ``replaying``: reading an archive, for ``--at`` and ``archive --check``.
 - ``times``: parsing and printing a TIME.

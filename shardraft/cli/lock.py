@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from shardraft.cli.common import target_of, target_options
+from shardraft.cli.lock_signals import waiter_signals
 from shardraft.errors import LeaseLost
 from shardraft.platform.process_groups import ProcessGroup, run_group
 from shardraft.reporting import shown
@@ -85,23 +86,19 @@ def lock_command(
     code is 1. The command finds the lock's fencing number in SHARDRAFT_FENCING. Options after the first word of
     COMMAND are passed to it.
     """
-    from shardraft_router.blocking import open_router
-
     if grace is not None and not grace <= ttl / 2:
         raise click.UsageError(f"--grace must be at most half of --ttl ({ttl:g} s); raise --ttl")
     if shutil.which(command[0]) is None:
         raise click.UsageError(f"cannot run {shown(os.fsencode(command[0]))}: not found, or not executable")
     lock, holder_name = os.fsencode(name), os.fsencode(holder or f"{socket.gethostname()}:{os.getpid()}")
-    # Turn SIGTERM into KeyboardInterrupt, so that a terminated waiter leaves the lock's queue.
-    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
+    with waiter_signals():
+        from shardraft_router.blocking import open_router  # A reload signal may arrive during this slow import.
+
         with open_router(target_of(endpoints, timeout_seconds).endpoints, timeout_seconds=timeout_seconds) as router:
             if wait != 0 and os.isatty(2) and (queue := router.contenders(lock)):
                 print(f"waiting for {shown(lock)}, held by {shown(queue[0].name) or 'another client'}", file=sys.stderr)
             with router.lock(lock, name=holder_name, ttl_seconds=ttl, wait_seconds=wait) as lease:
                 return _supervise(command, lease, shown(lock), ttl / 5 if grace is None else grace)
-    finally:
-        signal.signal(signal.SIGTERM, previous)
 
 
 def _supervise(command: Sequence[str], lease: Lease, name: str, grace_seconds: float) -> int:

@@ -60,7 +60,7 @@ class _OwnerWithHost(DriverOwner):
         super().__init__(settings)
         self._host = host
         self._check_due = 0.0
-        self._at_exit: weakref.finalize[[], _OwnerWithHost] | None = None
+        self._at_exit: weakref.finalize[..., EmbeddedHost] | None = None
         self.is_async = False
 
     def current(self) -> tuple[BlockingDriver, Router]:
@@ -89,7 +89,8 @@ class _OwnerWithHost(DriverOwner):
             self.settings = _connected_to(self._host, self.settings)
             # Close the host at exit. Unlike an atexit handler, this finalizer is sure to run after the router's own
             # finalizer, which needs the host.
-            self._at_exit = weakref.finalize(self, self._close_host)
+            # It refers to this owner weakly, so that a dropped store releases its session and connection.
+            self._at_exit = weakref.finalize(self._host, _close_host_at_exit, self._host, weakref.ref(self))
         else:
             self._host.check()
         self._check_due = time.monotonic() + CHECK_SECONDS
@@ -105,6 +106,13 @@ class _OwnerWithHost(DriverOwner):
         if at_exit is not None:
             at_exit.detach()
         self._host.close()
+
+
+def _close_host_at_exit(host: EmbeddedHost, reference: weakref.ref[_OwnerWithHost]) -> None:
+    if (owner := reference()) is None:
+        host.close()
+    else:
+        owner._close_host()
 
 
 class LocalStore(BlockingRouter):

@@ -152,6 +152,7 @@ class SessionTable:
 
     def __init__(self, records: Iterable[SessionRecord], limits: Limits) -> None:
         self._sessions_max = limits.sessions_max
+        self._bytes_max = limits.session_results_bytes_max
         self._window_max = limits.session_window_max
         self._idle_us_min = 1000 * limits.session_idle_ms_min
         ordered = sorted(records, key=lambda record: (record.last_used_us, record.session))
@@ -182,6 +183,19 @@ class SessionTable:
     def own_bytes(self) -> int:
         """The approximate stored size of the sessions that this shard has opened. It may differ between replicas."""
         return max(0, self.size_bytes - self._inherited_bytes)
+
+    def used_percent(self, time_us: int) -> int:
+        """Return how close the shard is to refusing new sessions, which it does at 100.
+
+        Sessions that a new session could evict at ``time_us``, in the log's time, do not count.
+        """
+        count, before_us = len(self._sessions) - self._inherited_count, time_us - self._idle_us_min
+        for session in self._sessions.values():
+            if session.last_used_us >= before_us:
+                break
+            if not session.inherited_bytes:
+                count -= 1
+        return min(100, max(100 * count // self._sessions_max, 100 * self.own_bytes // self._bytes_max))
 
     def admit(self, batch: Batch, time_us: int) -> Session | Refusal:
         """Return the session of ``batch``, opening it if necessary, or the reason why the batch must not be applied.

@@ -200,6 +200,8 @@ class ShardStatus:
     """On a voter, the shard's estimated size in the host's latest report to the planner."""
     operations: int | None = None
     """On a voter, the number of writes and linearizable key reads that it has handled as the leader."""
+    sessions_used_percent: int | None = None
+    """On the leader, how close the shard is to refusing new sessions, which it does at 100."""
 
 
 @attrs.frozen(slots=True)

@@ -298,6 +298,7 @@ def _write_shard_status(builder: Any, status: ShardStatus) -> None:
     builder.following = status.following
     builder.sizeBytes = -1 if status.size_bytes is None else status.size_bytes
     builder.operations = -1 if status.operations is None else status.operations
+    builder.sessionsUsedPercent = -1 if status.sessions_used_percent is None else status.sessions_used_percent
     if stuck := status.stuck_transactions:
         for item, each in zip(builder.init("stuckTransactions", len(stuck)), stuck, strict=True):
             item.waitingFor, item.count, item.ageMs = each.waiting_for, each.count, each.age_ms
@@ -369,6 +370,7 @@ def _read_shard_status(reader: Any) -> ShardStatus:
         following=reader.following,
         size_bytes=None if reader.sizeBytes < 0 else reader.sizeBytes,
         operations=None if reader.operations < 0 else reader.operations,
+        sessions_used_percent=None if reader.sessionsUsedPercent < 0 else reader.sessionsUsedPercent,
         stuck_transactions=tuple(
             StuckTransactions(item.waitingFor, item.count, item.ageMs) for item in reader.stuckTransactions
         ),

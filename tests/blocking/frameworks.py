@@ -1,13 +1,15 @@
-"""The blocking client inside the real Django, gunicorn, Celery and IPython kernel: ``make test-frameworks``.
+"""The blocking client inside the real Django, gunicorn, Celery, RQ, joblib and IPython kernel: ``make test-frameworks``.
 
 Each program uses its router before it forks, and runs with ``PYTHONOPTIMIZE``.
 """
 
 from __future__ import annotations
 
+import os
 import socket
 import subprocess
 import sys
+import textwrap
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
@@ -18,6 +20,7 @@ import pytest
 
 from shardraft.testing import BlockingCluster
 from shardraft_router.blocking import Router
+from tests.blocking.test_never_closed import recipe, sessions
 from tests.blocking.test_router import run_program
 from tests.eventually import eventually
 
@@ -65,6 +68,46 @@ def endless():
                 router.put(b"{tasks}/busy", b"")
     except SoftTimeLimitExceeded:
         router.add(b"{tasks}/limited")
+"""
+
+JOBS = """
+import rq
+from redis import Redis
+from shardraft_router.blocking import open_router
+
+router = open_router()
+
+def count():
+    router.add("jobs")
+"""
+
+GLOBAL_ROUTER = """
+router = open_router()
+
+def with_global():
+    router.add("joblib")
+"""
+
+JOBLIB = f"""
+import asyncio, imported, shardraft_router
+from joblib import Parallel, delayed
+from shardraft_router.blocking import open_router
+{GLOBAL_ROUTER}
+async_router = shardraft_router.open_router()
+asyncio.run(async_router.get("joblib"))
+
+def opening():
+    open_router().add("joblib")
+
+def with_async_global():
+    asyncio.run(async_router.add("joblib"))
+
+for function in (imported.with_global, opening, with_async_global):
+    Parallel(2)(delayed(function)() for _ in range(4))
+try:
+    Parallel(2)([delayed(with_global)()])
+except Exception as error:
+    print("into a module that you import" in str(error.__cause__))
 """
 
 NOTEBOOK = """
@@ -141,7 +184,8 @@ def test_django_under_gunicorn_loses_no_write(router: Router, options: str) -> N
 
 
 def test_celery_forks_and_its_soft_time_limit_interrupts_lock_holder_and_waiter(router: Router) -> None:
-    Path("tasks.py").write_text(TASKS)
+    Path("tasks.py").write_text(TASKS + recipe(3))
+    before = sessions(router)
     Path("queue").mkdir()
     send = "from tasks import *; [task.delay() for task in [endless] * 2 + [count] * 20]"
     subprocess.run([sys.executable, "-c", send], check=True, timeout=60)
@@ -149,6 +193,60 @@ def test_celery_forks_and_its_soft_time_limit_interrupts_lock_holder_and_waiter(
         wanted = {b"{tasks}/count": b"20", b"{tasks}/limited": b"2"}
         eventually(lambda: router.get_many(wanted) == wanted, within_seconds=120)
         assert router.contenders(b"tasks") == []
+    eventually(lambda: sessions(router) <= before)
+
+
+def test_the_manuals_worker_class_for_rq_ends_the_session_of_each_job(router: Router) -> None:
+    Path("workers.py").write_text(recipe(2))
+    Path("jobs.py").write_text(JOBS)
+    send = "from jobs import *; [rq.Queue(connection=Redis(unix_socket_path='redis')).enqueue(count) for _ in range(5)]"
+    before = sessions(router)
+    with subprocess.Popen(["redis-server", "--port", "0", "--unixsocket", "redis", "--save", ""]) as redis:
+        try:
+            eventually(Path("redis").exists)
+            subprocess.run([sys.executable, "-c", send], check=True, timeout=60)
+            work = [
+                "worker",
+                "--burst",
+                "--url",
+                f"unix://{Path('redis').absolute()}",
+                "--worker-class",
+                "workers.Worker",
+            ]
+            subprocess.run([sys.executable, "-m", "rq.cli", *work], check=True, timeout=120)
+        finally:
+            redis.terminate()
+    assert router.get("jobs") == b"5"
+    eventually(lambda: sessions(router) <= before)
+
+
+def test_both_remedies_for_a_global_router_work_under_joblib(cluster: BlockingCluster, router: Router) -> None:
+    Path("imported.py").write_text("from shardraft_router.blocking import open_router\n" + GLOBAL_ROUTER)
+    before = sessions(router)
+    assert run_program(cluster, JOBLIB, PYTHONPATH=os.pathsep.join([".", *sys.path])) == "True\n"
+    assert router.get("joblib") == b"12"
+    eventually(lambda: sessions(router) <= before)
+
+
+@pytest.mark.parametrize("ending", ["uvloop.run(main())", "run(main()).close()", "run(main())"])
+def test_a_router_under_uvloop_ends_its_session(cluster: BlockingCluster, router: Router, ending: str) -> None:
+    program = f"""
+        import shardraft_router, uvloop
+
+        async def main():
+            await router.put("uvloop", b"")
+
+        def run(coroutine):
+            loop = uvloop.new_event_loop()
+            loop.run_until_complete(coroutine)
+            return loop
+
+        router = shardraft_router.open_router()
+        {ending}
+    """
+    before = sessions(router)
+    subprocess.run([sys.executable, "-c", textwrap.dedent(program)], check=True, timeout=60)
+    eventually(lambda: sessions(router) <= before)
 
 
 def test_a_notebook_can_use_its_router_after_an_interrupt(router: Router) -> None:

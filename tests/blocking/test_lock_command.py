@@ -4,7 +4,8 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, nullcontext, suppress
+from pathlib import Path
 
 import pytest
 
@@ -87,3 +88,43 @@ def test_a_held_lock_or_bad_arguments_give_an_exit_code_and_a_message(cluster, r
     with router.lock("refused", name=b"me", ttl_seconds=600):
         assert run(["lock", "refused", "--endpoint", cluster.endpoint, *arguments]) == code
     assert text in capsys.readouterr().err
+
+
+def test_a_waiter_survives_reload_signals_and_its_command_still_receives_them(router, start):
+    reloads = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+    with router.lock("standby", ttl_seconds=600):
+        process = start("standby", "trap 'exit 7' USR1; echo started; sleep 600 & wait", "--ttl=600")
+        eventually(lambda: router.contenders("standby")[1:])
+        for number in reloads:
+            process.send_signal(number)
+        eventually(lambda: "ShdPnd:\t0000000000000000" in Path(f"/proc/{process.pid}/status").read_text())
+    assert process.stdout.readline() == "started\n"
+    process.send_signal(signal.SIGUSR1)
+    assert process.wait(60) == 7
+
+
+@pytest.mark.parametrize("signal_first", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_the_hangup_of_its_terminal_ends_a_waiter_which_leaves_the_queue(cluster, router, signal_first):
+    """With ``signal_first``, a shell leads the session, and the waiter gets SIGHUP only before the hangup."""
+    command = [sys.executable, "-m", "shardraft", "lock", "hangup", "--endpoint", cluster.endpoint, "--ttl=600", "true"]
+    if signal_first:
+        command = ["sh", "-c", 'trap : HUP; "$@"', "sh", *command]
+    terminal, device = os.openpty()
+    with (
+        router.lock("hangup", ttl_seconds=600),
+        subprocess.Popen(["setsid", "--ctty", *command], stdin=device, stdout=device, stderr=device) as process,
+    ):
+        try:
+            os.close(device)
+            (waiter,) = eventually(lambda: router.contenders("hangup")[1:])
+            if signal_first:
+                pid = int(waiter.name.rpartition(b":")[2])
+                threads = set(os.listdir(f"/proc/{pid}/task"))
+                os.kill(pid, signal.SIGHUP)
+                eventually(lambda: set(os.listdir(f"/proc/{pid}/task")) - threads)
+            os.close(terminal)
+            assert process.wait(60) == (128 + signal.SIGHUP if signal_first else -signal.SIGHUP)
+            assert len(router.contenders("hangup")) == 1
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)

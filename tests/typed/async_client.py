@@ -55,6 +55,7 @@ from shardraft_router import (
     Watch,
     command,
     open_router,
+    prepare_exit,
 )
 
 
@@ -68,6 +69,7 @@ class Stock:
 
 
 async def opening() -> None:
+    assert_type(prepare_exit(), None)
     async with open_router("localhost:7400", timeout_seconds=5) as router:
         assert_type(await router.get("key"), bytes | None)
     async with shardraft.open_local("store") as local:

@@ -116,6 +116,7 @@ if TYPE_CHECKING:
     from shardraft_router import WrongShard as WrongShard
     from shardraft_router import __version__ as __version__
     from shardraft_router import command as command
+    from shardraft_router import prepare_exit as prepare_exit
     from shardraft_router.blocking.admin import BlockingAdmin
     from shardraft_router.blocking.machine import BlockingMachine
 

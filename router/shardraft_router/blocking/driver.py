@@ -22,7 +22,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from shardraft.errors import Applied
+from shardraft.errors import Applied, Unavailable
 from shardraft.platform.polling import READABLE, Poll, Waker, new_immediate_poll, new_poll
 from shardraft.platform.processes import after_fork_in_child
 from shardraft.types import NEVER_US
@@ -31,6 +31,7 @@ from shardraft_router.blocking.fast_path import IDLE_US, FastPath, Flight
 from shardraft_router.blocking.handover import Handover
 from shardraft_router.blocking.signals import SIGNALS
 from shardraft_router.core import Call, HostCall
+from shardraft_router.runtime import process_exit
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.driver import LOGGER, Driver, Settings
 from shardraft_router.runtime.waiting import Awaited, Child, Signal
@@ -41,8 +42,8 @@ _Polled = dict[int, tuple[PolledConnection, Socket]]
 
 _WAIT_US_MAX: Final = 1_000_000
 """The longest single wait. OS timeouts pause while the machine is suspended, but the router's clock keeps running."""
-_THREADS_INSIDE: Final[set[int]] = set()
-"""The ids of the threads that are in the middle of a call of any router.
+_THREADS_INSIDE: Final[dict[int, BlockingDriver]] = {}
+"""The ids of the threads that are in the middle of a call of any router, each with the driver of that call.
 
 Only a finalizer can start another router call in such a thread.
 """
@@ -105,7 +106,6 @@ class BlockingDriver(Driver):
 
     def __init__(self, settings: Settings) -> None:
         super().__init__(settings, _ThreadWaiting(self), self._tick_sooner)
-        self.pid = os.getpid()
         self._mutex = threading.Lock()
         self._holder = 0
         """The id of the thread that holds ``_mutex``, or 0."""
@@ -131,6 +131,7 @@ class BlockingDriver(Driver):
         self._driven_us = now_us()
         self.fast_path = FastPath(self.dispatcher, partial(self.call, self._await_flight))
         self._handover = Handover(self.fast_path, self.dispatcher, self._connections, _Sleeper())
+        process_exit.track(self)
 
     # --- entering and leaving the driver
 
@@ -188,8 +189,8 @@ class BlockingDriver(Driver):
     def _enter(self) -> None:
         if self.pid != os.getpid():
             raise RuntimeError("this was started in the parent process and belongs to it; start it again after a fork")
+        _THREADS_INSIDE[threading.get_ident()] = self
         SIGNALS.hold()
-        _THREADS_INSIDE.add(threading.get_ident())
         self._lock()
         if self._polling is None and now_us() > self._driven_us + IDLE_US:
             self._work(self._catch_up)
@@ -211,7 +212,7 @@ class BlockingDriver(Driver):
                 finally:
                     self._unlock()
         finally:
-            _THREADS_INSIDE.discard(threading.get_ident())
+            _THREADS_INSIDE.pop(threading.get_ident(), None)
             try:
                 if self._after_unlock and self.pid == os.getpid():
                     self._run_after_unlock()
@@ -451,7 +452,7 @@ class BlockingDriver(Driver):
 
     def call_soon(self, callback: Callable[[], object]) -> None:
         waker, background = self._waker, self._background
-        if waker is not None:
+        if waker is not None and self.pid == os.getpid():
             self._callbacks.append(callback)
             self.fast_path.stop()
             waker.wake()
@@ -511,6 +512,8 @@ class BlockingDriver(Driver):
             needed_us = self._needed_us = {signal: at for signal, at in self._needed_us.items() if not signal.is_set}
             if not needed_us:
                 self._background = None
+                if self.owner() is None:
+                    await self._close_once()
                 return
             first = min(needed_us, key=needed_us.__getitem__)
             self._background_due_us = needed_us[first]
@@ -531,10 +534,37 @@ class BlockingDriver(Driver):
 
     # --- shutdown
 
-    @property
-    def is_in_use(self) -> bool:
+    def close_if_unused(self) -> None:
+        """Called when the owner is garbage-collected, and at exit if it never was.
+
+        If the owner is gone while a lock, watch or registration is still open, the background thread closes the driver
+        after the last of them.
+        """
+        if self.pid != os.getpid() or self.dispatcher.closed:
+            return
+        if (current := _THREADS_INSIDE.get(threading.get_ident())) is not None:
+            # The garbage collector has interrupted a router call, where waiting is not allowed.
+            current._after_unlock.append(self.close_if_unused)
+            return
         is_needed = not all(each.is_set for each in self._needed_us.copy())
-        return is_needed or bool(self._holder or self._polling or self._sleeping or self.fast_path.is_busy)
+        is_busy = bool(self._holder or self._polling or self._sleeping or self.fast_path.is_busy)
+        if self.owner() is not None and (is_needed or is_busy):
+            self.prepare_exit()  # This cannot wait for the exit hook, because a local store stops its host next.
+        elif not is_needed:
+            self.run(self._close_once)
+
+    def prepare_exit(self) -> None:
+        if not self.dispatcher.closed and threading.get_ident() not in _THREADS_INSIDE:
+            with suppress(Unavailable):  # Another thread may close the router.
+                self.run(self._prepare_exit)
+
+    async def _prepare_exit(self) -> None:
+        await self._close_sessions()
+        self._save_cache_files()
+
+    async def _close_once(self) -> None:
+        if not self.is_closing:
+            await self.close()
 
     async def close(self) -> None:
         """Close all connections. Calls in flight fail."""

@@ -14,7 +14,6 @@ from shardraft.platform.processes import after_fork_in_child
 from shardraft_router import environment
 from shardraft_router.blocking.driver import BlockingDriver
 from shardraft_router.blocking.fast_path import FastPath
-from shardraft_router.blocking.signals import SIGNALS
 from shardraft_router.core.keys import Key
 from shardraft_router.runtime.driver import Settings
 
@@ -47,10 +46,11 @@ class DriverOwner:
             if self._current is None or self._current[0].dispatcher.closed:
                 self.settings = environment.with_endpoints(self.settings)
                 driver = BlockingDriver(self.settings)
+                driver.owner = weakref.ref(self)
                 self._current, self.fast_path = (driver, original.Router(driver)), driver.fast_path
                 if self.preferred is not None:
                     self._current[1].prefer(self.preferred)
-                weakref.finalize(self, _close_if_unused, driver)
+                weakref.finalize(self, driver.close_if_unused)
             return self._current
 
     def current_for_local_reads(self) -> tuple[BlockingDriver, original.Router]:
@@ -80,15 +80,6 @@ class DriverOwner:
             inherited, self._current, self._lock, self._pid = self._current, None, threading.RLock(), os.getpid()
             if inherited is not None:
                 inherited[0].disown()
-
-
-def _close_if_unused(driver: BlockingDriver) -> None:
-    if driver.pid == os.getpid() and not driver.dispatcher.closed and not driver.is_in_use:
-        if SIGNALS.held_by_caller:
-            # The router was garbage-collected during another router's call, where waiting is not allowed.
-            driver.disown()
-        else:
-            driver.run(driver.close)
 
 
 def _after_fork() -> None:

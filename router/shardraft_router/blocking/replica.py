@@ -10,6 +10,7 @@ from shardraft_router.bucket_values import BucketEncoding, BucketReading, Value
 from shardraft_router.core.arguments import Default, Duration
 from shardraft_router.core.keys import Key, encode_key, encode_keys
 from shardraft_router.readings import direct_reading, direct_value
+from shardraft_router.runtime.driver import cannot_pickle
 from shardraft_router.values import Causal, consistency_of
 from shardraft_router.wrong_client import blocking_only, refuse_await
 
@@ -40,7 +41,7 @@ class Replica:
         return repr(self._inner)
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError("a replica cannot be sent to another process: make it a module global, or open one there")
+        raise cannot_pickle("an in-memory replica")
 
     def open(self) -> Self:
         """Load the keys and return this replica. ``with`` calls this, and ``close`` at its end."""

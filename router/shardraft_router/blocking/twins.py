@@ -63,8 +63,8 @@ def open_router(
 ) -> BlockingRouter:
     """Open a router for all threads of this process and its forks. Arguments as in ``shardraft_router.open_router``.
 
-    It does not connect before the first call, so it may be a module global. It is closed by ``with``, by ``close``, or
-    when the program exits.
+    It does not connect before the first call, so it may be a module global. It is closed by ``with``, by ``close``,
+    when it is garbage-collected, or when the process exits.
     """
     refuse_await("open_router")
     settings = environment.initial_settings(
@@ -121,6 +121,10 @@ class BlockingWatch(Stream[original.Change]):
 
     next = blocking(original.Watch.next)
     take = locked(original.Watch.take)
+
+    def __del__(self) -> None:
+        if self._ended is not None and not self._ended.is_set:
+            self._find()[0].call_soon(self._ended.set)  # The background thread may then end.
 
     @property
     def token(self) -> str:

@@ -17,6 +17,7 @@ from typing import (
 
 from shardraft_router.blocking.driver import BlockingDriver
 from shardraft_router.blocking.driver_owner import DriverOwner, ForkingCausal
+from shardraft_router.runtime.driver import cannot_pickle
 from shardraft_router.wrong_client import refuse_await
 
 Inner = TypeVar("Inner")
@@ -38,7 +39,7 @@ class Twin(Generic[Inner]):
         return f"<{type(self).__name__} of a closed router>" if self._opened.is_closed else repr(self._find()[1])
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError("a router cannot be sent to another process: make it a global of a module, or open one there")
+        raise cannot_pickle("a router")
 
 
 def blocking(

@@ -9,6 +9,8 @@ anyio, so that ``shardraft_router.blocking`` can run the same coroutines without
 - ``waiting``: the ``Waiting`` contract for suspending and waking a caller, and ``Signal``.
 - ``broadcast``: wakes all callers that wait for a change of a machine or an in-memory replica.
 - ``event_loops``: the differences between trio and asyncio, and ``Waiting`` for asyncio.
+- ``loop_closing``: ends the driver's tasks when a program closes an asyncio loop itself.
+- ``process_exit``: ends the sessions of open routers when their process exits.
 - ``waiting_trio``: ``Waiting`` for trio.
 - ``wait_slots``: reusable objects in which trio tasks wait.
 - ``lease_scopes``: cancels the body of a lock when its lease is lost.

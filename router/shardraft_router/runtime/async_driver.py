@@ -7,9 +7,12 @@ These tasks belong to the driver, so cancelling a caller does not affect them.
 
 from __future__ import annotations
 
+import os
 import socket
-from collections.abc import Callable, Coroutine
+import threading
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
+from functools import partial
 from inspect import CORO_CREATED, getcoroutinestate
 from typing import Any, Final
 
@@ -28,11 +31,19 @@ from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.hello import HELLO_BYTES_MAX
 from shardraft.wire.send_queue import SendQueue
 from shardraft_router.core import Call
+from shardraft_router.runtime import process_exit
 from shardraft_router.runtime.certificates import POLL_US
 from shardraft_router.runtime.connecting import find_addresses, open_any
 from shardraft_router.runtime.dialing import Destination, Session, TunnelSession
 from shardraft_router.runtime.dispatcher import now_us
-from shardraft_router.runtime.driver import CONNECT_SECONDS_MAX, Driver, LeaseScope, Settings, why_failed
+from shardraft_router.runtime.driver import (
+    CLEANUP_POLL_SECONDS,
+    CONNECT_SECONDS_MAX,
+    Driver,
+    LeaseScope,
+    Settings,
+    why_failed,
+)
 from shardraft_router.runtime.event_loops import Channel, new_loop_adapter
 from shardraft_router.runtime.waiting import Awaited, Child, Signal, ignore_abandon
 
@@ -45,6 +56,8 @@ _SOCKET_CHECK_US: Final = 5_000
 
 class AsyncDriver(Driver):
     """A driver that is bound to the event loop in which it was created."""
+
+    _connections: dict[str, AsyncConnection]  # type: ignore[assignment]  # Only ``_connect`` makes them.
 
     def __init__(self, settings: Settings) -> None:
         self._loop = new_loop_adapter()
@@ -63,15 +76,19 @@ class AsyncDriver(Driver):
         self.sockets: set[socket.socket] = set()
         """The sockets of the established connections."""
         self._socket_check_us = 0
+        self._ending_deadline_us = 0
+        """Once the event loop has cancelled the tasks, the time until which the connections may wait for replies."""
 
     def open(self) -> None:
         """Start the tasks; connections are made in the background."""
         self._loop.spawn(self._run)
+        process_exit.track(self)
 
     async def close(self) -> None:
         """Stop all tasks and close all connections. Calls in flight fail."""
         try:
-            await self._leave_cluster()
+            with anyio.CancelScope(shield=True):
+                await self._leave_cluster()
         finally:
             self._end()
             self._scope.cancel()
@@ -84,19 +101,74 @@ class AsyncDriver(Driver):
 
     async def _close_on_request(self) -> None:
         await self._close_wanted.wait()
+        # The loop may end at any time now. This task is not shielded, because no other task would be left to wake it.
+        self._prepare_last_sends()
         await self._leave_cluster()
         self._scope.cancel()
 
-    def loop_is_ending(self) -> None:
-        """Send the cleanup requests that ``close`` would send, without waiting for their replies.
+    async def loop_is_ending(self, read: Callable[[], Awaitable[None]]) -> None:
+        """Send the cleanup requests that ``close`` would send. ``read`` passes one connection's replies to the driver.
 
-        Called when the event loop cancels all tasks of a router that was never closed.
+        Each connection calls this when the event loop cancels all tasks of a router that was not closed. It waits only
+        while keys are being deleted, because a session cannot end before its writes are answered.
         """
-        if not (self.is_closing or self.dispatcher.closed):
+        if self.dispatcher.closed or self._scope.cancel_called:
+            return
+        if not self._ending_deadline_us:
+            self._ending_deadline_us = now_us() + 1000 * self.limits.close_ms_max
+            self._prepare_last_sends()
             self._start_leaving()
+        self.pump()
+        while not self._has_deleted_keys() and not self.dispatcher.closed and now_us() < self._ending_deadline_us:
+            with anyio.move_on_after(CLEANUP_POLL_SECONDS, shield=True):
+                await read()
+                return  # The connection has failed.
             self.pump()
-            self.core.close_sessions(now_us())
+        self._send_session_ends()
+
+    def _prepare_last_sends(self) -> None:
+        for connection in self._connections.values():
+            connection.prepare_last_sends()
+
+    def _send_session_ends(self) -> None:
+        if not self.dispatcher.closed and self.core.close_sessions(now_us()):
+            self._prepare_last_sends()
             self.pump()
+
+    def prepare_exit(self) -> None:
+        done = threading.Event()
+
+        def prepare() -> None:
+            # The replies are not awaited. That needs a running loop, which would run the program's tasks too.
+            with suppress(RuntimeError):  # The core wants a new connection, which only a task can open.
+                self._send_session_ends()
+            self._save_cache_files()
+            done.set()
+
+        if self.dispatcher.closed or self.is_loop_closed():
+            self.abandon()
+        elif self.can_call() or not self._loop.is_running():
+            prepare()
+        else:
+            self.call_soon(prepare)
+            done.wait(self.limits.close_ms_max / 1000)
+
+    def abandon(self) -> None:
+        """End the sessions and connections, after the event loop was closed without ending this driver's tasks.
+
+        That happens if the program took a reference to the loop's ``close`` method before ``loop_closing`` replaced it.
+        """
+        if self.dispatcher.closed or self.pid != os.getpid():
+            return
+        for awaited in self._loop.awaited():
+            awaited.waiter = None  # A closed loop raises an error at each attempt to wake a task.
+        with suppress(RuntimeError):
+            self._send_session_ends()
+        self._end()
+        for each in self.sockets:
+            # Only the loop could close a socket through a public interface. uvloop has done so, and has no ``_sock``.
+            if (inner := getattr(each, "_sock", None)) is not None:
+                inner.close()
 
     def is_loop_closed(self) -> bool:
         try:
@@ -111,8 +183,9 @@ class AsyncDriver(Driver):
                 callback()
                 self.dispatcher.flush_soon()
 
-        with suppress(RuntimeError):  # The loop is closed.
-            self._loop.call_soon(run)
+        if self.pid == os.getpid():
+            with suppress(RuntimeError):  # The loop is closed.
+                self._loop.call_soon(run)
 
     def lease_scope(self) -> LeaseScope:
         return self._loop.lease_scope()
@@ -326,6 +399,10 @@ class AsyncConnection:
         self._outbox = None
         self._lifetime.cancel()
 
+    def prepare_last_sends(self) -> None:
+        if self._outbox is not None:
+            self._outbox.channel.prepare_last_sends()
+
     async def run(self) -> None:
         """Connect, and reconnect with backoff after each failure, until ``close`` is called."""
         failures = 0
@@ -435,13 +512,14 @@ class AsyncConnection:
                 self._session = tasks.cancel_scope
                 self._owner.start_task(tasks, self._write, outbox, tasks.cancel_scope)
                 self._owner.connected(self, host, tier)
+                read = partial(self._read, channel, FrameDecoder(CLIENT_FRAME_BYTES_MAX))
                 try:
-                    await self._read(channel)
+                    await read()
                 except anyio.get_cancelled_exc_class():
                     # ``close``, ``drop`` and the writer clear ``_outbox`` before they cancel this task. The scopes do
                     # not tell the cause, because the writer's own cancellation cancels the task group too.
                     if self._outbox is outbox:
-                        self._owner.loop_is_ending()
+                        await self._owner.loop_is_ending(read)
                     raise
                 # Notify the driver before the next await, so that it sends nothing more on the closed connection.
                 self._end(outbox)
@@ -457,9 +535,8 @@ class AsyncConnection:
             self._outbox = None
             self._owner.disconnected(self, self._reason)
 
-    async def _read(self, channel: Channel) -> None:
+    async def _read(self, channel: Channel, decoder: FrameDecoder) -> None:
         """Pass replies to the driver until the connection fails or the host violates the protocol."""
-        decoder = FrameDecoder(CLIENT_FRAME_BYTES_MAX)
         websocket = self._layers.websocket if isinstance(self._layers, TunnelSession) else None
         try:
             while True:

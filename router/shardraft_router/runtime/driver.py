@@ -14,7 +14,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from random import Random
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol
 
 import attrs
 
@@ -33,6 +33,9 @@ from shardraft_router.runtime.dialing import Destinations, LocalHost, Session, T
 from shardraft_router.runtime.dispatcher import Dispatcher, now_us
 from shardraft_router.runtime.waiting import Awaited, Child, Signal, Waiting
 
+if TYPE_CHECKING:
+    from shardraft_router.runtime.replica_saver import ReplicaSaver
+
 RECEIVE_BYTES: Final = 256 << 10
 """The maximum number of bytes that one read from a socket returns."""
 CONNECT_SECONDS_MAX: Final = 2.0
@@ -49,10 +52,22 @@ _QUEUE_POLLS: Final = 8
 """How many times the send queues are polled within ``silence_ms_max``, the timeout for an unresponsive host."""
 UNPOLLED_BYTES_MAX: Final = 4 << 10
 """Empty send queues are polled again only after this many bytes were sent. Fewer cause no delay worth a wake-up."""
-_CLEANUP_POLL_SECONDS: Final = 0.005
+CLEANUP_POLL_SECONDS: Final = 0.005
+"""How often a closing router checks whether its keys have been deleted."""
 
 LOGGER: Final = logging.getLogger("shardraft_router")
 LOGGER.addHandler(logging.NullHandler())
+
+
+def cannot_pickle(what: str) -> TypeError:
+    """Return the error for an attempt to send ``what`` to another process.
+
+    joblib and Dask send a function of a script or notebook together with its globals, so a global is no remedy there.
+    """
+    return TypeError(
+        f"{what} cannot be sent to another process: open it inside the function that runs there, "
+        "or move it and that function from the script or notebook into a module that you import"
+    )
 
 
 def _timeout_of(given: Duration) -> float:
@@ -135,6 +150,12 @@ class Driver(ABC):
     """Performs the I/O for one ``RouterCore``. The ``flush`` callback must make the subclass call ``pump`` soon."""
 
     def __init__(self, settings: Settings, waiting: Waiting, flush: Callable[[], object]) -> None:
+        self.pid = os.getpid()
+        self.owner: Callable[[], object] = lambda: self
+        """A weak reference to the object whose garbage collection closes this driver.
+
+        Each public object that uses the driver holds that owner, so it keeps working if its router is dropped.
+        """
         self._random = Random()
         self.destinations = Destinations(
             settings.endpoints, settings.credentials, settings.local, settings.headers, lambda: core.shard_map
@@ -168,6 +189,8 @@ class Driver(ABC):
         self._connections: dict[str, Connection] = {}
         self._unreachable_since_us: dict[str, int] = {}
         self.renewals: set[KeyRenewal] = set()
+        self.savers: set[ReplicaSaver] = set()
+        """The savers of the open in-memory replicas that have a cache file."""
         self.certificates: CertificateMonitor | None = None
         if settings.credentials is not None:
             self.certificates = CertificateMonitor(settings.credentials, self._log_certificate_warning)
@@ -180,6 +203,9 @@ class Driver(ABC):
 
     def __str__(self) -> str:
         return ",".join(self._endpoints) + (", closed" if self.dispatcher.closed else "")
+
+    def __reduce__(self) -> NoReturn:
+        raise cannot_pickle("a router")
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -260,7 +286,7 @@ class Driver(ABC):
         with self.cancel_scope(shield=True), suppress(Unavailable):  # Another thread may close the router.
             while not self.dispatcher.closed and not is_done() and now_us() < deadline_us:
                 self.dispatcher.flush_soon()
-                await self.sleep(_CLEANUP_POLL_SECONDS)
+                await self.sleep(CLEANUP_POLL_SECONDS)
 
     def can_call(self) -> bool:
         """Returns whether the caller runs in this driver's event loop. Always True for the blocking driver."""
@@ -352,18 +378,32 @@ class Driver(ABC):
     async def _leave_cluster(self) -> None:
         if not self.dispatcher.closed:
             self._start_leaving()
-            claims = self.core.locks.claims
-            await self.wait_for_cleanup(lambda: not self.renewals and not any(each.is_releasing for each in claims))
+            await self.wait_for_cleanup(self._has_deleted_keys)
             await self._close_sessions()
+
+    def _has_deleted_keys(self) -> bool:
+        return not self.renewals and not any(each.is_releasing for each in self.core.locks.claims)
+
+    @abstractmethod
+    def prepare_exit(self) -> None:
+        """End the sessions and save the cache files, from any thread.
+
+        The driver stays usable, because daemon threads and exit handlers may still run.
+        """
+
+    def _save_cache_files(self) -> None:
+        for saver in list(self.savers):
+            saver.save_now()
 
     async def _close_sessions(self) -> None:
         """Close the router's sessions. A shard holds a limited number, which short-lived programs would exhaust."""
         if self.dispatcher.closed:
             return
-        with self.cancel_scope(shield=True):
-            for call in self.core.close_sessions(now_us()):
-                if not call.done:
-                    await self.dispatcher.wait(call)
+        calls = self.core.close_sessions(now_us())
+        self.pump()  # An event loop may end before its next flush.
+        for call in calls:
+            if not call.done:
+                await self.dispatcher.wait(call)
 
     def _end(self) -> None:
         """Fail all calls in flight, and reject further calls."""

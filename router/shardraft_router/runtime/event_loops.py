@@ -21,6 +21,7 @@ from anyio.abc import ByteStream, SocketAttribute
 from shardraft.platform.tcp import SOCKETS_ARE_FILES, unsent_bytes
 from shardraft_router.runtime.driver import RECEIVE_BYTES, LeaseScope
 from shardraft_router.runtime.lease_scopes import AsyncioLeaseScope
+from shardraft_router.runtime.loop_closing import cancel_before_close
 from shardraft_router.runtime.waiting import Awaited, Child, Signal, Waiting, wrong_caller_error
 
 _PIECE_BYTES: Final = 64 << 10
@@ -45,6 +46,10 @@ class Channel(Protocol):
 
     async def send(self, data: bytes) -> None: ...
 
+    def prepare_last_sends(self) -> None:
+        """Make ``send_at_once`` work even where it is slow, because the task that calls ``send`` may not run again."""
+        ...
+
     def unsent_bytes(self) -> int:
         """Return the number of bytes that were passed to this channel and have not reached the peer."""
         ...
@@ -60,13 +65,26 @@ class StreamChannel:
         # Write directly to the descriptor only under asyncio's selector loop. Other event loops may still report a
         # descriptor that they have closed, and that another file has reused.
         self._may_write = SOCKETS_ARE_FILES and isinstance(asyncio.get_running_loop(), asyncio.SelectorEventLoop)
+        self._inode = self._current_inode()
+        self._may_write_after_check = False
+
+    def _current_inode(self) -> int | None:
+        try:
+            return os.fstat(self._socket.fileno()).st_ino if SOCKETS_ARE_FILES else None
+        except OSError:
+            return None
+
+    def prepare_last_sends(self) -> None:
+        self._may_write_after_check = self._inode is not None
 
     async def receive(self) -> bytes:
         return await self._stream.receive(RECEIVE_BYTES)
 
     def send_at_once(self, data: bytes) -> bytes:
         try:
-            return data[os.write(self._socket.fileno(), data) :] if self._may_write else data
+            if self._may_write or (self._may_write_after_check and self._current_inode() == self._inode):
+                return data[os.write(self._socket.fileno(), data) :]
+            return data
         except OSError:
             return data  # The socket is full or broken. The writer task will find out which.
 
@@ -111,6 +129,9 @@ class SocketChannel:
         except OSError:
             return data  # The socket is full or broken. The writer task will find out which.
         return data[sent:] if sent < len(data) else b""
+
+    def prepare_last_sends(self) -> None:
+        pass
 
     async def send(self, data: bytes) -> None:
         unsent = memoryview(data)
@@ -169,6 +190,10 @@ if TYPE_CHECKING:
             ...
 
         def lease_scope(self) -> LeaseScope: ...
+
+        def is_running(self) -> bool:
+            """Returns False if the loop is stopped or closed although the spawned task has not ended."""
+            ...
 
         def call_soon(self, callback: Callable[[], object]) -> None:
             """Run ``callback`` in this loop, from any thread. Raises RuntimeError if the loop is closed."""
@@ -231,6 +256,10 @@ class AsyncioWaiting:
 
         # The loop keeps only a weak reference to a task.
         self._task = self._loop.create_task(run(), name="shardraft_router")
+        cancel_before_close(self._task)
+
+    def is_running(self) -> bool:
+        return self._loop.is_running()
 
     def guarded(self, child: Child) -> Child:
         return child  # asyncio.run handles Ctrl-C by cancelling the main task, and raises it in no task.

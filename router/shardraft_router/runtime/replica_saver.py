@@ -32,6 +32,7 @@ class ReplicaSaver:
         self._is_foreign = False
         self._is_running = self._has_failed = False
         self._closed = driver.signal()
+        driver.savers.add(self)
 
     def changed(self) -> None:
         """Schedule a save of the replica, which must be loaded."""
@@ -45,10 +46,15 @@ class ReplicaSaver:
 
     def close(self) -> None:
         """Save the last changes and free the data. This blocks, because a closing router runs no background work."""
+        self._driver.savers.discard(self)
         self._closed.set()
+        self.save_now()
+        self._saved_serial, self._store, self._shards = self._serial, self._local.store, self._local.shards
+
+    def save_now(self) -> None:
+        """Save the changes so far, in the calling thread."""
         if self._saved_serial < self._serial and self._local.error is None:
             self._report(self._serial, self._write(self._state(), self._serial))
-        self._saved_serial, self._store, self._shards = self._serial, self._local.store, self._local.shards
 
     async def save(self) -> None:
         """Save the changes so far, in another thread."""

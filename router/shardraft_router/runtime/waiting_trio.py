@@ -117,6 +117,9 @@ class TrioWaiting:
         # A nursery around the caller's body would wrap its errors in groups; a system task does not.
         spawn_system_task(run, name="shardraft_router")
 
+    def is_running(self) -> bool:
+        return True  # Trio always ends its system tasks.
+
     def guarded(self, child: Child) -> Child:
         # Trio protects system tasks from Ctrl-C automatically, but not the tasks that they start.
         @enable_ki_protection

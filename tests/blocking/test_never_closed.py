@@ -1,0 +1,344 @@
+"""Routers that a program never closes release their sessions, sockets and threads (docs/short-programs.md)."""
+
+import asyncio
+import copy
+import gc
+import os
+import pickle
+import subprocess
+import sys
+import textwrap
+import threading
+
+import anyio
+import pytest
+
+import shardraft
+import shardraft_router
+from shardraft_router.blocking import Stale, command, open_router
+from shardraft_router.runtime.replica_cache import CacheFile
+from tests.blocking.test_router import driver_of
+from tests.eventually import eventually, eventually_async
+from tests.rules import ROOT
+
+LONG = 600
+
+
+def sessions(router):
+    return sum(shard.sessions for shard in router.status()[0].shards)
+
+
+def descriptors():
+    return set(os.listdir("/proc/self/fd"))
+
+
+def recipe(number):
+    return (ROOT / "docs/short-programs.md").read_text().split("```python\n")[number].split("```")[0]
+
+
+@pytest.fixture
+def released(router):
+    """Returns a check that the test has left no session, descriptor or thread. ``router`` may be used to read."""
+
+    def check():
+        gc.collect()
+        return sessions(router) <= before and len(descriptors()) <= files and set(threading.enumerate()) <= threads
+
+    gc.collect()
+    before, files, threads = sessions(router), len(descriptors()), set(threading.enumerate())
+    return check
+
+
+@pytest.fixture
+def run_script(cluster, router, released, tmp_path):
+    """Runs a script that must end silently, and must release the sessions in which it added ``count`` to a key."""
+
+    def run(script, count=1):
+        path = tmp_path / "script.py"
+        path.write_text(f"KEY = {tmp_path.name!r}\n{textwrap.dedent(script)}")
+        environment = {**os.environ, "SHARDRAFT_ENDPOINT": cluster.endpoint}
+        ran = subprocess.run(
+            [sys.executable, path], cwd=tmp_path, env=environment, capture_output=True, text=True, check=False
+        )
+        assert (ran.returncode, ran.stderr, router.get(tmp_path.name)) == (0, "", b"%d" % count)
+        eventually(released)
+
+    return run
+
+
+# Processes.
+
+WORKERS = """
+import asyncio, multiprocessing, threading, shardraft_router
+from concurrent.futures import ProcessPoolExecutor
+from shardraft_router import blocking
+
+router, async_router = blocking.open_router(), shardraft_router.open_router()
+router.put("imported", b"")
+kept = []
+
+def job():
+    router.add(KEY)
+    kept.append(router.open_replica("flags/").open())
+    asyncio.new_event_loop().run_until_complete(async_router.add(KEY))
+
+def leave_a_thread():
+    threading.Thread(target=lambda: (threading.main_thread().join(), router.add(KEY))).start()
+
+if __name__ == "__main__":
+    context = multiprocessing.get_context({method!r})
+    process = context.Process(target=leave_a_thread)
+    process.start()
+    with ProcessPoolExecutor(1, context) as executor:
+        executor.submit(job).result()
+    process.join()
+"""
+
+
+@pytest.mark.parametrize(
+    "method", ["fork", *(pytest.param(each, marks=pytest.mark.slow) for each in ("forkserver", "spawn"))]
+)
+def test_the_children_of_multiprocessing_end_their_sessions(run_script, method):
+    run_script(WORKERS.format(method=method), 3)
+
+
+def test_an_exit_ends_the_sessions_of_busy_routers_and_of_late_exit_handlers(run_script, cluster, tmp_path):
+    run_script(
+        """
+        import asyncio, atexit, threading
+        atexit.register(lambda: (flags.get("exit/flag"), router.add(KEY), idle.add(KEY)))
+        import shardraft_router
+        from shardraft_router.blocking import Stale, open_router
+
+        router, idle, async_router = open_router(), open_router(), shardraft_router.open_router()
+        idle.add(KEY)
+        flags = router.open_replica("exit/", Stale(), cache_file="flags").open()
+        for value in (b"first", b"last"):
+            seen = flags.version
+            router.put("exit/flag", value)
+            flags.wait_for_change(seen)
+        loop = asyncio.new_event_loop()
+        threading.Thread(target=loop.run_forever, daemon=True).start()
+        asyncio.run_coroutine_threadsafe(async_router.add(KEY), loop).result()
+        asyncio.new_event_loop().run_until_complete(async_router.add(KEY))
+        """,
+        5,
+    )
+    assert cached(cluster, tmp_path / "flags", b"exit/") == {b"exit/flag": b"last"}
+
+
+def test_the_manuals_recipe_for_os_exit(run_script):
+    run_script(recipe(1).replace('"jobs/done"', "KEY"))
+
+
+# Dropped objects.
+
+
+class Counter:
+    count = 0
+
+    @command
+    def add(self):
+        self.count += 1
+
+
+def cached(cluster, path, prefix):
+    return CacheFile(path, prefix, tuple(cluster.endpoints)).load(1 << 20).values
+
+
+OPENERS = {
+    "replica": lambda router: router.bucket("flags/").open_replica(Stale()).open(),
+    "watch": lambda router: router.bucket("flags/").watch().__enter__(),
+    "machine": lambda router: router.machine("dropped", Counter).open(),
+    "lease": lambda router: router.lock(os.urandom(8).hex(), ttl_seconds=LONG).acquire(),
+}
+
+
+@pytest.mark.parametrize("kind", OPENERS)
+@pytest.mark.parametrize("in_cycle", [False, True])
+def test_a_dropped_object_is_closed_and_then_its_dropped_router(cluster, released, kind, in_cycle):
+    dropped = open_router(cluster.endpoints)
+    dropped.put("key", b"")
+    held = [OPENERS[kind](dropped)]
+    if in_cycle:
+        held.append(held)
+    del dropped, held
+    eventually(released)
+
+
+def test_a_dropped_replica_saves_its_cache_file_and_leaves_its_router_usable(cluster, router, tmp_path):
+    replica = router.open_replica("saved/", Stale(), cache_file=tmp_path / "cache").open()
+    for value in (b"first", b"last"):
+        seen = replica.version
+        router.put("saved/key", value)
+        replica.wait_for_change(seen)
+    driver = driver_of(router)
+    del replica
+    eventually(lambda: driver._background is None)
+    assert cached(cluster, tmp_path / "cache", b"saved/") == {b"saved/key": b"last"}
+    assert driver_of(router) is driver
+
+
+def test_a_router_that_is_collected_inside_another_routers_call_ends_its_session(
+    cluster, router, released, monkeypatch
+):
+    routers, driver = [open_router(cluster.endpoints)], driver_of(router)
+    routers[0].put("key", b"")
+    pump = driver.pump
+    monkeypatch.setattr(driver, "pump", lambda: (routers.clear(), pump()))
+    eventually(released)
+
+
+@pytest.mark.slow
+def test_a_dropped_local_store_ends_its_session(tmp_path):
+    with shardraft.open_local(tmp_path) as store:
+        dropped = shardraft.open_local(tmp_path)
+        dropped.put("key", b"")
+        with_session, host = sessions(store), dropped.host
+        del dropped
+        assert sessions(store) == with_session - 1
+        host.close()
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+def test_a_dropped_async_router_serves_its_objects_and_closes_after_the_last(cluster, router, backend):
+    async def main():
+        dropped = shardraft_router.open_router(cluster.endpoints)
+        await dropped.put("async/key", b"old")
+        driver, with_session = dropped._driver, sessions(router)
+        replica, machine = await dropped.open_replica("async/").open(), await dropped.machine("async", Counter).open()
+        watch, lease = await dropped.watch(key="async/key").__aenter__(), dropped.lock("async")
+        opened = replica._local, machine._local
+        del dropped, replica, machine
+        await eventually_async(lambda: holds(all(each.is_closed for each in opened)))
+        async with lease:
+            await lease.put("{async}", b"")
+        watcher = watch._watcher
+        del watch
+        await eventually_async(lambda: holds(watcher.is_ended))
+        assert not driver.is_closing
+        del lease
+        await eventually_async(lambda: holds(driver.dispatcher.closed and not driver.sockets))
+        assert sessions(router) < with_session
+
+    async def holds(condition):
+        return condition
+
+    anyio.run(main, backend=backend)
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+def test_a_loop_may_end_at_any_point_while_its_dropped_router_closes(cluster, released, backend):
+    async def main(passes):
+        await shardraft_router.open_router(cluster.endpoints).put("key", b"")
+        for _ in range(passes):
+            await anyio.lowlevel.checkpoint()
+
+    for passes in range(8):
+        anyio.run(main, passes, backend=backend)
+    eventually(released)
+
+
+# Event loops.
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+def test_a_loop_that_ends_with_a_registration_ends_its_session(cluster, released, backend):
+    shared = shardraft_router.open_router(cluster.endpoints)
+
+    async def main():
+        await shared.register("loop/me", b"", ttl_seconds=LONG).start()
+
+    anyio.run(main, backend=backend)
+    eventually(released)
+
+
+def test_a_loop_that_is_closed_by_hand_releases_everything_and_continues_no_task(cluster, router, released, caplog):
+    shared, steps = shardraft_router.open_router(cluster.endpoints), []
+
+    async def abandoned():
+        try:
+            while True:
+                await anyio.lowlevel.checkpoint()
+                steps.append("ran")
+        finally:
+            await shared.get("key")
+
+    async def close_inside_another_loop(loop):
+        loop.close()
+
+    for close in (lambda loop: loop.close(), lambda loop: asyncio.run(close_inside_another_loop(loop))):
+        loop = asyncio.new_event_loop()
+        task = loop.create_task(abandoned())
+        loop.run_until_complete(shared.put("key", b""))
+        steps.clear()
+        close(loop)
+        assert (loop.is_closed(), steps) == (True, [])
+        assert task.cancelled() or task.exception()
+    eventually(released)
+    assert caplog.messages == []
+
+
+def test_a_loop_whose_close_method_was_taken_early_is_released_by_the_next_loop(run_script):
+    run_script(
+        """
+        import asyncio, os, shardraft_router
+
+        router, counts = shardraft_router.open_router(), set()
+        for _ in range(3):
+            loop = asyncio.new_event_loop()
+            close = loop.close
+            loop.run_until_complete(router.add(KEY))
+            close()
+            counts.add(len(os.listdir("/proc/self/fd")))
+        assert len(counts) == 1, counts
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # At exit, asyncio reports the tasks that it has abandoned.
+        """,
+        3,
+    )
+
+
+def test_a_forked_child_that_closes_an_inherited_loop_leaves_the_parents_session(run_script):
+    run_script(
+        """
+        import asyncio, os, selectors, shardraft_router
+
+        router, loop = shardraft_router.open_router(), asyncio.SelectorEventLoop(selectors.PollSelector())
+        loop.run_until_complete(router.add(KEY))
+        if not os.fork():
+            loop.close()
+            shardraft_router.prepare_exit()
+            os._exit(0)
+        os.wait()
+        async def again():
+            await router.add(KEY)
+            assert router.writes_retried == 0
+        loop.run_until_complete(again())
+        loop.close()
+        """,
+        2,
+    )
+
+
+# Sending a router to another process.
+
+
+def test_a_blocking_router_and_its_objects_refuse_pickling_with_advice(router):
+    for each in (router, router.bucket("a/"), router.open_replica("a/"), router.lock("a")):
+        with pytest.raises(TypeError, match=r"inside the function .* or .* into a module that you import"):
+            pickle.dumps(each)
+
+
+def test_a_global_async_router_is_pickled_as_its_settings(cluster):
+    shared = shardraft_router.open_router(cluster.endpoints, timeout_seconds=42)
+
+    async def main():
+        await shared.put("pickled", b"yes")
+        for each in (pickle.loads(pickle.dumps(shared)), copy.deepcopy(shared)):
+            assert (await each.get("pickled"), each._drivers.settings.timeout_seconds) == (b"yes", 42)
+            assert each._driver is not shared._driver
+        async with shared as bound:
+            with pytest.raises(TypeError, match="into a module that you import"):
+                pickle.dumps(bound)
+
+    asyncio.run(main())
