@@ -1,4 +1,4 @@
-"""The blocking client inside the real Django, gunicorn, Celery, RQ, joblib and IPython kernel: ``make test-frameworks``.
+"""The blocking client inside the real Django, gunicorn, task queues and IPython kernel: ``make test-frameworks``.
 
 Each program uses its router before it forks, and runs with ``PYTHONOPTIMIZE``.
 """
@@ -102,12 +102,12 @@ def opening():
 def with_async_global():
     asyncio.run(async_router.add("joblib"))
 
-for function in (imported.with_global, opening, with_async_global):
-    Parallel(2)(delayed(function)() for _ in range(4))
-try:
+try:  # This comes first, because joblib kills its workers after an error.
     Parallel(2)([delayed(with_global)()])
 except Exception as error:
     print("into a module that you import" in str(error.__cause__))
+for function in (imported.with_global, opening, with_async_global):
+    Parallel(2)(delayed(function)() for _ in range(4))
 """
 
 NOTEBOOK = """
