@@ -97,7 +97,10 @@ class AsyncDriver(Driver):
 
     def close_soon(self) -> None:
         """Close from any thread, without waiting."""
-        self.call_soon(self._close_wanted.set)
+        if self.pid == os.getpid() and self.is_loop_closed():
+            self.abandon()
+        else:
+            self.call_soon(self._close_wanted.set)
 
     async def _close_on_request(self) -> None:
         await self._close_wanted.wait()
