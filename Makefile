@@ -264,6 +264,7 @@ test-nginx: $(VENV)/developing
 
 ## the blocking client in Django, gunicorn, Celery and a notebook; embedded hosts; PLAIN=1 needs no compiler
 test-frameworks: $(VENV)/developing $(COMPILE)
+	command -v redis-server || $(call APT_INSTALL,redis-server)
 	$(INSTALL) --group frameworks
 	$(PYTEST_WITH_FRAMEWORKS) tests/embedding/scenarios.py tests/blocking/frameworks.py tests/compiling/with_pyinstaller.py
 

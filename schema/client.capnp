@@ -570,6 +570,8 @@ struct ShardStatus {
   operations @22 :Int64 = -1;
   # On a voter: the number of writes and linearizable key reads that it has handled as the leader; -1 if it does not
   # count them.
+  sessionsUsedPercent @23 :Int8 = -1;
+  # On the leader: how close the shard is to refusing new sessions, which it does at 100; -1 if it is not reported.
 }
 
 struct StuckTransactions {

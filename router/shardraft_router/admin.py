@@ -115,7 +115,7 @@ class Admin:
     """
 
     def __init__(self, driver: Driver) -> None:
-        self._driver = driver
+        self._driver, self._owner = driver, driver.owner()
         driver.purpose = max(driver.purpose, Purpose.ADMINISTRATION)
 
     def __repr__(self) -> str:

@@ -22,5 +22,6 @@ Start with ``procedure``, then read ``operations``.
 - ``redundancy``: the voters and machines that shards should have.
 - ``certificate_health``: processes with outdated revocation lists.
 - ``learner_health``: the findings about learners.
+- ``session_health``: shards whose sessions are running out.
 - ``health``: the health verdict.
 """

@@ -382,4 +382,5 @@ def _shard_status(
         stuck_transactions=stuck_transactions(transactions, replica.shard, now_us) if raft and raft.leading else (),
         size_bytes=size_bytes,
         operations=voter.load.operations if voter else None,
+        sessions_used_percent=machine.sessions.used_percent(voter.time_us) if voter and voter.raft.leading else None,
     )
