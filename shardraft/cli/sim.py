@@ -96,6 +96,7 @@ def _kinds(_context: click.Context, _option: click.Parameter, text: str | None) 
     "--regions", type=click.IntRange(0, 16), default=0, help="Spread the learners over regions 80 to 300 ms away."
 )
 @click.option("--late-learners", type=click.IntRange(0, 64), default=0, help="Learners that join under load.")
+@click.option("--slowness", is_flag=True, help="Add slow disks, a throttled host and overload, and check progress.")
 @click.option("--parts", type=click.IntRange(0, 64), default=0, help="Divide learners into up to this many parts.")
 @click.option("--disaster", is_flag=True, help="At the end, lose a majority permanently and force-recover the cluster.")
 @click.option("--locks", is_flag=True, help="Clients also take locks and keep keys that expire.")

@@ -8,6 +8,7 @@ accumulate in the next batch, together with the votes and acknowledgements that 
 from __future__ import annotations
 
 from collections import deque
+from typing import Final
 
 import attrs
 
@@ -15,6 +16,14 @@ from shardraft.host.messages import PeerMessage
 from shardraft.host.turn import LogBatch
 from shardraft.raft.ready import LogWrite
 from shardraft.types import HostId, Index, ShardId, Term
+
+SPACED_US_MIN: Final = 100_000
+"""If a batch takes longer than this, the batches in flight are spaced evenly.
+
+Otherwise they start together and end together, and most writes wait for two syncs.
+"""
+SPACED_US_MAX: Final = 2_000_000
+"""A longer batch does not widen the spacing, because the disk has probably hung and recovered."""
 
 
 @attrs.frozen(slots=True)
@@ -39,6 +48,8 @@ class Commits:
         self._messages: list[tuple[HostId, PeerMessage]] = []
         self._submitted: deque[SubmittedTurn] = deque()
         """The batches in flight, oldest first. They must become durable in this order."""
+        self._spacing_us = 0
+        """The shortest time between the starts of two batches in flight."""
 
     def write(self, write: LogWrite) -> None:
         self._writes.append(write)
@@ -55,6 +66,17 @@ class Commits:
         """When the oldest batch in flight was submitted, or None if no batch is in flight."""
         return self._submitted[0].begun_us if self._submitted else None
 
+    @property
+    def deadline_us(self) -> int | None:
+        """When a batch that waits only for its spacing may be submitted, or None if there is no such batch."""
+        if not self._spacing_us or not 0 < len(self._submitted) < self._turns_in_flight_max or not self._has_batch:
+            return None
+        return self._submitted[-1].begun_us + self._spacing_us
+
+    @property
+    def _has_batch(self) -> bool:
+        return bool(self._writes) or bool(self._compactions) or bool(self._messages)
+
     def has_unsubmitted(self, shard: ShardId) -> bool:
         """Returns whether a write or a compaction of ``shard`` is still waiting to be submitted."""
         return any(write.shard == shard for write in self._writes) or any(
@@ -62,14 +84,14 @@ class Commits:
         )
 
     def submit(self, number: int, now_us: int) -> LogBatch | None:
-        """Return the log batch of turn ``number``, or None if nothing is waiting or too many batches are in flight.
+        """Return the log batch of turn ``number``, or None if nothing is waiting or it must wait for earlier batches.
 
         If only messages are waiting, the batch is empty. It makes those messages wait until the earlier batches are
         durable.
         """
-        if not (self._writes or self._compactions or self._messages):
+        if not self._has_batch or len(self._submitted) >= self._turns_in_flight_max:
             return None
-        if len(self._submitted) >= self._turns_in_flight_max:
+        if self._spacing_us and self._submitted and now_us < self._submitted[-1].begun_us + self._spacing_us:
             return None
         turn = SubmittedTurn(number, now_us, tuple(self._writes), tuple(self._messages))
         batch = LogBatch(turn.writes, tuple(self._compactions))
@@ -77,8 +99,10 @@ class Commits:
         self._submitted.append(turn)
         return batch
 
-    def finish(self, number: int) -> SubmittedTurn:
+    def finish(self, number: int, now_us: int) -> SubmittedTurn:
         """Remove and return the oldest batch in flight, which has become durable."""
         turn = self._submitted.popleft()
         assert turn.number == number, "log commits finish in the order they were submitted"
+        took_us = now_us - turn.begun_us
+        self._spacing_us = min(took_us, SPACED_US_MAX) // self._turns_in_flight_max if took_us > SPACED_US_MIN else 0
         return turn

@@ -588,7 +588,7 @@ class Host:
 
         Must be called in the order of the turns, and only once the batch is durable.
         """
-        submitted = self.commits.finish(number)
+        submitted = self.commits.finish(number, now_us)
         self.outbox.counters.synced(now_us - submitted.begun_us)
         for write in submitted.writes:
             voter = self.voters.get(write.shard)

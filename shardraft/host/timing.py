@@ -9,6 +9,7 @@ from shardraft.config import RaftConfig
 from shardraft.host.context import HostContext
 from shardraft.host.outbox import Outbox
 from shardraft.host.voter import Voter
+from shardraft.raft.leader import late_us
 from shardraft.types import NEVER_US, HostId, ShardId
 
 POLL_US: Final = 2_000
@@ -164,39 +165,40 @@ class Piggybacking:
 
 
 class DiskWatch:
-    """Detects a stalled disk: the host's oldest log batch is still not durable after a maximum election timeout.
+    """Tells every voter when the host's oldest log batch is late.
 
     A group sees only its own writes. So an idle group would keep its leader on a stalled disk until the next client
-    write, and would then lose another election timeout (docs/protocol/raft.md, "Stalled disks"; hashicorp/raft#503).
-    ``stalled`` is cleared once the batch is durable, however long that takes.
+    write, and would then lose another election timeout (docs/protocol/raft.md, "Slow disks"; hashicorp/raft#503).
     """
 
-    __slots__ = ("_commits", "_stall_us_max", "_touch", "_voters", "stalled")
+    __slots__ = ("_commits", "_late_us", "_reported_us", "_touch", "_voters")
 
     def __init__(self, context: HostContext) -> None:
         self._commits = context.commits
         self._voters = context.voters
-        self._stall_us_max = 2000 * context.config.raft.election_timeout_ms
+        self._late_us = late_us(2000 * context.config.raft.election_timeout_ms)
         self._touch = context.touch
-        self.stalled = False
+        self._reported_us = NEVER_US
+        """When the batch that the voters know to be late began, or ``NEVER_US``."""
 
     @property
     def deadline_us(self) -> int | None:
-        """When the disk counts as stalled unless the oldest batch is durable by then; None if idle or stalled."""
+        """When ``tick`` has something to report, or None."""
         begun_us = self._commits.oldest_begun_us
-        return None if begun_us is None or self.stalled else begun_us + self._stall_us_max + 1
+        if self._reported_us != NEVER_US:
+            return None if begun_us == self._reported_us else 0
+        return None if begun_us is None else begun_us + self._late_us + 1
 
     def tick(self, now_us: int) -> None:
-        """Notify every voter when the disk stalls, and when it recovers."""
+        """Notify every voter when a batch becomes late, and when it is durable."""
         begun_us = self._commits.oldest_begun_us
-        stalled = begun_us is not None and now_us - begun_us > self._stall_us_max
-        if stalled is self.stalled:
+        late_begun_us = NEVER_US if begun_us is None or now_us - begun_us <= self._late_us else begun_us
+        if late_begun_us == self._reported_us:
             return
-        self.stalled = stalled
+        self._reported_us = late_begun_us
         for voter in self._voters.values():
-            voter.raft.host_disk_is_stalled = stalled
-            if stalled:
-                voter.raft.wake(now_us)  # A quiescent leader has no timer, and would not notice.
+            voter.raft.host_write_is_late(late_begun_us, now_us)
+            if voter.raft.has_ready:
                 self._touch(voter)
 
 
@@ -212,6 +214,7 @@ class Timing:
         self._deadlines = deadlines
         self._piggybacking = piggybacking
         self._disk_watch = disk_watch
+        self._commits = context.commits
         self._rounds = context.rounds
         self._pending = context.pending
         self._flusher = context.flusher
@@ -233,6 +236,7 @@ class Timing:
             self._deadlines.deadline_us,
             self._piggybacking.deadline_us,
             self._disk_watch.deadline_us,
+            self._commits.deadline_us,
             self._rounds.deadline_us,
             self._pending.deadline_us,
             self._flusher.deadline_us,

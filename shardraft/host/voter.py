@@ -36,7 +36,7 @@ from shardraft.raft.progress import Progress, ProgressState
 from shardraft.raft.ready import RaftLogEvent, Ready, Reconfigured, Role, StateLost
 from shardraft.requests import Consistency, FollowerStatus, ReadRequest, ScanRequest, WriteReply, WriteRequest
 from shardraft.requests.snapshot_reads import batch_of_read, check_snapshot_read
-from shardraft.types import NEVER_US, NO_HOST, TERM_MAX, HostId, Index, ReplicaId, ShardId, Term
+from shardraft.types import NEVER_US, NO_HOST, TERM_MAX, HostId, Index, ReplicaId, SessionId, ShardId, Term
 
 _ANSWERS: Final = (
     AppendEntriesReply,
@@ -51,9 +51,6 @@ _ANSWERS: Final = (
 
 LevelRefusal: TypeAlias = Callable[[Batch, int], ShardraftError]
 """Given a batch and the time, returns the error for a batch whose feature level is not in use."""
-
-_LARGE_BYTES: Final = 16 << 10
-"""A batch of at least this size is not appended if an identical one is already in flight."""
 
 UNCONFIRMED_MAX: Final = 64
 """The most senders whose hosts are remembered although no known configuration places them there.
@@ -131,6 +128,8 @@ class Voter(Replica):
         self._hosts = ReplicaHosts(raft)
         self._appended: dict[Index, Pending] = {}
         """By log index, the writes that this replica appended as leader and has not applied yet."""
+        self._index_of: dict[tuple[SessionId, int], Index] = {}
+        """By session and sequence number, the index of the latest such write in ``_appended``."""
         self._sent_again: dict[Index, list[Pending]] = {}
         """By log index, retries of the write in ``_appended``, which get the same result."""
         self._reads_arrived: list[Pending] = []
@@ -236,9 +235,9 @@ class Voter(Replica):
         try:
             if self.raft.role is not Role.LEADER:
                 raise self._not_leader()
-            if len(request.payload) >= _LARGE_BYTES and self._is_in_flight(pending, request.payload):
-                return
             batch = self._codec.decode_batch(request.payload)
+            if self._joins_earlier_attempt(pending, batch, request.payload):
+                return
             if level < FEATURE_LEVEL and level_of(batch) > level:
                 raise refusal(batch, now_us)
             self.machine.check(batch, self._slot_bytes)
@@ -279,6 +278,7 @@ class Voter(Replica):
         pending.batch = batch
         pending.term = entry.term
         self._appended[entry.index] = pending
+        self._index_of[batch.session, batch.sequence] = entry.index
 
     def _check_renewals(self, batch: Batch) -> None:
         """Raise ``TooLarge`` if the batch's TTL renewals would make the replicas rewrite too many bytes of values.
@@ -306,18 +306,24 @@ class Voter(Replica):
             return True
         return kinds.count(DELETE) + kinds.count(KEEP) + kinds.count(CHECK_RANGE) == len(kinds)
 
-    def _is_in_flight(self, pending: Pending, payload: bytes) -> bool:
-        """Attach ``pending`` to an unapplied entry of this term with the same payload. Returns whether there is one.
+    def _joins_earlier_attempt(self, pending: Pending, batch: Batch, payload: bytes) -> bool:
+        """Give a retry the result of an applied or appended attempt of its batch. Returns whether there is one.
 
-        Clients retry slow writes. On a slow link, appending a large batch again would make each attempt slower.
+        Clients retry slow writes. On a slow disk or link, appending each retry would make every attempt slower.
         """
-        for index, first in self._appended.items():
-            request = first.request
-            if first.term == self.raft.term and isinstance(request, WriteRequest) and request.payload == payload:
-                pending.batch = first.batch  # From now on its outcome is unknown, like that of the first request.
-                self._sent_again.setdefault(index, []).append(pending)
-                return True
-        return False
+        result = self.machine.sessions.repeated_result(batch)
+        if result is not None:
+            self._pending.answer(pending, WriteReply(pending.request.request_id, result, self.machine.last_applied))
+            return True
+        index = self._index_of.get((batch.session, batch.sequence), 0)
+        first = self._appended.get(index)
+        if first is None or first.term != self.raft.term:
+            return False
+        if not isinstance(first.request, WriteRequest) or first.request.payload != payload:
+            return False
+        pending.batch = first.batch  # From now on its outcome is unknown, like that of the first request.
+        self._sent_again.setdefault(index, []).append(pending)
+        return True
 
     def read(self, pending: Pending) -> None:
         """Queue a linearizable read for the next ReadIndex round (thesis 6.4), or fail it with ``NotLeader``."""
@@ -489,6 +495,7 @@ class Voter(Replica):
         """
         appended, self._appended = self._appended, {}
         sent_again, self._sent_again = self._sent_again, {}
+        self._index_of.clear()
         for pending in (*appended.values(), *chain.from_iterable(sent_again.values())):
             error = NotLeader(leader=self.raft.leader_host, applied="unknown", shard=self.shard)
             self._pending.fail(pending, error)
@@ -570,6 +577,8 @@ class Voter(Replica):
         if entry.index not in self._appended:
             return
         pending = self._appended.pop(entry.index)
+        if pending.batch is not None:
+            self._index_of.pop((pending.batch.session, pending.batch.sequence), None)
         self._answer_write(pending, pending.term, entry, result)
         if self._sent_again:
             for again in self._sent_again.pop(entry.index, ()):

@@ -231,6 +231,16 @@ class SessionTable:
             return None
         return groups[-1][1]
 
+    def repeated_result(self, batch: Batch) -> BatchResult | None:
+        """Return the result of a batch within one shard that was applied as a whole, or None for any other batch."""
+        session = self._sessions.get(batch.session)
+        groups = None if session is None else session.results.get(batch.sequence)
+        if groups is None or len(groups) != 1 or batch.positions or batch.cross_shard:
+            return None
+        positions, result = groups[0]
+        is_whole = not positions and len(result.outcomes) == len(batch.kinds)
+        return result if is_whole and Outcome.WRONG_SHARD not in result.outcomes else None
+
     def store_result(self, batch: Batch, result: BatchResult, time_us: int) -> None:
         """Store a transaction's result, unless its session has ended or ``answered_below`` has passed the batch."""
         if batch.session in self._sessions:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, ClassVar
 
 from shardraft.raft.follower import Follower
-from shardraft.raft.membership import VoteResult, quorum_vote
+from shardraft.raft.membership import VoteResult
 from shardraft.raft.messages import (
     AppendEntries,
     CommitAdvance,
@@ -17,7 +17,7 @@ from shardraft.raft.messages import (
     TimeoutNow,
 )
 from shardraft.raft.ready import Role
-from shardraft.raft.role import RoleState, other_voters
+from shardraft.raft.role import RoleState, other_voters, result_of
 from shardraft.types import NO_REPLICA, ReplicaId
 
 if TYPE_CHECKING:
@@ -36,13 +36,17 @@ class ElectionState(RoleState):
 
     def result(self) -> VoteResult:
         """Return the outcome of the votes so far, under this replica's latest configuration."""
-        membership = self.raft.membership
-        return quorum_vote(membership.voters, membership.voters_outgoing, self.votes)
+        return result_of(self.raft, self.votes)
 
     def on_deadline(self) -> None:
-        """Start a new pre-vote because the election timed out, or become a follower if campaigning is not allowed."""
+        """Start a new pre-vote because the election timed out, or become a follower if campaigning is not allowed.
+
+        An election cannot time out before the candidate's vote is durable, because no other voter has been asked yet.
+        """
         raft = self.raft
-        if raft.may_campaign() and not raft.lease_blocks_votes:
+        if not raft.vote_is_persisted:
+            raft.deadline_us = raft.now_us + raft.draw_election_timeout_us()
+        elif raft.may_campaign() and not raft.lease_blocks_votes:
             raft.become_pre_candidate(hint=False)
         else:
             raft.become_follower(raft.term, NO_REPLICA, "may not campaign")
@@ -136,7 +140,7 @@ class PreCandidate(ElectionState):
         if result is VoteResult.WON and raft.may_campaign():
             raft.become_candidate(transfer=False)
         elif result is VoteResult.WON:
-            # The replica cannot lead at present, for example because its disk stalled during the pre-vote.
+            # The replica cannot lead at present, for example because it began to install a snapshot.
             raft.become_follower(raft.term, NO_REPLICA, "may not campaign")
         elif result is VoteResult.LOST:
             raft.become_follower(raft.term, NO_REPLICA, "lost the pre-vote")
@@ -162,6 +166,7 @@ class Candidate(ElectionState):
     def term_persisted(self) -> None:
         """Count this replica's own vote, which has become durable together with its term."""
         self.votes[self.raft.replica] = True
+        self.raft.votes = self.votes
         self._decide()
 
     def count_vote(self, message: RequestVoteReply) -> None:

@@ -1,8 +1,8 @@
 """The log's time, by which keys and sessions expire (docs/protocol/expiry.md, "The log's time").
 
-This time advances only while the group has a running leader. Otherwise every session and TTL could expire during an
-outage. Followers track it too: if a new leader continued from the last entry's timestamp alone, the time since that
-entry would be lost, and nothing would ever expire in an idle group with frequent elections.
+This time advances only while the group has a leader that can commit. Otherwise every session and TTL could expire
+during an outage. Followers track it too: if a new leader continued from the last entry's timestamp alone, the time
+since that entry would be lost, and nothing would ever expire in an idle group with frequent elections.
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ from typing import Final
 from shardraft.config import RaftConfig
 
 _PAUSE_MS_MIN: Final = 1_000
+_COMMIT_PAUSES_MAX: Final = 4
+"""However slow recent commits were, a wait of this many times ``pause_us_min`` for a commit is an outage."""
 
 
 def pause_us_min(config: RaftConfig) -> int:
@@ -22,10 +24,12 @@ def pause_us_min(config: RaftConfig) -> int:
 class LogClock:
     """Measures how much of the log's time has passed since the last entry of one replica's log."""
 
-    __slots__ = ("_pause_us_min", "is_polled", "offset_us", "passed_us", "updated_us")
+    __slots__ = ("_pause_us_min", "is_paused", "is_polled", "offset_us", "passed_us", "updated_us")
 
     def __init__(self, config: RaftConfig, now_us: int) -> None:
         self._pause_us_min = pause_us_min(config)
+        self.is_paused = False
+        """Whether this replica leads but cannot commit, which is an outage too."""
         self.is_polled = False
         """Whether the host polls the log's time on the leader several times a second, even while the group is
         quiescent.
@@ -57,8 +61,17 @@ class LogClock:
         gap_us = now_us - self.updated_us
         if gap_us > 0:
             self.updated_us = now_us
-            if gap_us <= self._pause_us_min:
+            if gap_us <= self._pause_us_min and not self.is_paused:
                 self.passed_us += gap_us
+
+    def watch_commits(self, waited_us: int, usual_us: int) -> None:
+        """Pause while an entry has waited ``waited_us`` for its commit, if that is far longer than ``usual_us``."""
+        slow_us = min(2 * usual_us, _COMMIT_PAUSES_MAX * self._pause_us_min)
+        self.is_paused = waited_us > max(self._pause_us_min, slow_us)
+
+    def limit_to_pause(self) -> None:
+        """Count no more than a short gap since a follower's last entry, which is uncommitted. Its leader pauses too."""
+        self.passed_us = min(self.passed_us, self._pause_us_min)
 
     def advance_to(self, passed_us: int, now_us: int) -> None:
         """Set the log's time since the last entry, unless it is higher already."""

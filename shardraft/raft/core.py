@@ -35,7 +35,7 @@ from shardraft.raft.messages import (
 )
 from shardraft.raft.ready import COMMIT_STEP, BecameFollower, BecameLeader, Campaigned, HardState, LogWrite, Ready, Role
 from shardraft.raft.table import HANDLERS, STALE, impossible
-from shardraft.types import NO_REPLICA, TERM_MAX, HostId, Index, Membership, ReplicaId, ShardId, Term
+from shardraft.types import NEVER_US, NO_REPLICA, TERM_MAX, HostId, Index, Membership, ReplicaId, ShardId, Term
 
 _NOTHING: Final = Ready()
 _REPLIES: Final = (AppendEntriesReply, HeartbeatReply, RequestPreVoteReply, RequestVoteReply)
@@ -159,7 +159,7 @@ class Raft(Group):
         """Transfer the leadership to ``replica``, or to the best voter if it is None (thesis 3.10).
 
         With ``keep``, the new leader does not pass the leadership on to the preferred replica. Proposals are rejected
-        as ``Overloaded`` until the target leads, for at most an election timeout. Reads continue.
+        as ``Overloaded`` until the target leads or the transfer times out. Reads continue.
 
         Raises ``NotLeader``, or the errors of ``LeadershipTransfer.begin``: ``InvalidArgument`` if ``replica`` is not
         another voter, and ``Conflict`` if the transfer cannot start.
@@ -171,13 +171,14 @@ class Raft(Group):
         """Start a pre-vote without waiting for the election timer.
 
         Returns False, and does nothing, if a leader is known, this replica has voted in this term, a lease may be held,
-        or the replica may not campaign.
+        its disk is stalled, or it may not campaign.
         """
         self.advance(now_us)
         if (
             self.leader != NO_REPLICA
             or self.voted_for != NO_REPLICA
             or self.lease_blocks_votes
+            or self.disk_is_stalled
             or not self.may_campaign()
         ):
             return False
@@ -265,6 +266,16 @@ class Raft(Group):
             self.leading.transfer.expire_space_reports()
         self.state.wake()
 
+    def host_write_is_late(self, began_us: int, now_us: int) -> None:
+        """Record that a log write of this host, begun at ``began_us``, is late; ``NEVER_US`` means that none is.
+
+        A quiescent leader wakes, because it has no timer by which it could step down.
+        """
+        self.advance(now_us)
+        self.host_write_us = began_us
+        if self.leading is not None and began_us != NEVER_US:
+            self.leading.wake()
+
     def contact_silent(self, now_us: int) -> None:
         """Resume a quiescent follower's election timer, because the leader's host was silent for the minimum election
         timeout.
@@ -290,7 +301,8 @@ class Raft(Group):
         and the commit index has advanced by at least ``COMMIT_STEP`` entries.
         """
         taken, hard_state = self.taken_hard_state, None
-        changed = self.term != taken.current_term or self.voted_for != taken.voted_for
+        changed = self.term != taken.current_term or self.voted_for != taken.voted_for or self.rewrites_hard_state
+        self.rewrites_hard_state = False
         if changed or (self.commit_index - taken.commit_index >= COMMIT_STEP and self.log.has_unwritten):
             self.taken_hard_state = hard_state = HardState(self.term, self.voted_for, self.commit_index)
         return self.log.take_write(hard_state)
@@ -304,7 +316,7 @@ class Raft(Group):
             self.has_ready = True
         self.log.persisted(write)
         if write.hard_state is not None:
-            self.persisted_term = write.hard_state.current_term
+            self.persisted_term, self.persisted_vote = write.hard_state.current_term, write.hard_state.voted_for
         if self.leading is not None:
             if self.log.persisted_index > self.commit_index:
                 self.leading.count_replicas()
@@ -407,6 +419,8 @@ class Raft(Group):
         if term > self.term:
             self.term = term
             self.voted_for = NO_REPLICA
+        if self.voted_for == NO_REPLICA or leader != NO_REPLICA:
+            self.votes = {}
         self.leader = leader
         self.keeps_leadership &= leader == NO_REPLICA
         self._enter(Follower(self))
@@ -425,6 +439,7 @@ class Raft(Group):
         self.leader = NO_REPLICA
         self.term += 1
         self.voted_for = self.replica
+        self.votes = {}
         self.log_event(Campaigned(self.shard, self.term, False))
         state = Candidate(self)
         self._enter(state)
@@ -432,10 +447,11 @@ class Raft(Group):
 
     def become_leader(self) -> None:
         """Become the leader of the current term, and append an empty entry (section 8)."""
-        assert self.role is Role.CANDIDATE, "only a candidate is elected"
+        assert self.votes, "only a candidate of this term is elected"
         assert self.term_is_persisted, "a candidate must persist its term before it becomes leader"
         assert self.membership.voters, "a candidate must know the voters before it becomes leader"
         self.leader = self.replica
+        self.votes = {}
         state = Leader(self)
         self._enter(state)
         self.log_event(BecameLeader(self.shard, self.term))

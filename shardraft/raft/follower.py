@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, ClassVar, Final
 
 from shardraft.raft.contact import Contact, QuiescentGroup
 from shardraft.raft.messages import (
@@ -19,6 +19,9 @@ from shardraft.types import NEVER_US, NO_HOST, NO_REPLICA, Index, ReplicaId
 
 if TYPE_CHECKING:
     from shardraft.raft.core import Raft
+
+STALLED_YIELD_TIMEOUTS: Final = 2
+"""For this many election timeouts without a leader, a replica whose disk is stalled leaves the election to others."""
 
 
 class Follower(RoleState):
@@ -73,10 +76,18 @@ class Follower(RoleState):
         if raft.lease_blocks_votes:
             # A campaign includes a vote for oneself, so it must wait until the leader's lease has expired.
             raft.deadline_us = raft.no_vote_until_us
-        elif raft.may_campaign():
+        elif raft.may_campaign() and not self._waits_for_disk():
             raft.become_pre_candidate(hint=hint)
         else:
             self.restart_timer()
+
+    def _waits_for_disk(self) -> bool:
+        """Returns whether a vote is still being written, or the disk is stalled and other voters may be faster."""
+        raft = self.raft
+        if raft.voted_for != NO_REPLICA and not raft.vote_is_persisted:
+            return True
+        others_had_time = raft.now_us - self._leader_active_us > STALLED_YIELD_TIMEOUTS * raft.election_timeout_us_max
+        return raft.disk_is_stalled and not others_had_time and not raft.is_sole_voter
 
     def _wait_for_long_message(self) -> bool:
         """Extend the election timer while a long message from the leader's host delays its heartbeats.
@@ -202,6 +213,7 @@ class Follower(RoleState):
                 raft.refuse(f"replica {sender} claims term {raft.term}, which replica {raft.leader} leads")
                 return False
             raft.leader = sender
+            raft.votes = {}
             raft.keeps_leadership = False
             raft.log_event(BecameFollower(raft.shard, raft.term, sender, "heard from the leader"))
         raft.clock.record_activity(raft.now_us)
@@ -338,6 +350,8 @@ class Follower(RoleState):
         raft = self.raft
         if not self._learn_commit(message):
             return
+        if raft.commit_index < raft.log.last_index:
+            raft.clock.limit_to_pause()
         if raft.lease_us:
             raft.no_vote_until_us = raft.now_us + raft.lease_us
         raft.send_after_term_persist(
@@ -345,7 +359,13 @@ class Follower(RoleState):
         )
 
     def timeout_now(self, message: TimeoutNow) -> None:
-        """Campaign immediately, without a pre-vote, as the target of a leadership transfer (thesis 3.10)."""
-        if self.accept_leader(message.from_replica) and self.raft.may_campaign():
-            self.raft.keeps_leadership = message.keep
-            self.raft.become_candidate(transfer=True)
+        """Campaign immediately, without a pre-vote, as the target of a leadership transfer (thesis 3.10).
+
+        A replica whose disk is stalled does so only if the other disks are slow too.
+        """
+        raft = self.raft
+        if not self.accept_leader(message.from_replica) or not raft.may_campaign():
+            return
+        if message.disks_are_slow or not raft.disk_is_stalled:
+            raft.keeps_leadership = message.keep
+            raft.become_candidate(transfer=True)

@@ -13,7 +13,7 @@ from shardraft.raft.log import Configurations, RaftLog
 from shardraft.raft.membership import decode_membership
 from shardraft.raft.messages import AppendEntriesReply, RequestPreVote, RequestVote, ShardMessage
 from shardraft.raft.ready import HardState, RaftLogEvent, ReadyBuilder, Reconfigured, Refused
-from shardraft.types import NO_HOST, NO_REPLICA, TERM_MAX, HostId, Index, Membership, ReplicaId, ShardId, Term
+from shardraft.types import NEVER_US, NO_HOST, NO_REPLICA, TERM_MAX, HostId, Index, Membership, ReplicaId, ShardId, Term
 
 
 class Group:
@@ -38,7 +38,7 @@ class Group:
         "feeds",
         "has_ready",
         "heartbeat_us",
-        "host_disk_is_stalled",
+        "host_write_us",
         "is_sole_voter",
         "is_voter",
         "keeps_leadership",
@@ -51,16 +51,19 @@ class Group:
         "now_us",
         "outbox",
         "persisted_term",
+        "persisted_vote",
         "preferred",
         "quiescent_contact",
         "random",
         "replica",
         "restoring",
+        "rewrites_hard_state",
         "shard",
         "taken_hard_state",
         "term",
         "time_floor_us",
         "voted_for",
+        "votes",
     )
 
     def __init__(
@@ -107,8 +110,16 @@ class Group:
         """
         self.taken_hard_state = hard_state
         """The latest hard state that was handed to the caller for writing. It may not be durable yet."""
+        self.rewrites_hard_state = False
+        """Whether the next ``Ready`` writes the hard state even if it has not changed."""
         self.persisted_term = hard_state.current_term
-        """The term of the latest durable hard state."""
+        self.persisted_vote = hard_state.voted_for
+        """The term and the vote of the latest durable hard state."""
+        self.votes: dict[ReplicaId, bool] = {}
+        """The votes for this replica in ``term``, once its own is durable. Emptied when the term has a leader.
+
+        They outlive the role of candidate, because a voter with a slow disk replies after the election timeout.
+        """
         self.acknowledged_term: Term = hard_state.current_term
         """An upper bound on the last term in which this replica acknowledged entries. It starts as the stored term.
 
@@ -140,8 +151,8 @@ class Group:
         """Returns the ``Contact`` for a host. If None, the group never becomes quiescent."""
         self.quiescent_contact: Contact | None = None
         """The contact with the leader's host while this replica is a quiescent follower; otherwise None."""
-        self.host_disk_is_stalled = False
-        """Whether a log write of any group on this host is stalled. The host sets it."""
+        self.host_write_us = NEVER_US
+        """When the host's oldest log write in flight started, if it is late; otherwise ``NEVER_US``."""
         self.lacks_space = False
         """Whether the host is low on disk space. If so, this replica leads only while no other voter can."""
         self.feeds = False
@@ -306,20 +317,30 @@ class Group:
         return self.persisted_term == self.term
 
     @property
-    def disk_is_stalled(self) -> bool:
-        """Whether a log write has been in flight for over an election timeout.
+    def vote_is_persisted(self) -> bool:
+        """Whether the current term and vote are durable. Until then, an election is in progress on this disk."""
+        return self.persisted_term == self.term and self.persisted_vote == self.voted_for
 
-        If so, the replica neither leads nor campaigns.
-        """
-        return self.host_disk_is_stalled or self.outbox.stalled(self.now_us, self.election_timeout_us_max)
+    @property
+    def write_age_us(self) -> int:
+        """How long the oldest log write of this group, or a late one of its host, has been in flight; 0 if none is."""
+        return max(0, self.now_us - min(self.host_write_us, self.outbox.oldest_write_us))
+
+    @property
+    def disk_is_stalled(self) -> bool:
+        """Whether a log write has been in flight for over an election timeout. If so, faster voters should lead."""
+        return self.write_age_us > self.election_timeout_us_max
+
+    def rewrite_hard_state(self) -> None:
+        """Write the hard state again, so that ``write_age_us`` shows how slow the disk is."""
+        self.rewrites_hard_state = self.has_ready = True
 
     def may_campaign(self) -> bool:
         """Returns whether this replica may start an election.
 
-        It must be electable, its disk must not be stalled, no snapshot install may be in progress, and its term must be
-        below ``TERM_MAX``.
+        It must be electable, no snapshot install may be in progress, and its term must be below ``TERM_MAX``.
         """
-        return self.restoring is None and self.term < TERM_MAX and not self.disk_is_stalled and self.is_electable()
+        return self.restoring is None and self.term < TERM_MAX and self.is_electable()
 
     @property
     def lease_blocks_votes(self) -> bool:

@@ -6,6 +6,7 @@ from collections.abc import Container
 from typing import TYPE_CHECKING, ClassVar, Final
 
 from shardraft.errors import Overloaded
+from shardraft.raft.commit_timer import CommitTimer
 from shardraft.raft.contact import Contact, QuiescentGroup
 from shardraft.raft.entry import Entry, EntryKind, encode_entry
 from shardraft.raft.membership import quorum_index
@@ -32,6 +33,18 @@ TRANSFER_RETRY_MS: Final = 10
 
 Most transfers take a few milliseconds.
 """
+STALL_FACTOR: Final = 4
+"""A leader's disk is slower than the others if a write takes this many times as long as their slowest recent commit.
+
+Among equal disks, a write that waits behind earlier ones takes up to three times as long as one that does not.
+"""
+HUNG_TIMEOUTS: Final = 10
+"""A leader whose write is not durable after this many election timeouts steps down, even if no voter seems faster."""
+
+
+def late_us(age_us_max: int) -> int:
+    """Return the age at which a write is late: early enough for fast followers to commit an entry by ``age_us_max``."""
+    return age_us_max * 3 // 4
 
 
 class HeartbeatTimer:
@@ -265,8 +278,8 @@ class Quiescence:
     def _is_possible(self) -> bool:
         """Returns whether the leader has no work that needs the group's own rounds.
 
-        Leases, reads, membership changes and commit notifications prevent quiescence. So does a possible leadership
-        transfer, to a live preferred replica or away from a host that is low on disk space.
+        Leases, reads, membership changes, commit notifications and late writes prevent quiescence. So does a possible
+        leadership transfer, to a live preferred replica or away from a host that is low on disk space.
         """
         leader, raft = self._leader, self._leader.raft
         if (
@@ -275,6 +288,7 @@ class Quiescence:
             or leader.change_in_progress
             or leader.reads.count
             or leader.push.is_pending
+            or raft.host_write_us != NEVER_US
         ):
             return False
         if raft.lacks_space:
@@ -335,6 +349,7 @@ class Leader(RoleState):
         "_uncommitted_bytes",
         "_uncommitted_bytes_max",
         "change_in_progress",
+        "commit_timer",
         "committed_own_term",
         "first_offset_us",
         "followers",
@@ -361,6 +376,7 @@ class Leader(RoleState):
         """The number of the last heartbeat round sent. Rounds are numbered from 1 in each term."""
         self.heartbeat_timer = HeartbeatTimer(self)
         self.push = CommitPush(self)
+        self.commit_timer = CommitTimer()
         self.committed_own_term = False
         """Whether an entry of this term is committed.
 
@@ -666,21 +682,43 @@ class Leader(RoleState):
             self._on_heartbeat_due()
 
     def _on_heartbeat_due(self) -> None:
-        """Step down if the quorum is lost (check-quorum, thesis 6.2) or the disk is stalled.
+        """Step down if the quorum is lost (check-quorum, thesis 6.2) or the other voters have faster disks.
 
         Otherwise become quiescent, or run the heartbeat timer and the periodic checks of transfers and membership
         changes.
         """
-        raft = self.raft
+        raft, timer = self.raft, self.commit_timer
+        timer.update(raft.commit_index, raft.log.last_index, raft.now_us)
+        raft.clock.watch_commits(timer.waited_us, timer.completed_us(raft.now_us))
         if raft.now_us - self._quorum_alive_us() > raft.election_timeout_us_max:
             raft.become_follower(raft.term, NO_REPLICA, "no quorum was heard for an election timeout")
-        elif raft.disk_is_stalled:
+        elif self._check_disk():
             raft.become_follower(raft.term, NO_REPLICA, "a write is not durable after an election timeout")
         elif not self.quiescence.begin():
             self.heartbeat_timer.fire()
             self.transfer.on_deadline()
             if self.change_in_progress:
                 self.reconfiguration.on_deadline()
+
+    def _check_disk(self) -> bool:
+        """Returns whether this leader should step down because of its disk (docs/protocol/raft.md, "Slow disks").
+
+        The evidence is an entry that the followers committed without it. An idle group appends one for that purpose.
+        """
+        raft, log, age_us = self.raft, self.raft.log, self.raft.write_age_us
+        if not age_us or raft.is_sole_voter:
+            return False
+        if age_us > HUNG_TIMEOUTS * raft.election_timeout_us_max:
+            return True
+        age_us_max = max(raft.election_timeout_us_max, STALL_FACTOR * self.commit_us)
+        if age_us > late_us(age_us_max) and log.persisted_index == log.last_index and self._uncommitted_bytes_max >= 0:
+            self.append_entry(EntryKind.NOOP, b"")
+        return age_us > age_us_max and raft.commit_index > log.persisted_index
+
+    @property
+    def commit_us(self) -> int:
+        """How long the slowest recent commit took; 0 if none took as long as a heartbeat interval."""
+        return min(self.commit_timer.longest_us(self.raft.now_us), HUNG_TIMEOUTS * self.raft.election_timeout_us)
 
     def _quorum_alive_us(self) -> int:
         raft = self.raft
@@ -736,6 +774,7 @@ class Leader(RoleState):
     def step_down(self) -> None:
         """End quiescence, and report every pending read as lost."""
         self.quiescence.end()
+        self.raft.clock.is_paused = False
         self.raft.outbox.reads_lost += self.reads.lose_all()
 
     def wake(self) -> None:

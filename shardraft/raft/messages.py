@@ -143,6 +143,8 @@ class TimeoutNow(ShardMessage):
 
     keep: bool = False
     """Whether the new leader should keep the leadership instead of transferring it to the preferred replica."""
+    disks_are_slow: bool = False
+    """Whether the leader's writes are slow too, so that the target should campaign even if its own is stalled."""
 
 
 RaftMessage: TypeAlias = (

@@ -9,7 +9,7 @@ import attrs
 
 from shardraft.raft.entry import Entry
 from shardraft.raft.messages import ShardMessage
-from shardraft.types import NO_REPLICA, Index, Membership, ReplicaId, ShardId, Term
+from shardraft.types import NEVER_US, NO_REPLICA, Index, Membership, ReplicaId, ShardId, Term
 
 _Item = TypeVar("_Item")
 
@@ -156,7 +156,7 @@ class Reconfigured:
 class TransferBegan:
     """A leadership transfer began.
 
-    The leader rejects proposals until ``target`` leads or an election timeout passes.
+    The leader rejects proposals until ``target`` leads or the transfer times out.
     """
 
     shard: ShardId
@@ -296,9 +296,10 @@ class ReadyBuilder:
             self.messages.append(held.pop(0)[1])
         return bool(self.messages)
 
-    def stalled(self, now_us: int, stall_us_max: int) -> bool:
-        """Returns whether the oldest write in flight started more than ``stall_us_max`` ago."""
-        return bool(self._in_flight_us) and now_us - self._in_flight_us[0] > stall_us_max
+    @property
+    def oldest_write_us(self) -> int:
+        """When the oldest write in flight started, or ``NEVER_US`` if there is none."""
+        return self._in_flight_us[0] if self._in_flight_us else NEVER_US
 
     def _release_or_hold(self) -> None:
         """Defer the ``after_persist`` messages until the writes in flight are durable, or release them if there are

@@ -177,7 +177,7 @@ class Reconfiguration:
         raft = self._leader.raft
         catch_up = self._catch_ups.get(progress.replica)
         if catch_up is not None:
-            catch_up.acknowledged(progress.match_index, raft.log.last_index, raft.now_us, raft.election_timeout_us)
+            catch_up.acknowledged(progress.match_index, raft.log.last_index, raft.now_us, self._round_us_max)
         if 0 < self._departed.get(progress.replica, 0) <= progress.round:
             self.drop_departed([progress.replica])
         self.advance()
@@ -212,6 +212,9 @@ class Reconfiguration:
         raft, progress = self._leader.raft, self._leader.progress[replica]
         if raft.now_us - progress.active_us > raft.election_timeout_us_max:
             return False
-        return self._catch_ups[replica].done(
-            progress.match_index, raft.log.last_index, raft.now_us, raft.election_timeout_us
-        )
+        return self._catch_ups[replica].done(progress.match_index, raft.log.last_index, raft.now_us, self._round_us_max)
+
+    @property
+    def _round_us_max(self) -> int:
+        """The longest catch-up round of a replica that keeps up. It cannot be faster than the voters' disks."""
+        return max(self._leader.raft.election_timeout_us, 2 * self._leader.commit_us)

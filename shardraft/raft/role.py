@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, ClassVar
 
 from shardraft.raft.contact import Contact, QuiescentGroup
+from shardraft.raft.membership import VoteResult, quorum_vote
 from shardraft.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -75,15 +76,16 @@ class RoleState:
         A grant requires that the requested term is higher than this replica's, that the sender's log is up to date, and
         that this replica has no live leader. An early pre-vote (``hint``) follows the same rule; a leader whose
         connection has closed is not live. With leases on, no pre-vote is granted while the leader may hold a lease.
+        Nor is one granted before this replica's term and vote are durable: on slow disks, each election would
+        otherwise be replaced by the next before it ends.
 
         If the sender of an early pre-vote is the worse candidate, this replica starts its own pre-vote or repeats its
         request. The sender may have rejected an earlier request because it had not yet noticed the leader's failure.
         """
         raft = self.raft
         is_better = not raft.log_is_up_to_date(message) or self.wins_tie(message)
-        granted = (
-            message.term > raft.term and not is_better and not self.has_live_leader() and not raft.lease_blocks_votes
-        )
+        is_free = raft.vote_is_persisted and not self.has_live_leader() and not raft.lease_blocks_votes
+        granted = message.term > raft.term and not is_better and is_free
         if granted:
             self.granted_pre_vote()
         self.pre_vote_requested(message.from_replica)
@@ -117,6 +119,15 @@ class RoleState:
             self.granted_vote()
         raft.send_after_persist(RequestVoteReply(raft.shard, raft.term, raft.replica, message.from_replica, granted))
 
+    def count_late_vote(self, message: RequestVoteReply) -> None:
+        """Count a vote for a campaign of this term that has timed out, and lead if it completes a quorum."""
+        raft = self.raft
+        if not raft.votes:
+            return
+        raft.votes[message.from_replica] = message.vote_granted
+        if result_of(raft, raft.votes) is VoteResult.WON and raft.may_campaign():
+            raft.become_leader()
+
     # Messages of an earlier term. The higher term in the reply makes the sender step down (section 5.1).
 
     def refuse_stale_vote(self, message: RequestVote) -> None:
@@ -146,6 +157,11 @@ class RoleState:
     def forbid(self, message: ShardMessage) -> None:
         """Reject a message that would imply two leaders in one term."""
         self.raft.refuse(f"{type(message).__name__} in the same term reached a {self.role.value}")
+
+
+def result_of(raft: Raft, votes: dict[ReplicaId, bool]) -> VoteResult:
+    """Return the outcome of ``votes`` under the replica's latest configuration."""
+    return quorum_vote(raft.membership.voters, raft.membership.voters_outgoing, votes)
 
 
 def other_voters(raft: Raft) -> list[ReplicaId]:

@@ -22,13 +22,14 @@ class LeadershipTransfer:
     """Runs one leader's leadership transfers, and decides when to start one automatically.
 
     During a transfer the leader rejects proposals, probes the target's log, and sends TimeoutNow once the target has
-    the entire log. After one election timeout it abandons the transfer and accepts proposals again.
+    the entire log. After a timeout it abandons the transfer and accepts proposals again.
     """
 
     __slots__ = (
+        "_began_us",
+        "_checked_disk",
         "_committed_before",
         "_committed_lately",
-        "_deadline_us",
         "_keep",
         "_leader",
         "_preferred_since_us",
@@ -36,6 +37,7 @@ class LeadershipTransfer:
         "_space_round",
         "_space_transfer_us",
         "_timeout_now_sent",
+        "_write_us",
         "target",
     )
 
@@ -44,7 +46,10 @@ class LeadershipTransfer:
         self._leader = leader
         self.target = NO_REPLICA
         """The target of the transfer in progress, or ``NO_REPLICA``."""
-        self._deadline_us = 0
+        self._began_us = 0
+        self._write_us = 0
+        """The longest time that a commit, or a write of this leader, has taken during or just before the transfer."""
+        self._checked_disk = False
         self._keep = False
         self._timeout_now_sent = False
         self._committed_before = self._committed_lately = raft.commit_index
@@ -92,7 +97,8 @@ class LeadershipTransfer:
         self.target = replica
         self._keep = keep
         self._timeout_now_sent = False
-        self._deadline_us = raft.now_us + raft.election_timeout_us_max
+        self._began_us = raft.now_us
+        self._write_us, self._checked_disk = self._leader.commit_us, False
         raft.log_event(TransferBegan(raft.shard, raft.term, replica))
         self._leader.update_change_state()
         progress = self._leader.progress[replica]
@@ -147,7 +153,7 @@ class LeadershipTransfer:
         """
         raft = self._leader.raft
         self._leader.lease.end()
-        raft.send(TimeoutNow(raft.shard, raft.term, raft.replica, replica, keep))
+        raft.send(TimeoutNow(raft.shard, raft.term, raft.replica, replica, keep, self._disks_are_slow))
 
     def best_for_retirement(self) -> ReplicaId:
         """Return the successor of a removed leader: the best voter if it has the entire log, otherwise
@@ -166,10 +172,35 @@ class LeadershipTransfer:
         raft = self._leader.raft
         if self.target == NO_REPLICA:
             self._consider_transfer()
-        elif raft.now_us >= self._deadline_us:
+            return
+        self._time_writes()
+        if raft.now_us - self._began_us >= self._timeout_us():
             self._give_up()
         elif self._timeout_now_sent:
             self.send_timeout_now(self.target, self._keep)
+
+    def _time_writes(self) -> None:
+        """Update ``_write_us``. If the target is late, repeat a write: an idle group does not know its disks' speed."""
+        leader, raft = self._leader, self._leader.raft
+        self._write_us = max(self._write_us, leader.commit_us, raft.write_age_us)
+        if not self._checked_disk and raft.now_us - self._began_us >= raft.election_timeout_us // 4:
+            self._checked_disk = True
+            raft.rewrite_hard_state()
+
+    @property
+    def _disks_are_slow(self) -> bool:
+        return self._write_us > self._leader.raft.election_timeout_us
+
+    def _timeout_us(self) -> int:
+        """Return one election timeout, plus the time for the target's writes if the disks are slow.
+
+        The target first stores the rest of the log, and then its vote. It is silent only during the second write.
+        """
+        raft = self._leader.raft
+        is_silent = raft.now_us - self._leader.progress[self.target].active_us > raft.election_timeout_us
+        if not self._disks_are_slow or (is_silent and not self._timeout_now_sent):
+            return raft.election_timeout_us_max
+        return raft.election_timeout_us_max + 3 * self._write_us
 
     def _give_up(self) -> None:
         raft = self._leader.raft
@@ -236,7 +267,8 @@ class LeadershipTransfer:
             and raft.now_us - progress.active_us < raft.election_timeout_us
             and progress.match_index >= self._committed_before
         )
-        if not follows:
+        # On slow disks, a transfer would stop writes for long enough to cost locks their leases.
+        if not follows or leader.commit_us > raft.election_timeout_us:
             self._preferred_since_us = raft.now_us
         elif raft.now_us - self._preferred_since_us >= self._preferred_wait_us and raft.membership_settled:
             self._begin(raft.preferred_target, keep=False)

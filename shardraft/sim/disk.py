@@ -70,7 +70,7 @@ LOG_COMMIT_US: Final = (120, 700)
 STATE_COMMIT_US: Final = (500, 8_000)
 SNAPSHOT_STEP_US: Final = (50, 600)
 STALL_US_MAX: Final = 1_500_000
-"""The maximum latency of one job, however slow the disk is."""
+"""The maximum latency of one job, however high the disk's ``slowness`` is."""
 
 
 class _Thread:
@@ -151,6 +151,8 @@ class SimDisk:
         """A factor for all latencies."""
         self.log_slowness = 1
         """An additional factor for the latencies of the log."""
+        self.sync_us = 0
+        """A delay that each job adds for its sync, beyond ``STALL_US_MAX``."""
         self.torn = 0
         """The number of crashes that tore a merged log commit apart."""
         self.is_hung = False
@@ -196,6 +198,7 @@ class SimDisk:
     def release(self) -> None:
         """End any hang, and restore normal latencies."""
         self.slowness = self.log_slowness = 1
+        self.sync_us = 0
         self.is_hung = False
         for thread in (self._log, self._state, self._snapshots):
             thread.release()
@@ -357,7 +360,7 @@ class SimDisk:
         if draw_us is None:
             slowness *= self.log_slowness
             draw_us = self._draw_log_us
-        delay_us = min(draw_us() * slowness, STALL_US_MAX)
+        delay_us = min(draw_us() * slowness, STALL_US_MAX) + self.sync_us
         self._agenda.after(delay_us, action, self.boot)
         return self._agenda.now_us
 

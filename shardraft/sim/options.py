@@ -77,6 +77,8 @@ class SimulationOptions:
     """How many of the learners join under load, while a client tries to read from them."""
     parts: int = 0
     """The number of parts of the first learner. Each further learner has one fewer, and after 1 the counts repeat."""
+    slowness: bool = False
+    """Whether faults include slowness, under which calls must complete in time (``sim.scenarios.slowness``)."""
 
     def __attrs_post_init__(self) -> None:
         if not 0 <= self.seconds < float("inf"):

@@ -25,6 +25,7 @@ from shardraft.sim.scenarios.addresses import AddressChanges
 from shardraft.sim.scenarios.disaster import Disaster
 from shardraft.sim.scenarios.empty_disks import EmptyDisks
 from shardraft.sim.scenarios.read_tree import ReadTree
+from shardraft.sim.scenarios.slowness import SlowEnding
 from shardraft.sim.trace import Listener
 from shardraft.sim.workloads.contention import ContentionWorkload
 from shardraft.sim.workloads.cross_shard import CrossShardWorkload
@@ -68,7 +69,7 @@ class Simulation:
         self.options = options
         self.world = World(options, listener)
         self.faults = Faults(self.world)
-        self._identity_checks: dict[str, int] = {}
+        self._scenario_checks: dict[str, int] = {}
         self._restore_points = 0
         self._workloads: list[ContentionWorkload | MachineWorkload | ReplicaWorkload | CrossShardWorkload] = []
         if options.contention:
@@ -85,7 +86,7 @@ class Simulation:
         """Run all three phases. Raises ``SimulationFailure``."""
         world = self.world
         if self.options.empty_disks:
-            self._identity_checks = EmptyDisks(self.options, world.trace).run()
+            self._scenario_checks = EmptyDisks(self.options, world.trace).run()
         addresses = AddressChanges(world) if self.options.addresses else None
         ReadTree(world)
         world.start()
@@ -174,6 +175,10 @@ class Simulation:
             world.run(_SILENCE_SECONDS)
         world.agenda.after(0, world.heal)
         world.run_until(world.agenda.now_us)
+        if self.options.slowness:
+            ending = SlowEnding(world, self._recovery_us_max)
+            ending.run()
+            self._scenario_checks["slow_calls"] = ending.calls
         if world.splitter is not None:
             world.splitter.await_end()
         if world.placement is not None:
@@ -211,11 +216,7 @@ class Simulation:
 
     def _probe(self, shard: ShardId, timeout_us: int) -> WriteCall:
         """Start a write to ``shard``, to test that the shard is available."""
-        client = self.world.clients[0]
-        number = 0
-        while self.world.shard_map.locate(b"probe-%d" % number)[0].shard != shard:
-            number += 1
-        key = b"probe-%d" % number
+        client, key = self.world.clients[0], self.world.probe_key(shard)
         call = client.core.write(PUT, key, b"alive", ANY_REVISION, client.clock.now_us() + timeout_us)
         call.waiter = None
         client.pump()
@@ -308,7 +309,7 @@ class Simulation:
         world, options = self.world, self.options
         counts, outcomes = world.invariants.counts, world.workload.counts
         oracles = [world.invariants.oracle(shard.shard) for shard in world.shard_map.shards]
-        checked = attrs.asdict(counts) | self._identity_checks
+        checked = attrs.asdict(counts) | self._scenario_checks
         if world.readers is not None:
             checked.update(world.readers.checked())
         if world.locks is not None:

@@ -439,6 +439,13 @@ class World:
         """The process that listens at ``endpoint`` while it is up."""
         return self.reassigned.get(endpoint) or self.processes[int(endpoint.removeprefix("node").partition(":")[0])]
 
+    def probe_key(self, shard: ShardId) -> bytes:
+        """A key of ``shard`` that no workload uses."""
+        number = 0
+        while self.shard_map.locate(b"probe-%d" % number)[0].shard != shard:
+            number += 1
+        return b"probe-%d" % number
+
     def voters(self) -> list[Process]:
         """The voter hosts' processes, whether up or not."""
         return [process for process in self.processes.values() if not process.is_learner]
@@ -608,7 +615,7 @@ class World:
         if not process.impersonates:  # Peers refuse a host with an outdated disk, so its messages reach no one.
             self.invariants.check_turn(process, turn)
             if process.disk.is_hung:
-                self.invariants.check_hung(process, turn, self.agenda.now_us)
+                self.invariants.counts.hangs += self.invariants.hung_leaders.check(process, self.agenda.now_us)
         if self.trace.has_listener and process.host is not None:
             for line in self._voter_statuses.changes(process.node, process.host):
                 self.trace.emit(self.agenda.now_us, line)

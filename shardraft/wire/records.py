@@ -61,6 +61,7 @@ _TRANSACTION: Final = struct.Struct("<IIII")
 
 FEEDS_BIT: Final = 2
 FLAG_BIT: Final = 1
+_SLOW_DISKS_BIT: Final = 2
 
 
 def _pack_pre_vote_request(message: RequestPreVote) -> bytes:
@@ -180,11 +181,15 @@ def _unpack_heartbeat_replies(rows: Rows, _: list[bytes]) -> Sequence[HeartbeatR
 
 
 def _pack_timeout_now(message: TimeoutNow) -> bytes:
-    return _PLAIN.pack(message.shard, message.from_replica, message.to_replica, message.keep, message.term)
+    word = message.keep | _SLOW_DISKS_BIT * message.disks_are_slow
+    return _PLAIN.pack(message.shard, message.from_replica, message.to_replica, word, message.term)
 
 
 def _unpack_timeout_nows(rows: Rows, _: list[bytes]) -> Sequence[TimeoutNow]:
-    return [TimeoutNow(shard, term, sender, target, word & FLAG_BIT == 1) for shard, sender, target, word, term in rows]
+    return [
+        TimeoutNow(shard, term, sender, target, word & FLAG_BIT == 1, word & _SLOW_DISKS_BIT != 0)
+        for shard, sender, target, word, term in rows
+    ]
 
 
 def _pack_snapshot_chunk(message: SnapshotChunk) -> bytes:

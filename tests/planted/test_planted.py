@@ -46,6 +46,13 @@ KNOWN = {
         "previous-term-unchecked",
         "heartbeat-commits-what-was-not-matched",
     ),
+    "slow disks": (
+        "slow-leader-steps-down-among-equals",
+        "election-times-out-before-its-syncs",
+        "slow-host-taken-for-hung",
+        "ttls-run-while-disks-hang",
+        "followers-count-a-hang",
+    ),
     "fairness": (
         "participant-ignores-reservations",
         "any-session-passes-a-reservation",

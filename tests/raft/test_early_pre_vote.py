@@ -153,13 +153,12 @@ def test_a_pre_candidate_that_grants_a_vote_abandons_its_pre_vote() -> None:
     assert raft.deadline_us >= cluster.now_us + ONE_SECOND_US // 2
 
 
-def test_a_pre_vote_won_with_a_stalled_disk_starts_no_election() -> None:
-    """The disk may stall after the pre-vote has started (docs/protocol/raft.md, "Stalled disks")."""
-    for hangs, role in ((True, Role.FOLLOWER), (False, Role.CANDIDATE)):
+def test_a_pre_vote_won_during_a_snapshot_install_starts_no_election() -> None:
+    for installs, role in ((True, Role.FOLLOWER), (False, Role.CANDIDATE)):
         cluster = Cluster()
         raft = cluster.raft(1)
         cluster.campaign(1)
         assert raft.role is Role.PRE_CANDIDATE
-        raft.host_disk_is_stalled = hangs
+        assert not installs or raft.begin_restore(5, 1)
         raft.step(RequestPreVoteReply(SHARD, 1, 2, 1, True), cluster.now_us)
-        assert (raft.role, raft.term) == (role, 0 if hangs else 1)
+        assert (raft.role, raft.term) == (role, 0 if installs else 1)

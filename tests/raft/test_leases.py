@@ -45,8 +45,10 @@ def send_round(cluster: Cluster) -> int:
     """Make replica 1 send a round, without delivering it, and return its number."""
     cluster.now_us = cluster.raft(1).deadline_us
     cluster.raft(1).tick(cluster.now_us)
-    messages = cluster.raft(1).take_ready().messages
-    return next(message.round for message in messages if isinstance(message, Heartbeat))
+    ready = cluster.raft(1).take_ready()
+    if ready.write is not None:
+        cluster.raft(1).persisted(ready.write)
+    return next(message.round for message in ready.messages if isinstance(message, Heartbeat))
 
 
 def acknowledge(cluster: Cluster, replica: int, number: int) -> None:

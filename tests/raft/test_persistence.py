@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shardraft.raft.entry import Entry, EntryKind, encode_entry
+from shardraft.raft.follower import STALLED_YIELD_TIMEOUTS
 from shardraft.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -187,9 +188,9 @@ def test_unpersisted_entries_are_lost_in_a_crash_and_resent() -> None:
 
 
 def test_a_leader_whose_write_hangs_for_an_election_timeout_steps_down() -> None:
-    """A host whose disk stalls neither leads nor campaigns (hashicorp/raft#503).
+    """A host whose disk alone stalls leaves the leadership to others (hashicorp/raft#503).
 
-    See docs/protocol/raft.md, "Stalled disks".
+    See docs/protocol/raft.md, "Slow disks".
     """
     cluster = Cluster()
     cluster.elect(1)
@@ -204,20 +205,19 @@ def test_a_leader_whose_write_hangs_for_an_election_timeout_steps_down() -> None
     assert cluster.raft(1).role is Role.FOLLOWER
 
 
-def test_a_follower_whose_write_hangs_does_not_campaign() -> None:
+def test_a_follower_whose_write_hangs_refuses_a_transfer_and_campaigns_last() -> None:
     cluster = Cluster()
     cluster.elect(1)
     node = cluster.nodes[2]
     node.disk_paused = True
     cluster.propose(1, "x")
     cluster.stabilize()
-    cluster.isolate(2)
-    cluster.run(5)
-    cluster.raft(2).step(TimeoutNow(SHARD, 1, 1, 2), cluster.now_us)
-    assert (node.raft.role, node.raft.term) == (Role.FOLLOWER, 1)
-    while node.pending:
-        node.persist()
     cluster.run(2)
+    cluster.isolate(2)
+    cluster.raft(2).step(TimeoutNow(SHARD, 1, 1, 2), cluster.now_us)
+    cluster.run(STALLED_YIELD_TIMEOUTS)
+    assert (node.raft.role, node.raft.term) == (Role.FOLLOWER, 1)
+    cluster.run(1.1)
     assert node.raft.role is Role.PRE_CANDIDATE
 
 

@@ -34,10 +34,8 @@ FORBIDDEN = {
 }
 LATE = {
     (Role.FOLLOWER, RequestPreVoteReply),
-    (Role.FOLLOWER, RequestVoteReply),
     (Role.FOLLOWER, AppendEntriesReply),
     (Role.FOLLOWER, HeartbeatReply),
-    (Role.PRE_CANDIDATE, RequestVoteReply),
     (Role.PRE_CANDIDATE, AppendEntriesReply),
     (Role.PRE_CANDIDATE, HeartbeatReply),
     (Role.CANDIDATE, RequestPreVoteReply),

@@ -236,7 +236,7 @@ def test_no_change_of_membership_begins_or_goes_on_during_a_transfer() -> None:
 
 
 def test_a_target_with_a_stalled_disk_does_not_become_leader() -> None:
-    """docs/protocol/raft.md, "Stalled disks": such a host neither leads nor campaigns."""
+    """docs/protocol/raft.md, "Slow disks": a host whose disk alone is stalled must not lead."""
     cluster = Cluster()
     leader = cluster.elect(1)
     cluster.nodes[3].disk_paused = True

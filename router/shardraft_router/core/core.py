@@ -683,6 +683,7 @@ class RouterCore:
                 # first, so check the later requests too.
                 self._exchange.wake_at(min(silent_us, lost_us, now_us + silence_us))
                 continue
+            self._ping_if_quiet(link, silent_us - silence_us // 2, now_us)
             if now_us < lost_us:
                 self._exchange.wake_at(min(silent_us, lost_us))
                 return
@@ -695,6 +696,15 @@ class RouterCore:
             del link.pending[request_id]
             self._exchange.release_window(link, request_id, now_us)
             attempt.lost(link, now_us, Unavailable(f"{link.endpoint}: a request went unanswered"))
+
+    def _ping_if_quiet(self, link: Link, ping_us: int, now_us: int) -> None:
+        """From ``ping_us`` on, ask a silent host once for a sign of life. Its replies may only wait for a slow disk."""
+        if now_us < ping_us:
+            self._exchange.wake_at(ping_us)
+        elif link.pinged_us < ping_us:
+            link.pinged_us = now_us
+            self._exchange.ping(link)
+            self._exchange.wake_at(now_us + self.limits.silence_ms_max * 500)
 
     def _drop(self, link: Link, now_us: int, reason: str) -> None:
         self._exchange.drops.append(link.endpoint)

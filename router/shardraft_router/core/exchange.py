@@ -24,7 +24,7 @@ from shardraft.errors import (
 )
 from shardraft.kv.commands import ADD, BatchCodec, BatchResult, Outcome
 from shardraft.octets.functions import is_all
-from shardraft.requests import ClientRequest, MapRequest
+from shardraft.requests import ChangesRequest, ClientRequest, MapRequest
 from shardraft.types import NEVER_US
 from shardraft_router.core.batches import BatchCalls, FrozenBatch
 from shardraft_router.core.calls import AtomicCall, Call, Certainty, PutsCall, WriteCall
@@ -170,7 +170,9 @@ class Exchange:
             link.check_pause(request.request_id, now_us)
             if not isinstance(request, MapRequest):
                 self.uses_unconfirmed_link = True
-        if not link.pending:
+        if not isinstance(request, ChangesRequest):
+            self.wake_at(now_us + self.limits.silence_ms_max * 500)  # A host that is still silent then gets a ping.
+        elif not link.pending:
             self.wake_at(now_us + self.limits.silence_ms_max * 1000)
         link.pending[request.request_id] = attempt
         self.requests.append((link.endpoint, request))
@@ -179,11 +181,14 @@ class Exchange:
         """Flush ``lane`` again once the full window of ``link`` has room."""
         self._window_waiters[lane] = None
         if link.window.needs_receipt:
-            # A write is answered only after its commit, so one stalled shard could keep the window full. A host answers
-            # a map request at once. It is not registered as pending, because only the id of its reply matters.
+            # A write is answered only after its commit, so one stalled shard could keep the window full.
             link.window.needs_receipt = False
-            digest = 0 if link.map_reply is None else link.map_reply.digest
-            self.requests.append((link.endpoint, MapRequest(self.take_request_id(), digest)))
+            self.ping(link)
+
+    def ping(self, link: Link) -> None:
+        """Send a map request, which a host answers at once. It is not pending: any reply is enough."""
+        digest = 0 if link.map_reply is None else link.map_reply.digest
+        self.requests.append((link.endpoint, MapRequest(self.take_request_id(), digest)))
 
     def release_window(self, link: Link, request_id: int, now_us: int) -> None:
         """Record that the requests up to ``request_id`` have left ``link``, and schedule the lanes that waited."""

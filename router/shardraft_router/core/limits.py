@@ -59,7 +59,10 @@ class RouterLimits:
     timeout_ms_max: int = CLIENT_TIMEOUT_MS_MAX
     """The longest timeout of a call. A longer timeout raises InvalidArgument."""
     silence_ms_max: int = 1_500
-    """A connection is closed if the host sends nothing for this long while a request awaits its reply."""
+    """A connection is closed if the host sends nothing for this long while a request awaits its reply.
+
+    After half of this time, the router asks the host for a sign of life.
+    """
     unanswered_ms_max: int = 4_000
     """A request is considered lost and is retried if its host replies to others, but not to it, for this long."""
     back_off_ms_min: int = 5

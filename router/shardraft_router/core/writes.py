@@ -403,7 +403,9 @@ class WriteLane:
         batch.lost_attempts += 1
         batch.maybe_applied = True
         batch.cause = reason
-        self._target.refused(link, reason, now_us)
+        if not link.up:
+            # A host that still answers is only slow. A search for the leader would make renewals wait for this batch.
+            self._target.refused(link, reason, now_us)
         self._queue_retry(batch)
 
     def _attempt_ended(self, batch: FrozenBatch) -> None:

@@ -7,15 +7,21 @@ read only if a client happens to read during those few milliseconds.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from typing import Final
 
+from shardraft.config import RaftConfig
 from shardraft.host.events import PeerFrameReceived
 from shardraft.host.host import Host
 from shardraft.host.messages import PeerMessage
+from shardraft.raft.leader import HUNG_TIMEOUTS
 from shardraft.raft.messages import RequestPreVote, RequestPreVoteReply, ShardMessage
 from shardraft.raft.ready import BecameLeader
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.process import Process
 from shardraft.types import HostId, ReplicaId, ShardId
+
+_STEP_DOWN_HEARTBEATS_MAX: Final = 4
+"""A leader needs one heartbeat to append an entry and one to see it committed, and its clock may be slow."""
 
 
 class Leases:
@@ -41,6 +47,39 @@ class Leases:
                     f"lease: host {elected.node} leads shard {log_event.shard} in term {log_event.term}, and host"
                     f" {process.node} may answer reads from its lease of term {raft.term}"
                 )
+
+
+class HungLeaders:
+    """Checks that a host whose log hangs gives up its leaderships in time (docs/protocol/raft.md, "Slow disks")."""
+
+    def __init__(self, config: RaftConfig) -> None:
+        self._hang_us_max = 2_000 * config.election_timeout_ms * 1_010_000 // (1_000_000 - config.rho_ppm)
+        """After this much world time, a host must treat a log write as hung, even if its clock is slow."""
+        self._heartbeat_us = 1_000 * config.heartbeat_ms
+        self._overdue: dict[tuple[HostId, ShardId], tuple[int, int]] = {}
+        """For each leader that should step down: its last turn, and for how long it has been running since."""
+
+    def check(self, process: Process, now_us: int) -> bool:
+        """Check the leaders of ``process`` after one of its turns. Returns whether its log hangs."""
+        since_us = process.disk.log_commit_started_us
+        if process.host is None or since_us is None or now_us - since_us <= self._hang_us_max:
+            return False
+        for shard, voter in process.host.voters.items():
+            last_us, ran_us = self._overdue.pop((process.node, shard), (0, 0))
+            leading = voter.raft.leading
+            if leading is None or voter.raft.is_sole_voter or voter.stopped:
+                continue
+            has_fast_followers = not leading.commit_us and not leading.change_in_progress
+            if has_fast_followers or now_us - since_us > HUNG_TIMEOUTS * self._hang_us_max:
+                # A longer gap between two turns is a pause of the process.
+                ran_us = ran_us + min(now_us - last_us, self._heartbeat_us) if last_us > since_us else 0
+                self._overdue[process.node, shard] = now_us, ran_us
+                if ran_us > _STEP_DOWN_HEARTBEATS_MAX * self._heartbeat_us:
+                    raise SimulationFailure(
+                        f"host {process.node} leads shard {shard}, and its disk has been hanging for"
+                        f" {(now_us - since_us) // 1000} ms"
+                    )
+        return True
 
 
 class PreVotes:

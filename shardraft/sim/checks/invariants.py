@@ -44,7 +44,7 @@ from shardraft.raft.ready import BecameLeader, Campaigned, HardState, LogWrite, 
 from shardraft.requests import Consistency, ReadReply, ReadRequest
 from shardraft.shards.shard_map import ShardMap
 from shardraft.shards.splits import Split
-from shardraft.sim.checks.elections import PreVotes
+from shardraft.sim.checks.elections import HungLeaders, PreVotes
 from shardraft.sim.checks.members import Members
 from shardraft.sim.checks.oracle import ShardOracle
 from shardraft.sim.checks.splits import SplitChecks
@@ -153,10 +153,7 @@ class Invariants:
     def __init__(self, shard_map: ShardMap, codec: BatchCodec, config: HostConfig) -> None:
         self.counts = Counts()
         self.stores: dict[HostId, SimStore] = {}
-        election_timeout_us = 2_000 * config.raft.election_timeout_ms
-        self._hang_us_max = election_timeout_us * 1_010_000 // (1_000_000 - config.raft.rho_ppm)
-        """After this much world time, a host must treat a log write as hung, even if its clock is slow."""
-        self._leadership_us_max = self._hang_us_max + 2_500 * config.raft.heartbeat_ms
+        self.hung_leaders = HungLeaders(config.raft)
         self._shards = {
             each.shard: _Shard(ShardOracle(codec, config.limits, each.shard, each.key_range))
             for each in shard_map.shards
@@ -361,24 +358,6 @@ class Invariants:
             self.pre_votes.turn_ended()
         if turn.replies:
             self.check_replies(process, turn)
-
-    def check_hung(self, process: Process, turn: Turn, now_us: int) -> None:
-        """Check that a host neither leads nor campaigns once its log has hung for longer than an election timeout.
-
-        See docs/protocol/raft.md, "Stalled disks".
-        """
-        since_us = process.disk.log_commit_started_us
-        if process.host is None or since_us is None or now_us - since_us <= self._hang_us_max:
-            return
-        self.counts.hangs += 1
-        campaigned = {log_event.shard for log_event in turn.log_events if type(log_event) is Campaigned}
-        for shard, voter in sorted(process.host.voters.items()):
-            leads = voter.raft.role is Role.LEADER and now_us - since_us > self._leadership_us_max
-            if leads or shard in campaigned:
-                raise SimulationFailure(
-                    f"host {process.node} {'leads' if leads else 'campaigns for'} shard {shard}, and its disk has been"
-                    f" hanging for {(now_us - since_us) // 1000} ms"
-                )
 
     def check_replicas(self, process: Process) -> None:
         """Check the commit index and applied state of each replica of ``process`` that has changed since its

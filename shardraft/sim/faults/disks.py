@@ -10,6 +10,7 @@ without consulting every host, and it is why an operator must never restore a di
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from random import Random
 from typing import Final, Protocol
 
@@ -25,6 +26,7 @@ from shardraft.types import HostId, ShardId
 
 DOWN_US: Final = (20_000, 4_000_000)
 """The default range of the downtime of a crashed process."""
+SLOW_SYNCS_US: Final = (300_000, 550_000, 700_000, 1_200_000, 2_000_000)
 
 
 class Schedule(Protocol):
@@ -75,6 +77,7 @@ class DiskFaults:
             self._put_old_disk_back,
         )
         self.named_only: tuple[Callable[[], bool | None], ...] = (self._small_disk, self._shrink_disk, self._slow_reads)
+        self.of_slowness: tuple[Callable[[], bool | None], ...] = (self._slow_syncs, self._hang_majority)
 
     def _any(self) -> Process:
         return self._schedule.random.choice(list(self._world.processes.values()))
@@ -89,6 +92,23 @@ class DiskFaults:
             self._world.record(f"the log of {process.node} is {slowness} times slower")
             process.disk.log_slowness = slowness
         schedule.later((100_000, 3_000_000), lambda: self._good_disk(process))
+
+    def _slow_syncs(self) -> None:
+        """Delay the syncs of all hosts and learners alike, as shared storage does."""
+        self._set_syncs(self._schedule.random.choice(SLOW_SYNCS_US))
+        self._schedule.later((2_000_000, 10_000_000), lambda: self._set_syncs(0))
+
+    def _set_syncs(self, sync_us: int) -> None:
+        self._world.record(f"each sync takes {sync_us // 1000} ms longer")
+        for process in self._world.processes.values():
+            process.disk.sync_us = sync_us
+
+    def _hang_majority(self) -> None:
+        voters = self._world.voters()
+        for process in self._schedule.random.sample(voters, len(voters) // 2 + 1):
+            self._world.record(f"the disk of {process.node} hangs")
+            process.disk.hang(log=True, state=True)
+            self._schedule.later((2_000_000, 5_000_000), partial(self._release, process))
 
     def _slow_reads(self) -> None:
         """Flush a host's state and evict it from the page cache, so that time slices end after a few keys."""

@@ -85,12 +85,17 @@ class Faults:
             return named(self.available(), names)
         chosen = self.random.sample(kinds, self.random.randint(_KINDS_MIN, len(kinds)))
         chosen += self._of_transactions() * (len(chosen) // 5)
+        if self._world.options.slowness:
+            chosen += self._of_slowness() * (1 + len(chosen) // 8)
         chosen += self._of_splits() * (1 + len(chosen) // 12)
         # Repeat the host faults in the list, so that nearly half of all faults make the planner act.
         return chosen + self._of_hosts() * (1 + len(chosen) // 8)
 
     def _of_transactions(self) -> list[Fault]:
         return list(TransactionFaults(self).kinds) if self._world.options.transactions else []
+
+    def _of_slowness(self) -> list[Fault]:
+        return [*DiskFaults(self).of_slowness]
 
     def _of_splits(self) -> list[Fault]:
         splitter = self._world.splitter
@@ -139,6 +144,7 @@ class Faults:
         """
         everywhere = [
             *DiskFaults(self).named_only,
+            *self._of_slowness(),
             *LinkFaults(self).kinds,
             *ParentFaults(self).kinds,
             self._copy_router,

@@ -77,6 +77,8 @@ class Link:
         self.window = SendWindow()
         self.last_received_us = 0
         """When anything was last received from the host."""
+        self.pinged_us = 0
+        """When the host was last asked for a sign of life, because a request was waiting and the host was silent."""
         self.confirming_id = 0
         """After a pause, the lowest request id whose reply confirms the connection; 0 once it is confirmed.
 

@@ -1,0 +1,78 @@
+"""The progress check of ``--slowness``: other faults heal, the slowness stays, and calls must still complete."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Final
+
+from shardraft.kv.commands import ANY_REVISION, PUT
+from shardraft.requests import Consistency
+from shardraft.sim.faults.disks import SLOW_SYNCS_US
+from shardraft.sim.world import World
+from shardraft_router.core import RouterLimits
+from shardraft_router.core.calls import Call
+
+FAILOVER_SYNCS_MAX: Final = 15
+"""After a leader's crash, writes resume within this many sync times (docs/slowness.md)."""
+SETTLING_SYNCS_MAX: Final = 60
+"""After arbitrary faults, a shard may also need snapshots, whose small simulated chunks take a sync each."""
+_STEP_US: Final = 50_000
+
+
+class SlowEnding:
+    """Requires progress on slow disks: after healing, and again after the crash of a leader.
+
+    Each bound is ``recovery_us``, which holds without slowness, plus a number of sync times.
+    """
+
+    def __init__(self, world: World, recovery_us: int) -> None:
+        self.calls = 0
+        """The number of calls that completed within their bound."""
+        self._world = world
+        self._recovery_us = recovery_us
+        self._random = Random(f"slow ending {world.options.seed}")
+        self._sync_us = self._random.choice(SLOW_SYNCS_US)
+        self._client = world.add_client(RouterLimits(session_window_max=world.config.limits.session_window_max))
+
+    def run(self) -> None:
+        """Run the check in a world that has just been healed, and heal it again. Raises ``SimulationFailure``."""
+        world = self._world
+        world.record(f"each sync takes {self._sync_us // 1000} ms")
+        for process in world.processes.values():
+            process.disk.sync_us = self._sync_us
+        self._require_calls("healing", SETTLING_SYNCS_MAX)
+        leader = world.leader_of(self._random.choice(world.shard_map.shards).shard)
+        if leader is not None and self._survives_a_crash():
+            world.crash(leader.node)
+            self._require_calls("a leader's crash", FAILOVER_SYNCS_MAX)
+        world.agenda.after(0, world.heal)
+        world.run_until(world.agenda.now_us)
+
+    def _survives_a_crash(self) -> bool:
+        """Returns whether each shard has three voters that are up to date, and no fault has changed its members."""
+        world = self._world
+        deadline_us = world.agenda.now_us + SETTLING_SYNCS_MAX * self._sync_us
+        while not world.has_settled() and world.agenda.now_us < deadline_us:
+            world.run_until(world.agenda.now_us + _STEP_US)
+        return world.options.hosts >= 3 and not world.options.spares and not world.absent and world.has_settled()
+
+    def _require_calls(self, after: str, syncs: int) -> None:
+        """Require that a put and a get complete in every shard."""
+        world, client = self._world, self._client
+        bound_us = self._recovery_us + syncs * self._sync_us
+        end_us, deadline_us = world.agenda.now_us + bound_us, client.clock.now_us() + bound_us
+        calls: list[Call] = []
+        for shard in world.shard_map.shards:
+            key = world.probe_key(shard.shard)
+            calls.append(client.core.write(PUT, key, b"slow", ANY_REVISION, deadline_us))
+            calls.append(client.core.read(key, Consistency.LINEARIZABLE, deadline_us))
+        client.pump()
+        while not all(call.done for call in calls) and world.agenda.now_us < end_us:
+            world.run_until(world.agenda.now_us + _STEP_US)
+        for call in calls:
+            if not call.done or call.error is not None:
+                raise world.failure(
+                    f"no progress within {bound_us // 1000} ms of {after}, with syncs of {self._sync_us // 1000} ms:"
+                    f" {call.error!r}"
+                )
+        self.calls += len(calls)
