@@ -28,17 +28,19 @@ PYTEST := $(BIN)/python -m pytest $(IN_PARALLEL)
 ORDINARY := not seeds and not planted and not nightly
 
 # Wheels are compiled, so that is what is measured. The rest of the tree is found after it.
-COMPILED := build/compiled
+BUILD_CACHE := $(abspath $(or $(SHARDRAFT_BUILD_CACHE),build))
+COMPILED := $(BUILD_CACHE)/compiled
+COMPILED_FIRST := PYTHONSAFEPATH=1 PYTHONPATH=$(COMPILED):$(CURDIR)
 ifdef PLAIN
 AS_COMPILED :=
 else
-AS_COMPILED := PYTHONSAFEPATH=1 PYTHONPATH=$(CURDIR)/$(COMPILED):$(CURDIR)
+AS_COMPILED := $(COMPILED_FIRST)
 COMPILE := compiled
 endif
 
 # Only a compiled client has the fast path. Frameworks import their projects from the working directory, so these targets
 # cannot set PYTHONSAFEPATH. Unlike "python -m pytest", the pytest command does not put the sources first on the path.
-PYTEST_WITH_FRAMEWORKS := $(if $(COMPILE),PYTHONPATH=$(CURDIR)/$(COMPILED):$(CURDIR)) $(BIN)/pytest $(if $(COMPILE),-o pythonpath=)
+PYTEST_WITH_FRAMEWORKS := $(if $(COMPILE),PYTHONPATH=$(COMPILED):$(CURDIR)) $(BIN)/pytest $(if $(COMPILE),-o pythonpath=)
 
 ### Everyday
 
@@ -49,6 +51,10 @@ demo: $(VENV)/running
 ## the everyday tests; TESTS=PATH runs a part, including its slow tests; SHUFFLE=SEED shuffles
 test: $(VENV)/developing
 	$(PYTEST) -m "$(ORDINARY)$(if $(TESTS),, and not slow and not heavy)" $(TESTS)
+
+## run the tests that a change adds or edits 20 times under CPU load; BASE=COMMIT, TESTS=PATH, REPEAT=--help
+repeat: $(VENV)/developing
+	$(BIN)/python -m tests.checks.repeat $(if $(BASE),--base $(BASE)) $(REPEAT) $(TESTS)
 
 # The variable stops pyright's launcher from asking the network for a newer version.
 ## ruff, the formatter, mypy --strict, and pyright on the examples and tests/typed
@@ -81,12 +87,12 @@ constraints:
 	build/uv/bin/uv pip compile --quiet --universal --python-version 3.11 --no-annotate $(UPGRADE) \
 		--custom-compile-command "make constraints" --all-extras --group pinned pyproject.toml --output-file constraints.txt
 
-## create .venv with shardraft and the development tools
-venv: $(VENV)/developing
+## create .venv with shardraft, the development tools and Sphinx
+venv: $(VENV)/developing $(VENV)/documenting
 
 ## compile both packages incrementally in build/compiled
 compiled: $(VENV)/compiling
-	$(BIN)/python -m compiling $(COMPILED)
+	$(BIN)/python -m compiling $(COMPILED) --scratch $(BUILD_CACHE)/compiling
 
 ## build a wheel with only the client in dist
 client-wheel: $(VENV)/developing
@@ -124,9 +130,19 @@ sim-soak: $(VENV)/developing $(COMPILE)
 test-slow: $(VENV)/developing
 	$(PYTEST) -m "$(ORDINARY) and (slow or heavy and replaces_code)"
 
+UNIT_TESTS := $(addprefix tests/,octets raft kv shards learner host conformance wire storage formats transport \
+	platform/test_at_once.py server router fuzzing test_environments.py arguments gateway/test_odd_values.py)
+FAST_PATH_TESTS := tests/blocking tests/tls/test_handshakes.py tests/tls/test_records.py
+PYTEST_COMPILED := $(COMPILED_FIRST) $(PYTEST) -o pythonpath= tests/compiling/is_compiled.py
+
+# The tests with the excluded markers have their own stages. A failed run does not stop the next one.
 ## the compiled packages, simulations in both builds, and a wheel; needs a C compiler
-test-compiled: $(VENV)/developing
-	$(BIN)/python -m pytest tests/compiling/compiled.py
+test-compiled: $(VENV)/developing compiled
+	failed=0; \
+	$(PYTEST_COMPILED) $(UNIT_TESTS) -m "not replaces_code and not heavy and not seeds and not nightly" || failed=1; \
+	$(PYTEST_COMPILED) $(FAST_PATH_TESTS) -m "not slow" || failed=1; \
+	$(PYTEST) tests/compiling/compiled.py || failed=1; \
+	exit $$failed
 
 ## tests that need much CPU time, compiled; PLAIN=1 needs no C compiler
 test-heavy: $(VENV)/developing $(COMPILE)
@@ -362,6 +378,7 @@ $(VENV)/documenting: $(VENV)/running pyproject.toml
 	$(INSTALL) --group docs
 	@touch $@
 
+# This group includes two others.
 $(VENV)/developing: $(VENV)/running pyproject.toml
 	$(INSTALL) --group dev
-	@touch $@
+	@touch $@ $(VENV)/benching $(VENV)/compiling

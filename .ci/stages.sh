@@ -1,32 +1,105 @@
 # The stage runner of .ci/run and .ci/nightly. They declare stages with `stage`, and end with `run_stages "$@"`.
 # shellcheck shell=bash
 
-names=()
-declare -A commands
+source "$(dirname "${BASH_SOURCE[0]}")/records.sh"
 
-# stage NAME COMMAND...
+names=()
+declare -A commands inputs groups preparations
+
+# stage NAME COMMAND... [-- INPUT...]
+# The inputs are the paths on which the result depends, and `!PATH` excludes one. They only affect `--list`.
 stage() {
-    names+=("$1")
-    commands[$1]=${*:2}
+    local name=$1 words=()
+    shift
+    while [ $# -gt 0 ] && [ "$1" != -- ]; do
+        words+=("$1")
+        shift
+    done
+    names+=("$name")
+    commands[$name]=${words[*]}
+    inputs[$name]=${*:2}
+}
+
+# together PREPARATION NAME...
+# Lets these stages run at the same time. PREPARATION first makes what they share, so that no two of them install it.
+together() {
+    local name
+    for name in "${@:2}"; do
+        groups[$name]=${*:2}
+        preparations[$name]=$1
+    done
 }
 
 list_stages() {
+    local name
     for name in "${names[@]}"; do
         printf '%-14s %s\n' "$name" "${commands[$name]}"
     done
 }
 
+list_results() {
+    local name due
+    for name in "${names[@]}"; do
+        due=
+        if [ -n "${inputs[$name]}" ]; then
+            due=$(printf '%-21s' "$(why_due "$name" "$(digest_of "$name")")")
+        fi
+        printf '%-14s %s%-56s %s\n' "$name" "$due" "$(last_result "$name")" "${commands[$name]}"
+    done
+}
+
+usage() {
+    printf 'usage: %s [--list | STAGE...]\n' "$0"
+    printf 'Runs the given stages, or all. --list shows the last result of each, from %s.\n\n' "$records"
+    list_stages
+}
+
 # result_line NAME SECONDS RESULT
 result_line() {
-    printf '%-14s %3d:%02d  %s\n' "$1" $(($2 / 60)) $(($2 % 60)) "$3"
+    printf '%-14s %s  %s\n' "$1" "$(as_minutes "$2")" "$3"
+}
+
+# Runs one stage, records it, and leaves its line for the summary in the directory $summary.
+run_stage() {
+    local name=$1 commit digest started result=passed
+    commit=$(current_commit) digest=$(digest_of "$name")
+    echo "==> $name: ${commands[$name]}"
+    started=$SECONDS
+    bash -c "${commands[$name]}" || result=FAILED
+    record "$name" "$commit" "$result" $((SECONDS - started)) "$digest"
+    result_line "$name" $((SECONDS - started)) "$result" >"$summary/$name"
+    printf '<== %s\n\n' "$(<"$summary/$name")"
+}
+
+run_together() {
+    local name
+    # Without the preparation the stages would compete to make it, so they then run in turn and show their own errors.
+    if [ $# = 1 ] || ! bash -c "${preparations[$1]}"; then
+        for name; do run_stage "$name"; done
+        return
+    fi
+    for name; do
+        # A background job ignores Ctrl-C, unless it restores the signal.
+        (trap - INT; run_stage "$name" 2>&1 | sed --unbuffered "s/^/$name | /") &
+    done
+    wait
+}
+
+# Prints the stage NAME and those of the SELECTED stages that may run beside it.
+# companions_of NAME SELECTED...
+companions_of() {
+    local other
+    for other in ${groups[$1]:-$1}; do
+        if [[ " ${*:2} " = *" $other "* ]]; then echo "$other"; fi
+    done
 }
 
 # A failed stage does not stop the others, so that one run shows every failure.
 run_stages() {
-    local name started result results=() overall=passed
+    local name overall=passed
     case ${1:-} in
-        --list) list_stages; return ;;
-        -h | --help) printf 'usage: %s [--list | STAGE...]\nRuns the given stages, or all:\n\n' "$0"; list_stages; return ;;
+        --list) list_results; return ;;
+        -h | --help) usage; return ;;
         "") set -- "${names[@]}" ;;
     esac
     for name; do
@@ -39,15 +112,17 @@ run_stages() {
     if [ "$(git rev-parse --is-shallow-repository 2>/dev/null)" = true ]; then
         git fetch --quiet --unshallow
     fi
+    summary=$(mktemp --directory)
+    trap 'rm -rf "$summary"' EXIT
     trap 'exit 130' INT
     for name; do
-        echo "==> $name: ${commands[$name]}"
-        started=$SECONDS result=passed
-        bash -c "${commands[$name]}" || result=FAILED overall=FAILED
-        results+=("$(result_line "$name" $((SECONDS - started)) $result)")
-        printf '<== %s\n\n' "${results[-1]}"
+        # shellcheck disable=SC2046
+        [ -e "$summary/$name" ] || run_together $(companions_of "$name" "$@")
     done
-    printf '%s\n' "${results[@]}"
+    for name; do
+        cat "$summary/$name" 2>/dev/null || result_line "$name" 0 FAILED  # Something killed the stage's shell.
+        grep --quiet --no-messages 'passed$' "$summary/$name" || overall=FAILED
+    done
     result_line total $SECONDS $overall
     [ $overall = passed ]
 }

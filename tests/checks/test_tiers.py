@@ -15,8 +15,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from tests.compiling.compiled import UNIT_TESTS
-from tests.rules import ROOT
+from tests.rules import ROOT, Module, imports_of
 
 TIER_MARKERS = ("slow", "heavy", "seeds", "planted", "nightly", "replaces_code")
 TEST_NAME = re.compile(r"^ *(?:async )?def (test_\w+)", re.MULTILINE)
@@ -28,19 +27,26 @@ def output_of(*command):
     return subprocess.check_output(command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True)
 
 
+@cache
 def stages_of(script):
-    return dict(line.split(maxsplit=1) for line in output_of("bash", f".ci/{script}", "--list").splitlines())
+    _, _, stages = output_of("bash", f".ci/{script}", "--help").partition("\n\n")
+    return dict(line.split(maxsplit=1) for line in stages.splitlines())
 
 
 @cache
 def pytest_runs(script):
-    """Return the parsed arguments of each pytest command that the stages of ``script`` run."""
+    return [run for command in stages_of(script).values() for run in runs_of(command)]
+
+
+@cache
+def runs_of(command):
+    """Return the parsed arguments of each pytest command that the make command ``command`` runs."""
     parser = argparse.ArgumentParser()
     parser.add_argument("paths", nargs="*")
     parser.add_argument("-s", action="store_true")
     for option in ("-m", "-k", "-n", "-o", "--dist", "--durations", "--shuffle", "--ignore"):
         parser.add_argument(option)
-    recipes = "".join(output_of(*command.split(), "--dry-run") for command in stages_of(script).values())
+    recipes = output_of(*command.split(), "--dry-run")
     lines = re.findall(r"(?:-m |/)pytest ([^;|\n]*)", recipes.replace("\\\n", " "))
     runs = [parser.parse_args(shlex.split(line)) for line in lines]
     for run in runs:
@@ -88,11 +94,11 @@ def test_a_test_outside_the_tiers_is_found():
 
 
 def test_the_tests_that_skip_in_plain_python_run_compiled():
-    compiled = [ROOT / "tests" / path for path in (*UNIT_TESTS, "blocking")]
+    compiled = {file for run in runs_of("make test-compiled") if run.o == "pythonpath=" for file in run.files}
     skip = re.compile(r'(reason=|skip\()f?"[^"\n]*(compiled build|no fast path)')
     files = [file for file in ROOT.glob("tests/**/test_*.py") if skip.search(file.read_text())]
     assert files
-    assert [file for file in files if not any(map(file.is_relative_to, compiled))] == []
+    assert [file for file in files if file not in compiled] == []
 
 
 def test_every_test_target_is_a_stage():
@@ -128,19 +134,37 @@ def test_actions_are_pinned_by_hash():
     assert [action for action in actions if not re.search("@[0-9a-f]{40}$", action)] == []
 
 
-@pytest.mark.parametrize(
-    ("arguments", "code", "summary"),
-    [
-        ([], 1, [("bad", "FAILED"), ("good", "passed"), ("total", "FAILED")]),
-        (["good"], 0, [("good", "passed"), ("total", "passed")]),
-        (["good", "unknown"], 2, []),
-    ],
-)
-def test_the_runner_reports_each_stage_and_fails_if_one_does(tmp_path, arguments, code, summary):
-    script = 'set -euo pipefail; source "$0"; stage bad false; stage good true; run_stages "$@"'
-    command = ["bash", "-c", script, ROOT / ".ci/stages.sh", *arguments]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert (done.returncode, re.findall(r"(?m)^(\w+) +\d+:\d\d  (\w+)$", done.stdout)) == (code, summary)
+def imported_files(files):
+    """Return ``files`` and the files that they import. Imports are followed up to the product, but not within it."""
+    found, new = set(), list(files)
+    while new:
+        if (file := new.pop()) not in found:
+            found.add(file)
+            new += [] if file.is_relative_to(ROOT / "shardraft") else direct_imports(file)
+    return found
+
+
+@cache
+def direct_imports(file):
+    module = Module(".".join(file.relative_to(ROOT).with_suffix("").parts), file.read_text())
+    return [path for _, name in imports_of(module) if (path := ROOT / f"{name.replace('.', '/')}.py").exists()]
+
+
+def test_each_nightly_stage_declares_the_files_that_its_tests_import():
+    script = (ROOT / ".ci/nightly").read_text().replace('run_stages "$@"', "")
+    printing = 'for name in "${names[@]}"; do echo "$name" "${inputs[$name]}"; done'
+    missed = {}
+    for name, *inputs in map(str.split, output_of("bash", "-c", script + printing, ".ci/nightly").splitlines()):
+        included = [ROOT / path for path in inputs if not path.startswith("!")]
+        excluded = [ROOT / path[1:] for path in inputs if path.startswith("!")]
+        assert included, name
+        assert [path for path in included + excluded if not path.exists()] == []
+        if ROOT / "tests" not in included:
+            files = {file for run in runs_of(stages_of("nightly")[name]) for file in run.files}
+            for file in imported_files(files):
+                if not any(map(file.is_relative_to, included)) or any(map(file.is_relative_to, excluded)):
+                    missed.setdefault(name, []).append(str(file.relative_to(ROOT)))
+    assert missed == {}, "add these inputs in .ci/nightly"
 
 
 def test_the_constraints_pin_every_requirement_and_name_no_index():

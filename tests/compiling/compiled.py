@@ -90,11 +90,6 @@ def run(make: Callable[[], object], numbers: list[int]) -> None:
     owner = Owner(make())
     use(owner.field, {number: number for number in numbers})
 """
-UNIT_TESTS = (
-    *("octets", "raft", "kv", "shards", "learner", "host", "conformance", "wire"),
-    *("storage", "formats", "transport", "platform/test_at_once.py", "server", "router"),
-    *("fuzzing", "test_environments.py", "arguments", "gateway/test_odd_values.py"),
-)
 
 
 def run(arguments: Sequence[str], given: str = "") -> subprocess.CompletedProcess[str]:
@@ -140,30 +135,9 @@ def test_compiled_and_plain_simulations_have_the_same_trace_hashes() -> None:
     assert other not in json.loads(ran.stdout)
 
 
-@pytest.mark.slow
-def test_the_compiled_packages_pass_their_tests() -> None:
-    tests = [f"tests/{package}" for package in UNIT_TESTS]
-    markers = "not replaces_code and not heavy and not seeds and not nightly"  # Those tests have their own stages.
-    options = ["-q", "-o", "pythonpath=", "-p", "no:cacheprovider", "-m", markers]
-    ran = run(["-m", "pytest", "-n", "2", *options, *tests])
-    assert ran.returncode == 0, ran.stdout[-4000:]
-    # These tests use a fake Raft group, which compiled code rejects. Their failure shows that the run above used the
-    # compiled modules.
-    assert (
-        run(["-m", "pytest", *options[:-2], "tests/host/test_replica_hosts.py"]).returncode
-        == pytest.ExitCode.TESTS_FAILED
-    )
-
-
-@pytest.mark.slow
-def test_the_blocking_client_passes_its_tests_with_the_fast_path() -> None:
+def test_the_blocking_client_has_the_fast_path() -> None:
     """tests/blocking/test_fast_path.py is skipped unless the fast path is compiled."""
     assert run(["-c", "from shardraft_router.blocking.handover import IS_ATOMIC; print(IS_ATOMIC)"]).stdout == "True\n"
-    tests = ["tests/blocking", "tests/tls/test_handshakes.py", "tests/tls/test_records.py"]
-    ran = run(
-        ["-m", "pytest", "-n", "2", "-q", "-o", "pythonpath=", "-p", "no:cacheprovider", "-m", "not slow", *tests]
-    )
-    assert ran.returncode == 0, ran.stdout[-4000:]
 
 
 def test_frozen_values_stay_frozen() -> None:
