@@ -7,6 +7,7 @@ from typing import Final, Literal
 
 import attrs
 
+from shardraft.admin.learner_parts import DOWN, Part, parts_of
 from shardraft.admin.view import IN_SYNC_LAG_ENTRIES_MAX, ClusterView, LearnerView, Unreachable
 from shardraft.reporting import counted
 from shardraft.requests.admin import AT_QUOTA, ID_CONFLICT_REMEDY, ChildStatus, IdConflict, StatusReply, named
@@ -20,6 +21,7 @@ _STALE_REMEDY: Final = (
     "find the slow or broken link with `shardraft tree`; if the learner's core is busy, divide it with --processes"
 )
 _DOWN_REMEDY: Final = "start it, or check the address that it advertises"
+_PART_REMEDY: Final = "read the learner's log on its machine: a part that keeps failing is logged as process-ended"
 _FIREWALL_REMEDY: Final = "nothing if it is behind a firewall; otherwise check it, and the address that it advertises"
 _QUOTA_REMEDY: Final = "raise state_bytes_max under [limits] in the learner's --config file, and restart it"
 _DISK_REMEDY: Final = "free disk space on that machine, or repair its disk; the learner then resumes within minutes"
@@ -100,8 +102,11 @@ def _parents_reports(view: ClusterView) -> dict[HostId, list[ChildStatus]]:
 def _unreachable(view: ClusterView) -> Iterator[LearnerFinding]:
     reports = _parents_reports(view)
     parents = {address.host: address.parent for address in view.learner_addresses}
+    down = {host: part for host, part in parts_of(view).items() if part.state == DOWN}
+    causes = {each.host: f" ({each})" for each in view.unreachable}
+    yield from (_part_down(part, causes.get(host, "")) for host, part in down.items())
     for learner in view.unreachable:
-        if not learner.is_learner:
+        if not learner.is_learner or learner.host in down:
             continue
         if learner.host in reports:
             yield _reported_problem(view, reports[learner.host]) or _warning(
@@ -112,6 +117,11 @@ def _unreachable(view: ClusterView) -> Iterator[LearnerFinding]:
         else:
             reason = f"learner {learner.host} is unreachable ({learner})"
             yield LearnerFinding(learner.host, "learner-unreachable", reason, _DOWN_REMEDY)
+
+
+def _part_down(part: Part, cause: str) -> LearnerFinding:
+    reason = f"learner {part.host} is down or cut off{cause}, so the learner lacks {named('shard', part.shards)}"
+    return LearnerFinding(part.host, "learner-unreachable", reason, _PART_REMEDY)
 
 
 def _ancestors(host: HostId, parents: dict[HostId, HostId]) -> set[HostId]:

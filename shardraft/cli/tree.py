@@ -14,6 +14,15 @@ from typing import TYPE_CHECKING, Any, Final
 import attrs
 import click
 
+from shardraft.admin.learner_parts import (
+    Part,
+    describe_problems,
+    joined_edges,
+    learner_of,
+    parts_as_value,
+    parts_by_learner,
+    parts_of,
+)
 from shardraft.admin.view import ClusterView, Edge
 from shardraft.cli.colour import BAD, COMMAND, WARNING, coloured, print_coloured
 from shardraft.cli.common import json_flag, print_json, target_of, target_options, with_router
@@ -28,23 +37,27 @@ _STYLES: Final = {
     r"^[ │├└─]+(?= \d)": "dim",
     r"\blag 0\b": "green",
     r"\b(lag|age) \?|\b(copying|searching|attaching|not advertised)$|^no parent|\(not heard\)": WARNING,
-    r"\b(diverged|unreachable)$|^unreachable": BAD,
+    r"\b(diverged|unreachable|down)$|^unreachable": BAD,
     **COMMAND,
 }
 
 
 def tree_as_value(view: ClusterView) -> list[dict[str, Any]]:
-    """Return the edges of the read tree as JSON values."""
-    return [attrs.asdict(edge) for edge in view.edges]
+    """Return the edges of the read tree as JSON values. Each part has its own, with the id of its learner."""
+    parts = parts_of(view)
+    return [attrs.asdict(edge) | {"learner": learner_of(edge.child, parts)} for edge in view.edges]
 
 
 def draw(view: ClusterView) -> list[str]:
     """Return the tree as text, with one line for each voter host and each edge.
 
     A learner with several parents appears below each of them, but its children appear only below the first.
+    The parts of a learner share its lines.
     """
+    parts = parts_of(view)
+    divided = parts_by_learner(parts)
     below: dict[HostId | None, list[Edge]] = {}
-    for edge in view.edges:
+    for edge in joined_edges(view, parts):
         below.setdefault(edge.parent, []).append(edge)
     rows: list[tuple[str, ...]] = []
 
@@ -52,7 +65,9 @@ def draw(view: ClusterView) -> list[str]:
         children = below.pop(parent, [])
         for edge in children:
             is_last = edge is children[-1]
-            rows.append((f"{indent}{'└─' if is_last else '├─'} {edge.child}", *_cells(edge)))
+            rows.append(
+                (f"{indent}{'└─' if is_last else '├─'} {edge.child}", *_cells(edge, divided.get(edge.child, ())))
+            )
             descend(edge.child, indent + ("   " if is_last else "│  "))
 
     for host in view.hosts:
@@ -67,11 +82,13 @@ def draw(view: ClusterView) -> list[str]:
     return ["  ".join(map(str.ljust, row, widths or [0])).rstrip() for row in rows]
 
 
-def _cells(edge: Edge) -> tuple[str, ...]:
+def _cells(edge: Edge, parts: Sequence[Part]) -> tuple[str, ...]:
     lag = "?" if edge.lag_entries is None else f"{edge.lag_entries:,}"
     seconds = edge.age_seconds
     age = "?" if seconds is None else f"{seconds * 1000:.1f} ms" if seconds < 1 else f"{seconds:,.1f} s"
     state = "" if edge.state == "streaming" else edge.state
+    if parts:
+        state = ", ".join(filter(None, [f"{len(parts)} parts", describe_problems(parts) or state]))
     return edge.endpoint or "", f"shards {_ranges(edge.shards) or '?'}", f"lag {lag}", f"age {age}", state
 
 
@@ -82,7 +99,7 @@ def _ranges(numbers: Sequence[int]) -> str:
 
 
 def _as_value(view: ClusterView) -> dict[str, Any]:
-    return {"tree": tree_as_value(view), "unreachable": view.unreachable_as_value()}
+    return {"tree": tree_as_value(view), "parts": parts_as_value(view), "unreachable": view.unreachable_as_value()}
 
 
 def _as_text(view: ClusterView) -> str:

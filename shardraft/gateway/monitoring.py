@@ -10,6 +10,7 @@ import attrs
 
 from shardraft.admin.contact import contact_of
 from shardraft.admin.health import Finding
+from shardraft.admin.learner_parts import parts_as_value
 from shardraft.admin.procedure import listed
 from shardraft.admin.view import ClusterView, Unreachable, view_of
 from shardraft.gateway.exchange import TEXT, Backend, HttpRequest, HttpResponse, Problem, json_response
@@ -122,7 +123,7 @@ async def tree(request: HttpRequest) -> HttpResponse:
         }
         for reply in view.processes
     ]
-    return json_response({"nodes": nodes, "unreachable": view.unreachable_as_value()})
+    return json_response({"nodes": nodes, "parts": parts_as_value(view), "unreachable": view.unreachable_as_value()})
 
 
 def _process(reply: StatusReply) -> dict[str, Any]:

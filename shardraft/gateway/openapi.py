@@ -72,7 +72,8 @@ SCHEMAS: Final[dict[str, Json]] = {
             "lag_entries": _or_null(_INTEGER),
         }
     ),
-    "Tree": _object({"nodes": _list(_named("Node")), "unreachable": _UNREACHABLE}),
+    "Part": _object({"id": _INTEGER, "learner": _INTEGER, "shards": _list(_INTEGER), "state": _or_null(_TEXT)}),
+    "Tree": _object({"nodes": _list(_named("Node")), "parts": _list(_named("Part")), "unreachable": _UNREACHABLE}),
     "Finding": _object(
         {
             "severity": {"enum": ["unavailable", "degraded", "warning"]},

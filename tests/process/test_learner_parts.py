@@ -10,6 +10,7 @@ from shardraft.types import Endpoint
 from shardraft_router import Stale, StatusReply
 from shardraft_router.blocking import open_router
 from tests.eventually import eventually
+from tests.gateway.calling import Caller
 from tests.ports import reserve_ports
 from tests.process.server_process import ServerProcess
 
@@ -57,3 +58,41 @@ def test_one_address_leads_to_all_data_after_a_restart_without_the_voters(tmp_pa
                 gateway.request("GET", f"/v1/kv/{key.decode()}?policy=stale")
                 assert gateway.getresponse().read() == value
         assert main.run(["backup", "--stale", str(tmp_path / "backup"), f"--endpoint={second}"]) == 0
+
+
+@pytest.mark.parametrize(
+    ("down", "directory", "options"), [(101, ".", ["--http-processes=2"]), (1101, "learner-1101", [])]
+)
+def test_a_part_in_a_crash_loop_is_named_and_the_gateway_serves_the_other(tmp_path, capsys, down, directory, options):
+    voter, first, second, http = (Endpoint("127.0.0.1", port) for port in reserve_ports(4))
+    host = ServerProcess("host", 1, voter, tmp_path / "host", f"--peer=1={voter}", "--shards=2")
+    options = [f"--parent={voter}", "--processes=2", f"--http={http}", *options]
+    learner = ServerProcess("learner", 101, first, tmp_path / "learner", *options)
+    running, endpoint = (1101, second) if down == 101 else (101, first)
+    call = Caller(http.port)
+    with ExitStack() as stack:
+        for process in (host, learner):
+            stack.callback(process.destroy)
+            process.start()
+        with open_router(str(voter), timeout_seconds=30) as router:
+            router.put_many(ITEMS)
+            eventually(lambda: [each.lag_entries for each in router.admin.view().learners] == [0, 0])
+            eventually(lambda: router.admin.health().verdict == "healthy")
+            router.prefer(str(endpoint))
+            key = eventually(lambda: [k for k in ITEMS if router.read(k, policy=Stale()).served_by == str(endpoint)])[0]
+        assert learner.stop() == 0
+        (learner.data_dir / directory / "state").rename(tmp_path / "damaged")
+        learner.start()
+        with open_router(str(voter), timeout_seconds=30) as router:
+            eventually(lambda: [each.parent for each in router.admin.view().learners] == [1])
+            assert [each.host for each in router.admin.view().unreachable] == [down]
+            assert (down,) in [each.hosts for each in router.admin.health().findings]
+        assert main.run(["tree", f"--endpoint={voter}"]) == 0
+        assert f"2 parts, part {down} down" in capsys.readouterr().out
+        assert (learner.stop(), host.stop()) == (0, 0)
+        learner.start()
+        learner.wait_for_event("started", host=running)
+        assert call("GET", f"/v1/kv/{key.decode()}?policy=stale").body == ITEMS[key]
+        assert f'shardraft_ready{{host="{running}"}}'.encode() in call("GET", "/metrics").body
+        assert [each["id"] for each in call("GET", "/v1/tree").json["parts"] if each["state"] == "down"] == [down]
+        assert [each["id"] for each in call("GET", "/v1/status").json["learners"]] == [running]

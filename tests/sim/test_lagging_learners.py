@@ -171,7 +171,7 @@ def test_reads_avoid_only_the_part_that_lags():
 def test_firewalled_parts_are_judged_by_their_parents():
     cluster = divided_tree(1)
     parts = cluster.learners()
-    assert [each.severity for each in findings(cluster, *parts)] == ["warning"] * 3
+    assert [(each.severity, each.hosts) for each in findings(cluster, *parts)] == [("warning", tuple(sorted(parts)))]
     stop_applying(cluster, 1101)
     cluster.wait(*[cluster.put(key, key) for key in KEYS])
     cluster.run(seconds=LEARNER_AGE_SECONDS_MAX + 7)

@@ -118,6 +118,18 @@ def test_a_preference_for_a_part_applies_to_its_whole_learner():
     assert 1102 in read_all(cluster, client)
 
 
+def test_a_preference_for_a_part_that_was_always_down_applies_to_the_other_parts():
+    cluster = tree(3)
+    cluster.crash(102)
+    client = client_in(cluster, seeds=[102, 1102])
+    client.core.prefer(cluster.process(102).endpoint)
+    read_all(cluster, client)
+    for _ in range(3):
+        served = read_all(cluster, client)
+        assert 1102 in served
+        assert 1101 not in served, "its only shard is also in part 1102, which is preferred"
+
+
 def test_a_child_that_cannot_reach_the_voters_finds_all_parts_of_its_parent():
     cluster = Cluster(learners=(1, 1), shards=4, parts=3)
     cluster.world.cut(both_ways([102, 1102], VOTERS))

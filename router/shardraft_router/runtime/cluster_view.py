@@ -18,6 +18,7 @@ from shardraft.requests import MapReply, MapRequest, StatusReply, StatusRequest
 from shardraft.requests.admin import IdConflict
 from shardraft.requests.clients import ClientsReply, ClientsRequest
 from shardraft.requests.placement import HostReport, HostReportRequest
+from shardraft.shards.parts import part_endpoints, part_ids
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, HostId, is_endpoint
 from shardraft_router.core import RequestFactory
@@ -75,7 +76,42 @@ async def request_statuses(
         # The shard map arrived late, so only the seed endpoints were queried. Query again, or the other hosts would
         # look dead.
         return await request_statuses(driver, deadline_us, prove_ages=prove_ages, learners=learners)
+    if learners:
+        calls += await _request_unlisted_parts(driver, calls, make_request, deadline_us)
     return maps, calls
+
+
+async def _request_unlisted_parts(
+    driver: Driver, calls: list[HostCall], make_request: RequestFactory, deadline_us: int
+) -> list[HostCall]:
+    """Request the status of the parts that ``calls`` lack, and return the further calls."""
+    if now_us() >= deadline_us:
+        return []
+    asked = {call.endpoint for call in calls}
+    # The voters list only the parts that they feed.
+    missing = [endpoint for endpoint in _missing_parts(calls) if endpoint not in asked]
+    # Without the voters, nobody lists the last running part of a learner. The router then knows it only as a seed.
+    answered = {call.reply.host for call in calls if isinstance(call.reply, StatusReply)}
+    has_silent_parts = any(each.parent == NO_HOST and each.host not in answered for each in driver.core.learners)
+    seeds = [seed for seed in driver.core.seeds if has_silent_parts and seed not in asked and seed not in missing]
+    further = await call_hosts(driver, [*missing, *seeds], make_request, deadline_us) if missing or seeds else []
+    return [
+        call
+        for call in further
+        if call.endpoint in missing
+        or (isinstance(call.reply, StatusReply) and call.reply.parts and call.reply.host not in answered)
+    ]
+
+
+def _missing_parts(calls: list[HostCall]) -> dict[str, HostId]:
+    """Return the ids, by endpoint, of the parts that have not answered although another part of their learner has."""
+    replies = {call.endpoint: call.reply for call in calls if isinstance(call.reply, StatusReply)}
+    answered = {reply.host for reply in replies.values()}
+    missing: dict[str, HostId] = {}
+    for endpoint, reply in replies.items():
+        hosts, endpoints = part_ids(reply.host, reply.parts), part_endpoints(reply.host, reply.parts, endpoint)
+        missing |= {each: host for each, host in zip(endpoints, hosts, strict=False) if host not in answered}
+    return missing
 
 
 async def collect_clients(driver: Driver, limit: int, deadline_us: int) -> tuple[ClientsReply | HostUnreachable, ...]:
@@ -127,7 +163,9 @@ async def _collect_once(driver: Driver, deadline_us: int, *, prove_ages: bool, l
     if shard_map is None:
         return view_of(replies, None, [Unreachable(NO_HOST, *each) for each in reasons.items()])
     expected = [(each.host, each.endpoint, False) for each in shard_map.hosts]
-    expected += [(each.host, each.endpoint, True) for each in driver.core.learners if each.endpoint in reasons]
+    learner_ids = _missing_parts(calls) | {each.endpoint: each.host for each in driver.core.learners}
+    failed = {host: endpoint for endpoint, host in learner_ids.items() if endpoint in reasons}
+    expected += [(host, endpoint, True) for host, endpoint in failed.items()]
     answered = {reply.host for reply in replies}
     unreachable = [
         Unreachable(host, endpoint, reasons.get(endpoint, f"host {host} does not answer there"), is_learner)

@@ -74,9 +74,12 @@ def gateway_arguments(options: ServerOptions) -> list[str]:
         near = Endpoint("::1" if ":" in near.host else "127.0.0.1", near.port)
     others = [*(endpoint for host, endpoint in options.peers if host != options.host), *options.join, *options.parents]
     arguments = ["--http", str(options.http), "--near", str(near), "--log-format", options.log_format]
-    arguments += ["--endpoint", ",".join(map(str, [near, *others] if options.via is None else [near, options.via]))]
+    own_endpoints = process_endpoints(near, options.processes)
+    # Only a running part can name the other parts, and the parents may be cut off while the first part is down.
+    seeds = [*(own_endpoints if options.parents else [near]), *(others if options.via is None else [options.via])]
+    arguments += ["--endpoint", ",".join(map(str, seeds))]
     arguments += [f"--processes={options.http_processes}"]
-    arguments += [f"--sibling={each}" for each in process_endpoints(near, options.processes)[1:]]
+    arguments += [f"--sibling={each}" for each in own_endpoints[1:]]
     if options.http_tunnel:
         arguments += ["--http-tunnel", *(f"--http-tunnel-allow={entry}" for entry in options.http_tunnel_allowed)]
         own = dict(options.peers).get(options.host, "")

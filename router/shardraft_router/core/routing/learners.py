@@ -43,6 +43,9 @@ class LearnerReports:
             link = self._links.at(endpoint)
             if link.host in (NO_HOST, host):
                 link.host, link.tier, link.parts = host, link.tier or reporter.tier, parts
+                if endpoint in reporter.part_endpoints:
+                    # The preferred replica may be a part that is down, and so never announces the others.
+                    link.part_endpoints = reporter.part_endpoints
 
     def _seeds(self) -> list[Link]:
         """Return the seeds and the other parts of their learners, which may advertise no address that works here."""

@@ -37,7 +37,8 @@ function roots({ hosts, learners, edges, health }) {
   const detached = create("detached", { id: 0 });
   for (const edge of edges) byId.get(edge.child).edges.push(edge);
   for (const node of nodes) {
-    node.hasProblem = troubled.has(node.id) || node.edges.some((edge) => edge.state !== "streaming");
+    const hasFinding = [node.id, ...(node.parts ?? [])].some((id) => troubled.has(id));
+    node.hasProblem = hasFinding || node.edges.some((edge) => edge.state !== "streaming");
     if (node.kind === "host") continue;
     // A learner can have different parents for different shards, and is placed beside its main one. Reports are not
     // simultaneous, so the tiers are compared to rule out cycles.

@@ -13,6 +13,7 @@ const MARGIN = 20;
 const OUTLINE_WIDTH_MAX = 640;
 const OUTLINE_INDENT = 16;
 const OUTLINE_ROW_HEIGHT = 46;
+const DETAIL_LENGTH_MAX = 16;
 const DEPARTURES_SHOWN = 6;
 const unfolded = new Set();
 let latest;
@@ -108,8 +109,9 @@ function captionOf(node) {
     const summary = problems ? `${problems} with problems` : "Show all";
     return [plural(node.members.length, "learner"), node.isOpen ? "Hide" : summary];
   }
-  const unusual = node.edges.find((edge) => edge.state !== "streaming")?.state;
-  const usual = node.kind === "host" ? "voter" : `tier ${node.tier}`;
+  const unusual = node.part_problems || node.edges.find((edge) => edge.state !== "streaming")?.state;
+  const parts = node.parts?.length ? `, ${node.parts.length} parts` : "";
+  const usual = node.kind === "host" ? "voter" : `tier ${node.tier}${parts}`;
   return [`${capitalize(node.kind)} ${node.id}`, capitalize(unusual ?? (node.is_reachable ? usual : "unreachable"))];
 }
 
@@ -121,19 +123,22 @@ function box(node) {
   const transform = `translate(${node.x} ${node.y - NODE_HEIGHT / 2})`;
   // Ids can have ten digits.
   const squeezed = name.length > 14 && { textLength: NODE_WIDTH - 32, lengthAdjust: "spacingAndGlyphs" };
+  // The table of links has the full text.
+  const shortDetail = node.part_problems?.length > DETAIL_LENGTH_MAX ? "Needs attention" : detail;
   return svg("g", { class: `node ${node.kind} ${toneOf(node)}`, transform, ...attributes },
     node.is_reachable && svg("title", {}, `CPU ${percent(node.cpu_percent)}, memory ${size(node.memory_bytes)}`),
     svg("rect", { width: NODE_WIDTH, height: NODE_HEIGHT, rx: 7 }),
     svg("circle", { cx: 14, cy: NODE_HEIGHT / 2, r: 4 }),
     svg("text", { x: 26, y: 16, ...squeezed }, name),
-    svg("text", { x: 26, y: 30, class: "detail" }, detail));
+    svg("text", { x: 26, y: 30, class: "detail" }, shortDetail));
 }
 
 function edgeTable({ edges, learners }) {
   const byChild = new Map(learners.map((learner) => [learner.id, learner]));
   const figures = { Shards: "number", Lag: "number", Age: "number", CPU: "number", Memory: "number" };
   return table({ Learner: "", Address: "wide", Tier: "", Parent: "", State: "", ...figures }, edges.map((edge) => [
-    edge.child, edge.endpoint ?? "unknown", edge.tier, edge.parent ?? "none", edge.state,
+    edge.child, edge.endpoint ?? "unknown", edge.tier, edge.parent ?? "none",
+    byChild.get(edge.child).part_problems || edge.state,
     count(edge.shards || null), count(edge.lag_entries), age(edge.age_seconds),
     percent(byChild.get(edge.child).cpu_percent), size(byChild.get(edge.child).memory_bytes),
   ]));
