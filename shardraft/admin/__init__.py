@@ -21,6 +21,7 @@ Start with ``procedure``, then read ``operations``.
 - ``contact``: whether unreachable hosts are lost, or only unreachable from here.
 - ``redundancy``: the voters and machines that shards should have.
 - ``certificate_health``: processes with outdated revocation lists.
+- ``learner_parts``: presents the parts of a learner as one learner.
 - ``learner_health``: the findings about learners.
 - ``session_health``: shards whose sessions are running out.
 - ``health``: the health verdict.

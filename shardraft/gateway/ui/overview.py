@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-import attrs
-
 from shardraft.admin.contact import contact_of
 from shardraft.admin.health import health_of, needs_planner_state
 from shardraft.admin.view import ClusterView, ShardView, change_of
+from shardraft.gateway.ui.learners import learner_tree
 from shardraft.gateway.ui.rates import Rates
 from shardraft.placement.planner import Action, describe, plan
 from shardraft.placement.reshaping import reasons_to_split, reshape_advice
@@ -28,8 +27,7 @@ def overview_of(view: ClusterView, rates: Rates, state: ClusterState | None = No
         "health": health_of(view, None, state if needs_planner_state(view) else None).as_value(),
         "hosts": _hosts(view, rates),
         "shards": [_shard(shard, rates, unjudged) | {"parent": parents.get(shard.shard)} for shard in view.shards],
-        "learners": _learners(view, rates),
-        "edges": [attrs.asdict(edge, recurse=False) | {"shards": len(edge.shards)} for edge in view.edges],
+        **learner_tree(view, {reply.host: _usage(reply, rates) for reply in view.processes}),
     }
 
 
@@ -128,16 +126,3 @@ def _replica_state(shard: ShardView, host: HostId, unjudged: frozenset[HostId]) 
     if shard.leader == NO_HOST:
         return "unknown"
     return "follower" if host in shard.in_sync else "behind"
-
-
-def _learners(view: ClusterView, rates: Rates) -> list[dict[str, Any]]:
-    tiers: dict[HostId, int | None] = {each.host: None for each in view.unreachable if each.is_learner}
-    tiers |= {edge.child: edge.tier for edge in view.edges}
-    answered = {each.host: {"lag_entries": each.lag_entries, "age_seconds": each.age_seconds} for each in view.learners}
-    for reply in view.processes:
-        if reply.host in answered:
-            answered[reply.host] |= _usage(reply, rates)
-    return [
-        {"id": host, "tier": tiers[host], "is_reachable": host in answered, **answered.get(host, {})}
-        for host in sorted(tiers)
-    ]
