@@ -47,6 +47,7 @@ async def list_children(
         async with router.scan(
             prefix=prefix, start=start, limit=keys_max, keys_only=True, policy=policy, timeout_seconds=timeout_seconds
         ) as scan:
+            scan._continues = after is not None or bool(children)
             async for key, _ in scan:
                 keys_read += 1
                 child = _subtree_of(key, prefix, separator) or key

@@ -374,7 +374,7 @@ class Router:
             start=keys.start, end=keys.end, limit=limit + 1, reverse=reverse, keys_only=keys_only, policy=policy,
             timeout_seconds=timeout_seconds,
         )  # fmt: skip
-        return await first_page(scan, limit, bool(reverse))
+        return await first_page(scan, limit, bool(reverse), cursor is not None)
 
     async def count(
         self,

@@ -12,6 +12,7 @@ from shardraft.errors import InvalidArgument, NotLeader, Overloaded, ShardraftEr
 from shardraft.host.context import HostContext
 from shardraft.host.events import RequestReceived
 from shardraft.host.maps import MapReplies
+from shardraft.host.overload import overloaded_error
 from shardraft.host.pending import Pending
 from shardraft.host.reads.ordered import OrderedScan, request_for_part, scan_refusal
 from shardraft.host.reads.proofs import Proofs, lineage_refusal
@@ -103,6 +104,7 @@ class Clients:
         self._voters = context.voters
         self._replicas = context.replicas
         self._pending = context.pending
+        self._overload = context.pending.overload
         self._outbox = context.outbox
         self._proofs = context.proofs
         self._probes = _AgeProbes(context.proofs, context.replicas, self._answer_status)
@@ -151,11 +153,28 @@ class Clients:
     def requested(self, event: RequestReceived) -> None:
         self._dispatch[type(event.request)](event.connection, event.request, event.now_us)
 
+    def _refuse_surplus(
+        self, connection: int, request: WriteRequest | ReadRequest | ScanRequest | OrderedScanRequest, now_us: int
+    ) -> bool:
+        """Refuse ``request`` if this overloaded host has no time for it. Returns whether it did."""
+        overload, pending = self._overload, self._pending
+        if request.continues or connection not in overload.marking_connections:
+            return False
+        # Answerable reads delay only other reads, and their queue limits that wait itself.
+        backlog, waited_us = pending.count - self._reads.count, max(0, pending.turn_us - now_us)
+        if not overload.lacks_time(backlog, waited_us, request.timeout_ms):
+            return False
+        overload.record_shed(now_us)
+        pending.refuse(connection, request, overloaded_error(request.shard))
+        return True
+
     def _write(self, connection: int, request: WriteRequest, now_us: int) -> None:
         self._outbox.counters.write_requests += 1
         voter = self._voters.get(request.shard)
         if voter is None:
             self._pending.refuse(connection, request, self._no_voter(request.shard, request.epoch))
+            return
+        if self._overload.is_overloaded and voter.raft.leading and self._refuse_surplus(connection, request, now_us):
             return
         if self._disk_space.is_low:
             # Refuse writes before the disk is full, because a failed log write would end the process.
@@ -219,6 +238,8 @@ class Clients:
         if error is not None or replica is None:
             self._pending.refuse(connection, request, error or self._unknown_shard(request.shard, request.epoch))
             return
+        if self._overload.is_overloaded and self._refuse_surplus(connection, request, now_us):
+            return
         pending = self._pending.admit(connection, request, now_us)
         if pending is not None:
             self._begin_read(replica, pending, request, now_us)
@@ -228,6 +249,8 @@ class Clients:
         shard_map, error = self._addresses.shard_map, scan_refusal(request)
         if error is not None or shard_map is None:
             self._pending.refuse(connection, request, error or Unavailable(_NO_MAP))
+            return
+        if self._overload.is_overloaded and self._refuse_surplus(connection, request, now_us):
             return
         whole = self._pending.admit(connection, request, now_us)
         if whole is None:
@@ -296,6 +319,8 @@ class Clients:
         return lineage_refusal(replica, request.index_min) if request.index_min else None
 
     def _map(self, connection: int, request: MapRequest, now_us: int) -> None:
+        if request.marks_continuing:
+            self._overload.marking_connections.add(connection)
         shard_map = self._addresses.present or self._addresses.shard_map
         if shard_map is None:
             self._pending.refuse(connection, request, Unavailable(_NO_MAP))
@@ -321,6 +346,7 @@ class Clients:
             "requests_waiting": self._pending.count,
             "state_buffer_bytes": buffered,
             "outdated_backup": 1 if self._outbox.counters.had_outdated_backup(now_us) else 0,
+            **self._overload.counters(now_us),
             **transaction_counters(self._transactions),
         }
         reply = StatusReply(

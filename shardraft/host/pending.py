@@ -8,6 +8,7 @@ from typing import Final, TypeAlias
 from shardraft.config import Limits
 from shardraft.errors import Applied, DeadlineExceeded, Overloaded, ShardraftError
 from shardraft.host.outbox import Outbox
+from shardraft.host.overload import Overload, patience_us
 from shardraft.kv.commands import Batch
 from shardraft.kv.transactions.table import Hold
 from shardraft.requests import (
@@ -53,12 +54,23 @@ _BEGUN_AT_ONCE: Final = (
 unknown.
 """
 
+LATE_US_MIN: Final = 10_000
+"""A request that ends sooner is no sign of overload, whatever its timeout."""
+
+
+def continues(request: WaitingRequest) -> bool:
+    """Return whether ``request`` continues work that has begun. Administrative requests count as such."""
+    if isinstance(request, (WriteRequest, ReadRequest, ScanRequest, OrderedScanRequest)):
+        return request.continues
+    return True
+
 
 class Pending:
     """A waiting request and the connection for its reply. It is answered at most once."""
 
     __slots__ = (
         "age_us",
+        "answerable_us",
         "answered",
         "arrived_us",
         "batch",
@@ -79,6 +91,8 @@ class Pending:
         self.request: WaitingRequest = request
         """If a scan continues in a later turn, this is replaced by a request for the remaining range."""
         self.answered = False
+        self.answerable_us = -1
+        """For a read: since when it has waited only for the main loop, or -1 until then."""
         self.contended = False
         """Whether transactions are queued for the keys of this read. Reported in the reply."""
         self.batch: Batch | None = None
@@ -139,12 +153,13 @@ class PendingRequests:
     ``deadline_ms_max``. An answered request is released at once, with its payload.
     """
 
-    __slots__ = ("_deadlines", "_limits", "_outbox", "_serial", "_waiting", "pacing", "turn_us")
+    __slots__ = ("_deadlines", "_limits", "_outbox", "_serial", "_waiting", "overload", "pacing", "turn_us")
 
     def __init__(self, limits: Limits, outbox: Outbox) -> None:
         self._limits = limits
         self._outbox = outbox
         self.pacing = outbox.pacing
+        self.overload = Overload()
         self._deadlines: list[tuple[int, int]] = []
         """A heap of (deadline, serial number). Items of answered requests stay until they reach the top."""
         self._waiting: dict[int, Pending] = {}
@@ -186,14 +201,20 @@ class PendingRequests:
             return
         self.drop(pending)
         self._outbox.reply(pending.connection, self.pacing.fit(pending.connection, pending.request, reply))
+        self.overload.served += 1
         self._record_latency(pending)
 
     def _record_latency(self, pending: Pending) -> None:
-        request = pending.request
+        request, took_us = pending.request, self.turn_us - pending.arrived_us
         if isinstance(request, WriteRequest):
-            self._outbox.counters.write_latency.record(self.turn_us - pending.arrived_us)
+            self._outbox.counters.write_latency.record(took_us)
         elif isinstance(request, (ReadRequest, ScanRequest, OrderedScanRequest)):
-            self._outbox.counters.read_latency.record(self.turn_us - pending.arrived_us)
+            self._outbox.counters.read_latency.record(took_us)
+        else:
+            return
+        # The request has also waited in its socket, so the client may have given up before the deadline passes here.
+        if took_us >= LATE_US_MIN and 4 * took_us > 3 * patience_us(request.timeout_ms):
+            self.overload.record_late(self.turn_us)
 
     def drop(self, pending: Pending) -> None:
         """Release the request without sending a reply."""

@@ -47,6 +47,8 @@ class WriteRequest:
     epoch: int
     timeout_ms: int
     payload: bytes
+    continues: bool = False
+    """Whether the request continues work that has begun, so that an overloaded host does not refuse it."""
 
 
 @attrs.frozen(slots=True)
@@ -62,6 +64,7 @@ class ReadRequest:
     age_us_max: int = 0
     index_min: Index = 0
     wants_ttls: bool = False
+    continues: bool = False
 
 
 @attrs.frozen(slots=True)
@@ -92,6 +95,7 @@ class ScanRequest:
     This applies to the range of routing keys that the page covers, which may span several hash slots. Used together
     with ``goes_on``.
     """
+    continues: bool = False
 
 
 NO_KEYS: Final = KeyRange(b"", b"\0")

@@ -40,6 +40,7 @@ class OrderedScanRequest:
     keys_only: bool = False
     count_only: bool = False
     """Whether to return only the number of keys. The host then ignores ``limit``, and bounds the page by its work."""
+    continues: bool = False
 
     @property
     def shard(self) -> ShardId:

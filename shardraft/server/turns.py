@@ -160,7 +160,9 @@ class Turns:
         self.begin(durable)
         if has_admitted and host.pending.count >= GATHER_PENDING_MIN:
             self._arrivals.gather()
-        host.outbox.counters.turn_ended(now_us() - began_us)
+        ended_us = now_us()
+        host.outbox.counters.turn_ended(ended_us - began_us)
+        host.pending.overload.turn_ended(ended_us - began_us, ended_us)
 
     def begin(self, durable: list[tuple[HostId, tuple[PeerMessage, ...]]]) -> None:
         """Begin a turn and execute its output.

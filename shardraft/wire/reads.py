@@ -19,6 +19,7 @@ from shardraft.octets.plain import IN_BYTES, OF_POINTERS
 from shardraft.requests import Consistency, ReadReply, ReadRequest
 from shardraft.types import INTEGER_MAX
 from shardraft.wire.schema import numbers_at, pack_numbers
+from shardraft.wire.words import CONTINUES
 
 _REQUEST: Final = struct.Struct("<2I 2I QIIQQ 2I QQQ 2I")
 """The fixed part of a request: segment table; root pointer; request id, shard, timeout, epoch, union tag; pointer to
@@ -60,7 +61,7 @@ def encode_read_request(request: ReadRequest) -> bytes:
             request.shard,
             request.timeout_ms,
             request.epoch,
-            _READ,
+            _READ | CONTINUES if request.continues else _READ,
             0,
             _REQUEST_READ,
             request.consistency | _WANTS_TTLS if request.wants_ttls else request.consistency,
@@ -90,7 +91,10 @@ def decode_read_request(message: bytes) -> ReadRequest | None:
     more, words, zero, root, request_id, shard, timeout_ms, epoch, which, near, read, mode, age, index, offset, kind = (
         _REQUEST.unpack_from(message)
     )
-    if which != _READ or more or zero or near or root != _REQUEST_ROOT or read != _REQUEST_READ or offset != 1:
+    continues = which == _READ | CONTINUES
+    if which != _READ and not continues:
+        return None
+    if more or zero or near or root != _REQUEST_ROOT or read != _REQUEST_READ or offset != 1:
         return None
     consistency = _CONSISTENCIES.get(mode & ~_WANTS_TTLS)
     if len(message) != 8 + 8 * words or consistency is None:
@@ -98,7 +102,8 @@ def decode_read_request(message: bytes) -> ReadRequest | None:
     keys: list[Any] = []
     if _unpack_list(message, _REQUEST_WORDS, kind, keys) != words:
         return None
-    return ReadRequest(request_id, shard, epoch, timeout_ms, consistency, keys, age, index, mode >= _WANTS_TTLS)
+    wants_ttls = mode >= _WANTS_TTLS
+    return ReadRequest(request_id, shard, epoch, timeout_ms, consistency, keys, age, index, wants_ttls, continues)
 
 
 def encode_read_reply(reply: ReadReply) -> bytes:

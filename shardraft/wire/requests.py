@@ -95,6 +95,7 @@ def _encode_scan(request: ScanRequest) -> bytes:
     message.shard = request.shard
     message.epoch = request.epoch
     message.timeoutMs = request.timeout_ms
+    message.continues = request.continues
     scan = message.init("scan")
     scan.consistency = int(request.consistency)
     scan.start = request.start
@@ -114,12 +115,13 @@ def _encode_map(request: MapRequest) -> bytes:
     message = load("client").Request.new_message(_FIXED_WORDS)
     message.requestId = request.request_id
     message.epoch = request.digest  # A new field would enlarge every request.
+    message.marksContinuing = request.marks_continuing
     message.map = None
     return _framed(message)
 
 
 def _decode_map(request_id: int, message: Any) -> ClientRequest:
-    return MapRequest(request_id, message.epoch)
+    return MapRequest(request_id, message.epoch, message.marksContinuing)
 
 
 def _consistency(request_id: int, reader: Any) -> Consistency:
@@ -130,7 +132,7 @@ def _consistency(request_id: int, reader: Any) -> Consistency:
 
 
 def _decode_write(request_id: int, message: Any) -> ClientRequest:
-    return WriteRequest(request_id, message.shard, message.epoch, message.timeoutMs, message.write)
+    return WriteRequest(request_id, message.shard, message.epoch, message.timeoutMs, message.write, message.continues)
 
 
 def _decode_read(request_id: int, message: Any) -> ClientRequest:
@@ -147,6 +149,7 @@ def _decode_read(request_id: int, message: Any) -> ClientRequest:
         read.ageUsMax,
         read.indexMin,
         read.wantsTtls,
+        message.continues,
     )
 
 
@@ -168,6 +171,7 @@ def _decode_scan(request_id: int, message: Any) -> ClientRequest:
         scan.indexMin,
         within if within.start or within.end else None,
         scan.lowest,
+        message.continues,
     )
 
 

@@ -16,6 +16,7 @@ from shardraft.requests import Consistency, OrderedScanReply, OrderedScanRequest
 from shardraft.types import INTEGER_MAX
 from shardraft.wire.errors import read_error, write_error
 from shardraft.wire.schema import data_list, load, open_message, pack_numbers, unpack_numbers
+from shardraft.wire.words import CONTINUES
 
 _REQUEST: Final = struct.Struct("<2I 2I QIIQQ")
 """The envelope of a request before its pointer: segment table; root pointer; request id, shard, timeout, epoch, tag."""
@@ -73,9 +74,8 @@ def encode_ordered_scan_request(request: OrderedScanRequest) -> bytes:
     head = _REQUEST_HEAD.pack(request.limit, flags)
     member = _pack_member([head, request.start, request.end, b"".join(records), bounds])
     words = (_REQUEST.size + len(member) - 8) >> 3
-    envelope = _REQUEST.pack(
-        0, words, 0, _REQUEST_ROOT, request.request_id, 0, request.timeout_ms, request.epoch, _REQUEST_TAG
-    )
+    tag = _REQUEST_TAG | CONTINUES if request.continues else _REQUEST_TAG
+    envelope = _REQUEST.pack(0, words, 0, _REQUEST_ROOT, request.request_id, 0, request.timeout_ms, request.epoch, tag)
     return envelope + member
 
 
@@ -87,19 +87,21 @@ def decode_ordered_scan_request(frame: bytes) -> OrderedScanRequest | None:
     if len(frame) < _REQUEST.size:
         return None
     more, words, zero, root, request_id, _, timeout_ms, epoch, tag = _REQUEST.unpack_from(frame)
-    if tag != _REQUEST_TAG or more or zero or root != _REQUEST_ROOT or len(frame) != 8 + 8 * words:
+    if tag & ~CONTINUES != _REQUEST_TAG or more or zero or root != _REQUEST_ROOT or len(frame) != 8 + 8 * words:
         return None
     columns = _take_member(frame, _REQUEST.size, _REQUEST_KINDS)
-    return None if columns is None else _request_of(request_id, epoch, timeout_ms, columns)
+    return None if columns is None else _request_of(request_id, epoch, timeout_ms, tag != _REQUEST_TAG, columns)
 
 
 def read_ordered_scan_request(request_id: int, message: Any) -> OrderedScanRequest:
     """Decode the request from the library's reader of its envelope."""
     columns = _read_member(message.orderedScan, _REQUEST_FIELDS, _REQUEST_KINDS)
-    return _request_of(request_id, message.epoch, message.timeoutMs, columns)
+    return _request_of(request_id, message.epoch, message.timeoutMs, message.continues, columns)
 
 
-def _request_of(request_id: int, epoch: int, timeout_ms: int, columns: tuple[Any, ...]) -> OrderedScanRequest:
+def _request_of(
+    request_id: int, epoch: int, timeout_ms: int, continues: bool, columns: tuple[Any, ...]
+) -> OrderedScanRequest:
     head, start, end, records, bounds = columns
     limit, flags = _REQUEST_HEAD.unpack(head)
     if flags & ~(_REVERSE | _KEYS_ONLY | _COUNT_ONLY):
@@ -114,7 +116,9 @@ def _request_of(request_id: int, epoch: int, timeout_ms: int, columns: tuple[Any
         first = 2 * len(parts)
         parts.append(ScanPart(shard, bounds[first], bounds[first + 1], consistency, age_us_max, index_min))
     reverse, keys_only, count_only = bool(flags & _REVERSE), bool(flags & _KEYS_ONLY), bool(flags & _COUNT_ONLY)
-    return OrderedScanRequest(request_id, epoch, timeout_ms, parts, start, end, limit, reverse, keys_only, count_only)
+    return OrderedScanRequest(
+        request_id, epoch, timeout_ms, parts, start, end, limit, reverse, keys_only, count_only, continues
+    )
 
 
 def encode_ordered_scan_reply(reply: OrderedScanReply) -> bytes:

@@ -14,7 +14,7 @@ from shardraft.kv.commands import BatchResult
 from shardraft.octets.plain import IN_BYTES
 from shardraft.requests import WriteReply, WriteRequest
 from shardraft.wire.schema import pack_numbers, unpack_numbers
-from shardraft.wire.words import PADDING
+from shardraft.wire.words import CONTINUES, PADDING
 
 _REQUEST: Final = struct.Struct("<2I 2I QIIQQ 2I")
 """The fixed part of a request: segment table; root pointer; request id, shard, timeout, epoch, union tag; pointer to
@@ -49,7 +49,7 @@ def pieces_of_write_request(request: WriteRequest) -> tuple[bytes, bytes, bytes]
         request.shard,
         request.timeout_ms,
         request.epoch,
-        _WRITE,
+        _WRITE | CONTINUES if request.continues else _WRITE,
         1,
         size << 3 | IN_BYTES,
     )
@@ -69,12 +69,15 @@ def decode_write_request(message: bytes) -> WriteRequest | None:
     near: int
     kind: int
     more, words, zero, root, request_id, shard, timeout_ms, epoch, which, near, kind = _REQUEST.unpack_from(message)
-    if which != _WRITE or more or zero or root != _REQUEST_ROOT or near != 1 or kind & 7 != IN_BYTES:
+    continues = which == _WRITE | CONTINUES
+    if which != _WRITE and not continues:
+        return None
+    if more or zero or root != _REQUEST_ROOT or near != 1 or kind & 7 != IN_BYTES:
         return None
     end = _REQUEST_BYTES + (kind >> 3)
     if len(message) != 8 + 8 * words or (end + 7) >> 3 != words + 1:
         return None
-    return WriteRequest(request_id, shard, epoch, timeout_ms, message[_REQUEST_BYTES:end])
+    return WriteRequest(request_id, shard, epoch, timeout_ms, message[_REQUEST_BYTES:end], continues)
 
 
 def encode_write_reply(reply: WriteReply) -> bytes:

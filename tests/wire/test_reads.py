@@ -30,6 +30,7 @@ def request_of(request: ReadRequest) -> Any:
     read.consistency = int(request.consistency)
     read.ageUsMax, read.indexMin = request.age_us_max, request.index_min
     read.wantsTtls = request.wants_ttls
+    message.continues = request.continues
     read.keys = list(request.keys)
     return message
 
@@ -59,7 +60,9 @@ def read_request(frame: bytes) -> ClientRequest | None:
         keys = data_list(message.read.keys)
         read = message.read
         fields = (message.requestId, message.shard, message.epoch, message.timeoutMs)
-        return ReadRequest(*fields, Consistency(consistency), keys, read.ageUsMax, read.indexMin, read.wantsTtls)
+        return ReadRequest(
+            *fields, Consistency(consistency), keys, read.ageUsMax, read.indexMin, read.wantsTtls, message.continues
+        )
     except MALFORMED:
         return None
 

@@ -56,6 +56,7 @@ def request_of(request: WriteRequest) -> bytes:
     message.requestId, message.shard = request.request_id, request.shard
     message.epoch, message.timeoutMs = request.epoch, request.timeout_ms
     message.write = request.payload
+    message.continues = request.continues
     framed: bytes = message.to_bytes()
     return framed
 
@@ -97,7 +98,9 @@ def slow_request(frame: bytes) -> Any:
     message = open_message(load("client").Request, frame)
     if str(message.which()) != "write":
         return None
-    return WriteRequest(message.requestId, message.shard, message.epoch, message.timeoutMs, message.write)
+    return WriteRequest(
+        message.requestId, message.shard, message.epoch, message.timeoutMs, message.write, message.continues
+    )
 
 
 def slow_reply(frame: bytes) -> Any:

@@ -70,7 +70,7 @@ def get_many(driver: BlockingDriver, transaction: Transaction, keys: Iterable[Ke
     wanted, run = encode_keys(keys), transaction._run
     # A later attempt may have a snapshot or a reservation.
     if run.attempts == 1 and (unread := transaction._unread(wanted)):
-        group = driver.fast_path.read_many(unread, run.deadline_us)
+        group = driver.fast_path.read_many(unread, run.deadline_us, run.has_begun)
         if group is not None:
             run.record_reads(run.workspace, group)
             transaction._mark_read()

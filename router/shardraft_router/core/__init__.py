@@ -56,6 +56,8 @@ Start with ``core``, then read ``calls``, ``lanes`` and ``writes``.
 - ``core``: ``RouterCore``, the entry point for all inputs and outputs.
 - ``calls``: the objects that callers wait for.
 - ``call_slots``: the limit on concurrent calls.
+- ``overload``: which calls an overloaded host may refuse, and the backoff for new calls after a refusal.
+- ``page_starts``: applies that backoff to the first pages of scans.
 - ``speculation``: predicts the requests of a call, for the fast path of the blocking client.
 - ``exchange``: the state that all parts share, and the completion of calls.
 - ``lanes``: the queues of all shards, and routing calls to them.

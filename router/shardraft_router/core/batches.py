@@ -18,8 +18,9 @@ from shardraft.kv.commands import ANY_REVISION, CHECK_RANGE, DELETE, PUT, Batch,
 from shardraft.requests import ClientReply
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import SessionId, ShardId
-from shardraft_router.core.calls import AtomicCall, PutsCall, WriteCall, WriteGroup
+from shardraft_router.core.calls import AtomicCall, PutsCall, UrgentWrite, WriteCall, WriteGroup
 from shardraft_router.core.limits import RouterLimits
+from shardraft_router.core.overload import is_host_overloaded, write_continues
 from shardraft_router.core.routing.links import Link
 
 SESSION_BYTES: Final = 16
@@ -208,6 +209,18 @@ class FrozenBatch:
     def is_live(self) -> bool:
         """Whether any caller is still waiting for a result from this batch."""
         return any(not call.done for call in self.calls)
+
+    @property
+    def continues(self) -> bool:
+        """Whether an overloaded host must not refuse the batch."""
+        if self.maybe_applied or is_host_overloaded(self.cause):
+            return True  # It may be in the log already, or its calls could not leave it after a refusal.
+        # A renewal must not be refused with a new claim in its batch, but it must not carry a bulk load either.
+        is_urgent = isinstance(self.calls[0], UrgentWrite)
+        for call in self.calls:
+            if write_continues(call) is is_urgent:
+                return is_urgent
+        return not is_urgent
 
     def keys(self) -> list[bytes]:
         return _columns(self.calls)[1]

@@ -203,9 +203,9 @@ class PageCall(Call):
     """One page of a scan: up to ``limit`` routing keys in [``start``, ``end``). An empty ``end`` means unbounded."""
 
     __slots__ = (
-        "age_us", "applied_index", "as_of_us", "consistency", "end", "found_keys", "found_revisions", "found_ttls_ms",
-        "found_values", "keys_only", "limit", "lowest", "next_start", "revision", "shard_end", "start", "tier",
-        "within",
+        "age_us", "applied_index", "as_of_us", "consistency", "continues", "end", "found_keys", "found_revisions",
+        "found_ttls_ms", "found_values", "keys_only", "limit", "lowest", "next_start", "revision", "shard_end", "start",
+        "tier", "within",
     )  # fmt: skip
 
     def __init__(
@@ -217,6 +217,8 @@ class PageCall(Call):
         self.limit = limit
         self.keys_only = keys_only
         self.consistency = consistency
+        self.continues = True
+        """False for the first page of a scan, which an overloaded host may refuse."""
         self.found_keys: Sequence[bytes] = ()
         self.found_values: Sequence[bytes] = ()
         self.found_revisions: Sequence[int] = ()
@@ -235,6 +237,11 @@ class PageCall(Call):
         self.tier = 0
         self.shard_end = b""
         """The end of the shard's key range when the request was sent; empty if the range is unbounded."""
+
+    @property
+    def whole(self) -> Call:
+        """The page that this call is, or is a part of."""
+        return self
 
 
 RequestFactory: TypeAlias = Callable[[int], ClientRequest]
@@ -362,7 +369,7 @@ def _copy_error(error: ShardraftError) -> ShardraftError:
 class ReadGroup(Group):
     """A read of many user ``keys``, divided into parts by shard. If any part fails, the group fails."""
 
-    __slots__ = ("_revisions", "_values", "as_of_us", "consistency", "contended", "is_torn", "keys")
+    __slots__ = ("_revisions", "_values", "as_of_us", "consistency", "contended", "continues", "is_torn", "keys")
 
     def __init__(self, keys: Sequence[bytes], consistency: Freshness, deadline_us: int) -> None:
         super().__init__(deadline_us)
@@ -372,6 +379,8 @@ class ReadGroup(Group):
         """The earliest ``as_of_us`` of any reply: the result includes every write acknowledged before this time."""
         self.contended = False
         """Whether any reply reported that transactions are queued for its keys (``ReadReply.contended``)."""
+        self.continues = False
+        """Whether a part has been answered, or the read is a later step of a transaction. No host refuses it then."""
         self.is_torn = False
         """Whether a part took several replies, and its shard applied entries between them."""
         self._values: list[bytes | None] = [None] * len(keys)
@@ -408,7 +417,7 @@ class ReadGroup(Group):
     def part_done(self, part: Call) -> bool:
         if part.error is None:
             assert isinstance(part, ReadCall), "each part of a ReadGroup must be a ReadCall"
-            values = self._values
+            values, self.continues = self._values, True
             for offset, value in zip(part.offsets, part.values, strict=True):
                 values[offset] = value
             self._revisions.append((part.offsets, part.revisions))

@@ -43,6 +43,8 @@ class ScanOptions:
     """Whether the order is descending. A reverse scan is ordered even without ``ordered``."""
     keys_only: bool = False
     count_only: bool = False
+    continues: bool = False
+    """Whether the scan is a later step of a call, so that an overloaded host does not refuse even its first page."""
 
     def with_limit(self, limit: int | None) -> ScanOptions:
         return attrs.evolve(self, limit=limit)
@@ -111,6 +113,14 @@ class OrderedPage(Group):
         self.give_up()
         return True
 
+    def add_reply(self, reply: HostPage) -> None:
+        """Keep one host's reply. Its work would be wasted if another host refused the rest of the page."""
+        if not self.replies and not self.options.continues:
+            for part in self.parts:
+                assert isinstance(part, OrderedPart)
+                part.continues = True
+        self.replies.append(reply)
+
     def limit_for(self, parts: list[ScanPart]) -> int:
         """Return the limit of a request for ``parts``.
 
@@ -136,12 +146,17 @@ class OrderedPart(PageCall):
     def __init__(self, page: OrderedPage, start: bytes, end: bytes, consistency: Freshness) -> None:
         super().__init__(start, end, 0, False, consistency, page.deadline_us)
         self.group = page
+        self.continues = page.options.continues
 
     @property
     def page(self) -> OrderedPage:
         page = self.group
         assert isinstance(page, OrderedPage)
         return page
+
+    @property
+    def whole(self) -> Call:
+        return self.page
 
     def exceeds(self, shard_end: bytes) -> bool:
         """Returns whether the part extends beyond the end of the shard that owns its start."""
@@ -151,7 +166,7 @@ class OrderedPart(PageCall):
         """End this part at ``boundary``, and return a new part of the same page for the rest."""
         page = self.page
         rest = OrderedPart(page, boundary, self.end, self.consistency)
-        self.end = boundary
+        self.end, rest.continues = boundary, self.continues
         page.parts.append(rest)
         page.remaining += 1
         return rest
@@ -188,6 +203,7 @@ class SharedRequest:
             page.options.reverse,
             page.options.keys_only,
             page.options.count_only,
+            page.options.continues or bool(page.replies),
         )
         exchange.send(self.link, self, request, now_us)
 
@@ -207,7 +223,7 @@ class SharedRequest:
             if result.error is None:
                 spans.append(KeyRange(part.start, part.end))
         if spans:
-            self.page.replies.append(HostPage(spans, reply))
+            self.page.add_reply(HostPage(spans, reply))
         for attempt, result in zip(self.attempts, reply.parts, strict=True):
             if result.error is None:
                 attempt.part_answered(link, result, now_us)

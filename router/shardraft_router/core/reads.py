@@ -28,11 +28,12 @@ from shardraft.requests import (
     ScanRequest,
 )
 from shardraft.shards.splits import FIRST_EPOCH
-from shardraft.types import Index
+from shardraft.types import NEVER_US, Index
 from shardraft_router.core.calls import UNPROVED_US, PageCall, ReadCall, ReadGroup
 from shardraft_router.core.exchange import FINAL_ERRORS, Exchange, deadline_exceeded, may_concern_one, refusal
 from shardraft_router.core.freshness import FOREIGN_TOKEN, UNKNOWN_INDEX, Demand
 from shardraft_router.core.ordered_pages import OrderedPart, shared_request
+from shardraft_router.core.overload import Backoff, is_host_overloaded, read_continues
 from shardraft_router.core.pacing import Pace, Pacing
 from shardraft_router.core.routing.founding import digests_differ
 from shardraft_router.core.routing.links import Link
@@ -63,11 +64,12 @@ class ReadTarget(Protocol):
 class ReadWave:
     """One read request in flight. ``counts`` has the number of keys that were requested for each of ``calls``."""
 
-    __slots__ = ("calls", "counts", "is_hedged", "lane", "sent_us", "timeout_from_us")
+    __slots__ = ("calls", "continues", "counts", "is_hedged", "lane", "sent_us", "timeout_from_us")
 
     def __init__(self, lane: ReadLane, calls: list[ReadCall]) -> None:
         self.lane = lane
         self.calls = calls
+        self.continues = False
         self.counts = [len(call.keys) - len(call.values) for call in calls]
         self.is_hedged = False
         self.sent_us = self.timeout_from_us = 0
@@ -140,6 +142,7 @@ class ReadLane:
         "_exchange",
         "_pages_in_flight",
         "_target",
+        "backoff",
         "closed",
         "consistency",
         "in_flight",
@@ -167,6 +170,8 @@ class ReadLane:
         self._target = target
         self._exchange = exchange
         self._blocked = BlockedCalls(exchange)
+        self.backoff = Backoff(exchange.random)
+        """For the reads of keys at the leader. Reads that any replica can answer turn to another one instead."""
         self._cause: ShardraftError | None = None
         """The last refusal. It is reported as the cause if a call's deadline passes."""
 
@@ -190,11 +195,54 @@ class ReadLane:
 
     @property
     def is_idle(self) -> bool:
-        return not (self.has_unsent or self.in_flight or self._blocked.waiting)
+        return not (self.has_unsent or self.in_flight or self._blocked.waiting or self.backoff.is_active)
 
     def flush(self, now_us: int) -> None:
         if self._blocked.waiting:
             self._retry_blocked(now_us)
+        if self.backoff.is_active or (self.pages and self._exchange.page_starts.backoff.is_active):
+            self.backoff.end_if_calm(now_us)
+            self._exchange.page_starts.end_if_calm(now_us)
+            if self.consistency is Consistency.LINEARIZABLE:
+                self._flush_in_backoff(now_us)
+                return
+        self._send_all(now_us)
+
+    def _flush_in_backoff(self, now_us: int) -> None:
+        """Send the reads and pages that the backoffs allow, by hiding the others from ``_send_all``."""
+        starts = self._exchange.page_starts
+        held_reads, held_pages = self._hold_reads(now_us), []
+        if starts.backoff.is_active:
+            held_pages, self.pages = self.pages, []
+            while held_pages and (position := starts.choose(held_pages, now_us)) >= 0:
+                self.pages.append(held_pages.pop(position))
+            if starts.has_changed:
+                starts.has_changed = False
+                self._exchange.wake_at(now_us)  # Other lanes may hold parts of the pages that have just started.
+        self._send_all(now_us)
+        self.pending, self.pages = held_reads + self.pending, self.pages + held_pages
+        if held_reads and self.backoff.resume_us > now_us:
+            self._exchange.wake_at(self.backoff.resume_us)
+        if held_pages and starts.backoff.resume_us > now_us:
+            self._exchange.wake_at(starts.backoff.resume_us)
+
+    def _hold_reads(self, now_us: int) -> list[ReadCall]:
+        """Remove and return the pending reads that the backoff holds back."""
+        backoff = self.backoff
+        if not backoff.is_active or not self.pending:
+            return []
+        calls, deadline_us_min = self.pending, NEVER_US
+        in_flight = len([each for each in self.in_flight if isinstance(each, ReadWave) and not each.continues])
+        if backoff.allows(in_flight, now_us):
+            deadline_us_min = backoff.deadline_us_min(calls, now_us)
+        held: list[ReadCall] = []
+        self.pending = []
+        for call in calls:
+            if not call.done:
+                (self.pending if call.deadline_us >= deadline_us_min or read_continues(call) else held).append(call)
+        return held
+
+    def _send_all(self, now_us: int) -> None:
         while self._may_send_wave() or self._may_send_page():
             # While the leader is unknown, only one request at a time probes for it.
             if self.in_flight and self._target.searching:
@@ -249,13 +297,16 @@ class ReadLane:
         if not calls:
             return
         keys: list[bytes] = []
-        wants_ttls = False
+        wants_ttls = continues = False
         for call in calls:
             call.sent = True
             if call.wants_ttl:
                 wants_ttls = True
+            if read_continues(call):
+                continues = True
             keys += call.keys[len(call.values) :] if call.values else call.keys
         wave = ReadWave(self, calls)
+        wave.continues = continues
         exchange = self._exchange
         timeout_ms = exchange.remaining_ms(max(call.deadline_us for call in calls), now_us)
         self.in_flight[wave] = None
@@ -263,8 +314,9 @@ class ReadLane:
         consistency, age_us_max, index_min = self._read_options(link, len(calls))
         shard, epoch = self.route.shard.shard, self.route.epoch
         request = ReadRequest(
-            exchange.take_request_id(), shard, epoch, timeout_ms, consistency, keys, age_us_max, index_min, wants_ttls
-        )
+            exchange.take_request_id(), shard, epoch, timeout_ms, consistency, keys, age_us_max, index_min, wants_ttls,
+            continues,
+        )  # fmt: skip
         exchange.send(link, wave, request, now_us)
         wave.timeout_from_us += self.extra_us(wave)
         self.last_request_id = request.request_id
@@ -320,6 +372,7 @@ class ReadLane:
             index_min=index_min,
             within=call.within,
             lowest=call.lowest,
+            continues=call.continues,
         )
         exchange.send(link, attempt, request, now_us)
 
@@ -340,6 +393,8 @@ class ReadLane:
 
     def wave_answered(self, wave: ReadWave, link: Link, reply: ReadReply, now_us: int) -> None:
         self._reached(wave, link, reply.applied_index, reply.age_us, now_us)
+        if self.backoff.is_active and not wave.continues:
+            self.backoff.answered(wave.sent_us, now_us)
         age_us = self._age_us(reply.age_us, wave.sent_us, now_us)
         values, revisions = reply.values, reply.revisions
         rest: list[ReadCall] = []
@@ -401,6 +456,9 @@ class ReadLane:
             call.age_us = self._age_us(age_us, attempt.sent_us, now_us)
             call.as_of_us = _as_of_us(call.age_us, now_us)
             self._exchange.complete(call)
+        if self._exchange.page_starts.backoff.is_active:
+            self._exchange.page_starts.answered(call, attempt.sent_us, now_us)
+            self._exchange.wake_at(now_us)  # Other lanes may hold pages that can be sent now.
 
     def _reached(
         self, attempt: ReadWave | PageAttempt, link: Link, index: Index, age_us: int | None, now_us: int
@@ -443,6 +501,10 @@ class ReadLane:
                     self._exchange.fail(call, refusal(error, maybe_applied=False))
         elif isinstance(error, WrongShard):
             self._exchange.unrouted += live
+        elif is_host_overloaded(error) and self.consistency is Consistency.LINEARIZABLE:
+            self._target.reached(link)
+            self._back_off(attempt, error, now_us)
+            self._put_back(live)
         elif self._is_blocked(error) and not self.closed:
             self._target.reached(link)
             if isinstance(attempt, ReadWave) and len(live) > 1:
@@ -453,6 +515,12 @@ class ReadLane:
             self._target.refused(link, error, now_us)
             self._put_back(live)
         self._exchange.queue(self)
+
+    def _back_off(self, attempt: ReadWave | PageAttempt, error: ShardraftError, now_us: int) -> None:
+        if isinstance(attempt, ReadWave):
+            self.backoff.refused(error, len(self.in_flight) - self._pages_in_flight + 1, attempt.sent_us, now_us)
+        else:
+            self._exchange.page_starts.refused(attempt.call, error, self._pages_in_flight + 1, attempt.sent_us, now_us)
 
     def hedge(self, attempt: ReadWave | PageAttempt) -> None:
         """Queue the calls of ``attempt`` again. Its reply can still complete them, but cannot fail them."""
@@ -538,12 +606,15 @@ class ReadLane:
             elif call.deadline_us < earliest:
                 earliest = call.deadline_us
         self.sweep()
+        if self.pages and self._exchange.page_starts.backoff.is_active:
+            self._exchange.queue(self)  # A started page may have timed out, which makes room for another.
         return earliest
 
     def _timeout_error(self, why: ShardraftError | None) -> ShardraftError:
         if why is not None and self._cause is not None and self.consistency is not Consistency.LINEARIZABLE:
             why = Unavailable(f"{why}; the last attempt: {self._cause}")  # A learner could have answered.
-        return deadline_exceeded("no", self.route.shard.shard, why or self._cause)
+        overload = self.backoff.cause or (self._exchange.page_starts.backoff.cause if self.pages else None)
+        return deadline_exceeded("no", self.route.shard.shard, why or self._cause or overload)
 
     def _calls_in_flight(self) -> Iterable[ReadCall | PageCall]:
         for attempt in self.in_flight:

@@ -91,7 +91,7 @@ def barrier(session: Session, keys: Sequence[bytes], route: ShardRoute) -> Batch
 def session_request(batch: Batch, route: ShardRoute, exchange: Exchange) -> WriteRequest:
     """Return the request for a batch that belongs to no call."""
     timeout_ms, payload = exchange.limits.unanswered_ms_max, exchange.codec.encode_batch(batch)
-    return WriteRequest(exchange.take_request_id(), route.shard.shard, route.epoch, timeout_ms, payload)
+    return WriteRequest(exchange.take_request_id(), route.shard.shard, route.epoch, timeout_ms, payload, True)
 
 
 class EndAttempt:

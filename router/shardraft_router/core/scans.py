@@ -134,6 +134,7 @@ class ScanCursor:
         self._remaining = options.limit
         """How many more rows the limit allows; None without a limit."""
         self._ready: list[Row] = []
+        self._has_page = False
         self._deadline_us = 0
         self._read_ahead_deadline_us = 0
         """The deadline that was in use when the consumer last took rows.
@@ -163,6 +164,11 @@ class ScanCursor:
         """Finish the scan, and cancel its calls in flight."""
         raise NotImplementedError
 
+    def mark_continuing(self) -> None:
+        """Keep overloaded hosts from refusing any further page."""
+        if not self._options.continues:
+            self._options = attrs.evolve(self._options, continues=True)
+
     def _needs_retry(self, call: Call) -> bool:
         """Returns whether ``call`` is a failed read-ahead, which must be retried with a new deadline.
 
@@ -170,11 +176,17 @@ class ScanCursor:
         """
         return call.error is not None and call.deadline_us <= self._read_ahead_deadline_us < self._deadline_us
 
+    def _page_options(self) -> ScanOptions:
+        if self._has_page:
+            self.mark_continuing()
+        return self._options
+
     def _check(self, call: PageCall | OrderedPage) -> None:
         if call.error is not None:
             self.close()
             raise call.error
         self.as_of_us = min(self.as_of_us, call.as_of_us)
+        self._has_page = True
 
 
 def _rows_of(page: PageCall, slot_bytes: int) -> list[Row]:
@@ -229,7 +241,7 @@ class PagedScan(ScanCursor):
         limits = self._core.limits
         limit = limits.page_entries_max if self._remaining is None else min(limits.page_entries_max, self._remaining)
         page = PageCall(start, end, limit, self._options.keys_only, self._options.consistency, deadline_us)
-        page.within = within
+        page.within, page.continues = within, self._page_options().continues
         self._submit(page)
         return page
 
@@ -357,7 +369,7 @@ class MergedScan(ScanCursor):
     def _page(self, stream: HostStream, deadline_us: int) -> OrderedPage:
         entries_max = self._core.limits.page_entries_max
         limit = min(entries_max, self._remaining or entries_max)
-        page = OrderedPage(stream.unread, stream.spans, limit, self._options, deadline_us)
+        page = OrderedPage(stream.unread, stream.spans, limit, self._page_options(), deadline_us)
         if stream.is_first and self._remaining is not None:
             page.rows_wanted, page.slots = self._remaining, self._shard_map.slots
         _submit_parts(self._core, page)
@@ -389,7 +401,7 @@ class Count(ScanCursor):
         if self.finished:
             return None
         for stream in self._unsent:
-            page = OrderedPage(stream.unread, stream.spans, 1, self._options, deadline_us)
+            page = OrderedPage(stream.unread, stream.spans, 1, self._page_options(), deadline_us)
             _submit_parts(self._core, page)
             self._pages.append(page)
         self._unsent = []

@@ -58,6 +58,8 @@ class Speculation:
         self.sent_us = sent_us
         self.slow_us = SLOW_LEADER_US
         """After waiting this long, the core may turn to other hosts, so it must take the call over."""
+        self.continues = False
+        """Whether the call is a read that continues a transaction."""
         self.first_request_id = core._exchange.next_request_id
         self.requests: list[tuple[str, ClientRequest]] = []
         """The (endpoint, request) pairs. Their request ids are consecutive from ``first_request_id``."""
@@ -135,8 +137,9 @@ class ShardRead:
         timeout_ms = speculation.core._exchange.remaining_ms(speculation.deadline_us, speculation.sent_us)
         epoch = self.lane.route.epoch
         return self.link.endpoint, ReadRequest(
-            request_id, self.shard, epoch, timeout_ms, consistency, call.keys, age_us_max, index_min, call.wants_ttl
-        )
+            request_id, self.shard, epoch, timeout_ms, consistency, call.keys, age_us_max, index_min, call.wants_ttl,
+            speculation.continues,
+        )  # fmt: skip
 
     def take(self, reply: ReadReply, sent_us: int, now_us: int) -> bool:
         call = self.call
@@ -263,10 +266,13 @@ class KeyRead(Speculation):
 class KeysRead(Speculation):
     """A linearizable ``RouterCore.read_many``, with one request per shard."""
 
-    def __init__(self, core: RouterCore, deadline_us: int, sent_us: int, keys: list[bytes]) -> None:
+    def __init__(
+        self, core: RouterCore, deadline_us: int, sent_us: int, keys: list[bytes], continues: bool = False
+    ) -> None:
         super().__init__(core, deadline_us, sent_us)
         self._group = ReadGroup(keys, _LINEARIZABLE, deadline_us)
         self._reads: list[ShardRead] = []
+        self.continues = continues
 
     def plan(self) -> bool:
         group, lanes = self._group, _lanes_of(self.core)
@@ -314,6 +320,7 @@ class KeysRead(Speculation):
 
     def submit(self) -> Call:
         group = self.core.read_many(self._group.keys, _LINEARIZABLE, self.deadline_us)
+        group.continues = self.continues
         for read in self._reads:
             read.lane.flush(self.sent_us)
         return group
@@ -337,14 +344,14 @@ class BatchWrite(Speculation):
         if lane is None or lane.has_unsent or lane.unsettled or lane._blocked.waiting or lane.retired.waiting:
             return False
         link, session, exchange = _leader_link(lane._target, self.sent_us), lane.session, self.core._exchange
-        if link is None or session.outstanding or lane.must_open_session(self.sent_us):
+        if link is None or session.outstanding or lane.backoff.is_active or lane.must_open_session(self.sent_us):
             return False
         self._lane, self._link = lane, link
         batch = FrozenBatch(session, session.next_sequence, calls, NO_POSITIONS, lane)
         shard, epoch = lane.route.shard.shard, lane.route.epoch
         batch.encode(exchange.codec, epoch)
         timeout_ms = exchange.remaining_ms(self.deadline_us, self.sent_us)
-        request = WriteRequest(self.first_request_id, shard, epoch, timeout_ms, batch.payload)
+        request = WriteRequest(self.first_request_id, shard, epoch, timeout_ms, batch.payload, batch.continues)
         self.requests.append((link.endpoint, request))
         return True
 

@@ -15,7 +15,7 @@ from shardraft.errors import (
     ShardraftError,
     WrongShard,
 )
-from shardraft.kv.commands import ANY_REVISION, KEEP, BatchResult, Outcome
+from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, BatchResult, Outcome
 from shardraft.kv.counters import decode_total
 from shardraft.levels import GROUPS_LEVEL
 from shardraft.requests import ClientReply, ErrorReply, WriteReply, WriteRequest
@@ -47,6 +47,7 @@ from shardraft_router.core.exchange import (
     may_concern_one,
     refusal,
 )
+from shardraft_router.core.overload import Backoff, is_host_overloaded, write_continues
 from shardraft_router.core.pacing import Pace
 from shardraft_router.core.retired_sessions import UNCLOSED_SESSIONS_FEW, RetiredSessions, barrier, session_request
 from shardraft_router.core.routing.confirmation import confirm
@@ -76,6 +77,7 @@ class WriteLane:
         "_sessions",
         "_slot_bytes",
         "_target",
+        "backoff",
         "closed",
         "in_flight",
         "inherited",
@@ -103,6 +105,7 @@ class WriteLane:
         self._exchange = exchange
         self._in_flight_max = exchange.limits.batches_in_flight_max
         self._blocked = BlockedCalls(exchange)
+        self.backoff = Backoff(exchange.random)
         self.session: Session = sessions.fresh()
         self._is_opening = False
         """Whether a barrier is opening ``session``. Calls wait for its reply."""
@@ -226,7 +229,7 @@ class WriteLane:
     def _closing_request(self, session: Session) -> RequestFactory:
         shard, epoch, timeout_ms = self.route.shard.shard, self.route.epoch, self._exchange.limits.close_ms_max
         payload = self._exchange.codec.encode_batch(session.closing_batch(epoch))
-        return lambda request_id: WriteRequest(request_id, shard, epoch, timeout_ms, payload)
+        return lambda request_id: WriteRequest(request_id, shard, epoch, timeout_ms, payload, True)
 
     def accept(self, batch: FrozenBatch) -> None:
         """Take over a frozen batch, which may belong to another lane's session, and queue it for sending."""
@@ -256,8 +259,10 @@ class WriteLane:
         if self._is_opening:
             return
         self._may_group = (link.feature_level or 0) >= GROUPS_LEVEL
+        if self.backoff.is_active:
+            self.backoff.end_if_calm(now_us)
         while self._may_send():
-            batch = self._next_batch(link.window.is_full)
+            batch = self._next_batch(link.window.is_full, now_us)
             if batch is None:
                 if link.window.is_full and self.has_unsent:
                     self._exchange.wait_for_window(self, link)
@@ -286,8 +291,8 @@ class WriteLane:
         # While the leader is unknown, only one batch probes for it, so that not every batch is sent from host to host.
         return not (self._target.searching and self.in_flight)
 
-    def _next_batch(self, only_urgent: bool) -> FrozenBatch | None:
-        if self.urgent and (urgent := self._freeze(self.urgent)) is not None:
+    def _next_batch(self, only_urgent: bool, now_us: int) -> FrozenBatch | None:
+        if self.urgent and (urgent := self._freeze_allowed(self.urgent, now_us)) is not None:
             return urgent
         if only_urgent:
             self.waiting.sort(key=_is_ordinary)
@@ -305,7 +310,29 @@ class WriteLane:
             in_flight -= sum([batch in self._blocked.waiting for batch in self.unsettled.values()])
         if only_urgent or in_flight >= self._in_flight_max or self._is_session_full():
             return None
-        return self._freeze(self.pending)
+        return self._freeze_allowed(self.pending, now_us)
+
+    def _freeze_allowed(self, queue: list[PendingWrite], now_us: int) -> FrozenBatch | None:
+        """Make the next batch of ``queue``. During a backoff, new calls may have to wait, or have too little time."""
+        backoff = self.backoff
+        if not backoff.is_active or not queue:
+            return self._freeze(queue)
+        chosen = _continuing(queue)
+        if not chosen:
+            in_flight = len([batch for batch in self.unsettled.values() if batch.in_flight and not batch.continues])
+            if not backoff.allows(in_flight, now_us):
+                if backoff.resume_us > now_us:
+                    self._exchange.wake_at(backoff.resume_us)
+                return None
+            deadline_us_min = backoff.deadline_us_min(queue, now_us)
+            chosen = [call for call in queue if call.deadline_us >= deadline_us_min]
+        untaken = list(chosen)
+        batch = self._freeze(untaken)
+        taken = set(chosen[: len(chosen) - len(untaken)])
+        queue[:] = [call for call in queue if not call.done and call not in taken]
+        if batch is None and taken and queue:
+            self._exchange.wake_at(now_us)  # The chosen calls needed no batch, so others can take their place.
+        return batch
 
     def _freeze(self, queue: list[PendingWrite]) -> FrozenBatch | None:
         calls = self._take_calls(queue)
@@ -363,6 +390,7 @@ class WriteLane:
             self.route.epoch,
             exchange.remaining_ms(batch.deadline_us(), now_us),
             batch.payload,
+            batch.continues,
         )
         exchange.send(link, batch, request, now_us)
         self.last_request_id = request.request_id
@@ -380,6 +408,8 @@ class WriteLane:
             check_result(batch, reply.result)
             self._exchange.frontier.wrote(self.route.shard.shard, reply.index, now_us)
             self.pace.answered(now_us - batch.sent_us, now_us)
+            if self.backoff.is_active and not batch.continues:
+                self.backoff.answered(batch.sent_us, now_us)
             self._attempt_ended(batch)
             self._target.reached(link)
             if not batch.has_moved:
@@ -430,6 +460,10 @@ class WriteLane:
             self._settle(batch)
         elif isinstance(error, WrongShard):
             self._reroute(batch)
+        elif is_host_overloaded(error):
+            self._target.reached(link)
+            self.backoff.refused(error, self.in_flight + 1, batch.sent_us, now_us)
+            self._take_back(batch)
         elif self._is_blocked(error) and not self.closed:
             self._target.reached(link)
             self._set_aside(batch, error, now_us)
@@ -444,6 +478,17 @@ class WriteLane:
                 self._divide(batch, divide_by_level(batch))
             else:
                 self._queue_retry(batch)
+
+    def _take_back(self, batch: FrozenBatch) -> None:
+        """Queue the calls of a batch that overload has refused, so that they can share a later batch.
+
+        This also releases the sequence number, for which the release of a lock would otherwise wait.
+        """
+        if batch.maybe_applied or batch.positions or batch.session is not self.session:
+            self._queue_retry(batch)
+            return
+        self._settle(batch)
+        self._send_again(batch)
 
     def _is_blocked(self, error: ShardraftError) -> bool:
         return is_key_held(error)
@@ -483,6 +528,10 @@ class WriteLane:
                 self._exchange.fail(call, refusal(error, maybe_applied=True))
             return
         # No attempt was applied; the session merely expired while idle. Send the calls again in the new session.
+        self._send_again(batch)
+
+    def _send_again(self, batch: FrozenBatch) -> None:
+        """Queue the calls of a settled batch, none of whose attempts was applied."""
         unsent = [call for call in batch.calls if not call.done]
         for call in unsent:
             call.sent = False
@@ -603,7 +652,8 @@ class WriteLane:
         ``why`` is the connection problem that prevents sending, if there is one.
         """
         shard = self.route.shard.shard
-        earliest = expire_calls([*self.urgent, *self.pending], now_us, shard, why, self._exchange)
+        cause = why or self.backoff.cause
+        earliest = expire_calls([*self.urgent, *self.pending], now_us, shard, cause, self._exchange)
         earliest = min(earliest, self._blocked.expire(now_us, shard))
         for batch in list(self.unsettled.values()):
             batch.cause = why or batch.cause
@@ -668,6 +718,16 @@ def _may_be_background(call: Call) -> bool:
     if isinstance(call, SumWrite):
         return False  # Its task abandons it once no caller waits.
     return isinstance(call, UrgentWrite | CoreTask) or (call.group is not None and _may_be_background(call.group))
+
+
+def _continuing(queue: list[PendingWrite]) -> list[PendingWrite]:
+    """Return the calls that a backoff does not hold back. A release takes its claim's unsent put along, in order."""
+    released = {call.key for call in queue if isinstance(call, UrgentWrite) and call.kind == DELETE}
+    return [
+        call
+        for call in queue
+        if not call.done and (write_continues(call) or (isinstance(call, UrgentWrite) and call.key in released))
+    ]
 
 
 def _is_ordinary(batch: FrozenBatch) -> bool:

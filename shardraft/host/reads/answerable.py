@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 
 from shardraft.errors import ShardraftError, Unavailable
+from shardraft.host.overload import ABANDONED_US_MIN
 from shardraft.host.pending import Pending, PendingRequests, SharedRead
 from shardraft.host.reads.paced import PacedReads
+from shardraft.host.reads.queue import ReadQueue
 from shardraft.host.replica import Replica
 from shardraft.host.transactions.held_keys import (
     HOLD_WAIT_US_MAX,
@@ -19,7 +20,7 @@ from shardraft.types import NEVER_US, ShardId
 
 
 class AnswerableReads:
-    """Answers reads in the order in which they became answerable, at a cost of about ``bytes_max`` per turn.
+    """Answers reads in the order that ``ReadQueue`` gives them, at a cost of about ``bytes_max`` per turn.
 
     A request takes about a hundred bytes, but its reply up to ``page_bytes_max``. Without a limit per turn, one
     connection could exhaust the memory and delay the heartbeats of all shards for seconds. A scan that skips many
@@ -32,8 +33,8 @@ class AnswerableReads:
         self._pending = pending
         self.on_refused: Callable[[ShardId, Hold, int], None] = lambda shard, hold, now_us: None
         """Called when reads are refused because of an old hold. Set by ``host.transactions``."""
-        self._ready: deque[tuple[Replica, Pending]] = deque()
-        self._shared: deque[SharedRead] = deque()
+        self._ready = ReadQueue(pending)
+        self._shared = ReadQueue(pending)
         """The reads of several shards whose parts are all ready or refused."""
         self._closed: set[int] = set()
         """Closed connections that may still have reads in ``_ready`` or ``_shared``."""
@@ -50,16 +51,20 @@ class AnswerableReads:
     @property
     def waiting(self) -> bool:
         """Whether answerable reads are left for the next turn."""
-        return bool(self._ready or self._shared)
+        return self.count > 0
+
+    @property
+    def count(self) -> int:
+        return self._ready.count + self._shared.count
 
     def add(self, replica: Replica, pending: Pending) -> None:
         if pending.shared is None:
-            self._ready.append((replica, pending))
+            self._ready.add(pending, replica)
         else:
             pending.shared.part_ready()
 
     def add_shared(self, read: SharedRead) -> None:
-        self._shared.append(read)
+        self._shared.add(read.whole, read)
 
     def waited(self, replica: Replica, pending: Pending, age_us: int | None, error: ShardraftError | None) -> None:
         """Resume a read that waited for a proof or an index: fail it with ``error``, or else queue it."""
@@ -72,6 +77,7 @@ class AnswerableReads:
     def connection_closed(self, connection: int) -> None:
         """Mark the queued reads of ``connection`` to be dropped without being executed."""
         self._paced.connection_closed(connection)
+        self._pending.overload.marking_connections.discard(connection)
         if self.waiting:
             self._closed.add(connection)
 
@@ -95,10 +101,8 @@ class AnswerableReads:
 
     def _resume_paced(self, now_us: int) -> None:
         for pending, reader in self._paced.resume(now_us):
-            if isinstance(reader, SharedRead):
-                self._shared.append(reader)
-            else:
-                self._ready.append((reader, pending))
+            queue = self._shared if isinstance(reader, SharedRead) else self._ready
+            queue.add(pending, reader)
 
     def block(self, replica: Replica, pending: Pending, hold: Hold, now_us: int) -> None:
         """Make a read wait until ``hold`` has ended. It is then added again, or refused if the hold is stuck."""
@@ -116,12 +120,13 @@ class AnswerableReads:
             return
         ready, bytes_left = self._ready, self._bytes_max
         self._time_slice.begin()
-        while ready and bytes_left > 0 and not self._time_slice.is_over:
-            replica, pending = ready.popleft()
+        while bytes_left > 0 and not self._time_slice.is_over and (queued := ready.take(now_us)) is not None:
+            pending, replica = queued
+            assert isinstance(replica, Replica)
             if pending.answered:
                 continue  # Its deadline passed.
             if pending.connection in self._closed:
-                self._pending.drop(pending)
+                self._drop_abandoned(pending, now_us)
             elif self._paced.defer(pending, replica):
                 continue
             elif replica.serving:
@@ -130,22 +135,28 @@ class AnswerableReads:
                     self.block(replica, pending, pending.blocker, now_us)
                 elif not pending.answered:
                     # Requeue the unfinished scan behind the other reads, which are cheaper.
-                    ready.append((replica, pending))
+                    ready.add(pending, replica)
             else:
                 error = Unavailable("a snapshot of the shard is being installed here", shard=replica.shard)
                 self._pending.fail(pending, error)
-        if self._shared:
+        if self._shared.count:
             self._answer_shared(bytes_left, now_us)
         if not self.waiting:
             self._closed.clear()
+
+    def _drop_abandoned(self, pending: Pending, now_us: int) -> None:
+        if not pending.answered and now_us - pending.arrived_us >= ABANDONED_US_MIN:
+            self._pending.overload.record_late(now_us)
+        self._pending.drop(pending)
 
     def _answer_shared(self, bytes_left: int, now_us: int) -> None:
         """Spend the rest of the turn's budget on reads of several shards. One runs even if nothing is left."""
         bytes_left = max(bytes_left, 1)
         self._time_slice.begin()
-        while self._shared and bytes_left > 0 and not self._time_slice.is_over:
-            read = self._shared.popleft()
+        while bytes_left > 0 and not self._time_slice.is_over and (queued := self._shared.take(now_us)) is not None:
+            read = queued[1]
+            assert isinstance(read, SharedRead)
             if read.whole.connection in self._closed:
-                self._pending.drop(read.whole)
+                self._drop_abandoned(read.whole, now_us)
             elif not read.whole.answered and not self._paced.defer(read.whole, read):
                 bytes_left -= read.answer(now_us)

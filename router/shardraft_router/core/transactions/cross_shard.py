@@ -103,7 +103,9 @@ class SnapshotReadLane(ReadLane):
         self.pace.sent(1, now_us)
         request_id, timeout_ms = exchange.take_request_id(), exchange.remaining_ms(call.deadline_us, now_us)
         shard = route.shard.shard
-        request = ReadRequest(request_id, shard, route.epoch, timeout_ms, Consistency.RANGE_SNAPSHOT, call.items)
+        request = ReadRequest(
+            request_id, shard, route.epoch, timeout_ms, Consistency.RANGE_SNAPSHOT, call.items, continues=True
+        )
         exchange.send(link, wave, request, now_us)
         wave.timeout_from_us += call.extra_us
 

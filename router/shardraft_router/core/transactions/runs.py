@@ -154,12 +154,18 @@ class TransactionRun:
             shared.turn_ends_us[self] = end_us
             shared.exchange.expiry_us = min(shared.exchange.expiry_us, end_us)
 
+    @property
+    def has_begun(self) -> bool:
+        """Whether the hosts have worked for this transaction. If so, overload does not refuse its requests."""
+        return self.attempts > 1 or bool(self.workspace.reads or self.workspace.scans)
+
     def read(self, workspace: Workspace, keys: Sequence[bytes]) -> Steps:
         """Read ``keys``, at least one, into the workspace of an attempt."""
         keys = workspace.read_from_snapshot(keys)
         if not keys:
             return
         group = self._shared.core.read_many(keys, Consistency.LINEARIZABLE, self.deadline_us)
+        group.continues = self.has_begun
         yield group
         self.record_reads(workspace, group)
 
@@ -180,6 +186,8 @@ class TransactionRun:
             Consistency.LINEARIZABLE, scan.fetch_limit, reverse=scan.reverse, keys_only=scan.keys_only
         )
         pages = plan_scan(self._shared.core, self._shard_map, scan.wanted, options)
+        if self.has_begun:
+            pages.mark_continuing()
         try:
             while not pages.finished:
                 call = pages.step(self.deadline_us)
@@ -357,6 +365,7 @@ class TransactionRun:
     def _read_again(self, keys: Sequence[bytes], at_one_moment: bool = False) -> Steps:
         if keys and not self._lost_key:
             group = self._shared.core.read_many(keys, Consistency.LINEARIZABLE, self.deadline_us)
+            group.continues = True
             yield group
             if group.error is not None:
                 raise group.error

@@ -124,6 +124,7 @@ class SnapshotFetch:
             missing = self._missing(seen, unneeded)
             if missing:
                 group = self._core.read_many(missing, Consistency.LINEARIZABLE, self._deadline_us)
+                group.continues = True
                 yield group
                 if group.error is not None:
                     raise group.error

@@ -1,0 +1,56 @@
+"""Under overload, limits how many scans and counts a router starts at once.
+
+A page of an ordered scan goes to several hosts. If each lane chose its pages alone, the hosts would work on parts of
+different pages, and finish few of them. So all lanes share one backoff, and a page starts as a whole.
+"""
+
+from __future__ import annotations
+
+from random import Random
+
+from shardraft.errors import ShardraftError
+from shardraft_router.core.calls import Call, PageCall
+from shardraft_router.core.overload import Backoff
+
+
+class PageStarts:
+    """The backoff for the first pages of linearizable scans."""
+
+    def __init__(self, random: Random) -> None:
+        self.backoff = Backoff(random)
+        self.has_changed = False
+        """Whether a page has started since the lanes were last scheduled."""
+        self._started: dict[Call, None] = {}
+        """The pages that were started during the backoff, and not refused since. Some may be done."""
+
+    def choose(self, pages: list[PageCall], now_us: int) -> int:
+        """Return the position of the page to send next, or -1 if all must wait."""
+        for position, call in enumerate(pages):
+            if call.done or call.continues or call.whole in self._started:
+                return position
+        self._started = {page: None for page in self._started if not page.done}
+        if not self.backoff.allows(len(self._started), now_us):
+            return -1
+        deadline_us_min = self.backoff.deadline_us_min(pages, now_us)
+        for position, call in enumerate(pages):
+            if call.deadline_us >= deadline_us_min:
+                self._started[call.whole], self.has_changed = None, True
+                return position
+        return -1
+
+    def refused(self, call: PageCall, error: ShardraftError, in_flight: int, sent_us: int, now_us: int) -> None:
+        """Record that ``call`` was refused, while ``in_flight`` pages of its lane were in flight."""
+        self.backoff.refused(error, max(in_flight, len(self._started)), sent_us, now_us)
+        self._started.pop(call.whole, None)
+
+    def answered(self, call: PageCall, sent_us: int, now_us: int) -> None:
+        """Record that ``call`` was answered. A page counts once, when its last part is done."""
+        whole = call.whole
+        if whole.done and whole in self._started:
+            del self._started[whole]
+            self.backoff.answered(sent_us, now_us)
+
+    def end_if_calm(self, now_us: int) -> None:
+        self.backoff.end_if_calm(now_us)
+        if not self.backoff.is_active:
+            self._started.clear()

@@ -1,0 +1,133 @@
+"""Detects overload, and decides which requests the host has no time for (docs/protocol/overload.md).
+
+A host is *overloaded* after it has answered a request too late while its main loop was busy. Until then it refuses
+nothing, so a workload whose calls all finish in time never sees this module.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from shardraft.errors import Overloaded
+from shardraft.requests.error_texts import HOST_OVERLOADED, Reason, with_reason
+from shardraft.types import ShardId
+
+PATIENCE_US_MAX: Final = 4_000_000
+"""A router takes a request for lost after this long (``unanswered_ms_max``), whatever its timeout."""
+ABANDONED_US_MIN: Final = 1_400_000
+"""A read whose connection closes after this wait was late: a router leaves a silent host after ``silence_ms_max``."""
+CALM_US: Final = 3_000_000
+"""An overload ends after this long without a late or refused request."""
+BUSY_PERCENT_MIN: Final = 50
+"""With a lower share of its time in turns, the host waits for something else, such as a disk or its peers."""
+WINDOW_US: Final = 250_000
+"""The period after which the measurements of the main loop lose half of their weight."""
+BACKLOG_MIN: Final = 8
+"""So few waiting requests never cause a refusal. The host must keep working to learn that it has time again."""
+REPORTED_US_MIN: Final = 10_000_000
+"""A shorter overload, as after a pause or a burst, raises no warning."""
+SHARE_WINDOW_US: Final = 10_000_000
+"""The period after which the counts behind ``overload_refused_percent`` lose half of their weight."""
+RETRY_MS: Final = 50
+"""Far below the delay that routers take for a sign of low disk space."""
+
+
+def patience_us(timeout_ms: int) -> int:
+    """Return how long the client waits for the reply to a request."""
+    return min(1000 * timeout_ms, PATIENCE_US_MAX)
+
+
+def wait_us_max(timeout_ms: int) -> int:
+    """Return how long a request may wait in an overloaded host. The rest is for the work, and for further requests."""
+    return patience_us(timeout_ms) // 3
+
+
+def overloaded_error(shard: ShardId) -> Overloaded:
+    text = f"{HOST_OVERLOADED}: send fewer calls, or add hosts"
+    return with_reason(Reason.HOST_OVERLOADED, Overloaded(text, retry_after_ms=RETRY_MS, shard=shard))
+
+
+class Overload:
+    """Whether the host is overloaded, and what a request costs it."""
+
+    def __init__(self) -> None:
+        self.is_overloaded = False
+        self.marking_connections: set[int] = set()
+        """The connections whose clients set ``continues``. No request of another connection is refused, because it may
+        be a renewal.
+        """
+        self.served = 0
+        """The requests that were answered in the current window."""
+        self.shed_total = 0
+        self._began_us = 0
+        self._last_shed_us = 0
+        self._window_began_us = 0
+        self._window_busy_us = 0
+        self._elapsed_us = 0
+        """With ``_busy_us`` and ``_served``: the weighted sums over the past windows."""
+        self._busy_us = 0
+        self._served = 0
+        self._share_began_us = 0
+        self._share_served = 0
+        self._share_shed = 0
+
+    def turn_ended(self, took_us: int, now_us: int) -> None:
+        """Record the duration of a turn. The driver calls this, because the core has no clock."""
+        self._window_busy_us += took_us
+        if now_us - self._window_began_us >= WINDOW_US:
+            self._end_window(now_us)
+
+    def _end_window(self, now_us: int) -> None:
+        elapsed_us = min(now_us - self._window_began_us, max(self._window_busy_us, 4 * WINDOW_US))
+        self._elapsed_us = self._elapsed_us // 2 + elapsed_us
+        self._busy_us = self._busy_us // 2 + self._window_busy_us
+        self._served = self._served // 2 + self.served
+        self._share_served += self.served
+        self._window_began_us, self._window_busy_us, self.served = now_us, 0, 0
+        if now_us - self._share_began_us >= SHARE_WINDOW_US:
+            self._share_began_us = now_us
+            self._share_served //= 2
+            self._share_shed //= 2
+        if now_us - self._last_shed_us >= CALM_US:
+            self.is_overloaded = False
+
+    @property
+    def _is_busy(self) -> bool:
+        return 100 * self._busy_us > BUSY_PERCENT_MIN * self._elapsed_us
+
+    def record_late(self, now_us: int) -> None:
+        """Record that a request was not answered in time. This begins an overload if the main loop is the cause."""
+        if not self._is_busy:
+            return
+        if not self.is_overloaded:
+            self.is_overloaded, self._began_us = True, now_us
+            self._share_began_us, self._share_served, self._share_shed = now_us, 0, 0
+        self._last_shed_us = now_us
+        self._share_shed += 1
+
+    def record_shed(self, now_us: int) -> None:
+        """Record that a request was refused or postponed."""
+        self._last_shed_us = now_us
+        self._share_shed += 1
+        self.shed_total += 1
+
+    def lacks_time(self, backlog: int, waited_us: int, timeout_ms: int) -> bool:
+        """Return whether a request that has waited for ``waited_us`` would wait too long behind ``backlog`` others.
+
+        By Little's law, the wait is the backlog times the cost of a request. Only the time in turns counts as cost, so
+        requests that wait for a slow disk add little.
+        """
+        if backlog < BACKLOG_MIN or not self._is_busy:
+            return False
+        return waited_us + backlog * self._busy_us // max(self._served, 1) > wait_us_max(timeout_ms)
+
+    def counters(self, now_us: int) -> dict[str, int]:
+        """Return the figures for the status reply."""
+        is_current = self.is_overloaded and now_us - self._last_shed_us < CALM_US
+        has_lasted = self._last_shed_us - self._began_us >= REPORTED_US_MIN
+        requests = max(self._share_served + self._share_shed, 1)
+        return {
+            "requests_shed_total": self.shed_total,
+            "overloaded": 1 if is_current and has_lasted else 0,
+            "overload_refused_percent": (100 * self._share_shed + requests - 1) // requests if is_current else 0,
+        }

@@ -1,0 +1,84 @@
+"""The order in which a host works on answerable reads: the oldest first, unless it is overloaded."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final, TypeAlias
+
+from shardraft.host.overload import overloaded_error, wait_us_max
+from shardraft.host.pending import Pending, PendingRequests, continues
+from shardraft.host.reads.paced import Reader
+
+KEPT_READS: Final = 2
+"""A read is served, however long it has waited, unless this many wait behind it. Otherwise the host could fall idle."""
+
+QueuedRead: TypeAlias = tuple[Pending, Reader]
+
+
+class ReadQueue:
+    """The reads that wait only for the main loop.
+
+    Under overload, a read that has waited for too long is refused. If its client does not mark its requests, the read
+    is *postponed* instead: it runs only when no other read waits.
+    """
+
+    def __init__(self, pending: PendingRequests) -> None:
+        self._pending = pending
+        self._overload = pending.overload
+        self._reads: deque[QueuedRead] = deque()
+        self._continuing: deque[QueuedRead] = deque()
+        """Reads of calls that the host has already worked for. They take turns with ``_reads``. Only overload adds any.
+        """
+        self._postponed: deque[QueuedRead] = deque()
+        self._prefers_continuing = False
+        self.count = 0
+        """The total length of the three queues."""
+
+    def add(self, pending: Pending, reader: Reader) -> None:
+        self.count += 1
+        has_begun = pending.answerable_us >= 0
+        if not has_begun:
+            pending.answerable_us = self._pending.turn_us
+        if self._overload.is_overloaded and (has_begun or continues(pending.request)):
+            self._continuing.append((pending, reader))
+        else:
+            self._reads.append((pending, reader))
+
+    def take(self, now_us: int) -> QueuedRead | None:
+        """Remove and return the next read, which may have been answered meanwhile. Returns None if none is left."""
+        if self._overload.is_overloaded:
+            self._shed(now_us)
+        if not self.count:
+            return None
+        self.count -= 1
+        if self._continuing:
+            self._prefers_continuing = not self._prefers_continuing
+            if self._prefers_continuing or not self._reads:
+                return self._continuing.popleft()
+        if self._reads:
+            return self._reads.popleft()
+        return self._postponed.pop()  # The newest has the most time left.
+
+    def _shed(self, now_us: int) -> None:
+        """Remove the reads at the front that have waited for too long."""
+        reads, postponed = self._reads, self._postponed
+        while postponed and postponed[0][0].answered:
+            postponed.popleft()
+            self.count -= 1
+        while len(reads) > KEPT_READS:
+            pending = reads[0][0]
+            request = pending.request
+            if not pending.answered and now_us - pending.answerable_us <= wait_us_max(request.timeout_ms):
+                return
+            read = reads.popleft()
+            if pending.answered:
+                self.count -= 1
+            elif continues(request):
+                self._continuing.append(read)
+            elif pending.connection in self._overload.marking_connections:
+                self.count -= 1
+                self._overload.record_shed(now_us)
+                self._pending.fail(pending, overloaded_error(request.shard))
+            else:
+                self._overload.record_shed(now_us)
+                postponed.append(read)
