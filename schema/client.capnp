@@ -331,6 +331,12 @@ struct Request {
     entries @28 :Rescue.EntriesRequest;
     # Request committed log entries of `shard`.
   }
+
+  continues @29 :Bool;
+  # With write, read, scan or orderedScan: the request continues work that has begun, such as a renewal, a release, a
+  # later page or a commit. An overloaded host does not refuse it.
+  marksContinuing @30 :Bool;
+  # With map: the client sets `continues` on this connection, so an overloaded host may refuse its other requests.
 }
 
 struct WriteReply {

@@ -52,6 +52,7 @@ class Scan:
         self._rows: Iterator[Row] = iter(())
         self._closed = False
         self._is_reading = False
+        self._continues = False
 
     def __repr__(self) -> str:
         return f"<Scan of {self._keys}{', closed' if self._closed else ''}>"
@@ -100,6 +101,8 @@ class Scan:
         deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds)
         if self._cursor is None:
             self._cursor = self._plan(await _shard_map(driver, deadline_us))
+            if self._continues:
+                self._cursor.mark_continuing()
         while (call := self._cursor.step(deadline_us)) is not None:
             await driver.wait(call)
         driver.dispatcher.flush_soon()  # Send the prefetch requests that the cursor has queued.
@@ -140,11 +143,13 @@ class ScanItems:
         return item_of(await self._scan._next_row())
 
 
-async def first_page(scan: Scan, limit: int, reverse: bool) -> ScanPage:
+async def first_page(scan: Scan, limit: int, reverse: bool, continues: bool = False) -> ScanPage:
     """Return up to ``limit`` items of an ordered scan, with a cursor if more follow.
 
-    The scan's own limit must be ``limit + 1``, so that a further item can be detected.
+    The scan's own limit must be ``limit + 1``, so that a further item can be detected. With ``continues``, the scan
+    starts at a cursor, so no overloaded host refuses it.
     """
+    scan._continues = continues
     items: list[ScanItem] = []
     size_bytes = 0
     async with scan:

@@ -36,6 +36,8 @@ class MapRequest(AdminRequest):
 
     digest: int = 0
     """The digest of a ``MapReply`` that the client has, or 0. If it is current, the host sends ``SameMapReply``."""
+    marks_continuing: bool = False
+    """Whether the client sets ``continues`` on this connection, so that an overloaded host may refuse the rest."""
 
 
 @attrs.frozen(slots=True)

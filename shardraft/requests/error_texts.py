@@ -22,6 +22,11 @@ KEY_HELD: Final = "a key is held by an unfinished transaction"
 
 The router then sends the other keys of the request separately.
 """
+HOST_OVERLOADED: Final = "this host is overloaded"
+"""Part of the text of the ``Overloaded`` error for a request that the host has no time for.
+
+The router then sends fewer new calls.
+"""
 OUTCOME_LOST: Final = "the outcome of the transaction was lost when one of its shards was recovered"
 """Part of the text of the ``Unavailable`` error for a transaction whose outcome was lost in a forced recovery.
 
@@ -59,6 +64,7 @@ class Reason(Enum):
     """``THIS_IS_CLUSTER``."""
     CONNECTION_LIMIT = 7
     LEARNER_STUCK = 8
+    HOST_OVERLOADED = 9
 
 
 AnyError = TypeVar("AnyError", bound=ShardraftError)

@@ -36,6 +36,7 @@ from shardraft.sim.disk import SimDisk
 from shardraft.sim.faults.crash_points import CrashPoint, Point
 from shardraft.sim.network import Stream, StreamEnd
 from shardraft.sim.store import SimStore
+from shardraft.sim.turn_cost import steps_of
 from shardraft.types import HostId, ShardId
 
 _TURN_DELAY_US: Final = (20, 400)
@@ -130,6 +131,8 @@ class Process:
         ignored.
         """
         self.turns = 0
+        self.step_us = 0
+        """The time for each step of a turn (``sim.turn_cost``). Unless it is 0, the host can detect overload."""
         self.streams: dict[int, tuple[Stream, int]] = {}
         """The open connections by number, as (stream, this process's end of the stream)."""
         self._agenda = agenda
@@ -299,9 +302,14 @@ class Process:
                     self.reaches(Point.STEPPED)
                 if boot != self.boot:
                     return
-            self._carry_out(host.begin_turn(now_us))
-            if boot == self.boot and store.reading_us > reading_us:
-                self.pause(store.reading_us - reading_us)
+            turn = host.begin_turn(now_us)
+            self._carry_out(turn)
+            took_us = store.reading_us - reading_us
+            if self.step_us:
+                took_us += self.step_us * steps_of(events, turn)
+            host.pending.overload.turn_ended(took_us if self.step_us else 0, now_us)
+            if boot == self.boot and took_us > 0:
+                self.pause(took_us)
             elif boot == self.boot and not self._turn_is_due:
                 self._schedule_wakeup(host.next_deadline_us, now_us)
         except StorageError as error:

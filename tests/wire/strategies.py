@@ -138,14 +138,14 @@ def batch_results(draw: st.DrawFn) -> BatchResult:
 
 consistencies = st.sampled_from(Consistency)
 read_requests = st.builds(
-    ReadRequest, u64, u32, u64, u32, consistencies, st.lists(data, max_size=20), u64, u64, st.booleans()
+    ReadRequest, u64, u32, u64, u32, consistencies, st.lists(data, max_size=20), u64, u64, st.booleans(), st.booleans()
 )
-write_requests = st.builds(WriteRequest, u64, u32, u64, u32, data)
+write_requests = st.builds(WriteRequest, u64, u32, u64, u32, data, st.booleans())
 requests = st.one_of(
     write_requests,
     read_requests,
     st.builds(ScanRequest, u64, u32, u64, u32, consistencies, data, data, u32, st.booleans(), st.booleans(), u64, u64),
-    st.builds(MapRequest, u64),
+    st.builds(MapRequest, u64, marks_continuing=st.booleans()),
     st.builds(StatusRequest, u64),
     st.builds(TransferRequest, u64, u32, u32, u32),
     st.builds(CompactRequest, u64, u32, u32),

@@ -31,6 +31,7 @@ from shardraft_router.core.calls import AtomicCall, Call, Certainty, PutsCall, W
 from shardraft_router.core.freshness import Frontier
 from shardraft_router.core.limits import RouterLimits
 from shardraft_router.core.pacing import Pace, Pacing
+from shardraft_router.core.page_starts import PageStarts
 from shardraft_router.core.routing.links import Attempt, Link
 from shardraft_router.core.routing.round_trips import UNMEASURED_US
 
@@ -105,6 +106,7 @@ class Exchange:
         "limits",
         "map_is_stale",
         "paces",
+        "page_starts",
         "random",
         "requests",
         "shared_requests",
@@ -126,6 +128,7 @@ class Exchange:
         self.shared_requests: dict[tuple[Call, Link], UnsentRequest] = {}
         """The request of each page of an ordered scan to each host. It is empty except during ``flush_lanes``."""
         self.paces = {pacing: Pace(pacing, limits) for pacing in Pacing}
+        self.page_starts = PageStarts(random)
         self.unrouted: list[UnroutedCall] = []
         """Calls and batches that a host refused with ``WrongShard``, or whose shard changed.
 

@@ -7,6 +7,7 @@ on comparing the clocks of two hosts.
 - ``stuck``: the errors with which a learner that cannot advance refuses those reads.
 - ``catch_up``: when a new replica begins to serve reads.
 - ``answerable``: the queue of reads that no longer wait, which limits the work of each turn.
+- ``queue``: the order of those reads, and which of them an overloaded host refuses.
 - ``paced``: the reads that wait for a slow connection.
 - ``scans``: selects the rows of one page of a scan of one shard.
 - ``ordered``: answers a scan of several shards in the order of user keys.

@@ -11,6 +11,7 @@ Start reading at ``schedule``.
 - ``disks``: slow, hung, full, corrupt, wiped and outdated disks.
 - ``leaders``: crashes and partitions that target leaders and their successors.
 - ``links``: silently dropped connections, and links with low bandwidth.
+- ``overload``: slow CPUs, and more calls than the hosts can serve.
 - ``copied_routers``: idle routers that resume several times from one memory snapshot.
 - ``members``: membership changes and leadership transfers.
 - ``moves``: multi-step scenarios that replace voters while a replica is unreachable.

@@ -348,6 +348,8 @@ class Claim:
         self.is_withdrawn = False
         self._withdrawal: AtomicCall | None = None
         """The latest conditional delete of ``key``."""
+        self._put: WriteCall | None = None
+        """The put of ``key``."""
         self._early_query: LockQuery | None = None
         self._held_query: LockQuery | None = None
         """The latest query that the leader holds until this claim is first."""
@@ -458,9 +460,11 @@ class Claim:
             self._tasks.spawn(locks.remove(self.key, self._timeout_us))
         self.key = locks.fresh_key(self.lock)
         value = with_ttl(self._ttl_ms, self._name)
-        put = locks.write(PUT_EXPIRING, self.key, value, ANY_REVISION, sent_us + self._timeout_us)
-        # Send the lock query together with the put, so that acquiring a free lock takes one round trip.
-        self._early_query = self._query_leader() if waiters.count == 1 or not self._may_wait else None
+        put = self._put = locks.write(PUT_EXPIRING, self.key, value, ANY_REVISION, sent_us + self._timeout_us)
+        # Send the lock query together with the put, so that acquiring a free lock takes one round trip. Under
+        # overload the put may never be sent, and the query would only add to the load.
+        asks_early = (waiters.count == 1 or not self._may_wait) and not locks.core.write_lane(put.key).backoff.is_active
+        self._early_query = self._query_leader() if asks_early else None
         yield from self._await(put)
         if self.is_ended:
             return
@@ -683,9 +687,16 @@ class Claim:
             # The put was answered, and no write of the critical section can still be applied. Waiting for the writes
             # of this router's other waiters would leave the lock unused.
             yield self._locks.write(DELETE, self.key, b"", ANY_REVISION, self._tasks.now_us + self._timeout_us)
-        elif self.key and not self.is_withdrawn:
+        elif self.key and not self.is_withdrawn and not self._abandon_put():
             yield from self._locks.remove(self.key, self._timeout_us)
         self._released()
+
+    def _abandon_put(self) -> bool:
+        """Fail the put of ``key`` if it is unsent. Returns whether the key cannot exist, and so needs no delete."""
+        put = self._put
+        if put is not None and not put.sent:
+            self._locks.exchange.fail(put, Unavailable("the claim was released"))
+        return put is not None and put.error is not None and put.error.applied == "no"
 
     def _released(self) -> None:
         self._locks.claims.pop(self, None)
