@@ -112,21 +112,45 @@ groups:
           description: "Check the job that runs `shardraft backup`. Backups with --stale do not count."
 
       # The hosts export this metric, so it ages when the archiver stops. The rule looks back across their restarts.
+      # It ignores samples from the future, which come from a wrong clock. If there are no others, it fires.
+      # An idle archive advances once a minute, and scraping and the subquery can each add a minute.
       - alert: ShardraftArchiveBehind
-        expr: time() - max by (job) (max_over_time(shardraft_archived_timestamp_seconds[2d])) > 120
-        for: 3m
+        expr: >-
+          time() - (max by (job) (max_over_time((shardraft_archived_timestamp_seconds < time() + 60)[2d:1m]))
+          or 0 * max by (job) (shardraft_archived_timestamp_seconds)) > 240
+        for: 1m
         labels: {severity: warning}
         annotations:
           summary: "The archive of {{ $labels.job }} is {{ $value | humanizeDuration }} behind."
-          description: "Check the log of `shardraft archive`. Once the hosts compact their logs, the archive has a gap."
+          description: >-
+            Check the log and the clock of `shardraft archive`.
+            Once the hosts compact their logs, the archive has a gap.
 
       - alert: ShardraftSlowDisk
-        expr: histogram_quantile(0.99, rate(shardraft_log_sync_duration_seconds_bucket[5m])) > 0.25
+        expr: >-
+          histogram_quantile(0.99, rate(shardraft_log_sync_duration_seconds_bucket[5m])) > 0.25
+          or shardraft_recent_sync_seconds and shardraft_disk_slow == 1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Log syncs on process {{ $labels.host }} take {{ $value | humanizeDuration }} (99th percentile)."
-          description: "Slow syncs delay writes and cause elections. Check the disk and what else uses it."
+          summary: "Log syncs on process {{ $labels.host }} take {{ $value | humanizeDuration }}."
+          description: "Writes wait for them. Check the disk's limits and what else uses it, or move to a faster disk."
+
+      - alert: ShardraftThrottled
+        expr: shardraft_timer_delay_seconds and shardraft_throttled == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Process {{ $labels.host }} is throttled: its timers fire {{ $value | humanizeDuration }} late."
+          description: "Raise its CPU limit, or stop other programs on its machine. Meanwhile faster voters lead."
+
+      - alert: ShardraftOverloaded
+        expr: shardraft_overload_refused_percent and shardraft_overloaded == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Process {{ $labels.host }} is overloaded: {{ $value }} % of requests are refused or answered late."
+          description: "Find the busiest programs with `shardraft clients` and slow them down, or add cores or hosts."
 
       - alert: ShardraftConnectionsNearLimit
         expr: shardraft_connections / shardraft_connections_max >= 0.9

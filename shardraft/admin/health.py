@@ -16,6 +16,7 @@ from shardraft.admin.recover_health import FencedHosts, may_be_recovered, unreac
 from shardraft.admin.redundancy import machine_majorities, machine_remedy, machine_shortage, shortages
 from shardraft.admin.selection import Selection, selected_hosts
 from shardraft.admin.session_health import session_findings
+from shardraft.admin.slowness_health import slowness_findings
 from shardraft.admin.view import ClusterView, ShardView
 from shardraft.errors import InvalidArgument
 from shardraft.levels import SPLITS_LEVEL
@@ -134,7 +135,7 @@ def health_of(
         findings += [*_of_learners(view), *_failed_links(view), *_few_voters(view)]
     findings += [finding for reply in view.processes for finding in _of_process(reply)]
     findings += [*conflict_findings(view), *domain_warnings(view), *_certificates(view, caller)]
-    findings += [*_stuck_transactions(view, contact), *_of_sessions(view)]
+    findings += [*_stuck_transactions(view, contact), *_of_sessions(view), *_slowness(view)]
     if state is not None and not view.address_problem:
         findings += [*_stuck_split(view, state, contact), *_cancelled_splits(state), *_dominant_shard(state)]
     findings = _after_recovery(_by_machine(findings, view, contact), view, state)
@@ -369,6 +370,11 @@ def _of_learners(view: ClusterView) -> Iterator[Finding]:
 def _of_sessions(view: ClusterView) -> Iterator[Finding]:
     for each in session_findings(view):
         yield Finding(each.severity, each.code, each.reason, each.remedy, (), each.shards)
+
+
+def _slowness(view: ClusterView) -> Iterator[Finding]:
+    for each in slowness_findings(view.processes):
+        yield Finding("warning", each.code, each.reason, each.remedy, each.hosts)
 
 
 def _stuck_transactions(view: ClusterView, contact: Contact) -> Iterator[Finding]:

@@ -45,6 +45,7 @@ Persistence:
 - ``commits``: log batches in flight, and the messages that wait for their sync.
 - ``flushing``: when applied state is written to disk.
 - ``compaction``: when logs are compacted, and for which replicas entries are retained.
+- ``sync_times``: the duration of recent syncs, which tells a slow disk from a stalled one.
 - ``memory``: the budgets that the caches and histories of all replicas share.
 - ``disk_space``: leadership transfers and refused writes on low disk space.
 
@@ -73,6 +74,7 @@ Subpackages:
 - ``reads``: freshness proofs and scans.
 - ``snapshots``: snapshot transfers.
 - ``splits``: shard splits, and the measurements that they are planned from.
+- ``throttling``: detecting a lack of CPU time, and handing leaderships to faster voters.
 - ``transactions``: two-phase commit across shards.
 - ``watches``: the change history, and the long polls of watchers.
 """

@@ -12,6 +12,7 @@ from shardraft.host.pending import PendingRequests
 from shardraft.host.ports import Codec, Store
 from shardraft.host.reads.answerable import AnswerableReads
 from shardraft.host.replica import Replica
+from shardraft.host.sync_times import SyncTimes
 from shardraft.kv.time_slice import UNLIMITED, TimeSlice
 from shardraft.raft.log import MemoryMeter
 from shardraft.types import HostId, ShardId
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from shardraft.host.rounds import Rounds
     from shardraft.host.snapshots.service import SnapshotService
     from shardraft.host.splits.measuring import Measuring
+    from shardraft.host.throttling.monitor import ThrottlingMonitor
     from shardraft.host.transactions.reservations import Reservations
     from shardraft.host.transactions.service import Transactions
     from shardraft.host.tree import Tree
@@ -55,6 +57,7 @@ class HostContext:
     administration: Administration
     levels: Levels
     disk_space: DiskSpaceMonitor
+    throttling: ThrottlingMonitor
     transactions: Transactions
     proofs: Proofs
     polls: Polls
@@ -90,6 +93,7 @@ class HostContext:
         self.flusher = Flusher(config.limits)
         self.meter = MemoryMeter()
         self.commits = Commits(config.limits.turns_in_flight_max)
+        self.sync_times = SyncTimes()
         self.replicas: dict[ShardId, Replica] = {}
         """The local replicas: voters on a voter host, learner replicas on a learner."""
         self.voters: dict[ShardId, Voter] = {}

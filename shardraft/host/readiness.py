@@ -17,6 +17,8 @@ LOG_WRITE_US_MAX: Final = 3_000_000
 
 Leaders cannot detect such a slow disk, since the process still answers their heartbeats.
 """
+LOG_WRITE_SYNCS_MAX: Final = 3
+"""On a slow disk, a log write gets the time of this many syncs more. It may wait for others, or need a new segment."""
 
 _READY: Final = Readiness(True)
 _CONFIRM_TIMEOUT_MS: Final = 1_000
@@ -37,6 +39,7 @@ class ReadinessCheck:
         """The connected voter hosts. ``AddressBook`` updates this set in place."""
         self._proofs = context.proofs
         self._commits = context.commits
+        self._sync_times = context.sync_times
         self._recovered = {shard: voter.raft.replica for shard, voter in context.voters.items()}
         """By shard, the replica id that this host had at startup."""
         self._blocks: dict[str, str] = {}
@@ -67,7 +70,8 @@ class ReadinessCheck:
         if diverged:
             return Readiness(False, DIVERGED, f"its data for {named('shard', diverged)} has diverged from the cluster")
         begun_us = self._commits.oldest_begun_us
-        if begun_us is not None and now_us - begun_us > LOG_WRITE_US_MAX:
+        write_us_max = LOG_WRITE_US_MAX + self._sync_times.allowance_us(LOG_WRITE_SYNCS_MAX, now_us)
+        if begun_us is not None and now_us - begun_us > write_us_max:
             seconds = (now_us - begun_us) // 1_000_000
             return Readiness(False, DISK_STALLED, f"a write to its disk has not finished after {seconds} s")
         if self.refusals and self._is_isolated():

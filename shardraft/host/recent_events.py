@@ -8,7 +8,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from shardraft.host.turn import DiskSpaceLogEvent, HostLogEvent, ReplicaStopped, ShardForceRecovered, ShardSplit
+from shardraft.host.turn import (
+    DiskSpaceLogEvent,
+    HostLogEvent,
+    ReplicaStopped,
+    ShardForceRecovered,
+    ShardSplit,
+    ThrottlingChanged,
+)
 from shardraft.host.voter import Voter
 from shardraft.raft.ready import BecameLeader, Reconfigured, StateLost
 from shardraft.requests.admin import RecentEvent, named
@@ -71,6 +78,9 @@ class RecentEvents:
             elif isinstance(event, DiskSpaceLogEvent):
                 state = "is low on space for data" if event.is_low else "has enough space again"
                 self._add("disk", f"{host} {state}", 0, now_us)
+            elif isinstance(event, ThrottlingChanged):
+                state = "is throttled" if event.is_throttled else "has enough CPU time again"
+                self._add("throttling", f"{host} {state}", 0, now_us)
             elif isinstance(event, (ReplicaStopped, StateLost)):
                 self._add("fault", f"{host} stopped serving {_SHARDS}: its log has the reason", event.shard, now_us)
             elif isinstance(event, ShardForceRecovered):

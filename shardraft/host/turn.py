@@ -289,6 +289,14 @@ class DiskSpaceLogEvent:
 
 
 @attrs.frozen(slots=True)
+class ThrottlingChanged:
+    """This process has become throttled, or has recovered. ``timer_delay_ms`` is None after a recovery."""
+
+    is_throttled: bool
+    timer_delay_ms: int | None
+
+
+@attrs.frozen(slots=True)
 class ShardForceRecovered:
     """An operator force-recovered ``shard``, which continues at ``index``. Acknowledged writes may be lost."""
 
@@ -326,6 +334,7 @@ HostLogEvent: TypeAlias = (
     | ShardSplit
     | LevelChanged
     | DiskSpaceLogEvent
+    | ThrottlingChanged
     | TransactionOutcomeLost
 )
 

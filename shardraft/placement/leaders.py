@@ -64,6 +64,8 @@ class LeaderPlanner:
 
     It first moves leaders off hosts that are draining, in maintenance or low on disk space, and to hosts with a higher
     leader priority. Then it balances the number of leaders per host, and finally the load per host.
+
+    A throttled host hands its leaderships over by itself (``host.throttling``), and the planner gives it none back.
     """
 
     def __init__(self, draft: Draft) -> None:
@@ -72,6 +74,9 @@ class LeaderPlanner:
         self._eligible = {host for host in draft.available if host not in draft.starting and draft.has_space(host)}
         """The hosts that may become the target of a transfer."""
         self._eligible -= {host for host, each in draft.state.hosts.items() if each.passed_over_ms}
+        self._throttled = {host for host in self._eligible if draft.state.hosts[host].is_throttled}
+        """The hosts that may become a target only if a drain or maintenance has no other."""
+        self._eligible -= self._throttled
         self._leads = Counter(shard.heir or shard.leader for shard in draft.state.shards)
         self._open: dict[HostId, list[ShardState]] = {host: [] for host in draft.state.hosts}
         """For each host, the shards that it leads and that can still be transferred in this plan."""
@@ -111,8 +116,11 @@ class LeaderPlanner:
             self._balance_load(_in_time(state, operations))
 
     def _relieve(self, host: HostId, why: str) -> None:
+        is_leaving = host in self._draft.draining or self._draft.state.hosts[host].away_ms > 0
         for shard in list(self._open[host]):
-            targets = self._successors(shard)
+            targets = self._successors(shard, self._eligible)
+            if not targets and is_leaving:
+                targets = self._successors(shard, self._throttled)
             if targets and self._transfers < TRANSFERS_MAX:
                 self._lead(shard, min(targets, key=self._leads.__getitem__), f"host {host} is {why}")
 
@@ -120,7 +128,7 @@ class LeaderPlanner:
         highest = max(map(self._priority, self._eligible), default=0)
         for host, shards in self._open.items():
             for shard in list(shards) if self._priority(host) < highest else ():
-                target = min(self._successors(shard), key=self._leads.__getitem__, default=host)
+                target = min(self._successors(shard, self._eligible), key=self._leads.__getitem__, default=host)
                 if self._priority(target) > self._priority(host) and self._transfers < TRANSFERS_MAX:
                     self._lead(shard, target, f"host {target} has a higher leader priority than host {host}")
 
@@ -207,16 +215,17 @@ class LeaderPlanner:
         searched.update(queue)
         return []
 
-    def _successors(self, shard: ShardState) -> list[HostId]:
-        """Return the voters that can take over the leadership, and have the highest leader priority among those."""
+    def _successors(self, shard: ShardState, hosts: set[HostId]) -> list[HostId]:
+        """Return the voters on ``hosts`` that can take over, and have the highest leader priority among those."""
         others = without(shard.voters, shard.leader)
-        able = [host for host in others if host in self._eligible and self._draft.is_active(shard, host)]
+        able = [host for host in others if host in hosts and self._draft.is_active(shard, host)]
         highest = max(map(self._priority, able), default=0)
         return [host for host in able if self._priority(host) == highest]
 
     def _targets(self, shard: ShardState) -> list[HostId]:
         """Return the voters that may get the leadership for the sake of balance, which never lowers its priority."""
-        return [host for host in self._successors(shard) if self._priority(host) >= self._priority(shard.leader)]
+        successors = self._successors(shard, self._eligible)
+        return [host for host in successors if self._priority(host) >= self._priority(shard.leader)]
 
     def _priority(self, host: HostId) -> int:
         return self._draft.state.hosts[host].leader_priority

@@ -6,12 +6,16 @@ The host routes a message by looking up ``to_replica`` in the group's configurat
 
 from __future__ import annotations
 
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 import attrs
 
 from shardraft.raft.entry import Entry
 from shardraft.types import Index, ReplicaId, ShardId, Term
+
+UNKNOWN_DELAY: Final = 0
+"""The ``timer_delay_ms`` of a host that has not measured it, such as one of version 0.5.0 or earlier."""
+TIMER_DELAY_MS_MAX: Final = 0xFFFF
 
 
 @attrs.frozen(slots=True)
@@ -135,6 +139,10 @@ class HeartbeatReply(ShardMessage):
 
     If so, the sender should lead only if all other voters are low too.
     """
+    is_throttled: bool = False
+    """Whether the sender's host gets too little CPU time, so that it should not become the leader."""
+    timer_delay_ms: int = UNKNOWN_DELAY
+    """How late the timers of the sender's host fire, rounded up."""
 
 
 @attrs.frozen(slots=True)

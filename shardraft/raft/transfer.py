@@ -1,21 +1,25 @@
 """Leadership transfer (thesis 3.10), and the policy that starts a transfer automatically.
 
-A leader transfers to the preferred replica, unless that replica's host is low on disk space. A leader whose own host is
-low transfers to a voter whose host is not.
+A leader transfers to the preferred replica, unless that replica's host is low on disk space or throttled. A leader
+whose own host is low transfers to a voter whose host is not. A throttled host starts its transfers itself
+(``host.throttling``).
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from shardraft.errors import Conflict, InvalidArgument
-from shardraft.raft.messages import TimeoutNow
+from shardraft.raft.messages import UNKNOWN_DELAY, TimeoutNow
 from shardraft.raft.progress import Progress
 from shardraft.raft.ready import TransferBegan, TransferGivenUp
 from shardraft.types import NO_REPLICA, ReplicaId
 
 if TYPE_CHECKING:
     from shardraft.raft.leader import Leader
+
+FASTER_FACTOR: Final = 3
+"""A voter is clearly faster than a throttled leader if its timer delay is lower by at least this factor."""
 
 
 class LeadershipTransfer:
@@ -30,12 +34,12 @@ class LeadershipTransfer:
         "_checked_disk",
         "_committed_before",
         "_committed_lately",
+        "_handover_us",
         "_keep",
         "_leader",
         "_preferred_since_us",
         "_preferred_wait_us",
-        "_space_round",
-        "_space_transfer_us",
+        "_report_round",
         "_timeout_now_sent",
         "_write_us",
         "target",
@@ -58,12 +62,12 @@ class LeadershipTransfer:
         A follower whose ``match_index`` has reached ``_committed_before`` is keeping up, and so may be a transfer
         target.
         """
-        self._space_transfer_us = raft.now_us
-        """The earliest time for a transfer because of low disk space. A failed transfer postpones it."""
-        self._space_round = 1
-        """The first heartbeat round whose replies are recent enough to show which followers have disk space."""
+        self._handover_us = raft.now_us
+        """The earliest time for a transfer because of low disk space or throttling. A failure postpones it."""
+        self._report_round = 1
+        """The first heartbeat round whose replies are recent enough to show which followers are fit to lead."""
         self._preferred_since_us = raft.now_us
-        """Since when the preferred replica has been responsive, up to date and not low on disk space, without
+        """Since when the preferred replica has been responsive, up to date and fit to lead, without
         interruption.
         """
         self._preferred_wait_us = raft.config.preferred_after_ms * 1000
@@ -73,7 +77,7 @@ class LeadershipTransfer:
 
         Raises ``InvalidArgument`` if ``replica`` is not another voter. Raises ``Conflict`` if a transfer to a different
         replica is in progress, if ``replica`` is None and no other voter replied within an election timeout, or if the
-        host of ``replica`` is low on disk space and this host is not.
+        host of ``replica`` is low on disk space and this host is not, or is throttled while better voters remain.
         """
         raft = self._leader.raft
         if replica is not None and (replica == raft.replica or replica not in raft.membership.voters):
@@ -90,7 +94,18 @@ class LeadershipTransfer:
         if replica is not None and target.lacks_space and not raft.lacks_space:
             text = f"the host of replica {replica} has too little disk space to lead"
             raise Conflict(text, shard=raft.shard)
+        if replica is not None and target.is_throttled and self._has_better_voters():
+            raise Conflict(f"the host of replica {replica} is throttled: give it more CPU time", shard=raft.shard)
         self._begin(target.replica, keep)
+
+    def _has_better_voters(self) -> bool:
+        """Returns whether this leader and another voter are fit to lead, so that no drain needs a throttled one.
+
+        A planner of version 0.5.0 or earlier knows nothing of throttling, and would otherwise undo a handover.
+        """
+        raft = self._leader.raft
+        is_fit = not raft.is_throttled and not raft.lacks_space
+        return is_fit and any(each.is_fit_to_lead for each in self._active_voters())
 
     def _begin(self, replica: ReplicaId, keep: bool) -> None:
         raft = self._leader.raft
@@ -109,13 +124,19 @@ class LeadershipTransfer:
     def _best(self) -> Progress | None:
         """Return the best transfer target among the voters that replied within an election timeout, or None.
 
-        Voters that have disk space and are keeping up rank first. Ties are broken by the highest ``match_index``, then
-        the preferred replica, then the lowest id.
+        Voters that have disk space and are keeping up rank first, and then those that are not throttled. Ties are
+        broken by the highest ``match_index``, then the preferred replica, then the lowest id.
         """
         preferred = self._leader.raft.preferred
         return max(
             self._active_voters(),
-            key=lambda each: (self._is_eligible(each), each.match_index, each.replica == preferred, -each.replica),
+            key=lambda each: (
+                self._is_eligible(each),
+                not each.is_throttled,
+                each.match_index,
+                each.replica == preferred,
+                -each.replica,
+            ),
             default=None,
         )
 
@@ -132,9 +153,9 @@ class LeadershipTransfer:
     def _is_eligible(self, progress: Progress) -> bool:
         """Returns whether the follower, as far as is known, has disk space and is keeping up with the commit index.
 
-        A follower that has not yet acknowledged the heartbeat round ``_space_round`` is assumed to be keeping up.
+        A follower that has not yet acknowledged the heartbeat round ``_report_round`` is assumed to be keeping up.
         """
-        report_is_pending = progress.round < self._space_round
+        report_is_pending = progress.round < self._report_round
         return not progress.lacks_space and (report_is_pending or progress.match_index >= self._committed_before)
 
     def advance(self) -> None:
@@ -206,7 +227,7 @@ class LeadershipTransfer:
         raft = self._leader.raft
         target, self.target = self.target, NO_REPLICA
         raft.log_event(TransferGivenUp(raft.shard, raft.term, target))
-        self._space_transfer_us = raft.now_us + raft.config.preferred_after_ms * 1000
+        self._handover_us = raft.now_us + raft.config.preferred_after_ms * 1000
         if target == raft.preferred:
             self._preferred_since_us = raft.now_us
             self._preferred_wait_us *= 2
@@ -214,11 +235,15 @@ class LeadershipTransfer:
 
     @property
     def has_transfer_candidate(self) -> bool:
-        """Whether an automatic transfer may become necessary, so that the followers' reports of disk space are
-        needed.
+        """Whether an automatic transfer may become necessary, or a requested one must be refused, so that the
+        followers' reports are needed.
         """
-        raft = self._leader.raft
-        return raft.lacks_space or raft.preferred_target != NO_REPLICA
+        leader, raft = self._leader, self._leader.raft
+        if raft.lacks_space or raft.preferred_target != NO_REPLICA:
+            return True
+        if raft.timer_delay_ms == UNKNOWN_DELAY:
+            return False
+        return leader.round == 0 or any(each.is_throttled for each in leader.followers)
 
     @property
     def will_transfer(self) -> bool:
@@ -227,13 +252,36 @@ class LeadershipTransfer:
         """
         if self.target != NO_REPLICA:
             return True
-        return self._leader.raft.now_us >= self._space_transfer_us and any(
-            map(self._is_eligible, self._active_voters())
-        )
+        return self._leader.raft.now_us >= self._handover_us and any(map(self._is_eligible, self._active_voters()))
 
-    def expire_space_reports(self) -> None:
-        """Treat the followers' reports of disk space as outdated until they acknowledge a new round."""
-        self._space_round = self._leader.round + 1
+    def expire_reports(self) -> None:
+        """Treat the followers' reports of disk space and throttling as outdated until they acknowledge a new round."""
+        self._report_round = self._leader.round + 1
+
+    def request_reports(self) -> None:
+        """Send a round of heartbeats now, whose replies ``faster_voters`` needs."""
+        leader = self._leader
+        self.expire_reports()
+        leader.wake()
+        leader.heartbeat_timer.round_wanted = True
+        leader.raft.has_ready = True
+
+    def faster_voters(self) -> list[ReplicaId]:
+        """Return the clearly faster voters that can take over now, according to their replies to ``request_reports``.
+
+        A voter that reports no timer delay is left out. Its version would transfer the leadership back.
+        """
+        raft = self._leader.raft
+        if self.target != NO_REPLICA or raft.now_us < self._handover_us or not raft.membership_settled:
+            return []
+        return [
+            each.replica
+            for each in self._active_voters()
+            if each.round >= self._report_round
+            and self._is_eligible(each)
+            and each.timer_delay_ms != UNKNOWN_DELAY
+            and FASTER_FACTOR * each.timer_delay_ms <= raft.timer_delay_ms
+        ]
 
     def _consider_transfer(self) -> None:
         """Start a transfer if this host is low on disk space or the preferred replica should lead.
@@ -247,13 +295,13 @@ class LeadershipTransfer:
             return
         self._preferred_since_us = raft.now_us
         best = self._best() if self.will_transfer else None
-        if best is not None and best.round >= self._space_round and self._is_eligible(best):
+        if best is not None and best.round >= self._report_round and self._is_eligible(best):
             self._begin(best.replica, keep=False)
 
     def _transfer_to_preferred(self) -> None:
         """Transfer to the preferred replica once it has kept up without interruption for ``preferred_after_ms``.
 
-        To keep up, it must reply regularly, have disk space, and have the entries that were committed one heartbeat
+        To keep up, it must reply regularly, be fit to lead, and have the entries that were committed one heartbeat
         ago. The wait doubles after each failed transfer to it.
         """
         leader, raft = self._leader, self._leader.raft
@@ -262,7 +310,7 @@ class LeadershipTransfer:
         progress = leader.progress.get(raft.preferred_target)
         follows = (
             progress is not None
-            and not progress.lacks_space
+            and progress.is_fit_to_lead
             and progress.replica in raft.membership.voters
             and raft.now_us - progress.active_us < raft.election_timeout_us
             and progress.match_index >= self._committed_before

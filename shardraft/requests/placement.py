@@ -166,6 +166,8 @@ class HostReport(AdminReply):
     """The share of CPU time that may justify a split (``BusyTime.sustained_percent``)."""
     stores_removals: bool = False
     """Whether the host stores ``ShardMap.removals``; False up to version 0.4.0."""
+    is_throttled: bool = False
+    """Whether the host gets too little CPU time to lead; False up to version 0.5.0."""
 
 
 def latest_intent(replies: Sequence[HostReport]) -> tuple[Split, ...]:

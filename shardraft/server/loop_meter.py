@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from shardraft.host.control.busy_time import LoopUsage
+from shardraft.host.throttling.detector import CpuUsage
 from shardraft.storage.log.clock import now_us
 
 LONGEST_TURN_POLLS: Final = 60
@@ -19,6 +20,11 @@ def major_faults() -> int | None:
     """Return how often this thread has waited for the disk to read a mapped page, or None unless on Linux."""
     thread: int | None = getattr(resource, "RUSAGE_THREAD", None)
     return None if thread is None else resource.getrusage(thread).ru_majflt
+
+
+def cpu_usage() -> CpuUsage:
+    """Return the totals from which a host tells throttling from load. Call it on the main thread."""
+    return CpuUsage(time.process_time_ns() // 1000, major_faults() or 0)
 
 
 class LoopMeter:

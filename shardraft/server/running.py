@@ -30,7 +30,7 @@ from shardraft.server.inbox import Inbox
 from shardraft.server.joining import AddressChecks
 from shardraft.server.links import LinkContext, ParentLinks, PeerLinks
 from shardraft.server.local_store import LocalStoreService
-from shardraft.server.loop_meter import LoopMeter, major_faults
+from shardraft.server.loop_meter import LoopMeter, cpu_usage, major_faults
 from shardraft.server.moved_peers import MovedPeers
 from shardraft.server.options import ServerOptions
 from shardraft.server.peer_book import PeerBook
@@ -200,6 +200,7 @@ class Running:
     async def serve(self, listeners: list[trio.SocketListener]) -> None:
         """Serve until ``request_stop``. Then transfer leaderships, finish requests, close connections and flush."""
         tune_collector()
+        self._host.throttling.start(cpu_usage, now_us())
         self._record_clocks()
         async with trio.open_nursery() as background:
             background.start_soon(self._inbox.run_timer)

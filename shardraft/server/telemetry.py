@@ -22,6 +22,7 @@ from shardraft.host.turn import (
     ReplicaStopped,
     ShardForceRecovered,
     SnapshotImpossible,
+    ThrottlingChanged,
     TransactionOutcomeLost,
 )
 from shardraft.learner.ready import WHOLE_LINK, LearnerLogEvent
@@ -217,7 +218,7 @@ class Telemetry:
             return logging.DEBUG
         if isinstance(log_event, ReplicaStopped | StateLost | TransactionOutcomeLost):
             return logging.ERROR
-        if isinstance(log_event, DiskSpaceLogEvent | ShardForceRecovered):
+        if isinstance(log_event, DiskSpaceLogEvent | ShardForceRecovered | ThrottlingChanged):
             return logging.WARNING
         if isinstance(log_event, SnapshotImpossible):
             # The snapshot is retried as long as a replica needs it, so warn only on attempts 1, 2, 4, 8 and so on.

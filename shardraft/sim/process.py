@@ -23,10 +23,12 @@ from shardraft.host.events import (
     LinkIsReceiving,
     LinkIsSending,
     RequestReceived,
+    Tick,
 )
 from shardraft.host.host import Host
 from shardraft.host.messages import LevelNotice, PeerMessage
 from shardraft.host.ports import Codec
+from shardraft.host.throttling.detector import CpuUsage
 from shardraft.host.turn import LevelTurn, Turn
 from shardraft.levels import FEATURE_LEVEL
 from shardraft.shards.parts import holds_shard
@@ -41,6 +43,9 @@ from shardraft.types import HostId, ShardId
 
 _TURN_DELAY_US: Final = (20, 400)
 """The delay from the first event to the turn that handles it. Events that arrive meanwhile join the same turn."""
+_TURN_CPU_US: Final = 200
+"""The CPU time that is reported for a turn. A loop that never sleeps then uses about a whole core."""
+_PAGE_READ_US: Final = 100
 
 
 @attrs.frozen(slots=True)
@@ -151,6 +156,7 @@ class Process:
         self._wake_deadline_us = 0
         """The deadline that the scheduled wakeup is for, on the process's own clock."""
         self._next_connection = 1
+        self._detects_throttling = False
         self.newest_disk = disk.store
         """The host's own, up-to-date disk.
 
@@ -192,8 +198,20 @@ class Process:
             feature_level=self.feature_level,
             read_clock=lambda: store.reading_us,
         )
+        if self._detects_throttling:
+            self.host.throttling.start(self._cpu_usage, self.clock.now_us())
         self._world.process_started(self)
         self._schedule_turn()
+
+    def detect_throttling(self) -> None:
+        """Start the host's detection, now and after each restart. Its timer would change the runs of other worlds."""
+        if not self._detects_throttling and self.host is not None:
+            self.host.throttling.start(self._cpu_usage, self.clock.now_us())
+            self.take(Tick)
+        self._detects_throttling = True
+
+    def _cpu_usage(self) -> CpuUsage:
+        return CpuUsage(self.turns * _TURN_CPU_US, self.disk.store.reading_us // _PAGE_READ_US)
 
     @property
     def parts(self) -> int:

@@ -20,6 +20,7 @@ from shardraft.wire.records import (
     FEEDS_BIT,
     FLAG_BIT,
     PEER_KINDS,
+    heartbeat_reply_of,
     pack_append,
     pack_append_reply,
     pack_commit_advance,
@@ -182,6 +183,6 @@ def _decode_message(column: _Column, records: bytes, offset: int, entries: _Payl
         return Heartbeat(shard, term, sender, target, commit_index, number)
     if column is _HEARTBEAT_REPLIES:
         shard, sender, target, word, term, number = _ONE.unpack_from(records, offset)
-        return HeartbeatReply(shard, term, sender, target, number, word & FLAG_BIT != 0)
+        return heartbeat_reply_of(shard, term, sender, target, number, word)
     shard, from_shard, from_host, hops = _TRANSACTION.unpack_from(records, offset)
     return TransactionMessage(shard, from_shard, from_host, hops, items.take())

@@ -62,6 +62,8 @@ _TRANSACTION: Final = struct.Struct("<IIII")
 FEEDS_BIT: Final = 2
 FLAG_BIT: Final = 1
 _SLOW_DISKS_BIT: Final = 2
+_THROTTLED_BIT: Final = 2
+_TIMER_DELAY_SHIFT: Final = 16
 
 
 def _pack_pre_vote_request(message: RequestPreVote) -> bytes:
@@ -170,12 +172,18 @@ def _unpack_heartbeats(rows: Rows, _: list[bytes]) -> Sequence[Heartbeat]:
 
 def pack_heartbeat_reply(message: HeartbeatReply) -> bytes:
     m = message
-    return _ONE.pack(m.shard, m.from_replica, m.to_replica, m.lacks_space, m.term, m.round)
+    word = int(m.lacks_space) | (_THROTTLED_BIT if m.is_throttled else 0) | m.timer_delay_ms << _TIMER_DELAY_SHIFT
+    return _ONE.pack(m.shard, m.from_replica, m.to_replica, word, m.term, m.round)
+
+
+def heartbeat_reply_of(shard: int, term: int, sender: int, target: int, number: int, word: int) -> HeartbeatReply:
+    lacks_space, is_throttled = word & FLAG_BIT != 0, word & _THROTTLED_BIT != 0
+    return HeartbeatReply(shard, term, sender, target, number, lacks_space, is_throttled, word >> _TIMER_DELAY_SHIFT)
 
 
 def _unpack_heartbeat_replies(rows: Rows, _: list[bytes]) -> Sequence[HeartbeatReply]:
     return [
-        HeartbeatReply(shard, term, sender, target, number, word & FLAG_BIT == 1)
+        heartbeat_reply_of(shard, term, sender, target, number, word)
         for shard, sender, target, word, term, number in rows
     ]
 

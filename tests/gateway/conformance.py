@@ -48,6 +48,8 @@ ALERTS = {
     "BackupOverdue": ("shardraft_last_backup_timestamp_seconds{}", "1 stale", "-200000x40"),
     "ArchiveBehind": ("shardraft_archived_timestamp_seconds{}", "0+60x40", "1 stale"),
     "SlowDisk": ('shardraft_log_sync_duration_seconds_bucket{le="0.1"}', "0+9x40", "0x40"),
+    "Throttled": ("shardraft_throttled{}", "0x40", "1x40"),
+    "Overloaded": ("shardraft_overloaded{}", "0x40", "1x40"),
     "LongTurns": ("shardraft_main_loop_longest_turn_seconds{}", "0.05x40", "0.4x40"),
     "LearnerStale": ("shardraft_replica_age_seconds{}", "1x40", "60x40"),
     "TransactionsStuck": ("shardraft_transactions_waiting_seconds{}", "6 stale", "6+60x40"),
@@ -70,8 +72,11 @@ def test_promtool_fires_each_alert_for_its_own_fault_only(tmp_path: Path) -> Non
     healthy |= {"shardraft_state_quota_bytes{}": "100x40", "shardraft_uptime_seconds{}": "200000x40"}
     healthy |= {"shardraft_shards{}": "8x40"}
     healthy["shardraft_connections_max{}"] = "100x40"
+    healthy |= {"shardraft_timer_delay_seconds{}": "0.04x40", "shardraft_overload_refused_percent{}": "60x40"}
+    healthy |= {"shardraft_recent_sync_seconds{}": "0.2x40", "shardraft_disk_slow{}": "0x40"}
+    faults = [*ALERTS.items(), ("SlowDisk", ("shardraft_disk_slow{}", "0x40", "1x40"))]
     tests = []
-    for name, (metric, _, failing) in ALERTS.items():
+    for name, (metric, _, failing) in faults:
         series = [
             {"series": each.replace("{", '{job="shardraft",host="1",'), "values": values}
             for each, values in (healthy | {metric: failing}).items()

@@ -40,7 +40,7 @@ def random_message(random: Random) -> PeerMessage:
         AppendEntriesReply(shard, term, sender, target, flag, first, second, third, other_flag),
         CommitAdvance(shard, term, sender, target, first),
         Heartbeat(shard, term, sender, target, first, second),
-        HeartbeatReply(shard, term, sender, target, first, flag),
+        HeartbeatReply(shard, term, sender, target, first, flag, other_flag, second >> 48),
         TransactionMessage(shard, sender, target, random.randrange(5), b"".join(payloads)),
     ]
     return random.choice(messages)

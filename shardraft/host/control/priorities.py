@@ -27,7 +27,7 @@ def successor(voter: Voter, shard_map: ShardMap, now_us: int) -> ReplicaId | Non
     candidates = [
         (priorities[each.replica], each.match_index, each.replica)
         for each in live_followers(voter, now_us)
-        if each.replica in priorities and not each.lacks_space and each.match_index >= voter.raft.commit_index
+        if each.replica in priorities and each.is_fit_to_lead and each.match_index >= voter.raft.commit_index
     ]
     return max(candidates)[2] if candidates and max(candidates)[0] > min(priorities.values()) else None
 

@@ -74,6 +74,7 @@ class HostReporter:
         self._lifecycle = context.lifecycle
         self._levels = context.levels
         self._disk_space = context.disk_space
+        self._throttling = context.throttling
         self._snapshots = context.snapshots
         self._administration = context.administration
         self._started_us = context.addresses.marked_us = now_us
@@ -209,6 +210,7 @@ class HostReporter:
             self.busy_time.busy_percent(),
             self.busy_time.sustained_percent(),
             stores_removals=True,
+            is_throttled=self._throttling.is_throttled,
         )
         self._outbox.reply(connection, reply)
 
@@ -282,6 +284,6 @@ def _transfer_target(voter: Voter, now_us: int) -> HostId:
     """
     raft = voter.raft
     for progress in live_followers(voter, now_us):
-        if progress.replica == (raft.transferee or raft.preferred_target) and not progress.lacks_space:
+        if progress.replica == (raft.transferee or raft.preferred_target) and progress.is_fit_to_lead:
             return raft.membership.host_of(progress.replica)
     return NO_HOST

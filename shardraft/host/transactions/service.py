@@ -47,6 +47,7 @@ class Transactions:
         self.deadline_us = NEVER_US
         self._context = TransactionContext(context)
         self._messenger = self._context.messenger
+        self.sync_times = context.sync_times
         self._voters = context.voters
         self._leaders: dict[ShardId, TransactionLeader] = {}
         self._changed: dict[ShardId, TransactionLeader] = {}

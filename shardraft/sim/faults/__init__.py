@@ -18,6 +18,7 @@ Start reading at ``schedule``.
 - ``hosts``: hosts that join, are drained, enter maintenance or are lost, for the planner.
 - ``parents``: the loss of a parent in the read tree.
 - ``splits``: faults at the moment when a split is committed.
+- ``throttling``: a host that gets a tenth of a core, and the checks of its handover.
 - ``transactions``: lost, delayed and repeated transaction messages.
 - ``upgrades``: upgrades and downgrades of hosts and learners.
 """

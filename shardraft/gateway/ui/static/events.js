@@ -11,6 +11,7 @@ const TONES = {
   split: "moving",
   move: "moving",
   disk: "degraded",
+  throttling: "degraded",
   fault: "unavailable",
   recovery: "degraded",
 };

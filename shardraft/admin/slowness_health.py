@@ -1,0 +1,96 @@
+"""The health warnings about slow disks, throttled processes and overload (docs/slowness.md).
+
+Each process judges itself, and reports the result among the counters of its status. Versions up to 0.5.0 report none.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import attrs
+
+from shardraft.requests.admin import StatusReply, named
+from shardraft.types import HostId
+
+
+@attrs.frozen(slots=True)
+class _Warning:
+    code: str
+    flag: str
+    """The gauge that is 1 while the warning applies."""
+    figure: str
+    """The gauge with the figure."""
+    divisor: int
+    reason: str
+    """A format for the ``names`` of the processes, their ``verb`` (is or are) and the ``figure``."""
+    remedy: str
+
+
+_WARNINGS: Final = (
+    _Warning(
+        "disk-slow",
+        "disk_slow",
+        "process_recent_sync_us",
+        1000,
+        "log syncs on {names} take {figure} ms",
+        "check what else uses that storage, and its limits on operations and throughput, or move to faster disks",
+    ),
+    _Warning(
+        "throttled",
+        "throttled",
+        "process_timer_delay_us",
+        1000,
+        "{names} {verb} throttled: timers fire {figure} ms late for lack of CPU time",
+        "raise the CPU limit, or stop other programs on that machine; meanwhile clearly faster voters lead",
+    ),
+    _Warning(
+        "overloaded",
+        "overloaded",
+        "overload_refused_percent",
+        1,
+        "{names} {verb} overloaded: {figure} % of the requests are refused or answered late",
+        "find the busiest programs with `shardraft clients` and slow them down, or add CPU cores, hosts or learners",
+    ),
+)
+
+
+@attrs.frozen(slots=True)
+class SlownessFinding:
+    """A ``health.Finding`` with the severity ``warning``."""
+
+    code: str
+    reason: str
+    remedy: str
+    hosts: tuple[HostId, ...]
+
+
+def slowness_findings(processes: Sequence[StatusReply]) -> Iterator[SlownessFinding]:
+    """Yield one finding for each kind of slowness, because processes that share a machine become slow together."""
+    counters = [(reply, dict(reply.counters)) for reply in processes]
+    for warning in _WARNINGS:
+        slow = [(reply, gauges) for reply, gauges in counters if gauges.get(warning.flag)]
+        if not slow:
+            continue
+        replies = [reply for reply, _ in slow]
+        figures = [gauges[warning.figure] // warning.divisor for _, gauges in slow if warning.figure in gauges]
+        verb = "is" if len(replies) == 1 else "are"
+        reason = warning.reason.format(names=_names(replies), verb=verb, figure=_range(figures))
+        yield SlownessFinding(warning.code, reason, warning.remedy, tuple(sorted(reply.host for reply in replies)))
+
+
+def slowness_codes(reply: StatusReply) -> list[str]:
+    """Return the codes of the warnings that apply to one process."""
+    return [finding.code for finding in slowness_findings([reply])]
+
+
+def _names(replies: Sequence[StatusReply]) -> str:
+    hosts = [reply.host for reply in replies if not reply.tier]
+    learners = [reply.host for reply in replies if reply.tier]
+    return " and ".join(named(noun, ids) for noun, ids in (("host", hosts), ("learner", learners)) if ids)
+
+
+def _range(figures: Sequence[int]) -> str:
+    if not figures:
+        return "?"
+    return f"{max(figures):,}" if min(figures) == max(figures) else f"{min(figures):,} to {max(figures):,}"

@@ -1,0 +1,66 @@
+"""How long this host's log syncs take: the warning of a slow disk, and the allowance that tells slow from stuck."""
+
+from __future__ import annotations
+
+from typing import Final
+
+SLOW_SYNC_US: Final = 100_000
+"""A disk is slow if the median of its latest syncs is at least this."""
+SLOW_FOR_US: Final = 10_000_000
+"""A disk is reported only if its slow syncs span this time. The syncs that one pause has delayed all end together."""
+SYNC_MEMORY_US: Final = 60_000_000
+"""The sync time is unknown after this long without a sync."""
+WORKING_SYNC_US_MAX: Final = 3_000_000
+"""A disk that needs longer for a sync is stalled rather than slow."""
+_SYNCS: Final = 5
+_TIMER_DELAYS: Final = 3
+"""The main loop notices the end of a sync late by up to about this many median timer delays."""
+
+
+class SyncTimes:
+    """The durations of the latest log syncs."""
+
+    __slots__ = ("_durations_us", "_last_slow_us", "_last_sync_us", "_position", "_slow_since_us")
+
+    def __init__(self) -> None:
+        self._durations_us = [0] * _SYNCS
+        """A ring buffer, in which ``_position`` is the newest item."""
+        self._position = 0
+        self._last_sync_us = -SYNC_MEMORY_US
+        self._slow_since_us: int | None = None
+        """Since when the median has been slow, or None if it is not."""
+        self._last_slow_us = 0
+
+    def record(self, took_us: int, now_us: int) -> None:
+        if now_us - self._last_sync_us >= SYNC_MEMORY_US:
+            self._durations_us = [took_us] * _SYNCS
+            self._slow_since_us = None
+        self._position = (self._position + 1) % _SYNCS
+        self._durations_us[self._position] = took_us
+        self._last_sync_us = now_us
+        if took_us >= SLOW_SYNC_US:
+            self._last_slow_us = now_us
+        elif self._slow_since_us is None:
+            return
+        if self._median_us() < SLOW_SYNC_US:
+            self._slow_since_us = None
+        elif self._slow_since_us is None:
+            self._slow_since_us = now_us
+
+    def allowance_us(self, syncs: int, now_us: int) -> int:
+        """Return the time that ``syncs`` consecutive syncs take on this disk, if it is slow but works; otherwise 0."""
+        latest_us = self._durations_us[self._position]
+        is_known = now_us - self._last_sync_us < SYNC_MEMORY_US
+        return syncs * latest_us if is_known and SLOW_SYNC_US <= latest_us <= WORKING_SYNC_US_MAX else 0
+
+    def gauges(self, timer_delay_us: int, now_us: int) -> dict[str, int]:
+        """Return the gauges for a status reply. ``timer_delay_us`` keeps a late main loop from blaming the disk."""
+        if now_us - self._last_sync_us >= SYNC_MEMORY_US:
+            return {}
+        median_us, since_us = self._median_us(), self._slow_since_us
+        has_lasted = since_us is not None and self._last_slow_us - since_us >= SLOW_FOR_US
+        is_slow = has_lasted and median_us >= SLOW_SYNC_US + _TIMER_DELAYS * timer_delay_us
+        return {"disk_slow": int(is_slow), "process_recent_sync_us": median_us}
+
+    def _median_us(self) -> int:
+        return sorted(self._durations_us)[_SYNCS // 2]

@@ -1,0 +1,54 @@
+"""The warnings about slow disks, throttling and overload, in ``health``, the metrics and the status page."""
+
+import attrs
+import pytest
+
+from shardraft.admin.health import health_of
+from shardraft.admin.slowness_health import slowness_codes, slowness_findings
+from shardraft.gateway.metrics import _of_processes
+from tests.admin.test_transactions import Scenario
+from tests.wire import samples
+
+
+def reply(host, tier=0, **gauges):
+    return attrs.evolve(samples.REPLIES["status"], host=host, tier=tier, counters=tuple(gauges.items()))
+
+
+@pytest.mark.parametrize(
+    ("gauges", "code", "reason", "metrics"),
+    [
+        (
+            {"disk_slow": 1, "process_recent_sync_us": 2_000_000},
+            "disk-slow",
+            "log syncs on host 1 take 2,000 ms",
+            {"disk_slow": 1, "recent_sync_seconds": 2},
+        ),
+        (
+            {"throttled": 1, "process_timer_delay_us": 40_000},
+            "throttled",
+            "host 1 is throttled: timers fire 40 ms late for lack of CPU time",
+            {"throttled": 1, "timer_delay_seconds": 0.04},
+        ),
+        (
+            {"overloaded": 1, "overload_refused_percent": 60},
+            "overloaded",
+            "host 1 is overloaded: 60 % of the requests are refused or answered late",
+            {"overloaded": 1, "overload_refused_percent": 60},
+        ),
+    ],
+)
+def test_each_kind_of_slowness_is_named_with_its_figure(gauges, code, reason, metrics):
+    slow, earlier_version, well = reply(1, **gauges), reply(2), reply(3, **dict.fromkeys(gauges, 0))
+    assert [(each.code, each.reason) for each in slowness_findings([slow, earlier_version, well])] == [(code, reason)]
+    assert slowness_codes(slow) == [code]
+    scraped = [each for family in _of_processes([slow, earlier_version], 0) for each in family.samples]
+    values = {(each.name, each.labels.get("host")): each.value for each in scraped}
+    for name, value in metrics.items():
+        assert values[f"shardraft_{name}", "1"] == value
+        assert (f"shardraft_{name}", "2") not in values
+
+
+def test_processes_that_are_slow_together_share_a_finding():
+    replies = [reply(host, host // 9, disk_slow=1, process_recent_sync_us=host * 100_000) for host in (1, 2, 9)]
+    (finding,) = slowness_findings(replies)
+    assert (finding.reason, finding.hosts) == ("log syncs on hosts 1, 2 and learner 9 take 100 to 900 ms", (1, 2, 9))
