@@ -3,10 +3,8 @@
 import attrs
 import pytest
 
-from shardraft.admin.health import health_of
 from shardraft.admin.slowness_health import slowness_codes, slowness_findings
 from shardraft.gateway.metrics import _of_processes
-from tests.admin.test_transactions import Scenario
 from tests.wire import samples
 
 
