@@ -13,7 +13,7 @@ from typing import Final
 
 import attrs
 
-LATE_US: Final = 15_000
+LATE_US: Final = 20_000
 """A timer is late from this delay."""
 CPU_PERCENT_MAX: Final = 20
 """A process that uses this share of a core is busy rather than throttled."""
@@ -36,7 +36,7 @@ RELAPSE_US: Final = 600_000_000
 """Throttling that returns within this time of a recovery is a relapse."""
 TRIAL_US: Final = 500_000
 """How long a trial keeps the main loop running, to measure how much CPU time the process can get."""
-TRIAL_PERCENT_MIN: Final = 15
+TRIAL_PERCENT_MIN: Final = 10
 """A trial must get this share of a core, and twice the share that the process had when it became throttled."""
 
 _PHASE_STEP_US: Final = 61_803
