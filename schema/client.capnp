@@ -919,6 +919,8 @@ struct SurveyReply {
   # The main loop's lowest share of CPU time in the last three load windows; 0 if it transferred a snapshot in them.
   storesRemovals @16 :Bool;
   # Whether the host stores `ShardMap.removals`.
+  isThrottled @17 :Bool;
+  # Whether the host gets too little CPU time to lead.
 }
 
 struct TransferReply {

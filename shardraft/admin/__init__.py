@@ -24,5 +24,6 @@ Start with ``procedure``, then read ``operations``.
 - ``learner_parts``: presents the parts of a learner as one learner.
 - ``learner_health``: the findings about learners.
 - ``session_health``: shards whose sessions are running out.
+- ``slowness_health``: the warnings about slow disks, throttling and overload.
 - ``health``: the health verdict.
 """

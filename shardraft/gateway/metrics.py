@@ -121,6 +121,30 @@ OF_PROCESSES: Final[dict[str, tuple[str, Callable[[StatusReply], float | None]]]
         "Resident memory of the host or learner, including the mapped pages of its state.",
         lambda reply: dict(reply.counters).get("process_resident_bytes"),
     ),
+    "disk_slow": (
+        "1 once log syncs have taken 0.1 s or more for 10 s; absent after a minute without a sync.",
+        lambda reply: dict(reply.counters).get("disk_slow"),
+    ),
+    "throttled": (
+        "1 while the process gets too little CPU time, so that faster voters should lead.",
+        lambda reply: dict(reply.counters).get("throttled"),
+    ),
+    "overloaded": (
+        "1 while the process keeps refusing requests that it cannot answer in time.",
+        lambda reply: dict(reply.counters).get("overloaded"),
+    ),
+    "overload_refused_percent": (
+        "The share of the recent requests that were refused or answered late because of overload.",
+        lambda reply: dict(reply.counters).get("overload_refused_percent"),
+    ),
+    "timer_delay_seconds": (
+        "How late the timers of the main loop fire, because the process is busy or throttled.",
+        lambda reply: None if (us := dict(reply.counters).get("process_timer_delay_us")) is None else us / 1e6,
+    ),
+    "recent_sync_seconds": (
+        "The median duration of the last five log syncs; absent after a minute without one.",
+        lambda reply: None if (us := dict(reply.counters).get("process_recent_sync_us")) is None else us / 1e6,
+    ),
     "ready": ("1 while the process is ready.", lambda reply: reply.readiness.ready),
     "feature_level": ("The feature level in use.", lambda reply: reply.level.in_use),
     "disk_free_bytes": ("Free disk space for data.", lambda reply: reply.room.free_bytes),
@@ -157,7 +181,7 @@ OF_SHARDS: Final[dict[str, tuple[str, Callable[[ShardStatus], float | None]]]] =
         lambda shard: shard.role == "stopped" or shard.following == "diverged",
     ),
     "transactions_stuck": (
-        "Transactions that have held keys of this shard for over 5 seconds, as its leader reports.",
+        "Transactions that have held keys of this shard for over 5 seconds, or longer on a slow disk. From its leader.",
         lambda shard: sum(each.count for each in shard.stuck_transactions) if shard.role == "leader" else None,
     ),
     "shard_size_bytes": (

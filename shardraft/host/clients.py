@@ -113,6 +113,8 @@ class Clients:
         self._lifecycle = context.lifecycle
         self._levels = context.levels
         self._disk_space = context.disk_space
+        self._throttling = context.throttling
+        self._sync_times = context.sync_times
         self._reporter = context.reporter
         self._readiness = context.readiness
         self._transactions = context.transactions
@@ -348,6 +350,8 @@ class Clients:
             "outdated_backup": 1 if self._outbox.counters.had_outdated_backup(now_us) else 0,
             **self._overload.counters(now_us),
             **transaction_counters(self._transactions),
+            **self._throttling.gauges(),
+            **self._sync_times.gauges(self._throttling.delay_us, now_us),
         }
         reply = StatusReply(
             request.request_id,

@@ -47,6 +47,7 @@ from shardraft.host.snapshots.service import SnapshotService
 from shardraft.host.splits.leader import SplitLeader
 from shardraft.host.splits.local import LocalSplits
 from shardraft.host.splits.measuring import Measuring
+from shardraft.host.throttling.monitor import ThrottlingMonitor
 from shardraft.host.timing import Deadlines, DiskWatch, Piggybacking, Timing
 from shardraft.host.transactions.reservations import Reservations
 from shardraft.host.transactions.service import Transactions
@@ -164,6 +165,7 @@ class Host:
         self.levels = context.levels = Levels(context, feature_level, recovered.level, level_hold)
         self.snapshots.use_level(self.levels.in_use)
         self.disk_space = context.disk_space = DiskSpaceMonitor(context)
+        self.throttling = context.throttling = ThrottlingMonitor(context)
         self.transactions = context.transactions = Transactions(context)
         self.proofs = context.proofs = Proofs(context)
         self.polls = context.polls = Polls(context)
@@ -442,6 +444,7 @@ class Host:
         due_us = min(due_us, min(self.proofs.deadline_us, self.reads.deadline_us))
         due_us = min(due_us, min(self.polls.deadline_us, self.measuring.deadline_us))
         due_us = min(due_us, min(self.lock_queues.deadline_us, self.reservations.deadline_us))
+        due_us = min(due_us, self.throttling.deadline_us)
         return min(due_us, min(self.splits.deadline_us, self.split_leader.deadline_us))
 
     def begin_turn(self, now_us: int) -> Turn:
@@ -452,6 +455,8 @@ class Host:
         if levels is not None:
             self.snapshots.use_level(self.levels.in_use)
         self._timing.turn(now_us)
+        if now_us >= self.throttling.deadline_us:
+            self.throttling.turn(now_us)
         self.proofs.ask(now_us)
         if now_us >= self.splits.deadline_us:
             self.splits.campaign(now_us)
@@ -590,6 +595,8 @@ class Host:
         """
         submitted = self.commits.finish(number, now_us)
         self.outbox.counters.synced(now_us - submitted.begun_us)
+        if submitted.writes:
+            self._context.sync_times.record(now_us - submitted.begun_us, now_us)
         for write in submitted.writes:
             voter = self.voters.get(write.shard)
             if voter is not None:

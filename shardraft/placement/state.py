@@ -56,6 +56,7 @@ class HostState:
     """``HostReport`` documents this field and ``busy_percent``."""
     is_drain_implied: bool = False
     """Whether the drain is only a part of ``member remove`` or ``recover``, which do not warn of where replicas go."""
+    is_throttled: bool = False
 
 
 @attrs.frozen(slots=True, kw_only=True)
@@ -222,6 +223,7 @@ def _host(address: HostAddress, replies: Sequence[HostReport], shard_map: ShardM
         busy_percent=own.busy_percent if own else None,
         sustained_percent=own.sustained_percent if own else 0,
         is_drain_implied=MarkKind.DRAIN in marks and marks[MarkKind.DRAIN].value >= DRAIN_LOST,
+        is_throttled=own is not None and own.is_throttled,
     )
 
 

@@ -256,14 +256,21 @@ class Raft(Group):
         """Record whether the host is low on disk space, and wake the group so that the leader reconsiders who should
         lead.
         """
-        self.advance(now_us)
         self.lacks_space = lacks_space
+        self._fitness_changed(now_us)
+
+    def throttling_changed(self, is_throttled: bool, now_us: int) -> None:
+        """Like ``space_changed``, for whether the host gets too little CPU time."""
+        self.is_throttled = is_throttled
+        self._fitness_changed(now_us)
+
+    def _fitness_changed(self, now_us: int) -> None:
+        self.advance(now_us)
         if self.quiescent_contact is not None:
-            # Report this follower as not quiescent. That wakes the leader, which then gets ``lacks_space`` in a
-            # heartbeat reply.
+            # Report this follower as not quiescent. That wakes the leader, which then gets a new heartbeat reply.
             self.quiescent_contact.excepted.add(self.shard)
         if self.leading is not None:
-            self.leading.transfer.expire_space_reports()
+            self.leading.transfer.expire_reports()
         self.state.wake()
 
     def host_write_is_late(self, began_us: int, now_us: int) -> None:

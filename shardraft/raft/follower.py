@@ -355,7 +355,16 @@ class Follower(RoleState):
         if raft.lease_us:
             raft.no_vote_until_us = raft.now_us + raft.lease_us
         raft.send_after_term_persist(
-            HeartbeatReply(raft.shard, raft.term, raft.replica, message.from_replica, message.round, raft.lacks_space)
+            HeartbeatReply(
+                raft.shard,
+                raft.term,
+                raft.replica,
+                message.from_replica,
+                message.round,
+                raft.lacks_space,
+                raft.is_throttled,
+                raft.timer_delay_ms,
+            )
         )
 
     def timeout_now(self, message: TimeoutNow) -> None:

@@ -11,7 +11,7 @@ from shardraft.raft.contact import Contact
 from shardraft.raft.entry import Entry, EntryKind
 from shardraft.raft.log import Configurations, RaftLog
 from shardraft.raft.membership import decode_membership
-from shardraft.raft.messages import AppendEntriesReply, RequestPreVote, RequestVote, ShardMessage
+from shardraft.raft.messages import UNKNOWN_DELAY, AppendEntriesReply, RequestPreVote, RequestVote, ShardMessage
 from shardraft.raft.ready import HardState, RaftLogEvent, ReadyBuilder, Reconfigured, Refused
 from shardraft.types import NEVER_US, NO_HOST, NO_REPLICA, TERM_MAX, HostId, Index, Membership, ReplicaId, ShardId, Term
 
@@ -40,6 +40,7 @@ class Group:
         "heartbeat_us",
         "host_write_us",
         "is_sole_voter",
+        "is_throttled",
         "is_voter",
         "keeps_leadership",
         "lacks_space",
@@ -62,6 +63,7 @@ class Group:
         "taken_hard_state",
         "term",
         "time_floor_us",
+        "timer_delay_ms",
         "voted_for",
         "votes",
     )
@@ -155,6 +157,9 @@ class Group:
         """When the host's oldest log write in flight started, if it is late; otherwise ``NEVER_US``."""
         self.lacks_space = False
         """Whether the host is low on disk space. If so, this replica leads only while no other voter can."""
+        self.is_throttled = False
+        self.timer_delay_ms = UNKNOWN_DELAY
+        """The host sets this and ``is_throttled``. ``HeartbeatReply`` documents them."""
         self.feeds = False
         """Whether learners follow this replica. The host sets it."""
         self.caught_up_index: Index = 0

@@ -296,7 +296,7 @@ class Quiescence:
         if raft.preferred_target == NO_REPLICA:
             return True
         preferred = leader.progress.get(raft.preferred_target)
-        if preferred is None or preferred.lacks_space:
+        if preferred is None or not preferred.is_fit_to_lead:
             return True
         return raft.now_us - preferred.active_us > raft.election_timeout_us_max
 
@@ -641,6 +641,8 @@ class Leader(RoleState):
         if message.round > progress.round:
             progress.round = message.round
             progress.lacks_space = message.lacks_space
+            progress.is_throttled = message.is_throttled
+            progress.timer_delay_ms = message.timer_delay_ms
             if self.reads.unacknowledged or raft.lease_us:
                 self._count_rounds()
             if self.change_in_progress:

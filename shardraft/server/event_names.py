@@ -15,6 +15,7 @@ from shardraft.host.turn import (
     ShardSplit,
     SnapshotImpossible,
     SnapshotLogEvent,
+    ThrottlingChanged,
     TransactionOutcomeLost,
 )
 from shardraft.learner.ready import LearnerLogEvent
@@ -59,6 +60,7 @@ EVENT_NAMES: Final[dict[type, str]] = {
     ShardSplit: "shard-split",
     LevelChanged: "level-changed",
     DiskSpaceLogEvent: "disk-space",
+    ThrottlingChanged: "throttling",
     TransactionOutcomeLost: "transaction-outcome-lost",
     ConnectionRefused: "connection-refused",
     HandlerFailed: "handler-failed",

@@ -134,6 +134,7 @@ class Simulation:
         self._check_archive()
         if addresses is not None:
             addresses.finish()
+        self.faults.throttling.require_handover()
         return self._report(recovery_ms, compared)
 
     def _check_clients(self) -> None:

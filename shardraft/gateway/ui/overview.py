@@ -6,6 +6,7 @@ from typing import Any
 
 from shardraft.admin.contact import contact_of
 from shardraft.admin.health import health_of, needs_planner_state
+from shardraft.admin.slowness_health import slowness_codes
 from shardraft.admin.view import ClusterView, ShardView, change_of
 from shardraft.gateway.ui.learners import learner_tree
 from shardraft.gateway.ui.rates import Rates
@@ -87,6 +88,7 @@ def _hosts(view: ClusterView, rates: Rates) -> list[dict[str, Any]]:
             "version": reply.version,
             "uptime_seconds": reply.uptime_ms // 1000,
             "free_bytes": reply.room.free_bytes,
+            "slowness": slowness_codes(reply),
             "reports_events": bool(reply.events),
             **_usage(reply, rates),
         }

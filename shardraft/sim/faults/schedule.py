@@ -22,6 +22,7 @@ from shardraft.sim.faults.members import MemberFaults
 from shardraft.sim.faults.moves import MoveFaults
 from shardraft.sim.faults.parents import ParentFaults
 from shardraft.sim.faults.splits import SplitFaults
+from shardraft.sim.faults.throttling import ThrottlingFaults
 from shardraft.sim.faults.transactions import TransactionFaults
 from shardraft.sim.network import LinkQuality, Node, bad_quality, both_ways, show_directions
 from shardraft.sim.process import Process
@@ -77,6 +78,7 @@ class Faults:
         self.is_running = False
         self.leaders = LeaderFaults(self)
         self.moves = MoveFaults(self)
+        self.throttling = ThrottlingFaults(self)
         self._kinds = self._choose_kinds()
 
     def _choose_kinds(self) -> list[Fault]:
@@ -147,6 +149,7 @@ class Faults:
             *self._of_slowness(),
             *LinkFaults(self).kinds,
             *ParentFaults(self).kinds,
+            *self.throttling.kinds,
             self._copy_router,
         ]
         if not self._world.options.spares:
@@ -161,6 +164,7 @@ class Faults:
     def stop(self) -> None:
         """Stop injecting faults, and cancel the actions scheduled with ``later``. Active faults last until healing."""
         self.is_running = False
+        self.throttling.stop()
 
     def _schedule(self) -> None:
         self._world.agenda.after(self._when.randrange(*_BETWEEN_US), self._inject)

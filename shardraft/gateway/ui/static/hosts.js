@@ -14,6 +14,8 @@ const FIGURES = {
   Uptime: (host) => duration(host.uptime_seconds),
 };
 
+const SLOWNESS = { "disk-slow": "Slow disk", throttled: "Throttled", overloaded: "Overloaded" };
+
 export function renderHosts({ hosts, shards, placement }) {
   if (!hosts.length) return render("hosts", empty("Unknown until a host answers."));
   render("hosts", html("table", { class: hosts.length > 6 ? "stacking dense" : "stacking" },
@@ -74,5 +76,6 @@ function stateOf(host, placement) {
   if (host.is_ready === false) return badge("degraded", "Not ready");
   if (placement.draining?.includes(host.id)) return badge("moving", "Draining");
   if (placement.in_maintenance?.includes(host.id)) return badge("moving", "Maintenance");
+  if (host.slowness?.length) return host.slowness.map((code) => badge("warning", SLOWNESS[code]));
   return badge("healthy", "Up");
 }
