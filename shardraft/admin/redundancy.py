@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+import re
+from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
 from shardraft.admin.machines import distinct_machines
-from shardraft.admin.view import ClusterView
+from shardraft.admin.view import ClusterView, ShardView
 from shardraft.placement.domains import MACHINES_MIN
 from shardraft.placement.draft import VOTERS
 from shardraft.requests.admin import named
@@ -14,6 +15,8 @@ from shardraft.shards.machines import Machine, machine_count, machines_max
 from shardraft.shards.marks import MarkKind
 from shardraft.types import NO_HOST, HostId, ShardId
 
+_MACHINES_VERSION: Final = (0, 6)
+"""The first version whose planner knows machines."""
 _NEEDED: Final = {1: "a third machine is needed", 2: "a second and a third machine are needed"}
 
 
@@ -65,8 +68,8 @@ def machine_remedy(view: ClusterView) -> str:
     return shortage and f"{shortage}: start hosts there with `shardraft host --join`; see `shardraft plan`"
 
 
-def machine_majorities(view: ClusterView) -> Iterator[tuple[Machine, list[ShardId], str]]:
-    """Yield each machine whose failure would stop shards, those shards, and a description.
+def machine_majorities(view: ClusterView) -> Iterator[tuple[Machine, list[ShardId], str, str]]:
+    """Yield each machine whose failure would stop shards, those shards, a description and a remedy.
 
     A machine that is a whole failure domain is left out where that domain is reported to hold the majority.
     """
@@ -79,7 +82,23 @@ def machine_majorities(view: ClusterView) -> Iterator[tuple[Machine, list[ShardI
         if ids := [shard.shard for shard in shards]:
             is_half = any(2 * len({*shard.voters} & {*machine.hosts}) == len(shard.voters) for shard in shards)
             share = "at least half" if is_half else "a majority"
-            yield machine, ids, f"{machine.in_words()} holds {share} of the voters of {named('shard', ids)}"
+            reason = f"{machine.in_words()} holds {share} of the voters of {named('shard', ids)}"
+            yield machine, ids, reason, _majority_remedy(view, shards)
+
+
+def _majority_remedy(view: ClusterView, shards: Sequence[ShardView]) -> str:
+    if outdated := _outdated_planners(view):
+        return f"upgrade {named('host', outdated)}: before version 0.6.0, the planner does not keep machines apart"
+    remedy = "wait for the planner to move a voter to another machine; `shardraft plan` shows what it needs"
+    if any(len(shard.voters) % 2 == 0 for shard in shards):
+        remedy += "; an even number of voters may need one more or one less, with `shardraft member`"
+    return remedy
+
+
+def _outdated_planners(view: ClusterView) -> list[HostId]:
+    """Return the hosts that would ignore machines if they became the placement coordinator."""
+    versions = {reply.host: tuple(map(int, re.findall(r"[0-9]{1,9}", reply.version)[:2])) for reply in view.hosts}
+    return [host for host, version in versions.items() if version and version < _MACHINES_VERSION]
 
 
 def removal_warnings(
@@ -93,6 +112,11 @@ def removal_warnings(
     advice = "use shardraft member replace, or add a host afterwards"
     if needed and view.shard_map is not None and machines_max(view.shard_map, view.machines) >= MACHINES_MIN:
         advice = f"{needed}: start hosts there"
+        if outdated := _outdated_planners(view):
+            advice += (
+                f"; until then, the older planner of {named('host', outdated)} may put a majority on one machine, "
+                "which shardraft plan --off prevents"
+            )
     for shards, shortage in shortages(view, host):
         if affected := [each for each in shards if shard in (None, each)]:
             yield (

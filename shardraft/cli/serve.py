@@ -210,7 +210,8 @@ def serve_options(command: Decorated) -> Decorated:
     default="",
     callback=lambda context, option, label: _checked_domain(label),
     metavar="LABEL",
-    help="This host's failure domain, such as a machine, rack or zone: replicas of a shard are kept apart.  "
+    help="This host's failure domain, such as a machine, rack or zone: replicas of a shard are kept apart, "
+    "and on different machines within a domain.  "
     "[default: its address]",
 )
 @click.option(

@@ -6,6 +6,7 @@ import pytest
 from shardraft.admin.health import health_of
 from shardraft.admin.members import MemberChange, change_hosts, remove_hosts
 from shardraft.admin.operations import host_reports
+from shardraft.admin.redundancy import removal_warnings
 from shardraft.admin.view import Unreachable, view_of
 from shardraft.config import HostConfig, PlannerConfig
 from shardraft.gateway.ui.overview import overview_of
@@ -25,7 +26,7 @@ from tests.admin.test_health import cluster, losing
 THIRD = "a third machine is needed"
 
 
-def view_on(machines, voters=3, domain="zone", removed=0, down=()):
+def view_on(machines, voters=3, domain="zone", removed=0, down=(), version="0.10.0"):
     """Return a view with one of ``machines`` for each host. ``removed`` is the drain mark of a host that has left."""
     addresses = tuple(HostAddress(host, f"{machine}:{host}") for host, machine in enumerate(machines, 1))
     shard_map = attrs.evolve(
@@ -34,6 +35,7 @@ def view_on(machines, voters=3, domain="zone", removed=0, down=()):
         marks=(Mark(MarkKind.DRAIN, 9, 1, removed),) if removed else (),
     )
     replies = losing(cluster(Membership.of({host: host for host in range(1, voters + 1)})), *down)
+    replies = [attrs.evolve(reply, version=version) for reply in replies]
     return view_of(replies, shard_map, [Unreachable(host, "", "refused") for host in down])
 
 
@@ -41,6 +43,7 @@ def view_on(machines, voters=3, domain="zone", removed=0, down=()):
     ("view", "code", "remedy"),
     [
         (view_on("aabc"), "machine-majority", "wait for the planner"),
+        (view_on("aabc", version="0.5.0+s1a2"), "machine-majority", "upgrade hosts 1, 2, 3"),
         (view_on("aab"), "machine-majority", THIRD),
         (view_on("aab", domain=""), "domain-majority", THIRD),
         (view_on("aaa", removed=DRAIN_REMOVED + 3), "machine-majority", "a second and a third machine are needed"),
@@ -76,6 +79,20 @@ def test_one_machine_of_a_zone_can_be_checked_and_is_shown():
 def test_the_remedy_for_a_dead_machine_of_three_asks_for_a_third():
     (finding,) = health_of(view_on("abcc", down=(3, 4))).findings
     assert finding.remedy.endswith(f"`shardraft member remove --host 3,4`; after that, {THIRD}")
+
+
+def test_a_machine_with_half_of_the_voters_is_a_warning():
+    findings = health_of(view_on("abca", voters=4)).findings
+    (finding,) = [each for each in findings if each.code == "machine-majority"]
+    assert finding.reason == "machine a holds at least half of the voters of shard 1"
+    assert "an even number of voters" in finding.remedy
+
+
+@pytest.mark.parametrize(("version", "warns"), [("0.5.0", True), ("0.6.0", False)])
+def test_a_removal_warns_that_an_older_planner_ignores_machines(version, warns):
+    (warning,) = removal_warnings(view_on("abca", version=version), 3, None)
+    assert THIRD in warning
+    assert ("may put a majority on one machine" in warning) == warns
 
 
 def running_on(layout):

@@ -278,6 +278,20 @@ def test_hosts_are_grouped_by_failure_domain(browser, call):
         audit(page, "machines")
 
 
+def test_the_hosts_of_one_domain_are_grouped_by_machine(browser, call):
+    cluster = ReportedCluster(hosts=6, shards=6, machines=1)
+    cluster.down = {3, 6}
+    document = document_of(cluster)
+    for host in document["hosts"]:
+        host.update(domain="zone-a", machine=f"10.0.0.{(host['id'] - 1) % 3 + 1}")
+    with page_of(browser, f"http://127.0.0.1:{call.port}/") as page:
+        page.route("**/api/cluster", lambda route: route.fulfill(json=document))
+        page.goto("ui/")
+        for table in ("#hosts", "#grid"):
+            headings = page.locator(f"{table} tbody:last-of-type th")
+            expect(headings).to_contain_text(["zone-a, 10.0.0.3 0 of 2 reachable", "Host 3", "Host 6"])
+
+
 def test_the_page_handles_1000_shards_and_200_learners(browser, call):
     cluster = ReportedCluster(hosts=12, shards=1000, learners=200)
     cluster.down, cluster.lagging = {7}, {333}
