@@ -61,12 +61,11 @@ _REMEDIES: Final = {
     "certificate": "renew or correct the files, and check them with `shardraft certificates show`",
     "revocation-list-outdated": "copy the newest ca.crl beside its ca.crt; versions up to 0.3.0 also need an upgrade",
     "domain-majority": "run hosts in at least three failure domains; `shardraft plan` shows pending moves",
-    "machine-majority": "wait for the planner to move a voter to another machine; `shardraft plan` shows what it needs",
     "readiness-unknown": "upgrade it; until then use `shardraft health --can-stop` instead of its /readyz",
     "would-lose-quorum": "wait until the other voters are running and have caught up",
     "too-few-voters": "add voters with `shardraft member add`, or accept the outage",
     "unknown-host": "look the id up with `shardraft status`",
-    "unknown-domain": "look the domain up with `shardraft hosts`",
+    "unknown-domain": "look the domain or machine up with `shardraft hosts`",
     CATCHING_UP: "wait until it is ready before you stop another host",
     _CONFLICT: "decide which cluster to keep; see docs/volumes.md",
     DISK_STALLED: "check that machine's disk; if it stays stalled, replace the host or learner",
@@ -187,9 +186,8 @@ def domain_warnings(view: ClusterView) -> list[Finding]:
         hosts = [host for host, each in view.domains.items() if each == domain]
         reason = f"failure domain {domain!r} holds a majority of the voters of {named('shard', shards)}"
         findings.append(attrs.evolve(_finding("warning", "domain-majority", reason, hosts, shards), domain=domain))
-    for machine, shards, reason in machine_majorities(view):
-        finding = _finding("warning", "machine-majority", reason, machine.hosts, shards)
-        findings.append(attrs.evolve(finding, domain=machine.domain))
+    for machine, ids, reason, remedy in machine_majorities(view):
+        findings.append(Finding("warning", "machine-majority", reason, remedy, machine.hosts, (*ids,), machine.domain))
     remedy = machine_remedy(view) if findings else ""
     return [attrs.evolve(each, remedy=remedy or each.remedy) for each in findings]
 
