@@ -21,9 +21,9 @@ import trio
 
 import shardraft
 from bench.harness.process import cpu_seconds
+from shardraft.archiving.files import first_of, last_of, open_segment, segment_paths
+from shardraft.archiving.timeline import Timeline, complete_us
 from shardraft.cli.times import format_time
-from shardraft.storage.archive_files import dates_in, open_segment, segment_paths
-from shardraft.storage.archive_timeline import Timeline, complete_us
 from shardraft.testing import BlockingCluster, cluster
 from shardraft_router import blocking, open_router
 
@@ -56,9 +56,11 @@ async def put_quickly(endpoint: str, changes: int, writers: int) -> None:
             nursery.start_soon(write)
 
 
-def await_present(folder: Path) -> int:
+def await_present(folder: Path, endpoint: str) -> int:
     """Wait until the archive can restore the time of this call, and return its latest time."""
     now_us = time.time_ns() // 1000
+    with blocking.open_router(endpoint, timeout_seconds=60) as router:
+        router.delete(b"absent")  # An idle archive advances only once a minute.
     for _ in range(600):
         if folder.exists() and (periods := Timeline(folder).periods) and periods[-1][1] >= now_us:
             return periods[-1][1]
@@ -70,9 +72,9 @@ def await_present(folder: Path) -> int:
 def archiving(hosts: BlockingCluster, folder: Path) -> Iterator[int]:
     with subprocess.Popen([*COMMAND, "archive", folder, "--endpoint", hosts.endpoint], stdout=subprocess.PIPE) as child:
         try:
-            await_present(folder)
+            await_present(folder, hosts.endpoint)
             yield child.pid
-            await_present(folder)
+            await_present(folder, hosts.endpoint)
         finally:
             child.terminate()
 
@@ -85,7 +87,7 @@ def cpu_under_load(endpoint: str, pids: list[int], seconds: float) -> list[float
 
 def lags_in(folder: Path) -> Iterator[float]:
     """Yield the age of the archive's end just before each segment was stored. A merged segment does not show it."""
-    paths = [path for path in segment_paths(folder) if len(set(dates_in(path))) == 1]
+    paths = [path for path in segment_paths(folder) if first_of(path) == last_of(path)]
     for previous, path in pairwise(paths):
         yield path.stat().st_ctime - complete_us(open_segment(previous)) / 1e6
 
@@ -112,7 +114,7 @@ def measure_replay(hosts: BlockingCluster, folder: Path, changes: int, writers: 
         with archiving(hosts, folder):
             router.put_many(lost)
             trio.run(put_quickly, hosts.endpoint, changes, writers)
-            at = format_time(await_present(folder))
+            at = format_time(await_present(folder, hosts.endpoint))
             router.delete_prefix(b"lost/")
         (chain,) = Timeline(folder).chains
         entries = sum(chain.indexes.values()) - sum(chain.base.indexes.values())

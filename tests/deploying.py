@@ -26,9 +26,10 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from shardraft.cli.archiver import wall_us
+from shardraft.archive.segments import HOUR_US
+from shardraft.archiving.dates import wall_us
+from shardraft.archiving.directory import ArchiveDirectory
 from shardraft.local.layout import port_is_free
-from shardraft.storage.archive_directory import HOUR_US, ArchiveDirectory
 from shardraft_router.blocking import open_router
 from tests.eventually import eventually
 from tests.ports import reserve_ports

@@ -64,6 +64,10 @@ class GetMap:
     deadline_us: int
 
 
+class GetFoundingId:
+    """Get the founding id of the router that runs the procedure. It is empty until a host has presented one."""
+
+
 @attrs.frozen(slots=True)
 class Invoke:
     """Call a caller-supplied function, which may block. The procedure receives its return value or exception."""
@@ -71,7 +75,7 @@ class Invoke:
     function: Callable[[], object]
 
 
-Effect: TypeAlias = Send | Receive | Sleep | GetDeadline | GetMap | Invoke
+Effect: TypeAlias = Send | Receive | Sleep | GetDeadline | GetMap | GetFoundingId | Invoke
 Procedure: TypeAlias = Generator[Effect, Any, Result]
 Outcome: TypeAlias = ClientReply | ShardraftError
 
@@ -130,6 +134,11 @@ def new_deadline() -> Procedure[int]:
 def known_map(deadline_us: int) -> Procedure[ShardMap]:
     shard_map: ShardMap = yield GetMap(deadline_us)
     return shard_map
+
+
+def known_founding_id() -> Procedure[bytes]:
+    founding_id: bytes = yield GetFoundingId()
+    return founding_id
 
 
 def invoke(function: Callable[..., Result], *arguments: object) -> Procedure[Result]:

@@ -15,6 +15,7 @@ import attrs
 
 from shardraft.admin.cut import READS_IN_FLIGHT_MAX
 from shardraft.admin.procedure import Outcome, Procedure, Receive, Send, expect, now, request_all
+from shardraft.archive.eras import ClockGain
 from shardraft.archive.segments import Base, Page, Position, Segment, SessionLimits
 from shardraft.errors import Conflict, PermissionDenied, ShardraftError, Unavailable, Unimplemented
 from shardraft.kv.machine import MachineState
@@ -22,6 +23,7 @@ from shardraft.kv.splits import DIVIDE, decode_split_step
 from shardraft.raft.entry import Entry, EntryKind
 from shardraft.requests import Consistency, MapReply, MapRequest, ReadReply, ReadRequest
 from shardraft.requests.archive import ArchivedReply, ArchivedRequest, EntriesReply, EntriesRequest
+from shardraft.requests.error_texts import is_cluster_mismatch
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.types import INTEGER_MAX, Index, ShardId, Term, is_endpoint
 
@@ -33,6 +35,9 @@ PAGES_IN_FLIGHT_MAX: Final = 4
 _WAIT_US: Final = 2_000_000
 """How long a silent host, or a leader without a majority, can delay a round."""
 _MAP_INTERVAL_US: Final = 10_000_000
+_CLOCK_PROBES_MAX: Final = 8
+"""The most shards whose leaders are asked how long their log's time has stood still."""
+_SECOND_US: Final = 1_000_000
 
 
 @attrs.frozen(slots=True)
@@ -58,14 +63,17 @@ class Copier:
         reports_lag: bool = True,
     ) -> None:
         self.positions = {each.shard: each for each in positions}
+        self.stored = tuple(self.positions.values())
+        """The positions of the last stored segment. The caller sets them, and each round reports them to the hosts."""
+        self.reports_lag = reports_lag
         self.base: Base | None = None
+        """The newest base. The caller clears it if the files no longer continue it."""
         self.failures: dict[ShardId, ShardraftError] = {}
         """The shards that the last round could not copy."""
         self.is_behind = False
         """Whether the last round left entries that the next can copy at once."""
         self._seeds = list(endpoints)
         self._clock = clock
-        self._reports_lag = reports_lag
         self._map: ShardMap | None = None
         self._map_due_us = 0
         self._hosts: list[str] = []
@@ -96,6 +104,19 @@ class Copier:
         """The date up to which all shards are copied, or 0 while a base is needed."""
         return 0 if self.needs_base else min(each.complete_us for each in self.positions.values())
 
+    @property
+    def restorable_us(self) -> int:
+        """The latest date that the newest base and the stored segments can restore, or 0 if there is none."""
+        if self.base is None or self.needs_base:
+            return 0
+        stored_us = min((each.complete_us for each in self.stored), default=0)
+        return stored_us if stored_us >= self.base.valid_us else 0
+
+    @property
+    def latest_us(self) -> int:
+        """The latest date that has been given to an entry or a position."""
+        return max((max(each.floor_us, each.complete_us) for each in self.positions.values()), default=0)
+
     def describe_base(
         self,
         cluster_id: bytes,
@@ -108,8 +129,7 @@ class Copier:
         """Return the record of a backup that was complete at ``ended_us``. A host must have replied before."""
         indexes = {state.shard: state.last_applied for state in states}
         # If the clock was set back, the base must not replace the earlier states of dates that are already archived.
-        positions = self.positions.copy()  # A round may be running in another thread.
-        valid_us = max(taken_us, ended_us, *(max(each.floor_us, each.complete_us + 1) for each in positions.values()))
+        valid_us = max(taken_us, ended_us, self.latest_us + 1)
         return Base(cluster_id, founding_id, taken_us, valid_us, self._limits[0], indexes, digest)
 
     def newest_date(self, states: Sequence[MachineState], written_us: int = INTEGER_MAX) -> int:
@@ -130,6 +150,33 @@ class Copier:
         self.base = base
         if not self.positions:
             self.positions = {shard: Position(shard, index, base.taken_us) for shard, index in base.indexes.items()}
+            self.stored = tuple(self.positions.values())
+
+    def restart_dates(self, jump_us: int) -> None:
+        """Forget the base and all dates, because the clock has jumped. Copying continues at the same entries."""
+        self.base, self.stored = None, ()
+        for shard, position in self.positions.items():
+            offset_us_min = None if position.offset_us_min is None else position.offset_us_min + jump_us
+            self.positions[shard] = attrs.evolve(position, complete_us=0, floor_us=0, offset_us_min=offset_us_min)
+
+    def measure_clock_gain(self) -> Procedure[ClockGain]:
+        """Compare the clock with the logs' time, which alone has kept running since the positions were stored."""
+        yield from self.find_leaders()
+        known = {shard: each.offset_us_min for shard, each in self.positions.items() if each.offset_us_min is not None}
+        led = [shard for shard in known if shard in self._leaders]
+        if known and not led:
+            raise self._no_leader
+        total_us = min((self._leaders[shard].offset_us_max - known[shard] for shard in led), default=0)
+        indexes = {shard: self.positions[shard].index for shard in led[:_CLOCK_PROBES_MAX]}
+        sent_us, unexplained_us = self._clock(), 0
+        probes = [EntriesRequest(0, shard, index, index) for shard, index in indexes.items()]
+        for shard, outcome in (yield from self._ask_leaders(probes)).items():
+            reply = expect(outcome, EntriesReply)
+            entry = next(Page(shard, indexes[shard], indexes[shard], 0, 0, 0, reply.data).entries(), None)
+            # Only a leader that has been in office since the last copied entry knows of every pause.
+            if entry is not None and entry.term == reply.term:
+                unexplained_us = max(unexplained_us, sent_us - reply.time_us - reply.paused_us - known[shard])
+        return ClockGain(total_us, min(total_us, unexplained_us))
 
     def find_leaders(self) -> Procedure[None]:
         """Report the positions to all hosts. Raises a host's error if none of them accepts the report."""
@@ -140,9 +187,7 @@ class Copier:
             listed = [host.endpoint for each in maps for host in each.hosts if self.shard_map.host_by_id(host.host)]
             self._hosts = [endpoint for endpoint in dict.fromkeys(listed) if is_endpoint(endpoint)]
             self._map_due_us = now_us + _MAP_INTERVAL_US
-        indexes = tuple(each.index for each in self.positions.values())
-        complete_us = self.complete_us if self._reports_lag else 0
-        report, hosts = ArchivedRequest(0, tuple(self.positions), indexes, complete_us), self._hosts
+        report, hosts = self._report(), self._hosts
         sent_us = self._clock()
         outcomes = yield from request_all(hosts, report, (yield from now()) + _WAIT_US)
         received_us = self._clock()
@@ -164,7 +209,7 @@ class Copier:
         self._limits = limits
 
     def copy_round(self) -> Procedure[Segment]:
-        """Copy new entries. Store the result before the next round, which tells the hosts that it is archived.
+        """Copy new entries. The caller must store the segments in order.
 
         Raises the errors of ``find_leaders``, after which another round may follow. Raises ``Conflict`` if the
         cluster's log contradicts the archive, after which none may.
@@ -190,11 +235,21 @@ class Copier:
         self.is_behind = bool(self._pages and self.positions.keys() - complete - self.failures.keys())
         return Segment(tuple(self.positions.values()), tuple(self._pages))
 
+    def _report(self) -> ArchivedRequest:
+        # Hosts export whole seconds, and the rounded date must be restorable too.
+        exported_us = self.restorable_us // _SECOND_US * _SECOND_US
+        if not self.reports_lag or self.base is None or exported_us < self.base.valid_us:
+            exported_us = 0
+        shards, indexes = tuple(each.shard for each in self.stored), tuple(each.index for each in self.stored)
+        return ArchivedRequest(0, shards, indexes, exported_us)
+
     def _update_map(self, endpoints: Sequence[str]) -> Procedure[list[ShardMap]]:
         """Merge the maps of those ``endpoints`` that reply, and return them."""
         outcomes = yield from request_all(endpoints, MapRequest(0))
-        replies = [each for each in outcomes if isinstance(each, MapReply)] or [expect(outcomes[0], MapReply)]
-        maps = [each.shard_map for each in replies]
+        maps = [each.shard_map for each in outcomes if isinstance(each, MapReply)]
+        if not maps:  # A host of another cluster explains more than one that is down.
+            errors = [each for each in outcomes if isinstance(each, ShardraftError)]
+            raise next(filter(is_cluster_mismatch, errors), errors[0])
         self._map = reduce(ShardMap.joined_with, maps, self._map or maps[0])
         return maps
 

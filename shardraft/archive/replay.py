@@ -15,7 +15,7 @@ from shardraft.host.pending import PendingRequests
 from shardraft.host.ports import Store
 from shardraft.host.replica import Replica
 from shardraft.host.turn import StateBatch
-from shardraft.kv.commands import Batch, BatchCodec
+from shardraft.kv.commands import DELETE, PUT, PUT_EXPIRING, Batch, BatchCodec, Expiring, Stored, ttl_in, written_value
 from shardraft.kv.machine import MachineState, ShardStateMachine
 from shardraft.kv.splits import decode_split_step
 from shardraft.kv.transactions.encoding import POSITION_BITS
@@ -66,6 +66,19 @@ class EntrySource(Protocol):
 
 
 @attrs.frozen(slots=True)
+class LastValue:
+    """A key's value, and the TTL that was left at some date. That is negative if the key was overdue."""
+
+    value: bytes
+    ttl_us: int | None
+
+
+def last_value(stored: Stored, time_us: int) -> LastValue:
+    """Return the value of ``stored``, and its TTL at the log's time ``time_us``."""
+    return LastValue(stored.value, stored.expires_ms * 1000 - time_us if isinstance(stored, Expiring) else None)
+
+
+@attrs.frozen(slots=True)
 class KeyVersion:
     """One line of the history of a user's key. ``value`` is None if the key does not exist."""
 
@@ -76,6 +89,8 @@ class KeyVersion:
     key: bytes
     revision: Revision
     value: bytes | None
+    former: LastValue | None = None
+    """What a "delete" has deleted, if the caller has asked for it."""
 
 
 class ReplayedShard(Replica):
@@ -119,6 +134,38 @@ class ReplayedShard(Replica):
         if self._steps_index != entry.index:
             self._steps_index, self._steps = entry.index, decode_steps(entry.encoded, HEADER_BYTES)
         return self._steps
+
+
+class _DeletedValues:
+    """The values of the keys that an entry may delete. Create it before the entry is applied."""
+
+    def __init__(self, shard: ReplayedShard, entry: Entry, batches: list[Batch]) -> None:
+        self._values: dict[bytes, LastValue | None] = {}
+        self._ttls_us: dict[tuple[bytes, bytes], int | None] = {}
+        """The TTL of each put of these keys, by key and value. The entry may write a key before it deletes it."""
+        for batch in batches:
+            for at, key in enumerate(batch.keys):
+                if batch.kinds[at] == DELETE:
+                    stored = shard.machine.get(key)
+                    self._values[key] = None if stored is None else last_value(stored, entry.time_us)
+        for batch in batches:
+            for at, key in enumerate(batch.keys):
+                kind = batch.kinds[at]
+                if key in self._values and kind in (PUT, PUT_EXPIRING):
+                    ttl_us = ttl_in(batch.values[at]) * 1000 if kind == PUT_EXPIRING else None
+                    self._ttls_us[key, written_value(kind, batch.values[at])] = ttl_us
+
+    def follow(self, key: bytes, value: bytes | None) -> LastValue | None:
+        """Follow the entry's next change of ``key``. If that is a deletion, return what it deleted."""
+        if key not in self._values:
+            return None
+        former = self._values[key]
+        if value is None:
+            self._values[key] = None
+            return former
+        # An add is not among the puts, and keeps the key's TTL.
+        self._values[key] = LastValue(value, self._ttls_us.get((key, value), None if former is None else former.ttl_us))
+        return None
 
 
 class Replay:
@@ -172,7 +219,12 @@ class Replay:
         self._in_date_order(INTEGER_MAX, apply)
 
     def report_changes(
-        self, until_us: int, span: KeyRange, prefix: bytes, on_change: Callable[[KeyVersion], None]
+        self,
+        until_us: int,
+        span: KeyRange,
+        prefix: bytes,
+        on_change: Callable[[KeyVersion], None],
+        with_former: bool = False,
     ) -> None:
         """Advance only the shards with routing keys in ``span``, and report their changes of keys with ``prefix``.
 
@@ -184,9 +236,13 @@ class Replay:
             if shard.machine.key_range.overlap(span).is_empty():
                 return False
             before, is_expiry = shard.machine.revision, entry.kind == EntryKind.KEY_EXPIRY
-            self._apply(shard, entry)
             # Searching the bytes saves decoding most entries twice. Only an expiry does not contain its keys.
-            if shard.machine.revision > before and (is_expiry or prefix in entry.encoded):
+            is_relevant = is_expiry or prefix in entry.encoded
+            deleted = _DeletedValues(
+                shard, entry, self._batches_in(shard, entry) if with_former and is_relevant else []
+            )
+            self._apply(shard, entry)
+            if shard.machine.revision > before and is_relevant:
                 shard.log.reset(entry.index - 1, entry.term)
                 shard.log.add(entry)
                 changes, uncertainty_us = shard.history.changes_after(before), shard.date_us - shard.earliest_us
@@ -194,10 +250,19 @@ class Replay:
                     if span.holds(key) and key.startswith(prefix, slot_bytes):
                         name, revision, value = key[slot_bytes:], changes.revisions[at], changes.values[at]
                         event = "expire" if is_expiry else "delete" if value is None else "put"
-                        on_change(KeyVersion(shard.date_us, uncertainty_us, event, name, revision, value))
+                        former = deleted.follow(key, value)
+                        on_change(KeyVersion(shard.date_us, uncertainty_us, event, name, revision, value, former))
             return True
 
         self._in_date_order(until_us, apply)
+
+    def _batches_in(self, shard: ReplayedShard, entry: Entry) -> list[Batch]:
+        """Return the batches that applying ``entry`` may write."""
+        if entry.kind == EntryKind.BATCH:
+            return [self._codec.decode_batch(entry.encoded, HEADER_BYTES)]
+        if entry.kind == EntryKind.TRANSACTION:
+            return [step.batch for step in shard.steps_of(entry) if isinstance(step, (Commit, Apply))]
+        return []
 
     def uncertainty_us(self, at_us: int, span: KeyRange) -> int:
         """Return how long before ``at_us`` an unapplied entry of the shards over ``span`` may have been written."""

@@ -6,12 +6,17 @@ A *date* is a time of day by the archiver's clock, in microseconds since 1970. E
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 import attrs
 
+from shardraft.archive.eras import FIRST_ERAS, Era
 from shardraft.config import Limits
 from shardraft.raft.entry import HEADER, Entry, decode_entry
 from shardraft.types import Index, ShardId
+
+HOUR_US: Final = 3_600_000_000
+DAY_US: Final = 24 * HOUR_US
 
 
 @attrs.frozen(slots=True)
@@ -41,6 +46,12 @@ class Base:
     """The last entry of each shard that the backup includes."""
     digest: bytes
     """The ``Backup.digest`` of the file."""
+    eras: tuple[Era, ...] = FIRST_ERAS
+    """The archive's eras so far. The base belongs to the last."""
+
+    @property
+    def era(self) -> int:
+        return self.eras[-1].number
 
 
 @attrs.frozen(slots=True)

@@ -2,31 +2,32 @@
 
 from __future__ import annotations
 
-import math
 import signal
+import sys
 import threading
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import click
-from click.core import ParameterSource
 
-from shardraft.cli.archiver import Archiver, log
+from shardraft.archiving.archiver import ArchiverOptions
+from shardraft.archiving.obsolete import obsolete_in_copy
+from shardraft.archiving.running import ArchiveRun, open_archiver
 from shardraft.cli.away import duration
 from shardraft.cli.backup import checked_backup
-from shardraft.cli.common import json_of, json_option, print_done, target_of, target_options
+from shardraft.cli.common import administrative_router, json_of, json_option, print_done, target_of, target_options
 from shardraft.cli.interrupts import clean_up_on_signals
 from shardraft.cli.paths import UserPath
 from shardraft.cli.replaying import check_archive
 from shardraft.cli.selecting import single_option
 from shardraft.cli.times import format_time
-from shardraft.errors import Compacted, InvalidArgument
-from shardraft.storage.archive_directory import ArchiveDirectory
-from shardraft.storage.archive_files import base_paths, read_base
-from shardraft.storage.archive_timeline import Timeline
-from shardraft.storage.backup_file import Backup
+from shardraft.errors import InvalidArgument
+
+_KEEP_SECONDS_MAX: Final = 1e12
+"""A longer ``--keep`` is cut to this, which is still for ever."""
 
 
 @click.command("archive")
@@ -42,16 +43,20 @@ from shardraft.storage.backup_file import Backup
     "--keep",
     "keep_seconds",
     type=duration,
-    default="7d",
-    show_default=True,
     metavar="DURATION",
-    help="How far back the archive must reach. Older files are deleted, but with --once only if this is given.",
+    help="How far back the archive must reach. DIR remembers this. Older files are deleted, but with --once only if "
+    "this is given.  [default: what DIR remembers, or 7d for a new one]",
 )
 @click.option("--check", is_flag=True, help="Verify DIR and list the periods that it can restore. Needs no cluster.")
+@click.option(
+    "--obsolete",
+    is_flag=True,
+    help="Read the file names of a copy of DIR from standard input, and print those that the copy no longer needs.",
+)
 @json_option
 @target_options
 def archive_command(
-    path: Path, once: bool, base: Path | None, keep_seconds: float, check: bool, as_json: bool, **target: Any
+    path: Path, once: bool, base: Path | None, keep_seconds: float | None, as_json: bool, **options: Any
 ) -> int:
     """Copy every committed change into DIR, so that keys or the whole cluster can return to any second.
 
@@ -65,54 +70,54 @@ def archive_command(
 
     The commands history, revert and backup read an archive with --from DIR. An archive keeps deleted secrets.
     """
+    check, obsolete = options.pop("check"), options.pop("obsolete")
+    if check and (once or base is not None):
+        raise click.UsageError("--check only reads DIR, so it cannot be combined with --once or --base")
+    if obsolete and (check or once or base is not None or keep_seconds is not None):
+        raise click.UsageError("--obsolete cannot be combined with --check, --once, --base or --keep")
+    if obsolete:
+        return _print_obsolete(path, as_json=as_json)
     if check:
-        if once or base is not None:
-            raise click.UsageError("--check only reads DIR, so it cannot be combined with --once or --base")
         clean_up_on_signals()
         return check_archive(path, as_json=as_json)
-    if once and click.get_current_context().get_parameter_source("keep_seconds") is ParameterSource.DEFAULT:
-        keep_seconds = math.inf  # A run by hand must not shorten an archive whose service keeps more.
-    cluster = target_of(**target)
-    adopted = None if base is None else _adoptable(base)
-    with closing(ArchiveDirectory(path, lambda line: log(f"warning: {line}"))) as directory:
-        is_new = directory.base is None and not directory.positions
-        if adopted and not is_new and all(read_base(each).digest != adopted.digest for each in base_paths(path)):
-            raise InvalidArgument(f"{path} has an archive already, and --base begins a new one: use another directory")
-        archiver = Archiver(directory, cluster, int(min(keep_seconds, 1e12) * 1e6), once=once)
-        with _stopping_on_signals(archiver) as signals:
-            archiver.run(adopted)
+    if base is not None and not base.is_file():
+        raise click.UsageError("--base must be a regular file")
+    target = target_of(**options)
+    keep_us = None if keep_seconds is None else int(min(keep_seconds, _KEEP_SECONDS_MAX) * 1e6)
+    chosen = ArchiverOptions(keep_us, once, None if base is None else checked_backup(base))
+    with (
+        open_archiver(path, target.endpoints, partial(administrative_router, target), chosen, _log) as archiver,
+        _stopping_on_signals(archiver) as signals,
+    ):
+        end_us = archiver.run()
     if once and signals:
         raise KeyboardInterrupt
-    if once and adopted and (archiver.found_gap or not _restores_from(path, adopted)):
-        raise Compacted(
-            f"the hosts' logs no longer reach back to {base}: revert from this backup, or use a newer one and a new "
-            "directory"
-        )
-    end = format_time(archiver.copier.complete_us) if archiver.copier.complete_us else None
+    end = None if end_us is None else format_time(end_us)
     line = f"{path} has the changes up to {end}" if end else f"{path} needs a base: run the archiver again"
     print_done(json_of({"directory": str(path), "archived": end}) if as_json else line)
     return 0
 
 
-def _restores_from(path: Path, backup: Backup) -> bool:
-    """Return False if the base ``backup`` restores no time, as after a gap that an earlier run found."""
-    return all(each.covers(each.end_us) for each in Timeline(path).chains if each.base.digest == backup.digest)
+def _print_obsolete(path: Path, *, as_json: bool) -> int:
+    if sys.stdin is None or sys.stdin.isatty():
+        raise click.UsageError("--obsolete reads a list of file names, but nothing is piped to standard input")
+    names = (line.decode(errors="replace").strip() for line in sys.stdin.buffer)
+    try:
+        obsolete = obsolete_in_copy(path, names, lambda problem: _log(f"warning: {problem}"))
+    except OSError as error:
+        raise InvalidArgument(f"{path} cannot be read ({error.strerror}): give an archive's directory") from error
+    for name in obsolete:
+        print(json_of({"file": name}) if as_json else name)
+    return 0
 
 
-def _adoptable(path: Path) -> Backup:
-    if not path.is_file():
-        raise click.UsageError("--base must be a regular file")
-    backup = checked_backup(path)
-    if backup.is_replayed:
-        raise InvalidArgument(f"{path} was replayed from an archive, so no log continues it: use another backup")
-    if backup.stale is not False:
-        verb = "was" if backup.stale else "does not record whether it was"
-        raise InvalidArgument(f"{path} {verb} taken with --stale, so it may lack writes: use another backup")
-    return backup
+def _log(line: str) -> None:
+    with suppress(OSError):  # Standard error may be on the full disk, or a terminal that has closed.
+        print(line, file=sys.stderr, flush=True)
 
 
 @contextmanager
-def _stopping_on_signals(archiver: Archiver) -> Iterator[list[int]]:
+def _stopping_on_signals(archiver: ArchiveRun) -> Iterator[list[int]]:
     """Let a signal end the archiver gracefully, and a second Ctrl-C at once. Yields the received signals."""
     received: list[int] = []
 
@@ -120,7 +125,7 @@ def _stopping_on_signals(archiver: Archiver) -> Iterator[list[int]]:
         if received and number == signal.SIGINT:
             raise KeyboardInterrupt
         received.append(number)
-        archiver.is_stopping = True
+        archiver.stop()
 
     is_main = threading.current_thread() is threading.main_thread()
     numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP) if is_main else ()

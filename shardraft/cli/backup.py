@@ -30,7 +30,7 @@ from shardraft.cli.failures import discard_output
 from shardraft.cli.interrupts import clean_up_on_signals
 from shardraft.cli.output_files import follow_links
 from shardraft.cli.paths import UserPath
-from shardraft.cli.replaying import at_option, replayed_backup
+from shardraft.cli.replaying import at_option, before_option, chosen_time, replayed_backup
 from shardraft.cli.selecting import single_option
 from shardraft.cli.terminal import logged_progress
 from shardraft.errors import ShardraftError, StorageError
@@ -73,18 +73,25 @@ def checked_backup(path: Path) -> Backup:
 
 
 def backup_from_archive(
-    directory: Path, time_text: str | None, path: Path | None = None, sink: type[BackupFile] = BackupFile
+    directory: Path,
+    time_text: str | None,
+    path: Path | None = None,
+    sink: type[BackupFile] = BackupFile,
+    *,
+    is_before: bool = False,
 ) -> Backup:
     """Replay an archive into ``path``, by default a file that is deleted when the command ends."""
     if not directory.is_dir():
-        raise click.UsageError(f"{directory} is not an archive's directory, and only an archive has times for --at")
+        raise click.UsageError(
+            f"{directory} is not an archive's directory, and only an archive has times for --at or --before"
+        )
     if time_text is None:
-        raise click.UsageError("an archive needs --at TIME, such as --at 10m for ten minutes ago")
+        raise click.UsageError("an archive needs --at TIME, such as --at 10m for ten minutes ago, or --before TIME")
     if path is not None and follow_links(path).parent == directory.resolve():
         raise click.UsageError("FILE could replace a file of the archive: name one in another directory")
     path = path or _temporary_path()
     try:
-        return replayed_backup(directory, time_text, sink(follow_links(path)))
+        return replayed_backup(directory, time_text, sink(follow_links(path)), is_before=is_before)
     except OSError as error:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
@@ -113,14 +120,13 @@ def taken_at(backup: Backup) -> str:
     "archive",
     type=UserPath(exists=True, path_type=Path),
     metavar="DIR",
-    help="Save the state that this archive has for --at; needs no cluster.",
+    help="Save the state that this archive has for --at or --before; needs no cluster.",
 )
 @at_option
+@before_option
 @json_option
 @target_options
-def backup_command(
-    path: Path, check: bool, stale: bool, archive: Path | None, time_text: str | None, as_json: bool, **options: Any
-) -> int:
+def backup_command(path: Path, check: bool, stale: bool, archive: Path | None, as_json: bool, **options: Any) -> int:
     """Save a running cluster in one file, from which "shardraft restore" makes a new one.
 
     \b
@@ -137,20 +143,21 @@ def backup_command(
     standard error. With --check, - reads standard input.
     """
     clean_up_on_signals()
+    time_text, is_before = chosen_time(options["time_text"], options["before"]), options["before"] is not None
     is_stream = path == _STANDARD_STREAM
     if not is_stream and path.exists() and not path.is_file():
         raise click.UsageError("FILE must be a regular file; use - for a pipe")
     if archive is not None and (check or stale):
         raise click.UsageError("--from cannot be combined with --check or --stale")
     if archive is None and time_text is not None:
-        raise click.UsageError("--at needs an archive: name its directory with --from")
+        raise click.UsageError(f"--{'before' if is_before else 'at'} needs an archive: name its directory with --from")
     if check:
         backup = checked_backup(path)
     else:
         write = (
             partial(_back_up, target_of(options["endpoints"], options["timeout_seconds"]), stale)
             if archive is None
-            else partial(backup_from_archive, archive, time_text)
+            else partial(backup_from_archive, archive, time_text, is_before=is_before)
         )
         backup = _back_up_to_stdout(write) if is_stream else write(path, BackupFile)
     summary = _summary(backup, path, as_json=as_json)

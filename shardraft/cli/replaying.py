@@ -1,4 +1,4 @@
-"""Reads an archive for the commands: ``--at`` of ``backup`` and ``revert``, and ``archive --check``."""
+"""Reads an archive for the commands: the times of ``backup`` and ``revert``, and ``archive --check``."""
 
 from __future__ import annotations
 
@@ -7,14 +7,18 @@ import time
 from itertools import zip_longest
 from pathlib import Path
 
+import click
+
+from shardraft.archive.eras import STEP_US_MAX
+from shardraft.archiving.dates import format_duration
+from shardraft.archiving.replay import Overrun, check_chain, write_backup
+from shardraft.archiving.timeline import Chain, Gap, Timeline, shards_in_words
 from shardraft.cli.common import print_json
 from shardraft.cli.selecting import single_option
 from shardraft.cli.terminal import logged_progress
 from shardraft.cli.times import format_time, format_uncertainty, parse_time
 from shardraft.errors import InvalidArgument, StorageError
 from shardraft.reporting import EXIT_REFUSED, counted
-from shardraft.storage.archive_replay import check_chain, write_backup
-from shardraft.storage.archive_timeline import Timeline
 from shardraft.storage.backup_file import Backup, BackupFile
 
 at_option = single_option(
@@ -24,6 +28,16 @@ at_option = single_option(
     help="The time to read from the archive: ISO 8601 (local unless it has a zone), a duration ago such as 10m, "
     "or latest.",
 )
+before_option = single_option(
+    "--before", metavar="TIME", help="Like --at, but exclude the changes that history prints with this time."
+)
+
+
+def chosen_time(at: str | None, before: str | None) -> str | None:
+    """Return the TIME of ``--at`` or ``--before``."""
+    if at is not None and before is not None:
+        raise click.UsageError("give either --at or --before")
+    return before if at is None else at
 
 
 def open_timeline(directory: Path) -> Timeline:
@@ -41,6 +55,25 @@ def warn_of_problems(timeline: Timeline) -> None:
         print(f"warning: {problem}", file=sys.stderr)
 
 
+def warn_of_clock(chain: Chain) -> None:
+    if chain.trust.error_us > STEP_US_MAX:
+        print(
+            f"warning: the archiver's clock has been set since {format_time(chain.start_us)}, so the times from then "
+            f"to {format_time(chain.reach_us)} may be early or late by {format_duration(chain.trust.error_us)}",
+            file=sys.stderr,
+        )
+
+
+def gap_in_words(gap: Gap) -> str:
+    where = f" in {shards_in_words(gap.shards)}" if gap.shards else ""
+    cause = ", because the archiver's clock jumped" if gap.is_jump else ""
+    return f"the archive has a gap from {format_time(gap.after_us)} to {format_time(gap.before_us)}{where}{cause}"
+
+
+def gap_fields(gap: Gap) -> dict[str, object]:
+    return {"start": format_time(gap.after_us), "end": format_time(gap.before_us), "shards": gap.shards or None}
+
+
 def refusal(timeline: Timeline, wanted: str) -> InvalidArgument:
     """Return the error for a time that the archive does not cover."""
     periods = ", and ".join(map(_format_period, timeline.periods))
@@ -50,18 +83,35 @@ def refusal(timeline: Timeline, wanted: str) -> InvalidArgument:
     )
 
 
-def replayed_backup(directory: Path, time_text: str, file: BackupFile) -> Backup:
-    """Write the archive's state at a TIME to ``file``, and print the time and its uncertainty on standard error."""
+def replayed_backup(directory: Path, time_text: str, file: BackupFile, *, is_before: bool = False) -> Backup:
+    """Write the archive's state at a TIME to ``file``, and print the time and its uncertainty on standard error.
+
+    With ``is_before``, the state has no change that is dated TIME or later.
+    """
     at_us = parse_time(time_text, time.time_ns() // 1000)
     timeline = open_timeline(directory)
-    chain = timeline.verified_chain(at_us)
-    warn_of_problems(timeline)
-    if chain is None:
-        raise refusal(timeline, "any time" if at_us is None else format_time(at_us))
     is_latest = at_us is None
-    at_us = chain.end_us if at_us is None else at_us
-    print(f"replaying {directory} to {format_time(at_us)}", file=sys.stderr, flush=True)
-    backup, uncertainty_us, overrun_us = write_backup(timeline, chain, at_us, file)
+    if at_us is None and (chain := timeline.verified_chain(None)) is not None:
+        at_us = chain.end_us
+    if at_us is not None and is_before:
+        at_us -= 1
+    chain = None if at_us is None else timeline.verified_chain(at_us)
+    warn_of_problems(timeline)
+    while True:
+        if at_us is None or chain is None:
+            raise refusal(timeline, "any time" if at_us is None else format_time(at_us))
+        print(f"replaying {directory} to {format_time(at_us)}", file=sys.stderr, flush=True)
+        try:
+            backup, uncertainty_us, overrun_us = write_backup(
+                timeline, chain, at_us, file, allows_overrun=not is_before
+            )
+            break
+        except Overrun as overrun:
+            print(
+                "a transaction or a split ties that time to later changes, so an earlier one is used", file=sys.stderr
+            )
+            at_us, chain = overrun.safe_us, timeline.verified_chain(overrun.safe_us)
+    warn_of_clock(chain)
     meaning = (
         "writes from that long before the time may be missing" if uncertainty_us else "no earlier write is missing"
     )
@@ -85,15 +135,21 @@ def check_archive(directory: Path, *, as_json: bool = False) -> int:
             compared += check_chain(timeline, chain, following)
         except StorageError as error:
             problems.append(str(error))
+    for chain in chains:
+        if chain.covers(chain.end_us):
+            warn_of_clock(chain)
     if not periods:
         problems.append(f"no time can be restored: {_without_periods(timeline)}")
     if as_json:
         listed = [{"start": format_time(start_us), "end": format_time(end_us)} for start_us, end_us in periods]
-        print_json({"periods": listed, "bases": len(chains), "bases_reproduced": compared, "problems": problems})
+        gaps = [gap_fields(gap) | {"clock_jumped": gap.is_jump} for gap in timeline.gaps]
+        counts = {"bases": len(chains), "bases_reproduced": compared}
+        print_json({"periods": listed, "gaps": gaps, **counts, "problems": problems})
     else:
         verdict = f"has {counted(len(problems), 'problem')}" if problems else "is intact"
         print(f"{directory} {verdict}: {counted(len(chains), 'base')}, {compared} reproduced from the previous base")
-        print(*[f"restorable {_format_period(period)}" for period in periods], *problems, sep="\n")
+        restorable = [f"restorable {_format_period(period)}" for period in periods]
+        print(*restorable, *map(gap_in_words, timeline.gaps), *problems, sep="\n")
     return EXIT_REFUSED if problems else 0
 
 

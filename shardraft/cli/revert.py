@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import sys
 from collections import Counter
+from contextlib import ExitStack
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import click
 
@@ -29,11 +30,12 @@ from shardraft.cli.common import (
 from shardraft.cli.data import base64_option
 from shardraft.cli.interrupts import clean_up_on_signals
 from shardraft.cli.paths import UserPath
-from shardraft.cli.replaying import at_option
+from shardraft.cli.replaying import at_option, before_option, chosen_time
 from shardraft.cli.selecting import single_option
 from shardraft.cli.sources import print_warnings, source_backup, warn_if_stale, with_progress
 from shardraft.cli.terminal import logged_progress
 from shardraft.cli.times import format_time
+from shardraft.cli.undeleting import Undeletion
 from shardraft.config import CLIENT_BATCH_BYTES_MAX, CLIENT_OPERATIONS_MAX
 from shardraft.reporting import EXIT_REFUSED, counted, shown, size_in_words
 from shardraft.shards.founding import may_match
@@ -59,6 +61,10 @@ _NOT_ATOMIC: Final = (
     help="A backup file, - for a backup on standard input, or the directory of an archive.",
 )
 @at_option
+@before_option
+@click.option("--undelete", is_flag=True, help="Give each absent key that was deleted since --since its last value.")
+@single_option("--since", metavar="TIME", help="The start of the period whose deletions --undelete undoes.")
+@single_option("--until", metavar="TIME", help="The end of that period.  [default: latest]")
 @click.option("--only-missing", is_flag=True, help="Only create the keys that are absent; change and delete none.")
 @click.option("--dry-run", is_flag=True, help="List every key that would be written, and write nothing.")
 @click.option("--yes", is_flag=True, help="Do not ask. Required without a terminal.")
@@ -69,47 +75,126 @@ def revert_command(source: Path | None, only_missing: bool, dry_run: bool, as_js
     """Return KEY, or all keys with a --prefix, to their state in a backup or at a time in an archive.
 
     \b
+    shardraft revert --prefix users/ --from archive --undelete --since 1h
     shardraft revert --prefix users/ --from monday.backup --only-missing
     shardraft revert users/7 --from archive --at 10m
 
     The command previews what it would create, change and delete, and asks. Without --only-missing it also undoes
     later writes, but never one made after the preview: it names those keys, and the exit code is 1.
 
+    --undelete only creates keys, and leaves expired ones alone. If the archive has a gap since that time, it uses the
+    shards that are complete, names the others, and the exit code is 1.
+
     Up to 4,096 writes and 4 MiB are atomic. A larger revert can be run again after an interruption. Keys get new
     revisions, and their earlier TTLs less the elapsed time. Overdue keys, locks and state machines are skipped.
     """
     clean_up_on_signals()
+    only_missing = only_missing or options["undelete"]
     keys = _selected_keys(options["key"], options["prefix"], options["is_base64"], only_missing)
     if source is None:
         raise click.UsageError("name a backup or an archive with --from")
+    _check_times(options)
     if not (dry_run or options["yes"] or os.isatty(0)):
         raise click.UsageError("standard input is not a terminal: preview with --dry-run, and confirm with --yes")
     target = target_of(options["endpoints"], options["timeout_seconds"])
     try:
-        with blocking_router(target) as router, scratch_database() as database:
+        with blocking_router(target) as router, ExitStack() as stack:
             shard_map, founding_id = cluster_of(router)
-            is_archive = options["time_text"] is not None or source.is_dir()
-            backup = backup_from_archive(source, options["time_text"]) if is_archive else source_backup(source)
-            warn_if_stale(backup, keys)
-            if backup.shard_map.cluster_id != shard_map.cluster_id or not may_match(backup.founding_id, founding_id):
+            past = _open_past(source, keys, options, stack)
+            if past.cluster_id != shard_map.cluster_id or not may_match(past.founding_id, founding_id):
                 _say("warning: the backup is of another cluster, or of this one before it was restored")
-            revert = Revert(router, database, keys, only_missing=only_missing)
-            _preview(revert, backup, keys)
+            revert = Revert(router, stack.enter_context(scratch_database()), keys, only_missing=only_missing)
+            _preview(revert, past)
             if dry_run:
-                _print_plan(revert, backup, as_json=as_json)
-                return 0
+                _print_plan(revert, past, as_json=as_json)
+                return EXIT_REFUSED if past.has_gaps else 0
             if revert.planned:
-                _print_abridged_plan(revert, backup)
+                _print_abridged_plan(revert, past)
                 if not options["yes"] and not click.confirm(f"Revert at {','.join(target.endpoints)}?", err=True):
                     raise click.ClickException("nothing was reverted")
-                if is_archive:  # A duration or "latest" would mean another time in the next run.
-                    _say(f"to repeat this revert, give --at {format_time(backup.taken_us)}")
+                if source.is_dir():  # A duration or "latest" would mean another time in the next run.
+                    _say(f"to repeat this revert, give {past.exact_options}")
                 _apply(revert)
-            return _report(revert, backup, as_json=as_json)
+            else:
+                past.describe(revert)
+            _report(revert, past, as_json=as_json)
+            if past.has_gaps:
+                raise click.ClickException(
+                    "the archive has a gap, so deleted keys may remain: revert from a backup too"
+                )
+            return 0
     except BrokenPipeError:
         if dry_run:
             raise
         return EXIT_REFUSED  # For other commands a closed pipe means success, but here the writes may be missing.
+
+
+class _Past(Protocol):
+    """The keys to which a revert returns: those of a backup, or the deleted ones."""
+
+    cluster_id: bytes
+    founding_id: bytes
+    has_gaps: bool
+    action_in_words: str
+    exact_options: str
+    """The options that choose the same keys in a later run."""
+
+    def load_into(self, revert: Revert) -> None: ...
+
+    def describe(self, revert: Revert) -> None:
+        """Print what the preview must show besides the writes."""
+
+    def fields(self) -> dict[str, object]:
+        """Return what ``--json`` adds to the summary."""
+
+
+class _SavedState:
+    """The ``_Past`` of a backup."""
+
+    def __init__(self, backup: Backup, keys: KeyRange) -> None:
+        self.cluster_id, self.founding_id = backup.shard_map.cluster_id, backup.founding_id
+        self.has_gaps = False
+        self.action_in_words = f"reverting to {taken_at(backup)}"
+        self.exact_options = f"--at {format_time(backup.taken_us)}"
+        self._backup = backup
+        self._keys = keys
+
+    def load_into(self, revert: Revert) -> None:
+        backup = self._backup
+        with logged_progress("reading", None) as advance:
+            count = revert.load(with_progress(backup.items(self._keys.start), advance), backup.taken_us / 1e6)
+        if not count:
+            _say(f"warning: no such key existed at {taken_at(backup)}")
+
+    def describe(self, revert: Revert) -> None:
+        pass
+
+    def fields(self) -> dict[str, object]:
+        return {"taken": taken_at(self._backup)}
+
+
+def _check_times(options: dict[str, Any]) -> None:
+    time_text = chosen_time(options["time_text"], options["before"])
+    if not options["undelete"]:
+        if options["since"] is not None or options["until"] is not None:
+            raise click.UsageError("--since and --until select deletions for --undelete: add it, or use --at")
+    elif time_text is not None:
+        raise click.UsageError("--undelete takes --since and --until, not --at or --before")
+    elif options["since"] is None:
+        raise click.UsageError("--undelete needs --since TIME, such as --since 1h for the last hour")
+
+
+def _open_past(source: Path, keys: KeyRange, options: dict[str, Any], stack: ExitStack) -> _Past:
+    if options["undelete"]:
+        database, selected = stack.enter_context(scratch_database()), (keys.start, options["key"] is None)
+        return Undeletion(source, database, selected, (options["since"], options["until"]))
+    time_text = chosen_time(options["time_text"], options["before"])
+    if time_text is not None or source.is_dir():
+        backup = backup_from_archive(source, time_text, is_before=options["before"] is not None)
+    else:
+        backup = source_backup(source)
+    warn_if_stale(backup, keys)
+    return _SavedState(backup, keys)
 
 
 def _selected_keys(key: str | None, prefix: str | None, is_base64: bool, only_missing: bool) -> KeyRange:
@@ -124,11 +209,8 @@ def _selected_keys(key: str | None, prefix: str | None, is_base64: bool, only_mi
     return prefix_range(start)
 
 
-def _preview(revert: Revert, backup: Backup, keys: KeyRange) -> None:
-    with logged_progress("reading", None) as advance:
-        count = revert.load(with_progress(backup.items(keys.start), advance), backup.taken_us / 1e6)
-    if not count:
-        _say(f"warning: no such key existed at {taken_at(backup)}")
+def _preview(revert: Revert, past: _Past) -> None:
+    past.load_into(revert)
     with logged_progress("comparing", None) as advance:
         revert.preview(advance)
     _flush_warnings(revert)
@@ -136,36 +218,38 @@ def _preview(revert: Revert, backup: Backup, keys: KeyRange) -> None:
         _say(_NOT_ATOMIC)
 
 
-def _print_plan(revert: Revert, backup: Backup, *, as_json: bool) -> None:
+def _print_plan(revert: Revert, past: _Past, *, as_json: bool) -> None:
     for action in _PAST_TENSE:
         for key in revert.keys_to(action):
             print(json_of({"action": action, **fields_of(key)}) if as_json else f"{action} {shown(key)}")
+    past.describe(revert)
     if as_json:
-        print_json({**_summary_fields(revert, revert.planned, backup), "dry_run": True})
+        print_json({**_summary_fields(revert, revert.planned, past), "dry_run": True})
     else:
-        print(_plan_summary(revert, backup))
+        print(_plan_summary(revert, past))
 
 
-def _print_abridged_plan(revert: Revert, backup: Backup) -> None:
+def _print_abridged_plan(revert: Revert, past: _Past) -> None:
     for action in _PAST_TENSE:
         for key in islice(revert.keys_to(action), NAMED_MAX):
             _say(f"{action} {shown(key)}")
         if revert.planned[action] > NAMED_MAX:
             _say(f"... and {revert.planned[action] - NAMED_MAX:,} more to {action} (--dry-run lists all)")
-    _say(_plan_summary(revert, backup))
+    past.describe(revert)
+    _say(_plan_summary(revert, past))
 
 
-def _plan_summary(revert: Revert, backup: Backup) -> str:
+def _plan_summary(revert: Revert, past: _Past) -> str:
     planned = revert.planned
     return (
-        f"reverting to {taken_at(backup)} would create {counted(planned[CREATE], 'key')}, "
+        f"{past.action_in_words} would create {counted(planned[CREATE], 'key')}, "
         f"change {planned[CHANGE]:,} and delete {planned[DELETE]:,}"
     )
 
 
-def _summary_fields(revert: Revert, counts: Counter[str], backup: Backup) -> dict[str, object]:
+def _summary_fields(revert: Revert, counts: Counter[str], past: _Past) -> dict[str, object]:
     fields = {name: counts[action] for action, name in _PAST_TENSE.items()}
-    return {"taken": taken_at(backup), "atomic": revert.is_atomic, **fields}
+    return {**past.fields(), "atomic": revert.is_atomic, **fields}
 
 
 def _apply(revert: Revert) -> None:
@@ -184,7 +268,7 @@ def _apply(revert: Revert) -> None:
             _say(f"written after the preview: {shown(key)}")
 
 
-def _report(revert: Revert, backup: Backup, *, as_json: bool) -> int:
+def _report(revert: Revert, past: _Past, *, as_json: bool) -> None:
     conflicts = 0
     for key in revert.conflicts():
         conflicts += 1
@@ -192,7 +276,7 @@ def _report(revert: Revert, backup: Backup, *, as_json: bool) -> int:
             print_json({"action": "conflict", **fields_of(key)})
     applied = revert.applied
     if as_json:
-        print_done(json_of({**_summary_fields(revert, applied, backup), "dry_run": False, "conflicts": conflicts}))
+        print_done(json_of({**_summary_fields(revert, applied, past), "dry_run": False, "conflicts": conflicts}))
     elif applied:
         created = counted(applied[CREATE], "key")
         print_done(f"created {created}, changed {applied[CHANGE]:,} and deleted {applied[DELETE]:,}")
@@ -203,7 +287,6 @@ def _report(revert: Revert, backup: Backup, *, as_json: bool) -> int:
             f"{counted(conflicts, 'key was', 'keys were')} written after the preview, so "
             f"{'only the others were' if applied else 'nothing was'} reverted: run the command again for a new preview"
         )
-    return 0
 
 
 def _flush_warnings(revert: Revert) -> None:

@@ -234,6 +234,11 @@ class _Reader:
         return payload
 
 
+def trailer_of(digest: bytes) -> bytes:
+    """Return the last part of the backup with ``digest``, which is the SHA-256 of all bytes before that part."""
+    return _PART.pack(crc32(digest), _END, len(digest)) + digest
+
+
 def read_backup(path: str | os.PathLike[str], advance: Advance = lambda count: None) -> Backup:
     """Read an entire backup file and verify every record in it.
 

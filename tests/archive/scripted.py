@@ -7,6 +7,9 @@ from pathlib import Path
 import attrs
 
 from shardraft.archive.segments import Base, Page, Position, Segment, SessionLimits
+from shardraft.archiving import files
+from shardraft.archiving.replay import write_backup
+from shardraft.archiving.timeline import Timeline
 from shardraft.kv.commands import DELETE, PUT, Batch
 from shardraft.kv.splits import DIVIDE, SplitStep, encode_split_step
 from shardraft.kv.transactions.steps import encode_step
@@ -15,9 +18,6 @@ from shardraft.raft.entry import EntryKind, encode_entry
 from shardraft.shards.keyspace import Partitioning
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.shards.splits import Split, encode_splits
-from shardraft.storage import archive_files
-from shardraft.storage.archive_replay import write_backup
-from shardraft.storage.archive_timeline import Timeline
 from shardraft.storage.backup_file import Backup, BackupFile
 from shardraft.storage.identity import create_data_directory
 from shardraft.storage.store import open_store
@@ -36,9 +36,10 @@ def date(seconds: float) -> int:
 class ScriptedArchive:
     """An archive that begins with an empty base at second 0."""
 
-    def __init__(self, directory: Path, partitioning=Partitioning.HASH, limits=LIMITS, shards=2) -> None:
+    def __init__(self, directory: Path, partitioning=Partitioning.HASH, limits=LIMITS, shard_map=None) -> None:
         self.directory, self.limits = directory, limits
-        self.map = ShardMap.bootstrap(CLUSTER_ID, (HostAddress(1, "127.0.0.1:1"),), shards, partitioning)
+        self.map = shard_map or ShardMap.bootstrap(CLUSTER_ID, (HostAddress(1, "127.0.0.1:1"),), 2, partitioning)
+        self.founding_id = FOUNDING_ID if shard_map is None else b""  # A simulated cluster has none.
         self.indexes = {each.shard: 0 for each in self.map.shards}
         self.uncertainty_us = 0
         self.pages: list[Page] = []
@@ -48,11 +49,11 @@ class ScriptedArchive:
 
     def _empty_backup(self) -> Backup:
         with tempfile.TemporaryDirectory() as scratch, closing(BackupFile(self.directory.parent / "empty")) as file:
-            create_data_directory(Path(scratch), CLUSTER_ID, 1)
+            create_data_directory(Path(scratch), self.map.cluster_id, 1)
             with closing(open_store(Path(scratch), cluster_id=None, host=None)) as store:
                 store.save_shard_map(self.map)
                 store.recover()
-                file.begin(self.map, START_US, FOUNDING_ID)
+                file.begin(self.map, START_US, self.founding_id)
                 for shard in self.indexes:
                     for number in range(store.spool_snapshot(shard, shard, FEATURE_LEVEL)[2]):
                         file.write(store.read_chunk(shard, number))
@@ -60,11 +61,11 @@ class ScriptedArchive:
 
     def add_base(self, at: float, backup: Backup | None = None) -> Path:
         """Add a base, by default with the replayed state, and return the path of its backup."""
-        backup, path = backup or self.backup(at), archive_files.base_path(self.directory, date(at))
+        backup, path = backup or self.backup(at), files.base_path(self.directory, date(at))
         indexes = {saved.state.shard: saved.state.last_applied for saved in backup.shards}
-        base = Base(CLUSTER_ID, FOUNDING_ID, date(at), date(at), self.limits, indexes, backup.digest)
-        archive_files.write_base(path, base)
-        return backup.path.rename(archive_files.backup_path(path))
+        base = Base(self.map.cluster_id, self.founding_id, date(at), date(at), self.limits, indexes, backup.digest)
+        files.write_base(path, base)
+        return backup.path.rename(files.backup_path(path))
 
     def key_in(self, shard: int) -> bytes:
         """Return a key near the end of ``shard``."""
@@ -105,17 +106,17 @@ class ScriptedArchive:
 
     def end_round(self, at: float, founding_id: bytes = FOUNDING_ID) -> Path:
         positions = tuple(Position(shard, index, date(at)) for shard, index in self.indexes.items())
-        path = archive_files.segment_path(self.directory, date(at), date(at))
-        archive_files.write_segment(path, Segment(positions, tuple(self.pages)), CLUSTER_ID, founding_id)
+        path = files.segment_path(self.directory, date(at), date(at))
+        files.write_segment(path, Segment(positions, tuple(self.pages)), self.map.cluster_id, founding_id)
         self.pages = []
         return path
 
     def merge(self, paths: list[Path]) -> Path:
-        segments = [archive_files.open_segment(path).read() for path in paths]
+        segments = [files.open_segment(path).read() for path in paths]
         merged = Segment(segments[-1].positions, tuple(page for each in segments for page in each.pages))
-        first_us, last_us = archive_files.dates_in(paths[0])[0], archive_files.dates_in(paths[-1])[1]
-        path = archive_files.segment_path(self.directory, first_us, last_us)
-        archive_files.write_segment(path, merged, CLUSTER_ID, FOUNDING_ID)
+        first_us, last_us = files.first_of(paths[0])[1], files.last_of(paths[-1])[1]
+        path = files.segment_path(self.directory, first_us, last_us)
+        files.write_segment(path, merged, CLUSTER_ID, FOUNDING_ID)
         return path
 
     def backup(self, at: float, timeline: Timeline | None = None) -> Backup:

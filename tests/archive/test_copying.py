@@ -46,6 +46,7 @@ class Archive:
         before = dict(self.copier.positions)
         segment = self.run(self.copier.copy_round())
         self.pages += segment.pages
+        self.copier.stored = segment.positions
         for position in segment.positions:
             pages = [page for page in segment.pages if page.shard == position.shard]
             if pages:

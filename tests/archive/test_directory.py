@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from shardraft.archive.segments import Base, Page, Position, Segment, SessionLimits
+from shardraft.archive.segments import DAY_US, HOUR_US, Base, Page, Position, Segment, SessionLimits
+from shardraft.archiving import files
+from shardraft.archiving.directory import LOCK_NAME, MERGED_BYTES_MAX, ArchiveDirectory
 from shardraft.errors import StorageError
-from shardraft.storage import archive_files as files
-from shardraft.storage.archive_directory import DAY_US, HOUR_US, LOCK_NAME, MERGED_BYTES_MAX, ArchiveDirectory
 from shardraft.storage.backup_file import read_backup
 
 BACKUP = Path(__file__).parents[1] / "formats" / "backup-2.bin"
@@ -21,9 +21,13 @@ def warnings():
     return []
 
 
+def only_warnings(warnings):
+    return lambda line: line.startswith("warning") and warnings.append(line)
+
+
 @pytest.fixture
 def directory(tmp_path, warnings):
-    with closing(ArchiveDirectory(tmp_path / "archive", warnings.append)) as opened:
+    with closing(ArchiveDirectory(tmp_path / "archive", only_warnings(warnings))) as opened:
         yield opened
 
 
@@ -64,7 +68,7 @@ def test_it_resumes_from_the_last_intact_segment_and_deletes_only_its_own_leftov
     for name in (f"{last.name}.tmp", "notes.tmp"):
         (directory.path / name).touch()
     directory.close()
-    with closing(ArchiveDirectory(directory.path, warnings.append)) as reopened:
+    with closing(ArchiveDirectory(directory.path, only_warnings(warnings))) as reopened:
         assert (reopened.positions, len(warnings)) == (intact.positions, 1)
         append(reopened, 2, date_us=10)
     assert files.segment_paths(directory.path)[-2] == last

@@ -8,7 +8,9 @@ import attrs
 import pytest
 
 from shardraft.admin.recover import recover
-from shardraft.archive.segments import SessionLimits
+from shardraft.archive.segments import DAY_US, SessionLimits
+from shardraft.archiving.directory import ArchiveDirectory
+from shardraft.archiving.timeline import Timeline
 from shardraft.cli.main import run
 from shardraft.cli.replaying import check_archive, replayed_backup
 from shardraft.cli.times import format_time
@@ -22,8 +24,6 @@ from shardraft.kv.transactions.steps import Apply, Begin, Commit, End, Prepare, 
 from shardraft.raft.entry import EntryKind
 from shardraft.shards.keyspace import Partitioning
 from shardraft.shards.lineage import NUMBERS_GAP
-from shardraft.storage.archive_directory import DAY_US, ArchiveDirectory
-from shardraft.storage.archive_timeline import Timeline
 from shardraft.storage.backup_file import BackupFile
 from shardraft.storage.store import DiskStore
 from tests.archive.scripted import LIMITS, ScriptedArchive, date
@@ -186,7 +186,7 @@ def test_a_base_is_not_used_after_the_session_limits_have_changed(archive, round
     archive.add_base(2.7)
     periods = [(date(0), date(2)), (date(2.7), date(4))]
     assert Timeline(archive.directory).periods == periods
-    with closing(ArchiveDirectory(archive.directory, pytest.fail)) as directory:
+    with closing(ArchiveDirectory(archive.directory, print)) as directory:
         directory.tidy(date(3600), DAY_US)
     assert Timeline(archive.directory).periods == periods
 
@@ -209,7 +209,7 @@ def test_a_full_write_buffer_is_flushed(archive, monkeypatch):
         commit(store, batch)
 
     monkeypatch.setattr(DiskStore, "commit_state", record)
-    monkeypatch.setattr("shardraft.storage.archive_replay.Limits", partial(Limits, write_buffer_bytes_max=1 << 20))
+    monkeypatch.setattr("shardraft.archiving.replay.Limits", partial(Limits, write_buffer_bytes_max=1 << 20))
     assert len(archive.state(2)) == 12
     assert max(sizes) == 3
 

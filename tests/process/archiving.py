@@ -4,10 +4,11 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from shardraft.cli.archiver import wall_us
+from shardraft.archiving.dates import wall_us
+from shardraft.archiving.timeline import Timeline
 from shardraft.cli.replaying import replayed_backup
-from shardraft.storage.archive_timeline import Timeline
 from shardraft.storage.backup_file import BackupFile
+from shardraft_router.blocking import open_router
 from tests.dev_cluster import SHARDRAFT
 from tests.eventually import eventually
 
@@ -25,6 +26,7 @@ def contents_at(folder, time_text):
 
 class RunningArchiver:
     def __init__(self, hosts, folder, **options):
+        self._hosts = hosts
         self.folder, self.target, self._options = folder, options_for(hosts), options
 
     def __enter__(self):
@@ -47,7 +49,9 @@ class RunningArchiver:
 
     def await_present(self):
         """Wait until the archive can restore the time of this call."""
-        now_us = wall_us()
+        now_us, hosts = wall_us(), self._hosts
+        with open_router(hosts.endpoints, certificates=hosts.certificates, timeout_seconds=60) as router:
+            router.delete(b"absent")  # An idle archive advances only once a minute.
 
         def is_covered():
             assert self.process.poll() is None, "the archiver has exited"

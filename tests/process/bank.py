@@ -17,9 +17,9 @@ from functools import partial
 
 import pytest
 
+from shardraft.archiving.timeline import Timeline
 from shardraft.cli.times import format_time
 from shardraft.errors import ShardraftError
-from shardraft.storage.archive_timeline import Timeline
 from shardraft.testing import cluster
 from shardraft_router.blocking import open_router
 from tests.dev_cluster import SHARDRAFT
@@ -222,7 +222,7 @@ def test_the_total_holds_at_every_time_in_the_archive(tmp_path, partitioning):
         ((start_us, end_us),) = Timeline(folder).periods
         assert contents_at(folder, "latest") == final
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("shardraft.cli.archiver.BASE_INTERVAL_US", 0)
+            patch.setattr("shardraft.archive.schedule.BASE_INTERVAL_US", 0)
             run("archive", folder, "--once", *archiver.target)
     assert run("archive", folder, "--check")["bases_reproduced"] == 1
     states = set()

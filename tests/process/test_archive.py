@@ -3,21 +3,26 @@
 import os
 import resource
 import subprocess
+from contextlib import ExitStack
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from shardraft.archive.segments import Segment
-from shardraft.cli import archiver as main_loop
+from shardraft.archive.segments import HOUR_US, Segment
+from shardraft.archiving import archiver as main_loop
+from shardraft.archiving import dates
+from shardraft.archiving.directory import ArchiveDirectory
+from shardraft.archiving.files import base_paths
 from shardraft.cli.replaying import replayed_backup
 from shardraft.cli.times import format_time
-from shardraft.errors import Compacted, Conflict, InvalidArgument, StorageError, Unavailable, Unimplemented
-from shardraft.storage.archive_directory import HOUR_US, ArchiveDirectory
-from shardraft.storage.archive_files import base_paths
+from shardraft.errors import Compacted, Conflict, InvalidArgument, StorageError, Unimplemented
 from shardraft.storage.backup_file import BackupFile
 from shardraft.testing import cluster
 from shardraft_router.blocking import open_router
+from tests.dev_cluster import SHARDRAFT
 from tests.eventually import eventually
+from tests.ports import reserve_ports
 from tests.process.archiving import RunningArchiver, contents_at, options_for
 from tests.process.test_backup import run
 
@@ -99,8 +104,8 @@ def test_a_file_time_that_is_too_early_does_not_make_a_base_valid_earlier(hosts,
 
 
 def test_a_single_run_does_not_set_the_metric_of_the_alert(hosts, router, tmp_path, monkeypatch):
-    before, wall_us = dict(router.status()[0].counters).get("archived_timestamp_seconds"), main_loop.wall_us
-    monkeypatch.setattr(main_loop, "wall_us", lambda: wall_us() + HOUR_US)  # The metric has only whole seconds.
+    before, wall_us = dict(router.status()[0].counters).get("archived_timestamp_seconds"), dates.wall_us
+    monkeypatch.setattr(dates, "wall_us", lambda: wall_us() + HOUR_US)  # The metric has only whole seconds.
     once(hosts, tmp_path)
     assert dict(router.status()[0].counters).get("archived_timestamp_seconds") == before
 
@@ -128,29 +133,25 @@ def test_unsuitable_bases_and_other_clusters_are_refused(hosts, router, tmp_path
         once(hosts, folder)
 
 
-def test_a_base_is_taken_each_day_and_old_ones_are_deleted(hosts, router, tmp_path, monkeypatch):
-    wall_us = main_loop.wall_us
-    for day, bases in enumerate([1, 2, 2]):
-        monkeypatch.setattr(main_loop, "wall_us", lambda day=day: wall_us() + day * main_loop.BASE_INTERVAL_US)
-        router.put(b"day", b"%d" % day)
-        once(hosts, tmp_path, "--keep", "1d")
-        checked = run("archive", tmp_path, "--check")
-        assert (checked["bases"], checked["bases_reproduced"], len(checked["periods"])) == (bases, bases - 1, 1)
+def test_a_running_archiver_stops_when_its_cluster_is_replaced(tmp_path):
+    (port,) = reserve_ports(1)
+    address = f"127.0.0.1:{port}"
 
+    def start_host(name):
+        options = ["--id", "1", "--listen", address, "--peer", f"1={address}", "--data-dir", tmp_path / name]
+        host = stack.enter_context(subprocess.Popen([*SHARDRAFT, "host", *options]))
+        stack.callback(host.kill)
+        return host
 
-def test_a_single_run_without_keep_deletes_no_history(hosts, tmp_path, monkeypatch):
-    oldest = []
-    monkeypatch.setattr(ArchiveDirectory, "tidy", lambda self, now_us, keep_us, _=None: oldest.append(now_us - keep_us))
-    once(hosts, tmp_path)
-    assert max(oldest) < 0
-
-
-def test_a_clock_that_was_set_back_is_reported(hosts, tmp_path, monkeypatch):
-    once(hosts, tmp_path)
-    monkeypatch.setattr(main_loop, "wall_us", lambda: 1)
-    monkeypatch.setattr(main_loop.Archiver, "_is_fatal", lambda self, error: True)  # Do not wait for the timeout.
-    with pytest.raises(Unavailable, match="clock is behind the archive's end"):
-        once(hosts, tmp_path)
+    with ExitStack() as stack:
+        host, hosts = start_host("first"), SimpleNamespace(endpoint=address, endpoints=[address], certificates=None)
+        archiver = stack.enter_context(RunningArchiver(hosts, tmp_path / "archive", stderr=subprocess.PIPE, text=True))
+        archiver.await_present()
+        host.kill()
+        host.wait()
+        start_host("second")
+        assert "a new or restored cluster needs a new archive" in archiver.process.stderr.readlines()[-1]
+        assert archiver.process.wait() == 1
 
 
 def test_only_a_continuous_archiver_waits_for_an_upgrade(hosts, tmp_path, monkeypatch):

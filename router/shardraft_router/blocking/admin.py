@@ -30,6 +30,7 @@ class BlockingAdmin(Twin[original.Admin]):
     switch_planner = blocking(original.Admin.switch_planner)
     split = blocking(original.Admin.split)
     reshape = blocking(original.Admin.reshape)
+    run = blocking(original.Admin.run)
     # Aliases that keep the method names of version 0.2.0 working.
     snapshot = compact
     places = addresses

@@ -5,6 +5,7 @@ from __future__ import annotations
 from shardraft.admin.procedure import (
     Effect,
     GetDeadline,
+    GetFoundingId,
     GetMap,
     Invoke,
     Outcome,
@@ -72,6 +73,8 @@ class ProcedureRunner:
             case GetMap():
                 await driver.await_map(effect.deadline_us)
                 return driver.core.shard_map
+            case GetFoundingId():
+                return driver.core.founding_id
             case Invoke():
                 return await driver.run_blocking(effect.function)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
-from shardraft.admin.procedure import Effect, GetDeadline, GetMap, Procedure, Receive, Send, Sleep
+from shardraft.admin.procedure import Effect, GetDeadline, GetFoundingId, GetMap, Procedure, Receive, Send, Sleep
 from shardraft.errors import ShardraftError
 from shardraft.sim.client import SimClient
 from shardraft.sim.world import World
@@ -41,6 +41,8 @@ def run_as_task(client: SimClient, procedure: Procedure[object]) -> Steps:
             known = core.await_map(effect.deadline_us)
             yield known
             value, error = core.shard_map, known.error
+        elif isinstance(effect, GetFoundingId):
+            value = core.founding_id
         else:
             value = clock.now_us() + _TIMEOUT_US if isinstance(effect, GetDeadline) else effect.function()
         effect = _resume(procedure, value, error)
@@ -76,7 +78,7 @@ class SimAdmin:
             while True:
                 try:
                     value = self._perform(effect)
-                except ShardraftError as error:
+                except (ShardraftError, OSError) as error:
                     effect = procedure.throw(error)
                 else:
                     effect = procedure.send(value)
@@ -103,7 +105,7 @@ class SimAdmin:
             if awaited.error is not None:
                 raise awaited.error
             return core.shard_map
-        return effect.function()
+        return core.founding_id if isinstance(effect, GetFoundingId) else effect.function()
 
     def _wait(self, calls: Sequence[Call]) -> None:
         world = self._world

@@ -4,8 +4,10 @@
     DATE.base           the record that makes this backup a base; written after it
     DATE-DATE.segment   the entries that were copied in the rounds from the first date to the second
 
-Dates in names are in UTC, and only order the files. Readers ignore all other names. Bases and segments begin alike,
-with little-endian numbers::
+Dates in names are in UTC, and only order the files. After a jump of the clock, names begin with the number of their
+era, as in ``era0001-DATE.base``. Readers ignore all other names.
+
+Bases and segments begin alike, with little-endian numbers::
 
     MAGIC | format version u32 | bytes u32 | CRC-32 u32 | header
 
@@ -13,6 +15,8 @@ The header is JSON, compressed with zlib. In a segment, a *section* for each sha
 shard can be read alone. The header has each section's size and CRC-32. A section is a zlib stream of pages::
 
     first u64 | last u64 | offset_us i64 | floor_us i64 | uncertainty_us i64 | bytes u32 | entries (``raft.entry``)
+
+Format 2 adds the list of eras to the header. The first era has format 1, so that version 0.5.0 can read it.
 
 All functions raise ``OSError``, and those that read raise ``StorageError`` for a damaged or newer file.
 """
@@ -23,26 +27,31 @@ import json
 import re
 import struct
 import zlib
-from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta
+from collections.abc import Callable, Iterable, Iterator
+from datetime import datetime
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import attrs
 
+from shardraft.archive.eras import FIRST_ERAS, Era
 from shardraft.archive.segments import Base, Page, Position, Segment, SessionLimits
+from shardraft.archiving.dates import EPOCH, MICROSECOND
 from shardraft.errors import StorageError
 from shardraft.storage.directory import replace_file
 from shardraft.types import Index, ShardId
 
-MAGIC: Final = b"shardraft archive"
-FORMAT_VERSION: Final = 1
-DATE_PATTERN: Final = r"\d{8}T\d{6}\.\d{6}Z"
+Content = TypeVar("Content")
 
+MAGIC: Final = b"shardraft archive"
+FORMAT_VERSION: Final = 2
+
+_DATE: Final = r"\d{8}T\d{6}\.\d{6}Z"
+_START: Final = rf"(?:era(\d+)-)?({_DATE})"
+_NAME: Final = re.compile(rf"{_START}(?:\.base|\.backup|-({_DATE})\.segment)")
+_LEFTOVER: Final = re.compile(rf"{_START}.*\.(?:tmp|partial)")
 _LEAD: Final = struct.Struct(f"<{len(MAGIC)}sIII")
 _PAGE: Final = struct.Struct("<QQqqqI")
-_EPOCH: Final = datetime.fromtimestamp(0, UTC)
-_MICROSECOND: Final = timedelta(microseconds=1)
 
 
 class NewerFormat(StorageError):
@@ -72,6 +81,10 @@ class SegmentFile:
     founding_id: bytes
     positions: tuple[Position, ...]
     sections: tuple[Section, ...]
+    eras: tuple[Era, ...]
+    """The archive's eras so far. The segment belongs to the last."""
+    keep_us: int | None
+    """The archive's retention. Version 0.5.0 recorded none."""
 
     @property
     def starts(self) -> dict[ShardId, Index]:
@@ -93,41 +106,69 @@ class SegmentFile:
         return Segment(self.positions, tuple(page for section in self.sections for page in self.pages(section)))
 
 
+def is_archive_name(name: str) -> bool:
+    return _NAME.fullmatch(name) is not None
+
+
 def base_paths(directory: Path) -> list[Path]:
     """Return the records of the bases, oldest first."""
-    return _matching(directory, rf"{DATE_PATTERN}\.base")
+    return _with_suffix(directory, ".base")
 
 
 def backup_paths(directory: Path) -> list[Path]:
     """Return the backups, including any whose record was never written."""
-    return _matching(directory, rf"{DATE_PATTERN}\.backup")
+    return _with_suffix(directory, ".backup")
 
 
 def segment_paths(directory: Path) -> list[Path]:
     """Return the segments, ordered by their last round. A merged segment may overlap those that it replaces."""
-    paths = _matching(directory, rf"{DATE_PATTERN}-{DATE_PATTERN}\.segment")
-    return sorted(paths, key=lambda path: path.name.partition("-")[2])
+    return _with_suffix(directory, ".segment")
 
 
-def base_path(directory: Path, date_us: int) -> Path:
-    return directory / f"{_date_text(date_us)}.base"
+def leftover_paths(directory: Path) -> list[Path]:
+    """Return the unfinished files of an archiver that was killed."""
+    return [path for path in directory.iterdir() if _LEFTOVER.fullmatch(path.name)]
+
+
+def base_path(directory: Path, date_us: int, era: int = 0) -> Path:
+    return directory / f"{_era_text(era)}{_date_text(date_us)}.base"
 
 
 def backup_path(base: Path) -> Path:
     return base.with_suffix(".backup")
 
 
-def segment_path(directory: Path, first_us: int, last_us: int) -> Path:
-    return directory / f"{_date_text(first_us)}-{_date_text(last_us)}.segment"
+def segment_path(directory: Path, first_us: int, last_us: int, era: int = 0) -> Path:
+    return directory / f"{_era_text(era)}{_date_text(first_us)}-{_date_text(last_us)}.segment"
 
 
-def dates_in(path: Path) -> list[int]:
-    """Return the one or two dates in a file's name."""
-    return [(datetime.fromisoformat(text) - _EPOCH) // _MICROSECOND for text in path.stem.split("-")]
+def first_of(path: Path) -> tuple[int, int]:
+    """Return the era and the first date in a file's name. These pairs order the files."""
+    era, first, _ = _parts_of(path)
+    return era, _date_in(first)
+
+
+def last_of(path: Path) -> tuple[int, int]:
+    """Return the era and the last date in a file's name."""
+    era, _, last = _parts_of(path)
+    return era, _date_in(last)
+
+
+def intact(paths: Iterable[Path], read: Callable[[Path], Content], warn: Callable[[str], None]) -> Iterator[Content]:
+    """Yield what ``read`` returns for each path, and warn of the files that are damaged or have just been deleted."""
+    for path in paths:
+        try:
+            yield read(path)
+        except NewerFormat:
+            raise
+        except StorageError as error:
+            warn(str(error))
+        except FileNotFoundError as error:
+            warn(f"{error.filename} is missing")
 
 
 def write_base(path: Path, base: Base) -> None:
-    _write(path, attrs.asdict(base), [])
+    _write(path, attrs.asdict(base, filter=attrs.filters.exclude("eras")), base.eras, [])
 
 
 def read_base(path: Path) -> Base:
@@ -141,10 +182,18 @@ def read_base(path: Path) -> Base:
         SessionLimits(**header["limits"]),
         {int(shard): index for shard, index in header["indexes"].items()},
         bytes.fromhex(header["digest"]),
+        _eras_in(header),
     )
 
 
-def write_segment(path: Path, segment: Segment, cluster_id: bytes, founding_id: bytes) -> None:
+def write_segment(
+    path: Path,
+    segment: Segment,
+    cluster_id: bytes,
+    founding_id: bytes,
+    eras: tuple[Era, ...] = FIRST_ERAS,
+    keep_us: int | None = None,
+) -> None:
     by_shard: dict[ShardId, list[Page]] = {}
     for page in segment.pages:
         by_shard.setdefault(page.shard, []).append(page)
@@ -155,7 +204,7 @@ def write_segment(path: Path, segment: Segment, cluster_id: bytes, founding_id: 
         sections.append((shard, pages[0].first, pages[-1].last, len(data), len(body), zlib.crc32(body)))
     positions = [attrs.astuple(each, recurse=False) for each in segment.positions]
     header = {"cluster_id": cluster_id, "founding_id": founding_id, "positions": positions, "sections": sections}
-    _write(path, header, bodies)
+    _write(path, {**header, "keep_us": keep_us}, eras, bodies)
 
 
 def open_segment(path: Path) -> SegmentFile:
@@ -169,15 +218,42 @@ def open_segment(path: Path) -> SegmentFile:
         raise _damaged(path, f"it has {size_bytes:,} bytes instead of {offset:,}")
     cluster_id, founding_id = bytes.fromhex(header["cluster_id"]), bytes.fromhex(header["founding_id"])
     positions = tuple(Position(*each) for each in header["positions"])
-    return SegmentFile(path, cluster_id, founding_id, positions, tuple(sections))
+    eras, keep_us = _eras_in(header), header.get("keep_us")
+    return SegmentFile(path, cluster_id, founding_id, positions, tuple(sections), eras, keep_us)
 
 
-def _matching(directory: Path, pattern: str) -> list[Path]:
-    return sorted(path for path in directory.iterdir() if re.fullmatch(pattern, path.name))
+def verified_segment(path: Path) -> SegmentFile:
+    file = open_segment(path)
+    file.read()
+    return file
+
+
+def _with_suffix(directory: Path, suffix: str) -> list[Path]:
+    def order(path: Path) -> tuple[int, str, str]:
+        era, first, last = _parts_of(path)
+        return era, last, first
+
+    paths = [path for path in directory.iterdir() if path.suffix == suffix and is_archive_name(path.name)]
+    return sorted(paths, key=order)
+
+
+def _parts_of(path: Path) -> tuple[int, str, str]:
+    match = _NAME.fullmatch(path.name)
+    assert match is not None, "only the names of an archive's files have dates"
+    era, first, last = match.groups()
+    return int(era or 0), first, last or first
+
+
+def _era_text(era: int) -> str:
+    return f"era{era:04}-" if era else ""
 
 
 def _date_text(date_us: int) -> str:
-    return f"{_EPOCH + date_us * _MICROSECOND:%Y%m%dT%H%M%S.%fZ}"
+    return f"{EPOCH + date_us * MICROSECOND:%Y%m%dT%H%M%S.%fZ}"
+
+
+def _date_in(text: str) -> int:
+    return (datetime.fromisoformat(text) - EPOCH) // MICROSECOND
 
 
 def _encode_page(page: Page) -> bytes:
@@ -185,9 +261,16 @@ def _encode_page(page: Page) -> bytes:
     return _PAGE.pack(*fields) + page.data
 
 
-def _write(path: Path, header: dict[str, Any], bodies: list[bytes]) -> None:
+def _eras_in(header: dict[str, Any]) -> tuple[Era, ...]:
+    return tuple(Era(*each) for each in header["eras"]) if "eras" in header else FIRST_ERAS
+
+
+def _write(path: Path, header: dict[str, Any], eras: tuple[Era, ...], bodies: list[bytes]) -> None:
+    version = 1 if eras == FIRST_ERAS else FORMAT_VERSION
+    if version > 1:
+        header = {**header, "eras": [attrs.astuple(era) for era in eras]}
     packed = zlib.compress(json.dumps(header, default=bytes.hex).encode(), 1)
-    lead = _LEAD.pack(MAGIC, FORMAT_VERSION, len(packed), zlib.crc32(packed))
+    lead = _LEAD.pack(MAGIC, version, len(packed), zlib.crc32(packed))
     try:
         replace_file(path, b"".join([lead, packed, *bodies]))
     except OSError:
@@ -202,7 +285,9 @@ def _read_header(path: Path) -> tuple[dict[str, Any], int]:
         if len(lead) < _LEAD.size or not lead.startswith(MAGIC):
             raise _damaged(path, "it does not begin like a file of an archive")
         _, version, size_bytes, checksum = _LEAD.unpack(lead)
-        if version != FORMAT_VERSION:
+        if version == 0:
+            raise _damaged(path, "it has no format version")
+        if version > FORMAT_VERSION:
             raise NewerFormat(f"{path} has a newer format than this version supports: use the version that wrote it")
         if _LEAD.size + size_bytes > path.stat().st_size:
             raise _damaged(path, "it is cut off")

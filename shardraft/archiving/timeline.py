@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from itertools import pairwise
 from pathlib import Path
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 import attrs
 
+from shardraft.archive.eras import FIRST_ERAS, Trust, trusted_eras
 from shardraft.archive.segments import Base
+from shardraft.archiving import files
+from shardraft.archiving.files import Section, SegmentFile
 from shardraft.errors import StorageError
 from shardraft.shards.founding import may_match
-from shardraft.storage import archive_files
-from shardraft.storage.archive_files import Section, SegmentFile
 from shardraft.storage.backup_file import Advance, Backup, read_backup
 from shardraft.types import INTEGER_MAX, Index, ShardId
 
 ShowProgress: TypeAlias = Callable[[str, int | None], AbstractContextManager[Advance]]
 """Shows the progress of an activity, given its name and its total bytes if they are known."""
+
+
+_FULL_TRUST: Final = Trust(INTEGER_MAX, 0)
+_NO_TRUST: Final = Trust(0, 0)
 
 
 def no_progress(activity: str, bytes_total: int | None) -> AbstractContextManager[Advance]:
@@ -30,9 +36,25 @@ def complete_us(segment: SegmentFile) -> int:
     return min(position.complete_us for position in segment.positions)
 
 
+def shards_in_words(shards: Collection[ShardId]) -> str:
+    return f"shard{'s' if len(shards) > 1 else ''} {', '.join(map(str, sorted(shards)))}"
+
+
+@attrs.frozen(slots=True)
+class Gap:
+    """The dates between ``after_us`` and ``before_us``, at which the state is not known."""
+
+    after_us: int
+    before_us: int
+    shards: tuple[ShardId, ...] = ()
+    """The shards whose state is not known. Empty stands for all."""
+    is_jump: bool = False
+    """Whether the archiver's clock jumped."""
+
+
 @attrs.define(slots=True)
 class Chain:
-    """A base, and the segments that continue it without a missing entry."""
+    """A base, and the entries of each shard that continue it without a missing one."""
 
     path: Path
     base: Base
@@ -41,24 +63,43 @@ class Chain:
     segments: list[SegmentFile] = attrs.field(factory=list)
     sections: dict[ShardId, list[tuple[SegmentFile, Section]]] = attrs.field(factory=dict)
     end_us: int = 0
+    """The date up to which all shards are complete."""
+    ends_us: dict[ShardId, int] = attrs.field(factory=dict)
+    """The date up to which each shard is complete."""
+    trust: Trust = _FULL_TRUST
     rejected: SegmentFile | None = None
-    """The first segment that does not continue the chain."""
+    """The first segment that does not continue every shard."""
+
+    @property
+    def start_us(self) -> int:
+        return self.base.valid_us
+
+    @property
+    def reach_us(self) -> int:
+        """The date up to which at least one shard is complete."""
+        return max(self.ends_us.values(), default=0)
 
     def extend(self, segment: SegmentFile) -> None:
-        """Add ``segment``, unless entries before it are missing."""
-        ends = {position.shard: position.index for position in segment.positions}
-        # An unknown shard is the child of a split in this segment: otherwise its parent would lack that entry.
-        if any(start > self.indexes.get(shard, start) for shard, start in segment.starts.items()):
-            self.rejected = self.rejected or segment
+        """Add the entries of ``segment``, except in the shards that lack earlier ones."""
+        # An unknown shard is the child of a split in this segment, or else its parent lacks that entry.
+        broken = {shard for shard, start in segment.starts.items() if start > self.indexes.get(shard, start)}
+        self.rejected = (self.rejected or segment) if broken else None
+        positions = [each for each in segment.positions if each.shard not in broken]
+        added = {each.shard: each.index for each in positions if each.index > self.indexes.get(each.shard, 0)}
+        if not added and not any(each.complete_us >= self.start_us for each in positions):
             return
-        self.rejected = None
-        added = {shard: end for shard, end in ends.items() if end > self.indexes.get(shard, 0)}
-        if added or complete_us(segment) >= self.base.valid_us:
-            self.indexes |= added
-            self.segments.append(segment)
-            for section in segment.sections:
+        self.indexes |= added
+        self.segments.append(segment)
+        for section in segment.sections:
+            if section.shard not in broken:
                 self.sections.setdefault(section.shard, []).append((segment, section))
-            self.end_us = max(self.end_us, complete_us(segment))
+        for each in positions:
+            self.ends_us[each.shard] = max(self.ends_us.get(each.shard, 0), min(each.complete_us, self.trust.end_us))
+        if not broken:
+            self.end_us = max(self.end_us, min(complete_us(segment), self.trust.end_us))
+
+    def incomplete_shards(self, at_us: int) -> list[ShardId]:
+        return [shard for shard in sorted(self.indexes) if self.ends_us.get(shard, 0) < at_us]
 
     def lacks_file_before(self, segment: SegmentFile) -> bool:
         """Return whether entries before ``segment`` are missing, other than those that the archiver had to skip."""
@@ -112,35 +153,51 @@ class Timeline:
         return periods
 
     @property
+    def gaps(self) -> list[Gap]:
+        """The gaps between the restorable periods, in order."""
+        restoring = [chain for chain in self.chains if chain.covers(chain.end_us)]
+        ending = {chain.end_us: chain.base.era for chain in restoring}
+        starting = {chain.start_us: chain.base.era for chain in restoring}
+        return [
+            Gap(end_us, start_us, is_jump=ending[end_us] != starting[start_us])
+            for (_, end_us), (start_us, _) in pairwise(self.periods)
+        ]
+
+    @property
     def problems(self) -> list[str]:
         """A message for each unusable file, and for the first segment after a missing file."""
         paths = {each.rejected.path for each in self.chains if each.rejected and each.lacks_file_before(each.rejected)}
         missing = [f"entries before {path} are missing: copy the archive's files again" for path in sorted(paths)]
         return [*self.unusable.values(), *missing]
 
-    def verified_chain(self, at_us: int | None, until_us: int = 0) -> Chain | None:
+    def verified_chain(self, at_us: int | None) -> Chain | None:
         """Return the newest intact chain that covers ``at_us``, or the latest date if that is None; None if none does.
 
-        Its segments are verified up to that date or ``until_us``, whichever is later.
+        Its segments are verified up to that date.
         """
         while periods := self.periods:
             wanted_us = periods[-1][1] if at_us is None else at_us
             chain = next((each for each in reversed(self.chains) if each.covers(wanted_us)), None)
             if chain is None:
                 break
-            self._verify_base(chain)
-            self._verify_segments([each.path for each in chain.segments_until(max(wanted_us, until_us))])
-            if not self._is_outdated:
+            if self.verify(chain, wanted_us):
                 return chain
-            self.refresh()
         return None
+
+    def verify(self, chain: Chain, until_us: int) -> bool:
+        """Verify ``chain`` up to ``until_us``. Returns False if that has replaced ``chains``."""
+        self._verify_base(chain)
+        self._verify_segments([each.path for each in chain.segments_until(until_us)])
+        is_intact = not self._is_outdated
+        self.refresh()
+        return is_intact
 
     def verify_all(self) -> None:
         """Verify the checksums of every file, including redundant segments."""
         while True:
             for chain in self.chains:
                 self._verify_base(chain)
-            self._verify_segments(archive_files.segment_paths(self.directory))
+            self._verify_segments(files.segment_paths(self.directory))
             if not self._is_outdated:
                 return
             self.refresh()
@@ -167,34 +224,43 @@ class Timeline:
 
     def _read_bases(self) -> None:
         self.chains = []
-        for path in reversed(archive_files.base_paths(self.directory)):
+        for path in reversed(files.base_paths(self.directory)):
             if path not in self.unusable:
                 with self.reading(path):
-                    base = archive_files.read_base(path)
-                    archive_files.backup_path(path).stat()
+                    base = files.read_base(path)
+                    files.backup_path(path).stat()
                     self._check_cluster(path, base)
                     self.chains.insert(0, Chain(path, base, dict(base.indexes)))
-        self.chains.sort(key=lambda chain: chain.base.valid_us)
+        self.chains.sort(key=lambda chain: (chain.base.era, chain.start_us))
 
     def _read_segments(self) -> None:
-        paths = [path for path in archive_files.segment_paths(self.directory) if path not in self.unusable]
-        dates = {path: archive_files.dates_in(path) for path in paths}
-        self._segments, earliest_us = [], INTEGER_MAX
-        for path in sorted(paths, key=lambda path: (-dates[path][1], dates[path][0])):
-            # A copy of an archive retains the many segments that were merged. Their headers would fill the memory.
-            if dates[path][0] < earliest_us:
+        paths = [path for path in files.segment_paths(self.directory) if path not in self.unusable]
+        spans = {path: (files.last_of(path), files.first_of(path)) for path in paths}
+        self._segments, earliest = [], (INTEGER_MAX, 0)
+        for path in sorted(paths, key=lambda path: (spans[path][0], -spans[path][1][1]), reverse=True):
+            # A copy of an archive may retain the many segments that were merged. Their headers would fill the memory.
+            if spans[path][1] < earliest:
                 with self.reading(path):
-                    segment = archive_files.open_segment(path)
+                    segment = files.open_segment(path)
                     self._check_cluster(path, segment)
                     self._segments.append(segment)
-                    earliest_us = dates[path][0]
+                    earliest = spans[path][1]
         self._segments.reverse()
+        self._extend_chains()
+
+    def _extend_chains(self) -> None:
+        recorded = [each.base.eras for each in self.chains[-1:]] + [each.eras for each in self._segments[-1:]]
+        trusted = trusted_eras(max(recorded, key=lambda eras: eras[-1].number, default=FIRST_ERAS))
         for chain in self.chains:
+            base = chain.base
+            chain.trust = trusted.get(base.era, _NO_TRUST)
             # With other session limits, later entries could get other outcomes than they had.
-            changed = [each.base.taken_us for each in self.chains if each.base.limits != chain.base.limits]
-            end_us = min((date_us for date_us in changed if date_us > chain.base.taken_us), default=INTEGER_MAX)
+            changed = [
+                each.base for each in self.chains if each.base.era == base.era and each.base.limits != base.limits
+            ]
+            end_us = min((each.taken_us for each in changed if each.taken_us > base.taken_us), default=INTEGER_MAX)
             for segment in self._segments:
-                if complete_us(segment) < end_us:
+                if segment.eras[-1].number == base.era and complete_us(segment) < end_us:
                     chain.extend(segment)
 
     def _check_cluster(self, path: Path, header: Base | SegmentFile) -> None:
@@ -205,7 +271,7 @@ class Timeline:
     def _verify_base(self, chain: Chain) -> None:
         if chain.path in self.backups:
             return
-        path = archive_files.backup_path(chain.path)
+        path = files.backup_path(chain.path)
         with self.reading(chain.path), self.progress("verifying the base", path.stat().st_size) as advance:
             backup = read_backup(path, advance)
             if backup.digest != chain.base.digest:
@@ -217,5 +283,5 @@ class Timeline:
             for path in paths:
                 if path not in self._verified and path not in self.unusable:
                     with self.reading(path):
-                        advance(sum(len(page.data) for page in archive_files.open_segment(path).read().pages))
+                        advance(sum(len(page.data) for page in files.open_segment(path).read().pages))
                         self._verified.add(path)

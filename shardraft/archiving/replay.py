@@ -1,4 +1,4 @@
-"""Replays a verified chain of an archive in a temporary store: into a backup, a history of keys, or the next base.
+"""Replays a verified chain of an archive in a temporary store: into a backup, or into the next base.
 
 All functions raise ``StorageError`` and ``OSError``.
 """
@@ -7,14 +7,15 @@ from __future__ import annotations
 
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from itertools import zip_longest
 from pathlib import Path
 from typing import Final
 
-from shardraft.archive.replay import DatedEntries, KeyVersion, Replay
+from shardraft.archive.replay import DatedEntries, Replay
 from shardraft.archive.segments import Page
+from shardraft.archiving.timeline import Chain, Timeline
 from shardraft.config import Limits
 from shardraft.errors import SnapshotFailed, StorageError
 from shardraft.host.replica import UnknownEntryKind
@@ -25,8 +26,7 @@ from shardraft.kv.splits import DIVIDE, decode_split_step
 from shardraft.levels import FEATURE_LEVEL
 from shardraft.raft.entry import EntryKind, NewerEntryFormat
 from shardraft.reporting import shown
-from shardraft.shards.keyspace import KeyRange, prefix_range, user_key
-from shardraft.storage.archive_timeline import Chain, Timeline
+from shardraft.shards.keyspace import KeyRange, user_key
 from shardraft.storage.backup_file import PART_BYTES_MAX, Advance, Backup, BackupFile, SavedShard
 from shardraft.storage.identity import create_data_directory
 from shardraft.storage.snapshots.incoming import CheckedSnapshot
@@ -77,7 +77,8 @@ class _ChainSource:
         chain = None
         while chain is not self._chain:
             chain = self._chain
-            for segment, section in chain.sections.get(shard, ()):
+            # A merged segment can follow the first section of a split's child, and yet supply its earlier entries.
+            for segment, section in sorted(chain.sections.get(shard, ()), key=lambda each: each[1].first):
                 if section.last <= index:
                     continue
                 pages = []
@@ -94,13 +95,14 @@ class _ChainSource:
         timeline = self._timeline
         timeline.refresh()
         chain = next((each for each in timeline.chains if each.path == self._chain.path), None)
-        if chain is None or chain.end_us < self._until_us:
+        needed = {shard: min(end_us, self._until_us) for shard, end_us in self._chain.ends_us.items()}
+        if chain is None or any(chain.ends_us.get(shard, 0) < end_us for shard, end_us in needed.items()):
             raise StorageError(f"files of {timeline.directory} were deleted or damaged during the replay: try again")
         self._chain = chain
 
 
 @contextmanager
-def _open_replay(timeline: Timeline, chain: Chain, until_us: int, span: KeyRange = _ALL_KEYS) -> Iterator[Replay]:
+def open_replay(timeline: Timeline, chain: Chain, until_us: int, span: KeyRange = _ALL_KEYS) -> Iterator[Replay]:
     """Yield a replay of the base's shards that have routing keys in ``span``."""
     base = timeline.backups[chain.path]
     shards = [saved for saved in base.shards if not saved.state.key_range.overlap(span).is_empty()]
@@ -136,14 +138,29 @@ def _open_replay(timeline: Timeline, chain: Chain, until_us: int, span: KeyRange
                 raise StorageError(f"{timeline.directory} has entries of a newer version: use that version") from error
 
 
-def write_backup(timeline: Timeline, chain: Chain, at_us: int, file: BackupFile) -> tuple[Backup, int, int]:
-    """Write the state at ``at_us`` to ``file``. Returns the backup, its ``uncertainty_us`` and its ``overrun_us``."""
+class Overrun(Exception):
+    """A replay would include changes with later dates than its own. A replay to ``safe_us`` does not include them."""
+
+    def __init__(self, safe_us: int) -> None:
+        super().__init__(safe_us)
+        self.safe_us = safe_us
+
+
+def write_backup(
+    timeline: Timeline, chain: Chain, at_us: int, file: BackupFile, *, allows_overrun: bool = True
+) -> tuple[Backup, int, int]:
+    """Write the state at ``at_us`` to ``file``. Returns the backup, its ``uncertainty_us`` and its ``overrun_us``.
+
+    Raises ``Overrun`` instead of finishing the file, unless that is allowed.
+    """
     with closing(file):
         file.begin(timeline.backups[chain.path].shard_map, at_us)  # An unwritable file must fail before a long replay.
-        with _open_replay(timeline, chain, at_us) as replay:
+        with open_replay(timeline, chain, at_us) as replay:
             replay.advance(at_us)
-            uncertainty_us = replay.uncertainty_us(at_us, _ALL_KEYS)
+            uncertainty_us = replay.uncertainty_us(at_us, _ALL_KEYS) + chain.trust.error_us
             replay.finish(time.time_ns() // 1000)
+            if replay.overrun_us <= at_us and not allows_overrun:
+                raise Overrun(replay.overrun_us - 1)
             file.record_replayed()
             file.begin(replay.shard_map, at_us, chain.base.founding_id)
             for shard in (each.shard for each in replay.shard_map.shards):
@@ -154,38 +171,6 @@ def write_backup(timeline: Timeline, chain: Chain, at_us: int, file: BackupFile)
         return file.finish(), uncertainty_us, replay.overrun_us
 
 
-def report_history(
-    timeline: Timeline,
-    chain: Chain,
-    period: tuple[int, int],
-    key: bytes,
-    on_version: Callable[[KeyVersion], None],
-    *,
-    is_prefix: bool,
-) -> None:
-    """Report the values of a key or prefix at the start of ``period``, and then each change in order of date."""
-    since_us, until_us = period
-    shard_map = timeline.backups[chain.path].shard_map
-    slot_bytes = shard_map.partitioning.slot_bytes
-    if is_prefix:
-        span, within = (_ALL_KEYS, prefix_range(key)) if slot_bytes else (prefix_range(key), None)
-    else:
-        span, within = KeyRange(shard_map.routing_key(key), shard_map.routing_key(key) + b"\0"), None
-    with _open_replay(timeline, chain, until_us, span) as replay:
-        replay.report_changes(since_us - 1, span, key, lambda version: None)
-        replay.flush()
-        is_absent, uncertainty_us = not is_prefix, replay.uncertainty_us(since_us, span)
-        for shard in sorted(replay.shards.values(), key=lambda each: each.machine.key_range.start):
-            for name, stored in _replayed_rows(shard.machine, span, within):
-                is_absent = False
-                on_version(
-                    KeyVersion(since_us, uncertainty_us, "initial", name[slot_bytes:], stored.revision, stored.value)
-                )
-        if is_absent:
-            on_version(KeyVersion(since_us, uncertainty_us, "absent", key, 0, None))
-        replay.report_changes(until_us, span, key, on_version)
-
-
 def check_chain(timeline: Timeline, chain: Chain, following: Chain | None) -> bool:
     """Replay ``chain`` to the base of ``following`` and compare them, or to its own end if it does not get that far.
 
@@ -193,11 +178,11 @@ def check_chain(timeline: Timeline, chain: Chain, following: Chain | None) -> bo
     that, because they omit the outcomes of most entries.
     """
     if following is None or not chain.leads_to(following.base):
-        with _open_replay(timeline, chain, chain.end_us) as replay:
+        with open_replay(timeline, chain, chain.end_us) as replay:
             replay.advance(chain.end_us)
         return False
     expected = timeline.backups[following.path]
-    with _open_replay(timeline, chain, min(chain.end_us, following.base.valid_us)) as replay:
+    with open_replay(timeline, chain, min(chain.end_us, following.base.valid_us)) as replay:
         replay.advance_to_indexes(following.base.indexes)
         replay.flush()
         for saved in expected.shards:
@@ -213,13 +198,13 @@ def _difference(replay: Replay, expected: Backup, saved: SavedShard) -> str:
     state, shard = saved.state, replay.shards.get(saved.state.shard)
     if shard is None or (shard.machine.last_applied, shard.machine.revision) != (state.last_applied, state.revision):
         return "its index or revision"
-    for rows in zip_longest(_replayed_rows(shard.machine, _ALL_KEYS, None), _saved_rows(expected, saved)):
+    for rows in zip_longest(replayed_rows(shard.machine, _ALL_KEYS, None), _saved_rows(expected, saved)):
         if rows[0] != rows[1]:
             return f"the key {shown(user_key(min(row[0] for row in rows if row), expected.shard_map.partitioning))}"
     return ""
 
 
-def _replayed_rows(
+def replayed_rows(
     machine: ShardStateMachine, span: KeyRange, within: KeyRange | None
 ) -> Iterator[tuple[bytes, Stored]]:
     span = span.overlap(machine.key_range)
