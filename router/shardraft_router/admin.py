@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import closing
 from decimal import Decimal
 from typing import SupportsFloat
@@ -440,6 +440,11 @@ class Admin:
     snapshot = compact
     places = addresses
     place = set_address
+
+    async def run(self, start: Callable[[], Procedure[Result]], *, timeout_seconds: Duration | None = None) -> Result:
+        """Run the procedure that ``start`` returns, such as an archiver's. See ``shardraft.admin.procedure``."""
+        check_callable(start, "start")
+        return await self._run(start(), timeout_seconds)
 
     async def _run(self, procedure: Procedure[Result], timeout_seconds: Duration | None) -> Result:
         return await ProcedureRunner(self._driver, timeout_seconds).run(procedure)

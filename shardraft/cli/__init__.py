@@ -12,7 +12,6 @@ others are:
 - ``serve``: ``host`` and ``learner``.
 - ``gateway_processes``: the supervisor and the children of ``gateway --processes``.
 - ``import_export``: ``import`` and ``export``.
-- ``archiver``: the main loop of ``archive``.
 - ``common``: shared parameter types and options, opening a router, and printing results.
 - ``http_access``: the options for access tokens and HTTPS.
 - ``paths``: parameter types that expand ``~``.
@@ -28,7 +27,8 @@ others are:
 - ``interrupts``: deleting temporary files when a signal stops a command.
 - ``lock_signals``: the signals of a ``lock`` that waits.
 - ``sources``: reading a prefix from a cluster or a backup.
-- ``replaying``: reading an archive, for ``--at`` and ``archive --check``.
+- ``replaying``: reading an archive, for ``--at``, ``--before`` and ``archive --check``.
+- ``undeleting``: the preview of ``revert --undelete``.
 - ``times``: parsing and printing a TIME.
 - ``layout``: re-exports from ``shardraft.local.layout``, for compatibility.
 """

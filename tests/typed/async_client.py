@@ -7,6 +7,7 @@ from typing import Any, assert_type
 import shardraft
 from shardraft.admin.health import Health
 from shardraft.admin.members import ShardChange
+from shardraft.admin.procedure import known_founding_id
 from shardraft.admin.recover import RecoveryPlan
 from shardraft.admin.splits import Reshaping, ShardSplit
 from shardraft.admin.view import ClusterView
@@ -306,4 +307,5 @@ async def administering(admin: Admin, file: BackupFile) -> None:
     assert_type(await admin.split(1), ShardSplit)
     assert_type(await admin.reshape(), Reshaping)
     assert_type(await admin.backup(file), Backup)
+    assert_type(await admin.run(known_founding_id), bytes)
     assert_type(await admin.recover([3]), RecoveryPlan)
