@@ -9,8 +9,9 @@ Start with ``routes``, then read ``app``.
 - ``app``: ``Gateway``, which routes, admits and limits each request.
 - ``exchange``: the request and response classes, and errors as problem documents.
 - ``admission``: authorization, and the checks against cross-site requests.
+- ``lock_access``: keeps callers away from the keys of locks that they may not use.
 - ``access_tokens``: access tokens, their grants, and the format of the token file.
-- ``authentication``: the ``Authorization`` header, and reloads of the token file.
+- ``authentication``: the ``Authorization`` header, reloads of the token file, and warnings about it.
 - ``reconnection``: temporary errors in the form after which an EventSource reconnects.
 - ``parameters``: parsing of query parameters and headers.
 - ``unsupported``: rejection of headers and bodies that a route would ignore.

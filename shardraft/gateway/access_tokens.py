@@ -18,6 +18,7 @@ import shardraft.requests  # noqa: F401  # Locks the package before its module, 
 from shardraft.errors import InvalidArgument, PermissionDenied
 from shardraft.requests.kinds import Right
 from shardraft.shards.keyspace import LOCKS, KeyRange
+from shardraft.tls.chain import WARNING_SECONDS, date_of
 from shardraft.tls.roles import RIGHTS, Principal
 
 FORMAT: Final = 1
@@ -26,6 +27,8 @@ FILE_BYTES_MAX: Final = 1 << 20
 GRANTS_MAX: Final = 32
 """The most grants of one access token. Each key of a batch may be compared with all of them."""
 NAME_CHARS_MAX: Final = 64
+NAMED_IN_WARNING_MAX: Final = 5
+"""The most access tokens that a warning names. It counts the others."""
 ROLES: Final = ("read", "write", "admin")
 """The roles that a grant can have. Each includes the rights of those before it."""
 _SECRET_PREFIX: Final = "shardraft_"
@@ -78,6 +81,22 @@ def new_token(name: str, grants: Iterable[str], days: float) -> tuple[AccessToke
     secret = _SECRET_PREFIX + secrets.token_hex(_SECRET_BYTES)
     expires = int(time.time() + days * 86_400)
     return AccessToken(name, hash_of(secret.encode()), expires, tuple(map(parse_grant, grants))), secret
+
+
+def expiry_warning(tokens: Iterable[AccessToken]) -> str:
+    """Return a warning that names the access tokens that have expired or expire soon, or else ""."""
+    now = time.time()
+    # The file does not say when a token was created, so a short validity does not shorten the period of warning.
+    ending = [token for token in tokens if token.expires - now < WARNING_SECONDS]
+    # Those that still work come first, so that expired ones that nobody revoked cannot hide them.
+    ending.sort(key=lambda token: (token.expires <= now, abs(token.expires - now), token.name))
+    parts = [
+        f"the access token {token.name} {'expired' if token.expires <= now else 'expires'} on {date_of(token.expires)}"
+        for token in ending[:NAMED_IN_WARNING_MAX]
+    ]
+    if len(ending) > len(parts):
+        parts.append(f"shardraft tokens list shows {len(ending) - len(parts)} more")
+    return "; ".join(parts)
 
 
 def hash_of(secret: bytes) -> str:

@@ -7,15 +7,17 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Final
 
+from shardraft.admin.health import Finding
 from shardraft.errors import InvalidArgument, PermissionDenied
 from shardraft.gateway.access_tokens import AccessToken
 from shardraft.gateway.authentication import TokenFile
 from shardraft.gateway.exchange import HttpRequest, Problem, Scope
-from shardraft.gateway.https import CertificateWarningLog, RefusalLog
+from shardraft.gateway.https import RefusalLog, WarningLog
+from shardraft.gateway.lock_access import check_keys, check_lock_names, may_access, may_list
 from shardraft.gateway.parameters import shown
 from shardraft.gateway.routes import PUBLIC_PATHS, Access, HttpRoute, Touches
 from shardraft.requests.kinds import Right
-from shardraft.shards.keyspace import LOCKS, KeyRange, prefix_range
+from shardraft.shards.keyspace import prefix_range
 from shardraft.tls.credentials import Credentials
 from shardraft.tls.https_certificate import HttpsCertificate
 from shardraft.tls.roles import only
@@ -56,7 +58,7 @@ class AdmissionPolicy:
         self.https_certificate: HttpsCertificate | None = None
         """If set, the gateway's own server shows this certificate instead of that in ``credentials``."""
         self.refusals = RefusalLog()
-        self._certificate_warnings = CertificateWarningLog()
+        self._certificate_warnings = WarningLog("certificate-warning")
         self._takes_plain = takes_plain
         self._names = {b"localhost"}
         if credentials is not None:
@@ -79,16 +81,24 @@ class AdmissionPolicy:
             self.https_certificate.refresh()
             self._certificate_warnings.record(self.https_certificate.warning())
 
-    def https_warning(self) -> str:
-        """Return why the HTTPS certificate needs attention, or an empty string."""
-        return "" if self.https_certificate is None else self.https_certificate.warning()
+    def findings(self) -> list[Finding]:
+        """Return the warnings about the HTTPS certificate and the token file, which no host can report."""
+        findings = []
+        if self.https_certificate is not None and (warning := self.https_certificate.warning()):
+            remedy = "renew or correct the HTTPS certificate and its key; the gateway reloads them"
+            findings.append(Finding("warning", "certificate", f"this gateway: {warning}", remedy))
+        if self.tokens is not None:
+            self.tokens.refresh()
+            for reason, remedy in self.tokens.warnings():
+                findings.append(Finding("warning", "access-token", f"this gateway: {reason}", remedy))
+        return findings
 
     def gauges(self) -> dict[str, int | None]:
         """Return the values of those ``metrics.ACCESS_GAUGES`` that apply to this gateway."""
         gauges: dict[str, int | None] = {}
         if self.tokens is not None:
             self.tokens.refresh()
-            gauges["gateway_token_file_checksum"] = self.tokens.checksum
+            gauges |= self.tokens.gauges()
         if self.https_certificate is not None:
             gauges["gateway_https_certificate_warning"] = int(bool(self.https_certificate.warning()))
             gauges["gateway_https_certificate_end_timestamp_seconds"] = self.https_certificate.leaf.ends
@@ -176,20 +186,28 @@ def _authorize(request: HttpRequest, route: HttpRoute) -> None:
     """
     if request.caller is None:
         return
-    keys = _keys_for_lock(request.arguments["lock"]) if "lock" in request.arguments else []
-    if route.touches is Touches.LOCK:
-        keys += _keys_for_lock(request.key)
-    elif route.touches not in (Touches.NOTHING, Touches.BODY):
-        keys.append(prefix_range(request.key) if route.touches is Touches.PREFIX else only(request.key))
+    keys = [only(request.arguments["lock"])] if "lock" in request.arguments else []
+    if route.touches in (Touches.PREFIX, Touches.LOCK_PREFIX):
+        keys.append(prefix_range(request.key))
+    elif route.touches in (Touches.KEY, Touches.LOCK):
+        keys.append(only(request.key))
     request.caller.check(_RIGHTS[route.access], keys)
 
 
-def _keys_for_lock(name: bytes) -> list[KeyRange]:
-    # The name alone is not enough: the prefix a/ covers the key .locks/a/b, but not the keys of a lock with that name.
-    return [only(name), only(LOCKS + name)]
+async def authorize_locks(request: HttpRequest, route: HttpRoute) -> None:
+    """Raise ``PermissionDenied`` if the URL reaches a lock that the caller may not use, by its name or its keys."""
+    right = _RIGHTS[route.access]
+    if "lock" in request.arguments:
+        check_lock_names(request, right, [request.arguments["lock"]])
+    if route.touches in (Touches.LOCK, Touches.LOCK_PREFIX):
+        check_lock_names(request, right, [request.key])
+    elif route.touches in (Touches.KEY, Touches.PREFIX):
+        await check_keys(request, right, [request.key], may_access if route.touches is Touches.KEY else may_list)
 
 
-def _authorize_body(request: HttpRequest, written: Sequence[bytes], checked: Sequence[bytes]) -> None:
+async def _authorize_body(request: HttpRequest, written: Sequence[bytes], checked: Sequence[bytes]) -> None:
     if request.caller is not None:
         request.caller.check(Right.WRITE, map(only, written))
         request.caller.check(Right.READ, map(only, checked))
+        await check_keys(request, Right.WRITE, written, may_access)
+        await check_keys(request, Right.READ, checked, may_access)

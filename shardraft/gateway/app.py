@@ -14,7 +14,7 @@ from anyio.lowlevel import RunVar
 
 from shardraft.errors import InvalidArgument, PermissionDenied, ShardraftError, Unavailable
 from shardraft.gateway.access_tokens import AccessToken
-from shardraft.gateway.admission import AdmissionPolicy
+from shardraft.gateway.admission import AdmissionPolicy, authorize_locks
 from shardraft.gateway.authentication import TokenFile
 from shardraft.gateway.exchange import (
     Backend,
@@ -135,7 +135,7 @@ class Gateway:
                 survey,
                 self.policy.credentials,
                 siblings=self.siblings,
-                https_warning=self.policy.https_warning,
+                access_findings=self.policy.findings,
                 access_gauges=self.policy.gauges,
             )
             self._backends.set(backend)
@@ -181,6 +181,8 @@ class Gateway:
             route, tail = find_route(request.method, path, request.scope["query_string"])
             route.bind(request, tail)
             self.policy.check(request, route)
+            if request.caller is not None:
+                await authorize_locks(request, route)
             if route.access is Access.PROBE:
                 response = await route.handle(request)
                 assert response is not None

@@ -11,16 +11,23 @@ from pathlib import Path
 from typing import Final
 
 from shardraft.errors import InvalidArgument
-from shardraft.gateway.access_tokens import AccessToken, decode_tokens, hash_of, read_token_file
+from shardraft.gateway.access_tokens import AccessToken, decode_tokens, expiry_warning, hash_of, read_token_file
 from shardraft.gateway.exchange import HttpRequest, Problem
+from shardraft.gateway.https import WarningLog
 from shardraft.tls.chain import date_of
+from shardraft.tls.file_mounts import is_replaced, mount_warning
 
 RELOAD_SECONDS: Final = 1.0
 """A request is checked against a copy of the token file that is at most this old."""
 _BASIC_METHODS: Final = ("GET", "HEAD")
 """A browser adds Basic credentials to requests by itself, even to those of other sites, so they must not write."""
 _BEARER_CHALLENGE: Final = (b"www-authenticate", b'Bearer realm="shardraft"')
+_INVALID_TOKEN_CHALLENGE: Final = (b"www-authenticate", b'Bearer realm="shardraft", error="invalid_token"')
+"""Only for a request that has a Bearer token (RFC 6750, section 3.1)."""
 _BASIC_CHALLENGE: Final = (b"www-authenticate", b'Basic realm="shardraft", charset="UTF-8"')
+_EXPIRY_REMEDY: Final = "create a new access token, switch its caller to it, and revoke the old one"
+_MOUNT_REMEDY: Final = "start the container again, with the directory of the token file mounted"
+_FAULT_REMEDY: Final = "correct the token file or its mount; the gateway reloads the file"
 
 
 class TokenFile:
@@ -36,12 +43,29 @@ class TokenFile:
         """The access tokens by the hash of their secret, or None while the file is unusable."""
         self._data: bytes | None = None
         self._fault = ""
+        self._warning_log = WarningLog("token-warning")
         self._reload()
 
-    @property
-    def checksum(self) -> int | None:
-        """The CRC-32 of the file, for comparing gateways, or None while the file is unusable."""
-        return None if self._tokens is None or self._data is None else zlib.crc32(self._data)
+    def warnings(self) -> list[tuple[str, str]]:
+        """Return the reason and the remedy of each problem that needs an operator."""
+        if self._tokens is None:
+            return [(self._fault, _FAULT_REMEDY)]
+        found = [
+            (mount_warning("token file", self._path), _MOUNT_REMEDY),
+            (expiry_warning(self._tokens.values()), _EXPIRY_REMEDY),
+        ]
+        return [(reason, remedy) for reason, remedy in found if reason]
+
+    def gauges(self) -> dict[str, int | None]:
+        """Return the file's ``metrics.ACCESS_GAUGES``. Those that describe its content are absent if it is unusable."""
+        if self._tokens is None or self._data is None:
+            return {"gateway_token_file_unusable": 1}
+        return {
+            "gateway_token_file_unusable": 0,
+            "gateway_token_file_checksum": zlib.crc32(self._data),
+            "gateway_token_warning": int(bool(self.warnings())),
+            "gateway_token_end_timestamp_seconds": min((each.expires for each in self._tokens.values()), default=None),
+        }
 
     def refresh(self) -> None:
         if time.monotonic() - self._read_at >= RELOAD_SECONDS:
@@ -70,13 +94,15 @@ class TokenFile:
         self.refresh()
         tokens = self._tokens
         if tokens is None:
-            detail = "this gateway cannot read its token file: see its log, or ask another gateway"
+            detail = "this gateway cannot use its token file: see its log, or ask another gateway"
             raise Problem(503, "unavailable", detail, [(b"retry-after", b"1")])
         return tokens.get(sha256)
 
     def _reload(self) -> None:
         read_at, stamp, data = time.monotonic(), self._stamp_now(), None
         try:
+            if is_replaced(self._path):  # The new file may have revoked any access token.
+                raise InvalidArgument(mount_warning("token file", self._path))
             # Compare the content, because two edits within one tick of the file system's clock have the same stamp.
             data = read_token_file(self._path)
             if data != self._data:
@@ -91,6 +117,7 @@ class TokenFile:
         self._data = data
         self._read_at: float = read_at
         self._stamp: tuple[int, ...] = stamp
+        self._warning_log.record("" if self._fault else "; ".join(reason for reason, _ in self.warnings()))
 
     def _stamp_now(self) -> tuple[int, ...]:
         try:
@@ -120,6 +147,8 @@ def _check_expiry(request: HttpRequest, token: AccessToken) -> None:
 
 
 def _unauthenticated(request: HttpRequest, detail: str) -> Problem:
+    has_bearer_token = request.headers.get(b"authorization", b"").lower().startswith(b"bearer ")
+    bearer = _INVALID_TOKEN_CHALLENGE if has_bearer_token else _BEARER_CHALLENGE
     # Basic comes first, because some proxies forward only the first challenge, and only browsers depend on one.
-    challenges = [_BASIC_CHALLENGE, _BEARER_CHALLENGE] if request.method in _BASIC_METHODS else [_BEARER_CHALLENGE]
+    challenges = [_BASIC_CHALLENGE, bearer] if request.method in _BASIC_METHODS else [bearer]
     return Problem(401, "unauthenticated", detail, challenges)

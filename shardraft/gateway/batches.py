@@ -48,7 +48,7 @@ async def write_batch(request: HttpRequest) -> HttpResponse:
     check_digests(request, body)
     writes = parse_batch(body)
     keys = [write.key for write in writes]
-    request.authorize(
+    await request.authorize(
         [write.key for write in writes if not _is_check(write)], [write.key for write in writes if _is_check(write)]
     )
     revisions = await apply_batch(request, writes)

@@ -50,17 +50,18 @@ class RefusalLog:
         )
 
 
-class CertificateWarningLog:
-    """Logs the warning about the HTTPS certificate when it changes, and repeats it while it lasts."""
+class WarningLog:
+    """Logs a warning as ``event`` when it changes, and repeats it while it lasts."""
 
-    def __init__(self) -> None:
+    def __init__(self, event: str) -> None:
+        self._event = event
         self._warning = ""
         self._repeat_at = 0.0
 
     def record(self, warning: str) -> None:
         if warning and (warning != self._warning or time.monotonic() >= self._repeat_at):
             self._repeat_at = time.monotonic() + WARNING_REPEATS_SECONDS
-            extra = {"event": "certificate-warning", "fields": {"reason": warning}}
+            extra = {"event": self._event, "fields": {"reason": warning}}
             logging.getLogger("shardraft").warning("%s", warning, extra=extra)
         self._warning = warning
 

@@ -40,6 +40,8 @@ class Touches(Enum):
     KEY = "key"
     PREFIX = "prefix"
     LOCK = "lock"
+    LOCK_PREFIX = "lock prefix"
+    """The locks whose names begin with the parameter ``prefix``."""
     BODY = "body"
     """The body names the keys, so the handler must pass them to ``HttpRequest.authorize``."""
 
@@ -88,7 +90,7 @@ class HttpRoute:
         for parameter in self.parameters:
             if parameter.is_required and parameter.name not in arguments:
                 raise InvalidArgument(f"{parameter.name} is missing: {parameter.syntax.expected}")
-        if self.touches is Touches.PREFIX:
+        if self.touches in (Touches.PREFIX, Touches.LOCK_PREFIX):
             request.key = arguments.get("prefix", b"")
         elif self.touches in (Touches.KEY, Touches.LOCK):
             request.key = arguments.get("key") or p.unquote(tail)
@@ -164,7 +166,7 @@ UI_ROUTES: Final = (
     HttpRoute("GET", "/ui/", Access.READ, Touches.NOTHING, ui.page, "The status page", "Text"),
     HttpRoute("GET", "/ui/static/{file}", Access.READ, Touches.NOTHING, ui.static_file, "Its files", "Text"),
     HttpRoute("GET", "/ui/api/cluster", Access.READ, Touches.NOTHING, ui.cluster, "Its overview", "Document"),
-    HttpRoute("GET", "/ui/api/locks", Access.READ, Touches.PREFIX, ui.locks, "Its locks", "Document", (p.PREFIX,)),
+    HttpRoute("GET", "/ui/api/locks", Access.READ, Touches.LOCK_PREFIX, ui.locks, "Its locks", "Document", (p.PREFIX,)),
 )
 # fmt: on
 

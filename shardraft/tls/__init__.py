@@ -9,6 +9,7 @@ Start reading at ``roles`` for authorization, or at ``session`` for encryption.
 - ``session``: one side of a TLS connection.
 - ``credentials``: loads and reloads a directory of certificates.
 - ``https_certificate``: loads and reloads a gateway's certificate from any CA.
+- ``file_mounts``: recognizes a file that is mounted alone, and so misses its replacements.
 - ``chain``: a certificate's issuers, and their dates.
 - ``revocation``: keeps the newest revocation list of each CA.
 - ``crl_format``: decodes and verifies revocation lists.

@@ -17,6 +17,7 @@ from shardraft.errors import InvalidArgument
 from shardraft.requests import revocation_gauges
 from shardraft.tls.chain import ChainMember, appended_authorities, authorities_of, own_chain
 from shardraft.tls.chain import date_of as date_of
+from shardraft.tls.file_mounts import mount_warning
 from shardraft.tls.revocation import REVOKED, Revocations
 from shardraft.tls.roles import Principal
 from shardraft.tls.self_check import handshake_defect
@@ -158,6 +159,7 @@ class Credentials:
             revoked and f"the certificate {self.certificate.principal} {revoked}",
             self.certificate.warning(),
             *self.revocations.warnings(),
+            mount_warning("TLS file", *[self.folder / name for name in (TRUSTED, self.certificate_name, KEY, REVOKED)]),
             f"a revocation list in {TRUSTED} has no effect: move it to {REVOKED}" if self._has_misplaced_list else "",
         )
 

@@ -9,6 +9,7 @@ from typing import NoReturn
 from shardraft.errors import InvalidArgument
 from shardraft.tls.chain import ChainMember
 from shardraft.tls.credentials import Credentials, joined_warnings
+from shardraft.tls.file_mounts import mount_warning
 from shardraft.tls.standard_context import StandardContext
 
 
@@ -47,7 +48,11 @@ class HttpsCertificate:
 
     def warning(self) -> str:
         dates = self.leaf.date_warning()
-        return joined_warnings(self._fault, dates and f"the HTTPS certificate {self._certificate} {dates}")
+        return joined_warnings(
+            self._fault,
+            dates and f"the HTTPS certificate {self._certificate} {dates}",
+            mount_warning("TLS file", *dict.fromkeys((self._certificate, self._key))),
+        )
 
     def _trusted_now(self) -> frozenset[bytes]:
         return frozenset() if self._credentials is None else self._credentials.trusted

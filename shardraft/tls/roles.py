@@ -82,7 +82,11 @@ class Principal:
             raise PermissionDenied(f"the certificate {self} may not {right.value} outside its prefix")
 
     def covers(self, keys: KeyRange) -> bool:
-        """Returns whether all of ``keys`` have this principal's prefix, or belong to locks whose names have it."""
+        """Returns whether all of ``keys`` have this principal's prefix, or belong to locks whose names or tags have it.
+
+        A router scans a lock's queue as a key range, which includes the locks with longer names. So this must allow
+        more than the locks' names do (SECURITY.md). Gateways add an exact check (``gateway.lock_access``).
+        """
         prefix, first = self.prefix, keys.start
         heads = [prefix, LOCKS + prefix, LOCKS + b"{" + prefix]
         name = first.partition(b"}")[0]

@@ -61,6 +61,14 @@ def test_certificates_and_access_tokens_share_a_port(secured, own, tmp_path):
             assert tunneled.get("shop/a") == b"1"
 
 
+def test_a_client_certificate_does_not_reach_the_claims_of_a_forbidden_lock(secured, own):
+    with served(Gateway(secured.endpoints, certificates=own)) as plain:
+        certified = Caller(plain.port, trusting(own, own))
+        certified("GET", "/v1/kv?prefix=.locks/%7Bshop/").problem(403)
+        certified("DELETE", f"/v1/kv/.locks/%7Bshop/1%7D/stock/{'0' * 32}").problem(403)
+        assert certified("DELETE", f"/v1/kv/.locks/%7Bshop/1%7D/{'0' * 32}").status == 200
+
+
 def test_tokens_only_asks_for_no_client_certificate(secured, own, tmp_path):
     reader = bearer(add_token(file := tmp_path / "tokens.json", "reader", "read"))
     gateway = Gateway(secured.endpoints, certificates=own, tokens=file)

@@ -11,10 +11,13 @@ export const parse = (text) =>
   JSON.parse(text, (_, value, context) =>
     Number.isInteger(value) && !Number.isSafeInteger(value) ? context?.source ?? value : value);
 
+/** Resolves a relative URL without the user name and password of the page's URL, which `fetch` refuses. */
+export const resolve = (url) => new URL(url, location.origin + location.pathname);
+
 export async function getJson(url) {
   let response, text;
   try {
-    response = await fetch(url, { signal: AbortSignal.timeout(REQUEST_SECONDS_MAX * 1000) });
+    response = await fetch(resolve(url), { signal: AbortSignal.timeout(REQUEST_SECONDS_MAX * 1000) });
     text = await response.text();
   } catch {
     throw new Error("the gateway is unreachable");

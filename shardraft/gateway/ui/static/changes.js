@@ -1,6 +1,6 @@
 // The latest changes under a prefix, from a watch.
 
-import { parse } from "./api.js";
+import { parse, resolve } from "./api.js";
 import { badge, byId, empty, html, notice, render } from "./dom.js";
 import { bytesAsText, duration } from "./format.js";
 
@@ -23,7 +23,7 @@ export class ChangeFeed {
   #token = null;
 
   constructor(prefix) {
-    this.#url = `../v1/watch?prefix=${prefix}`;
+    this.#url = resolve(`../v1/watch?prefix=${prefix}`);
   }
 
   /** Calls `onChange` at most once a second. After `close`, it continues where it stopped. */
