@@ -19,7 +19,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Final
 
-from bench.harness.spread import markdown_table, spread
+from bench.harness.saved import Cell, Figure, save_table
 from shardraft.config import Limits
 from shardraft.host.ports import RecoveredShard
 from shardraft.host.turn import LogBatch
@@ -105,7 +105,7 @@ def append_unsynced(store: DiskStore, batch: LogBatch) -> None:
     store.end_commit(placed)
 
 
-def measure(directory: Path, block_entries: int, entries_max: int, rounds: int) -> list[str]:
+def measure(directory: Path, block_entries: int, entries_max: int, rounds: int) -> list[Cell]:
     (directory / "endpoint").write_text(f"127.0.0.1:{next(free_ports(()))}")
     with running_host(directory) as router:
         for key in KEYS:
@@ -118,9 +118,9 @@ def measure(directory: Path, block_entries: int, entries_max: int, rounds: int) 
         str(block_entries),
         f"{count:,}",
         f"{total_bytes >> 20}",
-        spread([seconds for seconds, _ in starts], ".1f"),
-        f"{empty_seconds:.1f}",
-        spread([1e6 * (cpu_seconds - empty_cpu_seconds) / count for _, cpu_seconds in starts], ".1f"),
+        Figure.of([seconds for seconds, _ in starts], ".1f"),
+        Figure.of([empty_seconds], ".1f"),
+        Figure.of([1e6 * (cpu_seconds - empty_cpu_seconds) / count for _, cpu_seconds in starts], ".1f"),
     ]
 
 
@@ -135,7 +135,7 @@ def main() -> None:
         with tempfile.TemporaryDirectory() as directory:
             rows.append(measure(Path(directory), block_entries, options.entries, options.rounds))
     heading = ["entries per sync", "entries", "MiB", "seconds to start", "with empty logs", "µs of CPU per entry"]
-    print(markdown_table(heading, rows), end="")
+    save_table("start-up", heading, rows)
 
 
 if __name__ == "__main__":
