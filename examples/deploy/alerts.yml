@@ -192,6 +192,25 @@ groups:
           summary: "The certificate of gateway {{ $labels.instance }} expires soon, or its TLS files have a problem."
           description: "The gateway's /v1/health and its log have the details."
 
+      - alert: ShardraftAccessTokenExpiring
+        expr: shardraft_gateway_token_warning == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "An access token of gateway {{ $labels.instance }} expires soon, or its token file is mounted alone."
+          description: "The gateway's /v1/health and its log have the details. Revoke access tokens that have expired."
+
+      # An unusable file also refuses the access token of Prometheus, so this rule includes failed scrapes.
+      - alert: ShardraftTokenFileUnusable
+        expr: >-
+          shardraft_gateway_token_file_unusable == 1
+          or (up == 0 and on (job, instance) last_over_time(shardraft_gateway_token_file_unusable[1d]))
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Gateway {{ $labels.instance }} cannot use its token file, or no longer answers Prometheus."
+          description: "If it runs, look for token-file-unusable in its log, and check the access token of Prometheus."
+
       - alert: ShardraftRevocationListOutdated
         expr: >-
           min by (job) ({__name__=~"shardraft(_gateway)?_revocation_list_timestamp_seconds"})

@@ -29,6 +29,7 @@ from shardraft.requests import (
 )
 from shardraft.requests.clients import LISTED_CLIENTS_MAX, ClientsReply
 from shardraft.requests.placement import HostReport
+from shardraft.shards.keyspace import Partitioning
 from shardraft.shards.marks import MAINTENANCE_MS_MAX, MarkKind
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import LEVEL_NOT_HELD, NO_HOST, HostId, ShardId
@@ -466,3 +467,8 @@ class Admin:
         shard_map = driver.core.shard_map
         assert shard_map is not None, "the shard map must be known after await_map succeeds"
         return shard_map
+
+
+async def partitioning_of(admin: Admin, timeout_seconds: Duration | None) -> Partitioning:
+    """Return the cluster's partitioning. This waits only if the router has no shard map yet."""
+    return (await admin._map(admin._driver.begin(timeout_seconds))).partitioning

@@ -221,7 +221,10 @@ OF_GATEWAY: Final = {
 }
 ACCESS_GAUGES: Final = {
     "gateway_token_file_checksum": "The CRC-32 of the token file; absent while the file is unusable.",
-    "gateway_https_certificate_warning": "1 while the HTTPS certificate expires soon, or its new files are unusable.",
+    "gateway_token_file_unusable": "1 while the token file is missing, damaged, or mounted alone and replaced.",
+    "gateway_token_warning": "1 if an access token has expired or expires soon, or the token file is mounted alone.",
+    "gateway_token_end_timestamp_seconds": "The earliest expiry of an access token in the token file.",
+    "gateway_https_certificate_warning": "1 while the HTTPS certificate expires soon, or its files have a problem.",
     "gateway_https_certificate_end_timestamp_seconds": "When the HTTPS certificate expires.",
 }
 HISTOGRAMS: Final = {

@@ -9,7 +9,6 @@ import anyio
 import attrs
 
 from shardraft.admin.contact import contact_of
-from shardraft.admin.health import Finding
 from shardraft.admin.learner_parts import parts_as_value
 from shardraft.admin.procedure import listed
 from shardraft.admin.view import ClusterView, Unreachable, view_of
@@ -89,10 +88,7 @@ async def metrics(request: HttpRequest) -> HttpResponse:
 async def cluster_health(request: HttpRequest) -> HttpResponse:
     can_stop = request.arguments.get("can_stop")
     verdict = await request.router.admin.health(can_stop=can_stop, timeout_seconds=request.timeout_seconds)
-    if warning := request.backend.https_warning():
-        remedy = "renew or correct the HTTPS certificate and its key; the gateway reloads them"
-        finding = Finding("warning", "certificate", f"this gateway: {warning}", remedy)
-        verdict = attrs.evolve(verdict, findings=(*verdict.findings, finding))
+    verdict = attrs.evolve(verdict, findings=(*verdict.findings, *request.backend.access_findings()))
     return json_response(verdict.as_value())
 
 

@@ -45,6 +45,10 @@ def browser():
         yield playwright.chromium.launch(executable_path=path, args=FLAGS)
 
 
+def is_below(base, url):
+    return re.sub(r"//[^/]*@", "//", url, count=1).startswith(base)
+
+
 @contextmanager
 def page_of(browser, base, **options):
     """Open a tab that fails the test on a script error, a policy violation or a request outside ``base``."""
@@ -54,7 +58,7 @@ def page_of(browser, base, **options):
         page.on("pageerror", lambda error: problems.append(error.stack))
         page.on("dialog", lambda dialog: problems.append(dialog.message))
         page.on("console", lambda line: "Failed to load resource" in line.text or problems.append(line.text))
-        page.on("request", lambda request: request.url.startswith(base) or problems.append(request.url))
+        page.on("request", lambda request: is_below(base, request.url) or problems.append(request.url))
         try:
             yield page
         finally:
@@ -372,3 +376,28 @@ def test_a_browser_signs_in_with_an_access_token(browser, cluster, call, tmp_pat
             page.goto("/ui/#/keys?prefix=bank/")
             expect(page.locator("#key-notice")).to_contain_text("may not read outside")
             expect(page.locator("#key-list button")).to_have_count(0)
+
+
+@pytest.mark.parametrize("path", ["/ui", "/ui/"])
+def test_the_page_works_with_credentials_in_its_url(browser, cluster, call, tmp_path, path):
+    file = tmp_path / "tokens.json"
+    secret = add_token(file, "ada", "read:url/")
+    call("DELETE", "/v1/kv/url/deeper/b")
+    for key in ("url/a", "url/deeper/a"):
+        call("PUT", f"/v1/kv/{key}", b"1")
+    with (
+        served(Gateway(cluster.endpoints, tokens=file)) as guarded,
+        page_of(browser, f"http://127.0.0.1:{guarded.port}") as page,
+    ):
+        page.goto(f"http://ada:{secret}@127.0.0.1:{guarded.port}{path}")
+        expect(page.locator("#viewer")).to_have_text("ada · read role")
+        page.get_by_role("link", name="Keys").click()
+        expect(page.locator("#key-list button")).to_have_text(["url/a", "url/deeper/a"])
+        page.locator("#keys input").first.fill("url/deeper/")
+        page.keyboard.press("Enter")
+        expect(page.locator("#key-list button")).to_have_text(["url/deeper/a"])
+        expect(page.locator("#changes")).to_contain_text("Watching for changes")
+        call("PUT", "/v1/kv/url/deeper/b", b"2")
+        expect(page.locator("#changes")).to_contain_text("url/deeper/b")
+        page.go_back()
+        expect(page.locator("#key-list button")).to_have_count(3)

@@ -56,6 +56,8 @@ ALERTS = {
     "OutdatedBackup": ("shardraft_outdated_backup{}", "0x40", "1x40"),
     "ConnectionsNearLimit": ("shardraft_connections{}", "10x40", "95x40"),
     "GatewayCertificate": ("shardraft_gateway_certificate_warning{}", "0x40", "1x40"),
+    "AccessTokenExpiring": ("shardraft_gateway_token_warning{}", "0x40", "1x40"),
+    "TokenFileUnusable": ('shardraft_gateway_token_file_unusable{instance="gateway"}', "0x40", "1x40"),
     "RevocationListOutdated": ("shardraft_revocation_list_timestamp_seconds{}", "5x40", "0x40"),
     "LogLinesDropped": ("shardraft_log_lines_dropped_total{}", "3x40", "0+1x40"),
     "CertificateExpiring": ("shardraft_certificate_warning{}", "0x40", "1x40"),
@@ -84,6 +86,20 @@ def test_promtool_fires_each_alert_for_its_own_fault_only(tmp_path: Path) -> Non
         fired = [{"labels": f'{{alertname="Shardraft{name}"}}', "value": 1}]
         check = {"expr": 'sum by (alertname) (ALERTS{alertstate="firing"})', "eval_time": "35m", "exp_samples": fired}
         tests.append({"interval": "1m", "input_series": series, "promql_expr_test": [check]})
+    (tmp_path / "tests").write_text(json.dumps({"rule_files": [str(rules)], "tests": tests}))
+    subprocess.run([promtool, "test", "rules", tmp_path / "tests"], check=True)
+
+
+def test_promtool_fires_the_alert_of_a_token_file_that_refuses_the_scrapes(tmp_path: Path) -> None:
+    promtool, rules = program("promtool", "Debian's package prometheus"), ROOT / "examples/deploy/alerts.yml"
+    series = [
+        {"series": 'up{job="shardraft",instance="with-tokens"}', "values": "1x5 0x30"},
+        {"series": 'up{job="shardraft",instance="without-tokens"}', "values": "1x5 0x30"},
+        {"series": 'shardraft_gateway_token_file_unusable{job="shardraft",instance="with-tokens"}', "values": "0x5"},
+    ]
+    query = 'sum by (instance) (ALERTS{alertname="ShardraftTokenFileUnusable",alertstate="firing"})'
+    check = {"expr": query, "eval_time": "35m", "exp_samples": [{"labels": '{instance="with-tokens"}', "value": 1}]}
+    tests = [{"interval": "1m", "input_series": series, "promql_expr_test": [check]}]
     (tmp_path / "tests").write_text(json.dumps({"rule_files": [str(rules)], "tests": tests}))
     subprocess.run([promtool, "test", "rules", tmp_path / "tests"], check=True)
 
