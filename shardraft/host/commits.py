@@ -48,6 +48,8 @@ class Commits:
         self._messages: list[tuple[HostId, PeerMessage]] = []
         self._submitted: deque[SubmittedTurn] = deque()
         """The batches in flight, oldest first. They must become durable in this order."""
+        self.slow_us = 0
+        """How long the last batch took, up to ``SPACED_US_MAX``; 0 unless that was over ``SPACED_US_MIN``."""
         self._spacing_us = 0
         """The shortest time between the starts of two batches in flight."""
 
@@ -104,5 +106,6 @@ class Commits:
         turn = self._submitted.popleft()
         assert turn.number == number, "log commits finish in the order they were submitted"
         took_us = now_us - turn.begun_us
-        self._spacing_us = min(took_us, SPACED_US_MAX) // self._turns_in_flight_max if took_us > SPACED_US_MIN else 0
+        self.slow_us = min(took_us, SPACED_US_MAX) if took_us > SPACED_US_MIN else 0
+        self._spacing_us = self.slow_us // self._turns_in_flight_max
         return turn

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import threading
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Final
@@ -16,11 +17,41 @@ from shardraft.wire.hello import Hello, Role
 
 _FORMAT_VERSION: Final = 1
 _FILE_NAME: Final = "peers.json"
+WRITE_WAIT_SECONDS_MAX: Final = 0.25
+"""How long the main loop waits for a peer's incarnation to be stored. A longer wait would cost its leaderships."""
 _AFTER_RESTORE: Final = {
     Role.CLIENT: "open a new client (restart the program), and read any cached data again",
     Role.PEER: "stop the host, and start it on a directory that shardraft restore made with this cluster's --ticket",
     Role.LEARNER: "stop the learner, and start it on an empty data directory",
 }
+
+
+class _Write:
+    """Replaces a file on a thread, after the ``previous`` write to that file has ended."""
+
+    def __init__(self, path: Path, content: bytes, previous: _Write | None) -> None:
+        self._path = path
+        self._error: OSError | None = None
+        self._ended = threading.Event()
+        self._previous_ended = None if previous is None else previous._ended
+        threading.Thread(target=self._run, args=(content,), name="peer-book", daemon=True).start()
+
+    def _run(self, content: bytes) -> None:
+        if self._previous_ended is not None:
+            self._previous_ended.wait()
+        try:
+            replace_file(self._path, content)
+        except OSError as error:
+            self._error = error
+        self._ended.set()
+
+    def wait(self, seconds: float | None) -> bool:
+        """Returns whether the write is durable within ``seconds``. Raises ``StorageError`` if it has failed."""
+        has_ended = self._ended.wait(seconds)
+        if has_ended and self._error is not None:
+            text = f"{self._path} cannot be written ({self._error.strerror}): check the disk"
+            raise StorageError(text) from self._error
+        return has_ended
 
 
 class PeerBook:
@@ -33,6 +64,9 @@ class PeerBook:
     def __init__(self, data_dir: Path, check_directory: Callable[[], None] = lambda: None) -> None:
         self._check_directory = check_directory
         self._path = data_dir / _FILE_NAME
+        self._last_write: _Write | None = None
+        self._unstored: dict[HostId, _Write] = {}
+        """The writes of the peers' incarnations that were not durable when they were last checked."""
         self.peer_list: dict[HostId, str] | None = None
         """The --peer list of the last start, or None if none is stored.
 
@@ -68,9 +102,18 @@ class PeerBook:
         """Check a peer's incarnation, and persist it if it is new.
 
         Raises ``ProtocolError`` (STALE_DISK) if the peer's disk is outdated, and ``StorageError`` if the write fails.
+        While a slow disk is still writing, raises ``ProtocolError`` (UNAVAILABLE), and the peer connects again.
         """
+        seconds = 0.0
         if self.incarnations.check_start(host, start):
-            self._write()
+            # Wait only behind no other write, so that several peers together cannot stall the main loop.
+            if self._last_write is None or self._last_write.wait(0):
+                seconds = WRITE_WAIT_SECONDS_MAX
+            self._unstored[host] = self._begin_write()
+        if host in self._unstored and not self._unstored[host].wait(seconds):
+            text = f"the start of host {host} is still being written to a slow disk; try again"
+            raise ProtocolError(ErrorCode.UNAVAILABLE, text)
+        self._unstored.pop(host, None)
 
     def check_restored(self, hello: Hello, cluster_id: bytes) -> None:
         """Raise ``ProtocolError``, with advice, if this cluster was restored and ``hello`` has another cluster id."""
@@ -105,6 +148,9 @@ class PeerBook:
         self._write()
 
     def _write(self) -> None:
+        self._begin_write().wait(None)
+
+    def _begin_write(self) -> _Write:
         self._check_directory()
         starts = {str(other): [of.incarnation, of.boot_nonce] for other, of in self.incarnations.sorted_starts()}
         content: dict[str, object] = {"format": _FORMAT_VERSION, "starts": starts}
@@ -112,7 +158,5 @@ class PeerBook:
             content["given"] = {str(host): endpoint for host, endpoint in self.peer_list.items()}
         if self.fallbacks:
             content["fallbacks"] = {str(host): endpoint for host, endpoint in self.fallbacks.items()}
-        try:
-            replace_file(self._path, json.dumps(content).encode())
-        except OSError as error:
-            raise StorageError(f"{self._path} cannot be written ({error.strerror}): check the disk") from error
+        self._last_write = _Write(self._path, json.dumps(content).encode(), self._last_write)
+        return self._last_write

@@ -54,6 +54,10 @@ _TRANSFER_SECONDS_MAX: Final = 2.0
 
 Shards whose leadership has not been transferred by then elect a new leader.
 """
+_TRANSFER_SYNCS: Final = 1.5
+"""On slow disks, shutdown also waits for this many syncs, in which the targets store the log and their votes."""
+_FLUSH_SYNC_US_MAX: Final = 1_000_000
+"""With slower syncs, the last flush could exceed the time limit of a stop. The next start replays the log instead."""
 _ANSWER_SECONDS_MAX: Final = 2.0
 """How long shutdown waits for requests in flight. The outcome of those that take longer is unknown to their clients."""
 _POLL_SLACK_US: Final = POLL_US // 5
@@ -224,7 +228,7 @@ class Running:
         await driver.run(until=lambda: self._stop_requested)
         # Transfer leaderships first. This host keeps serving meanwhile, and redirects clients to the new leaders.
         self._inbox.put(StopRequested(now_us()))
-        with trio.move_on_after(_TRANSFER_SECONDS_MAX):
+        with trio.move_on_after(_TRANSFER_SECONDS_MAX + _TRANSFER_SYNCS * host.commits.slow_us / 1e6):
             await driver.run(until=lambda: host.departure.is_done)
         # Finish the pending requests, so that no client is left with an unknown outcome.
         self._connections.gate.is_closed = True
@@ -232,7 +236,8 @@ class Running:
             await driver.run(until=lambda: not host.pending.count)
         self._listener.stop()
         self._links.cancel()
-        await driver.flush()
+        if host.commits.slow_us <= _FLUSH_SYNC_US_MAX:
+            await driver.flush()
         self._record_clocks()
 
     def _record_clocks(self) -> None:

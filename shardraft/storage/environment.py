@@ -94,8 +94,9 @@ class Environment:
             ) from error
         try:
             self.lmdb.reader_check()
-            self._databases = {name: self.lmdb.open_db(name, create=create) for name in (META, *databases)}
-            self._databases.update({name: self.lmdb.open_db(name) for name in optional_databases})
+            with self.lmdb.begin(write=True) as opening:  # One transaction, because each commit costs two syncs.
+                self._databases = {name: self.lmdb.open_db(name, opening, create=create) for name in (META, *databases)}
+                self._databases.update({name: self.lmdb.open_db(name, opening) for name in optional_databases})
         except lmdb.Error as error:
             self.lmdb.close()
             raise StorageError(

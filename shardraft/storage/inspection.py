@@ -26,6 +26,7 @@ import struct
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
@@ -59,6 +60,8 @@ _LOCK_FILES: Final = frozenset({LOCK_NAME, "lock.mdb"})
 
 Their content matters only to running processes, so a failure to sync them must not prevent a start.
 """
+
+_SYNC_THREADS: Final = 16
 
 _FS_IOC_FIEMAP: Final = 0xC020660B
 _FIEMAP: Final = struct.Struct("=QQIII4x")
@@ -145,14 +148,17 @@ def drop_cached(*directories: Path) -> None:
     The caller must hold the directory lock. A file that cannot be opened is skipped, and its next reader reports the
     error. Raises ``StorageError`` if a sync fails.
     """
+    everything: list[Path] = []
     for directory in directories:
         try:
             with os.scandir(directory) as found:
                 paths = [directory / one.name for one in found if one.is_file() and one.name not in _LOCK_FILES]
         except OSError:
             continue
-        for path in (*sorted(paths), directory):
-            _drop(path)
+        everything += [*sorted(paths), directory]
+    # The syncs are independent, and on a slow disk they are half of the time to start.
+    with ThreadPoolExecutor(_SYNC_THREADS) as threads:
+        list(threads.map(_drop, everything))
 
 
 def _drop(path: Path) -> None:

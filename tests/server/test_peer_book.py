@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import threading
 from pathlib import Path
 
 import pytest
 
 from shardraft.errors import ErrorCode, ProtocolError, StorageError
 from shardraft.host.identity.incarnations import Start
+from shardraft.server import peer_book
 from shardraft.server.peer_book import PeerBook
 
 MET = Start(5, 77)
+
+
+@pytest.fixture(autouse=True)
+def wait_for_each_write(monkeypatch) -> None:
+    monkeypatch.setattr(peer_book, "WRITE_WAIT_SECONDS_MAX", None)
 
 
 @pytest.fixture
@@ -72,3 +79,17 @@ def test_a_failed_write_raises_a_storage_error(book: PeerBook, tmp_path: Path) -
     (tmp_path / "peers.json.tmp").mkdir()
     with pytest.raises(StorageError, match="cannot be written"):
         book.check_start(3, Start(1, 1))
+
+
+def test_a_peer_is_admitted_only_once_a_slow_disk_has_stored_its_start(book: PeerBook, tmp_path: Path, monkeypatch):
+    may_write, replace_file = threading.Event(), peer_book.replace_file
+    monkeypatch.setattr(peer_book, "replace_file", lambda *given: may_write.wait() and replace_file(*given))
+    monkeypatch.setattr(peer_book, "WRITE_WAIT_SECONDS_MAX", 0)
+    for host in (3, 3, 4):
+        with pytest.raises(ProtocolError, match="slow disk"):
+            book.check_start(host, Start(1, 1))
+    book.check_start(2, MET)
+    may_write.set()
+    book.fence([9])
+    book.check_start(3, Start(1, 1))
+    assert [host for host, _ in PeerBook(tmp_path).incarnations.sorted_starts()] == [2, 3, 4, 9]
