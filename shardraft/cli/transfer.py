@@ -39,7 +39,7 @@ def transfer_command(
 
     No write is lost, and writes pause for a round trip or two. The planner rebalances leaders after two minutes unless
     it is off (shardraft plan --off); to keep leaders off a host, see shardraft away. If the host does not take over
-    within an election timeout, the old leader continues and the exit code is 1.
+    within an election timeout (longer on slow disks), the old leader continues and the exit code is 1.
     """
     if (shard is None) == (not all_shards):
         raise click.UsageError("give either --shard N or --all")

@@ -792,6 +792,7 @@ class Leader(RoleState):
         progress = self.progress.get(self.raft.membership.replica_on(host))
         if progress is not None:
             progress.disconnected(self.raft.now_us)
+            self.transfer.disconnected(progress.replica)
 
     def connected(self, host: HostId) -> None:
         """Probe the replica on ``host`` immediately, which also announces this leader to it."""

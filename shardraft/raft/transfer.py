@@ -37,6 +37,7 @@ class LeadershipTransfer:
         "_handover_us",
         "_keep",
         "_leader",
+        "_lost_target",
         "_preferred_since_us",
         "_preferred_wait_us",
         "_report_round",
@@ -54,6 +55,7 @@ class LeadershipTransfer:
         self._write_us = 0
         """The longest time that a commit, or a write of this leader, has taken during or just before the transfer."""
         self._checked_disk = False
+        self._lost_target = False
         self._keep = False
         self._timeout_now_sent = False
         self._committed_before = self._committed_lately = raft.commit_index
@@ -113,7 +115,7 @@ class LeadershipTransfer:
         self._keep = keep
         self._timeout_now_sent = False
         self._began_us = raft.now_us
-        self._write_us, self._checked_disk = self._leader.commit_us, False
+        self._write_us, self._checked_disk, self._lost_target = self._leader.commit_us, False, False
         raft.log_event(TransferBegan(raft.shard, raft.term, replica))
         self._leader.update_change_state()
         progress = self._leader.progress[replica]
@@ -167,6 +169,10 @@ class LeadershipTransfer:
             self._timeout_now_sent = True
             self.send_timeout_now(self.target, self._keep)
 
+    def disconnected(self, replica: ReplicaId) -> None:
+        """Handle a closed connection. A target that is silent from now on is not writing its vote, but down."""
+        self._lost_target |= replica == self.target
+
     def send_timeout_now(self, replica: ReplicaId, keep: bool = False) -> None:
         """Send TimeoutNow to ``replica``.
 
@@ -219,7 +225,7 @@ class LeadershipTransfer:
         """
         raft = self._leader.raft
         is_silent = raft.now_us - self._leader.progress[self.target].active_us > raft.election_timeout_us
-        if not self._disks_are_slow or (is_silent and not self._timeout_now_sent):
+        if not self._disks_are_slow or self._lost_target or (is_silent and not self._timeout_now_sent):
             return raft.election_timeout_us_max
         return raft.election_timeout_us_max + 3 * self._write_us
 

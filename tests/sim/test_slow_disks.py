@@ -3,6 +3,7 @@
 import pytest
 
 from shardraft.admin.operations import transfer
+from shardraft.admin.splits import reshape
 from shardraft.host.events import StopRequested
 from shardraft.raft.leader import HUNG_TIMEOUTS
 from shardraft.requests import TransferReply
@@ -76,6 +77,24 @@ def test_a_transfer_in_an_idle_cluster_is_reported_as_done():
     reply = SimAdmin(cluster.world, ["node1:7000"]).run(transfer(1, 2))
     assert isinstance(reply, TransferReply)
     assert reply.leader == 2
+
+
+def test_a_transfer_to_a_host_that_crashes_does_not_wait_for_its_disk():
+    cluster = SlowCluster(shards=1)
+    cluster.set_syncs(2)
+    cluster.write(b"key", b"")
+    cluster.transfer(2)
+    cluster.run(seconds=0.2)
+    cluster.crash(2)
+    raft = cluster.host(1).voters[1].raft
+    raft.peer_disconnected(2, raft.now_us)
+    cluster.run_until(lambda: not raft.transferee, seconds_max=1)
+
+
+def test_an_administrative_change_waits_for_the_disks_of_live_hosts():
+    cluster = SlowCluster(shards=1)
+    cluster.set_syncs(5)
+    SimAdmin(cluster.world, ["node1:7000"]).run(reshape(True))
 
 
 def test_a_stopping_host_hands_over_every_shard():

@@ -684,6 +684,9 @@ class RouterCore:
                 self._exchange.wake_at(min(silent_us, lost_us, now_us + silence_us))
                 continue
             self._ping_if_quiet(link, silent_us - silence_us // 2, now_us)
+            if isinstance(attempt, HostAttempt) and attempt.waits_until_deadline:
+                self._exchange.wake_at(silent_us)
+                continue
             if now_us < lost_us:
                 self._exchange.wake_at(min(silent_us, lost_us))
                 return

@@ -97,7 +97,7 @@ class Faults:
         return list(TransactionFaults(self).kinds) if self._world.options.transactions else []
 
     def _of_slowness(self) -> list[Fault]:
-        return [*DiskFaults(self).of_slowness]
+        return [*DiskFaults(self).of_slowness, *self.throttling.kinds]
 
     def _of_splits(self) -> list[Fault]:
         splitter = self._world.splitter
@@ -149,7 +149,6 @@ class Faults:
             *self._of_slowness(),
             *LinkFaults(self).kinds,
             *ParentFaults(self).kinds,
-            *self.throttling.kinds,
             self._copy_router,
         ]
         if not self._world.options.spares:

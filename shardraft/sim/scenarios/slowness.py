@@ -8,6 +8,7 @@ from typing import Final
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import Consistency
 from shardraft.sim.faults.disks import SLOW_SYNCS_US
+from shardraft.sim.faults.throttling import Throttle
 from shardraft.sim.world import World
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.calls import Call
@@ -20,7 +21,7 @@ _STEP_US: Final = 50_000
 
 
 class SlowEnding:
-    """Requires progress on slow disks: after healing, and again after the crash of a leader.
+    """Requires progress on slow disks, often beside a throttled host: after healing, and after a leader's crash.
 
     Each bound is ``recovery_us``, which holds without slowness, plus a number of sync times.
     """
@@ -40,11 +41,14 @@ class SlowEnding:
         world.record(f"each sync takes {self._sync_us // 1000} ms")
         for process in world.processes.values():
             process.disk.sync_us = self._sync_us
+        throttle = Throttle(world, self._random.choice(world.voters())) if self._random.random() < 0.5 else None
         self._require_calls("healing", SETTLING_SYNCS_MAX)
         leader = world.leader_of(self._random.choice(world.shard_map.shards).shard)
         if leader is not None and self._survives_a_crash():
             world.crash(leader.node)
             self._require_calls("a leader's crash", FAILOVER_SYNCS_MAX)
+        if throttle is not None:
+            throttle.end()
         world.agenda.after(0, world.heal)
         world.run_until(world.agenda.now_us)
 

@@ -7,7 +7,6 @@ from shardraft.requests import (
     ClientReply,
     ErrorReply,
     MapReply,
-    MapRequest,
 )
 from shardraft.requests.kinds import RequestKind
 from shardraft.requests.table import kind_of
@@ -35,6 +34,11 @@ class HostAttempt:
     def is_long_running(self) -> bool:
         return self._call.timeout_us > 0 and not self._call.done
 
+    @property
+    def waits_until_deadline(self) -> bool:
+        """Whether the request is a change, which a live host with a slow disk may take until the deadline to store."""
+        return self._call.changes and self._call.deadline_us != NEVER_US and not self._call.done
+
     def check_alive(self, link: Link, now_us: int) -> bool:
         """Probe a host that is silent during a long-running request. Returns False if a probe has timed out."""
         exchange, quiet_since_us = self._exchange, max(self.timeout_from_us, link.last_received_us)
@@ -44,8 +48,7 @@ class HostAttempt:
             return now_us < self._probed_us + self._call.timeout_us
         if now_us >= quiet_since_us + interval_us:
             self._probed_us = now_us
-            # The probe is not registered as pending: any reply updates ``link.last_received_us``, which is enough.
-            exchange.requests.append((link.endpoint, MapRequest(exchange.take_request_id())))
+            exchange.ping(link)
         return True
 
     def answered(self, link: Link, reply: ClientReply, now_us: int) -> None:
