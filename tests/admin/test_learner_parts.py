@@ -7,6 +7,7 @@ from shardraft.admin.health import health_of
 from shardraft.admin.learner_parts import DESCRIBED_PARTS_MAX, parts_as_value
 from shardraft.admin.view import view_of
 from shardraft.cli.tree import draw
+from shardraft.gateway.ui.events import EventList
 from shardraft.gateway.ui.overview import overview_of
 from shardraft.gateway.ui.rates import Rates
 from shardraft.requests import ChildStatus, LearnerAddress
@@ -70,3 +71,9 @@ def test_the_parent_reveals_the_missing_parts_of_a_learner_that_advertises_no_ad
 def test_a_part_that_an_ancestor_lists_is_not_missing():
     addresses = tuple(LearnerAddress(host, f"h:{host}", 2, 9) for host in PARTS)
     assert not findings(attrs.evolve(view_of([HOST, part(101)]), learner_addresses=addresses))
+
+
+def test_the_events_of_a_part_name_its_learner():
+    events = EventList()
+    events.update([part(1101)], 0)
+    assert [each["text"] for each in events.as_value(0)] == ["part 1101 of learner 101 started"]

@@ -8,6 +8,7 @@ from typing import Any, Final
 import attrs
 
 from shardraft.requests.admin import RecentEvent, StatusReply
+from shardraft.shards.parts import learner_id
 from shardraft.types import HostId
 
 EVENTS_MAX: Final = 100
@@ -49,7 +50,7 @@ class EventList:
                 entries.append(attrs.evolve(entry, is_reported=False))
         for reply in replies:
             events = reversed(reply.events or [_start_of(reply)])
-            entries += [_Entry(now - event.age_ms / 1000, reply.host, event.kind, event.text) for event in events]
+            entries += [_Entry(now - each.age_ms / 1000, reply.host, each.kind, _text(each, reply)) for each in events]
         self._entries = _without_duplicates(sorted(entries, key=lambda entry: -entry.at))[:EVENTS_MAX]
         self._seen_at = {
             entry.host: now if entry.host in started_at else self._seen_at[entry.host] for entry in self._entries
@@ -58,6 +59,14 @@ class EventList:
     def as_value(self, now: float) -> list[dict[str, Any]]:
         """Return the events as JSON, newest first."""
         return [{"kind": each.kind, "text": each.text, "age_seconds": now - each.at} for each in self._entries]
+
+
+def _text(event: RecentEvent, reply: StatusReply) -> str:
+    """Return the text of ``event``. A part calls itself a learner, but the page shows only whole learners."""
+    if not reply.parts:
+        return event.text
+    name = f"part {reply.host} of learner {learner_id(reply.host, reply.parts)}"
+    return event.text.replace(f"learner {reply.host} ", f"{name} ", 1)
 
 
 def _start_of(reply: StatusReply) -> RecentEvent:

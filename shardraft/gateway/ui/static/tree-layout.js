@@ -40,10 +40,12 @@ function roots({ hosts, learners, edges, health }) {
     const hasFinding = [node.id, ...(node.parts ?? [])].some((id) => troubled.has(id));
     node.hasProblem = hasFinding || node.edges.some((edge) => edge.state !== "streaming");
     if (node.kind === "host") continue;
-    // A learner can have different parents for different shards, and is placed beside its main one. Reports are not
-    // simultaneous, so the tiers are compared to rule out cycles.
+    // A learner can have different parents for different shards. It is placed beside the deepest, so that no edge runs
+    // backwards. Among equals, the one that feeds the most shards wins.
+    // Reports are not simultaneous, so the tiers are compared to rule out cycles.
     const parents = node.edges.toSorted((a, b) => b.shards - a.shards).map((edge) => byId.get(edge.parent));
-    node.parent = parents.find((parent) => parent && parent.tier < node.tier) ?? detached;
+    const above = parents.filter((parent) => parent && parent.tier < node.tier);
+    node.parent = above.toSorted((a, b) => b.tier - a.tier)[0] ?? detached;
     node.parent.children.push(node);
   }
   const feeding = new Set(edges.map((edge) => edge.parent));
