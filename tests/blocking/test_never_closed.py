@@ -11,17 +11,21 @@ import textwrap
 import threading
 
 import anyio
+import attrs
 import pytest
 
 import shardraft
 import shardraft_router
 from shardraft_router.blocking import Stale, command, open_router
+from shardraft_router.core import RouterLimits
 from shardraft_router.runtime.replica_cache import CacheFile
 from tests.blocking.test_router import driver_of
 from tests.eventually import eventually, eventually_async
 from tests.rules import ROOT
 
 LONG = 600
+PATIENT = RouterLimits(close_ms_max=30_000)
+"""Limits with which a busy machine cannot make a closing router give up."""
 
 
 def sessions(router):
@@ -245,11 +249,31 @@ def test_a_loop_may_end_at_any_point_while_its_dropped_router_closes(cluster, re
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 def test_a_loop_that_ends_with_a_registration_ends_its_session(cluster, released, backend):
     shared = shardraft_router.open_router(cluster.endpoints)
+    shared._drivers.settings = attrs.evolve(shared._drivers.settings, limits=PATIENT)
 
     async def main():
         await shared.register("loop/me", b"", ttl_seconds=LONG).start()
 
     anyio.run(main, backend=backend)
+    eventually(released)
+
+
+@pytest.mark.parametrize("closes", [False, True])
+def test_a_cancelled_write_does_not_keep_its_session_open(cluster, released, closes):
+    shared = shardraft_router.open_router(cluster.endpoints)
+    shared._drivers.settings = attrs.evolve(shared._drivers.settings, limits=PATIENT)
+
+    async def main():
+        await shared.put("key", b"")
+        task = asyncio.create_task(shared.put("key", b""))
+        while not shared._core.has_unanswered_writes():
+            await anyio.lowlevel.checkpoint()
+        task.cancel()
+        if closes:
+            await asyncio.wait([task])
+            await shared.aclose()
+
+    asyncio.run(main())
     eventually(released)
 
 

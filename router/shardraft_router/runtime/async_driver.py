@@ -113,7 +113,7 @@ class AsyncDriver(Driver):
         """Send the cleanup requests that ``close`` would send. ``read`` passes one connection's replies to the driver.
 
         Each connection calls this when the event loop cancels all tasks of a router that was not closed. It waits only
-        while keys are being deleted, because a session cannot end before its writes are answered.
+        for unanswered writes, because a session cannot end before their replies.
         """
         if self.dispatcher.closed or self._scope.cancel_called:
             return
@@ -122,7 +122,9 @@ class AsyncDriver(Driver):
             self._prepare_last_sends()
             self._start_leaving()
         self.pump()
-        while not self._has_deleted_keys() and not self.dispatcher.closed and now_us() < self._ending_deadline_us:
+        while not self.dispatcher.closed and now_us() < self._ending_deadline_us:
+            if self._has_deleted_keys() and not self.core.has_unanswered_writes():
+                break
             with anyio.move_on_after(CLEANUP_POLL_SECONDS, shield=True):
                 await read()
                 return  # The connection has failed.

@@ -397,6 +397,10 @@ class Driver(ABC):
 
     async def _close_sessions(self) -> None:
         """Close the router's sessions. A shard holds a limited number, which short-lived programs would exhaust."""
+        deadline_us = now_us() + 1000 * self.limits.close_ms_max
+        while self._has_only_cancelled_writes() and now_us() < deadline_us:
+            with suppress(Unavailable):  # Another thread may close the router.
+                await self.sleep(CLEANUP_POLL_SECONDS)
         if self.dispatcher.closed:
             return
         calls = self.core.close_sessions(now_us())
@@ -404,6 +408,10 @@ class Driver(ABC):
         for call in calls:
             if not call.done:
                 await self.dispatcher.wait(call)
+
+    def _has_only_cancelled_writes(self) -> bool:
+        """Returns whether writes are unanswered, but no caller is left that could send further ones."""
+        return not (self.dispatcher.closed or self.dispatcher.in_flight) and self.core.has_unanswered_writes()
 
     def _end(self) -> None:
         """Fail all calls in flight, and reject further calls."""

@@ -86,7 +86,7 @@ def prepare_exit() -> None:
     """End the sessions of all routers of this process, and save the cache files of their in-memory replicas.
 
     Call it before ``os._exit``, which skips the hooks that otherwise do this. It covers blocking and async routers, and
-    waits at most about 250 ms for each. The routers stay usable: a later write opens a new session.
+    waits at most half a second for each. The routers stay usable: a later write opens a new session.
     """
     for reference in _HOOKS.drivers.valuerefs():  # This list is a copy, so other threads may open routers meanwhile.
         driver = reference()
