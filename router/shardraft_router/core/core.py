@@ -351,6 +351,10 @@ class RouterCore:
         link = self._links.of(lanes.writes[lanes.shard_map.locate(key)[0].shard].route.leader)
         return link is not None and link.up and link.is_confirmed(now_us)
 
+    def has_unanswered_writes(self) -> bool:
+        """Returns whether a session has a batch in flight, which keeps ``close_sessions`` from ending it."""
+        return self._lanes is not None and any(lane.session.outstanding for lane in self._lanes.write_lanes())
+
     def close_sessions(self, now_us: int) -> list[HostCall]:
         """Request each shard's leader to free this router's session, without retries. Call this before ``close``."""
         calls: list[HostCall] = []
