@@ -349,6 +349,10 @@ bench-shards: $(VENV)/benching $(COMPILE)
 bench-size: $(VENV)/running $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m bench.size $(if $(QUICK),--keys 100000) $(BENCH)
 
+## shardraft beside etcd with syncs of 2 ms to 2 s; needs make bench-deps and Linux 5.19
+bench-slow-disks: $(VENV)/benching $(COMPILE)
+	$(AS_COMPILED) $(BIN)/python -m bench.slow_disks $(BENCH)
+
 ## how long a split pauses writes, at 100,000 keys and at a million
 bench-splits: $(VENV)/running $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m bench.split_pause $(BENCH)

@@ -52,7 +52,11 @@ def output_of(*command: str) -> str:
 class Processes:
     """Named server processes, each with a log file. Any that remain are killed with the block's process group."""
 
-    def __init__(self, directory: Path, environment: Mapping[str, str] | None = None) -> None:
+    def __init__(
+        self, directory: Path, environment: Mapping[str, str] | None = None, wrapper: Sequence[str] = ()
+    ) -> None:
+        """``wrapper`` precedes each command. It must replace itself with that command, as ``env`` does."""
+        self._wrapper = wrapper
         self.directory = directory
         self._environment = environment
         self._commands: dict[str, Sequence[str]] = {}
@@ -63,7 +67,12 @@ class Processes:
         self._commands[name] = command
         with open(self.log_path(name), "ab") as log:
             self._running[name] = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=self.directory, env=self._environment
+                [*self._wrapper, *command],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                cwd=self.directory,
+                env=self._environment,
             )
 
     def kill(self, name: str) -> None:

@@ -146,7 +146,7 @@ def _puts(scale: Scale) -> list[LayoutOptions]:
     layouts: list[LayoutOptions] = []
     for name in _interleave(scale, scale.putters):
         layouts.append((name, Cluster(), rows))
-        if name == "shardraft" and find_program("cc"):  # The slow disk is a preloaded library that must be compiled.
+        if name == "shardraft" and find_program("cc"):  # The slow disk is a program that must be compiled.
             layouts.append((name, Cluster(sync_delay_ms=SYNC_DELAY_MS), slow_rows))
     return layouts
 

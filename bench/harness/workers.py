@@ -18,7 +18,7 @@ import attrs
 
 from bench.harness.keys import key_of, value_of
 from bench.harness.load import Load
-from bench.harness.ports import Servers
+from bench.harness.ports import Client, Servers
 from bench.harness.process import Meter, Usage
 from bench.harness.rows import Row
 from bench.harness.stage import Stage
@@ -77,20 +77,26 @@ async def run_workers(stage: Stage, row: Row) -> tuple[Load, Usage, int, int]:
         meter.begin()
         reports: list[_Report] = await run_all(pipes, time.monotonic_ns() + int(row.seconds * 1e9))
         usage = meter.end()
-        results = [result for each in await run_all(pipes, None) for result in each]
+        by_worker = await run_all(pipes, None)
     stage.servers.check()
     latencies = array("q", [latency for report in reports for latency in report.latencies_ns])
     cpu_seconds = sum(report.cpu_seconds for report in reports)
     others_share = max(0.0, usage.others_share - cpu_seconds / usage.seconds / multiprocessing.cpu_count())
     usage = attrs.evolve(usage, client_cpu_seconds=cpu_seconds, others_share=others_share)
+    return Load(len(latencies), usage.seconds, latencies), usage, *await check_results(stage.client, row, by_worker)
+
+
+async def check_results(client: Client, row: Row, by_worker: list[list[Any]]) -> tuple[int, int]:
+    """Return the numbers of checked and of wrong results. ``client`` reads back what the workers wrote."""
+    results = [result for each in by_worker for result in each]
     if row.mix in ("put", "large-put"):
         latest = dict(results)
-        results = [_value(row, number) == await stage.client.get(key) for key, number in latest.items()]
+        results = [_value(row, number) == await client.get(key) for key, number in latest.items()]
     elif row.mix in _ACCOUNTS:
         balances = Counter(target for _, target in results)
         balances.subtract(source for source, _ in results)
-        results = [int(await stage.client.get(key) or 0) == balances[key] for key in _accounts(row)]
-    return Load(len(latencies), usage.seconds, latencies), usage, len(results), count_wrong(row.mix, results)
+        results = [int(await client.get(key) or 0) == balances[key] for key in _accounts(row)]
+    return len(results), count_wrong(row.mix, results)
 
 
 def listed_entries(row: Row) -> list[tuple[bytes, bytes]]:

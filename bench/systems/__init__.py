@@ -4,7 +4,7 @@ An adapter never decides what is measured. It imports its client library lazily,
 through ``System.missing``. Start reading at ``shardraft``.
 
 - ``shardraft``: this project, with a trio or an asyncio client.
-- ``slow_sync``: simulates a slow disk for shardraft.
+- ``slow_sync``: simulates a slow disk for any server.
 - ``etcd``: etcd with a Python gRPC client.
 - ``etcd_h2load``: etcd with h2load as the load generator.
 - ``etcd_messages``: encodes and decodes etcd's protobuf messages.

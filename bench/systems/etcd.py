@@ -48,8 +48,8 @@ def etcd_program() -> str | None:
 class EtcdServers(Processes):
     """The member processes ``etcd-N``. ``endpoints[N]`` is the client address of member N."""
 
-    def __init__(self, directory: Path, cluster: Cluster) -> None:
-        super().__init__(directory)
+    def __init__(self, directory: Path, cluster: Cluster, wrapper: Sequence[str] = ()) -> None:
+        super().__init__(directory, wrapper=wrapper)
         ports = free_ports(2 * cluster.members)
         self.endpoints = [f"{LOOPBACK}:{port}" for port in ports[: cluster.members]]
         peers = [f"http://{LOOPBACK}:{port}" for port in ports[cluster.members :]]

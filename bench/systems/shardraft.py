@@ -16,7 +16,7 @@ from bench.harness.launching import LOOPBACK, Processes, free_ports
 from bench.harness.ports import Servers
 from bench.harness.rows import SIMULATED, Cluster, Kind
 from bench.harness.workers import BlockingClient, Tenure
-from bench.systems.slow_sync import slower_disk
+from bench.systems.slow_sync import SlowDisk
 from shardraft import __version__, build
 from shardraft.admin.view import ClusterView, view_of
 from shardraft.errors import ShardraftError
@@ -34,9 +34,10 @@ class ShardraftServers(Processes):
     config = "[planner]\nsplit_bytes = 1_000_000_000_000\nbusy_operations_per_second = 1_000_000_000\n"
     """Prevents automatic splits, because each row specifies its number of shards."""
 
-    def __init__(self, directory: Path, cluster: Cluster) -> None:
-        delay_ms = cluster.sync_delay_ms
-        super().__init__(directory, slower_disk(directory, delay_ms) if delay_ms else None)
+    def __init__(self, directory: Path, cluster: Cluster, wrapper: Sequence[str] = ()) -> None:
+        if cluster.sync_delay_ms:
+            wrapper = SlowDisk(directory, cluster.sync_delay_ms).wrapper
+        super().__init__(directory, wrapper=wrapper)
         self.cluster = cluster
         ports = free_ports(cluster.members + cluster.readers)
         self.endpoints = [f"{LOOPBACK}:{port}" for port in ports[: cluster.members]]

@@ -1,12 +1,12 @@
-"""Simulates a slow disk for shardraft by adding a fixed delay to every sync and synchronous write.
+"""Simulates a slow disk by adding a delay to every sync and synchronous write of a server.
 
-A preloaded library (``slow_sync.c``) adds the delay inside the C library's calls, where a slow disk would cause it. The
-hosts therefore run unmodified, and the product needs no setting for it.
+A wrapper (``slow_sync.c``) delays the system calls themselves. So the servers run unmodified, and etcd, which bypasses
+the C library, gets the same disk as shardraft. It needs Linux 5.19.
 """
 
 from __future__ import annotations
 
-import os
+import struct
 import subprocess
 from pathlib import Path
 
@@ -15,17 +15,25 @@ from bench.harness.launching import StartError
 SOURCE = Path(__file__).with_suffix(".c")
 
 
-def slower_disk(directory: Path, delay_ms: float) -> dict[str, str]:
-    """Return the environment for processes whose syncs take ``delay_ms`` longer.
+class SlowDisk:
+    """The delay for all commands that begin with ``wrapper``.
 
-    The library is compiled into ``directory``, which must exist as long as those processes run. Raises ``StartError``
-    if there is no C compiler.
+    The wrapper is compiled into ``directory``. Raises ``StartError`` if there is no C compiler.
     """
-    directory.mkdir(parents=True, exist_ok=True)
-    library = directory / "slow_sync.so"
-    command = ["cc", "-O2", "-shared", "-fPIC", "-o", str(library), str(SOURCE), "-ldl"]
-    try:
-        subprocess.run(command, check=True, capture_output=True, text=True)
-    except (OSError, subprocess.CalledProcessError) as error:
-        raise StartError(f"a slower disk needs a C compiler: {getattr(error, 'stderr', None) or error}") from error
-    return {**os.environ, "LD_PRELOAD": str(library), "SLOW_SYNC_NS": str(int(delay_ms * 1e6))}
+
+    def __init__(self, directory: Path, delay_ms: float = 0) -> None:
+        directory.mkdir(parents=True, exist_ok=True)
+        program, self._delay_file = directory.absolute() / "slow_sync", directory.absolute() / "sync-delay"
+        command = ["cc", "-O2", "-pthread", "-o", str(program), str(SOURCE)]
+        try:
+            subprocess.run(command, check=True, capture_output=True, text=True)
+        except (OSError, subprocess.CalledProcessError) as error:
+            raise StartError(f"a slow disk needs a C compiler: {getattr(error, 'stderr', None) or error}") from error
+        self._delay_file.touch()
+        self.set_delay(delay_ms)
+        self.wrapper = (str(program), str(self._delay_file))
+
+    def set_delay(self, delay_ms: float) -> None:
+        """Change the delay of all later syncs, also in servers that are running."""
+        with self._delay_file.open("r+b") as file:  # Truncation would let a sync pass without a delay.
+            file.write(struct.pack("q", round(delay_ms * 1e6)))

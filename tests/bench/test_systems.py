@@ -15,7 +15,7 @@ from bench.profile_puts import stacks_by_thread
 from bench.systems import all_systems, find_system
 from bench.systems import etcd_messages as messages
 from bench.systems.redis_benchmark import _bucket_counts
-from bench.systems.slow_sync import slower_disk
+from bench.systems.slow_sync import SlowDisk
 
 
 def test_every_system_reports_its_durability_guarantee_and_missing_dependencies() -> None:
@@ -92,6 +92,7 @@ print(time.monotonic() - begun)
         (os.O_DSYNC, "os.pwrite(fd, b'a', 0)", True),
         (0, "os.fdatasync(fd)", True),
         (0, "os.fsync(fd)", True),
+        (0, "os.pwritev(fd, [b'a'], 0, os.RWF_DSYNC)", True),
         (0, "os.pwrite(fd, b'a', 0)", False),
     ],
 )
@@ -99,7 +100,15 @@ print(time.monotonic() - begun)
 def test_the_slow_disk_delays_only_syncs_and_synchronous_writes(
     tmp_path: Path, flags: int, call: str, is_slow: bool
 ) -> None:
-    command = [sys.executable, "-c", SYNCING, str(tmp_path / "file"), str(flags), call]
-    ran = subprocess.run(command, env=slower_disk(tmp_path, 1_500), capture_output=True, text=True, check=True)
+    command = [
+        *SlowDisk(tmp_path, 1_500).wrapper,
+        sys.executable,
+        "-c",
+        SYNCING,
+        str(tmp_path / "file"),
+        str(flags),
+        call,
+    ]
+    ran = subprocess.run(command, capture_output=True, text=True, check=True)
     assert (float(ran.stdout) >= 1.5) is is_slow
     assert (tmp_path / "file").exists()
