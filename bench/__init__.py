@@ -29,6 +29,7 @@ The other modules are separate programs (``python -m bench.NAME``):
 - ``replica_reads``: read throughput of a learner under each read policy.
 - ``shards``: CPU, memory and turn length by the number of shards. Its hosts run in ``timed_host``.
 - ``size``: the cost of each operation by the number of keys, cached and not. Its hosts run in ``evicting_host``.
+- ``slow_disks``: shardraft beside etcd while every sync is delayed.
 - ``split_pause``: the write pause during a split.
 - ``tls``: the cost of TLS.
 - ``tunnel``: the cost of connecting through nginx.
