@@ -280,6 +280,8 @@ class LeadershipTransfer:
         raft = self._leader.raft
         if self.target != NO_REPLICA or raft.now_us < self._handover_us or not raft.membership_settled:
             return []
+        if self._leader.commit_us > raft.election_timeout_us:
+            return []  # On slow disks, a transfer would cost locks their leases, and speed nothing up.
         return [
             each.replica
             for each in self._active_voters()

@@ -3,8 +3,10 @@
 import attrs
 import pytest
 
+from shardraft.admin.health import health_of
 from shardraft.admin.slowness_health import slowness_codes, slowness_findings
 from shardraft.gateway.metrics import _of_processes
+from tests.admin.test_transactions import Scenario
 from tests.wire import samples
 
 
@@ -50,3 +52,53 @@ def test_processes_that_are_slow_together_share_a_finding():
     replies = [reply(host, host // 9, disk_slow=1, process_recent_sync_us=host * 100_000) for host in (1, 2, 9)]
     (finding,) = slowness_findings(replies)
     assert (finding.reason, finding.hosts) == ("log syncs on hosts 1, 2 and learner 9 take 100 to 900 ms", (1, 2, 9))
+
+
+def set_sync_seconds(scenario, seconds, hosts=(1, 2, 3)):
+    for host in hosts:
+        scenario.cluster.process(host).disk.sync_us = int(seconds * 1e6)
+
+
+def findings_during_transactions(scenario, seconds):
+    """Return the codes of all findings and the verdicts, sampled four times a second."""
+    codes, verdicts, call = set(), set(), scenario.start()
+    for _ in range(4 * seconds):
+        scenario.cluster.run(seconds=0.25)
+        if call.done:
+            call = scenario.start()
+        view = scenario.view()
+        assert not any(shard.stuck_transactions for reply in view.hosts for shard in reply.shards)
+        health = health_of(view)
+        codes |= {finding.code for finding in health.findings}
+        verdicts.add(health.verdict)
+    return codes, verdicts
+
+
+@pytest.mark.parametrize("hosts", [(1, 2, 3), (2, 3)])
+def test_syncs_of_two_seconds_raise_only_the_warning(hosts):
+    scenario = Scenario()
+    set_sync_seconds(scenario, 2, hosts)
+    assert findings_during_transactions(scenario, 30) == ({"disk-slow"}, {"healthy"})
+    assert [finding.hosts for finding in scenario.findings("disk-slow")] == [hosts]
+    set_sync_seconds(scenario, 0)
+    findings_during_transactions(scenario, 8)
+    assert not scenario.findings("disk-slow")
+
+
+def test_a_slow_disk_that_then_hangs_is_stalled():
+    scenario = Scenario()
+    set_sync_seconds(scenario, 2)
+    scenario.transact()
+    scenario.cluster.process(3).disk.hang(log=True, state=True)
+    scenario.start()
+    scenario.cluster.run(seconds=12)
+    assert [(each.severity, each.hosts) for each in scenario.findings("disk-stalled")] == [("degraded", (3,))]
+
+
+def test_a_pause_of_all_disks_raises_no_warning():
+    scenario = Scenario()
+    set_sync_seconds(scenario, 2.5)
+    scenario.start()
+    scenario.cluster.run(seconds=1)
+    set_sync_seconds(scenario, 0)
+    assert findings_during_transactions(scenario, 15)[0] == set()

@@ -1,4 +1,4 @@
-"""When a disk counts as slow. ``tests/sim/test_slowness_warnings`` tests the findings of complete clusters."""
+"""When a disk counts as slow. ``tests/admin/test_slowness_health`` tests the findings of complete clusters."""
 
 import pytest
 

@@ -9,6 +9,7 @@ import attrs
 from shardraft.errors import NotLeader
 from shardraft.host.context import HostContext
 from shardraft.host.messages import TransactionMessage
+from shardraft.host.sync_times import WORKING_SYNC_US_MAX
 from shardraft.host.transactions.context import TransactionContext
 from shardraft.host.transactions.leader import TransactionLeader
 from shardraft.host.voter import Voter
@@ -47,7 +48,7 @@ class Transactions:
         self.deadline_us = NEVER_US
         self._context = TransactionContext(context)
         self._messenger = self._context.messenger
-        self.sync_times = context.sync_times
+        self._sync_times = context.sync_times
         self._voters = context.voters
         self._leaders: dict[ShardId, TransactionLeader] = {}
         self._changed: dict[ShardId, TransactionLeader] = {}
@@ -175,6 +176,12 @@ class Transactions:
     @property
     def aborted(self) -> int:
         return self._context.aborted
+
+    def allowance_us(self, shard: ShardId, syncs: int, now_us: int) -> int:
+        """Return the time that ``syncs`` consecutive syncs take on slow disks: this host's, or the followers'."""
+        leading = self._voters[shard].raft.leading
+        commit_us = 0 if leading is None else min(leading.commit_us, WORKING_SYNC_US_MAX)
+        return max(self._sync_times.allowance_us(syncs, now_us), syncs * commit_us)
 
     def open_transactions(self, shard: ShardId, now_us: int) -> list[OpenTransaction]:
         """Return the open records and holds of a local voter.

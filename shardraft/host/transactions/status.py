@@ -11,12 +11,12 @@ from shardraft.types import ShardId
 STUCK_US: Final = 5_000_000
 """A transaction is reported as stuck only after this time, so that an ordinary failover raises no alarm."""
 STUCK_SYNCS: Final = 10
-"""On a slow disk, a transaction gets the time of this many syncs more. Each of its commits may wait for another."""
+"""On slow disks, a transaction gets the time of this many syncs more. Each of its commits may wait for another."""
 
 
 def stuck_transactions(transactions: Transactions, shard: ShardId, now_us: int) -> tuple[StuckTransactions, ...]:
     """Return the stuck transactions of a shard that this host leads, grouped by the shard that they wait for."""
-    stuck_us = STUCK_US + transactions.sync_times.allowance_us(STUCK_SYNCS, now_us)
+    stuck_us = STUCK_US + transactions.allowance_us(shard, STUCK_SYNCS, now_us)
     ages_ms: dict[ShardId, list[int]] = {}
     for each in transactions.open_transactions(shard, now_us):
         if each.age_us > stuck_us:
