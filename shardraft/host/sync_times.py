@@ -20,7 +20,7 @@ _TIMER_DELAYS: Final = 3
 class SyncTimes:
     """The durations of the latest log syncs."""
 
-    __slots__ = ("_durations_us", "_last_slow_us", "_last_sync_us", "_position", "_slow_since_us")
+    __slots__ = ("_durations_us", "_last_slow_us", "_last_sync_us", "_position", "_slow_since_us", "_working_us")
 
     def __init__(self) -> None:
         self._durations_us = [0] * _SYNCS
@@ -30,14 +30,18 @@ class SyncTimes:
         self._slow_since_us: int | None = None
         """Since when the median has been slow, or None if it is not."""
         self._last_slow_us = 0
+        self._working_us = 0
+        """The latest duration up to ``WORKING_SYNC_US_MAX``. A longer one may include the wait for other syncs."""
 
     def record(self, took_us: int, now_us: int) -> None:
         if now_us - self._last_sync_us >= SYNC_MEMORY_US:
             self._durations_us = [took_us] * _SYNCS
-            self._slow_since_us = None
+            self._slow_since_us, self._working_us = None, 0
         self._position = (self._position + 1) % _SYNCS
         self._durations_us[self._position] = took_us
         self._last_sync_us = now_us
+        if took_us <= WORKING_SYNC_US_MAX:
+            self._working_us = took_us
         if took_us >= SLOW_SYNC_US:
             self._last_slow_us = now_us
         elif self._slow_since_us is None:
@@ -49,9 +53,13 @@ class SyncTimes:
 
     def allowance_us(self, syncs: int, now_us: int) -> int:
         """Return the time that ``syncs`` consecutive syncs take on this disk, if it is slow but works; otherwise 0."""
-        latest_us = self._durations_us[self._position]
         is_known = now_us - self._last_sync_us < SYNC_MEMORY_US
-        return syncs * latest_us if is_known and SLOW_SYNC_US <= latest_us <= WORKING_SYNC_US_MAX else 0
+        return syncs * self._working_us if is_known and self._working_us >= SLOW_SYNC_US else 0
+
+    def exceed(self, limit_us: int, now_us: int) -> bool:
+        """Returns whether the latest sync, or the median, is known to be longer than ``limit_us``."""
+        is_known = now_us - self._last_sync_us < SYNC_MEMORY_US
+        return is_known and max(self._durations_us[self._position], self._median_us()) > limit_us
 
     def gauges(self, timer_delay_us: int, now_us: int) -> dict[str, int]:
         """Return the gauges for a status reply. ``timer_delay_us`` keeps a late main loop from blaming the disk."""

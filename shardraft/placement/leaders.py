@@ -77,6 +77,7 @@ class LeaderPlanner:
         self._throttled = {host for host in self._eligible if draft.state.hosts[host].is_throttled}
         """The hosts that may become a target only if a drain or maintenance has no other."""
         self._eligible -= self._throttled
+        self._eligible_with_fast_disk = {host for host in self._eligible if not draft.state.hosts[host].has_slow_disk}
         self._leads = Counter(shard.heir or shard.leader for shard in draft.state.shards)
         self._open: dict[HostId, list[ShardState]] = {host: [] for host in draft.state.hosts}
         """For each host, the shards that it leads and that can still be transferred in this plan."""
@@ -128,7 +129,7 @@ class LeaderPlanner:
         highest = max(map(self._priority, self._eligible), default=0)
         for host, shards in self._open.items():
             for shard in list(shards) if self._priority(host) < highest else ():
-                target = min(self._successors(shard, self._eligible), key=self._leads.__getitem__, default=host)
+                target = min(self._targets(shard), key=self._leads.__getitem__, default=host)
                 if self._priority(target) > self._priority(host) and self._transfers < TRANSFERS_MAX:
                     self._lead(shard, target, f"host {target} has a higher leader priority than host {host}")
 
@@ -223,8 +224,13 @@ class LeaderPlanner:
         return [host for host in able if self._priority(host) == highest]
 
     def _targets(self, shard: ShardState) -> list[HostId]:
-        """Return the voters that may get the leadership for the sake of balance, which never lowers its priority."""
-        successors = self._successors(shard, self._eligible)
+        """Return the voters that may get the leadership for balance or priority, which never lowers its priority.
+
+        Such a transfer can wait. On a slow disk, it would stop writes for long enough to cost locks their leases.
+        """
+        if self._draft.state.hosts[shard.leader].has_slow_disk:
+            return []
+        successors = self._successors(shard, self._eligible_with_fast_disk)
         return [host for host in successors if self._priority(host) >= self._priority(shard.leader)]
 
     def _priority(self, host: HostId) -> int:

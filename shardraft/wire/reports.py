@@ -45,7 +45,7 @@ def encode_report(reply: HostReport) -> bytes:
     body.leaderPriority = -1 if reply.leader_priority is None else reply.leader_priority
     body.busyPercent = -1 if reply.busy_percent is None else reply.busy_percent
     body.sustainedPercent, body.storesRemovals = reply.sustained_percent, reply.stores_removals
-    body.isThrottled = reply.is_throttled
+    body.isThrottled, body.hasSlowDisk = reply.is_throttled, reply.has_slow_disk
     write_shard_map(body.init("shardMap"), reply.shard_map)
     _write_config(body.init("config"), reply.config)
     for builder, report in zip(body.init("replicas", len(reply.replicas)), reply.replicas, strict=True):
@@ -83,6 +83,7 @@ def decode_report(request_id: int, reader: Any) -> HostReport:
         reader.sustainedPercent,
         reader.storesRemovals,
         reader.isThrottled,
+        reader.hasSlowDisk,
     )
 
 

@@ -48,6 +48,8 @@ def test_the_sync_time_is_unknown_without_recent_syncs():
     times, now_us = synced(*[SECOND] * 20)
     assert times.gauges(0, now_us + SYNC_MEMORY_US) == {}
     assert times.allowance_us(3, now_us + SYNC_MEMORY_US) == 0
+    assert times.exceed(SECOND - 1, now_us)
+    assert not times.exceed(SECOND - 1, now_us + SYNC_MEMORY_US)
 
 
 @pytest.mark.parametrize(

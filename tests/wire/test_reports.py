@@ -33,7 +33,7 @@ def test_a_report_with_labels_and_a_busy_share_round_trips(value):
     reply = attrs.evolve(
         samples.REPLIES["survey"], shard_map=attrs.evolve(samples.SHARD_MAP, labels=labels),
         config=PlannerConfig(busy_percent=101), leader_priority=value, busy_percent=value, sustained_percent=61,
-        is_throttled=bool(value),
+        is_throttled=bool(value), has_slow_disk=not value,
     )  # fmt: skip
     assert decode_reply(encode_reply(reply)) == reply
 

@@ -75,6 +75,7 @@ class HostReporter:
         self._levels = context.levels
         self._disk_space = context.disk_space
         self._throttling = context.throttling
+        self._sync_times = context.sync_times
         self._snapshots = context.snapshots
         self._administration = context.administration
         self._started_us = context.addresses.marked_us = now_us
@@ -211,6 +212,7 @@ class HostReporter:
             self.busy_time.sustained_percent(),
             stores_removals=True,
             is_throttled=self._throttling.is_throttled,
+            has_slow_disk=self._sync_times.exceed(1000 * self._config.raft.election_timeout_ms, now_us),
         )
         self._outbox.reply(connection, reply)
 

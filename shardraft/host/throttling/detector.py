@@ -15,7 +15,7 @@ import attrs
 
 LATE_US: Final = 20_000
 """A timer is late from this delay."""
-CPU_PERCENT_MAX: Final = 20
+CPU_PERCENT_MAX: Final = 15
 """A process that uses this share of a core is busy rather than throttled."""
 IDLE_INTERVAL_US: Final = 2_000_000
 """The interval of the timer while it is punctual. It is long because wake-ups are the main cost of an idle host."""

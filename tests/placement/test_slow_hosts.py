@@ -1,11 +1,18 @@
-"""The planner gives a throttled host no leaderships, unless a drain or maintenance has no other target."""
+"""The planner spares throttled hosts and slow disks the leadership transfers that can wait."""
 
 import pytest
 
 from tests.placement.test_planner import actions, cluster
 
 THROTTLED = {"is_throttled": True}
+SLOW_DISK = {"has_slow_disk": True}
 CASES = {
+    "from a slow disk": (cluster(3, "123 123", {1: SLOW_DISK, 2: {"leader_priority": 9}}), []),
+    "to a slow disk": (cluster(3, "123 123", {2: SLOW_DISK, 3: SLOW_DISK}), []),
+    "maintenance on slow disks": (
+        cluster(3, "123", {1: SLOW_DISK | {"away_ms": 1}, 2: SLOW_DISK, 3: SLOW_DISK}),
+        ["shard 1: let host 2 lead"],
+    ),
     "balance": (cluster(3, "123 123 213 213", {3: THROTTLED}), []),
     "balance among the others": (cluster(3, "123 123", {2: THROTTLED}), ["shard 2: let host 3 lead"]),
     "priority": (cluster(3, "123 213", {3: THROTTLED | {"leader_priority": 9}}), []),
