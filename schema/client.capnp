@@ -921,6 +921,8 @@ struct SurveyReply {
   # Whether the host stores `ShardMap.removals`.
   isThrottled @17 :Bool;
   # Whether the host gets too little CPU time to lead.
+  hasSlowDisk @18 :Bool;
+  # Whether the host's recent log syncs took longer than `election_timeout_ms`.
 }
 
 struct TransferReply {

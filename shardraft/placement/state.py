@@ -57,6 +57,7 @@ class HostState:
     is_drain_implied: bool = False
     """Whether the drain is only a part of ``member remove`` or ``recover``, which do not warn of where replicas go."""
     is_throttled: bool = False
+    has_slow_disk: bool = False
 
 
 @attrs.frozen(slots=True, kw_only=True)
@@ -224,6 +225,7 @@ def _host(address: HostAddress, replies: Sequence[HostReport], shard_map: ShardM
         sustained_percent=own.sustained_percent if own else 0,
         is_drain_implied=MarkKind.DRAIN in marks and marks[MarkKind.DRAIN].value >= DRAIN_LOST,
         is_throttled=own is not None and own.is_throttled,
+        has_slow_disk=own is not None and own.has_slow_disk,
     )
 
 
