@@ -5,6 +5,7 @@ from functools import partial
 from shardraft.kv.commands import ANY_REVISION, PUT, PUT_EXPIRING, with_ttl
 from shardraft.requests import Consistency
 from shardraft.sim.scenarios.slowness import FAILOVER_SYNCS_MAX
+from shardraft.sim.workloads.transactions import simulated_work
 from shardraft.types import NEVER_US
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.locks.renewals import KeyRenewal
@@ -48,7 +49,7 @@ class SlowCluster(Cluster):
 
         def calls():
             while True:
-                yield client.core.tasks.sleep(self.world.random.randrange(1, 600_000))
+                yield simulated_work(client, self.world.random.randrange(1, 600_000))
                 yield (put := client.core.write(PUT, key, b"", ANY_REVISION, client.clock.now_us() + timeout_us))
                 yield (get := client.core.read(key, Consistency.LINEARIZABLE, client.clock.now_us() + timeout_us))
                 self.require(not (put.error or get.error), f"a call failed on slow disks: {put.error or get.error}")
