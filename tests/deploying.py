@@ -28,7 +28,7 @@ import yaml
 
 from shardraft.archive.segments import HOUR_US
 from shardraft.archiving.dates import wall_us
-from shardraft.archiving.directory import ArchiveDirectory
+from shardraft.archiving.directory import LOCK_NAME, ArchiveDirectory
 from shardraft.local.layout import port_is_free
 from shardraft_router.blocking import open_router
 from tests.eventually import eventually
@@ -216,24 +216,37 @@ def test_the_archive_service_runs_and_rclone_copies_its_archive(site):
     folder = Path(site.localize(f"/var/lib/{service['StateDirectory']}", 1))
     archiver = site.start(1, service["ExecStart"].split(), settings((EXAMPLES / "backup.env").read_text()))
     eventually(lambda: list(folder.glob("*.base")))
-    upload, download = re.findall(r"^    (rclone copy .*)", (ROOT / "docs" / "undo.md").read_text(), re.M)
+    upload, prune, download = re.findall(r"^    (rclone .*)", (ROOT / "docs" / "undo.md").read_text(), re.M)
     remote = {"RCLONE_CONFIG": os.devnull, "RCLONE_CONFIG_REMOTE_TYPE": "local"}
 
-    def shell(line):
-        subprocess.run(site.localize(line, 1), shell=True, check=True, cwd=site.folder, env=os.environ | remote)
+    def shell(*lines):
+        path = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+        for line in lines:
+            command = ["bash", "-o", "pipefail", "-c", site.localize(line, 1)]
+            subprocess.run(command, check=True, cwd=site.folder, env=os.environ | remote | path)
 
-    shell(upload)
+    def names_in(directory):
+        return {path.name for path in directory.iterdir()} - {LOCK_NAME}
+
+    bucket, copy = site.folder / "bucket" / "archive", site.folder / "archive-copy"
+    shell(upload, prune)
     with site.router() as router:
         router.put_many(DATA)
     stop(archiver)
-    shell(upload)
-    with closing(ArchiveDirectory(folder, pytest.fail)) as directory:
+    shell(upload, prune)
+    unmerged = names_in(bucket)
+    with closing(ArchiveDirectory(folder, print)) as directory:
         directory.tidy(wall_us() + HOUR_US, 24 * HOUR_US)
-    shell(upload)
-    shell(download)
-    copy = site.folder / "archive-copy"
-    assert len(list(copy.glob("*.segment"))) > len(list(folder.glob("*.segment"))), "the copy has overlapping segments"
-    assert run("archive", copy, "--check")["periods"] == run("archive", folder, "--check")["periods"]
+    shell(prune)
+    assert names_in(bucket) == unmerged, "segments stay until the merged one is uploaded"
+    shell(upload, prune)
+    assert names_in(bucket) == names_in(folder)
+    assert len(names_in(bucket)) < len(unmerged)
+    periods = run("archive", folder, "--check")["periods"]
+    for path in folder.iterdir():
+        path.unlink()
+    shell(upload, prune, download)
+    assert run("archive", copy, "--check")["periods"] == periods
     assert contents_at(copy, "latest") == DATA
 
 

@@ -28,6 +28,9 @@ def central_european_time():
         ("2026-03-01 14:30:00,25 -0500", "2026-03-01T20:30:00.250000+01:00"),
         (" 2026-07-01 14:30\r\n", "2026-07-01T14:30:00.000000+02:00"),
         ("2026-10-25T02:30:00.000001+01:00", "2026-10-25T02:30:00.000001+01:00"),
+        ("2026-07-01 14:00-05:00", "2026-07-01T21:00:00.000000+02:00"),
+        ("2026-07-01T09:00:00-10:00", "2026-07-01T21:00:00.000000+02:00"),
+        ("2026-07-01 09:00 -1000", "2026-07-01T21:00:00.000000+02:00"),
         ("10m", "2026-01-01T00:50:00.000000+01:00"),
         ("1h30m ago", "2025-12-31T23:30:00.000000+01:00"),
     ],
@@ -50,3 +53,11 @@ def test_an_ambiguous_time_is_refused(text):
 def test_other_text_is_refused(text):
     with pytest.raises(click.UsageError, match="is not a time"):
         parse_time(text, NOW_US)
+
+
+@pytest.mark.parametrize(
+    "times", ["14:00-15:00", "09:00-10:00", "09-10", "14:00 - 15:00", "14:00 -15:00", "14:00:00-15:00", "23:30-00:30"]
+)
+def test_a_range_is_not_read_as_a_zone(times):
+    with pytest.raises(click.UsageError, match="reads as a range"):
+        parse_time(f"2026-07-01 {times}", NOW_US)
