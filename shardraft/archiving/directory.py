@@ -21,8 +21,8 @@ from shardraft.archive.retention import KEEP_US_DEFAULT, inferred_keep_us
 from shardraft.archive.segments import HOUR_US, Base, Position, Segment
 from shardraft.archiving import files
 from shardraft.archiving.dates import format_duration
-from shardraft.archiving.files import SegmentFile
-from shardraft.archiving.integrity import CurrentFiles, check_trailer, unreadable
+from shardraft.archiving.files import SegmentFile, unreadable
+from shardraft.archiving.integrity import CurrentFiles, check_trailer
 from shardraft.archiving.obsolete import expired_files, merged_segments
 from shardraft.archiving.timeline import Chain
 from shardraft.errors import StorageError

@@ -23,6 +23,7 @@ All functions raise ``OSError``, and those that read raise ``StorageError`` for 
 
 from __future__ import annotations
 
+import errno
 import json
 import re
 import struct
@@ -46,6 +47,8 @@ Content = TypeVar("Content")
 MAGIC: Final = b"shardraft archive"
 FORMAT_VERSION: Final = 2
 
+_PLAUSIBLE_VERSION_MAX: Final = 16
+"""The checksum omits the version. A higher one counts as damage, which an archiver outlasts, unlike a newer format."""
 _DATE: Final = r"\d{8}T\d{6}\.\d{6}Z"
 _START: Final = rf"(?:era(\d+)-)?({_DATE})"
 _NAME: Final = re.compile(rf"{_START}(?:\.base|\.backup|-({_DATE})\.segment)")
@@ -163,8 +166,15 @@ def intact(paths: Iterable[Path], read: Callable[[Path], Content], warn: Callabl
             raise
         except StorageError as error:
             warn(str(error))
-        except FileNotFoundError as error:
-            warn(f"{error.filename} is missing")
+        except OSError as error:
+            if error.errno not in (errno.ENOENT, errno.EIO):  # Others, such as a lack of permission, are no damage.
+                raise
+            warn(unreadable(path, error))
+
+
+def unreadable(path: Path, error: OSError) -> str:
+    name = error.filename or path
+    return f"{name} is missing" if isinstance(error, FileNotFoundError) else f"{name} cannot be read ({error.strerror})"
 
 
 def write_base(path: Path, base: Base) -> None:
@@ -285,8 +295,8 @@ def _read_header(path: Path) -> tuple[dict[str, Any], int]:
         if len(lead) < _LEAD.size or not lead.startswith(MAGIC):
             raise _damaged(path, "it does not begin like a file of an archive")
         _, version, size_bytes, checksum = _LEAD.unpack(lead)
-        if version == 0:
-            raise _damaged(path, "it has no format version")
+        if not 0 < version <= _PLAUSIBLE_VERSION_MAX:
+            raise _damaged(path, "its format version is invalid")
         if version > FORMAT_VERSION:
             raise NewerFormat(f"{path} has a newer format than this version supports: use the version that wrote it")
         if _LEAD.size + size_bytes > path.stat().st_size:

@@ -13,6 +13,7 @@ from typing import Final
 
 from shardraft.archive.schedule import LISTING_INTERVAL_US, SCRUB_INTERVAL_US, scrub_bytes_per_second
 from shardraft.archiving import files
+from shardraft.archiving.files import unreadable
 from shardraft.errors import StorageError
 from shardraft.platform.files import drop_cached_pages
 from shardraft.storage.backup_file import trailer_of
@@ -114,11 +115,6 @@ class CurrentFiles:
                     if path in self._sizes:
                         self._damage[path] = unreadable(path, error) if isinstance(error, OSError) else str(error)
             yield _FILE_COST_BYTES
-
-
-def unreadable(path: Path, error: OSError) -> str:
-    name = error.filename or path
-    return f"{name} is missing" if isinstance(error, FileNotFoundError) else f"{name} cannot be read ({error.strerror})"
 
 
 def check_trailer(path: Path, digest: bytes) -> None:

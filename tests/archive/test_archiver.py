@@ -202,7 +202,7 @@ def inject_fault(archive, random):
     if fault == "delete":
         path.unlink()
     elif fault == "damage" and path.stat().st_size > 30:
-        damage(path, random.randrange(30, path.stat().st_size))  # A damaged format version would stop the archiver.
+        damage(path, random.randrange(30, path.stat().st_size))  # A damaged format version can stop the archiver.
     elif fault == "cut":
         path.write_bytes(path.read_bytes()[: random.randrange(path.stat().st_size + 1)])
     elif fault == "kill":

@@ -83,6 +83,15 @@ def test_an_archive_of_a_newer_version_is_not_continued(directory, monkeypatch):
         ArchiveDirectory(directory.path, pytest.fail)
 
 
+def test_an_implausible_format_version_counts_as_damage(directory, warnings):
+    append(directory, 1)
+    directory.close()
+    (path,) = files.segment_paths(directory.path)
+    path.write_bytes(path.read_bytes().replace(files.MAGIC + b"\x01", files.MAGIC + b"\x11"))
+    ArchiveDirectory(directory.path, warnings.append).close()
+    assert ["is damaged" in line for line in warnings] == [True]
+
+
 def test_an_archiver_stops_when_its_files_are_deleted(directory):
     (directory.path / LOCK_NAME).unlink()
     with pytest.raises(StorageError, match="deleted or moved"):
