@@ -104,6 +104,34 @@ def test_promtool_fires_the_alert_of_a_token_file_that_refuses_the_scrapes(tmp_p
     subprocess.run([promtool, "test", "rules", tmp_path / "tests"], check=True)
 
 
+def test_promtool_fires_the_archive_alert_whatever_a_wrong_clock_reports(tmp_path: Path) -> None:
+    cases = [  # The series of each host, with a sample a minute, and whether the alert fires after 35 minutes.
+        (["0+60x40"], False),
+        (["-61+60x40"], False),  # An idle archive.
+        (["0+60x30 1800x10"], False),
+        (["0+60x28 1680x12"], True),
+        (["0+60x9 7800 600x30"], True),
+        (["0+60x9 7800+60x30"], True),
+        (["7200+60x40"], True),
+        (["0+60x9 7800 660+60x30"], False),
+        (["0+60x40", "0+60x9 7800x30"], False),
+    ]
+    tests = []
+    for hosts, fires in cases:
+        series = [
+            {"series": f'shardraft_archived_timestamp_seconds{{job="shardraft",host="{host}"}}', "values": values}
+            for host, values in enumerate(hosts)
+        ]
+        firing = 'count(ALERTS{alertname="ShardraftArchiveBehind",alertstate="firing"})'
+        check = {"expr": firing, "eval_time": "35m", "exp_samples": [{"labels": "{}", "value": 1}] * fires}
+        tests.append({"interval": "1m", "input_series": series, "promql_expr_test": [check]})
+    rules = ROOT / "examples/deploy/alerts.yml"
+    (tmp_path / "tests").write_text(json.dumps({"rule_files": [str(rules)], "tests": tests}))
+    subprocess.run(
+        [program("promtool", "Debian's package prometheus"), "test", "rules", tmp_path / "tests"], check=True
+    )
+
+
 def test_the_openapi_document_is_valid(call: Caller) -> None:
     validator = program("openapi-spec-validator", "pip install --group openapi")
     subprocess.run([validator, "-"], input=call("GET", "/openapi.json").body, check=True)
