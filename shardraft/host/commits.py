@@ -106,6 +106,7 @@ class Commits:
         turn = self._submitted.popleft()
         assert turn.number == number, "log commits finish in the order they were submitted"
         took_us = now_us - turn.begun_us
-        self.slow_us = min(took_us, SPACED_US_MAX) if took_us > SPACED_US_MIN else 0
-        self._spacing_us = self.slow_us // self._turns_in_flight_max
+        if turn.writes:  # A batch of only messages needs no sync.
+            self.slow_us = min(took_us, SPACED_US_MAX) if took_us > SPACED_US_MIN else 0
+            self._spacing_us = self.slow_us // self._turns_in_flight_max
         return turn

@@ -7,6 +7,8 @@ from collections.abc import Callable, Container, Sequence
 from itertools import chain
 from typing import Final, TypeAlias
 
+import attrs
+
 from shardraft.errors import NotLeader, Overloaded, SessionExpired, ShardraftError, TooLarge
 from shardraft.host.context import HostContext
 from shardraft.host.expiry import ExpiryTimer
@@ -266,8 +268,10 @@ class Voter(Replica):
     def append_deferred(self, pending: Pending, batch: Batch, now_us: int) -> None:
         """Append a write that has waited for a hold."""
         assert isinstance(pending.request, WriteRequest)
+        payload = pending.request.payload
         try:
-            self._append(pending, batch, pending.request.payload, now_us)
+            if not self._joins_earlier_attempt(pending, batch, payload):
+                self._append(pending, batch, payload, now_us)
         except Overloaded as error:
             self._pending.fail(pending, error)
 
@@ -322,6 +326,8 @@ class Voter(Replica):
         if not isinstance(first.request, WriteRequest) or first.request.payload != payload:
             return False
         pending.batch = first.batch  # From now on its outcome is unknown, like that of the first request.
+        # While disks hang, retries accumulate. Their copies of the payload would exceed ``uncommitted_bytes_max``.
+        pending.request = attrs.evolve(first.request, request_id=pending.request.request_id)
         self._sent_again.setdefault(index, []).append(pending)
         return True
 

@@ -31,14 +31,27 @@ class _Write:
 
     def __init__(self, path: Path, content: bytes, previous: _Write | None) -> None:
         self._path = path
+        self._content: bytes | None = content
+        """What to write; None once the write has begun."""
+        self._lock = threading.Lock()
         self._error: OSError | None = None
         self._ended = threading.Event()
         self._previous_ended = None if previous is None else previous._ended
-        threading.Thread(target=self._run, args=(content,), name="peer-book", daemon=True).start()
+        threading.Thread(target=self._run, name="peer-book", daemon=True).start()
 
-    def _run(self, content: bytes) -> None:
+    def update(self, content: bytes) -> bool:
+        """Write ``content`` instead. Returns False if the write has already begun."""
+        with self._lock:
+            if self._content is not None:
+                self._content = content
+            return self._content is not None
+
+    def _run(self) -> None:
         if self._previous_ended is not None:
             self._previous_ended.wait()
+        with self._lock:
+            content, self._content = self._content, None
+        assert content is not None
         try:
             replace_file(self._path, content)
         except OSError as error:
@@ -158,5 +171,8 @@ class PeerBook:
             content["given"] = {str(host): endpoint for host, endpoint in self.peer_list.items()}
         if self.fallbacks:
             content["fallbacks"] = {str(host): endpoint for host, endpoint in self.fallbacks.items()}
-        self._last_write = _Write(self._path, json.dumps(content).encode(), self._last_write)
+        encoded = json.dumps(content).encode()
+        # Peers restart together, so they share the write that waits.
+        if self._last_write is None or not self._last_write.update(encoded):
+            self._last_write = _Write(self._path, encoded, self._last_write)
         return self._last_write

@@ -82,14 +82,20 @@ def test_a_failed_write_raises_a_storage_error(book: PeerBook, tmp_path: Path) -
 
 
 def test_a_peer_is_admitted_only_once_a_slow_disk_has_stored_its_start(book: PeerBook, tmp_path: Path, monkeypatch):
-    may_write, replace_file = threading.Event(), peer_book.replace_file
-    monkeypatch.setattr(peer_book, "replace_file", lambda *given: may_write.wait() and replace_file(*given))
+    may_write, writes, replace_file = threading.Event(), [], peer_book.replace_file
+
+    def write_slowly(path, content):
+        may_write.wait()
+        writes.append(replace_file(path, content))
+
+    monkeypatch.setattr(peer_book, "replace_file", write_slowly)
     monkeypatch.setattr(peer_book, "WRITE_WAIT_SECONDS_MAX", 0)
-    for host in (3, 3, 4):
+    for host in (3, 3, 4, 5, 6):
         with pytest.raises(ProtocolError, match="slow disk"):
             book.check_start(host, Start(1, 1))
     book.check_start(2, MET)
     may_write.set()
     book.fence([9])
     book.check_start(3, Start(1, 1))
-    assert [host for host, _ in PeerBook(tmp_path).incarnations.sorted_starts()] == [2, 3, 4, 9]
+    assert [host for host, _ in PeerBook(tmp_path).incarnations.sorted_starts()] == [2, 3, 4, 5, 6, 9]
+    assert len(writes) <= 3
