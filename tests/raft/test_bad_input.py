@@ -74,9 +74,9 @@ def check_refused(raft: Raft, message: RaftMessage, now_us: int) -> None:
 
 
 def test_the_table_lists_every_numeric_field() -> None:
-    addresses = {"shard", "term", "from_replica", "to_replica"}
+    others = {"shard", "term", "from_replica", "to_replica", "timer_delay_ms"}
     for kind in MESSAGES:
-        numbers = {field.name for field in attrs.fields(kind) if field.type in ("Index", "Term", "int")} - addresses
+        numbers = {field.name for field in attrs.fields(kind) if field.type in ("Index", "Term", "int")} - others
         assert numbers == set(FIELDS[kind])
 
 

@@ -176,7 +176,7 @@ def test_hedged_reads_have_a_budget():
     world = silent_tree(fallback_burst_max=1, fallbacks_per_second=1)
     stale_read(world)
     world.pass_time(0.9)
-    assert len(world.outbox) == 2
+    assert len([request for _, request in world.outbox if isinstance(request, ReadRequest)]) == 2
 
 
 def test_a_transaction_waits_for_the_feature_level_before_it_validates_absent_keys():

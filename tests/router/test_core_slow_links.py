@@ -5,7 +5,7 @@ from __future__ import annotations
 from shardraft.errors import DeadlineExceeded
 from shardraft.requests import ReadRequest
 from shardraft_router.core import RouterLimits
-from tests.router.cluster import FakeCluster, World, at, writes
+from tests.router.cluster import FakeCluster, World, at
 
 LIMITS = RouterLimits()
 SILENCE = LIMITS.silence_ms_max / 1000
@@ -116,8 +116,6 @@ def test_each_retry_of_a_large_batch_gets_a_longer_timeout() -> None:
 def test_retries_of_small_writes_keep_the_normal_silence_timeout() -> None:
     seen = world()
     call = seen.put(b"key", seconds=10)
-    seen.lose = writes
-    seen.holding = False
     seen.pass_time(10)
     assert isinstance(call.error, DeadlineExceeded)
     assert len(seen.batches_sent()) >= 6

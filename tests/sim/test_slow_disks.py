@@ -5,6 +5,8 @@ import pytest
 from shardraft.admin.operations import transfer
 from shardraft.admin.splits import reshape
 from shardraft.host.events import StopRequested
+from shardraft.host.transactions.proposals import Proposals
+from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.raft.leader import HUNG_TIMEOUTS
 from shardraft.requests import TransferReply
 from shardraft.sim.operators.procedures import SimAdmin
@@ -30,6 +32,24 @@ def test_leaders_calls_and_leases_survive_slow_disks(hosts, tasks, seconds):
 def test_writes_resume_after_a_leaders_crash(hosts, seconds):
     for seed in range(3):
         leader_crashes(seed, seconds, hosts)
+
+
+@pytest.mark.replaces_code
+@pytest.mark.parametrize("sends_pings", [True, False])
+def test_a_transaction_across_shards_commits_and_repeats_no_step(monkeypatch, sends_pings):
+    if not sends_pings:
+        monkeypatch.setattr(RouterCore, "_ping_if_quiet", lambda *_: None)
+    cluster = SlowCluster(shards=2)
+    cluster.set_syncs(2)
+    client, steps, add = cluster.client(), [], Proposals.add
+    monkeypatch.setattr(Proposals, "add", lambda *given, **named: steps.append(given[1]) or add(*given, **named))
+    puts = [(PUT, cluster.key_in(shard), b"", ANY_REVISION) for shard in cluster.shards]
+    call = client.core.write_atomic(puts, client.clock.now_us() + 18_000_000)
+    client.pump()
+    cluster.wait(call)
+    assert call.error is None
+    cluster.run(seconds=6)
+    assert [type(step).__name__ for step in steps] == ["Begin", "Prepare", "Commit", "Apply", "End", "OpenList"]
 
 
 def test_a_fast_candidate_waits_for_the_vote_of_a_slow_disk():

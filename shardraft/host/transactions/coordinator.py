@@ -119,9 +119,16 @@ class _Progress:
         self.result: BatchResult | None = None
         self.error: ShardraftError | None = None
         self.clients: list[Pending] = []
+        self.awaits_begin = False
+        """Whether ``Begin`` is not applied yet, so that its client is not in ``clients`` either."""
         self.replied_us = started_us
         self.transfer_us = 0
         self.resend_us = NEVER_US
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a client may be waiting for the result."""
+        return self.awaits_begin or any(not client.answered for client in self.clients)
 
     @property
     def waiting_for(self) -> ShardId:
@@ -192,6 +199,7 @@ class Coordinator:
         The ``Commit`` or ``Abort`` that follows has no effect unless ``step`` creates the record with that number.
         """
         progress = self.open[number] = _Progress(number, TransactionRecord(step, self._machine.time_us), now_us)
+        progress.awaits_begin = True
         self._prepare_next(progress, now_us, in_order=False)
 
     def abandon(self, number: int) -> None:
@@ -209,6 +217,7 @@ class Coordinator:
             return
         if number in self.open:
             self.open[number].record = record  # It replaces the provisional record of ``prepare_early``.
+            self.open[number].awaits_begin = False
             return
         progress = self.open[number] = _Progress(number, record, now_us - (self._machine.time_us - record.time_us))
         progress.try_wait_us = try_wait_us(len(progress.shards), commit_us)
@@ -350,7 +359,7 @@ class Coordinator:
             return
         if vote.status is not Status.WAITING:
             progress.votes.setdefault(shard, vote)
-        elif shard == progress.waiting_for and any(not client.answered for client in progress.clients):
+        elif shard == progress.waiting_for and progress.is_awaited:
             progress.replied_us = now_us
         while progress.is_preparing and progress.waiting_for in progress.votes:
             self._count_vote(progress, progress.waiting_for, now_us)

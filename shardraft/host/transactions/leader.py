@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from shardraft.errors import NotLeader
+from shardraft.errors import NotLeader, Unavailable
 from shardraft.host.pending import Pending
 from shardraft.host.transactions.context import TransactionContext
 from shardraft.host.transactions.coordinator import Coordinator, refusal_error
@@ -31,7 +31,7 @@ from shardraft.kv.transactions.steps import (
     positions_in,
 )
 from shardraft.kv.transactions.table import Hold
-from shardraft.requests import ReadRequest
+from shardraft.requests import ReadRequest, WriteRequest
 from shardraft.requests.snapshot_reads import batch_of_read
 from shardraft.types import ShardId
 
@@ -101,7 +101,21 @@ class TransactionLeader:
         elif not batch.cross_shard:
             self._enqueue(Waiter(None, batch, client, now_us))
         elif not self.coordinator.attach(self.voter.machine.transactions.number_of(batch), client):
-            self._begin(client, batch, now_us, is_read=False)
+            waiter = self._queue.begins.get((batch.session, batch.sequence))
+            if waiter is None or not self._takes_over(waiter, client):
+                self._begin(client, batch, now_us, is_read=False)
+
+    def _takes_over(self, waiter: Waiter, retry: Pending) -> bool:
+        """Give ``retry`` the place of the same request in ``waiter``, so that it adds no ``Begin`` to a slow log."""
+        earlier = waiter.pending
+        if earlier is None or not isinstance(earlier.request, WriteRequest):
+            return False
+        if not isinstance(retry.request, WriteRequest) or earlier.request.payload != retry.request.payload:
+            return False
+        waiter.pending, retry.batch = retry, earlier.batch
+        error = Unavailable("a retry has replaced this request", applied="unknown", shard=self.voter.shard)
+        self._context.pending.fail(earlier, error)
+        return True
 
     def _begin(self, client: Pending, batch: Batch, now_us: int, *, is_read: bool, in_order: bool = False) -> None:
         shard_map, shard = self._context.addresses.shard_map, self.voter.shard
@@ -172,6 +186,8 @@ class TransactionLeader:
             self.coordinator.committed(step.number, now_us)
         elif isinstance(step, Apply):
             self._participant.applied(step, outcome)
+        elif isinstance(step, OpenList):
+            self._participant.open_list_applied(step)
         elif isinstance(step, (End, Abort)) and outcome.status is Status.OK:
             for client, begin in self.coordinator.finished(step):
                 self._begin(client, begin.batch, now_us, is_read=begin.is_read, in_order=True)

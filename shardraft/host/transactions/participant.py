@@ -55,6 +55,8 @@ class Participant:
         Those that still have one at the next check cause a request for the coordinator's open transactions.
         """
         self._inquiry_us = 0
+        self._finishing: set[TransactionId] = set()
+        """The transactions that a proposed ``OpenList`` finishes, so that a slow commit causes no further one."""
 
     def prepare(self, step: Prepare, now_us: int) -> None:
         transaction = step.coordinator, step.number
@@ -133,10 +135,14 @@ class Participant:
         Otherwise the repeated lists for a stuck transaction would fill the log.
         """
         table = self._machine.transactions
-        if _finishes_any(step, [*table.holds, *self._preparing]):
-            self._proposals.add(step)
-        elif _finishes_any(step, list(table.receipts)):
-            self._proposals.add(step, is_urgent=False)
+        holds = _finished_by(step, [*table.holds, *self._preparing]) - self._finishing
+        finished = holds | (_finished_by(step, list(table.receipts)) - self._finishing)
+        if finished:
+            self._finishing |= finished
+            self._proposals.add(step, is_urgent=bool(holds))
+
+    def open_list_applied(self, step: OpenList) -> None:
+        self._finishing -= _finished_by(step, list(self._finishing))
 
     def tick(self, now_us: int) -> None:
         if now_us < self._inquiry_us:
@@ -154,5 +160,5 @@ def _fits(vote: Vote, tried: TryPrepare) -> bool:
     return is_complete and sum([len(value) for value in vote.values]) <= tried.read_bytes_max
 
 
-def _finishes_any(step: OpenList, transactions: list[TransactionId]) -> bool:
-    return any(coordinator == step.coordinator and step.is_finished(number) for coordinator, number in transactions)
+def _finished_by(step: OpenList, transactions: list[TransactionId]) -> set[TransactionId]:
+    return {each for each in transactions if each[0] == step.coordinator and step.is_finished(each[1])}

@@ -23,6 +23,7 @@ from shardraft.kv.transactions.table import (
     key_modes,
     records_fit,
 )
+from shardraft.types import SessionId
 
 WAITERS_MAX: Final = 1024
 WAITING_KEYS_MAX: Final = 65_536
@@ -157,6 +158,8 @@ class WaitQueue:
 
     def __init__(self, machine: ShardStateMachine) -> None:
         self.waiters: dict[Waiter, None] = {}
+        self.begins: dict[tuple[SessionId, int], Waiter] = {}
+        """The waiters that begin a write, by the session and sequence number of their batch."""
         self._machine = machine
         self._keys = 0
         self._size_bytes = 0
@@ -171,12 +174,16 @@ class WaitQueue:
         if len(self.waiters) >= WAITERS_MAX or self._keys >= WAITING_KEYS_MAX or self._size_bytes >= WAITING_BYTES_MAX:
             return False
         self.waiters[waiter] = None
+        if isinstance(waiter.step, Begin) and not waiter.step.is_read:
+            self.begins[waiter.step.batch.session, waiter.step.batch.sequence] = waiter
         self._keys += len(waiter.keys)
         self._size_bytes += waiter.size_bytes
         return True
 
     def remove(self, waiter: Waiter) -> None:
         del self.waiters[waiter]
+        if isinstance(waiter.step, Begin):
+            self.begins.pop((waiter.step.batch.session, waiter.step.batch.sequence), None)
         self._keys -= len(waiter.keys)
         self._size_bytes -= waiter.size_bytes
 
