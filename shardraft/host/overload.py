@@ -16,6 +16,8 @@ PATIENCE_US_MAX: Final = 4_000_000
 """A router takes a request for lost after this long (``unanswered_ms_max``), whatever its timeout."""
 ABANDONED_US_MIN: Final = 1_400_000
 """A read whose connection closes after this wait was late: a router leaves a silent host after ``silence_ms_max``."""
+WAITS_PER_TIMEOUT: Final = 6
+"""A request may wait for this fraction of its timeout. A call can take several requests, and each takes several turns."""
 CALM_US: Final = 3_000_000
 """An overload ends after this long without a late or refused request."""
 BUSY_PERCENT_MIN: Final = 50
@@ -39,7 +41,7 @@ def patience_us(timeout_ms: int) -> int:
 
 def wait_us_max(timeout_ms: int) -> int:
     """Return how long a request may wait in an overloaded host. The rest is for the work, and for further requests."""
-    return patience_us(timeout_ms) // 3
+    return patience_us(timeout_ms) // WAITS_PER_TIMEOUT
 
 
 def overloaded_error(shard: ShardId) -> Overloaded:

@@ -10,17 +10,17 @@ from collections.abc import Sequence
 from random import Random
 from typing import Final
 
-from shardraft.errors import Overloaded, ShardraftError
+from shardraft.errors import DeadlineExceeded, Overloaded, ShardraftError
 from shardraft.kv.commands import ANY_REVISION, CHECK_RANGE, DELETE, KEEP
 from shardraft.requests.error_texts import Reason, has_reason
 from shardraft_router.core.calls import AtomicCall, Call, ReadCall, ReadGroup, SnapshotReadCall, UrgentWrite, WriteCall
 
 CALM_US: Final = 5_000_000
 """A backoff ends after this long without a refusal."""
-PAUSE_US_MIN: Final = 20_000
+PAUSE_US_MIN: Final = 40_000
 PAUSE_US_MAX: Final = 400_000
-ROUND_TRIPS_LEFT_MIN: Final = 4
-"""A call with this many round trips of time left is worth sending."""
+AMPLE_US: Final = 2_000_000
+"""A call with this much time left is sent in its turn, so that patient callers do not overtake each other."""
 
 
 def is_host_overloaded(error: ShardraftError | None) -> bool:
@@ -54,11 +54,12 @@ class Backoff:
     """
 
     __slots__ = (
-        "_answers", "_calm_us", "_limit", "_pause_us", "_random", "_reduced_us", "_round_trip_us", "cause",
+        "_answers", "_calm_us", "_limit", "_pause_us", "_pause_us_max", "_random", "_reduced_us", "cause",
         "is_active", "resume_us",
     )  # fmt: skip
 
-    def __init__(self, random: Random) -> None:
+    def __init__(self, random: Random, pause_us_max: int = PAUSE_US_MAX) -> None:
+        self._pause_us_max = pause_us_max
         self._random = random
         self.is_active = False
         self.cause: ShardraftError | None = None
@@ -71,26 +72,25 @@ class Backoff:
         self._answers = 0
         """The answers since the limit last changed."""
         self._reduced_us = 0
-        self._round_trip_us = 0
 
     def refused(self, error: ShardraftError, in_flight: int, sent_us: int, now_us: int) -> None:
         """Record the refusal of a request that was one of ``in_flight``."""
         if not self.is_active:
-            self.is_active, self._limit, self._pause_us, self._reduced_us = True, in_flight, 0, 0
-            self._round_trip_us = now_us - sent_us
-        self.cause, self._calm_us = error, now_us + CALM_US
+            # The load may be many times the capacity, so the first decrease is larger than the later ones.
+            self.is_active, self._limit, self._pause_us, self._reduced_us = True, max(1, in_flight // 3), 0, 0
+        if is_host_overloaded(error):  # Timeouts alone may have another cause, so they do not prolong the backoff.
+            self.cause, self._calm_us = error, now_us + CALM_US
         if sent_us >= self._reduced_us:  # Earlier requests say nothing about the current limit.
             self._reduced_us, self._answers = now_us, 0
             if self._limit > 1:
                 self._limit = max(1, 2 * min(self._limit, in_flight) // 3)
             else:
-                self._pause_us = min(max(2 * self._pause_us, PAUSE_US_MIN), PAUSE_US_MAX)
+                self._pause_us = min(max(2 * self._pause_us, PAUSE_US_MIN), self._pause_us_max)
         self._pause(now_us)
 
-    def answered(self, sent_us: int, now_us: int) -> None:
-        self._round_trip_us += (now_us - sent_us - self._round_trip_us) // 4
+    def answered(self, now_us: int) -> None:
         if self._pause_us:
-            self._pause_us = self._pause_us * 7 // 8 if self._pause_us >= PAUSE_US_MIN else 0
+            self._pause_us = self._pause_us * 7 // 8 if 4 * self._pause_us >= PAUSE_US_MIN else 0
             self._pause(now_us)
             return
         self._answers += 1
@@ -101,6 +101,10 @@ class Backoff:
         if self._pause_us:
             # The jitter keeps routers that were refused together from returning together.
             self.resume_us = now_us + self._pause_us * self._random.randint(3, 5) // 4
+
+    def explains(self, error: ShardraftError) -> bool:
+        """Return whether overload has caused ``error``. If so, asking another host would only add load."""
+        return is_host_overloaded(error) or (self.is_active and isinstance(error, DeadlineExceeded))
 
     def end_if_calm(self, now_us: int) -> None:
         if now_us >= self._calm_us:
@@ -120,4 +124,4 @@ class Backoff:
         for call in calls:
             if not call.done:
                 latest_us = max(latest_us, call.deadline_us)
-        return now_us + min((latest_us - now_us) * 2 // 3, ROUND_TRIPS_LEFT_MIN * self._round_trip_us)
+        return now_us + min((latest_us - now_us) * 4 // 5, AMPLE_US)

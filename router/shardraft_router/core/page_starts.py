@@ -7,17 +7,21 @@ different pages, and finish few of them. So all lanes share one backoff, and a p
 from __future__ import annotations
 
 from random import Random
+from typing import Final
 
 from shardraft.errors import ShardraftError
 from shardraft_router.core.calls import Call, PageCall
 from shardraft_router.core.overload import Backoff
+
+PAGE_PAUSE_US_MAX: Final = 1_600_000
+"""Longer than the pause of a lane, because one first page can commit the hosts to many further pages."""
 
 
 class PageStarts:
     """The backoff for the first pages of linearizable scans."""
 
     def __init__(self, random: Random) -> None:
-        self.backoff = Backoff(random)
+        self.backoff = Backoff(random, PAGE_PAUSE_US_MAX)
         self.has_changed = False
         """Whether a page has started since the lanes were last scheduled."""
         self._started: dict[Call, None] = {}
@@ -43,12 +47,12 @@ class PageStarts:
         self.backoff.refused(error, max(in_flight, len(self._started)), sent_us, now_us)
         self._started.pop(call.whole, None)
 
-    def answered(self, call: PageCall, sent_us: int, now_us: int) -> None:
+    def answered(self, call: PageCall, now_us: int) -> None:
         """Record that ``call`` was answered. A page counts once, when its last part is done."""
         whole = call.whole
         if whole.done and whole in self._started:
             del self._started[whole]
-            self.backoff.answered(sent_us, now_us)
+            self.backoff.answered(now_us)
 
     def end_if_calm(self, now_us: int) -> None:
         self.backoff.end_if_calm(now_us)

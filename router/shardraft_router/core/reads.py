@@ -33,7 +33,7 @@ from shardraft_router.core.calls import UNPROVED_US, PageCall, ReadCall, ReadGro
 from shardraft_router.core.exchange import FINAL_ERRORS, Exchange, deadline_exceeded, may_concern_one, refusal
 from shardraft_router.core.freshness import FOREIGN_TOKEN, UNKNOWN_INDEX, Demand
 from shardraft_router.core.ordered_pages import OrderedPart, shared_request
-from shardraft_router.core.overload import Backoff, is_host_overloaded, read_continues
+from shardraft_router.core.overload import Backoff, read_continues
 from shardraft_router.core.pacing import Pace, Pacing
 from shardraft_router.core.routing.founding import digests_differ
 from shardraft_router.core.routing.links import Link
@@ -394,7 +394,7 @@ class ReadLane:
     def wave_answered(self, wave: ReadWave, link: Link, reply: ReadReply, now_us: int) -> None:
         self._reached(wave, link, reply.applied_index, reply.age_us, now_us)
         if self.backoff.is_active and not wave.continues:
-            self.backoff.answered(wave.sent_us, now_us)
+            self.backoff.answered(now_us)
         age_us = self._age_us(reply.age_us, wave.sent_us, now_us)
         values, revisions = reply.values, reply.revisions
         rest: list[ReadCall] = []
@@ -457,7 +457,7 @@ class ReadLane:
             call.as_of_us = _as_of_us(call.age_us, now_us)
             self._exchange.complete(call)
         if self._exchange.page_starts.backoff.is_active:
-            self._exchange.page_starts.answered(call, attempt.sent_us, now_us)
+            self._exchange.page_starts.answered(call, now_us)
             self._exchange.wake_at(now_us)  # Other lanes may hold pages that can be sent now.
 
     def _reached(
@@ -501,7 +501,7 @@ class ReadLane:
                     self._exchange.fail(call, refusal(error, maybe_applied=False))
         elif isinstance(error, WrongShard):
             self._exchange.unrouted += live
-        elif is_host_overloaded(error) and self.consistency is Consistency.LINEARIZABLE:
+        elif self.consistency is Consistency.LINEARIZABLE and self._backoff_of(attempt).explains(error):
             self._target.reached(link)
             self._back_off(attempt, error, now_us)
             self._put_back(live)
@@ -515,6 +515,9 @@ class ReadLane:
             self._target.refused(link, error, now_us)
             self._put_back(live)
         self._exchange.queue(self)
+
+    def _backoff_of(self, attempt: ReadWave | PageAttempt) -> Backoff:
+        return self.backoff if isinstance(attempt, ReadWave) else self._exchange.page_starts.backoff
 
     def _back_off(self, attempt: ReadWave | PageAttempt, error: ShardraftError, now_us: int) -> None:
         if isinstance(attempt, ReadWave):

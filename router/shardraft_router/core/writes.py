@@ -47,7 +47,7 @@ from shardraft_router.core.exchange import (
     may_concern_one,
     refusal,
 )
-from shardraft_router.core.overload import Backoff, is_host_overloaded, write_continues
+from shardraft_router.core.overload import Backoff, write_continues
 from shardraft_router.core.pacing import Pace
 from shardraft_router.core.retired_sessions import UNCLOSED_SESSIONS_FEW, RetiredSessions, barrier, session_request
 from shardraft_router.core.routing.confirmation import confirm
@@ -409,7 +409,7 @@ class WriteLane:
             self._exchange.frontier.wrote(self.route.shard.shard, reply.index, now_us)
             self.pace.answered(now_us - batch.sent_us, now_us)
             if self.backoff.is_active and not batch.continues:
-                self.backoff.answered(batch.sent_us, now_us)
+                self.backoff.answered(now_us)
             self._attempt_ended(batch)
             self._target.reached(link)
             if not batch.has_moved:
@@ -460,7 +460,7 @@ class WriteLane:
             self._settle(batch)
         elif isinstance(error, WrongShard):
             self._reroute(batch)
-        elif is_host_overloaded(error):
+        elif self.backoff.explains(error):
             self._target.reached(link)
             self.backoff.refused(error, self.in_flight + 1, batch.sent_us, now_us)
             self._take_back(batch)

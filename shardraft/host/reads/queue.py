@@ -52,7 +52,10 @@ class ReadQueue:
             return None
         self.count -= 1
         if self._continuing:
-            self._prefers_continuing = not self._prefers_continuing
+            # One new call may cause many further reads, so equal turns alone would let these fall behind.
+            first = self._continuing[0][0]
+            is_behind = 2 * (now_us - first.arrived_us) > wait_us_max(first.request.timeout_ms)
+            self._prefers_continuing = is_behind or not self._prefers_continuing
             if self._prefers_continuing or not self._reads:
                 return self._continuing.popleft()
         if self._reads:
@@ -65,10 +68,12 @@ class ReadQueue:
         while postponed and postponed[0][0].answered:
             postponed.popleft()
             self.count -= 1
-        while len(reads) > KEPT_READS:
+        while reads and len(reads) + len(self._continuing) > KEPT_READS:
             pending = reads[0][0]
             request = pending.request
-            if not pending.answered and now_us - pending.answerable_us <= wait_us_max(request.timeout_ms):
+            # A read that became answerable in this turn has waited for something else, such as a slow network.
+            is_late = pending.answerable_us < now_us and now_us - pending.arrived_us > wait_us_max(request.timeout_ms)
+            if not is_late and not pending.answered:
                 return
             read = reads.popleft()
             if pending.answered:
