@@ -22,6 +22,7 @@ import attrs
 from bench.harness.cpu_quota import cpu_quota
 from bench.harness.launching import LOOPBACK, free_ports
 from bench.harness.rows import Cluster
+from bench.harness.saved import Cell, Figure, save_table
 from bench.systems import etcd_messages
 from bench.systems.etcd import Etcd, EtcdServers
 from bench.systems.shardraft import ShardraftServers
@@ -253,9 +254,20 @@ def main() -> None:
     if "etcd" in options.systems and (missing := Etcd().missing()):
         print(missing)
         options.systems.remove("etcd")
+    percents: dict[tuple[str, str, int], list[float]] = {}
     for _ in range(options.rounds):
         for system in options.systems:
-            asyncio.run(measure(system, options))
+            for (name, factor), percent in asyncio.run(measure(system, options)).items():
+                percents.setdefault((system, name, factor), []).append(percent)
+    columns = [(system, factor) for system in options.systems for factor in options.factors]
+
+    def cell(system: str, name: str, factor: int) -> Cell:
+        rounds = percents.get((system, name, factor))
+        return Figure.of(rounds, ".0f", "%") if rounds else "not measured"
+
+    header = ["goodput, of the capacity", *[f"{system}, {factor} times" for system, factor in columns]]
+    rows = [[name, *[cell(system, name, factor) for system, factor in columns]] for name in options.calls]
+    save_table("overload", header, rows)
 
 
 if __name__ == "__main__":

@@ -37,7 +37,10 @@ class GatewayLimits:
     """
 
     requests_max: int = 1024
-    """The limit on requests in flight, not counting health probes and metrics; further requests get 503."""
+    """The limit on requests in flight, not counting health probes and metrics; further requests get 503.
+
+    Renewals, releases, lock queries and ``/v1/health`` are accepted up to twice this number.
+    """
     streams_max: int = 4096
     """The limit on open watches plus requests that wait for a lock; further ones get 503."""
     tunnels_max: int = 2048
@@ -100,14 +103,14 @@ class Usage:
         self._row = self.table.own
         self.durations = self._row[DURATIONS.start : DURATIONS.stop]
 
-    def enter(self, *, is_stream: bool) -> None:
+    def enter(self, *, is_stream: bool, is_essential: bool = False) -> None:
         """Count a request that starts. Raises ``Overloaded`` if the limit of requests or streams is reached."""
         if is_stream:
             if self.streams >= self._limits.streams_max:
                 raise Overloaded(f"this gateway has {self.streams} watches and waiters, which is its limit")
             self.streams += 1
         else:
-            if self._row[REQUESTS] >= self._limits.requests_max:
+            if self._row[REQUESTS] >= self._limits.requests_max * (2 if is_essential else 1):
                 raise Overloaded(f"this gateway has {self.requests} requests in flight, which is its limit")
             self._row[REQUESTS] += 1
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 from shardraft.errors import Conflict, InvalidArgument, LockHeld
@@ -55,7 +56,10 @@ async def _renew(request: HttpRequest, key: bytes, fencing: int, ttl: float) -> 
 
 async def release_lock(request: HttpRequest) -> HttpResponse:
     key = await _key_of_holder(request, request.key)
-    revision = await request.router.delete(key, timeout_seconds=request.timeout_seconds)
+    fencing, revision = request.arguments["fencing"], None
+    with suppress(Conflict):  # The key has expired meanwhile.
+        # With the condition, the router marks the delete as a release, which an overloaded host does not refuse.
+        revision = await request.router.delete(key, if_revision=fencing, timeout_seconds=request.timeout_seconds)
     return json_response({"deleted": revision is not None, "revision": revision})
 
 

@@ -17,7 +17,7 @@ PATIENCE_US_MAX: Final = 4_000_000
 ABANDONED_US_MIN: Final = 1_400_000
 """A read whose connection closes after this wait was late: a router leaves a silent host after ``silence_ms_max``."""
 WAITS_PER_TIMEOUT: Final = 6
-"""A request may wait for this fraction of its timeout. A call can take several requests, and each takes several turns."""
+"""A request may wait for this fraction of its timeout. A call can take several requests, of several turns each."""
 CALM_US: Final = 3_000_000
 """An overload ends after this long without a late or refused request."""
 BUSY_PERCENT_MIN: Final = 50

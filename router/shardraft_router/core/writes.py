@@ -15,7 +15,7 @@ from shardraft.errors import (
     ShardraftError,
     WrongShard,
 )
-from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, BatchResult, Outcome
+from shardraft.kv.commands import ANY_REVISION, KEEP, BatchResult, Outcome
 from shardraft.kv.counters import decode_total
 from shardraft.levels import GROUPS_LEVEL
 from shardraft.requests import ClientReply, ErrorReply, WriteReply, WriteRequest
@@ -317,7 +317,7 @@ class WriteLane:
         backoff = self.backoff
         if not backoff.is_active or not queue:
             return self._freeze(queue)
-        chosen = _continuing(queue)
+        chosen = [call for call in queue if not call.done and write_continues(call)]
         if not chosen:
             in_flight = len([batch for batch in self.unsettled.values() if batch.in_flight and not batch.continues])
             if not backoff.allows(in_flight, now_us):
@@ -718,16 +718,6 @@ def _may_be_background(call: Call) -> bool:
     if isinstance(call, SumWrite):
         return False  # Its task abandons it once no caller waits.
     return isinstance(call, UrgentWrite | CoreTask) or (call.group is not None and _may_be_background(call.group))
-
-
-def _continuing(queue: list[PendingWrite]) -> list[PendingWrite]:
-    """Return the calls that a backoff does not hold back. A release takes its claim's unsent put along, in order."""
-    released = {call.key for call in queue if isinstance(call, UrgentWrite) and call.kind == DELETE}
-    return [
-        call
-        for call in queue
-        if not call.done and (write_continues(call) or (isinstance(call, UrgentWrite) and call.key in released))
-    ]
 
 
 def _is_ordinary(batch: FrozenBatch) -> bool:

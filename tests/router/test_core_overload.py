@@ -1,0 +1,180 @@
+"""A router marks the requests that continue earlier work, and holds back new calls after a host has refused one."""
+
+from random import Random
+
+import pytest
+
+from shardraft.errors import DeadlineExceeded, Overloaded
+from shardraft.host.overload import overloaded_error
+from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT, with_ttl
+from shardraft.requests import Consistency, OrderedScanRequest
+from shardraft.shards.keyspace import prefix_range
+from shardraft_router.core import RouterLimits
+from shardraft_router.core.ordered_pages import ScanOptions
+from shardraft_router.core.overload import CALM_US, PAUSE_US_MAX, Backoff
+from shardraft_router.core.scan_plans import plan_scan
+from tests.router.cluster import FakeCluster, World, at, never, writes
+
+
+def refuse_new_requests(world, only_at=None):
+    def refuse(endpoint, request):
+        is_new = getattr(request, "continues", True) is False
+        return overloaded_error(1) if is_new and only_at in (None, endpoint) else None
+
+    world.refuse = refuse
+    return world
+
+
+def one_shard():
+    return World(FakeCluster(shards=1)).ready()
+
+
+def accept_all(world):
+    world.refuse = lambda endpoint, request: None
+
+
+def test_refused_writes_share_a_later_batch_and_are_applied_once():
+    world = refuse_new_requests(one_shard())
+    calls = []
+    for number in range(5):
+        calls.append(world.put(b"key %d" % number, b"%d" % number))
+        world.pass_time(0.05)
+    accept_all(world)
+    world.pass_time(1)
+    assert [call.error for call in calls if call.done] == [None] * 5
+    assert [len(batch.keys) for batch in world.cluster.batches] == [5]
+
+
+@pytest.mark.parametrize("start", [World.put, World.read])
+def test_a_call_that_is_always_refused_times_out_unapplied_after_few_attempts_and_names_the_overload(start):
+    world = refuse_new_requests(one_shard())
+    call = start(world, b"key", seconds=4)
+    world.pass_time(4)
+    assert (type(call.error), call.error.applied, type(call.error.__cause__)) == (DeadlineExceeded, "no", Overloaded)
+    assert len(world.sent) <= 4e6 / PAUSE_US_MAX + 6
+    assert len({endpoint for endpoint, _ in world.sent}) == 1
+
+
+def test_renewals_releases_and_commits_pass_a_paused_lane_at_once():
+    world = one_shard()
+    held = world.put(b"held")
+    world.settle()
+    refused = refuse_new_requests(world).put(b"new")
+    world.pass_time(1)
+    core, deadline_us = world.core, world.deadline()
+    for start in [
+        lambda: core.write(KEEP, b"held", with_ttl(1000), ANY_REVISION, deadline_us),
+        lambda: core.write(DELETE, b"held", b"", held.revision, deadline_us),
+        lambda: core.write_atomic([(PUT, b"held", b"", 0)], deadline_us),
+        lambda: core.locks.write(DELETE, b"held", b"", ANY_REVISION, deadline_us),
+    ]:
+        call = start()
+        world.settle()
+        assert (call.done, call.error) == (True, None)
+    assert not refused.done
+
+
+def test_the_retry_of_a_batch_that_may_be_in_the_log_is_not_refused():
+    world = one_shard()
+    world.lose_reply = writes
+    call = world.put(b"key")
+    world.settle()
+    refuse_new_requests(world).lose_reply = never
+    world.pass_time(1)
+    assert (call.done, call.error, world.cluster.applied[b"v"]) == (True, None, 1)
+
+
+def test_a_claim_that_was_never_accepted_needs_no_release():
+    world = refuse_new_requests(one_shard())
+    world.put(b"starts the backoff")
+    world.settle()
+    claim = world.core.locks.claim(b"lock", b"", 10_000, 5_000_000, world.deadline(), lambda: None)
+    world.pass_time(0.5)
+    claim.release()
+    world.settle()
+    assert claim.is_released
+    assert not world.cluster.batches
+
+
+def test_calls_with_little_time_left_wait_behind_newer_calls():
+    world = refuse_new_requests(one_shard())
+    old = world.put(b"old", seconds=0.5)
+    world.pass_time(0.3)
+    new = world.put(b"new", seconds=0.5)
+    accept_all(world)
+    while not new.done:
+        world.pass_time(0.01)
+    assert (new.error, old.revision) == (None, 0)
+
+
+def test_the_backoff_ends_after_a_calm_period():
+    world = refuse_new_requests(one_shard())
+    world.put(b"key", seconds=2)
+    world.pass_time(2 + CALM_US / 1e6)
+    accept_all(world)
+    for _ in range(3):
+        call = world.put(b"key")
+        world.settle()
+        assert call.done
+
+
+def test_the_limit_falls_once_per_round_of_refusals_and_grows_with_answers():
+    backoff = Backoff(Random(1))
+    for _ in range(10):
+        backoff.refused(overloaded_error(1), 27, 0, 100)
+    assert [backoff.allows(in_flight, 100) for in_flight in (5, 6)] == [True, False]
+    for _ in range(12):
+        backoff.answered(200)
+    assert [backoff.allows(in_flight, 200) for in_flight in (6, 7)] == [True, False]
+
+
+def scanning_world():
+    world = World(FakeCluster(shards=3), limits=RouterLimits(page_entries_max=2)).ready()
+    for number in range(20):
+        world.put(b"key/%02d" % number)
+    world.settle()
+    world.sent.clear()
+    return world
+
+
+def start_scan(world, options):
+    cursor = plan_scan(world.core, world.core.shard_map, prefix_range(b"key/"), options)
+    return cursor, cursor.step(world.deadline())
+
+
+def finish_scan(world, cursor):
+    rows = []
+    for _ in range(100):
+        world.settle()
+        cursor.step(world.deadline())
+        rows += cursor.take_rows()
+    return len(rows)
+
+
+@pytest.mark.parametrize("ordered", [True, False])
+def test_only_the_first_page_of_a_scan_can_be_refused(ordered):
+    world = scanning_world()
+    cursor, _ = start_scan(world, ScanOptions(Consistency.LINEARIZABLE, ordered=ordered))
+    world.settle()
+    assert not any(request.continues for _, request in world.sent)
+    assert finish_scan(refuse_new_requests(world), cursor) == 20
+
+
+def test_a_page_that_one_host_has_answered_is_finished_by_the_others():
+    world = refuse_new_requests(scanning_world(), only_at=at(1))
+    cursor, _ = start_scan(world, ScanOptions(Consistency.LINEARIZABLE))
+    assert finish_scan(world, cursor) == 20
+
+
+def test_after_a_refusal_scans_start_one_at_a_time_on_all_hosts():
+    world = refuse_new_requests(scanning_world())
+    pages = [start_scan(world, ScanOptions(Consistency.LINEARIZABLE, limit))[1] for limit in (1, 1, 1)]
+    world.pass_time(1)
+    accept_all(world)
+    world.holding = True
+    while not any(isinstance(request, OrderedScanRequest) for _, request in world.outbox):
+        world.pass_time(0.01)
+    assert sorted(endpoint for endpoint, _ in world.outbox) == [at(1), at(2), at(3)]
+    world.holding = False
+    world.pass_time(5)
+    assert [(page.done, page.error) for page in pages] == [(True, None)] * 3

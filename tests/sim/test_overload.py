@@ -1,0 +1,45 @@
+"""Overloaded hosts keep completing calls in time, and all guarantees hold meanwhile."""
+
+import pytest
+
+from shardraft.sim.options import SimulationOptions
+from shardraft.sim.run import simulate
+from shardraft.sim.workloads.flood import CALLS
+from tests.sim.overload_scenarios import capacity, goodput, make_flood, shed_requests, slow_cluster, until
+
+pytestmark = pytest.mark.heavy
+
+
+@pytest.mark.parametrize("call", CALLS)
+def test_most_of_the_capacity_is_completed_in_time_at_three_times_the_load(call):
+    cluster = slow_cluster(shards=3, step_us=700, read_us=100)
+    flood = make_flood(cluster, call)
+    rate = capacity(cluster, flood)
+    assert goodput(cluster, flood, 3 * rate) >= 0.7 * rate
+
+
+def test_hundreds_of_patient_callers_are_never_refused():
+    cluster = slow_cluster(shards=3, read_us=100)
+    flood = make_flood(cluster, "list")
+    assert capacity(cluster, flood, callers=200) > 0
+    assert (flood.failed, shed_requests(cluster)) == (0, 0)
+
+
+def test_a_router_keeps_its_lock_while_its_other_calls_are_refused():
+    cluster = slow_cluster(shards=3, step_us=1_000)
+    flood = make_flood(cluster, "transaction")
+    client = flood.clients[0]
+    claim = client.core.locks.claim(b"kept", b"", 3_000, 3_000_000, client.clock.now_us() + 3_000_000, lambda: None)
+    client.pump()
+    cluster.run_until(lambda: claim.is_acquired)
+    flood.offer(400, until(cluster, 7))
+    cluster.run(seconds=7)
+    assert shed_requests(cluster) > 0
+    assert claim.holds(client.clock.now_us())
+
+
+@pytest.mark.parametrize("workload", [{"locks": True}, {"transactions": True, "splits": True}], ids="-".join)
+def test_invariants_hold_under_overload_and_other_faults(workload):
+    kinds = ("overload", "crash any", "isolate")
+    report = simulate(SimulationOptions(seed=1, seconds=8.0, kinds=kinds, **workload))
+    assert report.faults_by_kind["overload"] > 0
