@@ -25,7 +25,7 @@ BUSY_PERCENT_MIN: Final = 50
 WINDOW_US: Final = 250_000
 """The period after which the measurements of the main loop lose half of their weight."""
 BACKLOG_MIN: Final = 8
-"""So few waiting requests never cause a refusal. The host must keep working to learn that it has time again."""
+"""Fewer admitted requests count as none. The host must keep working to learn that it has time again."""
 REPORTED_US_MIN: Final = 10_000_000
 """A shorter overload, as after a pause or a burst, raises no warning."""
 SHARE_WINDOW_US: Final = 10_000_000
@@ -119,9 +119,8 @@ class Overload:
         By Little's law, the wait is the backlog times the cost of a request. Only the time in turns counts as cost, so
         requests that wait for a slow disk add little.
         """
-        if backlog < BACKLOG_MIN or not self._is_busy:
-            return False
-        return waited_us + backlog * self._busy_us // max(self._served, 1) > wait_us_max(timeout_ms)
+        expected_us = 0 if backlog < BACKLOG_MIN else backlog * self._busy_us // max(self._served, 1)
+        return waited_us + expected_us > wait_us_max(timeout_ms) and self._is_busy
 
     def counters(self, now_us: int) -> dict[str, int]:
         """Return the figures for the status reply."""

@@ -12,6 +12,12 @@ from tests.gateway.calling import head, served
 SECONDS_PER_LIST = 0.01
 
 
+async def pass_time(seconds):
+    """Let ``seconds`` pass on the mock clock, which takes no real time."""
+    with trio.move_on_after(seconds):
+        await trio.Event().wait()
+
+
 async def take_slot(slots, timeout_seconds, waits, continues=False):
     began = trio.current_time()
     try:
@@ -19,7 +25,7 @@ async def take_slot(slots, timeout_seconds, waits, continues=False):
     except Overloaded:
         return
     waits.append(trio.current_time() - began)
-    await trio.sleep(SECONDS_PER_LIST)
+    await pass_time(SECONDS_PER_LIST)
     slots.release()
 
 
@@ -38,7 +44,7 @@ def test_list_requests_wait_briefly_only_after_one_has_waited_too_long():
         await burst(slots, 200, 1.0)
         assert len(await burst(slots, 70, 1.0)) == 34
         assert len(await burst(slots, 70, 1.0, continues=True)) == 70
-        await trio.sleep(CALM_SECONDS)
+        await pass_time(CALM_SECONDS)
         assert len(await burst(slots, 70, 1.0)) == 70
 
     trio.run(main, clock=MockClock(autojump_threshold=0))

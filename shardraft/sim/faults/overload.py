@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Final
 
@@ -26,33 +27,44 @@ def slow_down_cpus(world: World, step_us: int) -> None:
         process.step_us = step_us
 
 
+class Overloading:
+    """Overloads a world. The clients of the workload continue, so their guarantees are checked under it."""
+
+    def __init__(self, world: World) -> None:
+        self.is_running = False
+        self._world = world
+        self._flood: Flood | None = None
+
+    def start(self, random: Random, goes_on: Callable[[], bool]) -> None:
+        """Begin an overload that lasts for as long as ``goes_on`` returns True."""
+        world, step_us = self._world, random.randrange(*_STEP_US)
+        if self._flood is None:
+            self._flood = Flood(world, Random(random.getrandbits(64)), _ROUTERS, CALLS, 0)
+        self._flood.timeout_us, self.is_running = random.choice(_TIMEOUTS_US), True
+        world.record(f"overload, with steps of {step_us} us and timeouts of {self._flood.timeout_us // 1000} ms")
+        slow_down_cpus(world, step_us)
+        self._flood.offer(1e6 / (_STEPS_PER_CALL * step_us), partial(self._continue_or_end, goes_on))
+
+    def _continue_or_end(self, goes_on: Callable[[], bool]) -> bool:
+        if not goes_on():
+            self._world.record("the overload ends")
+            slow_down_cpus(self._world, 0)
+            self.is_running = False
+        return self.is_running
+
+
 class OverloadFaults:
-    """One overload at a time. The clients of the workload continue, so their guarantees are checked under it."""
+    """One overload at a time."""
 
     def __init__(self, faults: Faults) -> None:
         self._faults = faults
-        self._until_us = 0
-        self._flood: Flood | None = None
+        self._overloading = Overloading(faults.world)
         self.kinds: list[Callable[[], bool | None]] = [self._overload]
 
     def _overload(self) -> bool:
-        world, random = self._faults.world, self._faults.random
-        if self._until_us:
+        faults, agenda = self._faults, self._faults.world.agenda
+        if self._overloading.is_running:
             return False
-        step_us, self._until_us = random.randrange(*_STEP_US), world.agenda.now_us + random.randrange(*_DURATION_US)
-        if self._flood is None:
-            self._flood = Flood(world, Random(random.getrandbits(64)), _ROUTERS, CALLS, 0)
-        self._flood.timeout_us = random.choice(_TIMEOUTS_US)
-        world.record(f"overload, with steps of {step_us} us and timeouts of {self._flood.timeout_us // 1000} ms")
-        slow_down_cpus(world, step_us)
-        self._flood.offer(1e6 / (_STEPS_PER_CALL * step_us), self._goes_on)
+        until_us = agenda.now_us + faults.random.randrange(*_DURATION_US)
+        self._overloading.start(faults.random, lambda: faults.is_running and agenda.now_us < until_us)
         return True
-
-    def _goes_on(self) -> bool:
-        world = self._faults.world
-        if self._faults.is_running and world.agenda.now_us < self._until_us:
-            return True
-        world.record("the overload ends")
-        slow_down_cpus(world, 0)
-        self._until_us = 0
-        return False

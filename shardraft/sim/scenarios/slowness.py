@@ -8,6 +8,7 @@ from typing import Final
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import Consistency
 from shardraft.sim.faults.disks import SLOW_SYNCS_US
+from shardraft.sim.faults.overload import Overloading
 from shardraft.sim.faults.throttling import Throttle
 from shardraft.sim.world import World
 from shardraft_router.core import RouterLimits
@@ -17,6 +18,7 @@ FAILOVER_SYNCS_MAX: Final = 15
 """After a leader's crash, writes resume within this many sync times (docs/slowness.md)."""
 SETTLING_SYNCS_MAX: Final = 60
 """After arbitrary faults, a shard may also need snapshots, whose small simulated chunks take a sync each."""
+_FILLING_US: Final = 2_000_000
 _STEP_US: Final = 50_000
 
 
@@ -51,6 +53,17 @@ class SlowEnding:
             throttle.end()
         world.agenda.after(0, world.heal)
         world.run_until(world.agenda.now_us)
+        if self._random.random() < 0.3:
+            self._require_calls_under_overload()
+
+    def _require_calls_under_overload(self) -> None:
+        """Require that patient calls complete beside a flood of impatient ones, once that has filled the queues."""
+        world, calls_before = self._world, self.calls
+        self._sync_us = 0
+        Overloading(world).start(self._random, lambda: self.calls == calls_before)
+        world.run_until(world.agenda.now_us + _FILLING_US)
+        self._require_calls("overload", 0)
+        world.run_until(world.agenda.now_us + _FILLING_US)  # The flood's last calls end.
 
     def _survives_a_crash(self) -> bool:
         """Returns whether each shard has three voters that are up to date, and no fault has changed its members."""
