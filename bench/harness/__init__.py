@@ -19,6 +19,7 @@ and ``runner``.
 - ``failover``: the workload that kills the leader.
 - ``load``: the closed-loop load generator.
 - ``keys``: key and value generation, and validation of reads.
+- ``cpu_quota``: limits processes to a share of a core.
 - ``process``: CPU, disk and memory usage of processes.
 - ``histogram``: latency histograms.
 - ``machine``: describes the machine.

@@ -27,6 +27,7 @@ from shardraft.gateway.exchange import (
     Send,
 )
 from shardraft.gateway.limits import GatewayLimits, Usage
+from shardraft.gateway.listings import ListingSlots
 from shardraft.gateway.reconnection import for_event_source
 from shardraft.gateway.routes import Access, HttpRoute, find_route
 from shardraft.gateway.tunnel import Tunnel, refuse_websocket, tunnel_refusal
@@ -124,7 +125,7 @@ class Gateway:
     def _backend(self) -> Backend:
         backend = self._backends.get()
         if backend is None:
-            listings = anyio.Semaphore(self.limits.listings_max)
+            listings = ListingSlots(self.limits.listings_max)
             survey = SharedSurvey(self.router, self.policy.credentials)
             backend = Backend(
                 self.router,
@@ -213,7 +214,7 @@ class Gateway:
 
     async def _within_limits(self, request: HttpRequest, route: HttpRoute) -> None:
         began = time.monotonic()
-        self.usage.enter(is_stream=route.is_stream)
+        self.usage.enter(is_stream=route.is_stream, is_essential=route.is_essential)
         try:
             if not route.takes_value:
                 await check_no_streamed_body(request)

@@ -67,6 +67,8 @@ class HttpRoute:
     Such a request counts against ``streams_max``, and is cancelled when the caller disconnects or the gateway stops.
     Any other request runs to completion, so a disconnect does not cancel a write.
     """
+    is_essential: bool = False
+    """Whether the request is still accepted when other requests have reached ``requests_max``."""
 
     @cached_property
     def _in_query(self) -> dict[str, p.Parameter]:
@@ -126,7 +128,8 @@ ROUTES: Final = (
     HttpRoute("GET", "/v1/count", Access.READ, Touches.PREFIX, keys.count_keys,
               "Count keys", "Count", (p.PREFIX, p.START, p.END, *_FRESHNESS), is_stream=True),
     HttpRoute("POST", "/v1/keep/{key}", Access.WRITE, Touches.KEY, keys.keep_key,
-              "Give a key a new time to live", "Kept", (p.KEY, p.NEW_TTL, p.IF_REVISION, p.IF_MATCH, p.TIMEOUT)),
+              "Give a key a new time to live", "Kept", (p.KEY, p.NEW_TTL, p.IF_REVISION, p.IF_MATCH, p.TIMEOUT),
+              is_essential=True),
     HttpRoute("POST", "/v1/add/{key}", Access.WRITE, Touches.KEY, keys.add_to_counter,
               "Add to the number under a key", "Total", (p.KEY, p.BY, p.TTL, p.TIMEOUT)),
     HttpRoute("POST", "/v1/batch", Access.WRITE, Touches.BODY, batches.write_batch,
@@ -138,17 +141,17 @@ ROUTES: Final = (
     HttpRoute("POST", "/v1/locks/{name}", Access.WRITE, Touches.LOCK, locks.acquire_lock,
               "Take a lock", "Lease", (p.LOCK_TTL, p.WAIT, p.HOLDER, p.TIMEOUT), is_stream=True),
     HttpRoute("PUT", "/v1/locks/{name}", Access.WRITE, Touches.LOCK, locks.renew_lock,
-              "Renew a lock", "Lease", (p.OWN_FENCING, p.NEW_TTL, p.TIMEOUT)),
+              "Renew a lock", "Lease", (p.OWN_FENCING, p.NEW_TTL, p.TIMEOUT), is_essential=True),
     HttpRoute("DELETE", "/v1/locks/{name}", Access.WRITE, Touches.LOCK, locks.release_lock,
-              "Release a lock", "Deleted", (p.OWN_FENCING, p.TIMEOUT)),
+              "Release a lock", "Deleted", (p.OWN_FENCING, p.TIMEOUT), is_essential=True),
     HttpRoute("GET", "/v1/locks/{name}", Access.READ, Touches.LOCK, locks.get_lock,
-              "Who holds a lock", "Holder", (p.TIMEOUT,)),
+              "Who holds a lock", "Holder", (p.TIMEOUT,), is_essential=True),
     HttpRoute("GET", "/v1/tree", Access.READ, Touches.NOTHING, monitoring.tree,
               "The read tree: who feeds whom, and how far behind each is", "Tree", (p.TIMEOUT,)),
     HttpRoute("GET", "/v1/status", Access.READ, Touches.NOTHING, monitoring.status,
               "The status of every host and learner", "Status", (p.TIMEOUT,)),
     HttpRoute("GET", "/v1/health", Access.READ, Touches.NOTHING, monitoring.cluster_health,
-              "The cluster's health, with reasons and remedies", "Health", (p.CAN_STOP, p.TIMEOUT)),
+              "The cluster's health, with reasons and remedies", "Health", (p.CAN_STOP, p.TIMEOUT), is_essential=True),
     HttpRoute("GET", "/healthz", Access.PROBE, Touches.NOTHING, monitoring.health,
               "Liveness of the gateway", "Text"),
     HttpRoute("GET", "/readyz", Access.PROBE, Touches.NOTHING, monitoring.readiness,

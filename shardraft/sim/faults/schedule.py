@@ -20,6 +20,7 @@ from shardraft.sim.faults.leaders import LeaderFaults
 from shardraft.sim.faults.links import LinkFaults
 from shardraft.sim.faults.members import MemberFaults
 from shardraft.sim.faults.moves import MoveFaults
+from shardraft.sim.faults.overload import OverloadFaults
 from shardraft.sim.faults.parents import ParentFaults
 from shardraft.sim.faults.splits import SplitFaults
 from shardraft.sim.faults.throttling import ThrottlingFaults
@@ -78,6 +79,7 @@ class Faults:
         self.is_running = False
         self.leaders = LeaderFaults(self)
         self.moves = MoveFaults(self)
+        self._overload = OverloadFaults(self)
         self.throttling = ThrottlingFaults(self)
         self._kinds = self._choose_kinds()
 
@@ -97,7 +99,7 @@ class Faults:
         return list(TransactionFaults(self).kinds) if self._world.options.transactions else []
 
     def _of_slowness(self) -> list[Fault]:
-        return [*DiskFaults(self).of_slowness, *self.throttling.kinds]
+        return [*DiskFaults(self).of_slowness, *self.throttling.kinds, *self._overload.kinds]
 
     def _of_splits(self) -> list[Fault]:
         splitter = self._world.splitter

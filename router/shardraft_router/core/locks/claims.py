@@ -680,23 +680,23 @@ class Claim:
         self._wake()
         self._locks.exchange.complete(self._renewal_sleep)
         for call in self._awaited:
-            self._locks.exchange.fail(call, Unavailable("the claim has ended", applied="unknown"))
+            self._locks.exchange.fail(
+                call, Unavailable("the claim has ended", applied="unknown" if call.sent else "no")
+            )
 
     def _release(self) -> Steps:
         if self.is_acquired and self._locks.has_only_queue_writes(self.key):
             # The put was answered, and no write of the critical section can still be applied. Waiting for the writes
             # of this router's other waiters would leave the lock unused.
             yield self._locks.write(DELETE, self.key, b"", ANY_REVISION, self._tasks.now_us + self._timeout_us)
-        elif self.key and not self.is_withdrawn and not self._abandon_put():
+        elif self.key and not self.is_withdrawn and self._may_have_key():
             yield from self._locks.remove(self.key, self._timeout_us)
         self._released()
 
-    def _abandon_put(self) -> bool:
-        """Fail the put of ``key`` if it is unsent. Returns whether the key cannot exist, and so needs no delete."""
+    def _may_have_key(self) -> bool:
+        """Return False if the put of ``key`` was certainly not applied. A needless delete would add to an overload."""
         put = self._put
-        if put is not None and not put.sent:
-            self._locks.exchange.fail(put, Unavailable("the claim was released"))
-        return put is not None and put.error is not None and put.error.applied == "no"
+        return put is None or put.error is None or put.error.applied != "no"
 
     def _released(self) -> None:
         self._locks.claims.pop(self, None)
