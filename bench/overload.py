@@ -142,9 +142,9 @@ async def http(directory: Path) -> AsyncIterator[Target]:
         return head.startswith(b"HTTP/1.1 200")
 
     async with _loaded_hosts(directory) as servers:
-        pids, endpoints = servers.pids, ",".join(servers.endpoints)
-        command = [sys.executable, "-m", "shardraft", "gateway", f"--listen={LOOPBACK}:{port}"]
-        servers.start("gateway", [*command, "--endpoints", endpoints])
+        pids = servers.pids
+        command = [sys.executable, "-m", "shardraft", "gateway", f"--http={LOOPBACK}:{port}"]
+        servers.start("gateway", [*command, "--endpoint", servers.endpoints[0]])
         while not await call("get", PATIENT_SECONDS):
             servers.check()
             await asyncio.sleep(0.1)
