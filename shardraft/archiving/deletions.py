@@ -6,8 +6,9 @@ Dates select the deletions, never the values: the history is read to the archive
 from __future__ import annotations
 
 import sqlite3
+from bisect import bisect_right
 from collections.abc import Iterable, Iterator
-from statistics import median_low
+from itertools import groupby
 from typing import Final
 
 import attrs
@@ -17,8 +18,12 @@ from shardraft.archiving.history import History
 
 BURST_PAUSE_US_MAX: Final = 2_000_000
 """A longer pause between deletions ends a burst."""
-_BUSY_FACTOR: Final = 10
-"""A second is *busy* if it has this many times the deletions of the median second."""
+_RUN_PAUSE_US_MAX: Final = 20_000
+"""Deletions that follow each other this closely are a *run*."""
+_BULK_KEYS_MIN: Final = 10
+"""A run with this many keys is *bulk*, like the deletion of a prefix."""
+_BULK_MARGIN_US: Final = 100_000
+"""Smaller runs that are this close to bulk belong to it. Listing too few keys with an accident is the worse error."""
 
 _TABLES: Final = """
     CREATE TABLE deleted (key PRIMARY KEY, deleted_us, value, ttl_us, ttl_date_us);
@@ -43,17 +48,25 @@ class Deletions:
     def __init__(self, history: History, database: sqlite3.Connection, since_us: int, until_us: int) -> None:
         self.uncertainty_us = 0
         """How late the date of one of these deletions may be."""
+        self.adjacent = 0
+        """The deletions just before and just after the period. If there are any, it may cut through a burst."""
         self._database = database
+        self._since_us = since_us
         self._until_us = until_us
         database.executescript(_TABLES)
-        for stretch in history.stretches(since_us):
+        for stretch in history.stretches(since_us, on_earlier=self._count_if_adjacent):
             stretch.report_changes(self._follow, with_former=True)
             # A key that exists here may have been deleted again in a gap, or after the archive's end.
             keys = (key for (key,) in database.execute("SELECT key FROM deleted ORDER BY key"))
             for key, value, date_us in stretch.final_values(keys):
                 self._set_value(key, value, date_us)
 
+    def _count_if_adjacent(self, change: KeyVersion) -> None:
+        distance_us = max(self._since_us - change.date_us, change.date_us - self._until_us)
+        self.adjacent += change.event == "delete" and 0 < distance_us <= BURST_PAUSE_US_MAX
+
     def _follow(self, change: KeyVersion) -> None:
+        self._count_if_adjacent(change)
         if change.event == "put":
             return
         if change.event == "delete" and change.date_us <= self._until_us:
@@ -77,22 +90,30 @@ class Deletions:
         self._database.execute("DELETE FROM counted")
         self._database.executemany("INSERT INTO counted VALUES (?)", ((key,) for key in keys))
         rows = self._database.execute(
-            "SELECT min(deleted_us), max(deleted_us), count(*), min(key) FROM deleted JOIN counted USING (key) "
-            "GROUP BY deleted_us / 1000000 ORDER BY 1"
+            "SELECT deleted_us, deleted_us, count(*), min(key) FROM deleted JOIN counted USING (key) "
+            "GROUP BY deleted_us ORDER BY deleted_us"
         )
-        return _joined([Burst(*row) for row in rows])
+        return bursts_of(Burst(*row) for row in rows)
 
 
-def _joined(seconds: list[Burst]) -> list[Burst]:
-    """Join neighboring seconds, but not a busy one with one that is not."""
-    busy_keys_min = _BUSY_FACTOR * median_low([each.keys for each in seconds] or [0])
-    bursts: list[Burst] = []
-    was_busy = False
-    for second in seconds:
-        is_busy = second.keys >= busy_keys_min
-        if bursts and is_busy == was_busy and second.first_us - bursts[-1].last_us <= BURST_PAUSE_US_MAX:
-            bursts[-1] = attrs.evolve(bursts[-1], last_us=second.last_us, keys=bursts[-1].keys + second.keys)
+def bursts_of(deletions: Iterable[Burst]) -> list[Burst]:
+    """Join ``deletions``, which are in order of date. Bulk is joined only with what lies within it or next to it."""
+    runs = _joined(deletions, _RUN_PAUSE_US_MAX)
+    bulks = _joined((run for run in runs if run.keys >= _BULK_KEYS_MIN), BURST_PAUSE_US_MAX)
+    starts_us = [bulk.first_us - _BULK_MARGIN_US for bulk in bulks]
+
+    def bulk_of(run: Burst) -> int | None:
+        number = bisect_right(starts_us, run.last_us) - 1
+        return number if number >= 0 and run.first_us <= bulks[number].last_us + _BULK_MARGIN_US else None
+
+    return [burst for _, group in groupby(runs, bulk_of) for burst in _joined(group, BURST_PAUSE_US_MAX)]
+
+
+def _joined(parts: Iterable[Burst], pause_us_max: int) -> list[Burst]:
+    joined: list[Burst] = []
+    for part in parts:
+        if joined and part.first_us - joined[-1].last_us <= pause_us_max:
+            joined[-1] = attrs.evolve(joined[-1], last_us=part.last_us, keys=joined[-1].keys + part.keys)
         else:
-            bursts.append(second)
-        was_busy = is_busy
-    return bursts
+            joined.append(part)
+    return joined

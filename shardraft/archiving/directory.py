@@ -30,6 +30,7 @@ from shardraft.platform.files import sync
 from shardraft.reporting import counted
 from shardraft.storage.backup_file import read_backup
 from shardraft.storage.directory import rename_file, sync_directory
+from shardraft.types import INTEGER_MAX
 
 LOCK_NAME: Final = "archiver.lock"
 MERGED_BYTES_MAX: Final = 16 << 20
@@ -57,6 +58,7 @@ class ArchiveDirectory:
         self.latest_us = 0
         """The latest date in a name of the newest era."""
         self.current = CurrentFiles()
+        self._oldest_us = INTEGER_MAX
         self._log = log
         if not path.is_dir():
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -85,6 +87,8 @@ class ArchiveDirectory:
             self.cluster_id, self.founding_id = known[0].cluster_id, known[0].founding_id
             self.eras = max((each.eras for each in known), key=lambda eras: eras[-1].number)
         self.keep_us = header.keep_us if header else None
+        recorded_us = header.oldest_us if header else None
+        self._oldest_us = min([recorded_us or INTEGER_MAX, *(files.first_of(path)[1] for path in bases + segments)])
         era = self.eras[-1]
         backups = files.backup_paths(self.path)
         paths = [path for path in [*bases, *backups, *segments] if files.first_of(path)[0] == era.number]
@@ -149,7 +153,7 @@ class ArchiveDirectory:
             raise StorageError(f"{lock} was deleted or moved while the archiver was running: start it again")
         date_us, eras = self._next_date(now_us), self.eras
         path = files.segment_path(self.path, date_us, date_us, eras[-1].number)
-        files.write_segment(path, segment, self.cluster_id, self.founding_id, eras, self.keep_us)
+        files.write_segment(path, segment, self.cluster_id, self.founding_id, eras, self.keep_us, self._oldest_us)
         self.current.add(path)
 
     def begin_era(self, now_us: int, jump_us: int) -> None:
@@ -227,6 +231,7 @@ class ArchiveDirectory:
 
     def _next_date(self, now_us: int) -> int:
         self.latest_us = max(now_us, self.latest_us + 1)  # Names must increase even if the clock is set back a little.
+        self._oldest_us = min(self._oldest_us, self.latest_us)
         return self.latest_us
 
     def _merge(self, run: list[SegmentFile]) -> None:
@@ -236,7 +241,7 @@ class ArchiveDirectory:
         segment = Segment(last.positions, tuple(page for each in run for page in each.read().pages))
         era, first_us = files.first_of(run[0].path)
         path = files.segment_path(self.path, first_us, files.last_of(last.path)[1], era)
-        files.write_segment(path, segment, last.cluster_id, last.founding_id, last.eras, last.keep_us)
+        files.write_segment(path, segment, last.cluster_id, last.founding_id, last.eras, last.keep_us, last.oldest_us)
         self._replace([each.path for each in run], path)
 
     def _replace(self, parts: list[Path], merged: Path) -> None:

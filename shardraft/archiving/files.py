@@ -88,6 +88,8 @@ class SegmentFile:
     """The archive's eras so far. The segment belongs to the last."""
     keep_us: int | None
     """The archive's retention. Version 0.5.0 recorded none."""
+    oldest_us: int | None
+    """The earliest date in the name of any file that the directory has had since it records this."""
 
     @property
     def starts(self) -> dict[ShardId, Index]:
@@ -203,6 +205,7 @@ def write_segment(
     founding_id: bytes,
     eras: tuple[Era, ...] = FIRST_ERAS,
     keep_us: int | None = None,
+    oldest_us: int | None = None,
 ) -> None:
     by_shard: dict[ShardId, list[Page]] = {}
     for page in segment.pages:
@@ -214,7 +217,7 @@ def write_segment(
         sections.append((shard, pages[0].first, pages[-1].last, len(data), len(body), zlib.crc32(body)))
     positions = [attrs.astuple(each, recurse=False) for each in segment.positions]
     header = {"cluster_id": cluster_id, "founding_id": founding_id, "positions": positions, "sections": sections}
-    _write(path, {**header, "keep_us": keep_us}, eras, bodies)
+    _write(path, {**header, "keep_us": keep_us, "oldest_us": oldest_us}, eras, bodies)
 
 
 def open_segment(path: Path) -> SegmentFile:
@@ -228,8 +231,8 @@ def open_segment(path: Path) -> SegmentFile:
         raise _damaged(path, f"it has {size_bytes:,} bytes instead of {offset:,}")
     cluster_id, founding_id = bytes.fromhex(header["cluster_id"]), bytes.fromhex(header["founding_id"])
     positions = tuple(Position(*each) for each in header["positions"])
-    eras, keep_us = _eras_in(header), header.get("keep_us")
-    return SegmentFile(path, cluster_id, founding_id, positions, tuple(sections), eras, keep_us)
+    eras, keep_us, oldest_us = _eras_in(header), header.get("keep_us"), header.get("oldest_us")
+    return SegmentFile(path, cluster_id, founding_id, positions, tuple(sections), eras, keep_us, oldest_us)
 
 
 def verified_segment(path: Path) -> SegmentFile:

@@ -33,8 +33,13 @@ class History:
         """The latest date at which any shard of the archive is complete."""
         return max((chain.reach_us for chain in self._chains()), default=0)
 
-    def stretches(self, since_us: int, until_us: int = INTEGER_MAX) -> Iterator[Stretch]:
-        """Yield the parts of a period in order. The caller must call ``report_changes`` of each."""
+    def stretches(
+        self, since_us: int, until_us: int = INTEGER_MAX, on_earlier: Callable[[KeyVersion], None] = lambda change: None
+    ) -> Iterator[Stretch]:
+        """Yield the parts of a period in order. The caller must call ``report_changes`` of each.
+
+        ``on_earlier`` receives the changes between each stretch's base and its start.
+        """
         # Without this limit, the history would go on with the segments that a running archiver adds meanwhile.
         until_us = min(until_us, self.end_us)
         while since_us <= until_us:
@@ -50,6 +55,7 @@ class History:
             elif self.timeline.verify(chain, last_us := min(until_us, _last_date(chains, chain, since_us))):
                 span = self._span_in(self.timeline.backups[chain.path].shard_map)
                 with open_replay(self.timeline, chain, last_us, span) as replay:
+                    replay.report_changes(since_us - 1, span, self.key, on_earlier)
                     stretch = Stretch(self, chain, replay, span, (since_us, last_us))
                     yield stretch
                     self._record(stretch)
@@ -101,7 +107,6 @@ class Stretch:
         self._is_prefix = history.is_prefix
         self._replay = replay
         self._span = span
-        replay.report_changes(self.since_us - 1, span, self._key, lambda version: None)
 
     @property
     def shards(self) -> list[ReplayedShard]:

@@ -69,10 +69,14 @@ def obsolete_in_copy(directory: Path, names: Iterable[str], warn: Warn) -> list[
     for segment in files.intact(merged, files.verified_segment, warn):
         obsolete.update(groups[segment.path])
     newest = next(files.intact(reversed(files.segment_paths(directory)), files.open_segment, warn), None)
-    if newest is not None and newest.keep_us is not None:
+    if newest is not None and any(files.first_of(path)[0] > newest.eras[-1].number for path in deleted):
+        warn(f"the copy has a later era than {directory}, which hides the new files: upload to another path")
+    elif newest is not None and newest.keep_us is not None and newest.oldest_us is not None:
+        # Older files are from before the directory was emptied, and may have had a longer retention.
+        own = [path for path in deleted if files.first_of(path)[1] >= newest.oldest_us]
         in_both = present.intersection(copied)
         bases = [path for path in files.base_paths(directory) if {path, files.backup_path(path)} <= in_both]
         # The archive's own date is used, so that history does not expire while its archiver is stopped.
         _, now_us = files.last_of(newest.path)
-        obsolete.update(expired_files(deleted, bases, newest.eras, (now_us - newest.keep_us, now_us), warn))
+        obsolete.update(expired_files(own, bases, newest.eras, (now_us - newest.keep_us, now_us), warn))
     return [path.name for path in deleted if path in obsolete]

@@ -79,6 +79,7 @@ def backup_from_archive(
     sink: type[BackupFile] = BackupFile,
     *,
     is_before: bool = False,
+    overwrites: bool = False,
 ) -> Backup:
     """Replay an archive into ``path``, by default a file that is deleted when the command ends."""
     if not directory.is_dir():
@@ -91,7 +92,9 @@ def backup_from_archive(
         raise click.UsageError("FILE could replace a file of the archive: name one in another directory")
     path = path or _temporary_path()
     try:
-        return replayed_backup(directory, time_text, sink(follow_links(path)), is_before=is_before)
+        return replayed_backup(
+            directory, time_text, sink(follow_links(path)), is_before=is_before, overwrites=overwrites
+        )
     except OSError as error:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from shardraft.archive.eras import STEP_US_MAX
+from shardraft.archive.eras import AGREEMENT_US_MAX, STEP_US_MAX
 from shardraft.archiving.dates import format_duration
 from shardraft.archiving.replay import Overrun, check_chain, write_backup
 from shardraft.archiving.timeline import Chain, Gap, Timeline, shards_in_words
@@ -57,11 +57,14 @@ def warn_of_problems(timeline: Timeline) -> None:
 
 def warn_of_clock(chain: Chain) -> None:
     if chain.trust.error_us > STEP_US_MAX:
-        print(
-            f"warning: the archiver's clock has been set since {format_time(chain.start_us)}, so the times from then "
-            f"to {format_time(chain.reach_us)} may be early or late by {format_duration(chain.trust.error_us)}",
-            file=sys.stderr,
-        )
+        print(f"warning: {_clock_error_in_words(chain)}", file=sys.stderr)
+
+
+def _clock_error_in_words(chain: Chain) -> str:
+    return (
+        f"the times from {format_time(chain.start_us)} to {format_time(chain.reach_us)} may be early or late by "
+        f"{format_duration(chain.trust.error_us)}, because the archiver's clock was set later"
+    )
 
 
 def gap_in_words(gap: Gap) -> str:
@@ -83,10 +86,13 @@ def refusal(timeline: Timeline, wanted: str) -> InvalidArgument:
     )
 
 
-def replayed_backup(directory: Path, time_text: str, file: BackupFile, *, is_before: bool = False) -> Backup:
+def replayed_backup(
+    directory: Path, time_text: str, file: BackupFile, *, is_before: bool = False, overwrites: bool = False
+) -> Backup:
     """Write the archive's state at a TIME to ``file``, and print the time and its uncertainty on standard error.
 
-    With ``is_before``, the state has no change that is dated TIME or later.
+    With ``is_before``, the state has no change that is dated TIME or later. If the caller ``overwrites`` keys with
+    the state, a time whose clock was corrected later is refused.
     """
     at_us = parse_time(time_text, time.time_ns() // 1000)
     timeline = open_timeline(directory)
@@ -100,6 +106,12 @@ def replayed_backup(directory: Path, time_text: str, file: BackupFile, *, is_bef
     while True:
         if at_us is None or chain is None:
             raise refusal(timeline, "any time" if at_us is None else format_time(at_us))
+        if overwrites and chain.trust.error_us > AGREEMENT_US_MAX:
+            raise InvalidArgument(
+                f"the archiver's clock was set after {format_time(at_us)}, so that time may be wrong by "
+                f"{format_duration(chain.trust.error_us)}: write its state with shardraft backup --from, check it, "
+                "and revert from that backup"
+            )
         print(f"replaying {directory} to {format_time(at_us)}", file=sys.stderr, flush=True)
         try:
             backup, uncertainty_us, overrun_us = write_backup(
@@ -135,21 +147,26 @@ def check_archive(directory: Path, *, as_json: bool = False) -> int:
             compared += check_chain(timeline, chain, following)
         except StorageError as error:
             problems.append(str(error))
-    for chain in chains:
-        if chain.covers(chain.end_us):
-            warn_of_clock(chain)
+    uncertain = [chain for chain in chains if chain.covers(chain.end_us) and chain.trust.error_us > STEP_US_MAX]
     if not periods:
         problems.append(f"no time can be restored: {_without_periods(timeline)}")
     if as_json:
         listed = [{"start": format_time(start_us), "end": format_time(end_us)} for start_us, end_us in periods]
         gaps = [gap_fields(gap) | {"clock_jumped": gap.is_jump} for gap in timeline.gaps]
+        errors = [
+            {"start": format_time(each.start_us), "end": format_time(each.end_us)}
+            | {"clock_error_seconds": each.trust.error_us / 1e6}
+            for each in uncertain
+        ]
         counts = {"bases": len(chains), "bases_reproduced": compared}
-        print_json({"periods": listed, "gaps": gaps, **counts, "problems": problems})
+        print_json({"periods": listed, "gaps": gaps, "uncertain": errors, **counts, "problems": problems})
     else:
         verdict = f"has {counted(len(problems), 'problem')}" if problems else "is intact"
         print(f"{directory} {verdict}: {counted(len(chains), 'base')}, {compared} reproduced from the previous base")
         restorable = [f"restorable {_format_period(period)}" for period in periods]
-        print(*restorable, *map(gap_in_words, timeline.gaps), *problems, sep="\n")
+        print(
+            *restorable, *map(gap_in_words, timeline.gaps), *map(_clock_error_in_words, uncertain), *problems, sep="\n"
+        )
     return EXIT_REFUSED if problems else 0
 
 

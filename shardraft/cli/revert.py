@@ -100,7 +100,7 @@ def revert_command(source: Path | None, only_missing: bool, dry_run: bool, as_js
     try:
         with blocking_router(target) as router, ExitStack() as stack:
             shard_map, founding_id = cluster_of(router)
-            past = _open_past(source, keys, options, stack)
+            past = _open_past(source, keys, options, stack, overwrites=not only_missing)
             if past.cluster_id != shard_map.cluster_id or not may_match(past.founding_id, founding_id):
                 _say("warning: the backup is of another cluster, or of this one before it was restored")
             revert = Revert(router, stack.enter_context(scratch_database()), keys, only_missing=only_missing)
@@ -184,13 +184,13 @@ def _check_times(options: dict[str, Any]) -> None:
         raise click.UsageError("--undelete needs --since TIME, such as --since 1h for the last hour")
 
 
-def _open_past(source: Path, keys: KeyRange, options: dict[str, Any], stack: ExitStack) -> _Past:
+def _open_past(source: Path, keys: KeyRange, options: dict[str, Any], stack: ExitStack, *, overwrites: bool) -> _Past:
     if options["undelete"]:
         database, selected = stack.enter_context(scratch_database()), (keys.start, options["key"] is None)
         return Undeletion(source, database, selected, (options["since"], options["until"]))
     time_text = chosen_time(options["time_text"], options["before"])
     if time_text is not None or source.is_dir():
-        backup = backup_from_archive(source, time_text, is_before=options["before"] is not None)
+        backup = backup_from_archive(source, time_text, is_before=options["before"] is not None, overwrites=overwrites)
     else:
         backup = source_backup(source)
     warn_if_stale(backup, keys)

@@ -35,7 +35,7 @@ def parse_time(text: str, now_us: int) -> int | None:
     if _is_range(text.strip().upper()):
         raise click.UsageError(
             f"{text!r} reads as a range, but one time is needed: give a range with --since and --until, or a time "
-            "and its zone with seconds, such as 2026-03-01T09:00:00-10:00"
+            "with its zone as in 2026-03-01T09:00-10:00"
         )
     try:
         if re.fullmatch(_DATE_AND_TIME, given):
@@ -66,8 +66,9 @@ def _is_range(text: str) -> bool:
     start, end = int(hour) * 60 + int(minute or 0), int(end_hour) * 60 + int(end_minute or 0)
     if end > _WESTERN_ZONE_MINUTES_MAX or end_seconds or "- " in text:
         return True
-    # Programs print a zone after seconds or after a space.
-    return not seconds and not space and (start < end or end + 24 * 60 - start <= _OVERNIGHT_MINUTES_MAX)
+    if seconds or space or "T" in text:  # These are the forms in which programs print a zone.
+        return False
+    return start < end or end + 24 * 60 - start <= _OVERNIGHT_MINUTES_MAX
 
 
 def _with_zone(moment: datetime, text: str) -> datetime:

@@ -9,8 +9,10 @@ from typing import Final
 
 import click
 
+from shardraft.archive.schedule import IDLE_INTERVAL_US
 from shardraft.archiving import dates
-from shardraft.archiving.deletions import Burst, Deletions
+from shardraft.archiving.dates import format_duration
+from shardraft.archiving.deletions import BURST_PAUSE_US_MAX, Burst, Deletions
 from shardraft.archiving.history import History
 from shardraft.bulk.records import fields_of
 from shardraft.bulk.reverting import CREATE, Revert
@@ -21,6 +23,8 @@ from shardraft.types import INTEGER_MAX
 
 BURSTS_SHOWN_MAX: Final = 20
 """The preview lists this many bursts of deletions, the largest ones. ``--json`` lists all."""
+END_AGE_US_MAX: Final = 2 * IDLE_INTERVAL_US
+"""The preview warns if the archive ends longer ago, because its archiver may have missed the accident."""
 
 
 class Undeletion:
@@ -80,9 +84,14 @@ class Undeletion:
             uncertainty = format_uncertainty(self._deletions.uncertainty_us)
             _say(f"uncertainty by the archiver's clock: times may be late by {uncertainty}")
         if self.start_us > self.since_us and not any(gap.before_us == self.start_us for gap in self.history.gaps):
-            _say(f"the archive begins at {format_time(self.start_us)}: earlier deletions are not in it")
+            _say(f"warning: the archive begins at {format_time(self.start_us)}: earlier deletions are not in it")
         self._warn_of_gaps()
-        _say(f"the archive ends at {format_time(self.end_us)}: later changes are not in it")
+        if self._deletions.adjacent:
+            adjacent = counted(self._deletions.adjacent, "more deletion")
+            _say(f"warning: this period leaves out {adjacent} within {format_duration(BURST_PAUSE_US_MAX)} of it")
+        age_us = dates.wall_us() - self.end_us
+        warning, age = ("warning: ", f", {format_duration(age_us)} ago") if age_us > END_AGE_US_MAX else ("", "")
+        _say(f"{warning}the archive ends at {format_time(self.end_us)}{age}: later changes are not in it")
 
     def fields(self) -> dict[str, object]:
         """Return what ``--json`` adds to the summary."""

@@ -193,6 +193,20 @@ def test_a_damaged_or_emptied_directory_makes_nothing_obsolete(archive, tmp_path
     assert obsolete_in_copy(archive.path, names, archive.log.append) == []
 
 
+def test_the_retention_of_an_emptied_directory_spares_the_earlier_history_in_a_copy(archive, tmp_path):
+    archive.once()
+    upload(archive, bucket := tmp_path / "bucket")
+    earlier = set(names_in(bucket))
+    shutil.rmtree(archive.path)
+    archive.start(keep_us=2 * SECOND_US)
+    deleted = set()
+    for _ in range(5):
+        work(archive, 2)
+        deleted.update(upload(archive, bucket))
+    assert deleted
+    assert not deleted & earlier
+
+
 def inject_fault(archive, random):
     paths = sorted(path for path in archive.path.iterdir() if files.is_archive_name(path.name))
     bases = [each for each in paths if each.suffix != ".segment"]

@@ -6,11 +6,14 @@ from functools import partial
 import attrs
 import pytest
 
-from shardraft.archiving import dates
+from shardraft.archive.eras import Era
+from shardraft.archive.segments import HOUR_US, Segment
+from shardraft.archiving import dates, files
+from shardraft.archiving.deletions import Burst, bursts_of
 from shardraft.bulk.reverting import Revert
 from shardraft.cli.main import run
 from shardraft.cli.times import format_time
-from shardraft.cli.undeleting import BURSTS_SHOWN_MAX
+from shardraft.cli.undeleting import BURSTS_SHOWN_MAX, END_AGE_US_MAX
 from shardraft.kv.commands import ADD, DELETE, KEEP, PUT_EXPIRING, with_ttl
 from shardraft.kv.counters import ADD_VALUE
 from shardraft.kv.expiries import EXPIRY_BUDGET
@@ -20,7 +23,7 @@ from shardraft.raft.entry import EntryKind
 from shardraft.shards.keyspace import Partitioning
 from shardraft.storage.backup_file import read_backup
 from shardraft.wire.client import CapnpBatchCodec
-from tests.archive.scripted import ScriptedArchive, date
+from tests.archive.scripted import CLUSTER_ID, FOUNDING_ID, ScriptedArchive, date
 from tests.archive.test_replay import transfer
 from tests.cli.test_revert import answer, hosts, records, router, shardraft  # noqa: F401
 
@@ -115,13 +118,45 @@ def test_the_accident_stands_out_from_steady_and_from_scattered_deletions(archiv
     script(archive, {b"%03d" % number: {1: b"", second: None} for number, second in enumerate(seconds)})
     archive.end_round(200)
     notes = undelete(-5, "--dry-run").err
-    assert f"deleted from {time_of(10)} to {time_of(11.39)}: 92 keys, such as 008\n" in notes
+    assert f"deleted from {time_of(10.5)} to {time_of(11.39)}: 91 keys, such as 018\n" in notes
     assert notes.count("deleted from") == BURSTS_SHOWN_MAX
     assert "deleted at other times: 3 keys" in notes
     assert f"the archive begins at {time_of(0)}" in notes
     summary = records(undelete(0, "--dry-run", "--json"))[-1]
     assert sum(each["keys"] for each in summary["deletions"]) == summary["created"] == len(seconds)
     assert router.count() == 0
+
+
+@pytest.mark.parametrize(("count", "pause_us"), [(5303, 200), (5303, 4000)])
+@pytest.mark.parametrize("trickle_pause_us", [200_000, 1_000_000, 10**9])
+def test_an_accident_is_one_burst_whatever_its_length_and_its_start(count, pause_us, trickle_pause_us):
+    accident = range(9_990_000, 9_990_000 + count * pause_us, pause_us)
+    trickle = range(500_000, 9_990_000, trickle_pause_us)
+    before, burst = bursts_of(Burst(date_us, date_us, 1, b"") for date_us in [*trickle, *accident])
+    assert (burst.first_us <= accident[0], burst.last_us) == (True, accident[-1])
+    assert before.keys >= len(trickle) - 1
+
+
+def test_a_period_that_cuts_through_deletions_and_an_old_end_are_warnings(archive, undelete):
+    script(archive, {b"%d" % second: {1: b"", second: None} for second in range(2, 12)})
+    archive.end_round(1000 - END_AGE_US_MAX / 1e6 - 1)
+    notes = undelete(6, f"--until={time_of(7)}", "--dry-run").err
+    assert "leaves out 4 more deletions within 2s" in notes
+    assert f"warning: the archive ends at {time_of(879)}, 2m1s ago" in notes
+
+
+def test_a_revert_refuses_a_time_whose_clock_was_corrected_later(archive, router, shardraft):
+    archive.write(1, b"key", b"old")
+    positions = files.open_segment(archive.end_round(2)).positions
+    eras = (Era(), Era(1, date(7200), 2 * HOUR_US))
+    path = files.segment_path(archive.directory, date(7200), date(7200), 1)
+    files.write_segment(path, Segment(positions, ()), CLUSTER_ID, FOUNDING_ID, eras)
+    words = "key", "--from=archive", f"--at={time_of(1)}", "--yes"
+    assert "may be wrong by 2h" in shardraft("revert", *words, code=2).err
+    assert "early or late by 2h" in shardraft("revert", *words, "--only-missing").err
+    assert router.get(b"key") == b"old"
+    (uncertain,) = records(shardraft("archive", "archive", "--check", "--json"))[0]["uncertain"]
+    assert uncertain == {"start": time_of(0), "end": time_of(2), "clock_error_seconds": 7200}
 
 
 def test_a_key_that_is_written_after_the_preview_is_kept(archive, router, undelete, answer):
