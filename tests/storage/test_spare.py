@@ -10,7 +10,8 @@ import pytest
 from shardraft.host.turn import LogBatch
 from shardraft.raft.ready import LogWrite
 from shardraft.storage.log.log import SegmentedLog
-from shardraft.storage.log.segment import BYTES_PER_SECOND_MAX, PIECE_BYTES, WRITE_BYTES, Spare
+from shardraft.storage.log.segment import BYTES_PER_SECOND_MAX, PIECE_BYTES, WRITE_BYTES, Spare, segment_numbers
+from shardraft.storage.log.segments import SLOW_WRITE_US
 from shardraft.types import Identity, Index
 from tests.contracts.store_world import CLUSTER, HOST, entry
 from tests.storage.test_interrupted_writes import found_terms, prepare
@@ -149,3 +150,30 @@ def test_the_log_continues_in_the_spare_and_recovery_deletes_an_unused_one(tmp_p
     assert found_terms(tmp_path) == 24
     assert not (tmp_path / "segment-00000004").exists()
     assert not (tmp_path / "spare").exists()
+
+
+def test_on_a_slow_disk_a_spare_takes_two_steps_of_one_sync(spare: Spare, clock: Clock, tmp_path: Path) -> None:
+    clock.seconds += 1_000
+    spare.begin(8 * PIECE_BYTES, tmp_path / "segment", True)
+    spare.write_piece()
+    assert not spare.take(1)
+    assert not (tmp_path / "segment").exists()
+    assert make(spare) == 1
+    assert spare.take(8 * PIECE_BYTES)
+    assert (tmp_path / "segment").read_bytes() == bytes(8 * PIECE_BYTES)
+
+
+@pytest.mark.replaces_code
+@pytest.mark.parametrize(("write_us", "segments"), [(SLOW_WRITE_US - 1, 11), (SLOW_WRITE_US, 2)])
+def test_on_a_slow_disk_a_segment_lasts_for_many_blocks(tmp_path, monkeypatch, write_us, segments):
+    monkeypatch.setattr("shardraft.storage.log.segment.now_us", lambda: 0)
+    monkeypatch.setattr("shardraft.storage.log.log.now_us", lambda: write_us)
+    SegmentedLog.create(tmp_path, Identity(CLUSTER, HOST, 1, 1))
+    log = SegmentedLog(tmp_path)
+    log.recover()
+    fill(log, 1, 1)
+    for index in range(2, 12):
+        log.commit([LogBatch((LogWrite(1, 0, None, (entry(1, index, 1, b"x" * 1_200_000),)),))])
+    assert segment_numbers(tmp_path)[-1] == segments
+    log.close()
+    assert found_terms(tmp_path) == 11

@@ -252,8 +252,8 @@ class LogCommits:
             def end() -> None:
                 self._is_job_running = False
                 result()
+                self.advance()  # First, so that a commit that has waited for this job does not wait for a step too.
                 self._prepare()
-                self.advance()
 
             return end
 

@@ -28,6 +28,7 @@ from shardraft.storage.environment import explain_failure
 from shardraft.storage.inspection import REPLACE_HOST
 from shardraft.storage.layout import FORMAT_BYTES, check_format, encode_format
 from shardraft.storage.log.blocks import Block, ItemKind
+from shardraft.storage.log.clock import now_us
 from shardraft.storage.log.segment import PlacedBlock, Segment
 from shardraft.storage.log.segments import Mover, Segments
 from shardraft.storage.log.shard_logs import (
@@ -310,6 +311,7 @@ class SegmentedLog:
 
     def _mark_durable(self, opened: _OpenLog, placed: PlacedBlock) -> list[Segment]:
         placed.segment.mark_durable(placed)
+        opened.segments.latest_write_us = now_us() - placed.placed_us
         if not placed.released and not opened.logs.has_freed:
             return []
         with self._lock:

@@ -19,6 +19,7 @@ import attrs
 from shardraft.platform import files
 from shardraft.storage.directory import sync_directory
 from shardraft.storage.log.blocks import BLOCK_HEADER_BYTES, SEAL_BYTES, Block, ItemKind
+from shardraft.storage.log.clock import now_us
 from shardraft.storage.log.shard_logs import shard_item
 
 _NAME: Final = re.compile(r"segment-(\d{8,10})")
@@ -74,6 +75,8 @@ class Spare:
         self._made_bytes = 0
         """How much of the spare is durable. Reaches ``_wanted_bytes`` only after the rename is durable too."""
         self._writes_zeros = False
+        self._is_disk_slow = False
+        self._awaits_rename = False
         self.remove()
 
     @property
@@ -81,17 +84,19 @@ class Spare:
         """Whether a spare was requested and is not complete yet."""
         return self._made_bytes < self._wanted_bytes
 
-    def begin(self, segment_bytes: int, final_path: Path) -> None:
+    def begin(self, segment_bytes: int, final_path: Path, is_disk_slow: bool = False) -> None:
         """Request that the next segment file (the spare) be created in advance, with the size ``segment_bytes`` and the
         name ``final_path``. Called whenever a new segment is started.
 
         ``write_piece`` fills the file with zeros, which makes later synced writes to it faster. It only allocates the
-        file if the time since the previous call shows that the log grows faster than ``BYTES_PER_SECOND_MAX``.
+        file if the time since the previous call shows that the log grows faster than ``BYTES_PER_SECOND_MAX``, or
+        if ``is_disk_slow``: a sync for each piece would then take longer than the log needs to fill a segment.
         """
         assert self._wanted_bytes == 0, "the previous spare must have been taken or removed"
         seconds, self._begun_at = self._clock() - self._begun_at, self._clock()
         self._wanted_bytes = segment_bytes
-        self._writes_zeros = segment_bytes <= seconds * BYTES_PER_SECOND_MAX
+        self._writes_zeros = not is_disk_slow and segment_bytes <= seconds * BYTES_PER_SECOND_MAX
+        self._is_disk_slow = is_disk_slow
         self._final_path = final_path
 
     def write_piece(self) -> None:
@@ -99,7 +104,11 @@ class Spare:
         if not self.is_being_made:
             return
         try:
-            made_bytes = self._made_bytes + self._make_piece()
+            made_bytes = self._wanted_bytes if self._awaits_rename else self._made_bytes + self._make_piece()
+            # A commit on this thread waits for the whole step, so on a slow disk a step has only one sync.
+            self._awaits_rename = self._is_disk_slow and not self._awaits_rename
+            if self._awaits_rename:
+                return
             if made_bytes == self._wanted_bytes:
                 self._path.rename(self._final_path)
                 sync_directory(self._final_path.parent)
@@ -137,6 +146,7 @@ class Spare:
 
     def remove(self) -> None:
         """Delete the spare, complete or not, and cancel the request for it."""
+        self._awaits_rename = False
         self._wanted_bytes = self._made_bytes = 0
         final_path, self._final_path = self._final_path, self._path
         try:
@@ -189,6 +199,7 @@ class PlacedBlock:
     """The numbers of the segments that this block releases. They may be deleted only once it is durable."""
     head: PlacedBlock | None = None
     """The segment's first block (its head), if this block starts a new segment. Both are written with one call."""
+    placed_us: int = 0
 
     @property
     def begin(self) -> int:
@@ -268,7 +279,8 @@ class Segment:
         """Encode a block and assign it the next offset. The caller must call ``mark_durable`` once it is durable."""
         assert self.in_flight < len(self._fds), "each block in flight needs its own file descriptor"
         fd = self._fds[self.blocks % len(self._fds)]
-        placed = PlacedBlock(self, fd, self.end, block.encode(self.number, self.blocks, self.in_flight), released, head)
+        parts = block.encode(self.number, self.blocks, self.in_flight)
+        placed = PlacedBlock(self, fd, self.end, parts, released, head, now_us())
         self.end += block.block_bytes
         self.blocks += 1
         self.in_flight += 1

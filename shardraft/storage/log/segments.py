@@ -29,6 +29,14 @@ SEGMENT_BYTES_DIVISOR: Final = 8
 
 The result is clamped between ``SEGMENT_BYTES_MIN`` and ``SEGMENT_BYTES_MAX``.
 """
+SLOW_WRITE_US: Final = 500_000
+"""The disk is slow if its latest write took this long.
+
+Starting a segment without a spare takes four syncs, and preparing a spare three. So on a slow disk a segment must last.
+"""
+SLOW_SEGMENT_BYTES_MIN: Final = 8 << 20
+SLOW_SEGMENT_BLOCKS: Final = 16
+"""On a slow disk, a new segment has room for this many blocks like its first. A spare must have room for half."""
 HELD_BYTES_FACTOR: Final = 2
 """The allowed ratio of the segments' total size to the size of the live entries.
 
@@ -76,6 +84,8 @@ class Segments:
         self.held_bytes = 0
         """The total size of the segments on disk, without the spare."""
         self.spare = Spare(directory)
+        self.latest_write_us = 0
+        """How long the latest block took to become durable. The log sets it."""
         self._unneeded: list[int] = []
         """The segments without live entries, whose release the next block will record. Never includes the newest."""
         self._releasing: set[int] = set()
@@ -205,11 +215,15 @@ class Segments:
         head_bytes = _head_block(head, logs).block_bytes
         wanted_bytes = max(logs.live_bytes // SEGMENT_BYTES_DIVISOR, SEGMENT_BYTES_MIN)
         bytes_min = head_bytes + block_bytes + SEAL_BYTES
+        is_disk_slow = self.latest_write_us >= SLOW_WRITE_US
+        if is_disk_slow:
+            lasting_bytes = min(max(SLOW_SEGMENT_BLOCKS * block_bytes, SLOW_SEGMENT_BYTES_MIN), SEGMENT_BYTES_MAX)
+            wanted_bytes, bytes_min = max(wanted_bytes, lasting_bytes), max(bytes_min, lasting_bytes // 2)
         segment_bytes = max(min(wanted_bytes, SEGMENT_BYTES_MAX), bytes_min)
         segment = Segment.following(self._directory, self._newest.number + 1, segment_bytes, bytes_min, self.spare)
         self._add(segment)
         segment.prepare()
-        self.spare.begin(segment_bytes, segment_path(self._directory, segment.number + 1))
+        self.spare.begin(segment_bytes, segment_path(self._directory, segment.number + 1), is_disk_slow)
         self._newest = segment
         return segment.place(_head_block(attrs.evolve(head, segment_bytes=segment.segment_bytes), logs))
 
