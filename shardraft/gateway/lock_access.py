@@ -60,7 +60,9 @@ def may_access(prefixes: Prefixes, key: bytes, partitioning: Partitioning) -> bo
 
 def may_list(prefixes: Prefixes, start: bytes, partitioning: Partitioning) -> bool:
     """Return whether all keys that begin with ``start`` are allowed, whichever locks exist."""
-    names = start.removeprefix(LOCKS) if partitioning is Partitioning.HASH else start
+    names = start
+    if partitioning is Partitioning.HASH and LOCKS.startswith(start[: len(LOCKS)]):
+        names = start[len(LOCKS) :]
     if not names.startswith(prefixes):
         return False
     # The locks whose names begin with ``names`` are allowed. But ``start`` may also end within the claims of one lock

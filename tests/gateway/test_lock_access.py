@@ -18,7 +18,19 @@ LOCK_NAMES = [
     *(b"app", b"apple", b"app/x", b"ap", b"bank", b"{app}", b"{app}/x", b"{app}/x/y", b"{app-billing}/close"),
     *(b"app/{x}", b"app/{x}/y", b"app{x}", b"{app}.x", b"{app}.locks/x", b"{a{pp}", b".locks/app/{x}"),
 ]
-PREFIXES = [b"app", b"app/", b"{app", b"{app}", b"{app}/", b"{app}.", b"{app}.locks/", b"app/{x}/", b"a{", b".locks/a"]
+PREFIXES = [
+    b"app",
+    b"app/",
+    b"{app",
+    b"{app}",
+    b"{app}/",
+    b"{app}.",
+    b"{app}.locks/",
+    b"app/{x}/",
+    b"a{",
+    b".locks/a",
+    b".l",
+]
 
 
 def claim_key(name, partitioning, claim_id=b"0123456789abcdef" * 2):

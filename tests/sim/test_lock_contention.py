@@ -7,7 +7,7 @@ import pytest
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import InvalidArgument, LockHeld
 from shardraft.host import lock_queues
-from shardraft.requests import LockRequest, ScanRequest
+from shardraft.requests import LockRequest, ScanRequest, WriteRequest
 from shardraft.requests.locks import CLAIM_ID_BYTES, HOLDER_NAME_BYTES_MAX
 from shardraft.sim.network import LinkQuality
 from shardraft.sim.workloads.locks import refuse_lock_requests
@@ -254,3 +254,16 @@ def test_a_release_waits_for_the_programs_writes_but_not_for_those_of_other_wait
     release(cluster, holder)
     cluster.run(seconds=0.1)
     assert bool(cluster.host(1).voters[1].machine.get(client.core.shard_map.routing_key(holder.key))) == waits
+
+
+def test_waiters_that_give_up_in_a_fast_queue_need_few_writes():
+    cluster, served = started(), []
+    cluster.process(1).disk.log_slowness = 15
+    clients = [cluster.world.add_client(RouterLimits()) for _ in range(32)]
+    writes, claims = requests_to(cluster, 1, WriteRequest), []
+    for number in range(200):
+        client = clients[number % 32]
+        claims.append(claim(client, client.clock.now_us() + 100_000, served=served))
+        cluster.run(seconds=1 / 400)
+    cluster.run_until(lambda: all(each.is_ended for each in claims))
+    assert len(writes) < 3 * len(claims)

@@ -344,7 +344,9 @@ class Claim:
         self.is_released = False
         self.is_withdrawing = False
         """Whether a conditional delete of ``key`` is in flight."""
-        self._withdrawals = 0
+        self._last_holder: Revision = 0
+        """The fencing number of the holder at the latest attempt to withdraw; 0 before the first."""
+        self._never_waits = False
         self.is_withdrawn = False
         self._withdrawal: AtomicCall | None = None
         """The latest conditional delete of ``key``."""
@@ -431,6 +433,7 @@ class Claim:
     # --- waiting in the queue
 
     def acquire(self) -> Steps:
+        self._never_waits = not self._may_wait
         if self._locks.core.shard_map is None and not self.is_ended:
             known = self._locks.core.await_map(self._tasks.now_us + self._timeout_us)
             yield from self._await(known)
@@ -581,12 +584,13 @@ class Claim:
         A claim that has become first in the queue must acquire the lock instead, because later claims may already have
         failed with ``LockHeld`` for being behind it.
         """
-        # The delete requires that one claim ahead still exists. Alternate between the holder and the immediately
-        # preceding claim: the holder changes often in a fast queue, and the preceding claim changes often when many
-        # waiters give up at once.
-        self._withdrawals += 1
+        # The delete requires that one claim ahead still exists. The holder is the best choice while it stays, because
+        # the preceding claim may be giving up too. But in a fast queue the holder is gone before any delete commits.
+        # A claim that never waits must fail quickly, so it assumes at first that the holder stays.
+        holder_stays = reply.holder_revision == self._last_holder or (self._never_waits and not self._last_holder)
+        self._last_holder = reply.holder_revision
         ahead, revision = reply.holder, reply.holder_revision
-        if self._withdrawals % 2 == 0:
+        if not holder_stays:
             ahead, revision = reply.previous, reply.previous_revision
         writes = [(KEEP, self.key[:-CLAIM_ID_BYTES] + ahead, b"", revision), (DELETE, self.key, b"", ANY_REVISION)]
         call = self._locks.core.write_atomic(writes, self._tasks.now_us + self._timeout_us)
