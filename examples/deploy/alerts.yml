@@ -200,15 +200,21 @@ groups:
           summary: "An access token of gateway {{ $labels.instance }} expires soon, or its token file is mounted alone."
           description: "The gateway's /v1/health and its log have the details. Revoke access tokens that have expired."
 
-      # An unusable file also refuses the access token of Prometheus, so this rule includes failed scrapes.
       - alert: ShardraftTokenFileUnusable
-        expr: >-
-          shardraft_gateway_token_file_unusable == 1
-          or (up == 0 and on (job, instance) last_over_time(shardraft_gateway_token_file_unusable[1d]))
+        expr: shardraft_gateway_token_file_unusable == 1
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "Gateway {{ $labels.instance }} cannot use its token file, or no longer answers Prometheus."
+          summary: "Gateway {{ $labels.instance }} cannot use its token file, and refuses all access tokens."
+          description: "The gateway's /v1/health and its log have the cause."
+
+      # An unusable file also refuses the access token of Prometheus, which then sees only a failed scrape.
+      - alert: ShardraftTokenFileSuspect
+        expr: up == 0 and on (job, instance) last_over_time(shardraft_gateway_token_file_unusable[1d])
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Gateway {{ $labels.instance }} cannot be scraped, possibly because its token file is unusable."
           description: "If it runs, look for token-file-unusable in its log, and check the access token of Prometheus."
 
       - alert: ShardraftRevocationListOutdated

@@ -67,7 +67,7 @@ ALERTS = {
 def test_promtool_fires_each_alert_for_its_own_fault_only(tmp_path: Path) -> None:
     promtool, rules = program("promtool", "Debian's package prometheus"), ROOT / "examples/deploy/alerts.yml"
     subprocess.run([promtool, "check", "rules", rules], check=True)
-    assert rules.read_text().count("- alert:") == len(ALERTS)
+    assert rules.read_text().count("- alert:") == len(ALERTS) + 1  # TokenFileSuspect has its own test.
     healthy = {series: values for series, values, _ in ALERTS.values()}
     healthy |= {f'shardraft_log_sync_duration_seconds_bucket{{le="{le}"}}': "0+9x40" for le in ("1", "+Inf")}
     healthy["shardraft_gateway_revocation_list_timestamp_seconds{}"] = "5x40"
@@ -97,7 +97,7 @@ def test_promtool_fires_the_alert_of_a_token_file_that_refuses_the_scrapes(tmp_p
         {"series": 'up{job="shardraft",instance="without-tokens"}', "values": "1x5 0x30"},
         {"series": 'shardraft_gateway_token_file_unusable{job="shardraft",instance="with-tokens"}', "values": "0x5"},
     ]
-    query = 'sum by (instance) (ALERTS{alertname="ShardraftTokenFileUnusable",alertstate="firing"})'
+    query = 'sum by (instance) (ALERTS{alertname="ShardraftTokenFileSuspect",alertstate="firing"})'
     check = {"expr": query, "eval_time": "35m", "exp_samples": [{"labels": '{instance="with-tokens"}', "value": 1}]}
     tests = [{"interval": "1m", "input_series": series, "promql_expr_test": [check]}]
     (tmp_path / "tests").write_text(json.dumps({"rule_files": [str(rules)], "tests": tests}))
