@@ -13,8 +13,8 @@ SYNC_MEMORY_US: Final = 60_000_000
 WORKING_SYNC_US_MAX: Final = 3_000_000
 """A disk that needs longer for a sync is stalled rather than slow."""
 _SYNCS: Final = 5
-_TIMER_DELAYS: Final = 3
-"""The main loop notices the end of a sync late by up to about this many median timer delays."""
+_TIMER_DELAYS: Final = 8
+"""A sync can seem longer by this many timer delays, because both the writer and the main loop must get to run."""
 
 
 class SyncTimes:
