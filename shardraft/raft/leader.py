@@ -33,13 +33,15 @@ TRANSFER_RETRY_MS: Final = 10
 
 Most transfers take a few milliseconds.
 """
-STALL_FACTOR: Final = 4
+STALL_FACTOR: Final = 6
 """A leader's disk is slower than the others if a write takes this many times as long as their slowest recent commit.
 
-Among equal disks, a write that waits behind earlier ones takes up to three times as long as one that does not.
+Among equal disks, a write that waits behind earlier ones and begins a new segment of the log takes up to five syncs.
 """
-HUNG_TIMEOUTS: Final = 10
+HUNG_TIMEOUTS: Final = 15
 """A leader whose write is not durable after this many election timeouts steps down, even if no voter seems faster."""
+_COMMIT_TIMEOUTS_MAX: Final = 5
+"""A commit that took longer than this many election timeouts shows an outage, and not the speed of the disks."""
 
 
 def late_us(age_us_max: int) -> int:
@@ -720,7 +722,8 @@ class Leader(RoleState):
     @property
     def commit_us(self) -> int:
         """How long the slowest recent commit took; 0 if none took as long as a heartbeat interval."""
-        return min(self.commit_timer.longest_us(self.raft.now_us), HUNG_TIMEOUTS * self.raft.election_timeout_us)
+        raft = self.raft
+        return min(self.commit_timer.longest_us(raft.now_us), _COMMIT_TIMEOUTS_MAX * raft.election_timeout_us_max)
 
     def _quorum_alive_us(self) -> int:
         raft = self.raft

@@ -230,6 +230,20 @@ def lower_split_limits(config: HostConfig, seed: int) -> HostConfig:
     return attrs.evolve(config, planner=planner)
 
 
+def open_flow_control(config: HostConfig) -> HostConfig:
+    """Return ``config`` with the default windows for replication, on which the bounds of ``--slowness`` depend.
+
+    With one entry per round trip, a call would wait for as many syncs as there are entries ahead of it.
+    """
+    default = RaftConfig()
+    raft = attrs.evolve(
+        config.raft,
+        append_entries_max=default.append_entries_max,
+        in_flight_messages_max=default.in_flight_messages_max,
+    )
+    return attrs.evolve(config, raft=raft)
+
+
 def lower_limits(config: HostConfig, seed: int) -> HostConfig:
     """Return ``config`` with request limits that may be lower than clients expect.
 

@@ -54,6 +54,7 @@ from shardraft.sim.options import (
     crowd,
     lower_limits,
     lower_split_limits,
+    open_flow_control,
     vary_config,
     vary_router,
     vary_workload,
@@ -162,6 +163,8 @@ class World:
         config = options.config or vary_config(self.random)
         if options.crowded:
             config = lower_limits(config, options.seed)
+        if options.slowness:
+            config = open_flow_control(config)
         if options.splits and options.planner and options.config is None:
             config = lower_split_limits(config, options.seed)
         # With one key per entry and one entry per round trip, expiry alone would exceed a shard's capacity.

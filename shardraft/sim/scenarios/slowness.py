@@ -6,6 +6,7 @@ from random import Random
 from typing import Final
 
 from shardraft.kv.commands import ANY_REVISION, PUT
+from shardraft.raft.commit_timer import MEMORY_US
 from shardraft.requests import Consistency
 from shardraft.sim.faults.disks import SLOW_SYNCS_US
 from shardraft.sim.faults.overload import Overloading
@@ -19,6 +20,7 @@ FAILOVER_SYNCS_MAX: Final = 15
 SETTLING_SYNCS_MAX: Final = 60
 """After arbitrary faults, a shard may also need snapshots, whose small simulated chunks take a sync each."""
 _FILLING_US: Final = 2_000_000
+_FAST_WRITES: Final = 3
 _STEP_US: Final = 50_000
 
 
@@ -55,6 +57,11 @@ class SlowEnding:
         world.run_until(world.agenda.now_us)
         if self._random.random() < 0.3:
             self._require_calls_under_overload()
+        # Leaderships stay where they are until the hosts have seen that their disks are fast again.
+        self._sync_us = 0
+        for _ in range(_FAST_WRITES):
+            self._require_calls("the end of the slowness", 0)
+        world.run_until(world.agenda.now_us + MEMORY_US)
 
     def _require_calls_under_overload(self) -> None:
         """Require that patient calls complete beside a flood of impatient ones, once that has filled the queues."""
