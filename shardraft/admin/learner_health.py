@@ -21,7 +21,8 @@ _STALE_REMEDY: Final = (
     "find the slow or broken link with `shardraft tree`; if the learner's core is busy, divide it with --processes"
 )
 _DOWN_REMEDY: Final = "start it, or check the address that it advertises"
-_PART_REMEDY: Final = "read the learner's log on its machine: a part that keeps failing is logged as process-ended"
+_PART_REMEDY: Final = "start that part, or find in the learner's log why it keeps exiting"
+_SILENT_PART_REMEDY: Final = "restart the learner if that part hangs; otherwise open its port like those of the others"
 _FIREWALL_REMEDY: Final = "nothing if it is behind a firewall; otherwise check it, and the address that it advertises"
 _QUOTA_REMEDY: Final = "raise state_bytes_max under [limits] in the learner's --config file, and restart it"
 _DISK_REMEDY: Final = "free disk space on that machine, or repair its disk; the learner then resumes within minutes"
@@ -102,13 +103,19 @@ def _parents_reports(view: ClusterView) -> dict[HostId, list[ChildStatus]]:
 def _unreachable(view: ClusterView) -> Iterator[LearnerFinding]:
     reports = _parents_reports(view)
     parents = {address.host: address.parent for address in view.learner_addresses}
-    down = {host: part for host, part in parts_of(view).items() if part.state == DOWN}
+    parts = parts_of(view)
+    answering = {parts[reply.host].learner for reply in view.processes if reply.host in parts}
+    down = {host: part for host, part in parts.items() if part.state == DOWN}
     causes = {each.host: f" ({each})" for each in view.unreachable}
     yield from (_part_down(part, causes.get(host, "")) for host, part in down.items())
     for learner in view.unreachable:
         if not learner.is_learner or learner.host in down:
             continue
-        if learner.host in reports:
+        if learner.host in parts and parts[learner.host].learner in answering:
+            # A firewall around the learner would hide all its parts, and a parent notices a hung child only under load.
+            reason = f"learner {learner.host} does not answer ({learner}), although another part does"
+            yield LearnerFinding(learner.host, "learner-unreachable", reason, _SILENT_PART_REMEDY)
+        elif learner.host in reports:
             yield _reported_problem(view, reports[learner.host]) or _warning(
                 learner, "its parent reports it as current"
             )

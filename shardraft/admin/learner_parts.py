@@ -120,12 +120,18 @@ def joined_edges(view: ClusterView, parts: Mapping[HostId, Part]) -> list[Edge]:
             max(edge.tier for edge in edges),
             tuple(sorted({shard for edge in edges for shard in edge.shards})),
             _worst_state([edge.state for edge in edges]),
-            total(edge.lag_entries for edge in edges),
+            _joined_lag(edges),
             highest(edge.age_seconds for edge in edges),
         )
         for (parent, child), edges in groups.items()
     ]
     return sorted(joined, key=lambda edge: (edge.tier, edge.child, edge.shards))
+
+
+def _joined_lag(edges: Sequence[Edge]) -> int | None:
+    """Return the lag of the parts' ``edges``. It is unknown if some parts have reported their shards and others not."""
+    is_mixed = len({bool(edge.shards) for edge in edges}) > 1
+    return None if is_mixed else total(edge.lag_entries for edge in edges)
 
 
 def _worst_state(states: Sequence[str]) -> str:

@@ -5,7 +5,7 @@ import pytest
 
 from shardraft.admin.health import health_of
 from shardraft.admin.learner_parts import DESCRIBED_PARTS_MAX, parts_as_value
-from shardraft.admin.view import view_of
+from shardraft.admin.view import Unreachable, view_of
 from shardraft.cli.tree import draw
 from shardraft.gateway.ui.events import EventList
 from shardraft.gateway.ui.overview import overview_of
@@ -77,3 +77,10 @@ def test_the_events_of_a_part_name_its_learner():
     events = EventList()
     events.update([part(1101)], 0)
     assert [each["text"] for each in events.as_value(0)] == ["part 1101 of learner 101 started"]
+
+
+def test_a_silent_part_is_not_taken_for_a_firewall_if_another_part_answers():
+    host = attrs.evolve(HOST, children=(ChildStatus(101, "h:1", 1, 0, True, (1,), parts=COUNT),))
+    view = view_of([host, *map(part, PARTS[1:])], None, [Unreachable(101, "h:1", "no answer", True)])
+    assert [(each.severity, each.hosts) for each in findings(view)] == [("degraded", (101,))]
+    assert draw(view)[1].endswith("shards 2-5  lag ?  age ?  5 parts, part 101 unreachable")
