@@ -8,6 +8,7 @@ from typing import Final, TypeAlias
 
 from shardraft.errors import InvalidArgument
 from shardraft.shards.machines import MACHINE_PREFIX, Machine, machines_of
+from shardraft.shards.parts import ID_STEP
 from shardraft.types import HostId
 
 Selection: TypeAlias = HostId | str | Sequence[HostId | str]
@@ -55,7 +56,9 @@ def _hosts_named(text: str, machines: Mapping[HostId, Machine]) -> Sequence[Host
 def _machine_named(text: str, machines: Mapping[HostId, Machine]) -> Machine | None:
     name = text.removeprefix(MACHINE_PREFIX)
     if name != text and _HOST_ID.fullmatch(name):
-        return machines.get(int(name))
+        # An interrupted removal may have left only the siblings of the host.
+        siblings = [each for host, each in machines.items() if host % ID_STEP == int(name)]
+        return machines.get(int(name)) or (siblings[0] if len(set(siblings)) == 1 else None)
     found = {each.name: each for each in machines.values() if name and each.address in (name, f"[{name}]")}
     if len(found) > 1:
         raise InvalidArgument(

@@ -66,15 +66,17 @@ def machines_max(shard_map: ShardMap, machines: Mapping[HostId, Machine]) -> int
     """Return the most machines that the cluster has had, given its present ``machines``.
 
     A host that has left keeps only its drain mark, in which ``member remove`` records the number. ``recover`` and
-    versions up to 0.5.0 record nothing, so each ``--id`` that they removed counts as one more machine.
+    versions up to 0.5.0 record nothing. Where each machine has one ``--id``, each that they removed counts as one more.
     """
     marks = [mark for mark in shard_map.marks if mark.kind is MarkKind.DRAIN and mark.value]
     recorded = max([mark.value - DRAIN_REMOVED for mark in marks], default=0)
     unrecorded = [mark.host for mark in marks if mark.value < DRAIN_REMOVED and mark.host not in machines]
     count = machine_count(machines)
-    # Without --processes, a cluster on one machine has most likely always been there, like that of `shardraft dev`.
-    if count > 1 or max([0, *machines, *unrecorded]) > ID_STEP:
-        count += len({host % ID_STEP for host in unrecorded} - {host % ID_STEP for host in machines})
+    present, departed = {host % ID_STEP for host in machines}, {host % ID_STEP for host in unrecorded}
+    has_siblings = len(present | departed) < len(machines) + len(unrecorded)
+    # A single host has most likely always been on its machine, like those of `shardraft dev`.
+    if len(present) <= count and (count > 1 or has_siblings):
+        count += len(departed - present)
     return max(count, recorded)
 
 
@@ -82,6 +84,7 @@ def _commands(endpoints: Mapping[HostId, str], domains: Mapping[HostId, str]) ->
     """Group the hosts that one ``--processes`` command runs, which their ids and consecutive ports show.
 
     Their addresses differ if ``--peer`` and ``--advertise`` give the machine two names. They then share a domain.
+    Two IP addresses always count as two machines, because commands must never select a host on another machine.
     """
     commands: list[list[HostId]] = []
     by_first: dict[tuple[HostId, int], list[HostId]] = {}
@@ -90,9 +93,14 @@ def _commands(endpoints: Mapping[HostId, str], domains: Mapping[HostId, str]) ->
         hosts: list[HostId] = []
         if address and port.isdecimal():
             hosts = by_first.setdefault((host % ID_STEP, int(port) - host // ID_STEP), [])
-        if hosts and address != address_of(endpoints[hosts[0]]) and domains[host] != domains[hosts[0]]:
+        first = address_of(endpoints[hosts[0]]) if hosts else address
+        if first != address and (domains[host] != domains[hosts[0]] or (_is_ip(first) and _is_ip(address))):
             hosts = []
         if not hosts:
             commands.append(hosts)
         hosts.append(host)
     return commands
+
+
+def _is_ip(address: str) -> bool:
+    return address.startswith("[") or address.replace(".", "").isdecimal()

@@ -40,6 +40,8 @@ def zone(machines, shards, hosts=None, had=0, domains=None, **first):
         ({1: "a:1 x", 2: "a:5 y", 1001: "a:2 a", 1002: "a:6 a"}, {"machine:1": (1, 1001), "machine:2": (2, 1002)}),
         ({1: "a:1 x", 1001: "a:7 y"}, {"machine:1": (1,), "machine:1001": (1001,)}),
         ({1: "name:1 z", 1001: "a:2 z"}, {"name": (1, 1001)}),
+        ({1: "name:1 z", 1001: "10.0.0.1:2 z"}, {"name": (1, 1001)}),
+        ({1: "10.0.0.1:1 z", 1001: "10.0.0.2:2 z"}, {"10.0.0.1": (1,), "10.0.0.2": (1001,)}),
         ({1: "a:1 z", 1001: "b:1 z"}, {"a": (1,), "b": (1001,)}),
         ({1: "a:1 a", 1001: "b:2 b"}, {"a": (1,), "b": (1001,)}),
         ({1: " z", 2: " z"}, {"machine:1": (1,), "machine:2": (2,)}),
@@ -59,6 +61,8 @@ def test_hosts_share_a_machine_by_address_and_either_domain_or_command(hosts, ex
         ({1: "a", 2: "b"}, {3: 1, 1003: 1}, 3),
         ({1: "a", 2: "b"}, {1002: 1, 3: 0}, 2),
         ({1: "a", 2: "a"}, {3: 1, 4: DRAIN_LOST}, 1),
+        ({1: "a", 2: "a", 3: "b", 5: "b"}, {4: 1}, 2),
+        ({7001: "a", 7002: "a", 7004: "a"}, {7003: 1}, 1),
         ({1: "a", 1001: "a"}, {2: DRAIN_LOST, 3: DRAIN_LOST}, 3),
     ],
 )
@@ -146,6 +150,10 @@ def test_a_machine_is_selected_by_its_address_or_by_any_of_its_hosts():
     ]:
         with pytest.raises(InvalidArgument, match=problem):
             selected_hosts(name, domains, endpoints)
+
+
+def test_a_machine_keeps_its_name_after_its_first_host_was_removed():
+    assert selected_hosts("machine:3", {1003: "z", 2003: "z"}, {1003: "c:2", 2003: "c:3"}) == (1003, 2003)
 
 
 @pytest.mark.parametrize("machines", [3, 1000])
