@@ -148,7 +148,7 @@ def remove_hosts(
     cluster = yield from _view()
     reachable = {reply.host for reply in cluster.hosts}
     # Dead hosts go first: while they still count as voters, a shard may need the running ones for its quorum.
-    hosts = sorted(selected_hosts(selection, cluster.domains, cluster.endpoints), key=lambda host: host in reachable)
+    hosts = sorted(_hosts_to_remove(selection, cluster), key=lambda host: host in reachable)
     if NO_HOST in hosts:
         raise InvalidArgument("0 is not a valid host id")
     if len(hosts) > 1:
@@ -161,6 +161,17 @@ def remove_hosts(
             change, shard=shard, within_seconds=seconds, on_progress=on_progress, leaving=hosts
         )
     return tuple(results)
+
+
+def _hosts_to_remove(selection: Selection, cluster: ClusterView) -> tuple[HostId, ...]:
+    """Resolve ``selection``. A removal may be repeated, so ``machine:ID`` may name a host that has left already."""
+    try:
+        return selected_hosts(selection, cluster.domains, cluster.endpoints)
+    except InvalidArgument:
+        with suppress(InvalidArgument):
+            domains = dict.fromkeys(_removed_in(cluster), "") | cluster.domains
+            return selected_hosts(selection, domains, cluster.endpoints)
+        raise
 
 
 def _prepare_removals(hosts: Sequence[HostId], shard: ShardId | None, cluster: ClusterView) -> Procedure[None]:

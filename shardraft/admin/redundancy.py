@@ -50,7 +50,7 @@ def shortages(view: ClusterView, without: HostId = NO_HOST) -> Iterator[tuple[li
 
 
 def machine_shortage(view: ClusterView, without: Collection[HostId] = ()) -> str:
-    """Return "a third machine is needed" or the like, if the hosts in use, other than ``without``, are on too few.
+    """Return "a third machine is needed" or the like, if the usable hosts, other than ``without``, are on too few.
 
     Returns an empty string for a cluster that has always been on one machine.
     """
@@ -58,6 +58,7 @@ def machine_shortage(view: ClusterView, without: Collection[HostId] = ()) -> str
     if shard_map is None or machines_max(shard_map, machines) <= 1:
         return ""
     unused = {*without, *(mark.host for mark in shard_map.marks if mark.kind is MarkKind.DRAIN and mark.value)}
+    unused.update(each.host for each in view.unreachable)
     in_use = machine_count({host: each for host, each in machines.items() if host not in unused})
     return _NEEDED.get(MACHINES_MIN - in_use, "")
 
@@ -66,6 +67,17 @@ def machine_remedy(view: ClusterView) -> str:
     """Return the remedy for shards with too few voters or machines, if more hosts alone would not help."""
     shortage = machine_shortage(view)
     return shortage and f"{shortage}: start hosts there with `shardraft host --join`; see `shardraft plan`"
+
+
+def dead_machine_remedy(view: ClusterView, hosts: Sequence[HostId]) -> str:
+    """Return the remedy for an unreachable machine. It names host ids, because a domain may have other machines."""
+    ids, down = ",".join(map(str, hosts)), {each.host for each in view.unreachable}
+    # A removal needs a quorum.
+    is_stopped = any(shard.voting & {*hosts} and not shard.is_quorum(shard.voting - down) for shard in view.shards)
+    command = "see `shardraft recover`" if is_stopped else f"run `shardraft member remove --host {ids}`"
+    remedy = f"start its hosts or correct the error shown; if it is gone for good, {command}"
+    shortage = machine_shortage(view, hosts)
+    return f"{remedy}; after that, {shortage}" if shortage else remedy
 
 
 def machine_majorities(view: ClusterView) -> Iterator[tuple[Machine, list[ShardId], str, str]]:
@@ -108,7 +120,8 @@ def removal_warnings(
 
     ``leaving`` has the hosts that the same command removes.
     """
-    needed = machine_shortage(view, {host, *leaving} if shard is None else ())
+    down = view.domains.keys() - {reply.host for reply in view.hosts}
+    needed = machine_shortage(view, {host, *leaving, *down} if shard is None else down)
     advice = "use shardraft member replace, or add a host afterwards"
     if needed and view.shard_map is not None and machines_max(view.shard_map, view.machines) >= MACHINES_MIN:
         advice = f"{needed}: start hosts there"

@@ -15,18 +15,22 @@ from shardraft.cli.common import (
     target_options,
     with_router,
 )
+from shardraft.placement.domains import MACHINES_MIN
 from shardraft.placement.planner import describe, plan
 from shardraft.placement.reshaping import dominant_shard, reshape_advice, surplus_advice, surplus_hosts
 from shardraft.placement.state import ClusterState, state_of
+from shardraft.placement.steps import Action, Step
 from shardraft.reporting import size_in_words
 from shardraft.requests.admin import named
+from shardraft.shards.machines import machine_count
+from shardraft.types import HostId
 
 if TYPE_CHECKING:
     from shardraft_router import Router
 
 _STYLES: Final = {
     r"^the planner is on|^nothing to do": GOOD,
-    r"^the planner is off|^shard \d+ waits|^this cluster cannot heal": WARNING,
+    r"^the planner is off|^shard \d+ waits|^each of shards [^:]+ waits|^this cluster cannot heal": WARNING,
     r"^shard \d+: [^(\n]+(?= \()": "bold magenta",
     **COMMAND,
 }
@@ -65,7 +69,7 @@ def plan_command(on: bool | None, as_json: bool, endpoints: tuple[str, ...], tim
         lines = ["the planner is off: it starts no moves until shardraft plan --on"]
     else:
         lines = [f"the planner is on; {f'host {state.steward}' if state.steward else 'nobody'} carries out its steps"]
-    lines += [*map(describe, steps)] or ["nothing to do: replicas and leaders are as even as they can be"]
+    lines += _described(steps) or ["nothing to do: replicas and leaders are as even as they can be"]
     if state.is_reshaping:
         lines.append(f"reshaping is on: shards are split at {size_in_words(state.config.split_bytes)}, or for load")
     elif advice := reshape_advice(state):
@@ -74,8 +78,30 @@ def plan_command(on: bool | None, as_json: bool, endpoints: tuple[str, ...], tim
     if not can_heal:
         lines.append(
             "this cluster cannot heal: that needs three voters per shard and a spare host (shardraft host --join)"
+            + ("; hosts on a third machine are needed" if _lacks_machine(state, usable) else "")
         )
     print_coloured("\n".join(lines), _STYLES)
+
+
+def _described(steps: list[Step]) -> list[str]:
+    """Return a line for each step. Shards that wait for the same reason share a line."""
+    waiting: dict[str, list[Step]] = {}
+    for step in steps:
+        if step.action is Action.WAIT and step.shard:
+            waiting.setdefault(step.reason, []).append(step)
+    lines = []
+    for step in steps:
+        group = waiting.get(step.reason, []) if step.action is Action.WAIT and step.shard else []
+        if len(group) < 2:
+            lines.append(describe(step))
+        elif step is group[0]:
+            lines.append(f"each of {named('shard', [each.shard for each in group])} waits: {step.reason}")
+    return lines
+
+
+def _lacks_machine(state: ClusterState, usable: set[HostId]) -> bool:
+    machines = {host: each for host, each in state.machines.items() if host in usable}
+    return machine_count(machines) < MACHINES_MIN <= state.machines_max
 
 
 def describe_busy_hosts(state: ClusterState) -> str:

@@ -81,6 +81,13 @@ def test_the_remedy_for_a_dead_machine_of_three_asks_for_a_third():
     assert finding.remedy.endswith(f"`shardraft member remove --host 3,4`; after that, {THIRD}")
 
 
+def test_a_dead_machine_that_held_a_quorum_is_not_to_be_removed():
+    findings = health_of(view_on("abb", down=(2, 3))).findings
+    (finding,) = [each for each in findings if each.code == "host-unreachable"]
+    assert "shardraft recover" in finding.remedy
+    assert "remove" not in finding.remedy
+
+
 def test_a_machine_with_half_of_the_voters_is_a_warning():
     findings = health_of(view_on("abca", voters=4)).findings
     (finding,) = [each for each in findings if each.code == "machine-majority"]
@@ -129,7 +136,8 @@ def test_the_shards_of_a_removed_machine_keep_two_voters_until_an_operator_accep
     events = []
     for selection in selections:
         admin.run(remove_hosts(selection, on_progress=events.append))
-    assert any(THIRD in event.message for event in events)
+    assert THIRD in events[0].message
+    assert admin.run(remove_hosts("machine:3")) == ()
     world.run(6)
     assert voters_by_machine(admin, "012012") == {"01"}
     (first, _), events = state_of(admin.run(host_reports())).shards, []

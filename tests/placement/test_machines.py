@@ -8,6 +8,7 @@ import pytest
 from shardraft.admin.checks import drain_warnings, member_warnings
 from shardraft.admin.members import substitute_host
 from shardraft.admin.selection import selected_hosts
+from shardraft.cli.plan import _described
 from shardraft.errors import InvalidArgument
 from shardraft.placement.planner import plan
 from shardraft.shards.machines import machines_max, machines_of
@@ -150,6 +151,11 @@ def test_a_machine_is_selected_by_its_address_or_by_any_of_its_hosts():
     ]:
         with pytest.raises(InvalidArgument, match=problem):
             selected_hosts(name, domains, endpoints)
+
+
+def test_shards_that_wait_for_the_same_reason_share_a_line_of_the_plan():
+    (line,) = _described(plan(zone("abab", "12 21 34 43", had=3)))
+    assert line.startswith("each of shards 1-4 waits: it has too few voters")
 
 
 def test_a_machine_keeps_its_name_after_its_first_host_was_removed():
