@@ -13,7 +13,7 @@ from shardraft.admin.learner_health import is_paused, learner_findings
 from shardraft.admin.learner_parts import joined_findings
 from shardraft.admin.machines import whole_machines
 from shardraft.admin.recover_health import FencedHosts, may_be_recovered, unreachable_ranges
-from shardraft.admin.redundancy import machine_majorities, machine_remedy, machine_shortage, shortages
+from shardraft.admin.redundancy import dead_machine_remedy, machine_majorities, machine_remedy, shortages
 from shardraft.admin.selection import Selection, selected_hosts
 from shardraft.admin.session_health import session_findings
 from shardraft.admin.slowness_health import slowness_findings
@@ -34,10 +34,6 @@ _UNJUDGED_REMEDY: Final = (
     "check this client's network, name lookups and certificates, or check again on one of the hosts"
 )
 _MACHINE_CODES: Final = ("host-unreachable", "replicas-missing")
-_MACHINE_REMEDY: Final = (
-    "start its hosts or correct the error shown; if it is gone for good, run `shardraft member remove --host {}`"
-)
-"""Takes host ids, because a failure domain may have other machines, or a name that reads as a host id."""
 _STALLED_REMEDY: Final = "start the hosts that are down; for those that are running, see their own findings"
 _TOGETHER_REMEDY: Final = "stop fewer hosts at a time; `shardraft shards` shows the voters of each shard"
 _QUOTA_REMEDY: Final = "delete keys, raise state_bytes_max under [limits] and restart the process, or add a host"
@@ -328,9 +324,7 @@ def _by_machine(findings: list[Finding], view: ClusterView, contact: Contact) ->
         shards = sorted({shard for each in parts for shard in each.shards})
         cause = next(each for each in view.unreachable if each.host == hosts[0])
         reason = f"{name} is unreachable, with {named('host', hosts)} ({cause})"
-        remedy = _MACHINE_REMEDY.format(",".join(map(str, hosts)))
-        if shortage := machine_shortage(view, hosts):
-            remedy += f"; after that, {shortage}"
+        remedy = dead_machine_remedy(view, hosts)
         if hosts[0] in contact.unjudged:
             reason, remedy = f"{reason}, and cannot be judged from here", _UNJUDGED_REMEDY
         elif shards:
