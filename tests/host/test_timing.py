@@ -21,18 +21,18 @@ class Parts:
         self.polls: list[int] = []
         self.touched: list[Any] = []
         self.due: list[Any] = []
-        self.others = [SimpleNamespace(deadline_us=None) for _ in range(8)]
+        self.others = [SimpleNamespace(deadline_us=None) for _ in range(9)]
         deadlines, piggybacking, disk_watch, rounds, pending = self.others[:5]
         deadlines.take_due = lambda now_us: self.due
         piggybacking.take_due = lambda now_us: []
         disk_watch.tick = lambda now_us: None
         rounds.tick = self.polls.append
         pending.expire = lambda now_us: None
-        flusher, snapshots, tree = self.others[5:]
+        flusher, snapshots, tree, commits = self.others[5:]
         context = SimpleNamespace(
             rounds=rounds, pending=pending, flusher=flusher, snapshots=snapshots, tree=tree, touch=self.touched.append
         )
-        context.voters, context.config = {}, HostConfig()
+        context.voters, context.config, context.commits = {}, HostConfig(), commits
         self.timing = Timing(context, deadlines, piggybacking, disk_watch)
 
 

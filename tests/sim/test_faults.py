@@ -11,7 +11,7 @@ from shardraft.config import HostConfig, Limits
 from shardraft.errors import StorageError
 from shardraft.host.identity.incarnations import KnownIncarnations, Start
 from shardraft.raft.entry import EntryKind, decode_entry, encode_entry
-from shardraft.raft.group import Group
+from shardraft.raft.leader import HUNG_TIMEOUTS, Leader
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.faults.crash_points import SNAPSHOT_POINTS, CrashPoint, Point
 from shardraft.sim.report import REFUSED, STOPPED
@@ -137,26 +137,15 @@ def test_a_follower_whose_disk_hangs_causes_no_election() -> None:
 
 
 @pytest.mark.replaces_code
-def test_a_leader_that_keeps_leading_with_a_hung_disk_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Group, "disk_is_stalled", False)
+@pytest.mark.parametrize(("hung_followers", "seconds"), [(0, 3), (1, HUNG_TIMEOUTS + 2)])
+def test_a_leader_that_keeps_leading_with_a_hung_disk_is_detected(monkeypatch, hung_followers, seconds) -> None:
+    monkeypatch.setattr(Leader, "_check_disk", lambda _: False)
     cluster = Cluster()
-    hang(cluster, cluster.elect())
+    for host in (cluster.elect(), *cluster.followers()[:hung_followers]):
+        hang(cluster, host)
     cluster.put(b"k", b"v")
     with pytest.raises(SimulationFailure, match="leads shard 1, and its disk has been hanging"):
-        cluster.run(seconds=3)
-
-
-@pytest.mark.replaces_code
-def test_a_host_that_campaigns_with_a_hung_disk_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Group, "disk_is_stalled", False)
-    cluster = Cluster()
-    leader = cluster.elect()
-    follower = cluster.followers()[0]
-    hang(cluster, follower)
-    cluster.write(b"k", b"v")
-    cluster.crash(leader)
-    with pytest.raises(SimulationFailure, match="campaigns for shard 1, and its disk has been hanging"):
-        cluster.run(seconds=5)
+        cluster.run(seconds=seconds)
 
 
 def test_no_process_starts_on_a_disk_that_hangs() -> None:

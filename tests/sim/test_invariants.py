@@ -14,6 +14,7 @@ from shardraft.host.turn import LogBatch, StateBatch, Turn
 from shardraft.host.voter import Voter
 from shardraft.kv.commands import BatchResult, Stored
 from shardraft.kv.machine import MachineImage, ShardStateMachine
+from shardraft.kv.sessions import SessionTable
 from shardraft.raft.entry import EntryKind, encode_entry
 from shardraft.raft.group import Group
 from shardraft.raft.log import RaftLog
@@ -306,6 +307,7 @@ def test_an_operation_that_applies_twice_is_noticed(monkeypatch: pytest.MonkeyPa
         return self._apply_fresh(session, batch)
 
     monkeypatch.setattr(ShardStateMachine, "_apply_again", again)
+    monkeypatch.setattr(SessionTable, "repeated_result", lambda *_: None)
     cluster = Cluster()
     leader = cluster.elect()
     cluster.write(b"first", b"1")
