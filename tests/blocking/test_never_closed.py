@@ -277,30 +277,43 @@ def test_a_cancelled_write_does_not_keep_its_session_open(cluster, released, clo
     eventually(released)
 
 
-def test_a_loop_that_is_closed_by_hand_releases_everything_and_continues_no_task(cluster, router, released, caplog):
+def test_a_loop_that_is_closed_by_hand_releases_everything_and_runs_no_other_code(cluster, released, caplog):
     shared, steps = shardraft_router.open_router(cluster.endpoints), []
-
-    async def abandoned():
-        try:
-            while True:
-                await anyio.lowlevel.checkpoint()
-                steps.append("ran")
-        finally:
-            await shared.get("key")
 
     async def close_inside_another_loop(loop):
         loop.close()
 
     for close in (lambda loop: loop.close(), lambda loop: asyncio.run(close_inside_another_loop(loop))):
         loop = asyncio.new_event_loop()
-        task = loop.create_task(abandoned())
         loop.run_until_complete(shared.put("key", b""))
-        steps.clear()
+        (task,) = [each for each in asyncio.all_tasks(loop) if each.get_name() == "shardraft_router"]
+        loop.call_soon(steps.append, "callback")
+        loop.call_later(0, steps.append, "timer")
         close(loop)
-        assert (loop.is_closed(), steps) == (True, [])
-        assert task.cancelled() or task.exception()
+        assert (loop.is_closed(), task.done(), steps) == (True, True, [])
     eventually(released)
     assert caplog.messages == []
+
+
+@pytest.mark.parametrize("while_running", [False, True])
+def test_a_dropped_router_leaves_nothing_in_a_loop_that_stays_open(cluster, router, while_running):
+    async def main():
+        routers.append(shardraft_router.open_router(cluster.endpoints))
+        await routers[0].put("key", b"")
+        if while_running:
+            routers.clear()
+
+    routers, steps, loop = [], [], asyncio.new_event_loop()
+    gc.collect()
+    before, files = sessions(router), len(descriptors())
+    loop.run_until_complete(main())
+    loop.call_soon(steps.append, "callback")
+    routers.clear()
+    assert (asyncio.all_tasks(loop), steps) == (set(), [])
+    eventually(lambda: sessions(router) <= before and len(descriptors()) <= files)
+    loop.run_until_complete(anyio.lowlevel.checkpoint())
+    loop.close()
+    assert steps == ["callback"]
 
 
 def test_a_loop_whose_close_method_was_taken_early_is_released_by_the_next_loop(run_script):

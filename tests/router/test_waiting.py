@@ -209,7 +209,7 @@ async def test_a_spawned_task_is_not_cancelled_with_the_callers_scope() -> None:
         done.set()
 
     with anyio.CancelScope() as scope:
-        waiting.spawn(main)
+        waiting.spawn(main, lambda: None)
         scope.cancel()
     await done.wait()
 
@@ -224,7 +224,7 @@ async def test_a_child_of_a_spawned_task_is_guarded_against_ctrl_c(anyio_backend
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(waiting.guarded(child), "guarded")
 
-    waiting.spawn(main)
+    waiting.spawn(main, lambda: None)
     await anyio.wait_all_tasks_blocked()
     assert guards == [("guarded", True)]
 
@@ -236,7 +236,7 @@ def test_ctrl_c_in_a_spawned_task_is_raised_in_the_main_task() -> None:
         raise BaseExceptionGroup("what a group of tasks makes of it", [KeyboardInterrupt()])
 
     async def program() -> None:
-        new_loop_adapter().spawn(main)
+        new_loop_adapter().spawn(main, lambda: None)
         try:
             await trio.sleep_forever()
         except KeyboardInterrupt:

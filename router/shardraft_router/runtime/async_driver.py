@@ -81,7 +81,7 @@ class AsyncDriver(Driver):
 
     def open(self) -> None:
         """Start the tasks; connections are made in the background."""
-        self._loop.spawn(self._run)
+        self._loop.spawn(self._run, self.abandon)
         process_exit.track(self)
 
     async def close(self) -> None:
@@ -97,10 +97,21 @@ class AsyncDriver(Driver):
 
     def close_soon(self) -> None:
         """Close from any thread, without waiting."""
-        if self.pid == os.getpid() and self.is_loop_closed():
+        if self.pid != os.getpid() or self.dispatcher.closed:
+            return
+        if self.is_loop_closed():
             self.abandon()
+        elif self._loop.is_stopped_here():
+            self._close_now_or_soon()
         else:
-            self.call_soon(self._close_wanted.set)
+            self.call_soon(self._close_now_or_soon)
+
+    def _close_now_or_soon(self) -> None:
+        """Close at once if no reply is needed, because the program may never run this loop again."""
+        if self.renewals or self.core.locks.claims or self.core.has_unanswered_writes():
+            self._close_wanted.set()
+        else:
+            self.abandon()
 
     async def _close_on_request(self) -> None:
         await self._close_wanted.wait()
@@ -150,7 +161,9 @@ class AsyncDriver(Driver):
             self._save_cache_files()
             done.set()
 
-        if self.dispatcher.closed or self.is_loop_closed():
+        if self.dispatcher.closed:
+            return
+        if self.is_loop_closed():
             self.abandon()
         elif self.can_call() or not self._loop.is_running():
             prepare()
@@ -159,17 +172,19 @@ class AsyncDriver(Driver):
             done.wait(self.limits.close_ms_max / 1000)
 
     def abandon(self) -> None:
-        """End the sessions and connections, after the event loop was closed without ending this driver's tasks.
-
-        That happens if the program took a reference to the loop's ``close`` method before ``loop_closing`` replaced it.
-        """
+        """Close without running the event loop, and so without waiting for replies. No task may call this."""
         if self.dispatcher.closed or self.pid != os.getpid():
             return
-        for awaited in self._loop.awaited():
+        # The loop is closed already if the program took its ``close`` method before ``loop_closing`` replaced it.
+        is_loop_closed = self.is_loop_closed()
+        for awaited in self._loop.awaited() if is_loop_closed else ():
             awaited.waiter = None  # A closed loop raises an error at each attempt to wake a task.
-        with suppress(RuntimeError):
+        with suppress(RuntimeError):  # The core wants a new connection, which only a task can open.
             self._send_session_ends()
         self._end()
+        if not is_loop_closed:
+            self._loop.cancel()
+            return
         for each in self.sockets:
             # Only the loop could close a socket through a public interface. uvloop has done so, and has no ``_sock``.
             if (inner := getattr(each, "_sock", None)) is not None:
@@ -215,7 +230,7 @@ class AsyncDriver(Driver):
     def start_task(self, tasks: TaskGroup, child: Child, *arguments: object) -> None:
         coroutine = self._loop.guarded(child)(*arguments)
         self._scheduled = [*self._never_run(), coroutine]
-        tasks.start_soon(lambda: coroutine)
+        self._loop.start_soon(tasks, lambda: coroutine)
 
     def _never_run(self) -> list[Coroutine[Any, Any, None]]:
         return [coroutine for coroutine in self._scheduled if getcoroutinestate(coroutine) == CORO_CREATED]

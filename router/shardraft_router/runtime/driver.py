@@ -198,6 +198,8 @@ class Driver(ABC):
         self.gateway_hosts: tuple[str, ...] = ()
         """In a gateway, the endpoints of the hosts or learners that it represents."""
         self.is_closing = False
+        self._has_given_up_writes = False
+        """Whether a wait for cancelled writes has timed out. The several hooks of one exit must not each wait."""
         self.logs_outages = True
         """Whether unreachable endpoints are logged. False for probes that wait for a host to start."""
 
@@ -398,7 +400,8 @@ class Driver(ABC):
     async def _close_sessions(self) -> None:
         """Close the router's sessions. A shard holds a limited number, which short-lived programs would exhaust."""
         deadline_us = now_us() + 1000 * self.limits.close_ms_max
-        while self._has_only_cancelled_writes() and now_us() < deadline_us:
+        while self._has_only_cancelled_writes() and not self._has_given_up_writes:
+            self._has_given_up_writes = now_us() >= deadline_us
             with suppress(Unavailable):  # Another thread may close the router.
                 await self.sleep(CLEANUP_POLL_SECONDS)
         if self.dispatcher.closed:

@@ -12,16 +12,18 @@ import asyncio
 import os
 import socket
 import sys
+import threading
 from collections.abc import Awaitable, Callable
+from contextvars import Context, copy_context
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import anyio
-from anyio.abc import ByteStream, SocketAttribute
+from anyio.abc import ByteStream, SocketAttribute, TaskGroup
 
 from shardraft.platform.tcp import SOCKETS_ARE_FILES, unsent_bytes
 from shardraft_router.runtime.driver import RECEIVE_BYTES, LeaseScope
 from shardraft_router.runtime.lease_scopes import AsyncioLeaseScope
-from shardraft_router.runtime.loop_closing import cancel_before_close
+from shardraft_router.runtime.loop_closing import TASK_OWNER, call_before_close, run_callbacks_of
 from shardraft_router.runtime.waiting import Awaited, Child, Signal, Waiting, wrong_caller_error
 
 _PIECE_BYTES: Final = 64 << 10
@@ -159,10 +161,19 @@ if TYPE_CHECKING:
         A Ctrl-C that interrupts a spawned task, or one of its ``guarded`` children, is raised in the main task instead.
         """
 
-        def spawn(self, main: Callable[[], Awaitable[None]]) -> None:
-            """Run ``main``, which raises nothing but cancellation and Ctrl-C, in a task that belongs to no
-            task group.
+        def spawn(self, main: Callable[[], Awaitable[None]], before_close: Callable[[], object]) -> None:
+            """Run ``main``, which raises nothing but cancellation and Ctrl-C, in a task that belongs to no task group.
+
+            ``before_close`` is called if the program closes the loop without ending that task.
             """
+            ...
+
+        def start_soon(self, tasks: TaskGroup, child: Child) -> None:
+            """Start ``child`` as a descendant of the spawned task, although the caller may be another task."""
+            ...
+
+        def cancel(self) -> None:
+            """Cancel the spawned task, and end it now if the loop may not run again. No task may call this."""
             ...
 
         def guarded(self, child: Child) -> Child:
@@ -195,6 +206,10 @@ if TYPE_CHECKING:
             """Returns False if the loop is stopped or closed although the spawned task has not ended."""
             ...
 
+        def is_stopped_here(self) -> bool:
+            """Returns whether the loop is stopped, and belongs to the calling thread, which runs no other loop."""
+            ...
+
         def call_soon(self, callback: Callable[[], object]) -> None:
             """Run ``callback`` in this loop, from any thread. Raises RuntimeError if the loop is closed."""
             ...
@@ -207,6 +222,7 @@ class AsyncioWaiting:
         self._loop = asyncio.get_running_loop()
         self._task: asyncio.Task[None] | None = None
         self._awaited: set[Awaited] = set()
+        self._thread = threading.get_ident()
 
     def check_caller(self) -> None:
         try:
@@ -250,13 +266,31 @@ class AsyncioWaiting:
             if not future.done():
                 future.set_result(None)
 
-    def spawn(self, main: Callable[[], Awaitable[None]]) -> None:
+    def spawn(self, main: Callable[[], Awaitable[None]], before_close: Callable[[], object]) -> None:
         async def run() -> None:
             await main()
 
+        context = self._own_context()
         # The loop keeps only a weak reference to a task.
-        self._task = self._loop.create_task(run(), name="shardraft_router")
-        cancel_before_close(self._task)
+        self._task = context.run(self._loop.create_task, run(), name="shardraft_router")
+        context.run(call_before_close, self._task, before_close)
+
+    def start_soon(self, tasks: TaskGroup, child: Child) -> None:
+        self._own_context().run(tasks.start_soon, child)
+
+    def _own_context(self) -> Context:
+        context = copy_context()
+        context.run(TASK_OWNER.set, self)
+        return context
+
+    def cancel(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            run_callbacks_of(self, self._loop)
+
+    def is_stopped_here(self) -> bool:
+        is_idle = asyncio._get_running_loop() is None and not _is_trio_running()
+        return is_idle and self._thread == threading.get_ident() and not self._loop.is_running()
 
     def is_running(self) -> bool:
         return self._loop.is_running()

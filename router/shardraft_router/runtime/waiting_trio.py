@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from typing import Any, Final
 
 import trio
-from anyio.abc import ByteStream
+from anyio.abc import ByteStream, TaskGroup
 from outcome import Outcome
 from trio.lowlevel import (
     Abort,
@@ -93,6 +93,7 @@ class TrioWaiting:
         self.wake = slots.wake
         self.awaited = slots.awaited
         self._token = trio.lowlevel.current_trio_token()
+        self._scope = trio.CancelScope()
 
     async def wait_at_most(self, signal: Signal, seconds: float) -> None:
         with trio.move_on_after(seconds):
@@ -107,15 +108,25 @@ class TrioWaiting:
     def call_soon(self, callback: Callable[[], object]) -> None:
         self._token.run_sync_soon(callback)
 
-    def spawn(self, main: Callable[[], Awaitable[None]]) -> None:
+    def spawn(self, main: Callable[[], Awaitable[None]], before_close: Callable[[], object]) -> None:
         async def run() -> None:
             try:
-                await main()
+                with self._scope:
+                    await main()
             except* KeyboardInterrupt:
                 self.interrupt()  # An exception that escapes a system task would crash the whole trio run.
 
         # A nursery around the caller's body would wrap its errors in groups; a system task does not.
         spawn_system_task(run, name="shardraft_router")
+
+    def start_soon(self, tasks: TaskGroup, child: Child) -> None:
+        tasks.start_soon(child)
+
+    def cancel(self) -> None:
+        self._scope.cancel()
+
+    def is_stopped_here(self) -> bool:
+        return False
 
     def is_running(self) -> bool:
         return True  # Trio always ends its system tasks.
