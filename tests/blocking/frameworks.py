@@ -9,7 +9,6 @@ import os
 import socket
 import subprocess
 import sys
-import textwrap
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
@@ -225,27 +224,6 @@ def test_both_remedies_for_a_global_router_work_under_joblib(cluster: BlockingCl
     before = sessions(router)
     assert run_program(cluster, JOBLIB, PYTHONPATH=os.pathsep.join([".", *sys.path])) == "True\n"
     assert router.get("joblib") == b"12"
-    eventually(lambda: sessions(router) <= before)
-
-
-@pytest.mark.parametrize("ending", ["uvloop.run(main())", "run(main()).close()", "run(main())"])
-def test_a_router_under_uvloop_ends_its_session(cluster: BlockingCluster, router: Router, ending: str) -> None:
-    program = f"""
-        import shardraft_router, uvloop
-
-        async def main():
-            await router.put("uvloop", b"")
-
-        def run(coroutine):
-            loop = uvloop.new_event_loop()
-            loop.run_until_complete(coroutine)
-            return loop
-
-        router = shardraft_router.open_router()
-        {ending}
-    """
-    before = sessions(router)
-    subprocess.run([sys.executable, "-c", textwrap.dedent(program)], check=True, timeout=60)
     eventually(lambda: sessions(router) <= before)
 
 

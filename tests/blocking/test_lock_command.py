@@ -14,6 +14,8 @@ from shardraft.platform.process_groups import run_group
 from tests.blocking.conftest import paused
 from tests.eventually import eventually
 
+DEFAULT_SIGNALS = ("env", "--default-signal")
+"""Runs a command that inherits no ignored signal, as it would if the tests ran under nohup."""
 STUBBORN = "trap 'echo terminated' TERM; (trap '' TERM; echo started; sleep 600) & wait; wait"
 """A shell script whose child ignores SIGTERM, and keeps standard output open until it exits."""
 
@@ -23,7 +25,10 @@ def start(cluster):
     def start(name, script, *options):
         command = [sys.executable, "-m", "shardraft", "lock", name, "--endpoint", cluster.endpoint, *options]
         process = subprocess.Popen(
-            [*command, "--", "sh", "-c", script], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+            [*DEFAULT_SIGNALS, *command, "--", "sh", "-c", script],
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
         )
         stack.callback(stack.enter_context(process).kill)
         return process
@@ -109,10 +114,11 @@ def test_the_hangup_of_its_terminal_ends_a_waiter_which_leaves_the_queue(cluster
     command = [sys.executable, "-m", "shardraft", "lock", "hangup", "--endpoint", cluster.endpoint, "--ttl=600", "true"]
     if signal_first:
         command = ["sh", "-c", 'trap : HUP; "$@"', "sh", *command]
+    command = ["setsid", "--ctty", *command]
     terminal, device = os.openpty()
     with (
         router.lock("hangup", ttl_seconds=600),
-        subprocess.Popen(["setsid", "--ctty", *command], stdin=device, stdout=device, stderr=device) as process,
+        subprocess.Popen([*DEFAULT_SIGNALS, *command], stdin=device, stdout=device, stderr=device) as process,
     ):
         try:
             os.close(device)
