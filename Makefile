@@ -204,7 +204,7 @@ test-dependencies: $(VENV)/developing
 	done
 	$(INSTALL) --upgrade --target build/dependencies/uvloop uvloop
 	PYTHONPATH=$(CURDIR)/build/dependencies/uvloop $(BIN)/python -m pytest -n $(WORKERS) -m "$(ORDINARY)" \
-		$(or $(TESTS),tests/gateway tests/tunnel/test_gateway.py)
+		$(or $(TESTS),tests/gateway tests/tunnel/test_gateway.py tests/blocking/with_uvloop.py)
 
 # It installs what is committed, and compiles once.
 # INSTALL_PYTHON=PATH makes the environments with another interpreter.
