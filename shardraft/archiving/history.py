@@ -41,13 +41,15 @@ class History:
         ``on_earlier`` receives the changes between each stretch's base and its start.
         """
         # Without this limit, the history would go on with the segments that a running archiver adds meanwhile.
-        until_us = min(until_us, self.end_us)
+        copied_us = max(self.end_us, self.timeline.copied_us)
+        until_us = min(until_us, copied_us)
         while since_us <= until_us:
             chains = self._chains()
             chain = _chain_at(chains, since_us)
             if chain is None:
                 next_us = min((each.start_us for each in chains if each.start_us > since_us), default=None)
-                if next_us is None:
+                if next_us is None:  # Later segments exist, but no base does from which they can be replayed.
+                    self.gaps.append(Gap(since_us - 1, copied_us + 1))
                     return
                 if any(each.start_us < since_us for each in chains):
                     self.gaps.append(Gap(since_us - 1, next_us))

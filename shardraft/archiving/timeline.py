@@ -153,6 +153,17 @@ class Timeline:
         return periods
 
     @property
+    def copied_us(self) -> int:
+        """The date up to which the archiver had copied a shard when it wrote the last segment, restorable or not."""
+        paths = [path for path in self.unusable if path.suffix == ".segment"]
+        last = max([*paths, *(each.path for each in self._segments[-1:])], key=files.last_of, default=None)
+        if last is None:
+            return 0
+        if last in self.unusable:
+            return files.last_of(last)[1]
+        return max(each.complete_us for each in self._segments[-1].positions)
+
+    @property
     def gaps(self) -> list[Gap]:
         """The gaps between the restorable periods, in order."""
         restoring = [chain for chain in self.chains if chain.covers(chain.end_us)]

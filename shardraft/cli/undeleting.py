@@ -92,6 +92,8 @@ class Undeletion:
         age_us = dates.wall_us() - self.end_us
         warning, age = ("warning: ", f", {format_duration(age_us)} ago") if age_us > END_AGE_US_MAX else ("", "")
         _say(f"{warning}the archive ends at {format_time(self.end_us)}{age}: later changes are not in it")
+        if self.until_us == self.end_us and (warning or not self._bursts):
+            _say("if keys were deleted later, check the archiver, or run shardraft archive DIR --once now")
 
     def fields(self) -> dict[str, object]:
         """Return what ``--json`` adds to the summary."""

@@ -11,6 +11,7 @@ from contextlib import AsyncExitStack
 
 import shardraft
 import shardraft_router
+from shardraft.admin.procedure import known_founding_id
 from shardraft.storage.backup_file import BackupFile
 from shardraft_router import JSON, UNCONDITIONAL, Linearizable, Put, blocking, command
 
@@ -100,7 +101,7 @@ class Caller:
             "cls": Tally, "command": Tally.increment, "call_id": "id",
             "endpoint": self.endpoint, "address": self.endpoint, "shard": 1, "host": 1, "can_stop": 1, "by": 1,
             "add": 1, "remove": 0, "level": None, "at": b"k", "on": False, "on_progress": bool, "lost": [],
-            "backup": None, "file": BackupFile("backup"),
+            "backup": None, "file": BackupFile("backup"), "procedure": known_founding_id,
             "endpoints": self.endpoint, "in_flight_max": 8, "zone": "a", "certificates": None, "tunnel_headers": None,
             "path": "store", "shards": 1, "config": "config.toml", "id": 1, "listen": self.endpoint,
             "peers": {1: self.endpoint}, "join": None, "parents": None, "advertise": self.endpoint, "tls": "allow",

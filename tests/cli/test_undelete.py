@@ -185,6 +185,18 @@ def test_the_complete_shards_are_used_and_the_others_are_named(archive, router, 
     assert "does not cover" in shardraft("backup", "past", "--from=archive", f"--at={time_of(3)}", code=2).err
 
 
+@pytest.mark.parametrize("lost", [1, 2], ids=["missing file", "damaged last file"])
+def test_a_gap_that_no_base_follows_is_named(archive, undelete, lost):
+    paths = []
+    for second in (1, 2, 3):
+        script(archive, {archive.key_in(shard): {second: b""} for shard in (1, 2)})
+        paths.append(archive.end_round(second))
+    paths[lost].unlink() if lost == 1 else paths[lost].write_bytes(b"")
+    notes = undelete(0, "--dry-run", code=1).err
+    assert f"gap from {time_of(lost)} to {time_of(3.000001)}" in notes
+    assert "check the archiver" in notes
+
+
 @pytest.mark.parametrize(
     ("options", "reason"),
     [
