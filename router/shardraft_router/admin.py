@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Generator, Iterable
 from contextlib import closing
 from decimal import Decimal
 from typing import SupportsFloat
@@ -442,10 +442,16 @@ class Admin:
     places = addresses
     place = set_address
 
-    async def run(self, start: Callable[[], Procedure[Result]], *, timeout_seconds: Duration | None = None) -> Result:
-        """Run the procedure that ``start`` returns, such as an archiver's. See ``shardraft.admin.procedure``."""
-        check_callable(start, "start")
-        return await self._run(start(), timeout_seconds)
+    async def run(
+        self, procedure: Callable[[], Procedure[Result]], *, timeout_seconds: Duration | None = None
+    ) -> Result:
+        """Run a generator function of effects, such as an archiver's main loop. See ``shardraft.admin.procedure``."""
+        check_callable(procedure, "procedure")
+        started: object = procedure()
+        if not isinstance(started, Generator):
+            raise TypeError(f"procedure must return a generator, not {type(started).__name__}")
+        result: Result = await self._run(started, timeout_seconds)
+        return result
 
     async def _run(self, procedure: Procedure[Result], timeout_seconds: Duration | None) -> Result:
         return await ProcedureRunner(self._driver, timeout_seconds).run(procedure)
