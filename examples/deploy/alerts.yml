@@ -141,7 +141,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Process {{ $labels.host }} is throttled: its timers fire {{ $value | humanizeDuration }} late."
+          summary: "Process {{ $labels.host }} is throttled: its timers fired {{ $value | humanizeDuration }} late."
           description: "Raise its CPU limit, or stop other programs on its machine. Meanwhile faster voters lead."
 
       - alert: ShardraftOverloaded

@@ -41,7 +41,7 @@ _WARNINGS: Final = (
         "throttled",
         "process_timer_delay_us",
         1000,
-        "{names} {verb} throttled: timers fire {figure} ms late for lack of CPU time",
+        "{names} {verb} throttled: timers fired {figure} ms late for lack of CPU time",
         "raise the CPU limit, or stop other programs on that machine; meanwhile clearly faster voters lead",
     ),
     _Warning(

@@ -20,12 +20,11 @@ _TIMER_DELAYS: Final = 8
 class SyncTimes:
     """The durations of the latest log syncs."""
 
-    __slots__ = ("_durations_us", "_last_slow_us", "_last_sync_us", "_position", "_slow_since_us", "_working_us")
+    __slots__ = ("_durations_us", "_last_slow_us", "_last_sync_us", "_slow_since_us", "_working_us")
 
     def __init__(self) -> None:
-        self._durations_us = [0] * _SYNCS
-        """A ring buffer, in which ``_position`` is the newest item."""
-        self._position = 0
+        self._durations_us: list[int] = []
+        """Up to ``_SYNCS`` durations, oldest first."""
         self._last_sync_us = -SYNC_MEMORY_US
         self._slow_since_us: int | None = None
         """Since when the median has been slow, or None if it is not."""
@@ -35,10 +34,11 @@ class SyncTimes:
 
     def record(self, took_us: int, now_us: int) -> None:
         if now_us - self._last_sync_us >= SYNC_MEMORY_US:
-            self._durations_us = [took_us] * _SYNCS
+            self._durations_us.clear()
             self._slow_since_us, self._working_us = None, 0
-        self._position = (self._position + 1) % _SYNCS
-        self._durations_us[self._position] = took_us
+        self._durations_us.append(took_us)
+        if len(self._durations_us) > _SYNCS:
+            del self._durations_us[0]
         self._last_sync_us = now_us
         if took_us <= WORKING_SYNC_US_MAX:
             self._working_us = took_us
@@ -59,7 +59,7 @@ class SyncTimes:
     def exceed(self, limit_us: int, now_us: int) -> bool:
         """Returns whether the latest sync, or the median, is known to be longer than ``limit_us``."""
         is_known = now_us - self._last_sync_us < SYNC_MEMORY_US
-        return is_known and max(self._durations_us[self._position], self._median_us()) > limit_us
+        return is_known and max(self._durations_us[-1], self._median_us()) > limit_us
 
     def gauges(self, timer_delay_us: int, now_us: int) -> dict[str, int]:
         """Return the gauges for a status reply. ``timer_delay_us`` keeps a late main loop from blaming the disk."""
@@ -71,4 +71,4 @@ class SyncTimes:
         return {"disk_slow": int(is_slow), "process_recent_sync_us": median_us}
 
     def _median_us(self) -> int:
-        return sorted(self._durations_us)[_SYNCS // 2]
+        return sorted(self._durations_us)[(len(self._durations_us) - 1) // 2]

@@ -76,7 +76,10 @@ class LeaderPlanner:
         self._eligible -= {host for host, each in draft.state.hosts.items() if each.passed_over_ms}
         self._throttled = {host for host in self._eligible if draft.state.hosts[host].is_throttled}
         """The hosts that may become a target only if a drain or maintenance has no other."""
-        self._eligible -= self._throttled
+        # If all are throttled, none is faster. Under equal quotas they notice it one after the other, and the last one
+        # has all leaderships by then.
+        if not all(draft.state.hosts[host].is_throttled for host in draft.state.hosts):
+            self._eligible -= self._throttled
         self._eligible_with_fast_disk = {host for host in self._eligible if not draft.state.hosts[host].has_slow_disk}
         self._leads = Counter(shard.heir or shard.leader for shard in draft.state.shards)
         self._open: dict[HostId, list[ShardState]] = {host: [] for host in draft.state.hosts}

@@ -97,7 +97,7 @@ class LeadershipTransfer:
             text = f"the host of replica {replica} has too little disk space to lead"
             raise Conflict(text, shard=raft.shard)
         if replica is not None and target.is_throttled and self._has_better_voters():
-            raise Conflict(f"the host of replica {replica} is throttled: give it more CPU time", shard=raft.shard)
+            raise Conflict(f"host {raft.host_of(replica)} is throttled: give it more CPU time", shard=raft.shard)
         self._begin(target.replica, keep)
 
     def _has_better_voters(self) -> bool:
@@ -287,6 +287,7 @@ class LeadershipTransfer:
             for each in self._active_voters()
             if each.round >= self._report_round
             and self._is_eligible(each)
+            and not each.is_throttled
             and each.timer_delay_ms != UNKNOWN_DELAY
             and FASTER_FACTOR * each.timer_delay_ms <= raft.timer_delay_ms
         ]

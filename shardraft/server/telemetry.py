@@ -218,8 +218,10 @@ class Telemetry:
             return logging.DEBUG
         if isinstance(log_event, ReplicaStopped | StateLost | TransactionOutcomeLost):
             return logging.ERROR
-        if isinstance(log_event, DiskSpaceLogEvent | ShardForceRecovered | ThrottlingChanged):
+        if isinstance(log_event, DiskSpaceLogEvent | ShardForceRecovered):
             return logging.WARNING
+        if isinstance(log_event, ThrottlingChanged):
+            return logging.WARNING if log_event.is_throttled else logging.INFO
         if isinstance(log_event, SnapshotImpossible):
             # The snapshot is retried as long as a replica needs it, so warn only on attempts 1, 2, 4, 8 and so on.
             return logging.DEBUG if log_event.attempt & (log_event.attempt - 1) else logging.WARNING

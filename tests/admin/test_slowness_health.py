@@ -26,7 +26,7 @@ def reply(host, tier=0, **gauges):
         (
             {"throttled": 1, "process_timer_delay_us": 40_000},
             "throttled",
-            "host 1 is throttled: timers fire 40 ms late for lack of CPU time",
+            "host 1 is throttled: timers fired 40 ms late for lack of CPU time",
             {"throttled": 1, "timer_delay_seconds": 0.04},
         ),
         (

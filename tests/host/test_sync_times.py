@@ -37,6 +37,11 @@ def test_the_syncs_that_one_pause_delayed_raise_no_warning():
     assert times.gauges(0, now_us + 2 * SLOW_FOR_US)["disk_slow"] == 0
 
 
+def test_two_slow_syncs_of_a_nearly_idle_host_raise_no_warning():
+    times, now_us = synced(SECOND, 500, SECOND, every_us=SLOW_FOR_US)
+    assert times.gauges(0, now_us)["disk_slow"] == 0
+
+
 def test_a_late_main_loop_does_not_blame_the_disk():
     times, now_us = synced(*[190_000] * 20)
     assert times.gauges(0, now_us) == {"disk_slow": 1, "process_recent_sync_us": 190_000}

@@ -70,7 +70,14 @@ def test_pauses_and_short_throttling_do_not_count():
         assert machine.run(1, delay_us=60 * SECOND, until=True) is None
         assert machine.run(5, until=True) is None
         assert machine.run(10, delay_us=40_000, until=True) is None
-        assert machine.run(8, until=True) is None
+        assert machine.run(20, until=True) is None
+
+
+def test_a_good_window_now_and_then_does_not_hide_throttling():
+    machine = Machine()
+    assert machine.run(9, delay_us=40_000, until=True) is None
+    assert machine.run(3, until=True) is None
+    assert machine.run(10, delay_us=40_000, until=True)
 
 
 def test_a_process_that_only_stays_within_its_quota_has_not_recovered():

@@ -16,7 +16,11 @@ CASES = {
     "balance": (cluster(3, "123 123 213 213", {3: THROTTLED}), []),
     "balance among the others": (cluster(3, "123 123", {2: THROTTLED}), ["shard 2: let host 3 lead"]),
     "priority": (cluster(3, "123 213", {3: THROTTLED | {"leader_priority": 9}}), []),
-    "all are throttled": (cluster(3, "123 123 123", dict.fromkeys((1, 2, 3), THROTTLED)), []),
+    "all are throttled": (cluster(3, "123 213 312", dict.fromkeys((1, 2, 3), THROTTLED)), []),
+    "and the last one to notice leads everything": (
+        cluster(3, "312 312 312", dict.fromkeys((1, 2, 3), THROTTLED)),
+        ["shard 3: let host 1 lead", "shard 2: let host 2 lead"],
+    ),
     "maintenance": (cluster(3, "123", {1: {"away_ms": 1}, 2: THROTTLED}), ["shard 1: let host 3 lead"]),
     "maintenance without a choice": (
         cluster(3, "123", {1: {"away_ms": 1}, 2: THROTTLED, 3: THROTTLED}),

@@ -23,8 +23,9 @@ SAMPLE_INTERVAL_US: Final = 100_000
 """Within a window, the interval is between this and twice this. It is the usual period of a CPU quota."""
 WINDOW_SAMPLES: Final = 21
 """A late timer opens a window of this many samples, which lasts 3 to 4 s. A pause delays only one of them."""
+RECENT_WINDOWS: Final = 6
 SLOW_WINDOWS_MIN: Final = 4
-"""The process is throttled after this many consecutive slow windows.
+"""The process is throttled once this many of its ``RECENT_WINDOWS`` are slow.
 
 By then, other hosts that became slow at the same time report their own delay.
 """
@@ -60,8 +61,10 @@ class ThrottlingDetector:
     def __init__(self, read_usage: Callable[[], CpuUsage], now_us: int) -> None:
         self.deadline_us = now_us + SAMPLE_INTERVAL_US
         self.is_throttled = False
-        self.slow_windows = 0
-        """The number of consecutive slow windows, up to the latest."""
+        self.is_slow = False
+        """Whether the latest window was slow."""
+        self._recent: list[bool] = []
+        """The same for each of the ``RECENT_WINDOWS``. Windows follow without a gap while one of them is slow."""
         self._read_usage = read_usage
         self._delays_us: list[int] = []
         """The latest measurements, each a punctual timer or the median of a window."""
@@ -126,16 +129,18 @@ class ThrottlingDetector:
         # A main loop that waits for pages is late too, but more CPU time would not help, and neither would a handover.
         waits_for_pages = usage.major_faults - self._began_usage.major_faults >= WINDOW_SAMPLES
         is_slow = median_us >= LATE_US and cpu_percent < CPU_PERCENT_MAX and not waits_for_pages
-        self.slow_windows = self.slow_windows + 1 if is_slow else 0
+        self.is_slow = is_slow
+        self._recent.append(is_slow)
+        del self._recent[:-RECENT_WINDOWS]
         self._good_windows = 0 if is_slow else self._good_windows + 1
         if is_slow or not self.is_throttled:
             self._record(median_us)
-        if not self.is_throttled and self.slow_windows >= SLOW_WINDOWS_MIN:
+        if not self.is_throttled and sum(self._recent) >= SLOW_WINDOWS_MIN:
             self._become_throttled(cpu_percent, now_us)
         if self.is_throttled and self._good_windows >= self._good_windows_min:
             self._is_in_trial = True
             self._began_us, self._began_usage = now_us, usage
-        elif self.is_throttled or median_us >= LATE_US:
+        elif self.is_throttled or median_us >= LATE_US or any(self._recent):
             self._open_window(now_us)
         else:
             self._window_us = None
@@ -159,6 +164,7 @@ class ThrottlingDetector:
             self.is_throttled = False
             self._recovered_us = now_us
             self._delays_us.clear()
+            self._recent.clear()
         # A failed trial is repeated after the shortest wait, since the process has been punctual for long enough.
         self._good_windows = self._good_windows_min - GOOD_WINDOWS_MIN
         self._open_window(now_us)

@@ -39,7 +39,7 @@ class ThrottlingMonitor:
             self._publish(detector, now_us)
             # A host that is no longer late keeps what it still leads. Otherwise, when all hosts recover together, the
             # last one would hand its leaderships to the first.
-            if detector.is_throttled and detector.slow_windows:
+            if detector.is_throttled and detector.is_slow:
                 self._handover.begin()
             else:
                 self._handover.cancel()
