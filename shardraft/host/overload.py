@@ -17,17 +17,21 @@ PATIENCE_US_MAX: Final = 4_000_000
 ABANDONED_US_MIN: Final = 1_400_000
 """A read whose connection closes after this wait was late: a router leaves a silent host after ``silence_ms_max``."""
 WAITS_PER_TIMEOUT: Final = 6
-"""A request may wait for this fraction of its timeout. A call can take several requests, of several turns each."""
+"""A timeout has room for this many waits, because a call can take several requests, of several turns each."""
+WAIT_US_MAX: Final = 1_500_000
+"""The limit on one wait, so that the reply arrives well within ``PATIENCE_US_MAX``."""
 CALM_US: Final = 3_000_000
 """An overload ends after this long without a late or refused request."""
-BUSY_PERCENT_MIN: Final = 50
-"""With a lower share of its time in turns, the host waits for something else, such as a disk or its peers."""
+BUSY_PERCENT_MIN: Final = 70
+"""A main loop that is busy for less of its time waits for something else, such as a disk or its peers."""
 WINDOW_US: Final = 250_000
 """The period after which the measurements of the main loop lose half of their weight."""
 BACKLOG_MIN: Final = 8
 """Fewer admitted requests count as none. The host must keep working to learn that it has time again."""
 REPORTED_US_MIN: Final = 10_000_000
 """A shorter overload, as after a pause or a burst, raises no warning."""
+REPORTED_PERCENT_MIN: Final = 5
+"""Without refusals, a lower share of late requests raises no warning. One impatient client could cause them."""
 SHARE_WINDOW_US: Final = 10_000_000
 """The period after which the counts behind ``overload_refused_percent`` lose half of their weight."""
 RETRY_MS: Final = 50
@@ -41,7 +45,7 @@ def patience_us(timeout_ms: int) -> int:
 
 def wait_us_max(timeout_ms: int) -> int:
     """Return how long a request may wait in an overloaded host. The rest is for the work, and for further requests."""
-    return patience_us(timeout_ms) // WAITS_PER_TIMEOUT
+    return min(1000 * timeout_ms // WAITS_PER_TIMEOUT, WAIT_US_MAX)
 
 
 def overloaded_error(shard: ShardId) -> Overloaded:
@@ -63,6 +67,7 @@ class Overload:
         self.shed_total = 0
         self._began_us = 0
         self._last_shed_us = 0
+        self._last_refused_us = -CALM_US
         self._window_began_us = 0
         self._window_busy_us = 0
         self._elapsed_us = 0
@@ -74,7 +79,7 @@ class Overload:
         self._share_shed = 0
 
     def turn_ended(self, took_us: int, now_us: int) -> None:
-        """Record the duration of a turn. The driver calls this, because the core has no clock."""
+        """Record the main loop's busy time for a turn. The driver calls this, because the core has no clock."""
         self._window_busy_us += took_us
         if now_us - self._window_began_us >= WINDOW_US:
             self._end_window(now_us)
@@ -109,14 +114,14 @@ class Overload:
 
     def record_shed(self, now_us: int) -> None:
         """Record that a request was refused or postponed."""
-        self._last_shed_us = now_us
+        self._last_shed_us = self._last_refused_us = now_us
         self._share_shed += 1
         self.shed_total += 1
 
     def lacks_time(self, backlog: int, waited_us: int, timeout_ms: int) -> bool:
         """Return whether a request that has waited for ``waited_us`` would wait too long behind ``backlog`` others.
 
-        By Little's law, the wait is the backlog times the cost of a request. Only the time in turns counts as cost, so
+        By Little's law, the wait is the backlog times the cost of a request. Only busy time counts as cost, so
         requests that wait for a slow disk add little.
         """
         expected_us = 0 if backlog < BACKLOG_MIN else backlog * self._busy_us // max(self._served, 1)
@@ -127,8 +132,11 @@ class Overload:
         is_current = self.is_overloaded and now_us - self._last_shed_us < CALM_US
         has_lasted = self._last_shed_us - self._began_us >= REPORTED_US_MIN
         requests = max(self._share_served + self._share_shed, 1)
+        is_notable = (
+            now_us - self._last_refused_us < CALM_US or 100 * self._share_shed >= REPORTED_PERCENT_MIN * requests
+        )
         return {
             "requests_shed_total": self.shed_total,
-            "overloaded": 1 if is_current and has_lasted else 0,
+            "overloaded": 1 if is_current and has_lasted and is_notable else 0,
             "overload_refused_percent": (100 * self._share_shed + requests - 1) // requests if is_current else 0,
         }

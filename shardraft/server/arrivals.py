@@ -42,10 +42,17 @@ class Arrivals:
         """Time until which a busy loop leaves the sockets of clients unread."""
         self.is_capacity_wanted = False
         """Whether a reader is waiting for capacity. If so, the next ``take`` calls ``on_capacity``."""
+        self.slept_us = 0
+        """The total time for which the main loop has waited in trio, without the current wait."""
         self._events_max = events_max
         self._events: list[Event | LogCommitted] = []
         self._clock = clock
         self._on_capacity = on_capacity
+
+    @property
+    def idle_us(self) -> int:
+        """The total time of the main loop's finished waits for work."""
+        return self.poller.waited_us + self.slept_us
 
     @property
     def has_events(self) -> bool:

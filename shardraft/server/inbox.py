@@ -64,14 +64,12 @@ class Inbox(trio.abc.Instrument):
         self._timer_due = False
         self._sleep_scope = trio.CancelScope()
         self._sleep_until_us = NEVER_US
-        self._slept_us = 0
-        """The total time for which the main loop has waited in trio, without the current wait."""
         self._asleep_since_us: int | None = None
 
     def idle_us(self) -> int:
         """Return the total time for which the main loop has waited for work."""
         current_us = 0 if self._asleep_since_us is None else self._clock() - self._asleep_since_us
-        return self.arrivals.poller.waited_us + self._slept_us + current_us
+        return self.arrivals.idle_us + current_us
 
     async def capacity(self) -> None:
         """Wait while the inbox is full."""
@@ -113,7 +111,7 @@ class Inbox(trio.abc.Instrument):
             finally:
                 arrivals.is_awaited = False
                 self._asleep_since_us = None
-                self._slept_us += self._clock() - begun_us
+                arrivals.slept_us += self._clock() - begun_us
         else:
             await trio.lowlevel.checkpoint()
         self._timer_due = False

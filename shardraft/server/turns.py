@@ -132,6 +132,8 @@ class Turns:
         self._commits = commits
         self._execute = execute
         self._execute_levels = execute_levels
+        self._awake_us = now_us() - arrivals.idle_us
+        """The clock at the end of the last turn, minus all idle time until then."""
 
     def run_while_busy(self) -> None:
         """Take turns without yielding, until other tasks are due to run."""
@@ -162,7 +164,10 @@ class Turns:
             self._arrivals.gather()
         ended_us = now_us()
         host.outbox.counters.turn_ended(ended_us - began_us)
-        host.pending.overload.turn_ended(ended_us - began_us, ended_us)
+        # Reading and decoding requests happens between turns, and is part of their cost.
+        awake_us = ended_us - self._arrivals.idle_us
+        host.pending.overload.turn_ended(awake_us - self._awake_us, ended_us)
+        self._awake_us = awake_us
 
     def begin(self, durable: list[tuple[HostId, tuple[PeerMessage, ...]]]) -> None:
         """Begin a turn and execute its output.

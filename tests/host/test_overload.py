@@ -148,6 +148,15 @@ def test_a_router_that_has_left_the_silent_host_is_a_sign_of_overload(waited_us)
     assert not rig.overload.marking_connections
 
 
+def test_a_few_late_requests_among_many_raise_no_warning():
+    rig = Rig()
+    for _ in range(REPORTED_US_MIN // 1_000_000 + 2):
+        rig.overload.record_late(rig.cluster.now_us)
+        rig.turns(1_000_000 // TURN_US, reads_per_turn=1)
+    assert rig.overload.is_overloaded
+    assert rig.counters()["overloaded"] == 0
+
+
 def test_only_a_lasting_overload_is_reported_and_the_report_ends_with_it():
     rig = Rig().overloaded()
     assert rig.counters()["overloaded"] == 0

@@ -9,9 +9,9 @@ from shardraft.host.overload import overloaded_error
 from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT, with_ttl
 from shardraft.requests import Consistency, OrderedScanRequest
 from shardraft.shards.keyspace import prefix_range
-from shardraft_router.core import RouterLimits
+from shardraft_router.core import Call, RouterLimits
 from shardraft_router.core.ordered_pages import ScanOptions
-from shardraft_router.core.overload import CALM_US, PAUSE_US_MAX, Backoff
+from shardraft_router.core.overload import CALM_US, Backoff
 from shardraft_router.core.scan_plans import plan_scan
 from tests.router.cluster import FakeCluster, World, at, never, writes
 
@@ -40,7 +40,7 @@ def test_refused_writes_share_a_later_batch_and_are_applied_once():
         calls.append(world.put(b"key %d" % number, b"%d" % number))
         world.pass_time(0.05)
     accept_all(world)
-    world.pass_time(1)
+    world.pass_time(2)
     assert [call.error for call in calls if call.done] == [None] * 5
     assert [len(batch.keys) for batch in world.cluster.batches] == [5]
 
@@ -51,7 +51,7 @@ def test_a_call_that_is_always_refused_times_out_unapplied_after_few_attempts_an
     call = start(world, b"key", seconds=4)
     world.pass_time(4)
     assert (type(call.error), call.error.applied, type(call.error.__cause__)) == (DeadlineExceeded, "no", Overloaded)
-    assert len(world.sent) <= 4e6 / PAUSE_US_MAX + 6
+    assert len(world.sent) <= 10
     assert len({endpoint for endpoint, _ in world.sent}) == 1
 
 
@@ -97,14 +97,23 @@ def test_a_claim_that_was_never_accepted_needs_no_release():
 
 
 def test_calls_with_little_time_left_wait_behind_newer_calls():
-    world = refuse_new_requests(one_shard())
-    old = world.put(b"old", seconds=0.5)
-    world.pass_time(0.3)
-    new = world.put(b"new", seconds=0.5)
-    accept_all(world)
-    while not new.done:
-        world.pass_time(0.01)
-    assert (new.error, old.revision) == (None, 0)
+    backoff = Backoff(Random(1))
+    old, new, patient = Call(500_000), Call(800_000), Call(10_000_000)
+    backoff.refused(overloaded_error(1), [old, patient], 27, 0, 100)
+    assert backoff.choose([old, patient, new], 0, 300_000) == [patient, new]
+    assert backoff.choose([old], 1, 310_000) == []
+    assert backoff.choose([old], 0, 320_000) == [old]
+
+
+def test_one_overloaded_host_does_not_slow_down_the_calls_for_the_others():
+    world = refuse_new_requests(World(FakeCluster(shards=3)).ready(), only_at=at(1))
+    keys = [b"key %d" % number for number in range(20)]
+    for _ in range(2):
+        calls = [world.put(key) for key in keys]
+        world.settle()
+        leaders = [world.cluster.leaders[world.cluster.shard_map.locate(key)[0].shard] for key in keys]
+        assert [call.done for call in calls] == [leader != 1 for leader in leaders]
+        world.pass_time(1)
 
 
 def test_the_backoff_ends_after_a_calm_period():
@@ -120,12 +129,13 @@ def test_the_backoff_ends_after_a_calm_period():
 
 def test_the_limit_falls_once_per_round_of_refusals_and_grows_with_answers():
     backoff = Backoff(Random(1))
+    call = Call(10_000_000)
     for _ in range(10):
-        backoff.refused(overloaded_error(1), 27, 0, 100)
-    assert [backoff.allows(in_flight, 100) for in_flight in (5, 6)] == [True, False]
+        backoff.refused(overloaded_error(1), [], 27, 0, 100)
+    assert [backoff.choose([call], in_flight, 100) for in_flight in (5, 6)] == [[call], []]
     for _ in range(12):
         backoff.answered(200)
-    assert [backoff.allows(in_flight, 200) for in_flight in (6, 7)] == [True, False]
+    assert [backoff.choose([call], in_flight, 200) for in_flight in (6, 7)] == [[call], []]
 
 
 def scanning_world():

@@ -13,14 +13,15 @@ from typing import Final
 from shardraft.errors import DeadlineExceeded, Overloaded, ShardraftError
 from shardraft.kv.commands import ANY_REVISION, CHECK_RANGE, DELETE, KEEP
 from shardraft.requests.error_texts import Reason, has_reason
+from shardraft.types import HostId
 from shardraft_router.core.calls import AtomicCall, Call, ReadCall, ReadGroup, SnapshotReadCall, UrgentWrite, WriteCall
 
 CALM_US: Final = 5_000_000
 """A backoff ends after this long without a refusal."""
 PAUSE_US_MIN: Final = 40_000
-PAUSE_US_MAX: Final = 400_000
+PAUSE_US_MAX: Final = 1_600_000
 AMPLE_US: Final = 2_000_000
-"""A call with this much time left is sent in its turn, so that patient callers do not overtake each other."""
+"""A call with this much time left is not stale, so that patient callers do not overtake each other."""
 
 
 def is_host_overloaded(error: ShardraftError | None) -> bool:
@@ -48,50 +49,49 @@ def read_continues(call: ReadCall) -> bool:
 
 
 class Backoff:
-    """Limits the new requests in flight, with additive increase and multiplicative decrease.
+    """Limits the new requests in flight in each lane, with additive increase and multiplicative decrease.
 
-    Below one request at a time, it inserts a pause between two requests. Unless ``is_active``, it limits nothing.
+    Below one request at a time, all lanes pause together. Unless ``is_active``, it limits nothing.
     """
 
-    __slots__ = (
-        "_answers", "_calm_us", "_limit", "_pause_us", "_pause_us_max", "_random", "_reduced_us", "cause",
-        "is_active", "resume_us",
-    )  # fmt: skip
-
-    def __init__(self, random: Random, pause_us_max: int = PAUSE_US_MAX) -> None:
-        self._pause_us_max = pause_us_max
+    def __init__(self, random: Random) -> None:
         self._random = random
         self.is_active = False
         self.cause: ShardraftError | None = None
         """The last refusal. It explains the timeout of a call that the backoff has held back."""
-        self.resume_us = 0
-        """The end of the current pause."""
+        self._resume_us = 0
+        self._sent_us = -1
+        """When calls were last chosen. The other lanes of the same flush may send too, although a pause has begun."""
         self._calm_us = 0
         self._limit = 0
         self._pause_us = 0
         self._answers = 0
         """The answers since the limit last changed."""
         self._reduced_us = 0
+        self._stale_us: dict[Call, int] = {}
+        """For each call that was refused or held back, when it becomes *stale*: too short of time to be preferred."""
+        self._pruned_count = 0
 
-    def refused(self, error: ShardraftError, in_flight: int, sent_us: int, now_us: int) -> None:
-        """Record the refusal of a request that was one of ``in_flight``."""
+    def refused(self, error: ShardraftError, calls: Sequence[Call], in_flight: int, sent_us: int, now_us: int) -> None:
+        """Record the refusal of the request for ``calls``, which was one of ``in_flight``."""
         if not self.is_active:
             # The load may be many times the capacity, so the first decrease is larger than the later ones.
             self.is_active, self._limit, self._pause_us, self._reduced_us = True, max(1, in_flight // 3), 0, 0
         if is_host_overloaded(error):  # Timeouts alone may have another cause, so they do not prolong the backoff.
             self.cause, self._calm_us = error, now_us + CALM_US
+        self._remember(calls, sent_us)
+        self._sent_us = -1
         if sent_us >= self._reduced_us:  # Earlier requests say nothing about the current limit.
             self._reduced_us, self._answers = now_us, 0
             if self._limit > 1:
                 self._limit = max(1, 2 * min(self._limit, in_flight) // 3)
             else:
-                self._pause_us = min(max(2 * self._pause_us, PAUSE_US_MIN), self._pause_us_max)
+                self._pause_us = min(max(2 * self._pause_us, PAUSE_US_MIN), PAUSE_US_MAX)
         self._pause(now_us)
 
     def answered(self, now_us: int) -> None:
         if self._pause_us:
             self._pause_us = self._pause_us * 7 // 8 if 4 * self._pause_us >= PAUSE_US_MIN else 0
-            self._pause(now_us)
             return
         self._answers += 1
         if self._answers >= 2 * self._limit:
@@ -100,28 +100,71 @@ class Backoff:
     def _pause(self, now_us: int) -> None:
         if self._pause_us:
             # The jitter keeps routers that were refused together from returning together.
-            self.resume_us = now_us + self._pause_us * self._random.randint(3, 5) // 4
+            self._resume_us = now_us + self._pause_us * self._random.randint(6, 10) // 8
+
+    @property
+    def is_pausing(self) -> bool:
+        return self._pause_us > 0
 
     def explains(self, error: ShardraftError) -> bool:
         """Return whether overload has caused ``error``. If so, asking another host would only add load."""
         return is_host_overloaded(error) or (self.is_active and isinstance(error, DeadlineExceeded))
 
     def end_if_calm(self, now_us: int) -> None:
-        if now_us >= self._calm_us:
-            self.is_active, self.cause = False, None
+        if self.is_active and now_us >= self._calm_us:
+            self.is_active, self.cause, self._stale_us = False, None, {}
 
-    def allows(self, in_flight: int, now_us: int) -> bool:
-        """Return whether a new request may be sent besides ``in_flight`` others."""
-        return in_flight < self._limit and now_us >= self.resume_us
+    def choose(self, calls: Sequence[Call], in_flight: int, now_us: int) -> list[Call]:
+        """Return those of a lane's new ``calls`` that may be sent now, besides ``in_flight`` requests.
 
-    def deadline_us_min(self, calls: Sequence[Call], now_us: int) -> int:
-        """Return the earliest deadline with which one of ``calls`` is sent.
-
-        In a long queue, the oldest calls would time out on their way, and waste the host's time. The call with the most
-        time left always qualifies.
+        In a long queue, the oldest calls would time out on their way, and waste the host's time. So stale calls are
+        sent only after a further pause in which no other call was.
         """
-        latest_us = now_us
+        self._remember(calls, now_us)
+        if in_flight >= self._limit or (now_us < self._resume_us and now_us != self._sent_us):
+            return []
+        chosen = [call for call in calls if not call.done and now_us < self._stale_us[call]]
+        if not chosen and now_us >= self._resume_us + self._pause_us and not in_flight:
+            chosen = [call for call in calls if not call.done]
+        if chosen and now_us != self._sent_us:
+            self._sent_us = now_us
+            self._pause(now_us)
+        return chosen
+
+    def wake_us(self, now_us: int) -> int:
+        """Return when a lane whose calls were not chosen must try again, unless a reply arrives first."""
+        for due_us in (self._resume_us, self._resume_us + self._pause_us):
+            if due_us > now_us:
+                return due_us
+        return now_us + PAUSE_US_MIN
+
+    def _remember(self, calls: Sequence[Call], seen_us: int) -> None:
+        if len(self._stale_us) > 2 * self._pruned_count:
+            self._stale_us = {call: stale_us for call, stale_us in self._stale_us.items() if not call.done}
+            self._pruned_count = len(self._stale_us)
         for call in calls:
-            if not call.done:
-                latest_us = max(latest_us, call.deadline_us)
-        return now_us + min((latest_us - now_us) * 4 // 5, AMPLE_US)
+            if call not in self._stale_us:
+                self._stale_us[call] = call.deadline_us - min((call.deadline_us - seen_us) * 4 // 5, AMPLE_US)
+
+
+class Backoffs:
+    """The backoff for writes and for reads of keys, and the hosts to which it applies.
+
+    One overloaded host does not slow down the calls for the others. Once two have refused a request, all hosts share
+    the backoff. With one each, a call that needs two hosts would start when either pause ends, and continue at both.
+    """
+
+    def __init__(self, random: Random) -> None:
+        self.shared = Backoff(random)
+        self._hosts: set[HostId] = set()
+        self._inactive = Backoff(random)
+
+    def of(self, host: HostId) -> Backoff:
+        applies = self.shared.is_active and (host in self._hosts or len(self._hosts) > 1)
+        return self.shared if applies else self._inactive
+
+    def for_refusal_by(self, host: HostId) -> Backoff:
+        if not self.shared.is_active:
+            self._hosts.clear()
+        self._hosts.add(host)
+        return self.shared

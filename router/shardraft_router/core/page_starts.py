@@ -7,21 +7,18 @@ different pages, and finish few of them. So all lanes share one backoff, and a p
 from __future__ import annotations
 
 from random import Random
-from typing import Final
 
 from shardraft.errors import ShardraftError
 from shardraft_router.core.calls import Call, PageCall
 from shardraft_router.core.overload import Backoff
-
-PAGE_PAUSE_US_MAX: Final = 1_600_000
-"""Longer than the pause of a lane, because one first page can commit the hosts to many further pages."""
 
 
 class PageStarts:
     """The backoff for the first pages of linearizable scans."""
 
     def __init__(self, random: Random) -> None:
-        self.backoff = Backoff(random, PAGE_PAUSE_US_MAX)
+        self.backoff = Backoff(random)
+        self._started_us = 0
         self.has_changed = False
         """Whether a page has started since the lanes were last scheduled."""
         self._started: dict[Call, None] = {}
@@ -33,18 +30,17 @@ class PageStarts:
             if call.done or call.continues or call.whole in self._started:
                 return position
         self._started = {page: None for page in self._started if not page.done}
-        if not self.backoff.allows(len(self._started), now_us):
+        if now_us == self._started_us and self.backoff.is_pausing:
+            return -1  # Unlike reads of keys, pages share no work, so a pause admits only one.
+        chosen = self.backoff.choose([call.whole for call in pages], len(self._started), now_us)
+        if not chosen:
             return -1
-        deadline_us_min = self.backoff.deadline_us_min(pages, now_us)
-        for position, call in enumerate(pages):
-            if call.deadline_us >= deadline_us_min:
-                self._started[call.whole], self.has_changed = None, True
-                return position
-        return -1
+        self._started[chosen[0]], self._started_us, self.has_changed = None, now_us, True
+        return [call.whole for call in pages].index(chosen[0])
 
     def refused(self, call: PageCall, error: ShardraftError, in_flight: int, sent_us: int, now_us: int) -> None:
         """Record that ``call`` was refused, while ``in_flight`` pages of its lane were in flight."""
-        self.backoff.refused(error, max(in_flight, len(self._started)), sent_us, now_us)
+        self.backoff.refused(error, [call.whole], max(in_flight, len(self._started)), sent_us, now_us)
         self._started.pop(call.whole, None)
 
     def answered(self, call: PageCall, now_us: int) -> None:

@@ -28,7 +28,7 @@ from shardraft.requests import (
     ScanRequest,
 )
 from shardraft.shards.splits import FIRST_EPOCH
-from shardraft.types import NEVER_US, Index
+from shardraft.types import Index
 from shardraft_router.core.calls import UNPROVED_US, PageCall, ReadCall, ReadGroup
 from shardraft_router.core.exchange import FINAL_ERRORS, Exchange, deadline_exceeded, may_concern_one, refusal
 from shardraft_router.core.freshness import FOREIGN_TOKEN, UNKNOWN_INDEX, Demand
@@ -142,7 +142,6 @@ class ReadLane:
         "_exchange",
         "_pages_in_flight",
         "_target",
-        "backoff",
         "closed",
         "consistency",
         "in_flight",
@@ -170,8 +169,6 @@ class ReadLane:
         self._target = target
         self._exchange = exchange
         self._blocked = BlockedCalls(exchange)
-        self.backoff = Backoff(exchange.random)
-        """For the reads of keys at the leader. Reads that any replica can answer turn to another one instead."""
         self._cause: ShardraftError | None = None
         """The last refusal. It is reported as the cause if a call's deadline passes."""
 
@@ -190,6 +187,10 @@ class ReadLane:
         self._exchange.queue(self)
 
     @property
+    def backoff(self) -> Backoff:
+        return self._exchange.backoffs.of(self.route.leader)
+
+    @property
     def has_unsent(self) -> bool:
         return bool(self.pending or self.pages)
 
@@ -200,8 +201,8 @@ class ReadLane:
     def flush(self, now_us: int) -> None:
         if self._blocked.waiting:
             self._retry_blocked(now_us)
-        if self.backoff.is_active or (self.pages and self._exchange.page_starts.backoff.is_active):
-            self.backoff.end_if_calm(now_us)
+        if self._exchange.backoffs.shared.is_active or (self.pages and self._exchange.page_starts.backoff.is_active):
+            self._exchange.backoffs.shared.end_if_calm(now_us)
             self._exchange.page_starts.end_if_calm(now_us)
             if self.consistency is Consistency.LINEARIZABLE:
                 self._flush_in_backoff(now_us)
@@ -221,26 +222,21 @@ class ReadLane:
                 self._exchange.wake_at(now_us)  # Other lanes may hold parts of the pages that have just started.
         self._send_all(now_us)
         self.pending, self.pages = held_reads + self.pending, self.pages + held_pages
-        if held_reads and self.backoff.resume_us > now_us:
-            self._exchange.wake_at(self.backoff.resume_us)
-        if held_pages and starts.backoff.resume_us > now_us:
-            self._exchange.wake_at(starts.backoff.resume_us)
+        if held_reads:
+            self._exchange.wake_at(self.backoff.wake_us(now_us))
+        if held_pages:
+            self._exchange.wake_at(starts.backoff.wake_us(now_us))
 
     def _hold_reads(self, now_us: int) -> list[ReadCall]:
         """Remove and return the pending reads that the backoff holds back."""
         backoff = self.backoff
         if not backoff.is_active or not self.pending:
             return []
-        calls, deadline_us_min = self.pending, NEVER_US
+        new = [call for call in self.pending if not call.done and not read_continues(call)]
         in_flight = len([each for each in self.in_flight if isinstance(each, ReadWave) and not each.continues])
-        if backoff.allows(in_flight, now_us):
-            deadline_us_min = backoff.deadline_us_min(calls, now_us)
-        held: list[ReadCall] = []
-        self.pending = []
-        for call in calls:
-            if not call.done:
-                (self.pending if call.deadline_us >= deadline_us_min or read_continues(call) else held).append(call)
-        return held
+        held = set(new).difference(backoff.choose(new, in_flight, now_us))
+        self.pending = [call for call in self.pending if call not in held]
+        return [call for call in new if call in held]
 
     def _send_all(self, now_us: int) -> None:
         while self._may_send_wave() or self._may_send_page():
@@ -393,9 +389,11 @@ class ReadLane:
 
     def wave_answered(self, wave: ReadWave, link: Link, reply: ReadReply, now_us: int) -> None:
         self._reached(wave, link, reply.applied_index, reply.age_us, now_us)
-        if self.backoff.is_active and not wave.continues:
+        if self.backoff.is_active and not wave.continues and self.consistency is Consistency.LINEARIZABLE:
             self.backoff.answered(now_us)
         age_us = self._age_us(reply.age_us, wave.sent_us, now_us)
+        if self._exchange.backoffs.shared.is_active and any(call.group is not None for call in wave.calls):
+            self._exchange.wake_at(now_us)  # Other lanes may hold further parts of these calls, which continue now.
         values, revisions = reply.values, reply.revisions
         rest: list[ReadCall] = []
         begin = 0
@@ -503,7 +501,7 @@ class ReadLane:
             self._exchange.unrouted += live
         elif self.consistency is Consistency.LINEARIZABLE and self._backoff_of(attempt).explains(error):
             self._target.reached(link)
-            self._back_off(attempt, error, now_us)
+            self._back_off(attempt, link, error, now_us)
             self._put_back(live)
         elif self._is_blocked(error) and not self.closed:
             self._target.reached(link)
@@ -519,9 +517,10 @@ class ReadLane:
     def _backoff_of(self, attempt: ReadWave | PageAttempt) -> Backoff:
         return self.backoff if isinstance(attempt, ReadWave) else self._exchange.page_starts.backoff
 
-    def _back_off(self, attempt: ReadWave | PageAttempt, error: ShardraftError, now_us: int) -> None:
+    def _back_off(self, attempt: ReadWave | PageAttempt, link: Link, error: ShardraftError, now_us: int) -> None:
         if isinstance(attempt, ReadWave):
-            self.backoff.refused(error, len(self.in_flight) - self._pages_in_flight + 1, attempt.sent_us, now_us)
+            backoff, in_flight = self._exchange.backoffs.for_refusal_by(link.host), len(self.in_flight) + 1
+            backoff.refused(error, attempt.calls, in_flight - self._pages_in_flight, attempt.sent_us, now_us)
         else:
             self._exchange.page_starts.refused(attempt.call, error, self._pages_in_flight + 1, attempt.sent_us, now_us)
 

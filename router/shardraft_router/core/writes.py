@@ -77,7 +77,6 @@ class WriteLane:
         "_sessions",
         "_slot_bytes",
         "_target",
-        "backoff",
         "closed",
         "in_flight",
         "inherited",
@@ -105,7 +104,6 @@ class WriteLane:
         self._exchange = exchange
         self._in_flight_max = exchange.limits.batches_in_flight_max
         self._blocked = BlockedCalls(exchange)
-        self.backoff = Backoff(exchange.random)
         self.session: Session = sessions.fresh()
         self._is_opening = False
         """Whether a barrier is opening ``session``. Calls wait for its reply."""
@@ -240,6 +238,10 @@ class WriteLane:
         self._exchange.queue(self)
 
     @property
+    def backoff(self) -> Backoff:
+        return self._exchange.backoffs.of(self.route.leader)
+
+    @property
     def has_unsent(self) -> bool:
         return bool(self.pending or self.waiting or self.urgent)
 
@@ -259,8 +261,7 @@ class WriteLane:
         if self._is_opening:
             return
         self._may_group = (link.feature_level or 0) >= GROUPS_LEVEL
-        if self.backoff.is_active:
-            self.backoff.end_if_calm(now_us)
+        self._exchange.backoffs.shared.end_if_calm(now_us)
         while self._may_send():
             batch = self._next_batch(link.window.is_full, now_us)
             if batch is None:
@@ -320,12 +321,11 @@ class WriteLane:
         chosen = [call for call in queue if not call.done and write_continues(call)]
         if not chosen:
             in_flight = len([batch for batch in self.unsettled.values() if batch.in_flight and not batch.continues])
-            if not backoff.allows(in_flight, now_us):
-                if backoff.resume_us > now_us:
-                    self._exchange.wake_at(backoff.resume_us)
-                return None
-            deadline_us_min = backoff.deadline_us_min(queue, now_us)
-            chosen = [call for call in queue if call.deadline_us >= deadline_us_min]
+            allowed = set(backoff.choose(queue, in_flight, now_us))
+            chosen = [call for call in queue if call in allowed]
+        if not chosen:
+            self._exchange.wake_at(backoff.wake_us(now_us))
+            return None
         untaken = list(chosen)
         batch = self._freeze(untaken)
         taken = set(chosen[: len(chosen) - len(untaken)])
@@ -462,7 +462,8 @@ class WriteLane:
             self._reroute(batch)
         elif self.backoff.explains(error):
             self._target.reached(link)
-            self.backoff.refused(error, self.in_flight + 1, batch.sent_us, now_us)
+            backoff = self._exchange.backoffs.for_refusal_by(link.host)
+            backoff.refused(error, batch.calls, self.in_flight + 1, batch.sent_us, now_us)
             self._take_back(batch)
         elif self._is_blocked(error) and not self.closed:
             self._target.reached(link)
