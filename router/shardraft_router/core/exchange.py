@@ -30,6 +30,7 @@ from shardraft_router.core.batches import BatchCalls, FrozenBatch
 from shardraft_router.core.calls import AtomicCall, Call, Certainty, PutsCall, WriteCall
 from shardraft_router.core.freshness import Frontier
 from shardraft_router.core.limits import RouterLimits
+from shardraft_router.core.overload import Backoffs
 from shardraft_router.core.pacing import Pace, Pacing
 from shardraft_router.core.page_starts import PageStarts
 from shardraft_router.core.routing.links import Attempt, Link
@@ -95,6 +96,7 @@ class Exchange:
     __slots__ = (
         "_next_request_id",
         "_window_waiters",
+        "backoffs",
         "cancelled",
         "check_us",
         "codec",
@@ -128,6 +130,7 @@ class Exchange:
         self.shared_requests: dict[tuple[Call, Link], UnsentRequest] = {}
         """The request of each page of an ordered scan to each host. It is empty except during ``flush_lanes``."""
         self.paces = {pacing: Pace(pacing, limits) for pacing in Pacing}
+        self.backoffs = Backoffs(random)
         self.page_starts = PageStarts(random)
         self.unrouted: list[UnroutedCall] = []
         """Calls and batches that a host refused with ``WrongShard``, or whose shard changed.
