@@ -127,7 +127,7 @@ async def compare(directory: Path, names: list[str], rounds: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    tables = "network-disks adds 2 and 10 ms, in two minutes; degraded-disks adds 0.7 and 2 s, in ten (default: both)"
+    tables = "network-disks adds 2 and 10 ms, in two minutes; degraded-disks adds 0.7 and 2 s, in six (default: both)"
     parser.add_argument("--only", choices=TABLES, help=tables)
     parser.add_argument("--rounds", type=int, choices=range(1, 100), default=3, metavar="N", help="default: 3")
     options = parser.parse_args()
