@@ -162,8 +162,11 @@ class Clients:
         overload, pending = self._overload, self._pending
         if request.continues or connection not in overload.marking_connections:
             return False
-        # Answerable reads delay only other reads, and their queue limits that wait itself.
-        backlog, waited_us = pending.count - self._reads.count, max(0, pending.turn_us - now_us)
+        # Answerable reads delay only other reads, and their queue limits that wait itself. Scans have only a slice of
+        # each turn, so they hardly delay writes and gets, however many wait.
+        is_scan = isinstance(request, (ScanRequest, OrderedScanRequest))
+        backlog = pending.count - (self._reads.count if is_scan else max(self._reads.count, pending.scan_count))
+        waited_us = max(0, pending.turn_us - now_us)
         if not overload.lacks_time(backlog, waited_us, request.timeout_ms):
             return False
         overload.record_shed(now_us)

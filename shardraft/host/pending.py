@@ -153,7 +153,17 @@ class PendingRequests:
     ``deadline_ms_max``. An answered request is released at once, with its payload.
     """
 
-    __slots__ = ("_deadlines", "_limits", "_outbox", "_serial", "_waiting", "overload", "pacing", "turn_us")
+    __slots__ = (
+        "_deadlines",
+        "_limits",
+        "_outbox",
+        "_serial",
+        "_waiting",
+        "overload",
+        "pacing",
+        "scan_count",
+        "turn_us",
+    )
 
     def __init__(self, limits: Limits, outbox: Outbox) -> None:
         self._limits = limits
@@ -165,6 +175,8 @@ class PendingRequests:
         self._waiting: dict[int, Pending] = {}
         """The unanswered requests, by serial number."""
         self._serial = 0
+        self.scan_count = 0
+        """The number of scans and counts in ``_waiting``."""
         self.turn_us = 0
         """When the current turn began. A request's latency ends there, so that measuring it needs no clock call."""
 
@@ -183,6 +195,8 @@ class PendingRequests:
             return None
         deadline_us = now_us + 1000 * min(request.timeout_ms, self._limits.deadline_ms_max)
         self._serial += 1
+        if isinstance(request, (ScanRequest, OrderedScanRequest)):
+            self.scan_count += 1
         pending = self._waiting[self._serial] = Pending(self._serial, connection, request, now_us)
         heapq.heappush(self._deadlines, (deadline_us, self._serial))
         return pending
@@ -221,6 +235,8 @@ class PendingRequests:
         if not pending.answered:
             pending.answered = True
             del self._waiting[pending.serial]
+            if isinstance(pending.request, (ScanRequest, OrderedScanRequest)):
+                self.scan_count -= 1
 
     def fail(self, pending: Pending, error: ShardraftError) -> None:
         if pending.answered:

@@ -8,7 +8,7 @@ from shardraft.errors import DeadlineExceeded, Overloaded
 from shardraft.host.events import ConnectionClosed
 from shardraft.host.overload import ABANDONED_US_MIN, BACKLOG_MIN, CALM_US, REPORTED_US_MIN, WINDOW_US
 from shardraft.host.reads.queue import KEPT_READS
-from shardraft.requests import Consistency, ErrorReply, MapRequest, ReadRequest, StatusRequest
+from shardraft.requests import Consistency, ErrorReply, MapRequest, ReadRequest, ScanRequest, StatusRequest
 from shardraft.requests.locks import LockRequest
 from shardraft_router.core.routing.route import LONG_WAIT_MS
 from tests.host.cluster import CLIENT, Cluster, put_batch, write_request
@@ -125,6 +125,17 @@ def test_writes_beyond_the_backlog_are_refused_at_once_unless_they_continue_or_a
     assert rig.outcomes(writes)[-1] is Overloaded
     rig.turns(5)
     assert set(rig.outcomes(writes[:-1] + others)) == {"served"}
+
+
+def test_a_flood_of_scans_does_not_make_the_host_refuse_writes():
+    rig = Rig().overloaded()
+    rig.turns(10)
+    for _ in range(2 * BACKLOG_MIN):
+        rig.send(ScanRequest(0, 1, 1, 10_000, Consistency.LINEARIZABLE, b"", b"", 10))
+    write = rig.write()
+    rig.turns(30)
+    assert rig.outcomes([write]) == ["served"]
+    assert rig.process.host.pending.scan_count == 0
 
 
 def test_writes_that_time_out_on_a_slow_disk_are_not_overload():
