@@ -99,7 +99,7 @@ A source tree uses Python instead (``octets.functions``, ``storage.log.writers``
 
 NOT_COMPILED: Final = {
     "shardraft/sim/failure.py": "mypyc makes no subclass of AssertionError",
-    "shardraft/sim/workloads/machines.py": "it marks a method as a command, and inherits from a plain class",
+    "shardraft/sim/workloads/state_machines.py": "it marks a method as a command, and inherits from a plain class",
     "shardraft/wire/thread_switch.py": "only the interpreter hands over the GIL",
     "shardraft_router/core/cohorts.py": "it only re-exports classes for old pickles",
     "shardraft_router/core/lock_queries.py": "it only re-exports a class for old pickles",

@@ -49,7 +49,7 @@ def test_imports_only_point_down() -> None:
         ("shardraft.raft.log", "from shardraft.kv.commands import Batch"),
         ("shardraft.host.host", "import shardraft.wire.client"),
         ("shardraft.storage.store", "from shardraft.transport import listener"),
-        ("shardraft.kv.machine", "def f():\n    from shardraft.learner import feed"),
+        ("shardraft.kv.state_machine", "def f():\n    from shardraft.learner import feed"),
         ("shardraft.sim.world", "from shardraft_router import open_router"),
         ("shardraft_router.core.routing.route", "from shardraft.wire import framing"),
         ("shardraft_router.client", "from shardraft.host.events import Tick"),

@@ -18,8 +18,8 @@ from shardraft.admin.procedure import Outcome, Procedure, Receive, Send, expect,
 from shardraft.archive.eras import ClockGain
 from shardraft.archive.segments import Base, Page, Position, Segment, SessionLimits
 from shardraft.errors import Conflict, PermissionDenied, ShardraftError, Unavailable, Unimplemented
-from shardraft.kv.machine import MachineState
 from shardraft.kv.splits import DIVIDE, decode_split_step
+from shardraft.kv.state_machine import MachineState
 from shardraft.raft.entry import Entry, EntryKind
 from shardraft.requests import Consistency, MapReply, MapRequest, ReadReply, ReadRequest
 from shardraft.requests.archive import ArchivedReply, ArchivedRequest, EntriesReply, EntriesRequest

@@ -16,8 +16,8 @@ from shardraft.host.ports import Store
 from shardraft.host.replica import Replica
 from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import DELETE, PUT, PUT_EXPIRING, Batch, BatchCodec, Expiring, Stored, ttl_in, written_value
-from shardraft.kv.machine import MachineState, ShardStateMachine
 from shardraft.kv.splits import decode_split_step
+from shardraft.kv.state_machine import MachineState, ShardStateMachine
 from shardraft.kv.transactions.encoding import POSITION_BITS
 from shardraft.kv.transactions.steps import (
     Apply,

@@ -20,9 +20,9 @@ from shardraft.config import Limits
 from shardraft.errors import SnapshotFailed, StorageError
 from shardraft.host.replica import UnknownEntryKind
 from shardraft.kv.commands import Stored
-from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.records import decode_record
 from shardraft.kv.splits import DIVIDE, decode_split_step
+from shardraft.kv.state_machine import ShardStateMachine
 from shardraft.levels import FEATURE_LEVEL
 from shardraft.raft.entry import EntryKind, NewerEntryFormat
 from shardraft.reporting import shown

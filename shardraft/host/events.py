@@ -12,7 +12,7 @@ import attrs
 
 from shardraft.host.messages import LinkMessage, PeerMessage
 from shardraft.host.turn import DiskUsage, FenceHosts, HoldLevel
-from shardraft.kv.machine import MachineState
+from shardraft.kv.state_machine import MachineState
 from shardraft.requests import ClientRequest
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import HostId, Index, ShardId, Term

@@ -8,8 +8,8 @@ from typing import Final
 from shardraft.config import Limits
 from shardraft.errors import Overloaded
 from shardraft.kv.expiries import EXPIRY_BUDGET, NEVER_MS
-from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.prefetch import probe_due_keys
+from shardraft.kv.state_machine import ShardStateMachine
 from shardraft.kv.transactions.table import EXPIRY_DELAY_MS
 from shardraft.raft.core import Raft
 from shardraft.raft.entry import EntryKind

@@ -14,8 +14,8 @@ from shardraft.host.replica import APPLY_BYTES_MAX, Replica
 from shardraft.host.turn import StateBatch
 from shardraft.host.watches.history import FLUSH_SAVED_BYTES_MAX, SAVED_BYTES_MAX
 from shardraft.kv.dead_rows import DeadRows
-from shardraft.kv.machine import LOOKUP_BYTES, MachineImage
 from shardraft.kv.size import SAMPLE_KEYS_MAX
+from shardraft.kv.state_machine import LOOKUP_BYTES, MachineImage
 from shardraft.types import ShardId
 
 CAPTURED_ITEMS_MAX: Final = 512

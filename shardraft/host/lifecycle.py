@@ -21,7 +21,7 @@ from shardraft.host.replica import LearnerReplica, Replica
 from shardraft.host.snapshots.service import SnapshotService
 from shardraft.host.turn import CreateReplica, RemoveReplica, ReplicaCommand, ReplicaJoined, ReplicaLeft
 from shardraft.host.voter import Voter
-from shardraft.kv.machine import MachineState, ShardStateMachine
+from shardraft.kv.state_machine import MachineState, ShardStateMachine
 from shardraft.raft.core import Raft
 from shardraft.raft.log import RaftLog
 from shardraft.raft.membership import UNKNOWN, decode_membership

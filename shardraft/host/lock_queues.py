@@ -14,8 +14,8 @@ from typing import Final
 from shardraft.errors import InvalidArgument, NotLeader, Overloaded, ShardraftError, WrongShard
 from shardraft.host.context import HostContext
 from shardraft.host.voter import Voter
-from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.scan import ROW_BYTES
+from shardraft.kv.state_machine import ShardStateMachine
 from shardraft.requests import ErrorReply
 from shardraft.requests.locks import CLAIM_ID_BYTES, HOLDER_NAME_BYTES_MAX, LockReply, LockRequest
 from shardraft.shards.keyspace import prefix_range

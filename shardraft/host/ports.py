@@ -15,9 +15,9 @@ import attrs
 from shardraft.errors import SnapshotRefused
 from shardraft.host.turn import ForcedRecovery, InstallSnapshot, LogBatch, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, BatchCodec, Expiry, Stored
-from shardraft.kv.machine import MachineImage, MachineState
 from shardraft.kv.scan import IndexedKeys, RowIterator
 from shardraft.kv.splits import SplitState, encode_split_state
+from shardraft.kv.state_machine import MachineImage, MachineState
 from shardraft.kv.time_slice import UNLIMITED, TimeSlice
 from shardraft.raft.membership import encode_membership
 from shardraft.raft.ready import HardState, LogReader, LogSummary

@@ -22,8 +22,8 @@ from shardraft.host.transactions.held_keys import (
 )
 from shardraft.host.watches.history import ChangeHistory
 from shardraft.kv.commands import ApplyResult, Batch, BatchCodec, Expiring, Stored
-from shardraft.kv.machine import HASH_CHECKS_MAX, MachineImage, MachineState, ShardStateMachine
 from shardraft.kv.splits import FLUSH, decode_split_step
+from shardraft.kv.state_machine import HASH_CHECKS_MAX, MachineImage, MachineState, ShardStateMachine
 from shardraft.kv.transactions.apply import apply_steps, prefetch_steps
 from shardraft.kv.transactions.steps import Step, StepResult, decode_steps
 from shardraft.raft.entry import HEADER_BYTES, Entry, EntryKind

@@ -7,7 +7,7 @@ from typing import TypeAlias
 import attrs
 
 from shardraft.host.messages import LevelNotice, LinkMessage, PeerMessage
-from shardraft.kv.machine import MachineImage, MachineState
+from shardraft.kv.state_machine import MachineImage, MachineState
 from shardraft.learner.ready import LearnerLogEvent as LearnerLogEvent
 from shardraft.raft.ready import LogWrite, RaftLogEvent
 from shardraft.requests import ClientReply

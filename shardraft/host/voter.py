@@ -20,8 +20,8 @@ from shardraft.host.splits.durations import TransactionDurations
 from shardraft.host.splits.load import Load
 from shardraft.host.turn import ReplicaStopped
 from shardraft.kv.commands import CHECK_RANGE, DELETE, KEEP, ApplyResult, Batch, Refusal, level_of
-from shardraft.kv.machine import MachineImage, ShardStateMachine
 from shardraft.kv.renewals import LOW_DISK_RENEWED_BYTES_MAX, RENEWED_BYTES_MAX
+from shardraft.kv.state_machine import MachineImage, ShardStateMachine
 from shardraft.kv.transactions.steps import Step, StepResult
 from shardraft.levels import FEATURE_LEVEL, RENEWALS_LEVEL
 from shardraft.raft.core import Raft

@@ -5,7 +5,7 @@ has no consensus, disk or network, and outcomes depend on no time but the timest
 
 - ``commands``: batches, their results, and validation before a batch is appended.
 - ``batches``: helpers for batches that need no state.
-- ``machine``: the state machine, which applies entries, serves reads and produces flushes.
+- ``state_machine``: the state machine, which applies entries, serves reads and produces flushes.
 - ``evaluation``: computes the result and the changes of one batch.
 - ``sessions``: the session table, which deduplicates retries.
 - ``records``: the stored format of a key's value.

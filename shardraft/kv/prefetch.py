@@ -20,7 +20,7 @@ from shardraft.kv.walk import KeyCount
 from shardraft.shards.keyspace import SLOT_BYTES
 
 if TYPE_CHECKING:
-    from shardraft.kv.machine import ShardStateMachine
+    from shardraft.kv.state_machine import ShardStateMachine
 
 PREFETCH_OPERATIONS_MIN: Final = 2
 """The fewest operations for which a batch is always prefetched. A single one is applied at once if time remains."""

@@ -19,7 +19,7 @@ from shardraft.kv.scan import KEY_BYTES, ROW_BYTES, SORT_BYTES, IndexedKeys, key
 from shardraft.shards.keyspace import SLOT_BYTES, SLOTS_MAX, KeyRange, slot_range
 
 if TYPE_CHECKING:
-    from shardraft.kv.machine import ShardStateMachine
+    from shardraft.kv.state_machine import ShardStateMachine
 
 COUNT_KEYS_MAX: Final = 16_384
 """The most keys that one step of a count reads. With the index, that takes about 2 ms."""

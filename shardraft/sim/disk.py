@@ -57,7 +57,7 @@ from shardraft.host.turn import (
     StageChunk,
     StateBatch,
 )
-from shardraft.kv.machine import MachineState
+from shardraft.kv.state_machine import MachineState
 from shardraft.shards.shard_map import ShardMap
 from shardraft.sim.clock import Agenda, make_sampler
 from shardraft.sim.faults.crash_points import Point

@@ -31,7 +31,7 @@ from shardraft.sim.workloads.contention import ContentionWorkload
 from shardraft.sim.workloads.cross_shard import CrossShardWorkload
 from shardraft.sim.workloads.keys import COLD_KEYS, HOT_KEYS, TAGGED_KEYS
 from shardraft.sim.workloads.local_replicas import ReplicaWorkload
-from shardraft.sim.workloads.machines import MachineWorkload
+from shardraft.sim.workloads.state_machines import MachineWorkload
 from shardraft.sim.world import World
 from shardraft.types import ShardId
 from shardraft_router.core.calls import ReadCall, WriteCall

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from shardraft.errors import SnapshotRefused
 from shardraft.kv.commands import BatchResult, Expiring, Expiry, Stored
-from shardraft.kv.machine import MachineState, SessionRecord
+from shardraft.kv.state_machine import MachineState, SessionRecord
 from shardraft.shards.keyspace import KeyRange
 from shardraft.types import Index, ShardId, Term
 

@@ -17,10 +17,10 @@ from shardraft.host.identity.incarnations import KnownIncarnations, Start
 from shardraft.host.ports import Convert, Recovered, RecoveredShard, Tombstone, first_state, shards_created_on
 from shardraft.host.turn import DiskUsage, LogBatch, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry, Stored
-from shardraft.kv.machine import MachineImage, MachineState
 from shardraft.kv.records import decode_record, encode_record
 from shardraft.kv.renewals import renewed
 from shardraft.kv.scan import ROW_BYTES, IndexedKeys, RowIterator, user_key_in
+from shardraft.kv.state_machine import MachineImage, MachineState
 from shardraft.kv.time_slice import UNLIMITED, TimeSlice
 from shardraft.levels import KEY_INDEX_LEVEL
 from shardraft.raft.entry import EntryError, decode_entry

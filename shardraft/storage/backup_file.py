@@ -32,8 +32,8 @@ import attrs
 
 from shardraft.errors import StorageError
 from shardraft.kv.commands import Expiring, Stored
-from shardraft.kv.machine import MachineState
 from shardraft.kv.records import check_record, decode_record
+from shardraft.kv.state_machine import MachineState
 from shardraft.kv.transactions.table import TransactionTable
 from shardraft.octets.functions import crc32
 from shardraft.platform import files

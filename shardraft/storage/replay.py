@@ -11,7 +11,7 @@ from shardraft.host.ports import RecoveredShard, Store
 from shardraft.host.replica import LearnerReplica
 from shardraft.host.turn import StateBatch
 from shardraft.host.watches.history import SAVED_BYTES_MAX
-from shardraft.kv.machine import ShardStateMachine
+from shardraft.kv.state_machine import ShardStateMachine
 from shardraft.raft.log import Configurations, RaftLog
 from shardraft.raft.membership import decode_membership
 from shardraft.types import Index

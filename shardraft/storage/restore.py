@@ -18,7 +18,7 @@ from shardraft.config import Limits
 from shardraft.errors import InvalidArgument, StorageError
 from shardraft.host.identity.record import IdentityRecord
 from shardraft.host.ports import begin_recovery_epoch, empty_state
-from shardraft.kv.machine import MachineState
+from shardraft.kv.state_machine import MachineState
 from shardraft.levels import FEATURE_LEVEL
 from shardraft.raft.membership import encode_membership
 from shardraft.shards.founding import FOUNDING_ID_BYTES, RESTORED

@@ -20,8 +20,8 @@ from shardraft.errors import SnapshotFailed, StorageError
 from shardraft.host.ports import Convert, Recovered, RecoveredShard, Tombstone
 from shardraft.host.turn import DiskUsage, LogBatch, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry
-from shardraft.kv.machine import MachineState
 from shardraft.kv.scan import RowIterator
+from shardraft.kv.state_machine import MachineState
 from shardraft.kv.time_slice import UNLIMITED, TimeSlice
 from shardraft.raft.ready import HardState, LogSummary
 from shardraft.shards.keyspace import KeyRange

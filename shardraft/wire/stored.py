@@ -15,7 +15,7 @@ import attrs
 
 from shardraft.errors import StorageError
 from shardraft.kv.commands import BatchResult
-from shardraft.kv.machine import MachineState, SessionRecord
+from shardraft.kv.state_machine import MachineState, SessionRecord
 from shardraft.octets.functions import crc32
 from shardraft.raft.membership import decode_membership
 from shardraft.raft.ready import HardState

@@ -9,7 +9,7 @@ import pytest
 
 from shardraft.cli import main
 from shardraft.host.turn import StateBatch
-from shardraft.kv.machine import MachineImage
+from shardraft.kv.state_machine import MachineImage
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.storage.backup_file import BackupFile
 from shardraft.storage.identity import create_data_directory, read_identity_file

@@ -7,7 +7,7 @@ import pytest
 from shardraft.errors import SnapshotRefused
 from shardraft.host.ports import RecoveredShard, Store, Tombstone
 from shardraft.kv.commands import Stored
-from shardraft.kv.machine import MachineState
+from shardraft.kv.state_machine import MachineState
 from shardraft.raft.ready import HardState, LogSummary, LogWrite
 from shardraft.types import NOT_CAUGHT_UP
 from tests.contracts.store_world import (

@@ -13,7 +13,7 @@ from shardraft.host.reads.scans import scan_page
 from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import KEEP, PUT_EXPIRING, with_ttl
 from shardraft.kv.expiries import EXPIRY_BUDGET
-from shardraft.kv.machine import MachineState, ShardStateMachine
+from shardraft.kv.state_machine import MachineState, ShardStateMachine
 from shardraft.kv.time_slice import TIME_SLICE_US, TimeSlice
 from shardraft.kv.walk import KeyCount, KeyWalk
 from shardraft.levels import KEY_INDEX_LEVEL

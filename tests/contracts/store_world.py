@@ -10,8 +10,8 @@ import pytest
 from shardraft.host.ports import RecoveredShard, Store
 from shardraft.host.turn import LogBatch, StateBatch
 from shardraft.kv.commands import BatchResult, Stored
-from shardraft.kv.machine import MachineImage, MachineState, SessionRecord, StateReader
 from shardraft.kv.records import decode_record, encode_record
+from shardraft.kv.state_machine import MachineImage, MachineState, SessionRecord, StateReader
 from shardraft.raft.entry import Entry, EntryKind, encode_entry
 from shardraft.raft.membership import encode_membership
 from shardraft.raft.ready import LogWrite

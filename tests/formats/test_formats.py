@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, PUT, Batch, BatchResult, Expiring, Stored
-from shardraft.kv.machine import MachineState, SessionRecord
+from shardraft.kv.state_machine import MachineState, SessionRecord
 from shardraft.levels import FEATURE_LEVEL
 from shardraft.raft.entry import EntryKind, decode_entry, encode_entry
 from shardraft.raft.ready import HardState, LogWrite

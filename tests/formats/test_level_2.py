@@ -10,7 +10,7 @@ from shardraft.config import Limits
 from shardraft.errors import StorageError
 from shardraft.host.identity.record import IdentityRecord, LostReplica
 from shardraft.kv.commands import ADD, Outcome
-from shardraft.kv.machine import ShardStateMachine
+from shardraft.kv.state_machine import ShardStateMachine
 from shardraft.raft.entry import EntryKind, decode_entry
 from shardraft.shards.founding import Directory, Vote
 from shardraft.storage.backup_file import read_backup

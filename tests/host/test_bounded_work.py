@@ -7,9 +7,9 @@ import pytest
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import TooLarge
 from shardraft.host.expiry import CATCH_UP_ENTRIES
-from shardraft.kv.machine import LOOKUP_BYTES
 from shardraft.kv.prefetch import PREFETCH_TURN_BYTES_MAX
 from shardraft.kv.renewals import LOW_DISK_RENEWED_BYTES_MAX, RENEWED_BYTES_MAX
+from shardraft.kv.state_machine import LOOKUP_BYTES
 from shardraft.requests import WriteReply
 from tests.host.cluster import Cluster, write_request
 from tests.host.test_disk_space import LOW, measure

@@ -13,7 +13,7 @@ from shardraft.host.events import PeerFrameReceived
 from shardraft.host.messages import HashCheck
 from shardraft.host.replica import HashChecker
 from shardraft.host.turn import ReplicaStopped
-from shardraft.kv.machine import HASH_CHECKS_MAX
+from shardraft.kv.state_machine import HASH_CHECKS_MAX
 from shardraft.raft.ready import Refused
 from shardraft.requests import Consistency, StatusReply, StatusRequest
 from shardraft.types import TERM_MAX

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from shardraft.config import HostConfig, Limits
-from shardraft.kv.machine import MachineState
+from shardraft.kv.state_machine import MachineState
 from shardraft.raft.membership import MembershipChange, decode_membership
 from shardraft.types import Membership
 from tests.host.cluster import Cluster, Process

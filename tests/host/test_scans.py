@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from shardraft.config import Limits
 from shardraft.host.reads.scans import scan_page
 from shardraft.kv.commands import PUT, Batch
-from shardraft.kv.machine import MachineState, ShardStateMachine
+from shardraft.kv.state_machine import MachineState, ShardStateMachine
 from shardraft.requests import NO_KEYS, Consistency, ScanRequest
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import HostAddress, ShardMap

@@ -8,7 +8,7 @@ import pytest
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import NotLeader, SnapshotRefused
 from shardraft.host.events import LinkFrameReceived, LinkIsSending
-from shardraft.kv.machine import MachineState
+from shardraft.kv.state_machine import MachineState
 from shardraft.learner.messages import ChildHello
 from shardraft.raft.ready import Refused
 from shardraft.requests import (

@@ -22,10 +22,10 @@ from shardraft.kv.commands import (
     Stored,
 )
 from shardraft.kv.expiries import EXPIRY_BUDGET, ExpiredKeys
-from shardraft.kv.machine import MachineImage, MachineState, ShardStateMachine
 from shardraft.kv.records import decode_record, encode_record
 from shardraft.kv.renewals import renewed
 from shardraft.kv.scan import RowIterator
+from shardraft.kv.state_machine import MachineImage, MachineState, ShardStateMachine
 from shardraft.kv.time_slice import UNLIMITED, TimeSlice
 from shardraft.levels import FEATURE_LEVEL
 from shardraft.shards.keyspace import KeyRange

@@ -10,7 +10,7 @@ import pytest
 from shardraft.config import Limits
 from shardraft.errors import InvalidArgument, ShardraftError, TooLarge, WrongShard
 from shardraft.kv.commands import DELETE, PUT, Batch
-from shardraft.kv.machine import MachineState, ShardStateMachine
+from shardraft.kv.state_machine import MachineState, ShardStateMachine
 from shardraft.shards.keyspace import KeyRange
 from shardraft.types import INTEGER_MAX
 from tests.kv.replica import SHARD, MemoryStore, batch_of, delete, put

@@ -7,8 +7,8 @@ import pytest
 
 from shardraft.config import Limits
 from shardraft.kv.commands import Batch, BatchResult, Outcome, Refusal, Stored
-from shardraft.kv.machine import MachineState
 from shardraft.kv.sessions import SessionRecord, SessionTable
+from shardraft.kv.state_machine import MachineState
 from shardraft.shards.keyspace import KeyRange
 from shardraft.wire.stored import decode_machine_state, encode_machine_state
 from tests.kv.replica import OTHER_SESSION, SESSION, Replica, batch_of, delete, outcomes_of, put

@@ -10,7 +10,7 @@ from shardraft.config import Limits
 from shardraft.host.transactions import wait_queue
 from shardraft.host.transactions.messages import OpenListRequest, Receipt, Vote, decode_items, encode_item
 from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, BatchResult, Refusal, with_ttl
-from shardraft.kv.machine import MachineState, ShardStateMachine
+from shardraft.kv.state_machine import MachineState, ShardStateMachine
 from shardraft.kv.transactions.apply import apply_steps
 from shardraft.kv.transactions.steps import (
     Abort,

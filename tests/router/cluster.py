@@ -28,9 +28,9 @@ from shardraft.kv.commands import (
     Refusal,
     Stored,
 )
-from shardraft.kv.machine import MachineState, ShardStateMachine
 from shardraft.kv.records import encode_record
 from shardraft.kv.scan import RowIterator
+from shardraft.kv.state_machine import MachineState, ShardStateMachine
 from shardraft.kv.time_slice import UNLIMITED, TimeSlice
 from shardraft.requests import (
     ClientReply,

@@ -12,7 +12,7 @@ from shardraft.errors import StorageError
 from shardraft.host.events import SnapshotInstalled, SnapshotSpooled, StateFlushed
 from shardraft.host.turn import InstallSnapshot, LogBatch, SpoolSnapshot, StageChunk, StateBatch
 from shardraft.kv.commands import Stored
-from shardraft.kv.machine import MachineImage
+from shardraft.kv.state_machine import MachineImage
 from shardraft.raft.entry import EntryKind, encode_entry
 from shardraft.raft.ready import LogWrite
 from shardraft.shards.shard_map import HostAddress, ShardMap

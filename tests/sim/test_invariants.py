@@ -13,8 +13,8 @@ from shardraft.host.tree import Tree
 from shardraft.host.turn import LogBatch, StateBatch, Turn
 from shardraft.host.voter import Voter
 from shardraft.kv.commands import BatchResult, Stored
-from shardraft.kv.machine import MachineImage, ShardStateMachine
 from shardraft.kv.sessions import SessionTable
+from shardraft.kv.state_machine import MachineImage, ShardStateMachine
 from shardraft.raft.entry import EntryKind, encode_entry
 from shardraft.raft.group import Group
 from shardraft.raft.log import RaftLog

@@ -12,7 +12,7 @@ import pytest
 
 from shardraft.errors import SnapshotFailed
 from shardraft.kv.commands import BatchResult, Stored
-from shardraft.kv.machine import SessionRecord
+from shardraft.kv.state_machine import SessionRecord
 from shardraft.storage.directory import DataDirectory
 from shardraft.storage.state import writing as state_module
 from shardraft.storage.state.writing import TRANSACTION_BYTES_MAX, StateEnvironment

@@ -7,7 +7,7 @@ import pytest
 
 from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import Stored
-from shardraft.kv.machine import MachineState
+from shardraft.kv.state_machine import MachineState
 from shardraft.shards.keyspace import KeyRange
 from shardraft.storage.layout import SHARD_KEY, shard_key
 from shardraft.storage.state import sweeping

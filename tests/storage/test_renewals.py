@@ -9,8 +9,8 @@ import pytest
 from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import Expiring
 from shardraft.kv.expiries import EXPIRY_BUDGET
-from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX
+from shardraft.kv.state_machine import ShardStateMachine
 from shardraft.storage.state.reading import EXPIRIES
 from tests.contracts.store_world import SHARD_MAP, recovered, scanned, send_snapshot, started
 from tests.kv.replica import LIMITS, batch_of, delete, put

@@ -13,8 +13,8 @@ from shardraft.config import Limits
 from shardraft.errors import InvalidArgument, StorageError
 from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import Expiring, Stored
-from shardraft.kv.machine import MachineImage
 from shardraft.kv.records import encode_record
+from shardraft.kv.state_machine import MachineImage
 from shardraft.kv.transactions.table import Hold, TransactionTable
 from shardraft.server.boot import is_first_start
 from shardraft.shards.labels import HostLabel

@@ -7,8 +7,8 @@ from shardraft.config import Limits
 from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import Expiring
 from shardraft.kv.expiries import EXPIRY_BUDGET, SKIPPED_ROWS_MAX
-from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.renewals import Renewal
+from shardraft.kv.state_machine import ShardStateMachine
 from shardraft.levels import SEPARATE_INDEXES_LEVEL
 from shardraft.shards.keyspace import KeyRange
 from shardraft.storage.layout import EXPIRY_KEY, SHARD_KEY

@@ -46,7 +46,7 @@ from shardraft.host.messages import (
     TransactionMessage,
 )
 from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, PUT, Batch, BatchResult
-from shardraft.kv.machine import MachineState, SessionRecord
+from shardraft.kv.state_machine import MachineState, SessionRecord
 from shardraft.learner.messages import (
     Attach,
     AttachOutcome,

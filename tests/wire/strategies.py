@@ -23,7 +23,7 @@ from shardraft.host.messages import (
     TransactionMessage,
 )
 from shardraft.kv.commands import DELETE, PUT, Batch, BatchResult
-from shardraft.kv.machine import MachineState, SessionRecord
+from shardraft.kv.state_machine import MachineState, SessionRecord
 from shardraft.learner.messages import (
     Attach,
     AttachOutcome,

@@ -7,7 +7,7 @@ from hypothesis import given
 
 from shardraft.host.messages import LinkMessage, PeerMessage
 from shardraft.kv.commands import Batch
-from shardraft.kv.machine import MachineState
+from shardraft.kv.state_machine import MachineState
 from shardraft.raft.ready import HardState
 from shardraft.requests import ClientReply, ClientRequest
 from shardraft.shards.shard_map import ShardMap

@@ -24,8 +24,8 @@ from shardraft.host.replica import Replica
 from shardraft.host.splits.guards import unapplied_divisions
 from shardraft.host.turn import ForcedRecovery, InstallSnapshot, ShardForceRecovered, StageChunk
 from shardraft.host.voter import Voter
-from shardraft.kv.machine import MachineImage
 from shardraft.kv.splits import decode_split_step
+from shardraft.kv.state_machine import MachineImage
 from shardraft.raft.entry import Entry
 from shardraft.raft.membership import encode_membership
 from shardraft.raft.ready import HardState, LogSummary

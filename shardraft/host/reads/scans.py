@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from shardraft.kv.commands import Stored
-from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.scan import Page
+from shardraft.kv.state_machine import ShardStateMachine
 from shardraft.kv.walk import SEEK_BYTES, KeyWalk, slot_at
 from shardraft.requests import NO_KEYS, ScanRequest
 from shardraft.shards.keyspace import SLOT_BYTES, SLOTS_MAX, KeyRange, slot_range

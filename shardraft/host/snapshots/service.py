@@ -27,7 +27,7 @@ from shardraft.host.snapshots.transfer import Received, SnapshotReceiver, Snapsh
 from shardraft.host.splits.guards import awaits_child
 from shardraft.host.turn import InstallSnapshot, SnapshotImpossible, SnapshotLogEvent
 from shardraft.host.voter import Voter
-from shardraft.kv.machine import MachineState
+from shardraft.kv.state_machine import MachineState
 from shardraft.raft.core import Raft
 from shardraft.raft.membership import decode_membership
 from shardraft.types import NO_HOST, HostId, Index, Membership, ReplicaId, ShardId

@@ -18,8 +18,8 @@ from shardraft.host.replica import LearnerReplica, Replica
 from shardraft.host.splits.sizes import divide_size
 from shardraft.host.turn import InstallSnapshot, ShardSplit, SplitStates
 from shardraft.host.voter import Voter
-from shardraft.kv.machine import MachineState
 from shardraft.kv.splits import SplitStep, decode_split_step
+from shardraft.kv.state_machine import MachineState
 from shardraft.raft.entry import Entry
 from shardraft.raft.membership import decode_membership
 from shardraft.raft.messages import AppendEntries, ShardMessage

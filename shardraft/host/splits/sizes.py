@@ -9,8 +9,8 @@ import attrs
 from shardraft.host.context import HostContext
 from shardraft.host.splits.measuring import Measurement
 from shardraft.host.voter import Voter
-from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.size import SizeEstimate
+from shardraft.kv.state_machine import ShardStateMachine
 from shardraft.shards.boundaries import slots_in
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import Partitioning, ShardMap

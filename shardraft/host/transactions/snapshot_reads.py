@@ -9,8 +9,8 @@ from typing import Final
 
 from shardraft.host.transactions.messages import Vote
 from shardraft.kv.commands import Batch, ranges_of
-from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.ranges import RangeQuery
+from shardraft.kv.state_machine import ShardStateMachine
 from shardraft.kv.transactions.steps import Status, TransactionId
 from shardraft.kv.walk import KeyWalk
 from shardraft.requests.snapshot_reads import encode_rows

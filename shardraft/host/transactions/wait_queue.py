@@ -12,8 +12,8 @@ from shardraft.host.expiry import OVERDUE_US
 from shardraft.host.pending import Pending
 from shardraft.host.transactions.held_keys import HOLD_WAIT_US_MAX
 from shardraft.kv.commands import Batch, ranges_of
-from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.ranges import GrowingKeys, RangeQuery, RangeUnion
+from shardraft.kv.state_machine import ShardStateMachine
 from shardraft.kv.transactions.apply import find_conflict
 from shardraft.kv.transactions.steps import Begin, Prepare
 from shardraft.kv.transactions.table import (

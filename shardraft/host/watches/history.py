@@ -22,7 +22,7 @@ from shardraft.kv.commands import (
     written_value,
 )
 from shardraft.kv.counters import decode_total
-from shardraft.kv.machine import ShardStateMachine
+from shardraft.kv.state_machine import ShardStateMachine
 from shardraft.kv.transactions.steps import Apply, Commit, Status, StepResult, decode_steps
 from shardraft.octets.functions import is_all
 from shardraft.raft.entry import HEADER_BYTES, Entry, EntryKind

@@ -18,8 +18,8 @@ from shardraft.kv.commands import (
     ranges_of,
 )
 from shardraft.kv.evaluation import conflict_at, range_conflict
-from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.prefetch import PREFETCH_OPERATIONS_MIN
+from shardraft.kv.state_machine import ShardStateMachine
 from shardraft.kv.transactions.encoding import POSITION_BITS
 from shardraft.kv.transactions.steps import (
     Abort,

@@ -36,7 +36,7 @@ from shardraft.host.replica import Replica
 from shardraft.host.turn import Turn
 from shardraft.host.voter import Voter
 from shardraft.kv.commands import BatchCodec, Stored
-from shardraft.kv.machine import MachineImage
+from shardraft.kv.state_machine import MachineImage
 from shardraft.kv.transactions.steps import Begin, decode_steps
 from shardraft.raft.entry import Entry, EntryKind
 from shardraft.raft.messages import AppendEntriesReply, RequestVote, RequestVoteReply

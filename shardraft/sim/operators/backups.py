@@ -8,7 +8,7 @@ from typing import Final, TypeAlias
 from shardraft.admin.backup import back_up
 from shardraft.errors import ShardraftError, SnapshotRefused
 from shardraft.kv.commands import Stored
-from shardraft.kv.machine import MachineState
+from shardraft.kv.state_machine import MachineState
 from shardraft.shards.shard_map import ShardMap
 from shardraft.sim.checks.transactions import TransactionHistory
 from shardraft.sim.client import SimClient

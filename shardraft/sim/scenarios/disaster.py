@@ -18,7 +18,7 @@ from shardraft.host.events import RequestReceived
 from shardraft.host.replica import Replica
 from shardraft.host.turn import Turn
 from shardraft.kv.commands import ANY_REVISION, PUT
-from shardraft.kv.machine import MachineImage
+from shardraft.kv.state_machine import MachineImage
 from shardraft.levels import SPLITS_LEVEL
 from shardraft.raft.ready import LogWrite
 from shardraft.shards.shard_map import Shard, ShardMap

@@ -10,7 +10,7 @@ Like all of ``sim``, a workload never uses the real clock or unseeded randomness
 - ``watchers``: watches and follows (``--watchers``).
 - ``readers``: reads, scans and counts at every replica under every read policy (``--readers``).
 - ``local_replicas``: routers that read from replicas in their own memory (``--local-replicas``).
-- ``machines``: routers that share a ``router.machine`` (``--machines``).
+- ``state_machines``: routers that share a ``router.machine`` (``--machines``).
 - ``flood``: calls at a fixed rate, for the fault ``overload``.
 - ``recovery_clients``: clients that keep running while a majority is lost and recovered (``--disaster``).
 

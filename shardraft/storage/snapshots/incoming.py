@@ -20,7 +20,7 @@ from typing import Final, Protocol
 from shardraft.errors import SnapshotFailed, SnapshotRefused, StorageError
 from shardraft.host.ports import Convert
 from shardraft.kv.commands import Expiry
-from shardraft.kv.machine import MachineState
+from shardraft.kv.state_machine import MachineState
 from shardraft.levels import NAMESPACES_LEVEL
 from shardraft.storage.snapshots.files import (
     ChunkFile,

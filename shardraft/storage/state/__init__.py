@@ -13,8 +13,8 @@ Detected corruption always raises ``StorageError``. It must never be reported as
 checksum.
 
 A *row* is a pair of a database key and a record. In the main tree (the ``keys`` database) and in runs, the *database
-key* is a namespace prefix followed by a routing key. A shard's *machine state* (``kv.machine.MachineState``) is all of
-its state except its keys and expiry rows. ``storage.layout`` has the formats.
+key* is a namespace prefix followed by a routing key. A shard's *machine state* (``kv.state_machine.MachineState``) is
+all of its state except its keys and expiry rows. ``storage.layout`` has the formats.
 
 - ``reading``: ``StateReader``, for gets, scans, and the reads of snapshots and recovery.
 - ``lookups``: finds keys in the runs and the main tree, and verifies failed lookups.

@@ -15,10 +15,10 @@ import lmdb
 
 from shardraft.errors import StorageError
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry, Stored
-from shardraft.kv.machine import MachineState
 from shardraft.kv.records import decode_record
 from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX, renewed
 from shardraft.kv.scan import IndexedKeys, RowIterator, ScanTally, skip_scan, skip_scan_back
+from shardraft.kv.state_machine import MachineState
 from shardraft.kv.time_slice import UNLIMITED, TimeSlice
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap

@@ -13,9 +13,9 @@ from typing import Any
 
 from shardraft.config import EXPIRING_KEY_BYTES_MAX
 from shardraft.kv.commands import Expiring
-from shardraft.kv.machine import MachineImage
 from shardraft.kv.records import Record, check_record, decode_record, encode_record, expiry_in, revision_in
 from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX, Renewal, renewed
+from shardraft.kv.state_machine import MachineImage
 from shardraft.storage.layout import RENEWAL_MARK
 from shardraft.storage.state.lookups import check_absent, seek
 from shardraft.storage.state.runs import DELETED, Row

@@ -17,9 +17,9 @@ from shardraft.errors import SnapshotFailed
 from shardraft.host.ports import first_state, shards_created_on
 from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import Expiry
-from shardraft.kv.machine import MachineImage, MachineState
 from shardraft.kv.records import Record, encode_record
 from shardraft.kv.renewals import renewed
+from shardraft.kv.state_machine import MachineImage, MachineState
 from shardraft.levels import (
     EXPIRY_LEVEL,
     FEATURE_LEVEL,

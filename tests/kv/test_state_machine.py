@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from shardraft.kv.commands import BatchResult, Outcome, Stored
-from shardraft.kv.machine import MachineState, ShardStateMachine
+from shardraft.kv.state_machine import MachineState, ShardStateMachine
 from shardraft.shards.keyspace import KeyRange
 from tests.kv.replica import LIMITS, SHARD, MemoryStore, Op, Replica, batch_of, delete, outcomes_of, put
 
