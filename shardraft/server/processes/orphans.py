@@ -7,6 +7,7 @@ They are the children of a gateway that has died, and what probes and ``docker e
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Awaitable
 from contextlib import suppress
 from typing import Final
@@ -43,12 +44,14 @@ class Reaper:
             await trio.sleep(REAP_SECONDS)
 
     def reap(self) -> None:
-        with suppress(ChildProcessError):  # This process has no children.
-            while not self._starting and (exited := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)):
-                if own := self._own.pop(exited.si_pid, None):
-                    own.poll()
-                else:
-                    os.waitpid(exited.si_pid, 0)
+        if sys.platform == "linux":  # macOS lacks ``waitid``, and runs no program as process 1.
+            with suppress(ChildProcessError):  # This process has no children.
+                peek = os.WEXITED | os.WNOHANG | os.WNOWAIT
+                while not self._starting and (exited := os.waitid(os.P_ALL, 0, peek)):
+                    if own := self._own.pop(exited.si_pid, None):
+                        own.poll()
+                    else:
+                        os.waitpid(exited.si_pid, 0)
 
 
 REAPER: Final = Reaper()
