@@ -89,7 +89,8 @@ def test_a_part_in_a_crash_loop_is_named_and_the_gateway_serves_the_other(tmp_pa
             assert (down,) in [each.hosts for each in router.admin.health().findings]
         assert main.run(["tree", f"--endpoint={voter}"]) == 0
         assert f"2 parts, part {down} down" in capsys.readouterr().out
-        assert (learner.stop(), host.stop()) == (0, 0)
+        assert learner.stop() in (0, 1)  # The damaged part may be in the middle of a start, which then fails.
+        assert host.stop() == 0
         learner.start()
         learner.wait_for_event("started", host=running)
         assert call("GET", f"/v1/kv/{key.decode()}?policy=stale").body == ITEMS[key]

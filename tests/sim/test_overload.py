@@ -5,7 +5,7 @@ import pytest
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft.sim.workloads.flood import CALLS
-from tests.sim.overload_scenarios import capacity, goodput, make_flood, shed_requests, slow_cluster, until
+from tests.sim.overload_clusters import capacity, goodput, make_flood, shed_requests, slow_cluster, until
 
 pytestmark = pytest.mark.heavy
 
