@@ -238,11 +238,11 @@ class Voter(Replica):
             if self.raft.role is not Role.LEADER:
                 raise self._not_leader()
             batch = self._codec.decode_batch(request.payload)
-            if self._joins_earlier_attempt(pending, batch, request.payload):
-                return
             if level < FEATURE_LEVEL and level_of(batch) > level:
                 raise refusal(batch, now_us)
             self.machine.check(batch, self._slot_bytes)
+            if self._joins_earlier_attempt(pending, batch, request.payload):
+                return
             if level < RENEWALS_LEVEL and KEEP in batch.kinds:
                 self._check_renewals(batch)
             self.expiry.before_write(len(batch.kinds), len(request.payload), now_us)

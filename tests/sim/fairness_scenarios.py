@@ -277,7 +277,7 @@ SCENARIOS = {
     "split_beside_reservations": _split_beside_reservations,
     "expiry_beside_reservations": _beside("expiry", "reservation", shards=1),
     "expiry_beside_reservations_and_slow_readers": _beside(
-        "expiry", "scanning_reader", "reservation", **_SLOW | {"shards": 40}, seconds_max=7.5
+        "expiry", "scanning_reader", "reservation", **_SLOW | {"shards": 40, "round_trip_ms": 70}, seconds_max=7.5
     ),
     "wide_batch_beside_reservations": _beside("wide_batch", "reservation", round_trip_ms=50),
 }
