@@ -48,6 +48,8 @@ def released(router):
         gc.collect()
         return sessions(router) <= before and len(descriptors()) <= files and set(threading.enumerate()) <= threads
 
+    for _ in range(3):
+        router.get("warm")  # Once it is connected, a compiled router opens a descriptor for its fast path.
     gc.collect()
     before, files, threads = sessions(router), len(descriptors()), set(threading.enumerate())
     return check
