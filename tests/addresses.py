@@ -24,7 +24,10 @@ def resolve_name_to(monkeypatch, *addresses):
 
 @contextmanager
 def closed(address, port):
+    """Refuse TCP connections."""
     with socket.socket() as bound:
+        # An earlier test's connection may still have this address and port, in TIME_WAIT.
+        bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         bound.bind((address, port))
         yield bound
 

@@ -10,6 +10,7 @@ from shardraft_router import blocking, open_router
 from shardraft_router.blocking import greeting
 from shardraft_router.runtime import async_driver
 from tests.addresses import NAME, closed, refusing, resolve_name_to, silent
+from tests.ports import reserve_port
 from tests.router.server import serving
 
 pytestmark = [
@@ -45,8 +46,7 @@ async def test_a_router_does_not_wait_for_the_timeout_of_the_first_address(monke
 
 async def test_a_closed_port_does_not_hide_the_reason_for_a_refusal(monkeypatch, is_blocking):
     resolve_name_to(monkeypatch, "127.0.0.2", "127.0.0.1", "127.0.0.3")
-    with refusing("127.0.0.1", 0) as listener:
-        port = listener.getsockname()[1]
-        with closed("127.0.0.2", port), closed("127.0.0.3", port):
-            async with calls_to(f"{NAME}:{port}", is_blocking) as call:
-                assert "this host is full" in str((await call("status_of", f"{NAME}:{port}")).error)
+    port = reserve_port()
+    with refusing("127.0.0.1", port), closed("127.0.0.2", port), closed("127.0.0.3", port):
+        async with calls_to(f"{NAME}:{port}", is_blocking) as call:
+            assert "this host is full" in str((await call("status_of", f"{NAME}:{port}")).error)

@@ -13,6 +13,7 @@ from shardraft.transport.remote import Remote, any_answer
 from shardraft.types import Endpoint
 from shardraft.wire.hello import Hello, HelloReply, Role
 from tests.addresses import NAME, answering, closed, refusing, resolve_name_to, silent
+from tests.ports import reserve_port
 from tests.transport.test_dialer import RecordingCaller
 
 pytestmark = pytest.mark.trio
@@ -38,8 +39,8 @@ class HangingUp(RecordingCaller):
 async def dial(monkeypatch, first, second, role=Role.PEER, attempts=1):
     """Return the hosts that a dialer reaches, and its log events. It does not want host 9, and never times out."""
     resolve_name_to(monkeypatch, "127.0.0.1", "127.0.0.2")
-    caller, log_events = HangingUp(), []
-    with first("127.0.0.1", 0) as listener, second("127.0.0.2", port := listener.getsockname()[1]):
+    caller, log_events, port = HangingUp(), [], reserve_port()
+    with first("127.0.0.1", port), second("127.0.0.2", port):
         dialer = Dialer(
             Endpoint(NAME, port),
             lambda: Hello(role=role, host=5),
