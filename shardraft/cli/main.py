@@ -23,6 +23,7 @@ from shardraft.reporting import EXIT_INTERRUPTED, EXIT_REFUSED, EXIT_USAGE, exit
 SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
     "Run a cluster": {
         "dev": ("dev", "Run a local cluster for development."),
+        "deploy": ("deploy", "Set up a cluster with TLS on several machines."),
         "host": ("serve", "Start one voter host."),
         "learner": ("serve", "Start one learner, a read replica."),
         "gateway": ("gateway", "Serve a cluster over HTTP."),
@@ -99,6 +100,7 @@ COMMANDS: Final = {name: entry for section in SECTIONS.values() for name, entry 
 
 POSIX_MODULES: Final = (
     "dev",
+    "deploy",
     "serve",
     "gateway",
     "certificates",

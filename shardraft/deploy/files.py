@@ -1,0 +1,45 @@
+"""Atomic, durable writes of the small files of a deployment."""
+
+from __future__ import annotations
+
+import os
+import stat
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from shardraft.platform.files import sync
+
+PUBLIC: Final = 0o644
+PRIVATE: Final = 0o600
+TEMPORARY_PREFIX: Final = ".partial-"
+"""The start of a file's name until the file is complete."""
+
+
+def write_file(path: Path, data: bytes, mode: int = PUBLIC) -> bool:
+    """Replace ``path`` atomically and durably, unless it has this content and mode. Returns whether it was replaced."""
+    with suppress(FileNotFoundError):
+        if path.read_bytes() == data and stat.S_IMODE(path.stat().st_mode) == mode:
+            return False
+    path.parent.mkdir(parents=True, exist_ok=True)
+    descriptor, temporary = tempfile.mkstemp(prefix=TEMPORARY_PREFIX, dir=path.parent)
+    try:
+        with open(descriptor, "wb") as file:
+            file.write(data)
+            file.flush()
+            os.fchmod(descriptor, mode)
+            sync(descriptor)
+        os.replace(temporary, path)
+    finally:
+        Path(temporary).unlink(missing_ok=True)
+    sync_directory(path.parent)
+    return True
+
+
+def sync_directory(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        sync(descriptor)
+    finally:
+        os.close(descriptor)
