@@ -17,7 +17,7 @@ The other modules are separate programs (``python -m bench.NAME``):
 - ``first_minutes``: cluster startup time, and the latency of a blocking put.
 - ``full_logs``: the time that a host takes to start with full logs.
 - ``gateway``: the cost of idle and stalled connections to the HTTP gateway.
-- ``http_comparison``: the HTTP gateway beside etcd, and with several processes.
+- ``http_comparison``: the HTTP gateway beside etcd and an earlier version, and with several processes.
 - ``large_tree``: the cost of large read trees to the voters, in the simulator.
 - ``learner_parts``: CPU time and traffic of a learner with four parts, compared with an undivided one.
 - ``local_replica``: read latency of ``router.open_replica``.

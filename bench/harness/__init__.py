@@ -18,6 +18,7 @@ and ``runner``.
 - ``contenders``: workloads with tasks that contend for the same keys.
 - ``failover``: the workload that kills the leader.
 - ``load``: the closed-loop load generator.
+- ``http_load``: HTTP and gRPC load from h2load, and many HTTP watchers.
 - ``keys``: key and value generation, and validation of reads.
 - ``cpu_quota``: limits processes to a share of a core.
 - ``process``: CPU, disk and memory usage of processes.
