@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import json
 import os
 import re
@@ -18,6 +19,9 @@ if TYPE_CHECKING:
 
 SCHEME: Final = "shardraft://"
 CERTIFICATES_VARIABLE: Final = "SHARDRAFT_CERTIFICATES"
+ENDPOINTS_FILE: Final = "endpoints"
+"""The optional file beside a client's certificates that lists the cluster's endpoints."""
+ENDPOINTS_FILE_BYTES_MAX: Final = 1 << 20
 
 Certificates: TypeAlias = str | os.PathLike[str] | Literal[False] | None
 
@@ -44,8 +48,8 @@ def find_credentials(given: Certificates = None, *, for_http: bool = False) -> C
     return Credentials(Path(os.path.expanduser(given)), for_http=for_http)
 
 
-def find_endpoints(given: str | Sequence[str] | None) -> tuple[str, ...]:
-    """Return the endpoints in ``given``, else in ``SHARDRAFT_ENDPOINT``, else those of ``shardraft dev``.
+def find_endpoints(given: str | Sequence[str] | None, certificates: Certificates = None) -> tuple[str, ...]:
+    """Return the endpoints in ``given``, else in ``SHARDRAFT_ENDPOINT``, else the ``default_endpoints``.
 
     Raises ``InvalidArgument`` if there are none.
     """
@@ -56,11 +60,40 @@ def find_endpoints(given: str | Sequence[str] | None) -> tuple[str, ...]:
             return parse_endpoints(named)
         except InvalidArgument as error:
             raise InvalidArgument(f"SHARDRAFT_ENDPOINT: {error}") from None
-    if local := local_endpoints():
-        return local
+    if found := default_endpoints(certificates):
+        return found
     raise InvalidArgument(
         'which cluster? Give open_router("HOST:PORT"), set SHARDRAFT_ENDPOINT, or start a local one with: shardraft dev'
     )
+
+
+def default_endpoints(certificates: Certificates = None) -> tuple[str, ...]:
+    """Return the endpoints in the directory of the certificates, else those of ``shardraft dev``, else none.
+
+    ``certificates`` is as for ``find_credentials``. An unusable file raises ``InvalidArgument``, because the fallback
+    would be another cluster.
+    """
+    if certificates is None:
+        certificates = os.environ.get(CERTIFICATES_VARIABLE) or False
+    if certificates is False:
+        return local_endpoints()
+    path = Path(os.path.expanduser(certificates), ENDPOINTS_FILE)
+    try:
+        return _read_endpoints(path) if os.path.lexists(path) else local_endpoints()
+    except OSError as error:
+        raise InvalidArgument(f"{path} cannot be read: {error.strerror}") from None
+    except ValueError as error:
+        raise InvalidArgument(f"{path}: {error}") from None
+
+
+def _read_endpoints(path: Path) -> tuple[str, ...]:
+    with path.open("rb") as file:
+        data = file.read(ENDPOINTS_FILE_BYTES_MAX + 1)
+    if len(data) > ENDPOINTS_FILE_BYTES_MAX:
+        raise InvalidArgument(f"the file has more than {ENDPOINTS_FILE_BYTES_MAX} bytes")
+    is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    text = data.decode("utf-16" if is_wide else "utf-8-sig", "replace")
+    return parse_endpoints([word for line in text.splitlines() for word in line.partition("#")[0].split()])
 
 
 def default_data_dir() -> Path | None:

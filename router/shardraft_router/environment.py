@@ -53,15 +53,16 @@ def initial_settings(
         certificates = path_of(certificates, "certificates")
     if tunnel_headers is not None and not isinstance(tunnel_headers, Mapping):
         tunnel_headers = path_of(tunnel_headers, "tunnel_headers, unless it is a mapping,")
-    credentials, found = find_credentials(certificates), _initial_endpoints(endpoints)
+    credentials = find_credentials(certificates)
+    found = _initial_endpoints(endpoints, credentials)
     headers = find_headers(tunnel_headers)
     return Settings(found, timeout_seconds, in_flight_max, zone, credentials=credentials, headers=headers)
 
 
-def _initial_endpoints(given: str | Sequence[str] | None) -> tuple[str, ...]:
+def _initial_endpoints(given: str | Sequence[str] | None, credentials: Credentials | None) -> tuple[str, ...]:
     """As ``find_endpoints``, but empty if there is no cluster and a test fixture may still provide one."""
     try:
-        return find_endpoints(given)
+        return find_endpoints(given, credentials or False)
     except InvalidArgument:
         if given is None and (lookup.is_collecting_tests or _BLOCKED):
             return ()
@@ -75,7 +76,9 @@ def with_endpoints(settings: Settings) -> Settings:
     """
     if reason := blocked_reason(settings):
         raise InvalidArgument(reason)
-    return settings if settings.endpoints else attrs.evolve(settings, endpoints=find_endpoints(None))
+    if settings.endpoints:
+        return settings
+    return attrs.evolve(settings, endpoints=find_endpoints(None, settings.credentials or False))
 
 
 def track(router: Resettable, certificates: Certificates) -> None:
@@ -85,18 +88,18 @@ def track(router: Resettable, certificates: Certificates) -> None:
 
 def switch_routers(saved: Mapping[Resettable, Settings]) -> dict[Resettable, Settings]:
     """Reset every tracked router to its ``saved`` settings, or else from the environment; returns the old settings."""
-    endpoints = _environment_endpoints()
     previous = {}
     for router, certificates in list(_ROUTERS.items()):
         settings = previous[router] = router.settings
         credentials = find_credentials() if certificates is None else settings.credentials
+        endpoints = _environment_endpoints(credentials or False)
         router.reset(saved.get(router) or attrs.evolve(settings, endpoints=endpoints, credentials=credentials))
     return previous
 
 
-def _environment_endpoints() -> tuple[str, ...]:
+def _environment_endpoints(certificates: Certificates = None) -> tuple[str, ...]:
     try:
-        return find_endpoints(None)
+        return find_endpoints(None, certificates)
     except InvalidArgument:  # A router's next call reports this.
         return ()
 
@@ -124,7 +127,7 @@ def unblock(reason: str) -> None:
 def blocked_reason(settings: Settings) -> str | None:
     """Return the reason why the router with these settings must not connect now, or None if it may."""
     if _BLOCKED and any(router.settings is settings for router in list(_ROUTERS)):
-        endpoints = settings.endpoints or _environment_endpoints()
+        endpoints = settings.endpoints or _environment_endpoints(settings.credentials or False)
         for reason, blocked in list(_BLOCKED.items()):
             if not endpoints or blocked.intersection(endpoints):
                 return reason

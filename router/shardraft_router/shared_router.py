@@ -33,8 +33,9 @@ def open_router(
     each event loop, and disconnects when that loop ends or the router is garbage-collected.
 
     ``endpoints``: any hosts or learners of the cluster, "HOST:PORT"; the others are discovered. The default is
-    ``SHARDRAFT_ENDPOINT``, else the cluster of ``shardraft dev``. Connections are made in the background, and a call
-    waits for them within its own timeout. ``timeout_seconds`` (above 0, at most 60): the default for calls.
+    ``SHARDRAFT_ENDPOINT``, else the file ``endpoints`` in the directory ``certificates``, else the cluster of
+    ``shardraft dev``. Connections are made in the background, and a call waits for them within its own timeout.
+    ``timeout_seconds`` (above 0, at most 60): the default for calls.
     ``in_flight_max``: the number of concurrent calls; further ones wait. ``zone``: obsolete; accepted and ignored.
     ``certificates``: the directory with the TLS certificates, by default ``SHARDRAFT_CERTIFICATES``; without one,
     or with False, connections are not encrypted. ``tunnel_headers``: HTTP headers for an authenticating proxy in front

@@ -20,7 +20,7 @@ from shardraft.cli.paths import UserPath
 from shardraft.errors import InvalidArgument
 from shardraft.local.sizes import check_host_count
 from shardraft.types import Endpoint, HostId
-from shardraft_router.endpoints import CERTIFICATES_VARIABLE, local_endpoints, parse_endpoints
+from shardraft_router.endpoints import CERTIFICATES_VARIABLE, default_endpoints, parse_endpoints
 
 if TYPE_CHECKING:
     from shardraft.shards.shard_map import ShardMap
@@ -144,7 +144,7 @@ def target_options(command: Decorated) -> Decorated:
             metavar="HOST:PORT|URL[,...]",
             help="One or more hosts of the cluster, separated by commas; the others are discovered. "
             "With the URL of a gateway that has --http-tunnel, all connections go through that URL. "
-            "[env: SHARDRAFT_ENDPOINT; default: the cluster of shardraft dev]",
+            "[env: SHARDRAFT_ENDPOINT; default: the file endpoints in --certificates, or the cluster of shardraft dev]",
         ),
     ):
         command = option(command)
@@ -152,7 +152,7 @@ def target_options(command: Decorated) -> Decorated:
 
 
 def target_of(endpoints: tuple[str, ...], timeout_seconds: float) -> Target:
-    """Build a ``Target`` from the values of ``target_options``. The default is the cluster of ``shardraft dev``."""
+    """Build a ``Target`` from the values of ``target_options``. Without endpoints, it has the default ones."""
     parts = [part for given in endpoints for part in given.removeprefix("shardraft://").split(",") if part.strip()]
     if endpoints and not parts:
         raise click.UsageError("--endpoint names no host")
@@ -160,7 +160,7 @@ def target_of(endpoints: tuple[str, ...], timeout_seconds: float) -> Target:
         named = parse_endpoints(endpoints) if parts else ()
     except InvalidArgument as error:
         raise click.UsageError(f"--endpoint: {error}") from None
-    named = named or local_endpoints()
+    named = named or default_endpoints()
     if not named:
         raise click.UsageError(
             "which cluster? Give --endpoint HOST:PORT, set SHARDRAFT_ENDPOINT, or start a local one with: shardraft dev"

@@ -2,7 +2,133 @@
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from shlex import quote
+from typing import Any
+
 import click
+
+from shardraft.cli.common import Decorated, json_flag, json_of, print_done
+from shardraft.cli.paths import UserPath
+from shardraft.cli.selecting import single_option
+from shardraft.deploy.changes import Changes
+from shardraft.deploy.description import AUTHORITY, DAYS_MAX, OPERATOR, SHARDS_MAX, Client, Description, Machine
+from shardraft.deploy.directory import Outcome, init_deployment, update_deployment
+from shardraft.deploy.manifest import TOKENS
+from shardraft.deploy.rendering import parents_of
+from shardraft.local.sizes import PROCESSES_MAX
+from shardraft.storage.siblings import PORT_MAX
+
+_MACHINES = "ADDRESS[:PORT][@ZONE],..."
+_PROCESSES = click.IntRange(1, PROCESSES_MAX)
+_directory_argument = click.argument("directory", type=UserPath(file_okay=False, path_type=Path), metavar="DIR")
+
+
+def _items(context: click.Context, option: click.Parameter, values: tuple[str, ...]) -> list[str]:
+    return [item.strip() for value in values for item in value.split(",")]
+
+
+def _parents(context: click.Context, option: click.Parameter, values: tuple[str, ...]) -> list[tuple[str, str]]:
+    pairs = []
+    for value in values:
+        learner, separator, parents = value.partition("=")
+        if not separator:
+            raise click.BadParameter(f"{value!r} is not of the form LEARNER=PARENT, like 10.0.0.5=10.0.0.4")
+        pairs += [(learner, parent) for parent in parents.split(",")]
+    return pairs
+
+
+def _clients(context: click.Context, option: click.Parameter, values: tuple[str, ...]) -> list[Client]:
+    clients = []
+    for value in values:
+        name, has_role, grant = value.partition("=")
+        role, has_prefix, prefix = grant.partition(":")
+        if has_prefix and not prefix:
+            raise click.BadParameter(f"the prefix of {name} is empty; leave out the colon to allow all keys")
+        clients.append(Client(name, role if has_role else "read", prefix))
+    return clients
+
+
+_CHANGE_OPTIONS = (
+    click.option(
+        "--host",
+        "hosts",
+        multiple=True,
+        callback=_items,
+        metavar=_MACHINES,
+        help="Machines that vote, by DNS name or IP address. The default port is 7400. "
+        "Voters are spread over zones; a machine without one is its own.",
+    ),
+    click.option(
+        "--learner",
+        "learners",
+        multiple=True,
+        callback=_items,
+        metavar=_MACHINES,
+        help="Machines with a read replica. Each replicates from the hosts, preferably in its zone.",
+    ),
+    click.option(
+        "--parent",
+        "parents",
+        multiple=True,
+        callback=_parents,
+        metavar="LEARNER=PARENT,...",
+        help="Let a learner replicate from these machines instead, such as other learners; may be repeated.",
+    ),
+    single_option(
+        "--processes",
+        remedy="all hosts get the same number",
+        type=_PROCESSES,
+        metavar="N",
+        help="The number of processes on each host machine, to use more cores. It starts at 1, and can only be raised.",
+    ),
+    single_option(
+        "--learner-processes",
+        type=_PROCESSES,
+        metavar="N",
+        help="The number of parts of each added learner, which cannot change later.  [default: as many as a host]",
+    ),
+    click.option(
+        "--client",
+        "clients",
+        multiple=True,
+        callback=_clients,
+        metavar="NAME[=ROLE[:PREFIX]]",
+        help="Write a directory for a program or person. ROLE is read (the default), write or admin; may be repeated.",
+    ),
+    click.option(
+        "--tokens",
+        "access_tokens",
+        is_flag=True,
+        callback=lambda context, option, is_given: is_given or None,
+        help=f"Let the gateways accept the access tokens in DIR/{TOKENS}.",
+    ),
+    single_option(
+        "--archiver",
+        remedy="a cluster has one archiver",
+        metavar="ADDRESS",
+        help="Run the archiver on this host or learner, which gets a key with the role admin.",
+    ),
+    click.option(
+        "--keep", "archive_keep", metavar="DURATION", help="How far back the archive must reach. It starts at 7d."
+    ),
+    click.option(
+        "--days",
+        "certificate_days",
+        type=click.IntRange(1, DAYS_MAX),
+        metavar="N",
+        help="How many days new certificates are valid. It starts at 365.",
+    ),
+)
+
+
+def _change_options(command: Decorated) -> Decorated:
+    """Add an option for each field of ``Changes``."""
+    for option in reversed(_CHANGE_OPTIONS):
+        command = option(command)
+    return command
 
 
 @click.group("deploy")
@@ -14,3 +140,167 @@ def deploy_command() -> None:
     sudo shardraft deploy install 10.0.0.1 --found
     shardraft deploy update prod --learner 10.0.0.4
     """
+
+
+@deploy_command.command("init")
+@_directory_argument
+@_change_options
+@click.option(
+    "--shards",
+    type=click.IntRange(1, SHARDS_MAX),
+    metavar="N",
+    help="The initial number of shards.  [default: one for each host process, and at least 8]",
+)
+@click.option(
+    "--http-port", type=click.IntRange(1, PORT_MAX), metavar="PORT", help="The gateways' port.  [default: 7480]"
+)
+@click.option("--cluster", "name", metavar="NAME", help="The cluster's name.  [default: the name of DIR]")
+@json_flag("Print the machines, their ports and their commands as JSON.")
+def init_command(
+    directory: Path, shards: int | None, http_port: int | None, name: str | None, as_json: bool, **changes: Any
+) -> None:
+    """Write a CA, and a directory for each machine and client.
+
+    \b
+    shardraft deploy init prod --host 10.0.0.1,10.0.0.2,10.0.0.3 --processes 4
+    shardraft deploy init prod --host a.example@east,b.example@west,c.example@south \\
+      --learner d.example,e.example --parent e.example=d.example --client shop=write:shop/
+
+    DIR must be new or empty. The command contacts no machine, and prints the next steps.
+    """
+    if not changes["hosts"]:
+        raise click.UsageError("give the hosts, as in --host 10.0.0.1,10.0.0.2,10.0.0.3")
+    outcome = init_deployment(directory, Changes(**changes), name=name, shards=shards, http_port=http_port)
+    _report(directory, outcome, is_founding=True, as_json=as_json)
+
+
+@deploy_command.command("update")
+@_directory_argument
+@_change_options
+@click.option(
+    "--renew",
+    multiple=True,
+    callback=_items,
+    metavar="ADDRESS|CLIENT|all,...",
+    help="Renew these certificates even if they do not expire soon.",
+)
+@click.option(
+    "--forget",
+    multiple=True,
+    callback=_items,
+    metavar="ADDRESS|CLIENT,...",
+    help="Revoke the certificates of these machines or clients, and delete their directories. "
+    "A host must have left the cluster, by drain and member remove.",
+)
+@click.option("--force", is_flag=True, help="With --forget, do not ask the cluster whether a host has left it.")
+@json_flag("Print the changed machines and clients as JSON.")
+def update_command(
+    directory: Path, renew: list[str], forget: list[str], force: bool, as_json: bool, **changes: Any
+) -> None:
+    """Add machines and clients, and renew certificates.
+
+    \b
+    shardraft deploy update prod
+    shardraft deploy update prod --host 10.0.0.6 --client shop=write:shop/
+    shardraft deploy update prod --processes 8
+
+    Every run renews the certificates that expire soon or are revoked, and keeps your changes to the environment files.
+    It changes only DIR, and lists the machines that need shardraft deploy install.
+    """
+    if force and not forget:
+        raise click.UsageError("--force applies only to --forget")
+    named = [name for name in renew if name != "all"]
+    outcome = update_deployment(
+        directory, Changes(**changes), renew=named, renew_all="all" in renew, forget=forget, force=force
+    )
+    _report(directory, outcome, is_founding=False, as_json=as_json)
+
+
+def _report(directory: Path, outcome: Outcome, *, is_founding: bool, as_json: bool) -> None:
+    if as_json:
+        print_done(json_of(_outcome_value(directory, outcome, is_founding)))
+    else:
+        lines = _init_lines(directory, outcome) if is_founding else _update_lines(directory, outcome)
+        print_done("\n".join(lines))
+    for warning in outcome.warnings:
+        print(f"warning: {warning}", file=sys.stderr)
+
+
+def _outcome_value(directory: Path, outcome: Outcome, is_founding: bool) -> dict[str, object]:
+    description = outcome.description
+    machines = [
+        {
+            "address": machine.address,
+            "role": machine.role,
+            "id": machine.id,
+            "directory": str(directory / machine.directory),
+            "ports": [*machine.ports, description.http_port],
+            "command": _install_line(description, machine, is_founding),
+        }
+        for machine in outcome.machines
+    ]
+    clients = [
+        {"name": client.name, "role": client.role, "directory": str(directory / client.name)}
+        for client in outcome.clients
+    ]
+    notes = {"renewed": outcome.renewed, "revoked": outcome.revoked, "warnings": outcome.warnings}
+    return {"cluster": description.name, "machines": machines, "clients": clients, **notes}
+
+
+def _init_lines(directory: Path, outcome: Outcome) -> Iterator[str]:
+    description = outcome.description
+    yield f"Wrote the cluster {description.name}, with {description.shards} shards, to {directory}."
+    yield f"Keep {directory / AUTHORITY} secret and off the machines, and back up {directory}."
+    yield from _directory_lines(directory, outcome, is_founding=True)
+    yield "\nCheck the cluster:"
+    yield f"  SHARDRAFT_CERTIFICATES={quote(str(directory / OPERATOR))} shardraft health"
+    if description.access_tokens:
+        yield "\nTo create an access token, run this, and then shardraft deploy update:"
+        yield f"  shardraft tokens create NAME --file {quote(str(directory / TOKENS))} --grant read"
+
+
+def _update_lines(directory: Path, outcome: Outcome) -> Iterator[str]:
+    is_changed = outcome.machines or outcome.clients
+    yield f"Updated {directory}." if is_changed else f"Nothing has changed in {directory} since the last update."
+    for verb, names in (("Renewed", outcome.renewed), ("Revoked", outcome.revoked)):
+        if names:
+            yield f"{verb} the certificates {', '.join(names)}."
+    yield from _directory_lines(directory, outcome, is_founding=False)
+
+
+def _directory_lines(directory: Path, outcome: Outcome, *, is_founding: bool) -> Iterator[str]:
+    description = outcome.description
+    if outcome.machines:
+        yield "\nThese machines need an install. Open their TCP ports to the other machines and to clients:"
+        yield from _table([_machine_row(directory, description, machine) for machine in outcome.machines])
+        yield "\nCopy each directory to its machine, and run there:"
+        yield from (f"  {_install_line(description, machine, is_founding)}" for machine in outcome.machines)
+    if outcome.clients:
+        yield "\nGive each client its directory, as SHARDRAFT_CERTIFICATES:"
+        rows = [
+            [str(directory / client.name), f"role {client.role}", client.prefix and f"prefix {client.prefix!r}"]
+            for client in outcome.clients
+        ]
+        yield from _table(rows)
+
+
+def _machine_row(directory: Path, description: Description, machine: Machine) -> list[str]:
+    ports = f"{machine.port}-{machine.ports[-1]}" if machine.processes > 1 else str(machine.port)
+    notes = [f"zone {machine.zone}"] if machine.zone else []
+    if machine.role == "learner":
+        notes.append(f"parent {parents_of(description, machine)[0].address}")
+    if description.archiver == machine.address:
+        notes.append("archiver")
+    path = str(directory / machine.directory)
+    return [path, f"{machine.role} {machine.id}", f"ports {ports}, {description.http_port}", ", ".join(notes)]
+
+
+def _install_line(description: Description, machine: Machine, is_founding: bool) -> str:
+    found = " --found" if is_founding and description.is_founder(machine) else ""
+    return f"sudo shardraft deploy install {quote(machine.directory)}{found}"
+
+
+def _table(rows: list[list[str]]) -> Iterator[str]:
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        yield "".join(f"  {cell:{width}}" for cell, width in zip(row, widths, strict=True)).rstrip()

@@ -164,8 +164,9 @@ class LazyGroup(click.Group):
 def group() -> None:
     """A Raft-replicated, sharded key-value store with a tree of read replicas.
 
-    Commands that use a cluster find it by --endpoint or SHARDRAFT_ENDPOINT, and
-    without either take the local one that "shardraft dev" runs.
+    Commands that use a cluster find it by --endpoint or SHARDRAFT_ENDPOINT, or in
+    the client's directory that SHARDRAFT_CERTIFICATES names. Otherwise they take
+    the local one that "shardraft dev" runs.
 
     Exit codes: 1 refused, 2 usage, 3 unavailable, 4 outcome unknown.
     """

@@ -1,5 +1,28 @@
 """The files that deploy a cluster: one directory for each machine and each client (docs/deployment.md).
 
+To write them, start with ``directory``:
+
+- ``directory``: ``init_deployment`` and ``update_deployment``, which do what the commands do.
+- ``changes``: turns a request into a description, and chooses ids, founders and shards.
+- ``description``: the description of a cluster, and the rules for a valid one.
+- ``addresses``: the spelling of a machine's address.
+- ``rendering``: the variables, certificates and manifest that follow from a description.
+- ``writing``: writes them, and keeps the operator's edits.
+- ``issuing``: issues, renews and revokes the certificates.
+
+To install a machine's directory, start with ``install``:
+
+- ``install``: the steps of ``deploy install``.
+- ``installed_files``: copies a machine's directory into /etc.
+- ``install_record``: what earlier runs did.
+- ``permits``: decides whether an empty disk may be used.
+- ``waits``: waits for a safe stop, and for a start.
+- ``system``: the user and systemd.
+- ``units``: the text of the units, which is in ``unit_files``.
+- ``supervisors``: advice for machines without systemd.
+
+Writing and installing share these modules:
+
 - ``manifest``: the layout of a machine's directory, and the file that describes it.
 - ``environment_file``: reads and edits environment files.
 - ``documents``: the JSON encoding of the manifest and the description.

@@ -1,0 +1,139 @@
+"""Writes the directories of a description's machines and clients, and keeps what the operator has changed in them."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Final
+
+import attrs
+
+from shardraft.deploy import issuing, rendering
+from shardraft.deploy.description import Client, Description, Machine
+from shardraft.deploy.environment_file import assignment, read_environment, read_lines, variables_of, with_variables
+from shardraft.deploy.files import PRIVATE, TEMPORARY_PREFIX, write_file
+from shardraft.deploy.manifest import ARCHIVER, ARCHIVER_ENVIRONMENT, MANIFEST, TOKENS
+from shardraft.deploy.rendering import Holder
+from shardraft.gateway.access_tokens import decode_tokens, encode_tokens, read_token_file
+from shardraft.tls.authority import Authority
+from shardraft_router.endpoints import ENDPOINTS_FILE
+
+GENERATED: Final = ".generated"
+"""The directory with the last generated version of each editable file. An edit is a difference from that version."""
+_HEADER: Final = "# You may add and change variables here; shardraft deploy update keeps your changes."
+
+
+class Writer:
+    """One pass over the directories below ``root``. Each step can be repeated, so the next pass completes this one."""
+
+    def __init__(self, root: Path, description: Description, authority: Authority, renew: Collection[str]) -> None:
+        self._root = root
+        self._description = description
+        self._authority = authority
+        self._renew = renew
+        """The directories whose certificates are replaced even if they are current."""
+        self.renewed: list[str] = []
+        self.warnings: list[str] = []
+
+    def write(self) -> Description:
+        """Write all directories, and return the description with their new digests and revisions."""
+        if self._description.access_tokens and not (self._root / TOKENS).exists():
+            write_file(self._root / TOKENS, encode_tokens([]), PRIVATE)
+        machines = tuple(map(self._write_machine, self._description.machines))
+        clients = tuple(map(self._write_client, self._description.clients))
+        return attrs.evolve(self._description, machines=machines, clients=clients)
+
+    def _write_machine(self, machine: Machine) -> Machine:
+        directory, manifest = self._root / machine.directory, rendering.manifest_of(self._description, machine)
+        holders = rendering.machine_holders(self._description, machine)
+        for name, holder in holders.items():
+            self._write_certificates(holder, directory / name, is_forced=machine.directory in self._renew)
+        variables = rendering.service_variables(self._description, machine)
+        self._write_environment(Path(machine.directory, manifest.environment_file), variables)
+        if ARCHIVER in holders:
+            variables = rendering.archiver_variables(self._description)
+            self._write_environment(Path(machine.directory, ARCHIVER_ENVIRONMENT), variables)
+        elif (directory / ARCHIVER).exists():
+            (directory / ARCHIVER_ENVIRONMENT).unlink(missing_ok=True)
+            shutil.rmtree(directory / ARCHIVER)
+        tokens_modified = self._write_tokens(directory / TOKENS) if self._description.access_tokens else 0
+        digest = _digest_of(directory, attrs.evolve(manifest, revision=0).encode())
+        revision = machine.revision + (digest != machine.digest)
+        manifest = attrs.evolve(manifest, revision=revision, tokens_modified=tokens_modified)
+        write_file(directory / MANIFEST, manifest.encode())
+        return attrs.evolve(machine, revision=revision, digest=digest)
+
+    def _write_client(self, client: Client) -> Client:
+        directory = self._root / client.name
+        self._write_certificates(rendering.client_holder(client), directory, is_forced=client.name in self._renew)
+        path, generated = directory / ENDPOINTS_FILE, self._root / GENERATED / client.name / ENDPOINTS_FILE
+        data = "".join(f"{host.endpoint}\n" for host in self._description.hosts).encode()
+        if not path.exists() or not generated.exists() or path.read_bytes() == generated.read_bytes():
+            write_file(path, data)
+        write_file(generated, data)
+        return attrs.evolve(client, digest=_digest_of(directory))
+
+    def _write_certificates(self, holder: Holder, target: Path, *, is_forced: bool) -> None:
+        if is_forced or not issuing.is_current(self._authority, holder):
+            if target.exists():
+                self.renewed.append(holder.name)
+            issuing.issue(self._authority, holder, self._description.certificate_days)
+        if warning := issuing.copy_certificates(self._authority, holder, target):
+            self.warnings.append(f"{target}: {warning}")
+
+    def _write_environment(self, relative: Path, wanted: Mapping[str, str]) -> None:
+        """Merge ``wanted`` into an environment file. A variable that the operator has changed keeps its value."""
+        path, generated = self._root / relative, self._root / GENERATED / relative
+        lines = read_lines(path) if path.exists() else [_HEADER]
+        previous = read_environment(generated) if path.exists() and generated.exists() else {}
+        current = variables_of(lines)
+        updates: dict[str, str | None] = {}
+        for name in {**wanted, **previous}:
+            if current.get(name) == wanted.get(name):
+                continue
+            if current.get(name) == previous.get(name):
+                updates[name] = wanted.get(name)
+            # The certificates and the manifest depend on the id and the count, so these warn on every pass.
+            elif wanted.get(name) != previous.get(name) or name.endswith(("_ID", "_PROCESSES")):
+                self.warnings.append(
+                    f"{path} keeps your setting of {name}, although the description needs {wanted.get(name, 'none')}"
+                )
+        mode = path.stat().st_mode & 0o777 if path.exists() else 0o644
+        write_file(path, _joined(with_variables(lines, updates)), mode)
+        write_file(generated, _joined([assignment(name, value) for name, value in wanted.items()]))
+
+    def _write_tokens(self, copy: Path) -> float:
+        """Copy the token file into a machine's directory, and return the time of its last change."""
+        source = self._root / TOKENS
+        data, modified_ns = read_token_file(source), source.stat().st_mtime_ns
+        decode_tokens(data, source)  # A gateway would refuse every access token because of a damaged file.
+        if copy.exists() and copy.stat().st_mtime_ns > modified_ns and copy.read_bytes() != data:
+            self.warnings.append(f"{copy} is newer than {source}, and was kept: make changes only in {source}")
+        elif write_file(copy, data, PRIVATE):
+            os.utime(copy, ns=(modified_ns, modified_ns))
+        return copy.stat().st_mtime
+
+
+def delete_directory(root: Path, name: str) -> None:
+    """Delete the directory of a forgotten machine or client."""
+    for path in (root / name, root / GENERATED / name):
+        if path.exists():
+            shutil.rmtree(path)
+
+
+def _joined(lines: list[str]) -> bytes:
+    return "".join(f"{line}\n" for line in lines).encode()
+
+
+def _digest_of(directory: Path, manifest: bytes = b"") -> str:
+    """Return a digest of all files, including the operator's own. ``manifest`` stands in for the stored manifest."""
+    digest = hashlib.sha256(manifest)
+    for path in sorted(directory.rglob("*")):
+        if path.name.startswith(TEMPORARY_PREFIX):
+            path.unlink()  # An interrupted write left it, and it may hold a key.
+        elif path.is_file() and path != directory / MANIFEST:
+            digest.update(os.fsencode(path.relative_to(directory)) + b"\0" + hashlib.sha256(path.read_bytes()).digest())
+    return digest.hexdigest()[:16]
