@@ -157,6 +157,12 @@ def serve_options(command: Decorated) -> Decorated:
             "--advertise", type=endpoint, metavar="HOST:PORT", help="The address others connect to, if not --listen."
         ),
         click.option(
+            "--require-permit",
+            is_flag=True,
+            help="Use an empty data directory only if it has a file named permit with the word found, join or rejoin. "
+            "The file is deleted once it has been used. shardraft deploy install writes it.",
+        ),
+        click.option(
             "--data-dir",
             type=UserPath(file_okay=False, path_type=Path),
             required=True,

@@ -13,6 +13,7 @@ Startup and shutdown:
 - ``processes``: the supervisor, which runs the processes of ``--processes`` and the HTTP gateway.
 - ``config_file``: the TOML configuration file.
 - ``boot``: creates or opens the data directory.
+- ``permits``: the file that allows a process to use an empty data directory once.
 - ``running``: assembles a host, serves, and shuts down gracefully.
 - ``collector``: when garbage is collected.
 - ``startup_check``: the progress of checking a large state at startup.

@@ -35,6 +35,7 @@ from shardraft.server.disk import as_storage_error
 from shardraft.server.joining import fetch_cluster_id, fetch_learners, fetch_map_from_process_0, fetch_shard_map
 from shardraft.server.open_files import fit_open_files
 from shardraft.server.options import ServerOptions
+from shardraft.server.permits import apply_permit
 from shardraft.server.processes.gateway import GatewayProcess, check_gateway_options, gateway_arguments, wait_for_port
 from shardraft.server.processes.learner_parts import check_enough_shards
 from shardraft.server.processes.options import check_unclaimed
@@ -282,7 +283,7 @@ def run(options: ServerOptions) -> int:
     sys.setswitchinterval(_SWITCH_SECONDS)
     telemetry = Telemetry(options.host)
     try:
-        options = attrs.evolve(options, http_credentials=check_certificates(options))
+        options = attrs.evolve(apply_permit(options), http_credentials=check_certificates(options))
         check_listen_address(options.listen.host, insecure=options.may_listen_anywhere)
         check_gateway_options(options)
         hosts = max(1, len(options.peers), len(options.parents), len(options.join))

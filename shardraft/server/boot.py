@@ -19,6 +19,7 @@ from shardraft.host.ports import Recovered
 from shardraft.server.clock_record import announce_start
 from shardraft.server.options import ServerOptions
 from shardraft.server.peer_book import PeerBook
+from shardraft.server.permits import consume_permit
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.storage.directory import DataDirectory
 from shardraft.storage.identity import check_directory, create_data_directory, discard_unused, has_identity
@@ -211,6 +212,8 @@ def open_learner_store(
 def _save_record(store: DiskStore, record: IdentityRecord) -> None:
     store.check_directory()
     write_record(store.pinned_path, record)
+    if record.founding_id:
+        consume_permit(store.pinned_path)
 
 
 def open_guard(
@@ -221,6 +224,8 @@ def open_guard(
     record = record_at_start(stored, recovered, has_met_peers=bool(book.incarnations.sorted_starts()))
     if record != stored:
         _save_record(store, record)
+    elif record.founding_id:
+        consume_permit(store.pinned_path)  # A rejoin or a restore has written the record.
     founders = tuple(host for host, _ in options.peers)
     policy = JoinPolicy(founders=founders, may_found=not options.no_bootstrap, may_rejoin=options.rejoin_if_empty)
     save = partial(_save_record, store)

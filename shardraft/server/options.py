@@ -81,6 +81,8 @@ class ServerOptions:
     """Whether a voter host with an empty directory takes no part in founding a cluster (``host.identity``)."""
     rejoin_if_empty: bool = False
     """Whether a voter host whose directory was emptied rejoins its cluster instead of exiting (``host.identity``)."""
+    require_permit: bool = attrs.field(default=False, kw_only=True)
+    """Whether an empty directory must contain a permit, which then sets the two fields above (``permits``)."""
     exit_with_parent: bool = False
     """Whether the process stops gracefully when its standard input, a pipe from its supervisor, closes.
 

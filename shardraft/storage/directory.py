@@ -24,6 +24,7 @@ SNAPSHOTS_NAME: Final = "copies"
 SUPERSEDED_NAME: Final = "superseded"
 RESTORING_NAME: Final = "restoring"
 RESTORED_NAME: Final = "restored"
+PERMIT_NAME: Final = "permit"
 
 
 @attrs.frozen(slots=True)

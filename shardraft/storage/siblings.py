@@ -8,7 +8,7 @@ from typing import Final
 
 from shardraft.errors import InvalidArgument
 from shardraft.shards.parts import ID_STEP
-from shardraft.storage.directory import LOCK_NAME
+from shardraft.storage.directory import LOCK_NAME, PERMIT_NAME
 from shardraft.types import Endpoint, HostId
 
 PORT_MAX: Final = 65_535
@@ -48,5 +48,6 @@ def sibling_directories(data_dir: Path, first: HostId | None = None) -> dict[Hos
 
 def own_files(data_dir: Path, host: HostId | None) -> list[str]:
     """Return the sorted names in the data directory of ``host``, except its siblings and what a blank directory has."""
-    ignored = {LOCK_NAME, "lost+found", *(path.name for path in sibling_directories(data_dir, host).values())}
+    siblings = [path.name for path in sibling_directories(data_dir, host).values()]
+    ignored = {LOCK_NAME, PERMIT_NAME, "lost+found", *siblings}
     return sorted(path.name for path in data_dir.iterdir() if path.name not in ignored)

@@ -17,6 +17,7 @@ from shardraft.reporting import CANNOT_LISTEN, EXIT_REFUSED, EXIT_USAGE
 from shardraft.server.app import EXIT_FAILED, PortRefused, first_error, open_gateway
 from shardraft.server.certificates import check_certificates
 from shardraft.server.options import ServerOptions
+from shardraft.server.permits import apply_permit
 from shardraft.server.processes.gateway import check_gateway_options, wait_for_port
 from shardraft.server.processes.options import check_collisions, has_sibling_with_data, process_options
 from shardraft.server.processes.service import Service
@@ -118,6 +119,7 @@ def run_service(machine: ServerOptions, arguments: Sequence[str]) -> int:
     signal.signal(signal.SIGHUP, lambda *_: None)  # The default action would kill a supervisor that is still starting.
     telemetry = Telemetry(machine.host)
     try:
+        apply_permit(machine)  # Without a permit, no sibling may start either.
         processes = [process_options(machine, index) for index in range(machine.processes)]
         for process in processes:
             check_collisions(machine, process)

@@ -1,0 +1,65 @@
+"""``shardraft deploy install``: install a machine's directory, and start its services."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import click
+
+from shardraft.cli.common import json_flag, print_done, print_json
+from shardraft.cli.paths import UserPath
+
+
+@click.command("install")
+@click.argument("directory", type=UserPath(exists=True, file_okay=False, path_type=Path), metavar="DIR")
+@click.option(
+    "--found",
+    is_flag=True,
+    help="Let this machine found the cluster, once. A majority of the original machines needs it. A repeat is ignored.",
+)
+@click.option("--rejoin", is_flag=True, help="Let this machine rejoin the cluster once, after it has lost its data.")
+@click.option("--dry-run", is_flag=True, help="Print every step, and change nothing.")
+@click.option(
+    "--force", is_flag=True, help="Skip the waits: restart even if that stops the cluster, and return at once."
+)
+@click.option(
+    "--timeout",
+    "timeout_seconds",
+    type=click.IntRange(1, 86_400),
+    default=600,
+    show_default=True,
+    metavar="SECONDS",
+    help="The limit of each wait: for a safe stop, and for the machine to catch up.",
+)
+@json_flag("Print the steps and the outcome as JSON.")
+def install_command(directory: Path, as_json: bool, **options: Any) -> None:
+    """Install the directory that deploy init or deploy update wrote for this machine, and start its service.
+
+    \b
+    sudo shardraft deploy install 10.0.0.1 --found
+    sudo shardraft deploy install 10.0.0.4
+
+    Creates the user shardraft, copies the files to /etc/shardraft, and keeps the data in /var/lib/shardraft. Run it
+    again after each update: it reloads new certificates, and restarts the service only when the cluster can spare this
+    machine. It never deletes data.
+    """
+    from shardraft.deploy.install import Installation, InstallOptions
+    from shardraft.deploy.program import running_program
+    from shardraft.deploy.system import System
+
+    steps: list[str] = []
+
+    def report(line: str) -> None:
+        steps.append(line)
+        if as_json:
+            click.echo(line, err=True)
+        else:
+            print_done(line)
+
+    installation = Installation(directory, InstallOptions(program=running_program(), **options), System(), report)
+    outcome = installation.run()
+    if as_json:
+        print_json({"id": installation.manifest.id, "steps": steps, "outcome": outcome})
+    else:
+        print_done(outcome)

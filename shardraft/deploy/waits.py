@@ -1,0 +1,151 @@
+"""Waits until a machine can be stopped safely, and until it has started and caught up.
+
+Maintenance mode serves as a lock between machines that are installed at the same time. Each sets its own mark, and only
+then checks that the cluster can also spare all other marked machines. So of two machines that mark themselves
+together, at least one sees the other, and withdraws. A mark expires, so a dead installation blocks nobody for long.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable
+from typing import Final
+
+from shardraft.admin.health import check_stop
+from shardraft.deploy.manifest import Manifest
+from shardraft.errors import Conflict, DeadlineExceeded, ShardraftError
+from shardraft.placement.draft import VOTERS
+from shardraft.placement.state import state_of
+from shardraft.requests.admin import StatusReply, named
+from shardraft.storage.siblings import process_endpoints, process_ids
+from shardraft.types import NO_HOST, Endpoint
+from shardraft_router.blocking import Router
+
+POLL_SECONDS: Final = 1.0
+"""The mean pause between two checks. Pauses are random, so that two machines do not withdraw together each time."""
+REPORT_SECONDS: Final = 10.0
+"""The minimum time between two lines of progress."""
+AWAY_MARGIN_SECONDS: Final = 60.0
+"""How much longer maintenance mode lasts than the wait for the restarted machine."""
+
+
+class Wait:
+    """Paces the attempts of one wait, and reports its progress."""
+
+    def __init__(self, goal: str, timeout_seconds: float, report: Callable[[str], None]) -> None:
+        self._goal, self._timeout_seconds, self._report = goal, timeout_seconds, report
+        self._began = time.monotonic()
+        self._reported = self._began - REPORT_SECONDS
+
+    def pause(self, obstacle: str) -> None:
+        """Pause before the next attempt. Raises ``DeadlineExceeded`` with ``obstacle`` if the time is up."""
+        now = time.monotonic()
+        if now - self._began >= self._timeout_seconds:
+            raise DeadlineExceeded(f"gave up after {self._timeout_seconds:g} s of waiting {self._goal}: {obstacle}")
+        if now - self._reported >= REPORT_SECONDS:
+            self._report(f"waiting {self._goal}: {obstacle}")
+            self._reported = now
+        time.sleep(random.uniform(0, 2 * POLL_SECONDS))
+
+
+class Cluster:
+    """The cluster, as the machine of ``manifest`` sees it through ``router``."""
+
+    def __init__(self, router: Router, manifest: Manifest) -> None:
+        self._router, self._manifest = router, manifest
+        self._own = set(process_ids(manifest.id, manifest.processes))
+
+    def is_away(self) -> bool:
+        """Returns whether all hosts of the machine are in maintenance mode. Raises ``ShardraftError``."""
+        hosts = state_of(self._router.admin.survey()).hosts
+        return all(each.away_ms for host, each in hosts.items() if host in self._own)
+
+    def set_away(self, seconds: float) -> None:
+        """Start maintenance mode for the machine's hosts, or end it with 0. Raises ``ShardraftError``."""
+        if hosts := sorted(self._own.intersection(state_of(self._router.admin.survey()).hosts)):
+            self._router.admin.away(hosts, seconds)
+
+    def why_not_stop(self) -> str:
+        """Return why the machine cannot be stopped now, or "". Raises ``CannotSpare`` if waiting cannot help."""
+        # Read the marks first. A machine clears its mark only after it has caught up, which the view then shows.
+        hosts = state_of(self._router.admin.survey()).hosts
+        view = self._router.admin.view(learners=False)
+        own = sorted(self._own.intersection(hosts))
+        if not own:
+            return ""
+        if findings := check_stop(view, own).findings:
+            # With enough machines, the planner is about to spread the voters.
+            machines = {each.endpoint.rpartition(":")[0] for each in hosts.values()}
+            if findings[0].code == "too-few-voters" and len(machines) < VOTERS:
+                raise CannotSpare(findings[0].reason)
+            return findings[0].reason
+        away = [host for host, each in hosts.items() if each.away_ms and host not in own]
+        if away and not check_stop(view, [*own, *away]).safe:
+            return f"another machine is being installed or is in maintenance, with {named('host', away)}"
+        return ""
+
+    def status(self, endpoint: Endpoint | str) -> StatusReply | str:
+        """Return the status of one process, or why it does not answer."""
+        reply = self._router.status_of(str(endpoint))
+        return reply if isinstance(reply, StatusReply) else str(reply.error)
+
+    def why_not_ready(self) -> str:
+        """Return why a process of the machine is not ready, or ""."""
+        manifest = self._manifest
+        endpoints = process_endpoints(own_endpoint(manifest), manifest.processes)
+        for host, endpoint in zip(sorted(self._own), endpoints, strict=True):
+            status = self.status(endpoint)
+            if isinstance(status, str):
+                return f"{manifest.role} {host} does not answer ({status})"
+            if status.host != host:
+                return f"{endpoint} belongs to process {status.host}, and not to {manifest.role} {host}"
+            if not status.readiness.ready:
+                return f"{manifest.role} {host} is not ready: {status.readiness.reason}"
+        return ""
+
+    def shards_behind(self) -> tuple[list[int], list[int]]:
+        """Return the shards in which the machine's voters lag behind their leader, and those that have no leader."""
+        shards = [each for each in self._router.admin.view(learners=False).shards if self._own & each.voting]
+        led = [each for each in shards if each.leader != NO_HOST]
+        behind = [each.shard for each in led if (self._own & each.voting).difference(each.in_sync)]
+        return behind, [each.shard for each in shards if each.leader == NO_HOST]
+
+
+class CannotSpare(Exception):
+    """The cluster has too few machines to keep its quorum without this one."""
+
+
+def own_endpoint(manifest: Manifest) -> Endpoint:
+    return Endpoint(manifest.address, manifest.port)
+
+
+def await_safe_stop(
+    cluster: Cluster, wait: Wait, away_seconds: float, record_mark: Callable[[], None], *, owns_mark: bool
+) -> None:
+    """Return once the machine is in maintenance mode, and the cluster keeps its quorums without it.
+
+    ``record_mark`` is called before a mark is set. ``owns_mark`` says whether an existing mark stems from an earlier
+    installation. Otherwise it is the operator's, and stays as it is.
+    """
+    is_marked = owns_mark
+    while True:
+        try:
+            if is_marked:
+                cluster.set_away(0)
+                is_marked = False
+            obstacle = cluster.why_not_stop()
+            if not obstacle and not cluster.is_away():
+                record_mark()
+                is_marked = True
+                cluster.set_away(away_seconds + AWAY_MARGIN_SECONDS)
+                if obstacle := cluster.why_not_stop():
+                    cluster.set_away(0)
+                    is_marked = False
+            if not obstacle:
+                return
+        except CannotSpare as error:
+            raise Conflict(f"a restart would interrupt the cluster ({error}): add --force to accept that") from None
+        except ShardraftError as error:
+            obstacle = str(error)
+        wait.pause(obstacle)
