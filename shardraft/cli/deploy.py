@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from shardraft.cli.common import Decorated, json_flag, json_of, print_done
+from shardraft.cli.deploy_install import install_command
 from shardraft.cli.paths import UserPath
 from shardraft.cli.selecting import single_option
 from shardraft.deploy.changes import Changes
@@ -140,6 +141,9 @@ def deploy_command() -> None:
     sudo shardraft deploy install 10.0.0.1 --found
     shardraft deploy update prod --learner 10.0.0.4
     """
+
+
+deploy_command.add_command(install_command)
 
 
 @deploy_command.command("init")

@@ -13,12 +13,13 @@ To write them, start with ``directory``:
 To install a machine's directory, start with ``install``:
 
 - ``install``: the steps of ``deploy install``.
-- ``installed_files``: copies a machine's directory into /etc.
 - ``install_record``: what earlier runs did.
-- ``permits``: decides whether an empty disk may be used.
-- ``waits``: waits for a safe stop, and for a start.
+- ``installed_files``: which files replace the installed ones.
+- ``services``: restarts the services, and waits for them.
+- ``waits``: decides whether a machine can stop, or has caught up.
 - ``system``: the user and systemd.
-- ``units``: the text of the units, which is in ``unit_files``.
+- ``program``: checks that a service can run this shardraft.
+- ``units``: the text of the units, from the directory ``unit_files``.
 - ``supervisors``: advice for machines without systemd.
 
 Writing and installing share these modules:

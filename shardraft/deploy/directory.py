@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -21,6 +22,7 @@ from shardraft.deploy.writing import Writer, delete_directory
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable
 from shardraft.shards.parts import ID_STEP
 from shardraft.tls.authority import CA_KEY, Authority
+from shardraft.tls.roles import CLUSTER_NAME
 from shardraft_router.blocking import open_router
 
 _CA_DAYS_MIN: Final = 3650
@@ -54,7 +56,9 @@ def init_deployment(
     Raises ``InvalidArgument`` for a layout that cannot work, and ``Conflict`` unless the directory is new or empty.
     In both cases nothing is written.
     """
-    description = new_description(directory.resolve().name if name is None else name, changes, shards, http_port)
+    if name is None and not re.fullmatch(CLUSTER_NAME, name := directory.resolve().name):
+        raise InvalidArgument(f"the directory's name {name!r} is not valid for a cluster: give one with --cluster")
+    description = new_description(name, changes, shards, http_port)
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     with _locked(directory):
         if (directory / DESCRIPTION).exists():

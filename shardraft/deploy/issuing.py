@@ -24,6 +24,9 @@ def is_current(authority: Authority, holder: Holder) -> bool:
     if authority.current_serial(holder.name) is None or _served_names(folder) != set(holder.serves):
         return False
     hosts = {CERTIFICATE: holder.host} | {sibling_certificate(each): each for each in holder.siblings}
+    # ``Credentials`` would wait for a missing file, as during a renewal.
+    if not all((folder / name).exists() for name in hosts):
+        return False
     for name, host in hosts.items():
         try:
             credentials = Credentials(folder, certificate_name=name)

@@ -1,0 +1,47 @@
+"""The description of a cluster and a machine's manifest keep their format, and a faulty edit is named."""
+
+from pathlib import Path
+
+import attrs
+import pytest
+
+from shardraft.deploy.description import Client, read_description
+from shardraft.deploy.manifest import read_manifest
+from shardraft.deploy.rendering import manifest_of
+from shardraft.errors import InvalidArgument
+
+DESCRIPTION = Path(__file__).with_name("cluster-1.json").read_text()
+MANIFEST = Path(__file__).with_name("manifest-1.json").read_text()
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_the_samples_are_read_and_written(tmp_path, encoding):
+    (tmp_path / "cluster.json").write_text(DESCRIPTION, encoding, newline="\r\n")
+    (tmp_path / "machine.json").write_text(MANIFEST, encoding, newline="\r\n")
+    description, manifest = read_description(tmp_path), read_manifest(tmp_path)
+    assert [machine.id for machine in description.machines] == [1, 2, 3, 101, 102]
+    assert (description.retired_ids, description.clients[1]) == ((103,), Client("shop", "write", "shop/"))
+    assert manifest_of(description, description.machine("10.0.0.4")) == attrs.evolve(manifest, tokens_modified=0)
+    assert (description.encode(), manifest.encode()) == (DESCRIPTION.encode(), MANIFEST.encode())
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "cause"),
+    [
+        ('"format": 1', '"format": 2', "its format is 2"),
+        ('"format": 1,', "", '"format" is missing'),
+        ('"format": 1,', '"format": 1', "not valid JSON: .* line 3"),
+        ('"shards": 8', '"shards": "8"', '"shards" must be a whole number'),
+        ('"shards": 8', '"shards": true', '"shards" must be a whole number'),
+        ('"shards": 8,', "", 'needs the field "shards"'),
+        ('"shards": 8,', '"shards": 8, "shards": 9,', "appears twice"),
+        ('"zone"', '"zones"', "'zones' is unknown"),
+        ('"id": 102', '"id": 103', "103 is used twice"),
+        ('"address": "10.0.0.1"', '"address": "10.0.0.9"', "matches no host"),
+        ('"address": "10.0.0.1"', '"address": "../other"', "neither a DNS name"),
+    ],
+)
+def test_a_faulty_edit_is_named(tmp_path, old, new, cause):
+    (tmp_path / "cluster.json").write_text(DESCRIPTION.replace(old, new, 1))
+    with pytest.raises(InvalidArgument, match=rf"cluster\.json.*{cause}"):
+        read_description(tmp_path)
