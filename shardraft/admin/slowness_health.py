@@ -1,4 +1,4 @@
-"""The health warnings about slow disks, throttled processes and overload (docs/slowness.md).
+"""The health warnings about slow disks, throttled processes, overload and connection storms (docs/slowness.md).
 
 Each process judges itself, and reports the result among the counters of its status. Versions up to 0.5.0 report none.
 """
@@ -51,6 +51,15 @@ _WARNINGS: Final = (
         1,
         "{names} {verb} overloaded: {figure} % of the requests are refused or answered late",
         "find the busiest programs with `shardraft clients` and slow them down, or add CPU cores, hosts or learners",
+    ),
+    _Warning(
+        "connection-storm",
+        "connection_storm",
+        "handshake_wait_us",
+        1000,
+        "{names} {verb} in a connection storm: "
+        "new clients have waited up to {figure} ms for their handshakes, or given up",
+        "this passes after a restart or a pause; if it lasts, make programs keep their routers, or add learners",
     ),
 )
 

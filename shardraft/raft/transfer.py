@@ -97,7 +97,8 @@ class LeadershipTransfer:
             text = f"the host of replica {replica} has too little disk space to lead"
             raise Conflict(text, shard=raft.shard)
         if replica is not None and target.is_throttled and self._has_better_voters():
-            raise Conflict(f"host {raft.host_of(replica)} is throttled: give it more CPU time", shard=raft.shard)
+            text = f"host {raft.host_of(replica)} is throttled, or still admits its clients after a restart"
+            raise Conflict(f"{text}: give it more CPU time, or try again later", shard=raft.shard)
         self._begin(target.replica, keep)
 
     def _has_better_voters(self) -> bool:

@@ -45,6 +45,7 @@ from shardraft.storage.store import DiskStore
 from shardraft.transport.handshake import TlsAcceptor
 from shardraft.transport.listener import Listener
 from shardraft.transport.log_events import HandlerFailed, TransportLogEvent
+from shardraft.transport.storms import StormDetector
 from shardraft.types import NO_HOST, HostId, ReplicaId, ShardId
 from shardraft.wire.client import CapnpBatchCodec
 from shardraft.wire.hello import Hello, HelloReply, Role
@@ -127,6 +128,7 @@ class Running:
             self._driver.on_state_written = self._poll_disk
         self._host.clients.busiest = self._connections.clients.busiest
         self._listener = self._make_listener()
+        self._storms = StormDetector()
         self._certificates = self._watch_certificates()
         self._links = trio.CancelScope()
 
@@ -353,6 +355,7 @@ class Running:
                 self._host.reporter.certificate_warning = self._certificates.warning
                 if not self._guard.is_pending:  # Until then, a rejoin may replace the data directory.
                     self._certificates.save_lists()
+            self._poll_storms()
             self._measure_process(meter)
             self._record_clocks()
             self._connections.clients.poll(now_us())
@@ -367,13 +370,25 @@ class Running:
             due_us = max(due_us, now_us() - _POLL_SLACK_US) + POLL_US
             await self._inbox.sleep_coalesced(due_us, due_us + _POLL_SLACK_US)
 
+    def _poll_storms(self) -> None:
+        storms, listener = self._storms, self._listener
+        was_storm = storms.is_storm
+        storms.poll(listener.pacer.take_longest_wait_seconds(), listener.abandoned_total)
+        if storms.is_storm and not was_storm:
+            self._telemetry.warn("connection-storm", waiting=listener.pacer.waiting, abandoned=listener.abandoned_total)
+        elif was_storm and not storms.is_storm:
+            self._telemetry.log("connection-storm-ended", abandoned=listener.abandoned_total)
+        if self._host.throttling.report_admission(storms.is_behind, now_us()):
+            self._inbox.wake()
+
     def _measure_process(self, meter: LoopMeter) -> None:
         loop = meter.measure(self._store.snapshot_chunks)
         self._host.reporter.busy_time.record(loop)
         # A status request can come up to a second later, so a CPU rate needs the time of the measurement too.
         usage = {"process_cpu_us": time.process_time_ns() // 1000, "process_measured_us": loop.at_us}
         usage["process_busy_us"] = loop.busy_us
-        usage |= self._listener.pools.gauges()
+        usage |= self._listener.pools.gauges() | self._storms.gauges()
+        usage["handshakes_waiting"] = self._listener.pacer.waiting
         usage["process_longest_turn_us"] = meter.longest_turn_us(self._host.outbox.counters.take_longest_turn_us())
         if (faults := major_faults()) is not None:
             usage["process_loop_major_faults"] = faults

@@ -7,8 +7,11 @@ Start reading at ``connection``.
 
 - ``connection``: one connection's reader, writer and shutdown.
 - ``flow``: the non-blocking part of a connection: framing, encryption and the outbox.
-- ``handshake``: the hello exchange, and the pacing of TLS handshakes.
+- ``handshake``: the hello exchange, and accepting TLS.
 - ``listener``: accepts and serves inbound connections.
+- ``accept_queue``: the accepted sockets whose handshakes have not begun; closes abandoned ones.
+- ``pacing``: the share of time for handshakes, and their order.
+- ``storms``: detects that more clients connect than the process can admit at once.
 - ``pools``: the limit on inbound connections, and the reserves beyond it.
 - ``budget``: counts all sockets, so that they leave descriptors for files.
 - ``local_listeners``: the Unix socket of a local store, and its port while that is taken.

@@ -45,6 +45,12 @@ class CountingListener(trio.abc.Listener[trio.abc.Stream]):
         self._listener = listener
         self._budgets = free_inbound, _free_sockets()
 
+    @property
+    def is_full(self) -> bool:
+        """Whether ``accept`` would have to wait until another socket is closed."""
+        inbound, of_process = self._budgets
+        return not inbound.value or not of_process.value
+
     async def accept(self) -> trio.abc.Stream:
         """Return the next stream. The caller must call ``release`` once it has closed that stream."""
         with ExitStack() as undo:

@@ -31,6 +31,10 @@ _TUNNEL_REQUEST: Final = re.compile(rb"GET \S*/raft[/ ]")
 _GONE: Final = (trio.BrokenResourceError, trio.ClosedResourceError)
 
 
+def is_tunnel_request(first_bytes: bytes) -> bool:
+    return _TUNNEL_REQUEST.match(first_bytes) is not None
+
+
 class Readers(Protocol):
     """A registry that calls a reader whenever its socket has data."""
 
@@ -52,7 +56,7 @@ class Connection:
 
     ``send`` queues complete frames without blocking (see ``Flow.send``), and ``run`` writes them. ``remote`` names the
     other side in logs and errors. With ``dialing``, the connection uses TLS as the client. ``websocket``, if given,
-    must have completed its handshake on ``stream``.
+    must have completed its handshake on ``stream``. ``first_bytes`` were already read from ``stream``.
     """
 
     def __init__(
@@ -65,6 +69,7 @@ class Connection:
         remote: str = "",
         dialing: Credentials | None = None,
         websocket: WebSocket | None = None,
+        first_bytes: bytes = b"",
     ) -> None:
         self.remote = remote
         self._stream = stream
@@ -75,7 +80,7 @@ class Connection:
         if dialing is not None:
             self._flow.tls = TlsSession(dialing)
         self._flow.websocket = websocket
-        self._peeked = b""
+        self._peeked = first_bytes
         self._may_begin_tls = False
         self.send = self._flow.send
         self.timing = timing or TransportConfig()
@@ -137,7 +142,7 @@ class Connection:
         first = await self._receive_more()
         while b"GET ".startswith(first[:4]) and b"\n" not in first and len(first) < _REQUEST_LINE_BYTES_MAX:
             first += await self._receive_more()
-        if _TUNNEL_REQUEST.match(first):
+        if is_tunnel_request(first):
             from shardraft.tunnel.websocket import ServerWebSocket
 
             self._flow.websocket = ServerWebSocket()
@@ -149,19 +154,15 @@ class Connection:
             websocket.ping()
             self.send(b"")
 
-    async def accept_tls(
-        self, credentials: Credentials, wait_for_slot: Callable[[bytes, bool], Awaitable[None]]
-    ) -> None:
+    async def accept_tls(self, credentials: Credentials, wait_for_slot: Callable[[bytes], Awaitable[None]]) -> None:
         """Perform the TLS handshake if the other side begins one. Raises ``ProtocolError``.
 
-        ``wait_for_slot`` is awaited before each handshake step. Its arguments are the connection's first bytes, and
-        whether this side has already responded to them.
+        ``wait_for_slot`` is awaited before each handshake step, with the connection's first bytes.
         """
         self._may_begin_tls = True
         first = data = await self._receive_payload()
-        sent_before = self.bytes_sent
         if begins_tls(first):
-            await wait_for_slot(first, False)
+            await wait_for_slot(first)
             more = None if self._socket is None else read_at_once(self._socket.fileno())
             if more == b"":
                 # The peer is gone, so skip the error reply and the drain.
@@ -174,7 +175,7 @@ class Connection:
         self._unread = self._flow.decode(data)
         while self.tls is not None and not self.tls.is_established:
             data = await self._receive_payload()
-            await wait_for_slot(first, self.bytes_sent > sent_before)
+            await wait_for_slot(first)
             self._unread = self._flow.decode(data)
 
     async def _receive_payload(self) -> bytes:

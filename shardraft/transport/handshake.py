@@ -6,16 +6,16 @@ send. Both handshake functions need the connection's writer to be running, and t
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final, NoReturn, TypeAlias
+from collections.abc import Awaitable, Callable
+from typing import TypeAlias
 
 import attrs
-import trio
 
 from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.requests.error_texts import THIS_IS_CLUSTER
-from shardraft.tls.credentials import HOST_PROTOCOL, Credentials
+from shardraft.tls.credentials import Credentials
 from shardraft.transport.connection import Connection
+from shardraft.transport.pacing import HandshakePacer
 from shardraft.wire.hello import (
     Hello,
     HelloRefused,
@@ -33,56 +33,28 @@ Admission: TypeAlias = Callable[[Hello], HelloReply]
 The caller fills in the reply's version.
 """
 
-STEPS_PER_TURN: Final = 4
-"""Number of TLS handshake steps, about a millisecond each, that may run between two turns of the main loop."""
-TURN_SECONDS: Final = 0.005
-
 
 class TlsAcceptor:
-    """Accepts TLS connections, and paces their handshakes so that a burst of clients cannot delay heartbeats.
-
-    ``run`` grants the slots for handshake steps: first to hosts, then to handshakes in progress, then to new clients.
-    The newest client goes first, because in a burst the oldest ones have probably timed out.
-    """
+    """Accepts TLS connections. With ``takes_plain``, it also accepts connections without TLS."""
 
     def __init__(self, credentials: Credentials, *, takes_plain: bool) -> None:
         self._credentials = credentials
-        self._takes_plain = takes_plain
-        self._hosts: dict[trio.Event, None] = {}
-        self._half_done: dict[trio.Event, None] = {}
-        self._clients: dict[trio.Event, None] = {}
-        self._idle = trio.lowlevel.ParkingLot()
+        self.takes_plain = takes_plain
 
-    async def accept(self, connection: Connection) -> None:
-        """Perform the TLS handshake, if any.
+    async def accept(self, connection: Connection, pacer: HandshakePacer) -> None:
+        """Perform the TLS handshake, if any, in the slots that ``pacer`` grants.
 
         Raises ``ProtocolError`` if it fails, or if TLS is required and missing.
         """
-        await connection.accept_tls(self._credentials, self.wait_for_slot)
-        if connection.tls is None and not self._takes_plain:
+        await connection.accept_tls(self._credentials, pacer.wait_for_slot)
+        if connection.tls is None and not self.takes_plain:
             text = "this port requires TLS and got plain text: connect with --certificates or SHARDRAFT_CERTIFICATES"
             raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
 
-    async def wait_for_slot(self, first_bytes: bytes, is_half_done: bool = False) -> None:
-        clients = self._half_done if is_half_done else self._clients
-        line, called = self._hosts if HOST_PROTOCOL.encode() in first_bytes else clients, trio.Event()
-        line[called] = None
-        self._idle.unpark()
-        try:
-            await called.wait()
-        finally:
-            line.pop(called, None)
 
-    async def run(self) -> NoReturn:
-        while True:
-            for _ in range(STEPS_PER_TURN):
-                while not (line := self._hosts or self._half_done or self._clients):
-                    await self._idle.park()
-                line.popitem()[0].set()
-            await trio.sleep(TURN_SECONDS)
-
-
-async def shake_hands_as_server(connection: Connection, admit: Admission, tls: TlsAcceptor | None = None) -> Hello:
+async def shake_hands_as_server(
+    connection: Connection, admit: Admission, accept_tls: Callable[[Connection], Awaitable[None]] | None = None
+) -> Hello:
     """Receive a hello, send the reply, and return the hello.
 
     Raises ``ProtocolError`` if the other side closes the connection, sends something else, or is rejected. An error
@@ -90,8 +62,8 @@ async def shake_hands_as_server(connection: Connection, admit: Admission, tls: T
     """
     try:
         await connection.accept_websocket()
-        if tls is not None:
-            await tls.accept(connection)
+        if accept_tls is not None:
+            await accept_tls(connection)
         frames = await connection.receive_frames()
         if not frames:
             raise ProtocolError(ErrorCode.UNAVAILABLE, "closed before it said hello")
@@ -100,13 +72,18 @@ async def shake_hands_as_server(connection: Connection, admit: Admission, tls: T
             raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "it sent more data before its hello was answered")
         if connection.tls is not None:
             connection.tls.principal.check_hello(hello)
-        version = choose_version(hello)
-        reply = attrs.evolve(admit(hello), version=version)
+        reply = encoded_reply_to(hello, admit)
     except ProtocolError as error:
         refuse(connection, error)
         raise
-    connection.send(encode_hello_reply(reply))
+    connection.send(reply)
     return hello
+
+
+def encoded_reply_to(hello: Hello, admit: Admission) -> bytes:
+    """Return the frame that accepts ``hello``. Raises ``ProtocolError`` if the hello is rejected."""
+    version = choose_version(hello)
+    return encode_hello_reply(attrs.evolve(admit(hello), version=version))
 
 
 async def shake_hands_as_client(connection: Connection, hello: Hello) -> HelloReply:
@@ -149,4 +126,8 @@ def check_cluster(theirs: bytes, ours: bytes, *, is_dialing: bool = False) -> No
 
 def refuse(connection: Connection, error: ProtocolError) -> None:
     """Queue a hello reply that rejects the connection with ``error``."""
-    connection.send(encode_hello_reply(HelloReply(error=HelloRefused(error.code, str(error)))))
+    connection.send(encoded_refusal(error))
+
+
+def encoded_refusal(error: ProtocolError) -> bytes:
+    return encode_hello_reply(HelloReply(error=HelloRefused(error.code, str(error))))

@@ -5,9 +5,12 @@ See docs/protocol.md, "Promises".
 
 from __future__ import annotations
 
+import errno
+import math
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import closing
 from functools import partial
-from typing import NoReturn, TypeAlias
+from typing import Final, NoReturn, TypeAlias
 
 import trio
 
@@ -15,18 +18,33 @@ from shardraft.config import Limits, TransportConfig
 from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.requests import ErrorReply
 from shardraft.tls.credentials import Credentials
+from shardraft.transport.accept_queue import AcceptQueue
 from shardraft.transport.budget import CountingListener
 from shardraft.transport.connection import Connection
-from shardraft.transport.handshake import Admission, TlsAcceptor, refuse, shake_hands_as_server
+from shardraft.transport.flow import nothing
+from shardraft.transport.handshake import (
+    Admission,
+    TlsAcceptor,
+    encoded_refusal,
+    encoded_reply_to,
+    refuse,
+    shake_hands_as_server,
+)
 from shardraft.transport.local_listeners import OwnerListener
 from shardraft.transport.log_events import ClientCertificateEnds, ConnectionRefused, HandlerFailed, Record
-from shardraft.transport.pools import ConnectionPools, accepts_per_pass, inbound_sockets_max
-from shardraft.transport.sockets import EagerListener, remote_name, tune
+from shardraft.transport.pacing import HandshakePacer
+from shardraft.transport.pools import ConnectionPools, handshakes_per_pass, inbound_sockets_max
+from shardraft.transport.sockets import ACCEPTS_PER_PASS, EagerListener, remote_name, tune
 from shardraft.wire.client import encode_reply, refusal_of
 from shardraft.wire.hello import HELLO_BYTES_MAX, Hello, HelloReply, Role
 
 Handler: TypeAlias = Callable[[Connection, Hello], Awaitable[None]]
 """Serves one connection whose hello was accepted. The handler is cancelled if the connection closes first."""
+
+_REPLY_REUSE_SECONDS: Final = 0.01
+"""How long the reply to a half-closed client is reused for equal hellos. Encoding it costs more than an accept."""
+_CAPACITY_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS)
+_CAPACITY_RETRY_SECONDS: Final = 0.1
 
 
 class Listener:
@@ -63,6 +81,14 @@ class Listener:
         sizes = limits.connections_max, limits.reserved_connections_max, timing.refusals_max
         self.pools = ConnectionPools(*sizes, gateway)
         self._sockets_max = inbound_sockets_max(*sizes)
+        self.pacer = HandshakePacer(handshakes_per_pass(timing.refusals_max))
+        self.abandoned_total = 0
+        """The number of connections that the other side closed before their handshakes began."""
+        self._start_handler: Callable[[trio.abc.Stream, bytes, bool], None]
+        """Set by ``serve``. The arguments are the stream, its first bytes, and whether it is the owner's."""
+        self._replies: dict[Hello, bytes] = {}
+        """The recent results of ``reply_to_half_closed``."""
+        self._replies_expire = -math.inf
 
     @property
     def plain_connections(self) -> int:
@@ -77,29 +103,67 @@ class Listener:
         """Accept and serve until ``stop`` or cancellation; closes the listeners. Returns once all connections ended."""
         # Each listener counts a socket while it waits, and idle listeners must not block the busy one.
         free = trio.Semaphore(self._sockets_max + len(listeners) - 1)
+        counting = [CountingListener(_batching(listener), free) for listener in listeners]
         async with trio.open_nursery() as handlers:
-            with self._accepting:
+            # All listeners share their budgets, so any of them can release a socket.
+            release = counting[0].release if counting else nothing
+            self._start_handler = lambda *arguments: handlers.start_soon(self._serve_counted, release, *arguments)
+            with self._accepting, closing(AcceptQueue(self.pacer, self, release)) as queue:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._poll_forever)
-                    if self._tls is not None:
-                        nursery.start_soon(self._tls.run)
-                    accept = partial(trio.serve_listeners, handler_nursery=handlers)
-                    for listener in listeners:
-                        counting = CountingListener(self._batching(listener), free)
-                        serve = partial(self._serve_counted, counting, isinstance(listener, OwnerListener))
-                        await nursery.start(accept, serve, [counting])
+                    nursery.start_soon(self.pacer.run)
+                    for listener, each in zip(listeners, counting, strict=True):
+                        nursery.start_soon(self._accept_forever, each, queue, isinstance(listener, OwnerListener))
                     task_status.started()
 
-    def _batching(self, listener: trio.abc.Listener[trio.abc.Stream]) -> trio.abc.Listener[trio.abc.Stream]:
-        if isinstance(listener, trio.SocketListener):
-            return EagerListener(listener, accepts_per_pass(self._timing.refusals_max))
-        return listener
+    async def _accept_forever(self, listener: CountingListener, queue: AcceptQueue, is_owner: bool) -> NoReturn:
+        share = self.pacer.share
+        async with listener:
+            while True:
+                for _ in range(ACCEPTS_PER_PASS):
+                    stream = await _accept(listener)
+                    began = trio.current_time()
+                    if is_owner or not isinstance(stream, trio.SocketStream):
+                        self._start_handler(stream, b"", is_owner)
+                    else:
+                        queue.add(stream)
+                    if listener.is_full:
+                        queue.make_room()
+                    share.charge_since(began)
+                await share.wait()
 
-    async def _serve_counted(self, listener: CountingListener, is_owner: bool, stream: trio.abc.Stream) -> None:
+    def begin_handshake(self, stream: trio.SocketStream, first_bytes: bytes) -> None:
+        self._start_handler(stream, first_bytes, False)
+
+    def reply_to_half_closed(self, hello: Hello) -> bytes:
+        if self._tls is not None and not self._tls.takes_plain:
+            return b""
+        now = trio.current_time()
+        if now >= self._replies_expire:
+            self._replies, self._replies_expire = {}, now + _REPLY_REUSE_SECONDS
+        if (reply := self._replies.get(hello)) is None:
+            try:
+                reply = encoded_reply_to(hello, self._admit)
+            except Exception:  # The full handshake meets the same error, and reports it.
+                reply = b""
+            self._replies[hello] = reply
+        return reply
+
+    def count_abandoned(self) -> None:
+        self.abandoned_total += 1
+
+    def reply_to_displaced(self, stream: trio.SocketStream) -> bytes:
+        error = self.pools.count_refusal()
+        self._record(ConnectionRefused(remote_name(stream), error.code, str(error)))
+        return encoded_refusal(error)
+
+    async def _serve_counted(
+        self, release: Callable[[], None], stream: trio.abc.Stream, first_bytes: bytes, is_owner: bool
+    ) -> None:
         try:
-            await self.serve_stream(stream, is_owner=is_owner)
+            await self.serve_stream(stream, is_owner=is_owner, first_bytes=first_bytes)
         finally:
-            listener.release()
+            release()
 
     def stop(self) -> None:
         """Stop accepting, and close every connection after its queued data is sent."""
@@ -112,9 +176,18 @@ class Listener:
         for connection in self._connections.values():
             connection.end_if_outdated()
 
-    async def serve_stream(self, stream: trio.abc.Stream, *, is_owner: bool = False) -> None:
-        """Serve one accepted stream until it closes. Errors are recorded, and only cancellation propagates."""
-        connection = self._connection(stream)
+    async def serve_stream(self, stream: trio.abc.Stream, *, is_owner: bool = False, first_bytes: bytes = b"") -> None:
+        """Serve one accepted stream until it closes. Errors are recorded, and only cancellation propagates.
+
+        ``first_bytes`` were already read from the stream.
+        """
+        self.pacer.share.start_metering()
+        try:
+            await self._serve_connection(self._connection(stream, first_bytes), is_owner)
+        finally:
+            self.pacer.share.stop_metering()
+
+    async def _serve_connection(self, connection: Connection, is_owner: bool) -> None:
         if self._accepting.cancel_called:
             await connection.aclose()
             return
@@ -136,7 +209,7 @@ class Listener:
             self.pools.remove(connection)
             self._owners.discard(connection)
 
-    def _connection(self, stream: trio.abc.Stream) -> Connection:
+    def _connection(self, stream: trio.abc.Stream, first_bytes: bytes) -> Connection:
         if isinstance(stream, trio.SocketStream):
             tune(stream)
         return Connection(
@@ -145,6 +218,7 @@ class Listener:
             outbox_bytes_max=self._limits.outbox_bytes_max,
             timing=self._timing,
             remote=remote_name(stream),
+            first_bytes=first_bytes,
         )
 
     async def _run_connection(self, connection: Connection) -> None:
@@ -155,6 +229,7 @@ class Listener:
         connection.set_frame_bytes_max(self._limits.frame_bytes_max)
         if hello.role is Role.CLIENT:
             self._clients.add(connection)
+        self.pacer.share.stop_metering()
         try:
             await self._handle(connection, hello)
         except ProtocolError as error:
@@ -166,7 +241,7 @@ class Listener:
 
     async def _hello(self, connection: Connection) -> Hello:
         seconds = self._timing.handshake_timeout_ms / 1000
-        tls = None if connection in self._owners else self._tls
+        tls = None if self._tls is None or connection in self._owners else partial(self._tls.accept, pacer=self.pacer)
         try:
             with trio.fail_after(seconds):
                 return await shake_hands_as_server(connection, partial(self._admit_within_limits, connection), tls)
@@ -200,6 +275,21 @@ class Listener:
             connection.end_if_cut_off()
             connection.end_if_outdated()
             connection.ping()
+
+
+def _batching(listener: trio.abc.Listener[trio.abc.Stream]) -> trio.abc.Listener[trio.abc.Stream]:
+    return EagerListener(listener) if isinstance(listener, trio.SocketListener) else listener
+
+
+async def _accept(listener: CountingListener) -> trio.abc.Stream:
+    """Return the next stream. Waits while the system lacks descriptors or memory for it."""
+    while True:
+        try:
+            return await listener.accept()
+        except OSError as error:
+            if error.errno not in _CAPACITY_ERRORS:
+                raise
+            await trio.sleep(_CAPACITY_RETRY_SECONDS)
 
 
 def _final_frame(fault: ProtocolError) -> bytes:

@@ -8,7 +8,7 @@ from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.requests.error_texts import CONNECTION_LIMIT
 from shardraft.tls.credentials import Credentials
 from shardraft.transport.connection import Connection
-from shardraft.transport.sockets import ACCEPTS_PER_PASS
+from shardraft.transport.pacing import HANDSHAKES_PER_PASS
 from shardraft.wire.hello import Hello, Purpose, Role
 
 RESERVES: Final = ("host", "learner", "admin")
@@ -16,12 +16,12 @@ RESERVES: Final = ("host", "learner", "admin")
 GATEWAY_CONNECTIONS_MAX: Final = 4
 """The reserve of the process's own gateway. It needs one connection, but earlier ones may still be closing."""
 CANDIDATES_MIN: Final = 4
-"""The candidates needed for each accept of a batch, because reading a hello takes up to this many passes."""
+"""The candidates needed for each handshake of a batch, because reading a hello takes up to this many passes."""
 
 
-def accepts_per_pass(candidates_max: int) -> int:
-    """Return the size of a batch of accepts."""
-    return max(1, min(ACCEPTS_PER_PASS, candidates_max // CANDIDATES_MIN))
+def handshakes_per_pass(candidates_max: int) -> int:
+    """Return the size of a batch of handshakes."""
+    return max(1, min(HANDSHAKES_PER_PASS, candidates_max // CANDIDATES_MIN))
 
 
 def inbound_sockets_max(general_max: int, reserved_max: int, candidates_max: int) -> int:
@@ -30,7 +30,7 @@ def inbound_sockets_max(general_max: int, reserved_max: int, candidates_max: int
     The limit exceeds the pools by one batch, because only an accepted connection can displace a silent candidate.
     """
     reserved = len(RESERVES) * reserved_max + GATEWAY_CONNECTIONS_MAX
-    return general_max + reserved + candidates_max + accepts_per_pass(candidates_max)
+    return general_max + reserved + candidates_max + handshakes_per_pass(candidates_max)
 
 
 class ConnectionPools:
@@ -73,7 +73,7 @@ class ConnectionPools:
         if len(self._candidates) >= self._candidates_max:
             displaced = self._least_promising()
             del self._candidates[displaced]
-            displaced.give_up(self._limit_error() if displaced.is_closing else self._count_refusal())
+            displaced.give_up(self._limit_error() if displaced.is_closing else self.count_refusal())
         self._candidates[connection] = None
 
     def _least_promising(self) -> Connection:
@@ -100,7 +100,7 @@ class ConnectionPools:
         else:
             role = "gateway" if self._is_own_gateway(connection, hello) else _role_of(connection, hello)
             if role not in self._reserves or len(self._reserves[role]) >= self._limit_of(role, hello):
-                raise self._count_refusal()
+                raise self.count_refusal()
             self._reserves[role].add(connection)
         del self._candidates[connection]
 
@@ -124,7 +124,8 @@ class ConnectionPools:
         for pool in (self._general, self._host_clients, *self._reserves.values()):
             pool.discard(connection)
 
-    def _count_refusal(self) -> ProtocolError:
+    def count_refusal(self) -> ProtocolError:
+        """Count a connection that is refused at the limit, and return its error."""
         self._refused += 1
         return self._limit_error()
 

@@ -16,7 +16,7 @@ from shardraft.platform.names import NameLookup, hosts_in, look_up
 from shardraft.platform.tcp import set_tcp_option, tcp_info
 from shardraft.types import Endpoint, is_loopback
 
-ACCEPTS_PER_PASS: Final = 16
+ACCEPTS_PER_PASS: Final = 256
 """Connections accepted per pass of the event loop. The rest wait in the kernel's backlog."""
 _KEEPALIVE_IDLE_SECONDS: Final = 30
 _KEEPALIVE_INTERVAL_SECONDS: Final = 5
@@ -59,8 +59,7 @@ class EagerListener(trio.abc.Listener[trio.SocketStream]):
     timeout, only abandoned connections are accepted, and the clients' retries keep the backlog full.
     """
 
-    def __init__(self, listener: trio.SocketListener, batch_size: int = ACCEPTS_PER_PASS) -> None:
-        self._batch_size = batch_size
+    def __init__(self, listener: trio.SocketListener) -> None:
         self._listener = listener
         self._socket = socket.socket(fileno=os.dup(listener.socket.fileno()))
         self._socket.setblocking(False)
@@ -71,7 +70,7 @@ class EagerListener(trio.abc.Listener[trio.SocketStream]):
             self._left -= 1
             with suppress(OSError):  # If the backlog is empty or accept fails, fall back to trio.
                 return trio.SocketStream(trio.socket.from_stdlib_socket(self._socket.accept()[0]))
-        self._left = self._batch_size - 1
+        self._left = ACCEPTS_PER_PASS - 1
         return await self._listener.accept()
 
     async def aclose(self) -> None:

@@ -15,12 +15,11 @@ import trio.testing
 from shardraft.config import Limits, TransportConfig
 from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.tls.authority import Authority
-from shardraft.tls.credentials import HOST_PROTOCOL, Credentials
+from shardraft.tls.credentials import Credentials
 from shardraft.tls.session import HANDSHAKE_BYTES_MAX, TlsSession
 from shardraft.transport.connection import Connection
-from shardraft.transport.handshake import STEPS_PER_TURN, TlsAcceptor, shake_hands_as_client
+from shardraft.transport.handshake import TlsAcceptor, shake_hands_as_client
 from shardraft.transport.listener import Listener
-from shardraft.transport.sockets import ACCEPTS_PER_PASS, EagerListener
 from shardraft.wire.hello import Hello, HelloRefused, HelloReply, Role, encode_hello_reply
 
 CLIENT = Hello(role=Role.CLIENT)
@@ -71,7 +70,7 @@ def connect(host: Credentials | None, guest: Path | None, says: Hello | bytes = 
         dialing = guest and Credentials(guest)
         async with trio.open_nursery() as background:
             if tls:
-                background.start_soon(tls.run)
+                background.start_soon(listener.pacer.run)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(listener.serve_stream, theirs)
                 await Connection(ours, frame_bytes_max=4096, outbox_bytes_max=1 << 20, dialing=dialing).run(greet)
@@ -181,47 +180,18 @@ def test_a_handshake_that_never_ends_is_bounded(host: Credentials) -> None:
     assert f"not over after {HANDSHAKE_BYTES_MAX} bytes" in connect(host, None, endless)[0]
 
 
-def test_handshakes_are_paced_and_hosts_go_before_clients(host: Credentials) -> None:
-    acceptor, turns = TlsAcceptor(host, takes_plain=False), {}
-    of_a_host = TlsSession(host).output()
-    assert HOST_PROTOCOL.encode() in of_a_host
-
-    async def come(first: bytes) -> None:
-        await acceptor.wait_for_slot(first, first == b"half done")
-        turns.setdefault(trio.current_time(), []).append(first)
-
-    async def main() -> None:
-        async with trio.open_nursery() as nursery:
-            for first in [b""] * 250 + [of_a_host, b"half done"] + [b""] * 250:
-                nursery.start_soon(come, first)
-            await trio.testing.wait_all_tasks_blocked()
-            with trio.move_on_after(1):
-                await acceptor.run()
-
-    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
-    assert max(map(len, turns.values())) == STEPS_PER_TURN
-    assert {of_a_host, b"half done"} <= set(turns[min(turns)])
-
-
 @pytest.mark.trio
-async def test_a_burst_is_accepted_in_batches_and_abandoned_connections_skip_the_handshake(host: Credentials) -> None:
-    async def until_it_left(*_: object) -> None:
-        await trio.lowlevel.wait_readable(streams[0].socket)
+async def test_a_connection_that_is_abandoned_while_it_waits_skips_the_handshake(host: Credentials) -> None:
+    async def until_it_left(_: bytes) -> None:
+        await trio.lowlevel.wait_readable(stream.socket)
 
-    (plain,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
-    async with EagerListener(plain) as listener:
-        for _ in range(ACCEPTS_PER_PASS + 1):
-            async with await trio.testing.open_stream_to_socket_listener(plain) as guest:
-                await guest.send_all(TlsSession(host).output())
-        streams = [await listener.accept()]
-        with trio.testing.assert_no_checkpoints():
-            streams += [await listener.accept() for _ in range(ACCEPTS_PER_PASS - 1)]
-        with trio.testing.assert_checkpoints():
-            streams.append(await listener.accept())
-    with pytest.raises(ProtocolError, match="closed while its TLS handshake waited"):
-        await Connection(streams[0], frame_bytes_max=4096, outbox_bytes_max=4096).accept_tls(host, until_it_left)
-    for stream in streams:
-        await stream.aclose()
+    (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    async with listener:
+        async with await trio.testing.open_stream_to_socket_listener(listener) as guest:
+            await guest.send_all(TlsSession(host).output())
+        async with await listener.accept() as stream:
+            with pytest.raises(ProtocolError, match="closed while its TLS handshake waited"):
+                await Connection(stream, frame_bytes_max=4096, outbox_bytes_max=4096).accept_tls(host, until_it_left)
 
 
 @pytest.mark.parametrize("code", [ErrorCode.OVERLOADED, ErrorCode.DEADLINE_EXCEEDED, ErrorCode.STALE_DISK])

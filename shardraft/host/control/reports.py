@@ -211,7 +211,7 @@ class HostReporter:
             self.busy_time.busy_percent(),
             self.busy_time.sustained_percent(),
             stores_removals=True,
-            is_throttled=self._throttling.is_throttled,
+            is_throttled=self._throttling.declines_leadership,
             has_slow_disk=self._sync_times.exceed(1000 * self._config.raft.election_timeout_ms, now_us),
         )
         self._outbox.reply(connection, reply)

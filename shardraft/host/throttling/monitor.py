@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from shardraft.host.context import HostContext
 from shardraft.host.throttling.detector import CpuUsage, ThrottlingDetector
@@ -10,6 +11,9 @@ from shardraft.host.throttling.handover import Handover
 from shardraft.host.turn import ThrottlingChanged
 from shardraft.raft.messages import TIMER_DELAY_MS_MAX, UNKNOWN_DELAY
 from shardraft.types import NEVER_US
+
+POSTPONE_US_MAX: Final = 60_000_000
+"""For this long after its start, a host that cannot admit its clients yet asks for no leaderships."""
 
 
 class ThrottlingMonitor:
@@ -20,6 +24,9 @@ class ThrottlingMonitor:
         self.is_throttled = False
         self.delay_us = 0
         """The timer delay, or 0 while it is unknown."""
+        self._is_admitting = False
+        """Whether this host has started recently, and its time goes into the handshakes of waiting clients."""
+        self._postpone_until_us: int | None = None
         self._voters = context.voters
         self._outbox = context.outbox
         self._touch = context.touch
@@ -46,6 +53,25 @@ class ThrottlingMonitor:
         self._handover.step(now_us)
         self.deadline_us = detector.deadline_us
 
+    @property
+    def declines_leadership(self) -> bool:
+        """Whether this host asks leaders and the planner to give it no leaderships. It still campaigns."""
+        return self.is_throttled or self._is_admitting
+
+    def report_admission(self, is_behind: bool, now_us: int) -> bool:
+        """Record whether clients wait to be admitted. Returns whether the host needs a turn.
+
+        The driver calls this about once a second, from the start of the host.
+        """
+        if self._postpone_until_us is None:
+            self._postpone_until_us = now_us + POSTPONE_US_MAX
+        was_admitting = self._is_admitting
+        self._is_admitting = is_behind and now_us < self._postpone_until_us
+        if not was_admitting and not self._is_admitting:
+            return False
+        self._tell_voters(now_us)
+        return True
+
     def gauges(self) -> dict[str, int]:
         """Return the gauges for a status reply."""
         gauges = {"throttled": int(self.is_throttled)}
@@ -62,6 +88,11 @@ class ThrottlingMonitor:
             self._outbox.log_events.append(ThrottlingChanged(self.is_throttled, None if delay_us is None else delay_ms))
         for voter in self._voters.values():
             voter.raft.timer_delay_ms = delay_ms
-            if voter.raft.is_throttled is not self.is_throttled:
-                voter.raft.throttling_changed(self.is_throttled, now_us)
+        self._tell_voters(now_us)
+
+    def _tell_voters(self, now_us: int) -> None:
+        declines = self.declines_leadership
+        for voter in self._voters.values():
+            if voter.raft.is_throttled is not declines:
+                voter.raft.throttling_changed(declines, now_us)
                 self._touch(voter)
