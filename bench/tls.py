@@ -26,7 +26,8 @@ from shardraft.tls.credentials import Credentials
 from shardraft.types import Endpoint
 from shardraft.wire.hello import HELLO_BYTES_MAX, Hello, Role, decode_hello_reply, encode_hello
 from shardraft_router import Router, open_router
-from shardraft_router.runtime.driver import CONNECT_SECONDS_MAX, RETRY_SECONDS_MAX, RETRY_SECONDS_MIN
+from shardraft_router.runtime.driver import RETRY_SECONDS_MAX, RETRY_SECONDS_MIN
+from shardraft_router.runtime.hello_wait import CONNECT_SECONDS_MAX
 
 IN_FLIGHT: Final = 64
 ROUNDS: Final = 7

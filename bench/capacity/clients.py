@@ -10,7 +10,6 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from statistics import mean, median
 
 from bench.capacity.callers import DATA, KEYS, TIMEOUT_SECONDS, VALUE, cpu_meter
 from shardraft.testing import AsyncCluster, cluster
@@ -19,7 +18,6 @@ from shardraft_router import Router, Stale, open_router
 SETTLE_SECONDS = 3
 """The time for groups to become quiescent after a write, and for new routers to choose their replicas."""
 _OPENING_MAX = 50
-_POLLS_PER_ROUTER = 50
 
 
 def raise_file_limit() -> None:
@@ -88,54 +86,6 @@ async def _cores(running: AsyncCluster, seconds: float) -> list[float]:
     began, meter = time.monotonic(), cpu_meter([running.pids[host] for host in (1, 2, 3)])
     await asyncio.sleep(seconds)
     return [used / (time.monotonic() - began) for used in meter()]
-
-
-async def _relative_put_cost(running: AsyncCluster, writer: Router, seconds: float) -> tuple[float, float]:
-    """Return the CPU time of host 1 during puts, without and with what it uses when nobody writes.
-
-    Both are relative to the other hosts, which apply the same puts. That cancels changes in the machine's speed.
-    """
-    idle = await _cores(running, seconds)
-    measuring = asyncio.create_task(_cores(running, seconds))
-    while not measuring.done():
-        await writer.put(random.choice(KEYS), VALUE)
-    busy = measuring.result()
-    added = [during - before for before, during in zip(idle, busy, strict=True)]
-    return added[0] / mean(added[1:]), busy[0] / mean(busy[1:])
-
-
-async def put_costs(counts: Sequence[int], rounds: int, seconds: float) -> dict[int, list[list[float]]]:
-    """Return, by round, the factors by which each number of idle polls raises both parts of ``_relative_put_cost``."""
-
-    async def poll(number: int, router: Router, own: AsyncExitStack) -> None:
-        # A router merges its watches into one poll, but each in-memory replica polls like a separate program.
-        router.prefer(running.endpoint_of(1))
-        for each in range(_POLLS_PER_ROUTER):
-            await own.enter_async_context(router.open_replica(f"flags/{number}/{each}/", age_seconds_max=60))
-
-    costs = {}
-    async with _idle_cluster() as (running, stack):
-        writer = await add_router(stack, running.endpoint)
-        for count in (0, *counts):
-            async with many_routers(running.endpoint, count // _POLLS_PER_ROUTER, poll):
-                samples = [await _relative_put_cost(running, writer, seconds) for _ in range(rounds)]
-            costs[count] = list(zip(*samples, strict=True))
-    return {
-        count: [[cost / median(costs[0][part]) for cost in costs[count][part]] for part in (0, 1)] for count in counts
-    }
-
-
-async def watcher_cost(routers: int, seconds: float) -> tuple[float, float]:
-    """Return the share of a core that the busiest host uses without and with idle watching routers."""
-
-    async def watch(number: int, router: Router, stack: AsyncExitStack) -> None:
-        await stack.enter_async_context(router.watch(prefix=f"config/{number}/"))
-
-    async with _idle_cluster() as (running, _):
-        idle = await _cores(running, seconds)
-        async with many_routers(running.endpoint, routers, watch):
-            await asyncio.sleep(SETTLE_SECONDS)
-            return max(idle), max(await _cores(running, seconds))
 
 
 async def reader_cost(routers: int, seconds: float) -> tuple[float, float]:

@@ -1,4 +1,4 @@
-"""Estimates the capacity of larger clusters relative to three hosts, and measures what idle watches cost a host.
+"""Estimates the capacity of larger clusters relative to three hosts.
 
     python -m bench.capacity.hosts [--quick] [--hosts 12] [--only puts gets]
 
@@ -8,7 +8,6 @@ Use an otherwise idle Linux machine. docs/performance.md describes the method.
 from __future__ import annotations
 
 import argparse
-import asyncio
 import os
 from contextlib import ExitStack
 
@@ -50,30 +49,20 @@ def measure_gains(report: Report, hosts: int, options: argparse.Namespace) -> No
 
 
 def main(arguments: list[str] | None = None) -> None:
-    parser = parser_for(__doc__, [*ROWS, "idle-watches", "idle-routers"])
+    parser = parser_for(__doc__, list(ROWS))
     sizes = "the cluster sizes, in multiples of three (default: 3 6 12 24)"
     parser.add_argument(
         "--hosts", type=int, nargs="+", choices=range(3, 49, 3), default=[3, 6, 12, 24], metavar="N", help=sizes
     )
     parser.add_argument("--shards", type=int, help="of the measured cluster (default: one per host, and at least 8)")
     options = parser.parse_args(arguments)
-    rounds, seconds = rounds_and_seconds(options)
     clients.raise_file_limit()
     report = Report("hosts", options.out)
-    if "idle-watches" in options.only:
-        for count, (added, total) in asyncio.run(clients.put_costs((200, 2_000), rounds, 2 * seconds)).items():
-            report.add_rounds(f"a host's CPU per put with {count:,} idle watches, against none", added, "times", "1.2")
-            report.add_rounds(f"the same for one writer, including the {count:,} polls per second", total, "times")
-    if "idle-routers" in options.only:
-        idle, loaded = asyncio.run(clients.watcher_cost(500, 10 * seconds))
-        report.add_figure("the busiest host's CPU with 500 idle watching routers", 100 * loaded, "% of a core")
-        report.add_figure("the same against an idle host", loaded / idle, "times", "4")
     for hosts in sorted(options.hosts):
         measure_gains(report, hosts, options)
     report.finish()
     larger = sorted(hosts for hosts in options.hosts if hosts > FOUNDERS)
     report.save_gains("hosts", ["gain over three hosts", *(f"{hosts} hosts" for hosts in larger)], larger)
-    report.save_figures("idle-watches", "")
 
 
 if __name__ == "__main__":

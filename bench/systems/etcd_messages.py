@@ -16,6 +16,8 @@ PUT = "/etcdserverpb.KV/Put"
 RANGE = "/etcdserverpb.KV/Range"
 TXN = "/etcdserverpb.KV/Txn"
 LEASE_GRANT = "/etcdserverpb.Lease/LeaseGrant"
+LEASE_KEEP_ALIVE = "/etcdserverpb.Lease/LeaseKeepAlive"
+WATCH = "/etcdserverpb.Watch/Watch"
 LOCK = "/v3lockpb.Lock/Lock"
 UNLOCK = "/v3lockpb.Lock/Unlock"
 MEMBER_ADD = "/etcdserverpb.Cluster/MemberAdd"
@@ -84,6 +86,21 @@ def lease_request(seconds: int) -> bytes:
     return b"\x08" + _varint(seconds)
 
 
+def leased_put_request(key: bytes, value: bytes, lease: int) -> bytes:
+    """Encode a PutRequest with lease = 3."""
+    return put_request(key, value) + b"\x18" + _varint(lease)
+
+
+def keep_alive_request(lease: int) -> bytes:
+    """Encode a LeaseKeepAliveRequest: ID = 1."""
+    return b"\x08" + _varint(lease)
+
+
+def watch_request(start: bytes, end: bytes) -> bytes:
+    """Encode a WatchRequest: create_request = 1, with key = 1 and range_end = 2."""
+    return _field(1, _field(1, start) + _field(2, end))
+
+
 def lock_request(name: bytes, lease: int) -> bytes:
     """Encode a LockRequest: name = 1, lease = 2."""
     return _field(1, name) + b"\x10" + _varint(lease)
@@ -134,6 +151,12 @@ def read_versioned(message: bytes) -> tuple[bytes | None, int]:
     """Return the value and mod_revision (field 3) from a RangeResponse for one key, or (None, 0) if it is absent."""
     entry = dict(_fields(_bytes(dict(_fields(message)).get(2, b""))))
     return (_bytes(entry.get(5, b"")), _int(entry[3])) if entry else (None, 0)
+
+
+def read_watched_values(message: bytes) -> list[bytes]:
+    """Return the values in a WatchResponse: events = 11, each with kv = 2 (value = 5)."""
+    events = [dict(_fields(_bytes(content))) for tag, content in _fields(message) if tag == 11]
+    return [_bytes(dict(_fields(_bytes(event[2]))).get(5, b"")) for event in events]
 
 
 def read_succeeded(message: bytes) -> bool:

@@ -380,7 +380,7 @@ class World:
 
     def ready(self) -> World:
         """Fetch the shard map, connect to all voters as a router does after a failover, and return this world."""
-        self.core._links.keep_all_voters()
+        self.core._links.keep_all_voters(self.now_us)
         self.settle()
         assert self.core.shard_map is not None
         return self

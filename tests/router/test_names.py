@@ -7,8 +7,7 @@ import pytest
 
 from shardraft.types import Endpoint
 from shardraft_router import blocking, open_router
-from shardraft_router.blocking import greeting
-from shardraft_router.runtime import async_driver
+from shardraft_router.runtime import hello_wait
 from tests.addresses import NAME, closed, refusing, resolve_name_to, silent
 from tests.ports import reserve_port
 from tests.router.server import serving
@@ -32,8 +31,7 @@ async def calls_to(endpoint, is_blocking):
 @pytest.mark.parametrize("broken", [silent, refusing, closed])
 async def test_a_router_does_not_wait_for_the_timeout_of_the_first_address(monkeypatch, is_blocking, broken):
     resolve_name_to(monkeypatch, "127.0.0.2", "127.0.0.1")
-    for module in (async_driver, greeting):
-        monkeypatch.setattr(module, "CONNECT_SECONDS_MAX", 3600)
+    monkeypatch.setattr(hello_wait, "CONNECT_SECONDS_MAX", 3600)
     async with serving(hosts=1, shards=1) as hosts:
         port = Endpoint.of(hosts.endpoints[0]).port
         with broken("127.0.0.2", port) as first:

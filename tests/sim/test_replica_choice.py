@@ -120,7 +120,7 @@ def test_a_reader_keeps_no_connection_to_a_voter_and_gets_each_map_once():
     client._on_input = lambda node, thing: inputs.update([thing if isinstance(thing, int) else type(thing)])
     read(cluster, client, 40, pause=1)
     assert connections(cluster, client) == {101, 102}
-    assert 1 <= sum(inputs[voter] for voter in VOTERS) <= 3
+    assert not any(inputs[voter] for voter in VOTERS)
     assert inputs[SameMapReply] > 0 == inputs[MapReply]
 
 

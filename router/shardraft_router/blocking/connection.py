@@ -25,7 +25,8 @@ from shardraft_router.blocking.fast_path import Channel, Transfer
 from shardraft_router.blocking.greeting import Greeting, begin_connecting
 from shardraft_router.runtime.dialing import Destination, Session
 from shardraft_router.runtime.dispatcher import now_us
-from shardraft_router.runtime.driver import CONNECT_SECONDS_MAX, RECEIVE_BYTES, why_failed
+from shardraft_router.runtime.driver import RECEIVE_BYTES, why_failed
+from shardraft_router.runtime.hello_wait import HelloWait, no_answer
 
 if TYPE_CHECKING:
     from shardraft_router.blocking.driver import BlockingDriver
@@ -181,10 +182,11 @@ class PolledConnection:
     def resume(self, now: int) -> None:
         """Restart an attempt to connect that timed out while no thread was polling the sockets.
 
-        That timeout does not count as a failure.
+        That timeout does not count as a failure. An attempt that already waits for a slow host continues.
         """
-        deadline_us = min((each.deadline_us for each in self._greetings.values()), default=self.due_us)
-        if self._progress is not _Progress.UP and now >= deadline_us:
+        waits = [each.wait for each in self._greetings.values()]
+        deadline_us = min((each.deadline_us for each in waits), default=self.due_us)
+        if self._progress is not _Progress.UP and now >= deadline_us and not any(each.is_extended for each in waits):
             self.close()
             self.due_us = now
 
@@ -209,7 +211,8 @@ class PolledConnection:
                     self._driver.restart_local_host()
                     return
                 if self._destination.connected is not None:
-                    self._greetings[self._destination.connected] = Greeting(self._driver.hello(), None)
+                    greeting = Greeting(self._driver.hello(), None, HelloWait(self._destination))
+                    self._greetings[self._destination.connected] = greeting
                     self._dial(now)
                     return
                 self._lookup = _NameLookup(self._destination, self._driver, self._wake)
@@ -269,12 +272,15 @@ class PolledConnection:
     def _dial(self, now: int) -> None:
         """End the overdue hello exchanges, dial the next address if that is due, and fail if nothing is left."""
         assert self._destination is not None
-        for tcp in [tcp for tcp, greeting in self._greetings.items() if now >= greeting.deadline_us]:
-            self._abandon(tcp, TimeoutError(f"no answer within {CONNECT_SECONDS_MAX:g} s"))
+        overdue = [(tcp, greeting) for tcp, greeting in self._greetings.items() if now >= greeting.wait.deadline_us]
+        for tcp, greeting in overdue:
+            if greeting.unsent or not greeting.wait.extend(tcp.fileno()):
+                self._abandon(tcp, TimeoutError(no_answer()))
         while self._addresses and now >= self._next_address_us:
             address = self._addresses.pop(0)
             try:
-                greeting = Greeting(self._driver.hello(), self._destination.begin_session())
+                layers = self._destination.begin_session()
+                greeting = Greeting(self._driver.hello(), layers, HelloWait(self._destination))
                 self._greetings[begin_connecting(address)] = greeting
                 self._next_address_us = now + round(NEXT_ADDRESS_SECONDS * 1e6)
             except OSError as error:
@@ -282,9 +288,12 @@ class PolledConnection:
         if not self._greetings:
             self._fail(why_failed(most_specific(self._errors)))
             return
-        self._progress, self.due_us = _Progress.GREETING, min(each.deadline_us for each in self._greetings.values())
+        waits = [each.wait for each in self._greetings.values()]
+        self._progress, self.due_us = _Progress.GREETING, min(each.deadline_us for each in waits)
         if self._addresses:
             self.due_us = min(self.due_us, self._next_address_us)
+        elif overdue and all(each.is_extended for each in waits):
+            self._driver.disconnected(self, no_answer())
 
     def _abandon(self, tcp: Socket, error: Exception) -> None:
         del self._greetings[tcp]

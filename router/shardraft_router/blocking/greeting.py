@@ -13,8 +13,8 @@ from shardraft.platform.tcp import CONNECT_STARTED, NO_SIGPIPE
 from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.hello import HELLO_BYTES_MAX
 from shardraft_router.runtime.dialing import Session
-from shardraft_router.runtime.dispatcher import now_us
-from shardraft_router.runtime.driver import CONNECT_SECONDS_MAX, RECEIVE_BYTES
+from shardraft_router.runtime.driver import RECEIVE_BYTES
+from shardraft_router.runtime.hello_wait import HelloWait
 
 
 def begin_connecting(found: Any) -> socket.socket:
@@ -33,12 +33,12 @@ def begin_connecting(found: Any) -> socket.socket:
 
 
 class Greeting:
-    """The state of one hello exchange, which must end by ``deadline_us``."""
+    """The state of one hello exchange."""
 
-    def __init__(self, hello: bytes, layers: Session | None) -> None:
+    def __init__(self, hello: bytes, layers: Session | None, wait: HelloWait) -> None:
         self.layers = layers
         self.unsent = bytearray(hello if layers is None else layers.seal(hello))
-        self.deadline_us = now_us() + round(CONNECT_SECONDS_MAX * 1e6)
+        self.wait = wait
         self._decoder = FrameDecoder(HELLO_BYTES_MAX)
 
     @property

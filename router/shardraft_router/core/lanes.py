@@ -95,7 +95,7 @@ class Lanes:
             self.writes[shard] = WriteLane(
                 route, self._sessions, self._exchange, paces[Pacing.TOGETHER], shard_map.partitioning.slot_bytes
             )
-            leader = LeaderTarget(route, self._exchange)
+            leader = LeaderTarget(route, self._exchange, has_session=False)
             self.reads[shard] = ReadLane(route, Consistency.LINEARIZABLE, leader, self._exchange, paces[Pacing.HALVES])
             route.lanes = (self.writes[shard], self.reads[shard])
             stale = ReplicaTarget(route, self._replicas, self._exchange)

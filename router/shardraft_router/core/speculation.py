@@ -107,6 +107,8 @@ def _leader_link(target: LeaderTarget, now_us: int) -> Link | None:
     link = route._links.of(route.leader)
     if link is None or not link.up or not link.is_kept or link.pending:
         return None
+    link.kept_us = now_us
+    link.expects_use |= target.has_session
     return link if link.is_confirmed(now_us) else None
 
 

@@ -38,13 +38,13 @@ from shardraft_router.runtime.dialing import Destination, Session, TunnelSession
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.driver import (
     CLEANUP_POLL_SECONDS,
-    CONNECT_SECONDS_MAX,
     Driver,
     LeaseScope,
     Settings,
     why_failed,
 )
 from shardraft_router.runtime.event_loops import Channel, new_loop_adapter
+from shardraft_router.runtime.hello_wait import HelloWait, no_answer
 from shardraft_router.runtime.waiting import Awaited, Child, Signal, ignore_abandon
 
 _PASSES_TO_READ: Final = 3
@@ -442,7 +442,7 @@ class AsyncConnection:
         try:
             stream, host, tier = await self._connect(self._owner.destinations.of(self.endpoint))
         except TimeoutError:
-            self._reason = f"no answer within {CONNECT_SECONDS_MAX:g} s"
+            self._reason = no_answer()
         except (OSError, ProtocolError) as error:
             self._reason = _describe(error)
         else:
@@ -476,15 +476,16 @@ class AsyncConnection:
         raise OSError("interrupted")
 
     async def _connect_to(self, destination: Destination, address: str) -> tuple[ByteStream, int, int]:
-        with anyio.fail_after(CONNECT_SECONDS_MAX):
+        wait = HelloWait(destination)
+        with anyio.fail_after(wait.seconds_left):
             stream = await self._reach(destination, address)
-            try:
-                host, tier = await self._exchange_hellos(stream, destination.begin_session())
-            except BaseException as error:
-                await anyio.aclose_forcefully(stream)
-                if isinstance(error, anyio.BrokenResourceError | anyio.EndOfStream):
-                    raise ProtocolError(ErrorCode.UNAVAILABLE, _describe(error)) from None
-                raise
+        try:
+            host, tier = await self._exchange_hellos(stream, destination.begin_session(), wait)
+        except BaseException as error:
+            await anyio.aclose_forcefully(stream)
+            if isinstance(error, anyio.BrokenResourceError | anyio.EndOfStream):
+                raise ProtocolError(ErrorCode.UNAVAILABLE, _describe(error)) from None
+            raise
         return stream, host, tier
 
     async def _reach(self, destination: Destination, address: str) -> ByteStream:
@@ -501,14 +502,14 @@ class AsyncConnection:
         except Exception:
             raise OSError("the address is not usable") from None
 
-    async def _exchange_hellos(self, stream: ByteStream, layers: Session | None) -> tuple[int, int]:
+    async def _exchange_hellos(self, stream: ByteStream, layers: Session | None, wait: HelloWait) -> tuple[int, int]:
         """Send the hello and wait for the reply. Returns the peer's host id and tier."""
         hello = self._owner.hello(self.endpoint)
         await stream.send(hello if layers is None else layers.seal(hello))
         decoder = FrameDecoder(HELLO_BYTES_MAX)
         frames: list[bytes] = []
         while not frames:
-            data = await stream.receive()
+            data = await self._receive_in_time(stream, wait)
             try:
                 frames = decoder.feed(data if layers is None else layers.open(data))
             finally:
@@ -518,6 +519,19 @@ class AsyncConnection:
         await anyio.lowlevel.checkpoint_if_cancelled()
         self._layers = layers
         return self._owner.check_hello_reply(self.endpoint, frames[0], layers)
+
+    async def _receive_in_time(self, stream: ByteStream, wait: HelloWait) -> bytes:
+        """Receive the next bytes of the hello exchange. Raises ``TimeoutError`` once ``wait`` has ended."""
+        while True:
+            with anyio.move_on_after(wait.seconds_left):
+                return await stream.receive()
+            if not wait.extend(stream.extra(SocketAttribute.raw_socket).fileno()):
+                raise TimeoutError
+            self._owner.call_soon(self._report_slow_hello)  # This task may have no Ctrl-C protection.
+
+    def _report_slow_hello(self) -> None:
+        if self._outbox is None and not self._lifetime.cancel_called:
+            self._owner.record_failure(self, no_answer())
 
     async def _serve(self, stream: ByteStream, host: int, tier: int) -> None:
         channel = self._owner.channel(stream)

@@ -38,8 +38,6 @@ if TYPE_CHECKING:
 
 RECEIVE_BYTES: Final = 256 << 10
 """The maximum number of bytes that one read from a socket returns."""
-CONNECT_SECONDS_MAX: Final = 2.0
-"""The timeout for connecting and exchanging hellos. It starts when the name lookup has finished."""
 RETRY_SECONDS_MIN: Final = 0.02
 RETRY_SECONDS_MAX: Final = 1.0
 """The cap of the reconnect backoff, which starts at ``RETRY_SECONDS_MIN``, doubles, and is jittered."""
@@ -593,12 +591,16 @@ class Driver(ABC):
 
     def disconnected(self, connection: Connection, reason: str) -> None:
         """Handle a lost connection, or a failed attempt to connect."""
+        self.record_failure(connection, reason)
+        self.pump()
+
+    def record_failure(self, connection: Connection, reason: str) -> None:
+        """Like ``disconnected``, but leave the flush to the caller. An overdue hello is a failure too."""
         if connection.endpoint in self._is_up:
             self._is_up[connection.endpoint] = False
         reason = self.destinations.describe(connection.endpoint, reason)
         self._log_outage(connection.endpoint, reason)
         self.core.host_disconnected(connection.endpoint, now_us(), reason)
-        self.pump()
 
     def _log_outage(self, endpoint: str, reason: str) -> None:
         """Log a warning once per outage, not for each attempt to reconnect."""

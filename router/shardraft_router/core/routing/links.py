@@ -21,7 +21,13 @@ NEXT_SEED_US: Final = 50_000
 SLOW_LEADER_US: Final = 250_000
 """If a leader takes this long to connect or to answer, the router connects to all voters, to be ready for failover."""
 UNUSED_US_MAX: Final = 5_000_000
-"""A connection that was opened for reads at a replica is closed once it has been unused for this long."""
+"""A connection is closed once it has been unused for this long. The router checks that at the same interval."""
+IDLE_US_MAX: Final = 300_000_000
+"""The same for a connection that will probably be needed again. A host may evict a session after this long."""
+FAILED_UNUSED_US_MAX: Final = 500_000
+"""The router stops dialing a host if an attempt fails and no call has needed the host for this long."""
+ISOLATED_BACK_OFF_US: Final = (10_000_000, 30_000_000)
+"""A router without calls that has reached no host for the first time pauses between its attempts, up to the second."""
 PAUSE_US: Final = 5_000_000
 """A connection on which nothing has arrived for this long must be confirmed before it carries a write."""
 
@@ -102,8 +108,15 @@ class Link:
         self.needed_us = 0
         """When a call began to wait for this connection."""
         self.used_us = 0
+        """When the link was last chosen for a call that needs no leader."""
         self.is_kept = False
-        """Whether the link stays connected even while it is unused, because it has led to a presumed leader."""
+        """Whether the link stays connected because a recent call has presumed that its host is a leader."""
+        self.kept_us = 0
+        """When the last such call was made."""
+        self.released_us = -NEVER_US
+        """When the router last stopped keeping or using the link."""
+        self.expects_use = False
+        """Whether ``IDLE_US_MAX`` applies: the router has a session to close there, or had to dial the host again."""
         self.map_reply: MapReply | None = None
         self.map_requests = 0
         self.maps_in_flight = 0
@@ -111,6 +124,8 @@ class Link:
         """When the host last sent its map, or a probe of it began or ended."""
         self.futile_probes = 0
         """The number of consecutive probes that found the host distant or unreachable."""
+        self.probe_jitter = 1.0
+        """The random factor of the backoff before the next probe."""
         self.distance = RecentMinimum(QUEUEING_US_MAX)
         """The round trip of the network. Only map requests can raise it, because a host answers them at once."""
         self.unexplained_us = -1
@@ -162,10 +177,25 @@ class Links:
         """The seeds that were not needed yet. The order is random, so that routers spread over the hosts."""
         self._next_seed_us = 0
         self.keeps_all_voters = False
+        self._all_voters_needed_us = -NEVER_US
+        """When a call last had to search for a leader."""
+        self._all_voters_unused_us_max = UNUSED_US_MAX
         self.has_all_voters = False
         """Whether all voters are among the wanted endpoints."""
         self._used: dict[Link, None] = {}
         self._release_us = NEVER_US
+        self._release_timer_us = NEVER_US
+        """Like ``_release_us``, but it ignores links with a long poll, whose replies cause flushes anyway."""
+        self._has_released = False
+        self._failed: dict[Link, None] = {}
+        """The links that have failed since the last ``release_unused``."""
+        self._given_up: set[Link] = set()
+        """The failed voters that ``keeps_all_voters`` does not include, because no call has needed them since."""
+        self._random = random
+        self._isolated_us = NEVER_US
+        """Since when no host has been reachable."""
+        self._redial_us = NEVER_US
+        """While an isolated router pauses between its attempts, the end of that pause."""
         self.is_draining = False
         """Whether a link is wanted only until its requests are answered."""
         self._wanted: dict[str, None] = {}
@@ -225,48 +255,126 @@ class Links:
         self._undialed, self.changed = [], True
 
     def keep(self, link: Link, now_us: int) -> None:
-        """Stay connected to the voter at ``link`` from now on."""
+        """Stay connected to the presumed leader at ``link`` until ``release_unused`` finds it unused."""
         link.is_kept, link.needed_us = True, now_us
+        link.expects_use |= now_us < link.released_us + IDLE_US_MAX
+        self._schedule_release(now_us)
         if link.reason:
-            self.keep_all_voters()
+            self.keep_all_voters(now_us)
         self.changed = True
 
-    def keep_all_voters(self) -> None:
-        """Stay connected to all voters from now on, because a leader has failed or is slow."""
+    def keep_all_voters(self, now_us: int) -> None:
+        """Connect to all voters for a while, because a leader has failed or is slow."""
         if not self.keeps_all_voters:
+            is_repeated = now_us < self._all_voters_needed_us + IDLE_US_MAX
+            self._all_voters_unused_us_max = IDLE_US_MAX if is_repeated else UNUSED_US_MAX
+        self._all_voters_needed_us = now_us
+        if not self.keeps_all_voters or self._given_up:
             self.keeps_all_voters = self.changed = True
+            self._given_up.clear()
+            self._schedule_release(now_us)
 
     def check_leaders(self, now_us: int) -> int:
         """Connect to all voters if a leader has been silent for ``SLOW_LEADER_US``. Returns when to check again."""
         due_us = NEVER_US
         for link in [] if self.keeps_all_voters else self.voter_links():
             if link.is_kept and link.pending:
-                oldest_us = min([attempt.timeout_from_us for attempt in link.pending.values()])
-                due_us = min(due_us, oldest_us + SLOW_LEADER_US)
+                for attempt in link.pending.values():
+                    if attempt.timeout_from_us == attempt.sent_us:  # A long poll is slow on purpose.
+                        due_us = min(due_us, attempt.sent_us + SLOW_LEADER_US)
         if due_us > now_us:
             return due_us
-        self.keep_all_voters()
+        self.keep_all_voters(now_us)
         return NEVER_US
 
-    def use(self, link: Link, now_us: int) -> None:
+    def use(self, link: Link, now_us: int, is_watch: bool = False) -> None:
         """Stay connected to ``link`` until ``release_unused`` finds it unused."""
         link.used_us = now_us
         if link not in self._used:
             self._used[link], link.needed_us = None, now_us
-            self._release_us = min(self._release_us, now_us + UNUSED_US_MAX)
+            link.expects_use |= not (is_watch or link.tier) and now_us < link.released_us + IDLE_US_MAX
+            self._schedule_release(now_us)
             self.reactivate(link.endpoint)
 
-    def release_unused(self, nearest: list[Link], now_us: int) -> int:
-        """Release the links that were unused for ``UNUSED_US_MAX``, and return when to call this again.
+    def release_unused(self, next_reads: list[Link], now_us: int) -> int:
+        """Release the links that are not used any more, and return when to call this again.
 
-        Voters in ``nearest`` stay, since the next read will need them.
+        ``next_reads`` are the links that the next reads will need. Call this after all waiting calls chose their links.
         """
+        if self._failed:
+            self._release_failed(now_us)
+            self._pause_if_isolated(now_us)
+        if now_us >= self._redial_us:
+            self._redial_us, self.changed = NEVER_US, True
         if now_us >= self._release_us:
-            recent = [link for link in self._used if now_us < link.used_us + UNUSED_US_MAX]
-            staying = [link for link in nearest if not link.tier and link in self._used]
-            self._used, self.changed = dict.fromkeys(recent + staying), True
-            self._release_us = now_us + UNUSED_US_MAX if self._used else NEVER_US
-        return self._release_us
+            due_us = min(self._release_all_voters(now_us), self._release_links(next_reads, now_us))
+            self._release_us = now_us + UNUSED_US_MAX
+            self._release_timer_us = max(due_us, self._release_us)
+            if not self._has_released:
+                self._has_released = self.changed = True
+        return min(self._release_timer_us, self._redial_us)
+
+    def _schedule_release(self, now_us: int) -> None:
+        self._release_us = min(self._release_us, now_us + UNUSED_US_MAX)
+        self._release_timer_us = min(self._release_timer_us, now_us + UNUSED_US_MAX)
+
+    def _release_all_voters(self, now_us: int) -> int:
+        """End ``keeps_all_voters`` if that is due. Returns when it will be due."""
+        until_us = self._all_voters_needed_us + self._all_voters_unused_us_max
+        if self.keeps_all_voters and now_us >= until_us:
+            self.keeps_all_voters, self.changed = False, True
+            self._given_up.clear()
+        return until_us if self.keeps_all_voters else NEVER_US
+
+    def _release_links(self, next_reads: list[Link], now_us: int) -> int:
+        """Release the links whose time has ended. Returns when the next one's time ends."""
+        due_us = NEVER_US
+        for link in self.by_endpoint.values():
+            if not (link.is_kept or link in self._used):
+                continue
+            is_polled = any(attempt.timeout_from_us > attempt.sent_us for attempt in link.pending.values())
+            if is_polled:
+                link.used_us = now_us
+            used_until_us = link.used_us + (IDLE_US_MAX if link.expects_use or link in next_reads else UNUSED_US_MAX)
+            kept_until_us = link.kept_us + (IDLE_US_MAX if link.expects_use else UNUSED_US_MAX)
+            self._release(link, now_us >= used_until_us, now_us >= kept_until_us, now_us)
+            if link in self._used and not is_polled:
+                due_us = min(due_us, used_until_us)
+            if link.is_kept:
+                due_us = min(due_us, kept_until_us)
+        return due_us
+
+    def _release_failed(self, now_us: int) -> None:
+        """Stop dialing the hosts that have just failed, unless a call needs them. Probes find out when they return."""
+        failed, self._failed = self._failed, {}
+        since_us = now_us - FAILED_UNUSED_US_MAX
+        for link in failed:
+            if not link.up:
+                self._release(link, link.used_us <= since_us, link.kept_us <= since_us, now_us)
+                if self.keeps_all_voters and self._all_voters_needed_us <= since_us:
+                    self._given_up.add(link)
+                    self.changed = True
+
+    def _pause_if_isolated(self, now_us: int) -> None:
+        """Pause the search for any host once all attempts have failed. The links that a call needs are still dialed."""
+        links = [self.at(endpoint) for endpoint in self._wanted]
+        if self.voters and self._redial_us == NEVER_US and all(link.state is LinkState.DOWN for link in links):
+            self._isolated_us = min(self._isolated_us, now_us)
+            least_us, most_us = ISOLATED_BACK_OFF_US
+            if now_us >= self._isolated_us + least_us:
+                pause_us = min(now_us - self._isolated_us, most_us)
+                self._redial_us, self.changed = now_us + self._random.randrange(pause_us // 2, pause_us), True
+
+    def _release(self, link: Link, as_replica: bool, as_leader: bool, now_us: int) -> None:
+        ends_use, ends_keeping = as_replica and link in self._used, as_leader and link.is_kept
+        if ends_use:
+            del self._used[link]
+        if ends_keeping:
+            link.is_kept = False
+        if ends_use or ends_keeping:
+            self.changed = True
+            if not (link.is_kept or link in self._used):
+                link.released_us, link.expects_use = now_us, False
 
     def reactivate(self, endpoint: str) -> None:
         """Mark ``endpoint`` as needed again.
@@ -290,6 +398,7 @@ class Links:
         link.host, link.tier = host, tier
         link.state, link.reason, link.last_received_us = LinkState.UP, "", now_us
         link.confirming_id = 0
+        self._isolated_us = self._redial_us = NEVER_US
         best = self.of(host)
         # Keep a working link to this host: a seed endpoint and the advertised endpoint may both reach it. Never route
         # by a URL, which serves only for discovery, because the next connection to it may reach another host.
@@ -306,8 +415,7 @@ class Links:
         link.state, link.reason = LinkState.DOWN, reason
         if not self.voters:
             self.dial_all_seeds()
-        if link.is_kept:
-            self.keep_all_voters()
+        self._failed[link] = None
         if self.by_host.get(link.host) is link:
             addressed = [other for other in self.by_endpoint.values() if not is_url(other.endpoint)]
             twins = (other for other in addressed if other.host == link.host and other.up)
@@ -402,9 +510,10 @@ class Links:
     def wanted(self, others: list[Link]) -> tuple[str, ...]:
         """Return the endpoints to stay connected to: ``others``, and the voters and seeds that are needed."""
         voters = [self.by_host[host] for host in self.voters]
-        links = [link for link in voters if link.is_kept or self.keeps_all_voters] + [*self._used, *others]
+        links = [link for link in voters if link.is_kept or (self.keeps_all_voters and link not in self._given_up)]
+        links += [*self._used, *others]
         connected = [link for link in map(self.at, self._wanted) if link.up]
-        if self.voters and not connected:
+        if self.voters and not connected and (links or self._redial_us == NEVER_US):
             links += [*voters, *self.seeds]  # Any of them may know where the cluster is now.
         if any(link.reason and not link.tier for link in links):
             # Some voter host is unreachable. Also connect to the advertised addresses of the hosts that are reached
@@ -438,5 +547,6 @@ class Links:
             return True
         best = self.by_host.get(seed.host)
         if best is seed:
-            return seed.up and needs_voter and not seed.tier  # It probably leads some shard.
+            # The seed probably leads some shard, which the router's first calls will show.
+            return seed.up and needs_voter and not seed.tier and not self._has_released
         return best is not None and bool(best.reason) and best in needed

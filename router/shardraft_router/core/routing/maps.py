@@ -173,6 +173,8 @@ class MapSource:
             return
         ready = [link for link in self._links.by_endpoint.values() if link.up]
         if not ready:
+            if self._exchange.unrouted:
+                self._links.keep_all_voters(now_us)
             return
         chosen = self._prefer if self._prefer in ready else self._exchange.random.choice(ready)
         assert chosen is not None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from random import Random
 from typing import Final
 
 from shardraft_router.core.routing.links import Link, Links, LinkState
@@ -32,7 +33,8 @@ class Probe:
 class Probes:
     """The probes in progress. The router stays connected to the links in ``running``."""
 
-    def __init__(self, links: Links, maps: MapSource) -> None:
+    def __init__(self, links: Links, maps: MapSource, random: Random) -> None:
+        self._random = random
         self._links = links
         self._maps = maps
         self.running: dict[Link, Probe] = {}
@@ -57,7 +59,7 @@ class Probes:
                     self._maps.request_map(link, now_us)
                     continue
             del self.running[link]
-            link.probed_us = now_us
+            link.probed_us, link.probe_jitter = now_us, self._random.uniform(0.5, 1)
             link.futile_probes = 0 if link.up and link.distance.us <= NEAR_US else link.futile_probes + 1
             self._links.changed = True
 

@@ -8,7 +8,7 @@ from shardraft.requests import LearnerAddress
 from shardraft.shards.parts import learner_id
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.routing.learners import LearnerReports
-from shardraft_router.core.routing.links import Link, Links
+from shardraft_router.core.routing.links import IDLE_US_MAX, Link, Links
 from shardraft_router.core.routing.maps import LAG_TIMER_US, MapSource
 from shardraft_router.core.routing.probes import Probes
 from shardraft_router.core.routing.round_trips import NEAR_US, QUEUEING_US_MAX, UNMEASURED_US, near_limit_us
@@ -19,18 +19,22 @@ READS_PER_LEARNER: Final = 32
 """A router uses one more learner, up to ``learners_max``, for this many reads per refresh period."""
 ROTATION_READS_MIN: Final = 10
 """A router replaces one of its learners in each refresh period, but only after this many reads."""
-VOTER_PROBE_PERIODS: Final = 4
-VOTER_PROBE_READS: Final = 1_000
+VOTER_PROBE_PERIODS: Final = 60
+VOTER_PROBE_READS: Final = 10_000
 """A router probes one voter per ``VOTER_PROBE_PERIODS`` refresh periods, and another for this many reads.
 
-So busy routers find a new learner soon, and many quiet routers cost the voters little.
+A new connection costs a voter as much as many reads, especially with TLS, and a large fleet must cost it little.
 """
 LOST_LEARNER_US_MAX: Final = 600_000_000
-"""For this long after losing its nearest learners, a router asks all voters for learners in each refresh period."""
+"""For this long after losing its nearest learners, a router asks all voters for learners, with a backoff."""
 FIRST_PROBES_MAX: Final = 32
 """The most unmeasured learners that are probed in one burst. The allowance grows by ``LEARNERS_MIN`` per second."""
 PROBE_BACK_OFF_US_MAX: Final = 300_000_000
-"""The longest interval between two probes of a distant or unreachable learner."""
+"""The longest interval between two probes of a distant replica."""
+SPARE_BACK_OFF_US_MAX: Final = 30_000_000
+"""The same for a near replica that has failed, while the router has another that is as good."""
+SETTLED_PROBES: Final = 3
+"""After this many probes have found a voter distant, a router that has learners leaves it to the rare probes."""
 SURVEY_WAIT_US: Final = 200_000
 """How long the first reads wait for a near learner to be found, in addition to a few round trips."""
 SURVEY_LAG_US_MAX: Final = 2_000_000
@@ -52,9 +56,11 @@ class Ranking:
         self._exchange = exchange
         self._period_us = exchange.limits.learners_refresh_ms * 1000
         self.reports = LearnerReports(links)
-        self.probes = Probes(links, maps)
+        self.probes = Probes(links, maps, exchange.random)
         self.groups: list[list[Link]] = []
         """The replicas that have not failed, nearest first. Learners come before the voters that are about as near."""
+        self.next_reads: list[Link] = []
+        """The replicas that stay connected between reads. A router with watches dials them when it reads much."""
         self.width = min(LEARNERS_MIN, exchange.limits.learners_max)
         """How many replicas of a group share the reads."""
         self.is_outdated = True
@@ -83,10 +89,20 @@ class Ranking:
         self._learner_distance_us = UNMEASURED_US
         """The distance of the nearest learner that was reachable within the last ``LOST_LEARNER_US_MAX``."""
         self._learner_seen_us = 0
+        self._lost_search_us = 0
+        """When to ask all voters again, if the nearest learners are lost."""
+        self._read_us = 0
+        """The end of the last refresh period with reads, or the beginning of the survey."""
+        self._standby_learners: list[Link] = []
+        """Those of ``_nearest_learners`` that stay connected while they are unused."""
+
+    @property
+    def mostly_watches(self) -> bool:
+        return self.has_watches and self.reads < READS_PER_LEARNER
 
     def wanted(self) -> list[Link]:
         """Return the links to stay connected to, apart from those that reads have used recently."""
-        return [*self._nearest_learners, *self.probes.running, *self._surveyed]
+        return [*self._standby_learners, *self.probes.running, *self._surveyed]
 
     def report(self, reporter: Link, learners: tuple[LearnerAddress, ...], parts: int) -> None:
         has_departures = self.reports.add(reporter, learners)
@@ -113,7 +129,7 @@ class Ranking:
         if self._survey_began_us >= 0:
             return
         self._survey_began_us, self._refresh_us = now_us, now_us + self._period_us
-        self._earlier_lag_us = self._maps.lag_us(now_us)
+        self._earlier_lag_us, self._read_us = self._maps.lag_us(now_us), now_us
         self._voter_probes = self._exchange.random.random() - 0.5  # Routers that start together must drift apart.
         for link in [*self._links.voter_links(), *self._links.untried_seeds()]:
             if link.distance.us > NEAR_US or now_us > link.probed_us + _REVIEW_US:
@@ -179,12 +195,15 @@ class Ranking:
             groups += [[link for link in near if link.tier], [link for link in near if not link.tier]]
         self.groups = [group for group in groups if group]
         nearest = _first_learners(groups[0], self.width) if groups else []
-        if nearest != self._nearest_learners:
-            self._nearest_learners = nearest
+        is_reader = not self.has_watches and now_us < self._read_us + IDLE_US_MAX
+        standby = nearest if is_reader else _first_learners(nearest, 1)
+        if standby != self._standby_learners:
             self._links.changed = True
+        self._nearest_learners, self._standby_learners = nearest, standby
+        self.next_reads = (nearest or self.groups[0]) if is_reader and self.groups else []
         is_forgotten = now_us > self._learner_seen_us + LOST_LEARNER_US_MAX
         if is_forgotten or not self._has_lost_learners():
-            self._learner_distance_us, self._learner_seen_us = _nearest_of(nearest), now_us
+            self._learner_distance_us, self._learner_seen_us, self._lost_search_us = _nearest_of(nearest), now_us, 0
 
     def _has_lost_learners(self) -> bool:
         return _nearest_of(self._nearest_learners) > near_limit_us(self._learner_distance_us)
@@ -246,15 +265,22 @@ class Ranking:
         for link in self._order:
             is_near = link.distance.us <= limit_us
             is_untried = link.distance.us == UNMEASURED_US and not link.futile_probes
-            if link in self.probes.running or (skips_voters and not link.tier):
+            is_settled = bool(self._nearest_learners) and not link.reason and link.futile_probes >= SETTLED_PROBES
+            if link in self.probes.running or (not link.tier and (skips_voters or is_settled)):
                 continue
             if link.reason or not (is_near or is_untried):
                 wait_us = _REVIEW_US // 4 << 2 * min(link.futile_probes, 8)
-                due_us = link.probed_us + min(wait_us, self._period_us if is_near else PROBE_BACK_OFF_US_MAX)
+                wait_us = min(wait_us, self._near_back_off_us_max(link) if is_near else PROBE_BACK_OFF_US_MAX)
+                due_us = link.probed_us + int(wait_us * link.probe_jitter)
                 if due_us <= earliest_us:
                     chosen, earliest_us = link, due_us
         if chosen is not None:
             self.probes.start(chosen, now_us)
+
+    def _near_back_off_us_max(self, failed: Link) -> int:
+        is_nearer = near_limit_us(failed.distance.us) < self._nearest_us()
+        is_needed = is_nearer or (failed.tier > 0 and not self._nearest_learners)
+        return self._period_us if is_needed else SPARE_BACK_OFF_US_MAX
 
     def _refresh(self, now_us: int, uses_preferred: bool) -> None:
         """End a refresh period: measure the connected replicas again, and ask voters for their learners."""
@@ -266,14 +292,23 @@ class Ranking:
             if link.up and not link.maps_in_flight and (self.reads or link in self._nearest_learners[:1]):
                 self._maps.request_map(link, now_us)
         if self.reads or not uses_preferred:
-            self._wants_all_reports |= self._has_lost_learners()
+            self._search_for_lost_learners(now_us)
             self._voter_probes += periods / VOTER_PROBE_PERIODS + self.reads / VOTER_PROBE_READS
             count = int(self._voter_probes)
             self._voter_probes -= count
             for link in [link for link in by_age if not link.tier and not link.maps_in_flight][:count]:
                 self.probes.start(link, now_us)
         self._rotate()
+        if self.reads:
+            self._read_us = now_us
         self.width, self.reads, self._wants_all_learners = self._width_for_reads(), 0, False
+
+    def _search_for_lost_learners(self, now_us: int) -> None:
+        """Ask all voters for learners, ever more rarely, because the voters now also serve the learners' clients."""
+        if self._has_lost_learners() and now_us >= self._lost_search_us:
+            self._wants_all_reports = True
+            lost_for_us = now_us - self._learner_seen_us
+            self._lost_search_us = now_us + int(lost_for_us * self._exchange.random.uniform(0.25, 0.5))
 
     def _rotate(self) -> None:
         """Move a learner to the end of the order, so that the router visits all equally near learners over time."""

@@ -13,6 +13,7 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, NO_HOST, HostId, Index, ShardId
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.limits import RouterLimits
+from shardraft_router.core.routing.covers import cover_first
 from shardraft_router.core.routing.lag import CURRENT_AGE_US_MAX, ShardLags
 from shardraft_router.core.routing.links import Link, Links, LinkState
 from shardraft_router.core.routing.maps import MapSource
@@ -75,6 +76,8 @@ class Replicas:
         self._shard_map: ShardMap | None = None
         self._founding: dict[ShardId, ShardId] = {}
         """A cache of the founding shard of each shard of ``_shard_map``."""
+        self._covers: list[tuple[list[Link], list[Link]]] = []
+        """A cache of ``cover_first`` for ``_shard_map``: groups of voters, each with the order for watches."""
         self.ranking = Ranking(links, maps, exchange)
         self.needed = False
         """Whether the router has made a read that does not need the leader. Until then it connects to no learner."""
@@ -115,7 +118,7 @@ class Replicas:
 
     def follow_map(self, shard_map: ShardMap) -> None:
         if shard_map is not self._shard_map:
-            self._shard_map, self._founding = shard_map, {}
+            self._shard_map, self._founding, self._covers = shard_map, {}, []
 
     def _founding_of(self, shard: ShardId) -> ShardId:
         if shard not in self._founding:
@@ -185,7 +188,7 @@ class Replicas:
         untried = [link for link in self.ranking.reports.links() if link.endpoint not in search.tried]
         connecting = 0
         for link in sorted(untried, key=lambda each: (not each.up, each.distance.us)):
-            self._links.use(link, now_us)
+            self._links.use(link, now_us, search.is_watch)
             if link.up:
                 return link
             # A learner that has failed before is dialed again, but must not postpone the end of the search.
@@ -204,7 +207,7 @@ class Replicas:
         if not ranking.is_surveyed or ranking.is_outdated:
             return None
         for group in ranking.groups:
-            candidates = self._candidates(group, search, now_us, True)
+            candidates = self._worth_connecting(self._candidates(group, search, now_us, True), search)
             if candidates:
                 return self._next_of(candidates, now_us) if all(each.up for each in candidates) else None
         return None
@@ -232,12 +235,14 @@ class Replicas:
 
     def _nearest(self, search: Search, now_us: int, avoids: bool) -> Link | None:
         for group in self.ranking.groups:
-            candidates = self._candidates(group, search, now_us, avoids)
+            if search.is_watch and not group[0].tier:
+                group = self._cover_first(group, search.shard)
+            candidates = self._worth_connecting(self._candidates(group, search, now_us, avoids), search)
             if not candidates or (not search.may_fall_back and self.is_fallback(candidates[0], search.shard)):
                 continue
             ready: list[Link] = []
             for link in candidates:
-                self._links.use(link, now_us)
+                self._links.use(link, now_us, search.is_watch)
                 if link.up:
                     ready.append(link)
                 else:
@@ -251,6 +256,23 @@ class Replicas:
             if ready or search.is_waiting:
                 return self._next_of(ready, now_us) if ready else None
         return None
+
+    def _cover_first(self, voters: list[Link], shard: ShardId) -> list[Link]:
+        """Return a group of voters in the order for watches. ``shard`` matters only in the first call for a group."""
+        for group, ordered in self._covers:
+            if group == voters:
+                return ordered
+        if self._shard_map is None:
+            return voters
+        ordered = cover_first(voters, self._shard_map, shard)
+        self._covers = [each for each in self._covers if each[0] in self.ranking.groups] + [(voters, ordered)]
+        return ordered
+
+    def _worth_connecting(self, candidates: list[Link], search: Search) -> list[Link]:
+        """Return the connected ``candidates`` if there are any, and the reads are too few to justify a connection."""
+        if search.is_watch or not self.ranking.mostly_watches:
+            return candidates
+        return [link for link in candidates if link.up] or candidates
 
     def _candidates(self, group: list[Link], search: Search, now_us: int, avoids: bool) -> list[Link]:
         """Return the replicas of ``group`` that share the reads of ``search``."""
@@ -297,7 +319,7 @@ class Replicas:
         holders = [link for link in voters if self._may_hold(link, search)]
         has_holder = any(link.up for link in holders)
         for link in holders if has_holder else voters:
-            self._links.use(link, now_us)
+            self._links.use(link, now_us, search.is_watch)
         others = [] if has_holder else [*voters, *self._links.seeds]
         preferred = self._preferred_holder(search.shard)
         if preferred is not None and preferred.tier:

@@ -92,10 +92,12 @@ class ShardRoute:
             self._exchange.wake_at(self.resume_us)
             return None
         link = self._links.of(self.leader)
-        if link is not None and not link.is_kept:
-            self._links.keep(link, now_us)
+        if link is not None:
+            link.kept_us = now_us
+            if not link.is_kept:
+                self._links.keep(link, now_us)
         if link is None or (not link.up and self._is_unreachable(link, now_us)):
-            self._links.keep_all_voters()
+            self._links.keep_all_voters(now_us)
             # Any other voter may know the leader. Choose at random, because always choosing the same voter would get
             # stuck on one that is partitioned from the rest.
             others = [other for other in map(self._links.of, self.voters) if other is not None and other.up]
@@ -170,7 +172,7 @@ class ShardRoute:
         return link is not None and link.state is LinkState.DOWN and now_us > link.last_received_us + _MOVED_AFTER_US
 
     def _fail(self, now_us: int) -> None:
-        self._links.keep_all_voters()
+        self._links.keep_all_voters(now_us)
         self.failures += 1
         wait_us = self._exchange.back_off_us(max(1, self.failures - self._quick_failures))
         self.resume_us = max(self.resume_us, now_us + wait_us)
@@ -184,9 +186,11 @@ class LeaderTarget:
     request do not show that it has capacity for another.
     """
 
-    __slots__ = ("_exchange", "_resume_us", "_route")
+    __slots__ = ("_exchange", "_resume_us", "_route", "has_session")
 
-    def __init__(self, route: ShardRoute, exchange: Exchange) -> None:
+    def __init__(self, route: ShardRoute, exchange: Exchange, has_session: bool = True) -> None:
+        self.has_session = has_session
+        """Whether the lane writes in a session. A closing router can end it only if the leader is still connected."""
         self._route = route
         self._exchange = exchange
         self._resume_us = 0
@@ -203,6 +207,7 @@ class LeaderTarget:
         return self._route.link(now_us)
 
     def reached(self, link: Link) -> None:
+        link.expects_use |= self.has_session
         self._route.reached(link)
 
     def refused(self, link: Link, error: ShardraftError, now_us: int) -> None:
