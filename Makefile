@@ -294,12 +294,16 @@ test-adapters: $(VENV)/developing $(COMPILE)
 ### Benchmarks (compiled; PLAIN=1 measures plain Python)
 
 # "make bench QUICK=1", or "make bench BENCH='--systems shardraft,etcd --only puts'" for a part.
-## compare with the other systems that are installed; 75 minutes, or 15 with QUICK=1
+## compare with the other systems that are installed; 80 minutes, or 20 with QUICK=1
 bench: $(VENV)/benching $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m bench $(if $(QUICK),--quick) $(BENCH)
-	$(if $(BENCH),,$(MAKE) bench-scaling)
+	$(if $(BENCH),,$(MAKE) bench-fleet bench-scaling)
 
-## the last part of make bench: capacity of 3 to 24 hosts, and the cost of idle watches
+## a part of make bench: the cost of many idle clients, beside etcd; BENCH=--help
+bench-fleet: $(VENV)/benching $(COMPILE)
+	$(AS_COMPILED) $(BIN)/python -m bench.fleet $(if $(QUICK),--rounds 1) $(BENCH)
+
+## the last part of make bench: capacity of 3 to 24 hosts
 bench-scaling: $(VENV)/benching $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m bench.capacity.hosts $(if $(QUICK),--quick) $(BENCH)
 

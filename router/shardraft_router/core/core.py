@@ -538,7 +538,7 @@ class RouterCore:
         if self._lanes is None:
             self._exchange.wake_at(self._links.dial_seeds(now_us))
         elif self._level_waits:
-            self._links.keep_all_voters()
+            self._links.keep_all_voters(now_us)
         if self._replicas.needed and self._lanes is not None:
             self._replicas.update(now_us)
         if self.watches.watchers and self._lanes is not None:
@@ -556,11 +556,9 @@ class RouterCore:
             self._host_calls.flush(now_us)
         if self._exchange.uses_unconfirmed_link:
             confirm_idle_links(self._links, self._exchange, now_us)
-        if self._replicas.needed:
-            groups = self._replicas.ranking.groups
-            self._exchange.wake_at(self._links.release_unused(groups[0] if groups else [], now_us))
-            if self._lanes is not None:
-                self._lanes.drop_idle()
+        self._exchange.wake_at(self._links.release_unused(self._replicas.ranking.next_reads, now_us))
+        if self._replicas.needed and self._lanes is not None:
+            self._lanes.drop_idle()
 
     @property
     def wants_flush(self) -> bool:
