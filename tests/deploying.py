@@ -1,6 +1,7 @@
 """``make test-deploy``: validates examples/deploy and runs its command lines as an unprivileged user.
 
-Only paths and addresses are replaced, with a temporary directory and loopback ports.
+Only paths and addresses are replaced, with a temporary directory and loopback ports. ``tests.deploy.under_systemd``
+runs the units under real systemd.
 """
 
 import json
@@ -21,6 +22,7 @@ from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
+from string import Template
 
 import kubernetes_validate
 import pytest
@@ -196,6 +198,15 @@ def test_the_unit_of_a_separate_gateway_serves_and_stops(site):
     assert "token-file-unusable" not in (site.folder / "4.log").read_text()
 
 
+def test_the_unit_of_a_learner_catches_up_and_stops(site):
+    for host in (1, 2, 3):
+        site.start(host, settings(UNIT)["ExecStart"].split(), environment_file(host))
+    command = settings((EXAMPLES / "shardraft-learner@.service").read_text())["ExecStart"].replace("%i", "101")
+    learner = site.start(4, command.split(), settings((EXAMPLES / "learner-101.env").read_text()))
+    site.await_ready(4)
+    stop(learner)
+
+
 def test_the_backup_service_writes_the_file_of_the_weekday(site):
     for host in (1, 2, 3):
         site.start(host, settings(UNIT)["ExecStart"].split(), environment_file(host))
@@ -214,7 +225,8 @@ def test_the_archive_service_runs_and_rclone_copies_its_archive(site):
     site.await_ready(1, 2, 3)
     service = settings((EXAMPLES / "shardraft-archive.service").read_text())
     folder = Path(site.localize(f"/var/lib/{service['StateDirectory']}", 1))
-    archiver = site.start(1, service["ExecStart"].split(), settings((EXAMPLES / "backup.env").read_text()))
+    command = Template(service["ExecStart"]).substitute(settings(service["Environment"]))
+    archiver = site.start(1, command.split(), settings((EXAMPLES / "backup.env").read_text()))
     eventually(lambda: list(folder.glob("*.base")))
     upload, prune, download = re.findall(r"^    (rclone .*)", (ROOT / "docs" / "undo.md").read_text(), re.M)
     remote = {"RCLONE_CONFIG": os.devnull, "RCLONE_CONFIG_REMOTE_TYPE": "local"}

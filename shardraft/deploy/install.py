@@ -179,7 +179,7 @@ class Installation:
 
         def prepare() -> None:
             data_dir.parent.mkdir(exist_ok=True)
-            data_dir.parent.chmod(data_dir.parent.stat().st_mode | 0o011)  # Root's umask may exclude other users.
+            data_dir.parent.chmod(data_dir.parent.stat().st_mode | 0o055)  # The service must open it, to sync it.
             data_dir.mkdir(exist_ok=True)
             data_dir.chmod(0o700)
             os.chown(data_dir, account.user, account.group)

@@ -21,7 +21,7 @@ from shardraft.errors import Conflict, PermissionDenied
 USER: Final = "shardraft"
 DATA_ROOT: Final = Path("/var/lib/shardraft")
 """The units keep the data of a host or learner in the subdirectory that is named after its id."""
-LOG_LINES: Final = 8
+LOG_LINES: Final = 12
 """The number of log lines that explain a failure."""
 _NOBODY: Final = 65_534
 

@@ -1,0 +1,264 @@
+"""Part of ``make test-deploy``: runs the manual's ``deploy`` commands on machines with real systemd. Needs root.
+
+INSTALLATION may name a virtual environment of /usr/bin/python3 with shardraft, which saves building one.
+"""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import tempfile
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.deploy.containers import Network
+from tests.deploy.load import COUNTERS
+from tests.eventually import eventually
+from tests.rules import ROOT
+
+MANUAL = (ROOT / "docs" / "deployment.md").read_text()
+INSTALLING = (ROOT / "docs" / "machine-installation.md").read_text()
+CAUGHT_UP = "is up, and has caught up"
+QUICK_PLANNER = "[planner]\nsettle_ms = 1000\nmanual_ms = 1000\n"
+
+
+def command(page, pattern):
+    """Return the first command of a page that matches ``pattern``. The tests are root, and need no sudo."""
+    lines = re.findall(r"^(?:    |(?=shardraft ))(?:sudo )?(.*?)(?: +#.*)?$", page, re.M)
+    return next(line for line in lines if re.search(pattern, line))
+
+
+@pytest.fixture(scope="module")
+def installation():
+    with tempfile.TemporaryDirectory() as folder:
+        venv = Path(folder, "venv")
+        if given := os.environ.get("INSTALLATION"):
+            shutil.copytree(given, venv, symlinks=True)
+        else:
+            subprocess.run(["/usr/bin/python3", "-m", "venv", venv], check=True)
+            subprocess.run([venv / "bin/pip", "install", ROOT], check=True, env=os.environ | {"SHARDRAFT_PLAIN": "1"})
+        script = venv / "bin" / "shardraft"
+        script.write_text("#!/opt/shardraft/bin/python3\n" + script.read_text().partition("\n")[2])
+        yield venv
+
+
+class Site:
+    """The operator's machine, with the deployment prod, and the machines of its cluster."""
+
+    def __init__(self, network):
+        self.network, self.operator = network, network.operator
+        self.prod = self.operator.root / "root" / "prod"
+        shutil.copy(Path(__file__).with_name("load.py"), self.prod.parent)
+
+    def ops(self, arguments):
+        return self.operator.attempt(f"SHARDRAFT_CERTIFICATES=prod/ops shardraft {arguments}")
+
+    def start_install(self, number, options=""):
+        self.network.copy(f"prod/10.0.0.{number}", number)
+        line = command(MANUAL, r"deploy install 10.0.0.4$").replace("10.0.0.4", f"10.0.0.{number}")
+        return self.network[number].start(f"umask 077; {line} {options}")
+
+    def install(self, *numbers, options="", expected=0):
+        """Install the machines at the same time, and return their outputs."""
+        shells, outputs = [self.start_install(number, options) for number in numbers], []
+        for number, shell in zip(numbers, shells, strict=True):
+            outputs.append(shell.communicate()[0])
+            print(f"[10.0.0.{number}] $ install {options}\n{outputs[-1]}", end="", flush=True)
+        assert [shell.returncode for shell in shells] == [expected] * len(shells)
+        return outputs if len(outputs) > 1 else outputs[0]
+
+    def unit_of(self, number):
+        manifest = json.loads((self.prod / f"10.0.0.{number}" / "machine.json").read_text())
+        return f"shardraft-{manifest['role']}@{manifest['id']}"
+
+    def id_of(self, number):
+        return self.unit_of(number).partition("@")[2]
+
+    def invocations(self, *numbers):
+        return [self.network[number].unit(self.unit_of(number), "InvocationID") for number in numbers]
+
+    def add_settings(self, number, text):
+        """Give a host a configuration file, as an operator would."""
+        directory = self.prod / f"10.0.0.{number}"
+        (directory / "config.toml").write_text(text)
+        with open(directory / f"host-{self.id_of(number)}.env", "a") as file:
+            file.write("SHARDRAFT_HOST_CONFIG=/etc/shardraft/config.toml\n")
+
+    def await_health(self):
+        eventually(lambda: self.ops("health").returncode == 0, within_seconds=300)
+
+    def lose_disk(self, number):
+        unit = self.unit_of(number)
+        self.network[number].run(f"systemctl stop {unit}; rm -r /var/lib/shardraft/{self.id_of(number)}")
+
+    @contextmanager
+    def checked_load(self):
+        """Yield a list that receives the sum of all counters after the block."""
+        total = []
+        with self.operator.start("exec python3 load.py prod/ops") as load:
+            first = load.stdout.readline()
+            assert first == "started\n", first + load.communicate()[0]
+            yield total
+            output, _ = load.communicate()
+            assert load.returncode == 0, output
+            total.append(int(output))
+
+
+@pytest.fixture
+def site(installation, monkeypatch):
+    monkeypatch.setattr("tests.eventually.POLL_SECONDS", 0.5)  # Each poll runs a program.
+    with tempfile.TemporaryDirectory() as folder, Network(Path(folder), installation) as network:
+        yield Site(network)
+        for machine in network.machines.values():
+            log = machine.attempt("journalctl --output=short-precise").stdout
+            print(log)
+            assert not re.search("unknown-variable|Unknown key|Unknown section|Failed to parse|Traceback", log)
+
+
+def found(site):
+    site.operator.run(f"{command(MANUAL, 'deploy init')} --archiver 10.0.0.2 --tokens")
+    for number in (1, 2, 3):
+        site.add_settings(number, QUICK_PLANNER)
+    steps = site.install(1, options="--found --dry-run")
+    assert "useradd" in steps
+    site.network[1].run("! id shardraft && test ! -e /etc/shardraft && test ! -e /var/lib/shardraft")
+    assert "awaits its peers" in site.network[1].run(command(MANUAL, "deploy install .* --found"))
+    site.install(2, options="--found")
+    assert CAUGHT_UP in site.install(3, options="--found")
+    assert all(CAUGHT_UP in output for output in site.install(4, 5))
+    site.await_health()
+    site.operator.run(command(MANUAL, "prod/ops shardraft health"))
+    assert re.search(r"└─ 101 .*\n.*└─ 102 ", site.ops("tree").stdout)
+    for machine in site.network.machines.values():
+        assert not list(machine.root.glob("var/lib/shardraft/*/permit"))
+    eventually(lambda: list(site.network[2].root.glob("var/lib/shardraft-archive/*.base")), within_seconds=120)
+
+
+def check_sandbox(site):
+    machine, unit = site.network[1], site.unit_of(1)
+    assert machine.unit(unit, "OOMPolicy") == "continue"
+    pid = machine.unit(unit, "MainPID")
+    assert "NoNewPrivs:\t1" in machine.run(f"cat /proc/{pid}/status")
+    inside = f"nsenter --target {pid} --mount"
+    assert "Read-only file system" in machine.run(f"{inside} touch /etc/shardraft/file /var/lib/file", expected=1)
+    assert machine.run(f"touch /tmp/file; {inside} find /root /tmp -type f") == ""
+    assert machine.run(f"stat -c %U /proc/{pid}") == "shardraft\n"
+    assert machine.run("stat -c '%U:%G %a' /etc/shardraft/host-1/tls.key") == "root:shardraft 640\n"
+    assert machine.run("stat -c '%U:%G %a' /var/lib/shardraft/1") == "shardraft:shardraft 700\n"
+
+
+def kill_one_process(site):
+    machine, before = site.network[1], site.invocations(1)
+
+    def processes():
+        return dict(re.findall(r"(\d+) .*--process-index=(\d)", machine.attempt("ps -e -ww -o pid,args").stdout))
+
+    (victim, _), (survivor, _) = processes().items()
+    machine.run(f"kill -KILL {victim}")
+    eventually(lambda: len(now := processes()) == 2 and victim not in now, within_seconds=60)
+    assert survivor in processes()
+    assert site.invocations(1) == before
+    site.await_health()
+
+
+def renew(site, machines):
+    site.operator.run(command(MANUAL, "deploy update .* --renew"))
+    before, log = site.invocations(*machines), "journalctl | grep -c certificates-loaded"
+    loaded = int(site.network[1].run(log))
+    assert all("systemctl reload" in output for output in site.install(*machines))
+    assert site.invocations(*machines) == before
+    eventually(lambda: int(site.network[1].attempt(log).stdout) > loaded)
+
+
+def replace_disk(site, number):
+    site.lose_disk(number)
+    machine, unit = site.network[number], site.unit_of(number)
+    assert "deploy install with --rejoin" in site.install(number, expected=1)
+    assert (machine.unit(unit, "ActiveState"), machine.unit(unit, "ExecMainStatus")) == ("failed", "2")
+    assert machine.run(f"ls /var/lib/shardraft/{site.id_of(number)}") == ""
+    assert CAUGHT_UP in machine.run(command(INSTALLING, "install .* --rejoin").replace("10.0.0.3", f"10.0.0.{number}"))
+    assert not list(machine.root.glob("var/lib/shardraft/**/permit"))
+    site.await_health()
+
+
+def restore(site, hosts, learners):
+    assert site.ops("backup monday.backup").returncode == 0
+    site.network[2].run("systemctl stop shardraft-archive; mv /var/lib/shardraft-archive /var/lib/old-archive")
+    for number in (*hosts, *learners):
+        stop, move = command(INSTALLING, "^systemctl stop"), command(INSTALLING, "^mv ")
+        site.network[number].run(f"id={site.id_of(number)}; {stop}; {move}")
+    ticket = ""
+    for number in hosts:
+        site.network.copy("monday.backup", number)
+        line = command(INSTALLING, "^shardraft restore")
+        output = site.network[number].run(f"id={site.id_of(number)} ticket={ticket}; {line}")
+        ticket = ticket or re.findall(r"--ticket (\w+)", output)[0]
+    site.install(*hosts)
+    site.install(*learners, options="--rejoin")
+    site.await_health()
+
+
+def test_a_cluster_is_founded_enlarged_renewed_repaired_and_restored(site):
+    found(site)
+    check_sandbox(site)
+    hosts, learners = (1, 2, 3, 6), (4, 5)
+    with site.checked_load() as total:
+        site.operator.run(command(MANUAL, "deploy update .* --host"))
+        site.add_settings(6, QUICK_PLANNER)
+        assert "omit --found" in site.install(6, options="--found", expected=2)
+        assert CAUGHT_UP in site.install(6)
+        site.operator.run(command(MANUAL, "deploy update .* --client"))
+        site.operator.run("shardraft put shop/color blue --certificates prod/shop")
+        assert "blue" in site.operator.run(command(MANUAL, "^shardraft get shop/color"))
+        site.operator.run(command(MANUAL, "deploy update .* --processes"))
+        assert all("systemctl restart" in output and CAUGHT_UP in output for output in site.install(*hosts))
+        kill_one_process(site)
+        renew(site, (*hosts, *learners))
+        replace_disk(site, 3)
+        replace_disk(site, 5)
+    restore(site, hosts, learners)
+    with site.checked_load() as restored:
+        pass
+    assert COUNTERS <= restored[0] - total[0] < total[0]
+
+
+def downtime(machine, unit):
+    """Return the times at which the unit last began to stop, and became active again."""
+    return [int(machine.unit(unit, f"Active{edge}TimestampMonotonic")) for edge in ("Exit", "Enter")]
+
+
+def test_machines_restart_in_turn_and_replaced_disks_found_nothing(site):
+    machines = site.network
+    site.operator.run("shardraft deploy init prod --host 10.0.0.1,10.0.0.2,10.0.0.3 --processes 2")
+    machines.copy("prod/10.0.0.2", 1)
+    assert "does not have the address" in machines[1].run("shardraft deploy install 10.0.0.2", expected=1)
+    home = "cp -a /opt/shardraft /root/venv; venv/bin/python -m shardraft deploy install 10.0.0.2"
+    assert "hides home" in machines[1].run(home, expected=2)
+    assert "awaits its peers" in site.install(1, options="--found")
+    assert "awaits its peers" in site.install(3)
+    site.install(2, options="--found")
+    site.await_health()
+    assert "give its own directory" in machines[1].run("shardraft deploy install 10.0.0.2", expected=1)
+    with site.checked_load():
+        assert all("systemctl" not in output and CAUGHT_UP in output for output in site.install(1, 2, 3))
+        for number in (1, 2, 3):
+            site.add_settings(number, QUICK_PLANNER)
+        site.install(1, 2, 3)
+        first, second, third = sorted(downtime(machines[number], site.unit_of(number)) for number in (1, 2, 3))
+        assert 0 < first[0] < first[1] < second[0] < second[1] < third[0]
+        assert "maintenance" not in site.ops("hosts").stdout
+    site.lose_disk(3)
+    site.add_settings(2, "")
+    before = site.invocations(2)
+    assert "add --force" in site.install(2, options="--timeout 3", expected=1)
+    assert site.invocations(2) == before
+    site.install(2, options="--force")
+    assert site.invocations(2) != before
+    site.lose_disk(1)
+    site.lose_disk(2)
+    for output in site.install(1, 2, 3, options="--found", expected=1):
+        assert "--found is ignored" in output
+        assert "--rejoin" in output
