@@ -266,12 +266,12 @@ test-ui: $(VENV)/developing
 	$(INSTALL) --group ui
 	$(BIN)/python -m pytest tests/gateway/browser.py
 
-## validate examples/deploy, and run its command lines as an unprivileged user
+## validate and run examples/deploy, and install a cluster under systemd in containers; needs root
 test-deploy: $(VENV)/developing
-	command -v systemd-analyze && command -v ps && command -v rclone && /usr/bin/python3 -c "import ensurepip" \
-		|| $(call APT_INSTALL,systemd procps python3-venv rclone)
+	command -v systemd-analyze && command -v ps && command -v rclone && command -v ip \
+		&& /usr/bin/python3 -c "import ensurepip" || $(call APT_INSTALL,systemd procps python3-venv rclone iproute2)
 	$(INSTALL) --group deploy
-	$(BIN)/python -m pytest tests/deploying.py
+	$(BIN)/python -m pytest tests/deploying.py tests/deploy/under_systemd.py
 
 ## clusters, clients, REST and the status page behind examples/deploy/nginx.conf; needs root
 test-nginx: $(VENV)/developing
