@@ -155,8 +155,12 @@ deploy_command.add_command(install_command)
     metavar="N",
     help="The initial number of shards.  [default: one for each host process, and at least 8]",
 )
-@click.option(
-    "--http-port", type=click.IntRange(1, PORT_MAX), metavar="PORT", help="The gateways' port.  [default: 7480]"
+@single_option(
+    "--http-port",
+    remedy="all gateways use the same port",
+    type=click.IntRange(1, PORT_MAX),
+    metavar="PORT",
+    help="The gateways' port.  [default: 7480]",
 )
 @click.option("--cluster", "name", metavar="NAME", help="The cluster's name.  [default: the name of DIR]")
 @json_flag("Print the machines, their ports and their commands as JSON.")

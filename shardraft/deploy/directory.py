@@ -56,8 +56,10 @@ def init_deployment(
     Raises ``InvalidArgument`` for a layout that cannot work, and ``Conflict`` unless the directory is new or empty.
     In both cases nothing is written.
     """
-    if name is None and not re.fullmatch(CLUSTER_NAME, name := directory.resolve().name):
-        raise InvalidArgument(f"the directory's name {name!r} is not valid for a cluster: give one with --cluster")
+    if name is None:
+        name = directory.resolve().name
+        if not re.fullmatch(CLUSTER_NAME, name):
+            raise InvalidArgument(f"the directory's name {name!r} is not valid for a cluster: give one with --cluster")
     description = new_description(name, changes, shards, http_port)
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     with _locked(directory):
