@@ -165,6 +165,9 @@ struct LockRequest {
   # Whether to delay the reply while other claims are ahead of this one.
   holdMs @4 :UInt32;
   # The leader replies after this many milliseconds at the latest.
+  standPeriods @5 :UInt8;
+  # If not 0, the request stands: the leader waits for up to this many periods of `holdMs`, which it rounds like the
+  # `periodMs` of a poll, and sends a `progress` after each but the last.
 }
 
 struct ReserveRequest {
@@ -217,7 +220,13 @@ struct ChangesRequest {
   ageMsMax @7 :UInt32;
   # The reply sets `proved` for a shard only if the replica's freshness proof is at most this many milliseconds old.
   ended @8 :Data;
-  # One u64 per subscription that the client no longer needs.
+  # One u64 per subscription that the client no longer needs. The host answers their polls at once. A host that offers
+  # standing polls also accepts a request with only this field, and replies without shards.
+  periodMs @9 :UInt16;
+  # If not 0, the poll stands: `holdMs` does not apply, and the host sends a `progress` at least this often while there
+  # are no changes. The host rounds the period down to one of a few values, from 30 to 1,000.
+  standPeriods @10 :UInt8;
+  # A standing poll is answered after about this many periods. The host may lower it.
 }
 
 struct TransferRequest {
@@ -480,6 +489,17 @@ struct ChangesReply {
   # 2^63 - 1 if that is unknown. Negative for a state from after the arrival. Empty if no age is known, and before 0.4.0.
 }
 
+struct PollProgress {
+  # Reports that a standing poll or lock request has no result so far. The request stays open.
+
+  ageUs @0 :Int64;
+  # The state of each polled shard is at most this many microseconds older than the arrival of the poll. Negative for a
+  # state from after the arrival. 0 for a lock request.
+  positions @1 :Data;
+  # Three columns of u64, of equal length: shards, applied indexes and revisions. No watched key has changed up to these
+  # revisions. The first report of a poll lists all its shards, and later reports list those that have advanced.
+}
+
 struct LearnerPlace {
   # A learner's address and position in the read tree (`LearnerAddress` in the code).
 
@@ -508,6 +528,8 @@ struct MapReply {
   # Identifies the contents of the other fields; 0 if the host's version does not report this.
   parts @5 :UInt8;
   # The number of parts of the sender's learner; 0 unless the sender is a part.
+  offersStanding @6 :Bool;
+  # Whether polls and lock requests may stand at this host.
 }
 
 struct FollowerStatus {
@@ -1077,5 +1099,7 @@ struct Reply {
     # The shards that the host leads.
     entries @24 :Rescue.EntriesReply;
     # A page of committed log entries.
+    progress @25 :PollProgress;
+    # Precedes the reply to a standing `changes` or `lock`, any number of times.
   }
 }

@@ -312,6 +312,7 @@ class Replica:
         local = self._check_open()
         deadline_us = self._driver.begin(timeout_seconds)
         if local.is_starved(now_us()):  # Otherwise a task that reads in a loop would never see a change.
+            self._driver.dispatcher.flush_soon()  # While polls stand, no timer flushes the core.
             await self._driver.sleep(_YIELD_SECONDS)
             local = self._check_open()
         freshness = consistency_of(self._policy if policy is None else policy, self._driver.core)

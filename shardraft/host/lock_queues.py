@@ -16,8 +16,9 @@ from shardraft.host.context import HostContext
 from shardraft.host.voter import Voter
 from shardraft.kv.scan import ROW_BYTES
 from shardraft.kv.state_machine import ShardStateMachine
-from shardraft.requests import ErrorReply
+from shardraft.requests import ErrorReply, PollProgress
 from shardraft.requests.locks import CLAIM_ID_BYTES, HOLDER_NAME_BYTES_MAX, LockReply, LockRequest
+from shardraft.requests.standing import limit_periods, round_period_ms
 from shardraft.shards.keyspace import prefix_range
 from shardraft.types import NEVER_US, Revision, ShardId
 
@@ -39,6 +40,9 @@ class _Waiter:
         self.request = request
         self.is_due = not request.claim
         """Whether to answer the request regardless of its claim's position in the queue."""
+        self.period_us = 0
+        self.reports_left = 0
+        """How many progress reports a standing request still gets before its reply."""
 
 
 class _Queue:
@@ -194,8 +198,14 @@ class LockQueues:
         if request.shard not in self._active:
             self._active[request.shard] = self._reuse_index(self._voters[request.shard])
         self._serial += 1
-        self._active[request.shard].add(_Waiter(self._serial, connection, request))
+        waiter = _Waiter(self._serial, connection, request)
+        self._active[request.shard].add(waiter)
         hold_us = 1000 * min(request.hold_ms, self._limits.deadline_ms_max)
+        if request.stand_periods:
+            period_ms = round_period_ms(request.hold_ms)
+            waiter.period_us = 1000 * period_ms
+            waiter.reports_left = limit_periods(request.stand_periods, period_ms, 0) - 1
+            hold_us = waiter.period_us - now_us % waiter.period_us  # All standing requests then share a turn.
         heappush(self._deadlines, (now_us + hold_us, self._serial, request.shard))
         self._has_work = True
 
@@ -246,9 +256,21 @@ class LockQueues:
             if index is not None and serial in index.waiters:
                 if deadline_us > now_us:
                     return
-                index.waiters[serial].is_due = True
-                index.check_soon(index.waiters[serial].request)
+                self._hold_ended(index, index.waiters[serial], now_us)
             heappop(self._deadlines)
+
+    def _hold_ended(self, index: _ShardIndex, waiter: _Waiter, now_us: int) -> None:
+        request = waiter.request
+        # A request that waits for an initial scan gets no report, so that its client can still time out.
+        is_loaded = index.queues[request.prefix].load_from is None
+        if waiter.reports_left and is_loaded and not self._outbox.pacing.has_unsent(waiter.connection):
+            waiter.reports_left -= 1
+            self._outbox.reply(waiter.connection, PollProgress(request.request_id))
+            due_us = now_us + waiter.period_us - now_us % waiter.period_us
+            heappush(self._deadlines, (due_us, waiter.serial, request.shard))
+        else:
+            waiter.is_due = True
+            index.check_soon(request)
 
     def _serve(self, voter: Voter, index: _ShardIndex) -> None:
         if not index.catch_up(voter):

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from hashlib import blake2b
+from typing import Final
 
 import attrs
 
 from shardraft.host.context import HostContext
 from shardraft.requests import MapReply, MapRequest, SameMapReply
 from shardraft.shards.shard_map import ShardMap
+
+_OFFERS: Final = "standing polls"
+"""Part of the digest, so that a host without this offer never confirms the reply of a host with it."""
 
 
 class MapReplies:
@@ -32,9 +36,9 @@ class MapReplies:
             reply, self._tier = None, self._tree.tier
         if reply is None or reply.feature_level != level or descendants is not self._descendants:
             learners, self._descendants = self._tree.learner_addresses(), descendants
-            digest = _digest((self._map_digest, learners, self._value_bytes_max, level))
+            digest = _digest((self._map_digest, learners, self._value_bytes_max, level, _OFFERS))
             digest = _digest((digest, parts)) if parts else digest
-            reply = self._reply = MapReply(0, shard_map, learners, self._value_bytes_max, level, digest, parts)
+            reply = self._reply = MapReply(0, shard_map, learners, self._value_bytes_max, level, digest, parts, True)
         if request.digest == reply.digest:
             return SameMapReply(request.request_id)
         return attrs.evolve(reply, request_id=request.request_id)

@@ -48,6 +48,11 @@ class ReplyPacing:
         window = self.windows.get(connection)
         return window is not None and window.free_bytes <= 0
 
+    def has_unsent(self, connection: int) -> bool:
+        """Returns whether the kernel has not accepted all earlier replies yet."""
+        window = self.windows.get(connection)
+        return window is not None and window.unsent_bytes > 0
+
     def window_bytes(self, connection: int) -> int:
         window = self.windows.get(connection)
         return WINDOW_BYTES_MAX if window is None else window.size_bytes

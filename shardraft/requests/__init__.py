@@ -5,6 +5,7 @@ remaining milliseconds, never as a time of day. Keys are routing keys unless sta
 
 - ``data``: reading, writing and watching keys.
 - ``scans``: scanning several shards of one host in key order.
+- ``standing``: the progress reports and the periods of standing polls.
 - ``locks``: waiting in the queue of a lock.
 - ``reservations``: queueing conflicting transactions at a leader.
 - ``snapshot_reads``: the encoding of a snapshot read with ranges.
@@ -80,6 +81,7 @@ from shardraft.requests.data import (
 from shardraft.requests.locks import LockReply, LockRequest
 from shardraft.requests.reservations import ReserveReply, ReserveRequest
 from shardraft.requests.scans import OrderedScanReply, OrderedScanRequest, ScanPart, ScanPartResult
+from shardraft.requests.standing import PollProgress
 
 __all__ = [
     "ChangeMembersReply",
@@ -89,6 +91,7 @@ __all__ = [
     "ChangesStatus",
     "ChildStatus",
     "PeerStatus",
+    "PollProgress",
     "ClientReply",
     "ClientRequest",
     "Consistency",
@@ -150,6 +153,7 @@ ClientReply: TypeAlias = (
     | ScanReply
     | OrderedScanReply
     | ChangesReply
+    | PollProgress
     | LockReply
     | ReserveReply
     | ErrorReply

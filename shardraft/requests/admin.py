@@ -135,6 +135,8 @@ class MapReply(AdminReply):
     """Identifies the other fields' contents; 0 if the host's version does not report this."""
     parts: int = 0
     """The number of parts of the sender's learner; 0 unless the sender is a part."""
+    offers_standing: bool = False
+    """Whether polls and lock requests may stand at the host."""
 
 
 @attrs.frozen(slots=True)

@@ -31,6 +31,8 @@ class LockRequest:
     claim: bytes
     claim_revision: Revision
     until_first: bool
+    stand_periods: int = 0
+    """If not 0, the request stands for this many periods of ``hold_ms``, with a ``PollProgress`` between them."""
 
 
 @attrs.frozen(slots=True)

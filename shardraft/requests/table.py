@@ -6,6 +6,7 @@ from typing import Final
 
 from shardraft.requests import admin, archive, clients, data, locks, placement, recovery, reservations, scans, splits
 from shardraft.requests.kinds import RequestKind
+from shardraft.requests.standing import PollProgress
 
 _ROWS: Final = [
     *data.KINDS, *scans.KINDS, *locks.KINDS, *reservations.KINDS, *admin.KINDS, *placement.KINDS, *recovery.KINDS,
@@ -16,6 +17,7 @@ REQUEST_KINDS: Final[dict[type, RequestKind]] = {kind.request: kind for kind in 
 REPLY_NAMES: Final[dict[type, str]] = {
     **{kind.reply: kind.name for kind in reversed(_ROWS)},
     admin.SameMapReply: "sameMap",
+    PollProgress: "progress",
 }
 """The member of the ``Reply`` union for each reply class. The first row that uses a class names it."""
 

@@ -15,6 +15,7 @@ frames. It checks the format of a message, never its meaning: the receiver check
 - ``scans``: hand-written codecs for ordered scans.
 - ``errors``: the errors in replies.
 - ``batch``: batches of writes, which are also the payload of log entries.
+- ``progress``: the hand-written codec for the progress reports of standing polls.
 - ``changes``, ``reports``, ``recovery``: codecs for watches, placement, and backup and recovery.
 - ``flat``: codecs that are derived from the schema, for messages without nested structs.
 - ``maps``: the shard map and Raft configurations.

@@ -33,6 +33,9 @@ def encode_changes_request(request: ChangesRequest) -> bytes:
     changes.limit = request.limit
     changes.holdMs = request.hold_ms
     changes.ageMsMax = request.age_ms_max
+    if request.period_ms:
+        changes.periodMs = request.period_ms
+        changes.standPeriods = request.stand_periods
     if request.bounds:
         changes.bounds = request.bounds
     if request.ended:
@@ -56,6 +59,8 @@ def decode_changes_request(request_id: int, message: Any) -> ChangesRequest:
         changes.holdMs,
         changes.ageMsMax,
         unpack_numbers(changes.ended),
+        changes.periodMs,
+        changes.standPeriods,
     )
 
 

@@ -23,6 +23,7 @@ from shardraft.requests import (
     MapReply,
     OrderedScanReply,
     PeerStatus,
+    PollProgress,
     Readiness,
     ReadReply,
     Refused,
@@ -42,6 +43,7 @@ from shardraft.wire.client_list import decode_clients, encode_clients
 from shardraft.wire.errors import read_error, write_error
 from shardraft.wire.flat import FlatCodecs
 from shardraft.wire.maps import read_membership, read_shard_map, shard_map_bytes, write_membership, write_shard_map
+from shardraft.wire.progress import decode_progress, encode_progress, read_progress
 from shardraft.wire.reads import decode_read_reply, encode_read_reply
 from shardraft.wire.recovery import decode_recovery_reply, encode_recovery_reply
 from shardraft.wire.reports import decode_report, encode_report
@@ -69,7 +71,7 @@ def decode_reply(frame: bytes) -> ClientReply:
     Raises ``ProtocolError``: UNIMPLEMENTED for a kind of reply that this version does not know, and INVALID_ARGUMENT
     for a malformed frame.
     """
-    quick = decode_write_reply(frame) or decode_read_reply(frame)
+    quick = decode_write_reply(frame) or decode_read_reply(frame) or decode_progress(frame)
     if quick is not None:
         return quick
     try:
@@ -174,6 +176,7 @@ def _encode_map(reply: MapReply) -> bytes:
     map_reply.featureLevel = reply.feature_level
     map_reply.digest = reply.digest
     map_reply.parts = reply.parts
+    map_reply.offersStanding = reply.offers_standing
     write_shard_map(map_reply.init("shardMap"), reply.shard_map)
     for item, learner in zip(map_reply.init("learners", len(reply.learners)), reply.learners, strict=True):
         item.host = learner.host
@@ -187,8 +190,9 @@ def _decode_map(request_id: int, reader: Any) -> ClientReply:
     learners = tuple(LearnerAddress(item.host, item.endpoint, item.tier, item.parent) for item in reader.learners)
     shard_map = read_shard_map(reader.shardMap)
     return MapReply(
-        request_id, shard_map, learners, reader.valueBytesMax, reader.featureLevel, reader.digest, reader.parts
-    )
+        request_id, shard_map, learners, reader.valueBytesMax, reader.featureLevel, reader.digest, reader.parts,
+        reader.offersStanding,
+    )  # fmt: skip
 
 
 def _encode_status(reply: StatusReply) -> bytes:
@@ -408,6 +412,7 @@ _ENCODERS: Final[dict[type, Callable[[Any], bytes]]] = {
     ScanReply: _encode_scan,
     OrderedScanReply: encode_ordered_scan_reply,
     ChangesReply: encode_changes_reply,
+    PollProgress: encode_progress,
     MapReply: _encode_map,
     StatusReply: _encode_status,
     RecoveryReply: encode_recovery_reply,
@@ -422,6 +427,7 @@ _DECODERS: Final[dict[str, Callable[[int, Any], ClientReply]]] = {
     "scan": _decode_scan,
     "orderedScan": read_ordered_scan_reply,
     "changes": decode_changes_reply,
+    "progress": read_progress,
     "map": _decode_map,
     "status": _decode_status,
     "rescue": decode_recovery_reply,

@@ -33,7 +33,7 @@ def token_of(client):
     return decode_token(client.core.token(Demand(is_causal=True), None))
 
 
-def test_an_idle_replica_stays_fresh_with_six_polls_a_second_beside_a_watch():
+def test_an_idle_replica_stays_fresh_without_further_polls_beside_a_watch():
     cluster = Cluster(hosts=1, shards=4, learners=(1,))
     cluster.settle()
     client = cluster.client()
@@ -43,7 +43,7 @@ def test_an_idle_replica_stays_fresh_with_six_polls_a_second_beside_a_watch():
     for _ in range(500):
         cluster.run(seconds=0.01)
         assert 1000 * client.clock.now_us() < replica.direct_until_ns
-    assert 30 <= len(polls) <= 5 * (6 + 1) + 1
+    assert len(polls) <= 2
     replica.close()
     cluster.write(b"other/a", b"1")
     assert take(cluster, watcher, 1) == [(b"other/a", b"1")]

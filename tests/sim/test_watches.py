@@ -105,7 +105,7 @@ def test_ten_thousand_watchers_share_a_few_polls_and_name_their_keys_once() -> N
     cluster.run(seconds=30)
     polls, held = requests_to(cluster, LEARNER, ChangesRequest), cluster.host(LEARNER).polls
     cluster.write(b"w/1/7/key", b"")
-    cluster.run(seconds=2)
+    cluster.run(seconds=12)
     assert [number for number, watcher in enumerate(watchers) if watcher.backlog] == [207]
     assert 3 <= len({poll.subscription for poll in polls}) <= 4
     assert len(polls) <= 10

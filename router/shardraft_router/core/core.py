@@ -6,9 +6,9 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Final
 
-from shardraft.errors import InvalidArgument, ProtocolError, TooLarge, Unavailable
+from shardraft.errors import ErrorCode, InvalidArgument, ProtocolError, TooLarge, Unavailable
 from shardraft.kv.commands import BatchCodec
-from shardraft.requests import ClientReply, Consistency, LearnerAddress, MapReply
+from shardraft.requests import ClientReply, Consistency, LearnerAddress, MapReply, PollProgress
 from shardraft.requests.error_texts import ANOTHER_CLUSTER
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, HostId
@@ -64,6 +64,14 @@ def _is_held_by_host(attempt: Attempt) -> bool:
     return isinstance(attempt, (PollAttempt, LockQuery, ReserveAttempt))
 
 
+def _report_progress(link: Link, progress: PollProgress, now_us: int) -> None:
+    attempt = link.pending.get(progress.request_id)
+    if isinstance(attempt, (PollAttempt, LockQuery)):
+        attempt.progressed(link, progress, now_us)
+    elif attempt is not None:
+        raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "a progress report for a request that is not a long poll")
+
+
 class RouterCore:
     """The client's state machine: turns calls into requests, and replies into completed calls.
 
@@ -114,7 +122,8 @@ class RouterCore:
     @property
     def next_deadline_us(self) -> int:
         """The latest time at which the driver must call ``tick``; NEVER_US if no timer or deadline is pending."""
-        return min(self._exchange.expiry_us, min(self._exchange.wake_us, self._exchange.check_us))
+        exchange = self._exchange
+        return min(min(exchange.expiry_us, exchange.wake_us), min(exchange.check_us, exchange.poll_check_us))
 
     @property
     def shard_map(self) -> ShardMap | None:
@@ -472,6 +481,9 @@ class RouterCore:
         link.last_received_us = now_us
         if link.window.used_bytes:
             self._exchange.release_window(link, reply.request_id, now_us)
+        if isinstance(reply, PollProgress):
+            _report_progress(link, reply, now_us)
+            return
         attempt = link.pending.pop(reply.request_id, None)
         if attempt is None:
             return
@@ -525,10 +537,15 @@ class RouterCore:
             self._expire(now_us)
         if now_us >= exchange.check_us:
             self._check_slow_replies(now_us)
-        if now_us >= exchange.wake_us:
+        is_woken = now_us >= exchange.wake_us
+        if is_woken:
             exchange.wake_us = NEVER_US
+        if is_woken or now_us >= exchange.poll_check_us:
+            exchange.poll_check_us = NEVER_US
             for link in list(self._links.by_endpoint.values()):
-                self._check_silence(link, now_us)
+                if link.pending:
+                    self._check_silence(link, now_us)
+        if is_woken:
             self._queue_lanes()
 
     def flush(self, now_us: int) -> None:
@@ -683,7 +700,7 @@ class RouterCore:
             if now_us < lost_us and _is_held_by_host(attempt):
                 # The host may defer this reply, which postpones its timeout. A later request may therefore time out
                 # first, so check the later requests too.
-                self._exchange.wake_at(min(silent_us, lost_us, now_us + silence_us))
+                self._exchange.check_polls_at(min(silent_us, lost_us))
                 continue
             self._ping_if_quiet(link, silent_us - silence_us // 2, now_us)
             if isinstance(attempt, HostAttempt) and attempt.waits_until_deadline:

@@ -25,6 +25,7 @@ from shardraft.errors import (
 from shardraft.kv.commands import ADD, BatchCodec, BatchResult, Outcome
 from shardraft.octets.functions import is_all
 from shardraft.requests import ChangesRequest, ClientRequest, MapRequest
+from shardraft.requests.standing import STAND_MS, limit_periods, round_period_ms
 from shardraft.types import NEVER_US
 from shardraft_router.core.batches import BatchCalls, FrozenBatch
 from shardraft_router.core.calls import AtomicCall, Call, Certainty, PutsCall, WriteCall
@@ -40,6 +41,16 @@ UnroutedCall: TypeAlias = Call | FrozenBatch
 """A call or batch that cannot be assigned to a shard until a newer shard map arrives."""
 FINAL_ERRORS: Final = (InvalidArgument, TooLarge, PermissionDenied, Unimplemented)
 """Errors that are not retried, because another attempt or another host would return the same error."""
+
+
+def standing_period_us(wanted_us: int) -> int:
+    """Return the period that hosts use for ``wanted_us``, or 0 if they have none that is short and long enough."""
+    period_us = 1000 * round_period_ms(wanted_us // 1000)
+    return period_us if period_us <= wanted_us <= 2 * period_us else 0
+
+
+def offers_standing(link: Link) -> bool:
+    return link.map_reply is not None and link.map_reply.offers_standing
 
 
 class Lane(Protocol):
@@ -109,6 +120,7 @@ class Exchange:
         "map_is_stale",
         "paces",
         "page_starts",
+        "poll_check_us",
         "random",
         "requests",
         "shared_requests",
@@ -152,6 +164,8 @@ class Exchange:
         """The earliest time at which a backoff, timeout or other timer ends."""
         self.check_us = NEVER_US
         """When to look for slow replies. This timer is frequent, so unlike ``wake_us`` it flushes no lanes."""
+        self.poll_check_us = NEVER_US
+        """When a long poll may be overdue. An idle watcher has only this timer, so it flushes no lanes either."""
         self.map_is_stale = False
         """Whether the shard map must be refreshed, for example because a reply named a host that is not in it."""
         self.uses_unconfirmed_link = False
@@ -178,10 +192,13 @@ class Exchange:
                 self.uses_unconfirmed_link = True
         if not isinstance(request, ChangesRequest):
             self.wake_at(now_us + self.limits.silence_ms_max * 500)  # A host that is still silent then gets a ping.
-        elif not link.pending:
-            self.wake_at(now_us + self.limits.silence_ms_max * 1000)
         link.pending[request.request_id] = attempt
         self.requests.append((link.endpoint, request))
+
+    def await_poll(self, attempt: Attempt, held_until_us: int) -> None:
+        """Start the timeouts of a long poll at ``held_until_us``, when its reply or next progress report is due."""
+        attempt.timeout_from_us = held_until_us
+        self.check_polls_at(held_until_us + 1000 * min(self.limits.silence_ms_max, self.limits.unanswered_ms_max))
 
     def wait_for_window(self, lane: Lane, link: Link) -> None:
         """Flush ``lane`` again once the full window of ``link`` has room."""
@@ -265,6 +282,15 @@ class Exchange:
     def check_at(self, us: int) -> None:
         if us < self.check_us:
             self.check_us = us
+
+    def check_polls_at(self, us: int) -> None:
+        if us < self.poll_check_us:
+            self.poll_check_us = us
+
+    def stand_periods(self, period_ms: int) -> int:
+        """Return how long to let a poll stand, with jitter, so that polls that a change has ended drift apart."""
+        stand_ms = STAND_MS * 9 // 10 + self.random.randrange(STAND_MS // 5)
+        return limit_periods((stand_ms + period_ms // 2) // period_ms, period_ms, self.limits.rho_ppm)
 
     def back_off_us(self, failures: int) -> int:
         """Return the wait after ``failures`` consecutive failures: exponential backoff, half of which is jitter."""

@@ -383,6 +383,14 @@ class Proofs:
             self._ask_ahead(shard, age_us_max // 2, now_us)
         return age_us
 
+    def renew(self, replica: Replica, age_us_max: int, asked_age_us: int, now_us: int) -> None:
+        """Like ``keep_fresh``, but near the leader, request a proof unless the age is at most ``asked_age_us``."""
+        shard = self._of(replica)
+        if shard.round_trip_us < DISTANT_US:
+            self._ask_ahead(shard, asked_age_us, now_us)
+        else:
+            self.keep_fresh(replica, age_us_max, now_us)
+
     def _refresh(self, shard: _ShardProofs, now_us: int) -> None:
         """Request a proof that stays below ``kept_age_us`` until its successor arrives, and schedule that successor."""
         age_us_max, round_trip_us = shard.kept_age_us, shard.round_trip_us

@@ -6,6 +6,7 @@ memory than a fast one.
 - ``history``: derives the changes after a revision from the log of one shard.
 - ``polls``: subscriptions, and the polls that wait for a change.
 - ``ranges``: the index that finds the subscriptions of a changed key.
+- ``standing``: the progress reports of polls that stay open for many periods.
 
 Start with ``Polls.requested`` and ``Polls.turn``.
 """

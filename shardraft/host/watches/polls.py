@@ -3,6 +3,8 @@
 No changes are queued for a watcher. A poll carries its position in each shard, and is answered from that shard's
 history. A search that has reached the end of the history is *parked*. New entries are looked up once in an index of all
 watched ranges, and wake only the polls that they match. So the cost of a write does not grow with the other polls.
+
+A *standing* poll differs only in when it times out: ``standing`` decides that, and reports its progress until then.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from shardraft.host.context import HostContext
 from shardraft.host.replica import Replica
 from shardraft.host.watches.history import EntryChanges
 from shardraft.host.watches.ranges import RangeIndex
+from shardraft.host.watches.standing import StandingPoll, StandingPolls
 from shardraft.requests import ChangesReply, ChangesRequest, ChangesStatus, ErrorReply, ShardChanges, ShardCursor
 from shardraft.shards.keyspace import KeyRange
 from shardraft.types import NEVER_US, Revision, ShardId
@@ -112,6 +115,7 @@ class HeldPoll:
         """Whether a shard has an error status. The reply must not wait: another search would continue after a gap."""
         self.is_paced = False
         """Whether the poll has a result, and waits for ``Subscription.paced_until_us``."""
+        self.standing: StandingPoll | None = None
 
     @property
     def is_full(self) -> bool:
@@ -175,6 +179,7 @@ class Polls:
         self._woken: OrderedDict[int, HeldPoll] = OrderedDict()
         """The polls that must be checked for changes, in the order in which they are served."""
         self._shards: dict[ShardId, WatchedShard] = {}
+        self._standing = StandingPolls(context)
         self._deadlines: list[tuple[int, int]] = []
         self._decoded: dict[tuple[ShardId, Revision], EntryChanges] = {}
         """The entries decoded in this turn, cached because most polls are at the same revision."""
@@ -196,7 +201,9 @@ class Polls:
         deadlines = self._deadlines
         while deadlines and deadlines[0][1] not in self._held:
             heappop(deadlines)
-        return deadlines[0][0] if deadlines else NEVER_US
+        if not self._held:
+            return NEVER_US
+        return min(deadlines[0][0] if deadlines else NEVER_US, self._standing.deadline_us)
 
     # Adding and removing polls.
 
@@ -205,6 +212,9 @@ class Polls:
             self._unsubscribe(next(iter(self._idle)))
         for number in request.ended:
             self._end(connection, number, now_us)
+        if request.ended and not request.cursors:
+            self._outbox.reply(connection, ChangesReply(request.request_id, ()))
+            return
         try:
             subscription = self._subscribe(connection, request, now_us)
         except ShardraftError as error:
@@ -231,7 +241,10 @@ class Polls:
             if local is not None:
                 for replica in self._history_chain(local, search.revision):
                     replica.history.pin(max(search.revision, replica.machine.splits.first_revision), now_us)
-        heappush(self._deadlines, (poll.over_us, poll.serial))
+        if request.period_ms:
+            poll.over_us, poll.standing = NEVER_US, self._standing.add(poll.serial, connection, request, now_us)
+        else:
+            heappush(self._deadlines, (poll.over_us, poll.serial))
 
     def _subscribe(self, connection: int, request: ChangesRequest, now_us: int) -> Subscription:
         if not self._proofs.can_ask:
@@ -287,6 +300,8 @@ class Polls:
         poll.subscription.poll = None
         del self._held[poll.serial]
         self._woken.pop(poll.serial, None)
+        if poll.standing is not None:
+            self._standing.remove(poll.standing)
         for search in poll.searches:
             watched = self._shards[search.shard]
             watched.unpark(search)
@@ -300,6 +315,9 @@ class Polls:
         """Check the polls whose keys have changed, and answer those that have a result or have timed out."""
         if not self._held:
             return
+        has_reports = now_us >= self._standing.deadline_us
+        if has_reports and self._standing.begins_reports(now_us):
+            self._check_us = 0  # A report must not pass a change, a split or a snapshot that has woken no poll yet.
         self._wake(now_us)
         self._turn_bytes = self._limits.turn_read_bytes_max
         while self._woken and self._turn_bytes > 0:
@@ -316,7 +334,13 @@ class Polls:
                 heappush(self._deadlines, (poll.subscription.paced_until_us, poll.serial))
             if poll.unchecked:
                 self._woken[poll.serial] = poll
+            elif poll.standing is not None:
+                poll.standing.is_parked = not poll.has_result and all(each.is_parked for each in poll.searches)
         self._decoded.clear()
+        if has_reports:
+            for serial in self._standing.turn(self._woken, now_us):
+                poll = self._woken[serial] = self._held[serial]
+                poll.is_over, poll.over_us = True, now_us
 
     def _check(self, poll: HeldPoll, now_us: int) -> None:
         """Search the shards of ``poll`` that may have changed, or all of them if they are few or the poll is over."""

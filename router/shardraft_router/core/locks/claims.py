@@ -19,7 +19,13 @@ from shardraft.types import NEVER_US, HostId, Revision
 from shardraft_router.core.arguments import Given
 from shardraft_router.core.batches import Session, SessionSource
 from shardraft_router.core.calls import AtomicCall, Call, PageCall, ReadCall, UrgentWrite, WriteCall
-from shardraft_router.core.exchange import FINAL_ERRORS, Exchange, deadline_exceeded
+from shardraft_router.core.exchange import (
+    FINAL_ERRORS,
+    Exchange,
+    deadline_exceeded,
+    offers_standing,
+    standing_period_us,
+)
 from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.limits import check_value, not_bytes
 from shardraft_router.core.locks.queries import Contender, LocalWaiters, LockQuery, reply_from_scan
@@ -191,8 +197,10 @@ class Locks:
             query.error = Unavailable("the leader of the lock's shard is not connected", shard=route.shard.shard)
             return query
         hold_ms = exchange.limits.watch_hold_ms
+        query.period_us = standing_period_us(1000 * hold_ms) if until_first and offers_standing(link) else 0
+        periods = exchange.stand_periods(query.period_us // 1000) if query.period_us else 0
         request = LockRequest(
-            exchange.take_request_id(), route.shard.shard, hold_ms, prefix, claim_id, fencing, until_first
+            exchange.take_request_id(), route.shard.shard, hold_ms, prefix, claim_id, fencing, until_first, periods
         )
         exchange.send(link, query, request, self.tasks.now_us)
         query.host = link.host

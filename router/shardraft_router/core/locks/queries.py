@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 import attrs
 
 from shardraft.errors import ErrorCode, ProtocolError, ShardraftError
-from shardraft.requests import ClientReply, ErrorReply
+from shardraft.requests import ClientReply, ErrorReply, PollProgress
 from shardraft.requests.locks import CLAIM_ID_BYTES, LockReply
 from shardraft.types import NO_HOST, HostId, Revision
 from shardraft_router.core.routing.links import Link
@@ -31,6 +31,8 @@ class LockQuery:
         self.sent_us = self.timeout_from_us = 0
         self.reply: LockReply | None = None
         self.error: ShardraftError | None = None
+        self.period_us = 0
+        """The longest time between two progress reports, if the query stands."""
         self._on_done = on_done
 
     @property
@@ -45,6 +47,9 @@ class LockQuery:
         else:
             raise ProtocolError(ErrorCode.INVALID_ARGUMENT, f"{type(reply).__name__} is not a reply to a lock request")
         self._on_done()
+
+    def progressed(self, link: Link, progress: PollProgress, now_us: int) -> None:
+        self.timeout_from_us = now_us + self.period_us
 
     def lost(self, link: Link, now_us: int, reason: ShardraftError) -> None:
         self.error = reason

@@ -179,6 +179,10 @@ class CohortCursor:
         """The id of the poll in flight for this shard; 0 if there is none."""
         self.is_current = False
         """Whether the last reply showed, with a freshness proof, that the cohort has caught up."""
+        self.answered_by = ""
+        """The endpoint of the last reply."""
+        self.is_standing = False
+        """Whether the poll in flight stands. The host ends such a poll as soon as it lacks a freshness proof."""
         self.without_history: set[str] = set()
         """The endpoints that could not supply the changes that follow ``after``."""
         self.history_start = UNWATCHED

@@ -8,12 +8,13 @@ from typing import Final
 import attrs
 
 from shardraft.errors import Compacted, ShardraftError, TooLarge, Unavailable, Unimplemented
-from shardraft.requests import ChangesStatus, Consistency, ShardChanges
+from shardraft.requests import ChangesStatus, Consistency, PollProgress, ShardChanges
+from shardraft.requests.standing import STAND_MS
 from shardraft.shards.keyspace import prefix_range
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, Index, Revision, ShardId
 from shardraft_router.core.calls import UNPROVED_US, PageCall
-from shardraft_router.core.exchange import FINAL_ERRORS, Exchange
+from shardraft_router.core.exchange import FINAL_ERRORS, Exchange, standing_period_us
 from shardraft_router.core.freshness import Demand, Freshness
 from shardraft_router.core.routing.founding import digests_differ
 from shardraft_router.core.routing.links import Link
@@ -35,6 +36,8 @@ _PERIODS_PER_AGE: Final = PROOF_PERIODS + 3
 The host's freshness proof may be ``PROOF_PERIODS`` old. The poll takes one period, and its result must stay fresh
 during the next. One more period allows for network delay.
 """
+_STANDING_PERIODS_PER_AGE: Final = 3
+"""The same for standing polls. The proof may be half the maximum age old, and no request lies between two reports."""
 _PAGE_TIMEOUT_US: Final = 10_000_000
 _STALE_AFTER_US: Final = 500_000
 """How long an in-memory replica that accepts stale data tries to load current data, before it loads stale data."""
@@ -67,6 +70,27 @@ class ReplicaPoller(Poller):
         super().__init__(replicas, exchange, replica.history_lost)
         self._replica = replica
         self._hold_us = hold_us
+        wanted_us = min(replica.options.age_us_max // _STANDING_PERIODS_PER_AGE, exchange.limits.watch_hold_ms * 1000)
+        self._period_us = standing_period_us(wanted_us)
+        self._hurried_until_us = 0
+
+    @property
+    def update_interval_us(self) -> int:
+        """The longest time between two replies or progress reports of a healthy host."""
+        return max(self._hold_us, self._period_us)
+
+    def hurry(self, now_us: int) -> None:
+        """Stop standing for a while, because a causal read has missed. Other polls refresh positions sooner."""
+        if self._period_us > self._hold_us:
+            if now_us >= self._hurried_until_us:
+                self.moves += 1
+            self._hurried_until_us = now_us + 1000 * STAND_MS
+
+    def _may_stand(self, link: Link, now_us: int) -> bool:
+        if now_us < self._hurried_until_us or not super()._may_stand(link, now_us):
+            return False
+        # A longer period leaves less of the maximum age for the round trip to the host.
+        return self._period_us <= self._hold_us or link.distance.us <= self._period_us // 4
 
     def forget(self, watcher: Watcher) -> None:
         self.leave(watcher)
@@ -80,16 +104,28 @@ class ReplicaPoller(Poller):
         as_of_us = attempt.sent_us - PROOF_PERIODS * self._hold_us - 1
         age_us = page.age_us
         if age_us is not None:
-            as_of_us = attempt.sent_us - age_us - abs(age_us) * self._exchange.limits.rho_ppm // _MILLION - 2
+            as_of_us = self._as_of_us(attempt, age_us)
         elif not page.is_proved:
             as_of_us = UNPROVED_US
         self._replica.apply(cursor, page, min(as_of_us, now_us), link.tier)
 
-    def _check_freshness(self, cursor: CohortCursor, page: ShardChanges, link: Link, now_us: int) -> None:
+    def _as_of_us(self, attempt: PollAttempt, age_us: int) -> int:
+        return attempt.sent_us - age_us - abs(age_us) * self._exchange.limits.rho_ppm // _MILLION - 2
+
+    def _advance(self, attempt: PollAttempt, progress: PollProgress, link: Link, now_us: int) -> None:
+        super()._advance(attempt, progress, link, now_us)
+        self._replica.renew_age(attempt.cursors, min(self._as_of_us(attempt, progress.age_us), now_us), now_us)
+
+    def _check_freshness(
+        self, attempt: PollAttempt, cursor: CohortCursor, page: ShardChanges, link: Link, now_us: int
+    ) -> None:
         # Far from the leader, a proof may be older than requested and still last until the next reply.
-        if not page.is_proved and page.age_us is not None and page.age_us <= (_PERIODS_PER_AGE - 2) * self._hold_us:
-            page = attrs.evolve(page, is_proved=True)
-        super()._check_freshness(cursor, page, link, now_us)
+        if not page.is_proved and page.age_us is not None:
+            # The age refers to the poll's arrival, which for a standing poll may be long ago.
+            stood_us = max(0, now_us - attempt.sent_us - self._hold_us) if attempt.is_standing else 0
+            if page.age_us + stood_us <= (_PERIODS_PER_AGE - 2) * self._hold_us:
+                page = attrs.evolve(page, is_proved=True)
+        super()._check_freshness(attempt, cursor, page, link, now_us)
 
 
 class LocalReplica:
@@ -143,6 +179,8 @@ class LocalReplica:
         self._hold_us = 1000 * min(options.age_us_max // _PERIODS_PER_AGE // 1000, exchange.limits.watch_hold_ms)
         self._renew_us = 0
         self._must_subscribe = False
+        self._has_missed_position = False
+        """Whether a read needed a later position than the replica had. Any thread may set this."""
         self._poller = ReplicaPoller(self, replicas, exchange, self._hold_us)
         self._watcher = Watcher(self._poller, prefix_range(options.prefix), self._poll_refused, False, NEVER_US)
         tasks.spawn(self._start())
@@ -172,7 +210,11 @@ class LocalReplica:
     def shard_for(self, key: bytes, freshness: Freshness, now_us: int) -> ReplicaShard | None:
         """Return the shard of ``key`` if the read can be answered from memory, otherwise None."""
         shard = self._locate(key)
-        return shard if shard is not None and self.satisfies(shard, freshness, now_us) else None
+        if shard is None or self.satisfies(shard, freshness, now_us):
+            return shard
+        if isinstance(freshness, Demand) and (freshness.has_token or freshness.is_causal):
+            self._has_missed_position = True
+        return None
 
     def covers(self, key: bytes) -> bool:
         return key.startswith(self.options.prefix) and 0 < len(key) <= self._core.limits.key_bytes_max
@@ -262,13 +304,16 @@ class LocalReplica:
 
     @property
     def wants_flush(self) -> bool:
-        return self._must_subscribe or self._poller.has_unsent
+        return self._must_subscribe or self._poller.has_unsent or (self._has_missed_position and self.is_loaded)
 
     def flush(self, now_us: int) -> None:
         if not self.shards:
             return
         if self.is_loaded and (now_us >= self._renew_us or self.wants_flush):
             self._renew_direct_reads(now_us)
+        if self._has_missed_position:
+            self._has_missed_position = False
+            self._poller.hurry(now_us)
         if self._must_subscribe:
             self._must_subscribe = False
             self._poller.leave(self._watcher)
@@ -279,7 +324,7 @@ class LocalReplica:
 
     def _renew_direct_reads(self, now_us: int) -> None:
         policy = self.options.policy
-        self._renew_us = now_us + self._hold_us
+        self._renew_us = now_us + self._poller.update_interval_us
         # Limit reads that bypass the driver to two poll periods, even under a stale policy. Readers then enter the
         # driver, and so notice a fork or a starved event loop.
         until_us = self._renew_us + self._hold_us
@@ -302,6 +347,16 @@ class LocalReplica:
             shard.staged_as_of_us, shard.tier = max(shard.staged_as_of_us, as_of_us), tier + 1
             self._publish(shard)
         self._check_size()
+
+    def renew_age(self, cursors: list[CohortCursor], as_of_us: int, now_us: int) -> None:
+        """Record that the shards of ``cursors`` had no change after their positions as of ``as_of_us``."""
+        for cursor in cursors:
+            shard = self.shards.get(cursor.shard)
+            # Readers do not see the state at the position while changes are staged.
+            if shard is not None and shard.index == shard.staged_index and not shard.staged and not shard.is_inherited:
+                shard.as_of_us = shard.staged_as_of_us = max(shard.as_of_us, as_of_us)
+        if self.is_loaded:
+            self._renew_direct_reads(now_us)
 
     def _publish(self, shard: ReplicaShard) -> None:
         if shard.staged:

@@ -21,12 +21,13 @@ from shardraft.requests import (
     ChangesStatus,
     ClientReply,
     ErrorReply,
+    PollProgress,
     ShardChanges,
     ShardCursor,
 )
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, ShardId
-from shardraft_router.core.exchange import Exchange
+from shardraft_router.core.exchange import Exchange, offers_standing, standing_period_us
 from shardraft_router.core.routing.links import Link
 from shardraft_router.core.routing.replicas import Replicas, Search
 from shardraft_router.core.watches.cohorts import Cohort, CohortCursor, Watcher
@@ -61,7 +62,19 @@ _RECOVERED: Final = "the shard was recovered or restored since this watch's posi
 class PollAttempt:
     """One long poll in flight. The host may delay its reply until ``timeout_from_us``."""
 
-    __slots__ = ("cohort", "cursors", "poller", "request_id", "sent_us", "timeout_from_us")
+    __slots__ = (
+        "_by_shard",
+        "cohort",
+        "cursors",
+        "is_ending",
+        "is_standing",
+        "moves",
+        "poller",
+        "reported_us",
+        "request_id",
+        "sent_us",
+        "timeout_from_us",
+    )
 
     def __init__(self, poller: Poller, request_id: int, cohort: Cohort, cursors: list[CohortCursor]) -> None:
         self.poller = poller
@@ -69,6 +82,27 @@ class PollAttempt:
         self.cohort = cohort
         self.cursors = cursors
         self.sent_us = self.timeout_from_us = 0
+        self.is_standing = False
+        self.is_ending = False
+        """Whether the router has asked the host to answer this standing poll now."""
+        self.reported_us = 0
+        """When the last progress report arrived, or else when the poll was sent."""
+        self.moves = 0
+        """The value of ``Poller.moves`` when the poll was last known to be at the right replica."""
+        self._by_shard: dict[ShardId, CohortCursor] = {}
+
+    def cursor_of(self, shard: ShardId) -> CohortCursor:
+        if not self._by_shard:
+            self._by_shard = {cursor.shard: cursor for cursor in self.cursors}
+        cursor = self._by_shard.get(shard)
+        if cursor is None:
+            raise ProtocolError(ErrorCode.INVALID_ARGUMENT, f"a progress report for shard {shard}, which is not polled")
+        return cursor
+
+    def progressed(self, link: Link, progress: PollProgress, now_us: int) -> None:
+        if not self.is_standing:
+            raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "a progress report for a poll that does not stand")
+        self.poller.progressed(self, link, progress, now_us)
 
     def answered(self, link: Link, reply: ClientReply, now_us: int) -> None:
         if isinstance(reply, ErrorReply):
@@ -79,7 +113,7 @@ class PollAttempt:
             raise ProtocolError(ErrorCode.INVALID_ARGUMENT, f"{type(reply).__name__} does not fit a poll for changes")
 
     def lost(self, link: Link, now_us: int, reason: ShardraftError) -> None:
-        self.poller.refused(self, link, reason, now_us)
+        self.poller.lost(self, link, reason, now_us)
 
 
 class ChangeSource:
@@ -105,6 +139,8 @@ class Poller:
         self._exchange = exchange
         self._on_gap = on_gap
         self._hold_us = exchange.limits.watch_hold_ms * 1000
+        self._period_us = standing_period_us(self._hold_us)
+        """The poll period of standing polls; 0 if polls never stand."""
         self._cohorts: dict[Cohort, None] = {}
         self._unsent: dict[Cohort, None] = {}
         """The cohorts that have a cursor without a poll in flight."""
@@ -115,6 +151,13 @@ class Poller:
         self._shard_map: ShardMap | None = None
         self._holds = 0
         self._review_us = 0
+        self._needs_review = False
+        """Whether the review needs its timer. It does not while all polls stand at the best replicas."""
+        self._groups: list[list[Link]] = []
+        self._preferred: Link | None = None
+        """The ranking and the connected preferred replica at the last flush."""
+        self.moves = 0
+        """Counts the events after which a standing poll may have to end, such as a shard that leaves its replica."""
 
     @property
     def has_unsent(self) -> bool:
@@ -132,6 +175,7 @@ class Poller:
         cohort = watcher.cohort
         if cohort is not None:
             cohort.release((watcher,))
+            self._needs_review = True
             if not cohort.size:
                 self._dissolve(cohort)
 
@@ -168,7 +212,7 @@ class Poller:
             self._form([watcher for cohort in merged for watcher in self._dissolve(cohort)])
 
     def _follow_map(self, shard_map: ShardMap) -> None:
-        former, self._shard_map = self._shard_map, shard_map
+        former, self._shard_map, self._needs_review = self._shard_map, shard_map, True
         if former is not None and [s.key_range for s in former.shards] != [s.key_range for s in shard_map.shards]:
             self._sources.clear()  # Replicas that refused the old ranges may accept the new ones.
             for cohort in list(self._cohorts):
@@ -179,7 +223,8 @@ class Poller:
     def flush(self, shard_map: ShardMap, now_us: int) -> None:
         if shard_map is not self._shard_map:
             self._follow_map(shard_map)
-        if now_us >= self._review_us:
+        self._follow_ranking()
+        if now_us >= self._review_us and (self._needs_review or self._unsent):
             self._review_us = now_us + self._hold_us
             self._review(now_us)
         if self._unsent and len(self._cohorts) > _FEW_COHORTS:
@@ -190,7 +235,18 @@ class Poller:
         if self._unsent:
             for cohort in list(self._unsent):
                 self._poll(cohort, now_us)
-        self._exchange.wake_at(now_us if self._joining else self._review_us)
+        if self._joining:
+            self._exchange.wake_at(now_us)
+        elif self._needs_review or self._unsent:
+            self._exchange.wake_at(self._review_us)
+
+    def _follow_ranking(self) -> None:
+        groups, preferred = self._replicas.ranking.groups, self._replicas.preferred
+        if preferred is not None and not preferred.up:
+            preferred = None
+        if groups is not self._groups or preferred is not self._preferred:
+            self._needs_review |= groups != self._groups or preferred is not self._preferred
+            self._groups, self._preferred = groups, preferred
 
     def _poll(self, cohort: Cohort, now_us: int) -> None:
         del self._unsent[cohort]
@@ -221,9 +277,12 @@ class Poller:
         first = exchange.random.randrange(len(cursors))
         cursors = cursors[first:] + cursors[:first]
         request_id = cohort.polls[link.endpoint] = exchange.take_request_id()
-        for cursor in cursors:
-            cursor.request_id = request_id
         is_to_be_merged = former is None and len(self._cohorts) > _FEW_COHORTS
+        stands = not is_to_be_merged and self._may_stand(link, now_us)
+        stands = stands and all(cursor.is_current and cursor.answered_by == link.endpoint for cursor in cursors)
+        for cursor in cursors:
+            cursor.request_id, cursor.is_standing = request_id, stands
+        self._needs_review |= not stands
         request = ChangesRequest(
             request_id,
             cohort.number,
@@ -234,10 +293,24 @@ class Poller:
             0 if is_to_be_merged else self._hold_us // 1000,
             PROOF_PERIODS * self._hold_us // 1000,
             tuple(self._ended.pop(link.endpoint, [])),
+            self._period_us // 1000 if stands else 0,
+            exchange.stand_periods(self._period_us // 1000) if stands else 0,
         )
         attempt = PollAttempt(self, request_id, cohort, cursors)
+        attempt.is_standing, attempt.reported_us, attempt.moves = stands, now_us, self.moves
         exchange.send(link, attempt, request, now_us)
-        attempt.timeout_from_us += request.hold_ms * 1000
+        exchange.await_poll(attempt, now_us + (self._report_wait_us() if stands else request.hold_ms * 1000))
+
+    def _may_stand(self, link: Link, now_us: int) -> bool:
+        return self._period_us > 0 and offers_standing(link)
+
+    def _report_wait_us(self) -> int:
+        """Return how long after a report the timeouts start.
+
+        A longer period uses up some of the allowed silence, so that a hung host is left as soon as with other polls.
+        """
+        limits = self._exchange.limits
+        return max(self._hold_us, self._period_us - 1000 * min(limits.silence_ms_max, limits.unanswered_ms_max) // 8)
 
     def _source(self, shard: ShardId) -> ChangeSource:
         if shard not in self._sources:
@@ -275,14 +348,47 @@ class Poller:
 
     # --- replies and failures
 
+    def progressed(self, attempt: PollAttempt, link: Link, progress: PollProgress, now_us: int) -> None:
+        attempt.reported_us = link.used_us = now_us
+        attempt.timeout_from_us = now_us + self._report_wait_us()
+        if attempt.cohort not in self._cohorts:
+            self._end_standing(attempt, link)
+        elif attempt.cursors[0].request_id == attempt.request_id:  # A later poll replaces all cursors together.
+            self._advance(attempt, progress, link, now_us)
+            if attempt.moves != self.moves:
+                attempt.moves = self.moves
+                has_moved = any(self._source(cursor.shard).link is not link for cursor in attempt.cursors)
+                if has_moved or not self._may_stand(link, now_us):
+                    self._end_standing(attempt, link)
+
+    def _advance(self, attempt: PollAttempt, progress: PollProgress, link: Link, now_us: int) -> None:
+        """Handle each position in ``progress`` as a page without changes."""
+        for number, shard in enumerate(progress.shards):
+            cursor = attempt.cursor_of(shard)
+            # This replica may lag behind the one that supplied the cursor's position.
+            index, revision = progress.applied_indexes[number], max(progress.revisions[number], cursor.after)
+            page = ShardChanges(ChangesStatus.CURRENT, True, index, revision, (), (), (), progress.age_us)
+            self._received(attempt, cursor, page, link, now_us)
+
+    def _end_standing(self, attempt: PollAttempt, link: Link) -> None:
+        """End the subscription of a standing poll, so that the host answers the poll now."""
+        if attempt.is_ending:
+            return
+        attempt.is_ending, cohort = True, attempt.cohort
+        ended = dict.fromkeys([*self._ended.pop(link.endpoint, []), cohort.number])
+        cohort.polls.pop(link.endpoint, None)
+        request = ChangesRequest(self._exchange.take_request_id(), 0, [], cohort.slot_bytes, (), 0, 0, 0, tuple(ended))
+        self._exchange.requests.append((link.endpoint, request))  # It is not pending: the poll's reply is enough.
+
     def answered(self, attempt: PollAttempt, link: Link, reply: ChangesReply, now_us: int) -> None:
         cohort = attempt.cohort
         for cursor, page in zip(attempt.cursors, reply.shards, strict=True):
             if not self._settle(attempt, cursor):
                 continue
             cursor.is_current = page.status is ChangesStatus.CURRENT and page.is_proved
+            cursor.answered_by = link.endpoint
             if page.status <= ChangesStatus.BEHIND:
-                self._check_freshness(cursor, page, link, now_us)
+                self._check_freshness(attempt, cursor, page, link, now_us)
                 self._received(attempt, cursor, page, link, now_us)
             elif page.status is ChangesStatus.TOO_OLD:
                 cursor.without_history.add(link.endpoint)
@@ -296,6 +402,15 @@ class Poller:
             else:
                 self._exchange.map_is_stale |= page.status is ChangesStatus.WRONG_SHARD or not link.tier
                 self._fail_over(cursor, link, f"{link.endpoint} does not serve its keys", now_us)
+
+    def lost(self, attempt: PollAttempt, link: Link, error: ShardraftError, now_us: int) -> None:
+        if attempt.is_standing:
+            # No review has counted the periods of silence. The limit keeps a pause of this process from counting.
+            silent_us = min(now_us - attempt.reported_us, self._hold_us + 1000 * self._exchange.limits.silence_ms_max)
+            for cursor in attempt.cursors:
+                if cursor.request_id == attempt.request_id:
+                    cursor.unproved_holds = silent_us // self._hold_us
+        self.refused(attempt, link, error, now_us)
 
     def refused(self, attempt: PollAttempt, link: Link, error: ShardraftError, now_us: int) -> None:
         if isinstance(error, PermissionDenied) and attempt.cohort in self._cohorts:
@@ -323,11 +438,13 @@ class Poller:
         """End the poll of ``cursor`` and schedule its next one. Returns False if ``attempt`` has been superseded."""
         if cursor.request_id != attempt.request_id or attempt.cohort not in self._cohorts:
             return False
-        cursor.request_id = 0
+        cursor.request_id, cursor.is_standing = 0, False
         self._unsent[attempt.cohort] = None
         return True
 
-    def _check_freshness(self, cursor: CohortCursor, page: ShardChanges, link: Link, now_us: int) -> None:
+    def _check_freshness(
+        self, attempt: PollAttempt, cursor: CohortCursor, page: ShardChanges, link: Link, now_us: int
+    ) -> None:
         """Update the failover state from a page, and switch away from a replica that cannot prove that it is up to
         date.
 
@@ -356,6 +473,7 @@ class Poller:
             cursor.without_history.add(link.endpoint)
         elif link is source.link:
             source.link = None
+            self.moves += 1
             source.search.tried.add(link.endpoint)
             if link.up:  # Each futile return to this replica would delay the changes.
                 source.search.avoided[link.endpoint] = now_us + AVOID_PERIODS * self._hold_us
@@ -382,10 +500,11 @@ class Poller:
             else:
                 self.join(watcher)
 
-    # --- maintenance, once per poll period
+    # --- maintenance, at most once per poll period
 
     def _review(self, now_us: int) -> None:
         self._holds += 1
+        self._needs_review = False
         shards = {cursor.shard: None for cohort in self._cohorts for cursor in cohort.cursors}
         self._sources = {shard: self._source(shard) for shard in shards}
         for source in self._sources.values():
@@ -393,6 +512,8 @@ class Poller:
                 best = self._choose(source.search, now_us)
                 if best is not None and best is not source.link:
                     source.link = None
+                    self.moves += 1
+                self._needs_review |= source.link is None or source.search.is_waiting
         if not self._holds % _MERGE_PERIODS:
             self._merge(COHORT_WATCHERS_MAX)
             # Rebuild cohorts that have lost members, or hosts would keep sending changes that only those members
@@ -401,8 +522,13 @@ class Poller:
                 self._form(self._dissolve(cohort))
         for cohort in list(self._cohorts):
             for cursor in cohort.cursors:
-                self._check_outage(cohort, cursor)
-                cursor.unproved_holds += 1
+                if not cursor.is_standing:
+                    self._check_outage(cohort, cursor)
+                    cursor.unproved_holds += 1
+                    self._needs_review |= cursor.request_id != 0  # ``flush`` sees to the unsent cursors.
+        sizes = sorted([cohort.size for cohort in self._cohorts])
+        self._needs_review |= len(sizes) > 1 and sizes[0] + sizes[1] <= COHORT_WATCHERS_MAX
+        self._needs_review |= any(cohort.size < cohort.first_size for cohort in self._cohorts)
 
     def _check_outage(self, cohort: Cohort, cursor: CohortCursor) -> None:
         if cursor.unproved_holds < PROOF_PERIODS:
