@@ -204,7 +204,7 @@ class LockQueues:
         if request.stand_periods:
             period_ms = round_period_ms(request.hold_ms)
             waiter.period_us = 1000 * period_ms
-            waiter.reports_left = limit_periods(request.stand_periods, period_ms, 0) - 1
+            waiter.reports_left = limit_periods(request.stand_periods, period_ms) - 1
             hold_us = waiter.period_us - now_us % waiter.period_us  # All standing requests then share a turn.
         heappush(self._deadlines, (now_us + hold_us, self._serial, request.shard))
         self._has_work = True

@@ -17,8 +17,6 @@ STAND_MS_MAX: Final = 15_000
 """The longest time for which a host lets a poll stand."""
 _PERIODS_MAX: Final = 255
 """The most that a request can encode."""
-_DRIFT_SHARE: Final = 16
-"""One clock's drift may use this fraction of a poll period while a poll stands."""
 
 
 @attrs.frozen(slots=True)
@@ -46,10 +44,6 @@ def round_period_ms(period_ms: int) -> int:
     return rounded_ms
 
 
-def limit_periods(periods: int, period_ms: int, rho_ppm: int) -> int:
-    """Return for how many of ``periods`` a poll may stand, and at least one.
-
-    Ages count from the start of a poll, so their margin for clock drift grows while it stands.
-    """
-    periods_max = min(_PERIODS_MAX, STAND_MS_MAX // period_ms, 1_000_000 // (_DRIFT_SHARE * max(1, rho_ppm)))
-    return max(1, min(periods, periods_max))
+def limit_periods(periods: int, period_ms: int) -> int:
+    """Return for how many of ``periods`` a poll may stand, and at least one."""
+    return max(1, min(periods, _PERIODS_MAX, STAND_MS_MAX // period_ms))

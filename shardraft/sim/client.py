@@ -8,7 +8,9 @@ from functools import partial
 from random import Random
 from typing import Any, Final, Protocol
 
-from shardraft.requests import ClientRequest
+import attrs
+
+from shardraft.requests import ChangesRequest, ClientReply, ClientRequest, LockRequest, MapReply, MapRequest
 from shardraft.sim.clock import Agenda, DriftingClock
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.network import Network, Node, Stream, StreamEnd
@@ -103,6 +105,19 @@ class Directory(Protocol):
         ...
 
 
+def _without_standing(request: ClientRequest) -> ClientRequest:
+    """Return ``request`` as a host of an earlier version reads it. Such a host's map replies have other digests."""
+    if isinstance(request, ChangesRequest):
+        return attrs.evolve(request, period_ms=0, stand_periods=0)
+    if isinstance(request, LockRequest):
+        return attrs.evolve(request, stand_periods=0)
+    return attrs.evolve(request, digest=0) if isinstance(request, MapRequest) else request
+
+
+def _without_offer(reply: ClientReply) -> ClientReply:
+    return attrs.evolve(reply, digest=0, offers_standing=False) if isinstance(reply, MapReply) else reply
+
+
 class SimClient:
     """Drives one ``RouterCore`` with the driver loop that ``shardraft_router.core`` describes.
 
@@ -147,6 +162,8 @@ class SimClient:
         """Limits how many tasks have a call in flight; None if there is no limit."""
         self.receives_from_us = 0
         """The world time until which replies to this client are held back, as in the socket of a paused program."""
+        self.hosts_without_standing: set[Node] = set()
+        """The hosts whose offer of standing polls the core does not see, as if one side were of an earlier version."""
         self._is_dead = False
         self.hosts_dropped = 0
         """How many times the core has dropped its connection to a host."""
@@ -271,11 +288,15 @@ class SimClient:
     def _send(self, endpoint: str, request: ClientRequest) -> None:
         stream = self._streams.get(endpoint)
         assert stream is not None, f"the core sent to {endpoint}, which is not connected"
-        left_us = stream.send(0, request)
+        left_us = stream.send(0, _without_standing(request) if self._lacks_standing(endpoint) else request)
         if left_us > self._agenda.now_us:
             if not self._late:
                 self._schedule_queue_poll()
             self._late.append((endpoint, stream, self.clock.now_us(), left_us))
+
+    def _lacks_standing(self, endpoint: str) -> bool:
+        hosts = self.hosts_without_standing
+        return bool(hosts) and self._directory.process_at(endpoint).node in hosts
 
     def _schedule_queue_poll(self) -> None:
         self._agenda.after(self.core.limits.silence_ms_max * 1000 // _QUEUE_POLLS, self._poll_queues)
@@ -309,6 +330,8 @@ class SimClient:
             self._agenda.at(self.receives_from_us, self._received, endpoint, replies)
             return
         now_us = self.clock.now_us()
+        if self._lacks_standing(endpoint):
+            replies = [_without_offer(reply) for reply in replies]
         for reply in replies:
             self._on_input(self.node, reply)
             for core in self.cores:

@@ -317,6 +317,8 @@ class Simulation:
             checked |= world.locks.counts
         if world.watchers is not None:
             checked.update(world.watchers.counts)
+        if world.standing_polls is not None and world.standing_polls.reports:
+            checked["progress_reports"] = world.standing_polls.reports
         checked.update(self.probes.counts)
         for workload in self._workloads:
             checked |= workload.counts

@@ -67,6 +67,7 @@ from shardraft.sim.trace import Listener, Trace, VoterStatuses, show
 from shardraft.sim.workloads.keys import Workload
 from shardraft.sim.workloads.locks import LockWorkload
 from shardraft.sim.workloads.readers import ReplicaReaders
+from shardraft.sim.workloads.standing_polls import StandingPollChecks
 from shardraft.sim.workloads.watchers import WatchWorkload
 from shardraft.types import HostId, ShardId
 from shardraft_router.core import Call, RouterCore, RouterLimits
@@ -122,6 +123,8 @@ class World:
         self.split_listeners: list[SplitListener] = []
         self.invariants = Invariants(self.shard_map, self.codec, self.config)
         self.invariants.on_split = self._was_split
+        has_polls = options.watchers or options.local_replicas or options.machines or options.locks
+        self.standing_polls = StandingPollChecks(self) if has_polls else None
         for address in self.shard_map.hosts:
             self._make_process(address.host, is_learner=False)
         voters = dict(self.processes)
@@ -281,6 +284,8 @@ class World:
             on_completed or self.workload.completed,
             lambda node, thing: self.trace.event(self.agenda.now_us, node, thing),
         )
+        if self.standing_polls is not None:
+            self.standing_polls.mix_versions(client)
         self.clients.append(client)
         return client
 
@@ -571,6 +576,8 @@ class World:
             self.invariants.record_request(process.node, event)
             if self.readers is not None:
                 self.readers.observer.requested(process.node, event)
+            if self.standing_polls is not None:
+                self.standing_polls.requested(process.node, event)
         elif kind is PeerFrameReceived:
             self.invariants.pre_votes.record_frame(process.host, event)
         elif kind is SnapshotInstalled:
@@ -613,6 +620,8 @@ class World:
             self.invariants.check_splits(process.node, turn)
         if self.readers is not None:
             self.readers.observer.turn_begun(process.node, turn)
+        if self.standing_polls is not None:
+            self.standing_polls.turn_begun(process.node, turn)
         if self.levels is not None:
             self.levels.check_turn(process, turn)
         if not process.impersonates:  # Peers refuse a host with an outdated disk, so its messages reach no one.

@@ -71,6 +71,8 @@ KNOWN = {
     "watches": (
         "resume-skips-inside-an-entry",
         "woken-poll-stays-parked",
+        "progress-without-a-proof",
+        "progress-past-an-undelivered-change",
         "only-the-last-entry-wakes-polls",
         "watch-waits-across-a-copy",
         "retried-batch-told-twice",

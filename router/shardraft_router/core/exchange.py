@@ -290,7 +290,7 @@ class Exchange:
     def stand_periods(self, period_ms: int) -> int:
         """Return how long to let a poll stand, with jitter, so that polls that a change has ended drift apart."""
         stand_ms = STAND_MS * 9 // 10 + self.random.randrange(STAND_MS // 5)
-        return limit_periods((stand_ms + period_ms // 2) // period_ms, period_ms, self.limits.rho_ppm)
+        return limit_periods((stand_ms + period_ms // 2) // period_ms, period_ms)
 
     def back_off_us(self, failures: int) -> int:
         """Return the wait after ``failures`` consecutive failures: exponential backoff, half of which is jitter."""

@@ -118,7 +118,7 @@ class StandingPolls:
             group = period.groups[key] = PollGroup(key)
         group.size += 1
         poll = period.polls[serial] = StandingPoll(serial, connection, request.request_id, period, group, now_us)
-        poll.over_us += period.period_us * (limit_periods(request.stand_periods, period_ms, self._rho_ppm) - 1)
+        poll.over_us += period.period_us * (limit_periods(request.stand_periods, period_ms) - 1)
         return poll
 
     def remove(self, poll: StandingPoll) -> None:

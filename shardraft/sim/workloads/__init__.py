@@ -7,6 +7,7 @@ Like all of ``sim``, a workload never uses the real clock or unseeded randomness
 - ``cross_shard``: transactions across shards, mixed with plain reads and writes (``--transactions``).
 - ``transactions``: runs one ``transact`` call in a simulated client, for ``contention`` and ``cross_shard``.
 - ``locks``: locks, expiring keys and sessions (``--locks``).
+- ``standing_polls``: checks progress reports, and mixes in routers and hosts without standing polls.
 - ``watchers``: watches and follows (``--watchers``).
 - ``readers``: reads, scans and counts at every replica under every read policy (``--readers``).
 - ``local_replicas``: routers that read from replicas in their own memory (``--local-replicas``).

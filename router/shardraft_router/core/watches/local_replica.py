@@ -114,7 +114,10 @@ class ReplicaPoller(Poller):
 
     def _advance(self, attempt: PollAttempt, progress: PollProgress, link: Link, now_us: int) -> None:
         super()._advance(attempt, progress, link, now_us)
-        self._replica.renew_age(attempt.cursors, min(self._as_of_us(attempt, progress.age_us), now_us), now_us)
+        as_of_us = min(self._as_of_us(attempt, progress.age_us), now_us)
+        self._replica.renew_age(attempt.cursors, as_of_us, now_us)
+        if now_us - as_of_us + self._period_us + self._hold_us > self._replica.options.age_us_max:
+            self._end_standing(attempt, link)  # The margin for clock drift grows until a new poll is sent.
 
     def _check_freshness(
         self, attempt: PollAttempt, cursor: CohortCursor, page: ShardChanges, link: Link, now_us: int

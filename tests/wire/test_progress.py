@@ -1,0 +1,44 @@
+"""The hand-written codec of progress reports agrees with the Cap'n Proto library."""
+
+import pytest
+
+from shardraft.errors import ProtocolError
+from shardraft.requests import ChangesRequest, LockRequest, MapReply, PollProgress, ShardCursor
+from shardraft.wire.client import decode_reply, decode_request, encode_reply, encode_request
+from shardraft.wire.progress import decode_progress
+from shardraft.wire.schema import load, pack_numbers
+from tests.wire.samples import SHARD_MAP
+
+REPORTS = [PollProgress(7, -9_000_000), PollProgress(1 << 40, 250, (3, 9), (40, 1 << 62), (41, 1 << 61))]
+
+
+def by_library(progress, positions=None, first_segment_words=64):
+    message = load("client").Reply.new_message(first_segment_words)
+    message.requestId = progress.request_id
+    body = message.init("progress")
+    body.ageUs = progress.age_us
+    if progress.shards:
+        body.positions = positions or pack_numbers([*progress.shards, *progress.applied_indexes, *progress.revisions])
+    return message.to_bytes()
+
+
+@pytest.mark.parametrize("progress", REPORTS)
+def test_both_codecs_agree(progress):
+    assert encode_reply(progress) == by_library(progress)
+    assert decode_progress(by_library(progress)) == progress
+    segmented = by_library(progress, first_segment_words=1)
+    assert decode_progress(segmented) is None
+    assert decode_reply(segmented) == progress
+
+
+def test_columns_of_different_lengths_are_refused():
+    with pytest.raises(ProtocolError):
+        decode_reply(by_library(REPORTS[1], bytes(32)))
+
+
+def test_the_offer_and_the_requests_survive_the_wire():
+    offer = MapReply(1, SHARD_MAP, (), offers_standing=True)
+    assert decode_reply(encode_reply(offer)).offers_standing
+    poll = decode_request(encode_request(ChangesRequest(1, 1, [], 2, (ShardCursor(1, b"", 0),), 9, 1, 3, (), 320, 31)))
+    assert (poll.period_ms, poll.stand_periods) == (320, 31)
+    assert decode_request(encode_request(LockRequest(1, 1, 1_000, b"p", b"", 0, True, 10))).stand_periods == 10
