@@ -360,7 +360,8 @@ def test_every_target_that_the_docs_name_is_in_the_makefile() -> None:
 
 
 def test_every_link_and_file_that_the_docs_name_exists() -> None:
-    pages = PAGES | {"settings.md": generate.reference("settings.md")}  # Its generated part has links too.
+    generated = ("settings.md", "log-events.md")  # Their generated parts have links too.
+    pages = PAGES | {name: (ROOT / "docs" / name).read_text() for name in generated}
     for name, text in {"../README.md": README, "../CONTRIBUTING.md": CONTRIBUTING, **pages}.items():
         page = ROOT / "docs" / name
         for target, anchor in re.findall(r"\]\(([\w/.-]*)(?:#([\w-]+))?\)", text):

@@ -5,33 +5,27 @@
 
 from __future__ import annotations
 
-import ast
 import enum
 import importlib
 import inspect
 import tempfile
-import typing
 from pathlib import Path
 
 import attrs
 import click
 
 import shardraft
+from docs.logged_events import logged_events
 from shardraft.cli.main import group
 from shardraft.config import FORMER_SETTINGS, HostConfig
 from shardraft.gateway.metrics import ACCESS_GAUGES, CERTIFICATE_GAUGES, TLS_GAUGES
 from shardraft.gateway.routes import ROUTES
-from shardraft.host.turn import HostLogEvent
 from shardraft.requests import error_texts
-from shardraft.server.event_names import EVENT_NAMES
-from shardraft.transport.log_events import TransportLogEvent
 from tests.dev_cluster import dev_cluster
 from tests.interface.json_fields import fetch, json_names
-from tests.rules import ROOT
 
 PINNED = Path(__file__).parent / "pinned"
 CLUSTER = ("--shards", "2", "--learners", "1,1")
-LOGGING_PACKAGES = ("cli", "gateway", "local", "server")
 
 PUBLIC_MODULES = {
     "shardraft": ("build", *shardraft._ROUTER_NAMES, *shardraft._EMBEDDING_MODULES),
@@ -110,26 +104,9 @@ def route_names():
 
 
 def log_event_names():
-    for event in typing.get_args(HostLogEvent) + typing.get_args(TransportLogEvent):
-        yield (name := EVENT_NAMES[event])
-        yield from (f"{name} {field.name}" for field in attrs.fields(event))
-    for path in [path for package in LOGGING_PACKAGES for path in (ROOT / "shardraft" / package).rglob("*.py")]:
-        for node in ast.walk(ast.parse(path.read_text())):
-            is_logging = isinstance(node, ast.Call) and ast.unparse(node.func).split(".")[-1] in ("log", "warn")
-            if is_logging and node.args and isinstance(node.args[0], ast.Constant):
-                if " " in node.args[0].value:  # The archiver logs sentences, which are not event names.
-                    continue
-                yield (name := node.args[0].value)
-                yield from (f"{name} {keyword.arg}" for keyword in node.keywords if keyword.arg)
-            elif isinstance(event := _entries(node).get("event"), ast.Constant):  # The ``extra`` of a logging call.
-                yield event.value
-                yield from (f"{event.value} {field}" for field in _entries(_entries(node).get("fields")))
-
-
-def _entries(node):
-    """Return the entries of a dict literal that have constant keys, and none for any other node."""
-    pairs = zip(node.keys, node.values, strict=True) if isinstance(node, ast.Dict) else ()
-    return {key.value: value for key, value in pairs if isinstance(key, ast.Constant)}
+    for name, fields in logged_events():
+        yield name
+        yield from (f"{name} {field}" for field in fields)
 
 
 def error_text_values():
