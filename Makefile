@@ -266,6 +266,14 @@ test-ui: $(VENV)/developing
 	$(INSTALL) --group ui
 	$(BIN)/python -m pytest tests/gateway/browser.py
 
+## curl, Node.js, Java, Chromium, nginx and Prometheus against the HTTP gateway, with and without TLS
+test-clients: $(VENV)/developing
+	command -v "$${CHROMIUM:-chromium}" || $(call APT_INSTALL,chromium)
+	command -v curl && command -v javac && command -v nginx && command -v prometheus \
+		|| $(call APT_INSTALL,curl default-jdk-headless nginx prometheus)
+	$(INSTALL) --group ui
+	$(BIN)/python -m pytest tests/gateway/other_clients.py
+
 ## validate and run examples/deploy, and install a cluster under systemd in containers; needs root
 test-deploy: $(VENV)/developing
 	command -v systemd-analyze && command -v ps && command -v rclone && command -v ip \
