@@ -15,6 +15,7 @@ import ssl
 import subprocess
 import sys
 import tempfile
+import textwrap
 import threading
 from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
@@ -362,6 +363,11 @@ def checked_load(router):
     assert len(counts) == 30
 
 
+def appending(*lines):
+    """Return the commands that add ``lines`` to a machine's environment file."""
+    return "".join(f"echo {line} >> /etc/shardraft/host-$id.env\n" for line in lines)
+
+
 def findings_of(router):
     return [(each.code, each.domain) for each in router.admin.health().findings]
 
@@ -370,7 +376,14 @@ def test_machines_are_founded_enlarged_repaired_restarted_and_restored(site, mon
     monkeypatch.setattr("tests.eventually.POLL_SECONDS", 0.5)  # Each poll queries up to twelve hosts.
     manual = re.sub(r"\b(12|14|36)\b", lambda number: SMALLER[number[0]], MANY_CORES)
     blocks = re.findall(r"(?:^    .*\n)+", manual, re.M)
-    certify, found, restart, recertify, enlarge, join, rejoin, remove, recover, restore = blocks
+    certify, finished_file, start, restart, recertify, _, rejoin, _, remove, recover, restore = blocks
+    wanted = settings(textwrap.dedent(finished_file))
+    added = {name: wanted.pop(name) for name in ("SHARDRAFT_HOST_PROCESSES", "SHARDRAFT_HOST_SHARDS")}
+    assert wanted.items() <= environment_file(1).items()
+    _, more_processes, joining, rejoining = re.findall(r"`(SHARDRAFT_HOST_\w+=.+?)`", manual)
+    found = appending(*map("=".join, added.items())) + start
+    enlarge, rejoin = appending(more_processes), appending(rejoining) + rejoin
+    join = "sed -i /_PEER=/d /etc/shardraft/host-$id.env\n" + appending(joining, more_processes) + start
     machines = Machines(site)
     machines.run(certify, 1)
     machines.run(found, 1, 2, 3)

@@ -63,7 +63,7 @@ _REMEDIES: Final = {
     "unknown-host": "look the id up with `shardraft status`",
     "unknown-domain": "look the domain or machine up with `shardraft hosts`",
     CATCHING_UP: "wait until it is ready before you stop another host",
-    _CONFLICT: "decide which cluster to keep; see docs/volumes.md",
+    _CONFLICT: "decide which cluster to keep; see docs/disks.md",
     DISK_STALLED: "check that machine's disk; if it stays stalled, replace the host or learner",
     DIVERGED: "keep its data directory for diagnosis, and replace it with a new host or learner",
     REFUSED: "correct its id, addresses, version or certificate; if it was removed from the cluster, stop it",
