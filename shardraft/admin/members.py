@@ -33,7 +33,7 @@ from shardraft.placement.state import ClusterState, ShardState, state_of
 from shardraft.reporting import line_of
 from shardraft.requests import MapReply, MapRequest, StatusReply, StatusRequest
 from shardraft.requests.admin import named
-from shardraft.shards.machines import Machine, machine_count
+from shardraft.shards.machines import FOUNDING_MACHINES, Machine, machines_to_record
 from shardraft.shards.marks import DRAIN_REMOVED, MarkKind
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, HostId, ShardId
@@ -129,7 +129,7 @@ def change_hosts(
         if planner and change.remove in planner.hosts:
             # Drain the host, or the planner would move replicas back onto it. Then repeat the removal, because the
             # planner may already have started such moves.
-            yield from _mark_removed([change.remove], planner.machines)
+            yield from _mark_removed([change.remove], planner.machines, cluster)
             cluster = yield from _view()
             yield from rollout.run(cluster.shards, cluster.shard_map)
         yield from _forget(change.remove, leaving, on_progress)
@@ -186,13 +186,16 @@ def _prepare_removals(hosts: Sequence[HostId], shard: ShardId | None, cluster: C
         )
     if shard is None and cluster.level.in_use >= PLANNER_LEVEL:
         # Otherwise the planner would replace each removed host with the next one of the same machine.
-        yield from _mark_removed(hosts, cluster.machines)
+        yield from _mark_removed(hosts, cluster.machines, cluster)
 
 
-def _mark_removed(hosts: Sequence[HostId], machines: Mapping[HostId, Machine]) -> Procedure[None]:
+def _mark_removed(hosts: Sequence[HostId], machines: Mapping[HostId, Machine], cluster: ClusterView) -> Procedure[None]:
     """Drain those of ``hosts`` that the cluster has, and record how many machines it has while it still has them."""
     known = [host for host in hosts if host in machines]
-    yield from operations.set_mark(MarkKind.DRAIN, known, DRAIN_REMOVED + machine_count(machines))
+    founding = max([dict(reply.counters).get(FOUNDING_MACHINES, 0) for reply in cluster.hosts], default=0)
+    assert cluster.shard_map is not None, "_view always has a shard map"
+    count = machines_to_record(cluster.shard_map, machines, founding)
+    yield from operations.set_mark(MarkKind.DRAIN, known, DRAIN_REMOVED + count)
 
 
 def substitute_host(state: ClusterState, stay: Sequence[HostId], others: Sequence[HostId], shard: ShardId) -> HostId:

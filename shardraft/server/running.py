@@ -142,6 +142,7 @@ class Running:
         options, config = self._options, self._options.config
         book = self._book = PeerBook(self._store.pinned_path, self._store.check_directory)
         self._guard = open_guard(options, self._store, recovered, book, secrets.SystemRandom())
+        self._host.addresses.founders = self._guard.founder_ids
         self._address_checks = AddressChecks(
             self._identity, config, self._inbox.put, options.dialing, self._guard.expected_founding_id, options.via
         )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Final
 
 import attrs
@@ -13,6 +13,8 @@ from shardraft.shards.parts import ID_STEP
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import HostId
 
+FOUNDING_MACHINES: Final = "founding_machines"
+"""The counter of a status reply that has the host's result of ``founding_machines``."""
 MACHINE_PREFIX: Final = "machine:"
 """Precedes the id of a host, to name that host's machine."""
 
@@ -69,15 +71,37 @@ def machines_max(shard_map: ShardMap, machines: Mapping[HostId, Machine]) -> int
     versions up to 0.5.0 record nothing. Where each machine has one ``--id``, each that they removed counts as one more.
     """
     marks = [mark for mark in shard_map.marks if mark.kind is MarkKind.DRAIN and mark.value]
-    recorded = max([mark.value - DRAIN_REMOVED for mark in marks], default=0)
     unrecorded = [mark.host for mark in marks if mark.value < DRAIN_REMOVED and mark.host not in machines]
     count = machine_count(machines)
     present, departed = {host % ID_STEP for host in machines}, {host % ID_STEP for host in unrecorded}
     has_siblings = len(present | departed) < len(machines) + len(unrecorded)
-    # A single host has most likely always been on its machine, like those of `shardraft dev`.
-    if len(present) <= count and (count > 1 or has_siblings):
+    # Beside one machine, departed hosts have most likely run on it too, like those of `shardraft dev`. Only several
+    # of them in a cluster with --processes suggest other machines.
+    if len(present) <= count and (count > 1 or (has_siblings and len(unrecorded) > 1)):
         count += len(departed - present)
-    return max(count, recorded)
+    return max(count, _recorded_machines(shard_map))
+
+
+def founding_machines(shard_map: ShardMap, founders: Collection[HostId]) -> int:
+    """Return the number of machines that ``founders`` are on, or 0 if the address of one is unknown."""
+    endpoints = {each.host: each.endpoint for each in shard_map.hosts if each.host in founders and each.endpoint}
+    if len(endpoints) < len(founders):
+        return 0
+    return machine_count(machines_of(endpoints, {host: shard_map.domain_of(host) for host in endpoints}))
+
+
+def machines_to_record(shard_map: ShardMap, machines: Mapping[HostId, Machine], founding: int) -> int:
+    """Return the number of machines that ``member remove`` records. ``founding`` is a result of ``founding_machines``.
+
+    A cluster that was founded on two machines has a third while it replaces one. That machine must not count, or the
+    cluster could no longer heal on two. Once a founder has left, the earlier records stand in for ``founding``.
+    """
+    count = machine_count(machines)
+    return min(count, 2) if (founding or _recorded_machines(shard_map)) == 2 else count
+
+
+def _recorded_machines(shard_map: ShardMap) -> int:
+    return max([0, *[mark.value - DRAIN_REMOVED for mark in shard_map.marks if mark.kind is MarkKind.DRAIN]])
 
 
 def _commands(endpoints: Mapping[HostId, str], domains: Mapping[HostId, str]) -> list[list[HostId]]:

@@ -17,9 +17,9 @@ MAINTENANCE_MS_MAX: Final = 30 * 86_400_000
 DRAIN_LOST: Final = 2
 """The value of a ``DRAIN`` mark for a host that ``recover`` fenced. Older versions read it as an ordinary drain."""
 DRAIN_REMOVED: Final = 3
-"""The least value of a ``DRAIN`` mark that ``member remove`` sets, which adds the number of machines at that time.
+"""The least value of a ``DRAIN`` mark that ``member remove`` sets, which adds a number of machines.
 
-Older versions pass the value on, and read it as an ordinary drain.
+``machines.machines_to_record`` gives that number. Older versions pass the value on, and read it as an ordinary drain.
 """
 
 

@@ -65,6 +65,8 @@ def test_hosts_share_a_machine_by_address_and_either_domain_or_command(hosts, ex
         ({1: "a", 2: "a", 3: "b", 5: "b"}, {4: 1}, 2),
         ({7001: "a", 7002: "a", 7004: "a"}, {7003: 1}, 1),
         ({1: "a", 1001: "a"}, {2: DRAIN_LOST, 3: DRAIN_LOST}, 3),
+        ({1: "a", 1001: "a"}, {2: DRAIN_LOST}, 1),
+        ({1: "a"}, {2: DRAIN_LOST, 1002: DRAIN_LOST}, 2),
     ],
 )
 def test_the_machines_that_have_left_are_counted_from_their_drain_marks(present, departed, expected):

@@ -19,6 +19,7 @@ from shardraft.host.events import HostDiscovered, ShardMapPersisted
 from shardraft.host.splits.guards import pending_splits
 from shardraft.requests import AddressReply, AddressRequest, ErrorReply
 from shardraft.requests.placement import PushMapRequest
+from shardraft.shards.machines import FOUNDING_MACHINES, founding_machines
 from shardraft.shards.marks import Mark, MarkKind, newest, without_remaining_time
 from shardraft.shards.shard_map import HostAddress, Partitioning, Shard, ShardMap
 from shardraft.types import NO_HOST, Endpoint, HostId, Index, Membership, ShardId, is_endpoint
@@ -44,6 +45,8 @@ class AddressBook:
         """The voter hosts that have an open connection to this host."""
         self.is_fenced: Callable[[HostId], bool] = lambda host: False
         """Returns whether ``recover`` has fenced a host. Set by the driver, which stores the fences."""
+        self.founders: Callable[[], frozenset[HostId]] = frozenset
+        """Returns the hosts that founded the cluster, as far as they are known. Set by the driver."""
         self.changes = 0
         """The number of changes to the stored map since this process started."""
         self.marked_us = 0
@@ -86,6 +89,11 @@ class AddressBook:
             return False
         self._adopt(self._map.with_removal(host, is_removed=False))
         return True
+
+    def gauges(self) -> dict[str, int]:
+        """Return the gauges for a status reply."""
+        count = 0 if self._map is None else founding_machines(self._map, self.founders())
+        return {FOUNDING_MACHINES: count} if count else {}
 
     def knows(self, host: HostId) -> bool:
         """Returns whether ``host`` is a voter host in the stored map."""

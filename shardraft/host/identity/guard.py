@@ -145,6 +145,10 @@ class IdentityGuard:
             met_directory=record.peers.get(peer, Directory()),
         )
 
+    def founder_ids(self) -> frozenset[HostId]:
+        """Return the hosts that founded the cluster: those of ``--peer``, and those that other hosts have named."""
+        return frozenset([*self._policy.founders, *self.record.founders])
+
     def _founders(self) -> dict[HostId, int]:
         record = self.record
         is_founder = self.host in self._policy.founders and not record.directory.generation
