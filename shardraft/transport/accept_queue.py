@@ -91,8 +91,9 @@ class AcceptQueue:
         self._waiting[waiting.step] = waiting
         self._pacer.add(waiting.step, is_host=_has_priority(waiting.first_bytes))
         if waiting.may_be_read:
-            self._epoll.register(waiting.fd, READABLE)
-            self._watched[waiting.fd] = waiting
+            with suppress(OSError):  # If the kernel lacks memory, the socket is read only in its handshake.
+                self._epoll.register(waiting.fd, READABLE)
+                self._watched[waiting.fd] = waiting
 
     def make_room(self) -> None:
         """Close a waiting socket, so that a host behind it in the kernel's backlog can be accepted.

@@ -17,6 +17,8 @@ HANDSHAKE_SHARE: Final = 0.5
 """The share of its time that a process spends on handshakes while more of them wait."""
 BURST_SECONDS: Final = 0.05
 """The most unused time that handshakes can save up. A burst that needs less is not delayed."""
+CHARGE_SECONDS_MAX: Final = 0.05
+"""A step that takes longer was interrupted by a pause of the process, for which handshakes must not pay."""
 FIFO_SECONDS_MAX: Final = 0.25
 """Once a new client has waited this long, the newest goes first, because the oldest may give up in its handshake."""
 
@@ -40,7 +42,9 @@ class TimeShare(trio.abc.Instrument):
 
     def charge_since(self, began: float) -> None:
         """Charge the time from ``began`` until now."""
-        self._repaid_at = max(self._repaid_at, began) + (trio.current_time() - began) / HANDSHAKE_SHARE
+        now = trio.current_time()
+        seconds = min(now - began, CHARGE_SECONDS_MAX)
+        self._repaid_at = max(self._repaid_at, now - seconds) + seconds / HANDSHAKE_SHARE
 
     async def wait(self) -> None:
         """Wait until the present debt is repaid. Later charges do not prolong the wait, so no waiter starves."""

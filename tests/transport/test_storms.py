@@ -17,6 +17,7 @@ from shardraft.transport.handshake import TlsAcceptor
 from shardraft.transport.listener import Listener
 from shardraft.transport.pacing import (
     BURST_SECONDS,
+    CHARGE_SECONDS_MAX,
     FIFO_SECONDS_MAX,
     HANDSHAKE_SHARE,
     HANDSHAKES_PER_PASS,
@@ -222,3 +223,13 @@ async def test_handshakes_get_their_share_of_the_time_and_no_more(autojump_clock
         background.cancel_scope.cancel()
     unpaid = BURST_SECONDS + 3 * HANDSHAKES_PER_PASS * cost
     assert count * cost - unpaid <= (trio.current_time() - began) * HANDSHAKE_SHARE <= count * cost
+
+
+async def test_a_pause_of_the_process_within_a_handshake_does_not_delay_the_others(autojump_clock):
+    share = HandshakePacer().share
+    share.start_metering()
+    autojump_clock.jump(4)
+    share.stop_metering()
+    began = trio.current_time()
+    await share.wait()
+    assert trio.current_time() - began <= CHARGE_SECONDS_MAX
