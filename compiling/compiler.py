@@ -59,7 +59,7 @@ ignore_missing_imports = True
 disable_error_code = misc, arg-type, no-any-return, attr-defined
 
 # pip's build environment lacks these. Skipping them everywhere means that users get the code that was tested.
-[mypy-anyio.*,capnp.*,click.*,cryptography.*,httptools.*,lmdb.*,outcome.*,pytest.*,rich.*,trio.*,uvicorn.*,websockets.*]
+[mypy-anyio.*,capnp.*,click.*,cryptography.*,httptools.*,lmdb.*,outcome.*,pytest.*,rich.*,trio.*,websockets.*]
 follow_imports = skip
 follow_imports_for_stubs = True
 

@@ -2,7 +2,7 @@
 
 With ``shardraft dev`` running, or SHARDRAFT_ENDPOINT set::
 
-    pip install fastapi
+    pip install fastapi uvicorn
     uvicorn --app-dir examples fastapi_service:app --workers 3
 
     shardraft put flags/shout true

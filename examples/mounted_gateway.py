@@ -2,7 +2,7 @@
 
 With ``shardraft dev`` running, or SHARDRAFT_ENDPOINT set::
 
-    pip install fastapi
+    pip install fastapi uvicorn
     uvicorn --app-dir examples mounted_gateway:app --timeout-graceful-shutdown 3
 
     curl -X PUT localhost:8000/store/v1/kv/greeting -d Ahoy

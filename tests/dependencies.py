@@ -5,7 +5,7 @@ import sys
 import tomllib
 from pathlib import Path
 
-TESTED = ("click", "uvicorn")
+TESTED = ("click", "httptools")
 
 
 def requirements(end: str) -> list[str]:

@@ -11,6 +11,7 @@ values implicitly, and never retries a write in a way that could apply it twice.
 
 - ``router``: ``Router``, with all operations on keys.
 - ``shared_router``: ``open_router``, and routers that several event loops can use.
+- ``callback_router``: calls without a task, for the HTTP gateway.
 - ``values``: the writes of a batch, and the read policies.
 - ``conditions``: the conditions of a write.
 - ``arguments``: checks paths, and other arguments of ``open_local`` and ``open_host``.

@@ -477,4 +477,5 @@ class Admin:
 
 async def partitioning_of(admin: Admin, timeout_seconds: Duration | None) -> Partitioning:
     """Return the cluster's partitioning. This waits only if the router has no shard map yet."""
-    return (await admin._map(admin._driver.begin(timeout_seconds))).partitioning
+    shard_map = admin._driver.core.shard_map or await admin._map(admin._driver.begin(timeout_seconds))
+    return shard_map.partitioning

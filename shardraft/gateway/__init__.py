@@ -24,8 +24,11 @@ Start with ``routes``, then read ``app``.
 - ``metrics``: the Prometheus metrics.
 - ``counters``: the counters that the processes of a gateway share.
 - ``openapi``: the OpenAPI document.
-- ``serving``: the gateway's own server, on uvicorn.
-- ``https``: TLS for that server.
+- ``https``: the logs of refused callers, and of warnings about certificates and access tokens.
+- ``asgi``: a request of a mounted gateway.
+- ``serving``: the gateway's own server, and its event loop.
+- ``caller_socket``, ``connection``, ``served_request``: a socket, an HTTP connection and a request of that server.
+- ``dispatch``: runs that server's requests, the frequent ones without a task.
 - ``upgraded``: WebSockets for that server.
 - ``child_server``: that server in each process of ``--processes``.
 - ``tunnel``: the WebSocket tunnel to hosts and learners.

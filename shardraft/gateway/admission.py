@@ -104,16 +104,20 @@ class AdmissionPolicy:
             gauges["gateway_https_certificate_end_timestamp_seconds"] = self.https_certificate.leaf.ends
         return gauges
 
-    def authenticate_early(self, request: HttpRequest, path: bytes) -> None:
+    def authenticate_early(self, request: HttpRequest) -> None:
         """With access tokens, identify the caller before routing, so that an unknown caller gets no other error."""
-        if self.tokens is not None and path.decode("latin-1") not in PUBLIC_PATHS:
+        if self.tokens is not None and request.path.decode("latin-1") not in PUBLIC_PATHS:
             self._authenticate(request)
+
+    def check_caller(self, request: HttpRequest, route: HttpRoute) -> None:
+        """Authenticate the caller, and authorize the request. The other checks depend only on method and headers."""
+        if request.caller is None:
+            self._authenticate(request)
+        _authorize(request, route)
 
     def check(self, request: HttpRequest, route: HttpRoute) -> None:
         if route.path not in PUBLIC_PATHS:
-            if request.caller is None:
-                self._authenticate(request)
-            _authorize(request, route)
+            self.check_caller(request, route)
         if route.touches is Touches.BODY:
             request.authorize = partial(_authorize_body, request)
         if route.access is Access.PROBE:

@@ -7,7 +7,6 @@ import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
-from urllib.parse import quote, unquote
 
 import anyio
 from anyio.lowlevel import RunVar
@@ -15,6 +14,7 @@ from anyio.lowlevel import RunVar
 from shardraft.errors import InvalidArgument, PermissionDenied, ShardraftError, Unavailable
 from shardraft.gateway.access_tokens import AccessToken
 from shardraft.gateway.admission import AdmissionPolicy, authorize_locks
+from shardraft.gateway.asgi import AsgiRequest, path_of
 from shardraft.gateway.authentication import TokenFile
 from shardraft.gateway.exchange import (
     Backend,
@@ -111,7 +111,7 @@ class Gateway:
         return self._router
 
     async def __aenter__(self) -> Gateway:
-        self._backend()
+        self.backend()
         await self.router.__aenter__()
         return self
 
@@ -122,7 +122,8 @@ class Gateway:
         if router is not None:
             await router.__aexit__(None, None, None)
 
-    def _backend(self) -> Backend:
+    def backend(self) -> Backend:
+        """Return the state that the requests in the running event loop share. Only servers call this."""
         backend = self._backends.get()
         if backend is None:
             listings = ListingSlots(self.limits.listings_max)
@@ -151,12 +152,12 @@ class Gateway:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "http":
-            backend = scope.get("state", {}).get(self._state_key) or self._backend()
-            await self._serve(HttpRequest(backend, scope, receive, send))
+            backend = scope.get("state", {}).get(self._state_key) or self.backend()
+            await self.serve(AsgiRequest(backend, scope, receive, send))
         elif scope["type"] == "lifespan":
             await receive()
             async with self:
-                scope.get("state", {})[self._state_key] = self._backend()
+                scope.get("state", {})[self._state_key] = self.backend()
                 await send({"type": "lifespan.startup.complete"})
                 await receive()
             await send({"type": "lifespan.shutdown.complete"})
@@ -175,11 +176,11 @@ class Gateway:
                 self.policy.record_refusal(scope, str(problem))
             await refuse_websocket(scope, send, problem)
 
-    async def _serve(self, request: HttpRequest) -> None:
-        path = path_of(request.scope)
+    async def serve(self, request: HttpRequest) -> None:
+        """Admit ``request``, and send its response. Only servers call this."""
         try:
-            self.policy.authenticate_early(request, path)
-            route, tail = find_route(request.method, path, request.scope["query_string"])
+            self.policy.authenticate_early(request)
+            route, tail = find_route(request.method, request.path, request.query)
             route.bind(request, tail)
             self.policy.check(request, route)
             if request.caller is not None:
@@ -193,24 +194,27 @@ class Gateway:
             return
         except CallerDisconnected:
             return
-        except ShardraftError as error:
-            if isinstance(error, PermissionDenied):
-                self.policy.record_refusal(request.scope, str(error), request.caller)
-            refusal = Problem.of(error).response
-        except Problem as problem:
-            if problem.status == 401:
-                self.policy.record_refusal(request.scope, str(problem), request.caller)
-            refusal = problem.response
+        except (ShardraftError, Problem) as error:
+            refusal = self.refusal_of(request, error)
         if request.response_started:
             # The stream's access token is no longer valid. Send no error event: the handler may have been cancelled in
             # the middle of another event, which the caller would then take as complete.
             await request.write(b"", is_last=True)
-            return
-        if refusal.status < 500:
+        else:
+            await request.respond(refusal)
+
+    def refusal_of(self, request: HttpRequest, error: ShardraftError | Problem) -> HttpResponse:
+        """Log and count ``error``, and return its response. Only servers call this."""
+        problem = error if isinstance(error, Problem) else Problem.of(error)
+        if isinstance(error, PermissionDenied) or problem.status == 401:
+            self.policy.record_refusal(request.scope, str(error), request.caller)
+        if request.response_started:
+            return problem.response
+        if problem.status < 500:
             self.usage.client_errors += 1
         else:
             self.usage.server_errors += 1
-        await request.respond(for_event_source(refusal, request.method, path, request.headers))
+        return for_event_source(problem.response, request.method, request.path, request.headers)
 
     async def _within_limits(self, request: HttpRequest, route: HttpRoute) -> None:
         began = time.monotonic()
@@ -265,19 +269,3 @@ class Gateway:
         if isinstance(outcome, Exception):
             raise outcome
         return outcome
-
-
-def path_of(scope: Scope) -> bytes:
-    """Return the path below the mount point, still percent-encoded.
-
-    The server's decoded path is lossy: %FE and %FF become the same character.
-    """
-    path: bytes = (scope.get("raw_path") or quote(scope["path"]).encode()).partition(b"?")[0]
-    if not scope.get("root_path"):
-        return path
-    # A proxy may already have stripped the leading segments of the root path.
-    root, parts = scope["root_path"].strip("/").split("/"), path.split(b"/")[1:]
-    for length in range(len(root), 0, -1):
-        if [unquote(part) for part in parts[:length]] == root[-length:]:
-            return b"/" + b"/".join(parts[length:])
-    return path

@@ -1,20 +1,15 @@
-"""The TLS layer between a socket and the HTTP protocol.
-
-asyncio's TLS cannot share a port with plain text, and reports a failed handshake to neither side.
-"""
+"""The logs of refused callers, and of warnings about certificates and access tokens."""
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import time
-from typing import Any, Final
+from typing import Final
 
 from shardraft.platform.log_limit import LogLimit
 from shardraft.reporting import shown
-from shardraft.tls.credentials import WARNING_REPEATS_SECONDS, Credentials
-from shardraft.tls.https_certificate import HttpsCertificate
-from shardraft.tls.session import NO_HOLDER, TlsSession, begins_tls
+from shardraft.tls.credentials import WARNING_REPEATS_SECONDS
+from shardraft.tls.session import NO_HOLDER, TlsSession
 
 LOGGED_PER_MINUTE_MAX: Final = 30
 """The maximum number of refused callers logged per minute. Further callers still get their error response."""
@@ -64,53 +59,3 @@ class WarningLog:
             extra = {"event": self._event, "fields": {"reason": warning}}
             logging.getLogger("shardraft").warning("%s", warning, extra=extra)
         self._warning = warning
-
-
-class TlsTransport:
-    """Wraps an asyncio transport in TLS. ``session`` stays None if the caller starts in plain text."""
-
-    def __init__(
-        self, transport: asyncio.Transport, credentials: Credentials | None, certificate: HttpsCertificate | None
-    ) -> None:
-        self.session: TlsSession | None = None
-        self._transport = transport
-        self._credentials = credentials
-        self._https_context = None if certificate is None else certificate.context
-        self._has_begun = False
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._transport, name)
-
-    def open(self, data: bytes) -> bytes:
-        """Decrypt received bytes and return the plain text. Raises ``ProtocolError``."""
-        if not self._has_begun and begins_tls(data):
-            self.session = TlsSession(self._credentials, accepts=True, https_context=self._https_context)
-        self._has_begun = True
-        if self.session is None:
-            return data
-        try:
-            plain = self.session.open(data)
-        finally:
-            self._transport.write(self.session.output())
-        if self.session.is_over:
-            self.close()
-        return plain
-
-    def write(self, data: bytes) -> None:
-        if sealed := data if self.session is None else self.session.seal(data):
-            self._transport.write(sealed)
-
-    def writelines(self, lines: list[bytes]) -> None:
-        self.write(b"".join(lines))
-
-    def write_eof(self) -> None:
-        self._end_session()
-        self._transport.write_eof()
-
-    def close(self) -> None:
-        self._end_session()
-        self._transport.close()
-
-    def _end_session(self) -> None:
-        if self.session is not None and (last := self.session.close()):
-            self._transport.write(last)

@@ -82,7 +82,7 @@ class HttpRoute:
         """Fill in the request's arguments and key. Raises ``InvalidArgument``."""
         if self.access is Access.PROBE:
             return
-        arguments = request.arguments = p.read_query(request.scope["query_string"], self._in_query)
+        arguments = request.arguments = p.read_query(request.query, self._in_query)
         unsupported.check_headers(request, self._in_headers)
         for name, parameter in self._in_headers.items():
             if name in request.headers:

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import pytest
 
 from shardraft.gateway import Gateway, GatewayLimits
-from shardraft.gateway.serving import BoundedProtocol
+from shardraft.gateway.connection import Connection
 from shardraft.testing import BlockingCluster
 from tests.eventually import eventually
 from tests.gateway.calling import Caller, head, read_response, rest_of, served
@@ -68,14 +68,14 @@ def test_a_put_whose_caller_disconnects_is_applied_only_if_its_body_is_complete(
 
 
 def test_a_complete_put_is_applied_if_the_disconnect_precedes_its_handler(cluster, monkeypatch) -> None:
-    receive = BoundedProtocol.data_received
+    receive = Connection._on_data
 
-    def receive_and_disconnect(protocol, data):
-        receive(protocol, data)
+    def receive_and_disconnect(connection, data):
+        receive(connection, data)
         if data.startswith(b"PUT"):
-            protocol.connection_lost(None)
+            connection.abort()
 
-    monkeypatch.setattr(BoundedProtocol, "data_received", receive_and_disconnect)
+    monkeypatch.setattr(Connection, "_on_data", receive_and_disconnect)
     with served(limited(cluster)) as call:
         call.connect(HALF_A_BODY).close()
         call.connect(head("PUT", "/v1/kv/early", "Content-Length: 5") + b"whole").close()

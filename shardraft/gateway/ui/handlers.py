@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import cache
 from importlib.resources import files
 from typing import Final
+from urllib.parse import unquote
 
 from shardraft.errors import Unavailable
 from shardraft.gateway.access_tokens import ROLES, AccessToken
@@ -47,7 +48,7 @@ async def page(request: HttpRequest) -> HttpResponse:
 
 
 async def static_file(request: HttpRequest) -> HttpResponse:
-    response = _static_files().get(request.scope["path"].rpartition("/ui/static/")[2])
+    response = _static_files().get(unquote(request.path).rpartition("/ui/static/")[2])
     if response is None:
         raise Problem(404, "not_found", "the status page has no such file; reload the page")
     return response
