@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import types
 from collections.abc import Callable, Coroutine, Generator
+from functools import partial
 from typing import Any, TypeAlias, cast
 
 from shardraft_router.core.arguments import Duration
@@ -14,6 +15,7 @@ from shardraft_router.router import Router
 from shardraft_router.runtime.dispatcher import Dispatcher
 from shardraft_router.runtime.waiting import Awaited
 from shardraft_router.values import ReadPolicy, consistency_of
+from shardraft_router.watch import Watch
 
 Callback: TypeAlias = Callable[[], object]
 """A callback must not raise: the later callbacks of its batch would never run."""
@@ -115,6 +117,31 @@ class CallbackRouter(Router):
         except StopIteration:
             return
         awaited.waiter = _Waiter(self, lambda: self.run(coroutine))
+
+    async def relay(self, watch: Watch, take: Callable[[], bool]) -> None:
+        """Call ``take`` whenever ``watch`` has changes, until it returns False or the watch has ended.
+
+        A task awaits this, and is not woken for each change. An exception of ``take`` is raised here.
+        """
+        watcher, ended = watch._entered(), self._loop.create_future()
+
+        def attempt() -> None:
+            if ended.done():
+                return
+            try:
+                if (watcher.backlog and not take()) or watcher.is_ended:
+                    ended.set_result(None)
+                elif watcher.backlog:
+                    self.call_soon(attempt)
+            except Exception as error:
+                ended.set_exception(error)
+
+        usual, watcher.on_ready = watcher.on_ready, partial(self.call_soon, attempt)
+        self.call_soon(attempt)
+        try:
+            await ended
+        finally:
+            watcher.on_ready = usual
 
     def call_soon(self, callback: Callback) -> None:
         """Call ``callback`` in the next pass of the event loop. A batch of callbacks costs the loop as much as one."""

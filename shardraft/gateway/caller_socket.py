@@ -10,7 +10,7 @@ import math
 import time
 from abc import ABC, abstractmethod
 from selectors import EVENT_READ, EVENT_WRITE, BaseSelector
-from socket import SHUT_WR, socket
+from socket import MSG_PEEK, SHUT_WR, socket
 from typing import Final
 
 from shardraft.errors import ProtocolError
@@ -107,6 +107,12 @@ class CallerSocket(ABC):
         self._on_data(plain)
         if session.is_over:
             self.close(lingers=False)
+
+    def _has_disconnected(self) -> bool:
+        try:
+            return not self._socket.recv(1, MSG_PEEK)
+        except OSError as error:
+            return not isinstance(error, BlockingIOError)
 
     def end_if_outdated(self) -> None:
         """Abort the connection if the caller's certificate has expired or was revoked."""

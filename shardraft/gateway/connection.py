@@ -62,6 +62,8 @@ class Connections:
         """When each connection without a request in flight became idle, longest idle first."""
         self.timed: set[Connection] = set()
         """The connections that may have a deadline other than ``idle_ms_max``."""
+        self.is_behind = False
+        """Whether requests queue for the server's CPU time, so that their callers may have given up."""
         self.date_line = b""
         self.sweep(time.monotonic())
 
@@ -270,9 +272,12 @@ class Connection(CallerSocket):
             return
         self._is_starting = True
         while self._queued and self.active is None and not (self.unsent or self.is_closing):
-            request = self.active = self._queued.pop(0)
-            self.shared.idle.pop(self, None)
-            self.shared.start_request(request)
+            if self.shared.is_behind and self._queued[0].method == "GET" and self._has_disconnected():
+                self.abort()
+            else:
+                request = self.active = self._queued.pop(0)
+                self.shared.idle.pop(self, None)
+                self.shared.start_request(request)
         self._is_starting = False
         if self._queued or self._incomplete or not self._is_reading:
             self.limit_reading()

@@ -10,9 +10,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Coroutine, Hashable
+from collections.abc import Coroutine, Hashable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
+
+import attrs
 
 from shardraft.errors import ShardraftError
 from shardraft.gateway import keys
@@ -47,10 +49,10 @@ class Dispatch:
     def __init__(self, gateway: Gateway) -> None:
         self.gateway = gateway
         self.tasks: set[asyncio.Task[None]] = set()
-        self._backend = gateway.backend()
         self._router = CallbackRouter(gateway.router)
+        self._backend = attrs.evolve(gateway.backend(), relay=self._router.relay)
         self._needs_tasks = False
-        self._plans: dict[Hashable, tuple[dict[str, Any], ReadPolicy]] = {}
+        self._plans: dict[Hashable, tuple[Mapping[str, Any], ReadPolicy]] = {}
         """The arguments and read policy of the plain gets that passed all checks, by their query and headers."""
         self.refresh()
 

@@ -1,0 +1,212 @@
+"""The framing, limits and timeouts of one connection, without sockets."""
+
+import re
+
+import pytest
+
+from shardraft.gateway import GatewayLimits
+from shardraft.gateway.caller_socket import LINGER_SECONDS, READ_BYTES
+from tests.gateway.calling import head
+from tests.gateway.socketless import Peer, new_connections
+
+GET = head("GET", "/first")
+SMUGGLED = head("GET", "/smuggled")
+CHUNKED = head("PUT", "/", "Transfer-Encoding: chunked")
+WEBSOCKET = (
+    "Connection: Upgrade",
+    "Upgrade: websocket",
+    "Sec-WebSocket-Version: 13",
+    f"Sec-WebSocket-Key: {'A' * 22}==",
+)
+HOUR_MS = 3_600_000
+
+
+def statuses(peer):
+    return [int(status) for status in re.findall(rb"HTTP/1\.1 (\d{3}) ", peer.output)]
+
+
+@pytest.mark.parametrize(
+    "sent",
+    [
+        head("PUT", "/", "Content-Length: 1", "Content-Length: 1") + b"x",
+        head("PUT", "/", "Content-Length: 5", "Transfer-Encoding: chunked") + b"0\r\n\r\n",
+        head("PUT", "/", "Transfer-Encoding: chunked, gzip") + b"0\r\n\r\n",
+        head("PUT", "/", "Connection: Upgrade", "Upgrade: h2c", "Transfer-Encoding: gzip"),
+        head("GET", "/", "A: b", " folded"),
+        CHUNKED + b"-1\r\nx\r\n0\r\n\r\n",
+        CHUNKED + b"1\r\nxy\r\n0\r\n\r\n",
+    ],
+)
+def test_nothing_after_ambiguous_framing_is_a_request(sent):
+    peer = Peer()
+    peer.send(sent + SMUGGLED)
+    peer.send(SMUGGLED)
+    assert (statuses(peer), peer.requests, peer.has_ended) == ([400], [], True)
+
+
+def test_a_framing_error_behind_a_request_closes_the_connection_after_its_response():
+    peer = Peer()
+    peer.send(GET + CHUNKED + b"zz\r\n")
+    peer.answer()
+    assert (statuses(peer), len(peer.requests), peer.has_ended) == ([200], 1, True)
+    assert b"connection: close" in peer.output
+
+
+def test_an_unread_body_is_not_a_request():
+    peer = Peer()
+    peer.send(head("PUT", "/", f"Content-Length: {len(SMUGGLED)}"))
+    peer.answer()
+    peer.send(SMUGGLED + SMUGGLED)
+    assert (statuses(peer), len(peer.requests), peer.has_ended) == ([200], 1, True)
+
+
+def test_nothing_after_a_websocket_upgrade_is_a_request():
+    peer = Peer()
+    peer.send(head("GET", "/raft", *WEBSOCKET))
+    assert peer.connection.upgraded is not None
+    peer.send(SMUGGLED)
+    assert (peer.requests, peer.has_ended) == ([], True)
+
+
+def test_an_offer_of_http2_keeps_the_body_the_root_and_later_requests():
+    peer = Peer()
+    offer = head(
+        "PUT", "/store/k", "Connection: Upgrade", "Upgrade: h2c", "Content-Length: 4", "Shardraft-Root: /store"
+    )
+    peer.send(offer + b"bean" + GET)
+    peer.answer()
+    assert [(each.path, each.received) for each in peer.requests] == [(b"/k", b"bean"), (b"/first", b"")]
+
+
+def test_a_trailer_is_not_a_header():
+    peer = Peer()
+    peer.send(CHUNKED + b"1\r\na\r\n1\r\nb\r\n1\r\nc\r\n0\r\nIf-Match: 7\r\n\r\n")
+    (request,) = peer.requests
+    assert (request.received, request.is_complete, b"if-match" in request.headers) == (b"abc", True, False)
+
+
+@pytest.mark.parametrize(
+    ("start", "piece"),
+    [
+        (b"GET /", b"x"),
+        (b"GET / HTTP/1.1\r\nA: ", b"x"),
+        (b"GET / HTTP/1.1\r\n", b"a:\r\n"),
+        (b"", b"\r\n"),
+        (CHUNKED + b"1;", b"x"),
+        (CHUNKED + b"0\r\n", b"a:\r\n"),
+    ],
+)
+def test_an_endless_head_is_refused_at_head_bytes_max(start, piece):
+    peer = Peer(GatewayLimits(head_bytes_max=1024))
+    peer.send(start)
+    for _ in range(1025):
+        peer.send(piece)
+    assert (statuses(peer), peer.has_ended) == ([431], True)
+
+
+def test_more_bytes_do_not_extend_head_ms_max():
+    peer = Peer(GatewayLimits(head_ms_max=HOUR_MS, idle_ms_max=2 * HOUR_MS))
+    peer.send(b"GET /")
+    peer.pass_time(1800)
+    peer.send(b"x")
+    assert not peer.has_ended
+    peer.pass_time(1800)
+    assert statuses(peer) == [408]
+
+
+def test_only_a_connection_without_a_request_is_closed_at_idle_ms_max():
+    peer = Peer(GatewayLimits(idle_ms_max=HOUR_MS))
+    busy = Peer(shared=peer.shared)
+    busy.send(GET)
+    peer.pass_time(1800)
+    assert not peer.has_ended
+    peer.pass_time(1800)
+    assert (peer.is_closed, peer.output, busy.has_ended) == (True, b"", False)
+
+
+def test_an_endless_pipeline_ends_after_pipelined_max():
+    peer = Peer(GatewayLimits(pipelined_max=3))
+    peer.send(GET * 10_000)
+    while peer.connection.active:
+        peer.answer()
+    assert (statuses(peer), peer.has_ended) == ([200] * 4, True)
+
+
+def test_reading_pauses_while_a_request_is_queued():
+    peer = Peer(GatewayLimits(pipelined_max=1))
+    for _ in range(3):
+        peer.send(GET)
+    assert peer.unread == GET
+    for _ in range(3):
+        peer.answer()
+    assert (statuses(peer), peer.has_ended) == ([200] * 3, False)
+
+
+def test_reading_pauses_while_the_handler_does_not_take_the_body():
+    peer = Peer()
+    peer.send(head("PUT", "/", f"Content-Length: {1 << 30}") + bytes(1 << 20))
+    assert READ_BYTES < len(peer.requests[0].received) <= 2 * READ_BYTES
+
+
+def test_the_next_request_waits_until_the_caller_has_read_the_previous_response():
+    peer = Peer()
+    peer.window = 10
+    peer.send(GET * 2)
+    peer.answer()
+    assert len(peer.requests) == 1
+    peer.read(1000)
+    assert len(peer.requests) == 2
+
+
+def test_a_caller_that_does_not_read_is_disconnected_at_unread_ms_max():
+    peer = Peer(GatewayLimits(unread_ms_max=HOUR_MS))
+    peer.window = 0
+    peer.send(GET)
+    peer.answer()
+    peer.pass_time(1800)
+    assert not peer.is_closed
+    peer.pass_time(1800)
+    assert peer.is_closed
+    assert not (peer.shared.open or peer.shared.idle or peer.shared.timed)
+
+
+def test_a_close_sends_the_whole_response_and_then_lingers():
+    peer = Peer()
+    peer.window = 10
+    peer.send(b"GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n")
+    peer.answer(b"whole")
+    assert not peer.has_ended
+    peer.read(1000)
+    peer.send(bytes(1 << 20))
+    assert (peer.output[-5:], peer.unread, peer.has_ended, peer.is_closed) == (b"whole", b"", True, False)
+    peer.pass_time(LINGER_SECONDS)
+    assert peer.is_closed
+
+
+def test_at_connections_max_an_idle_connection_is_replaced_and_a_busy_one_is_not():
+    shared = new_connections(GatewayLimits(connections_max=1))
+    idle, busy = Peer(shared=shared), Peer(shared=shared)
+    busy.send(GET)
+    surplus = Peer(shared=shared)
+    surplus.send(GET)
+    assert (idle.is_closed, busy.has_ended, statuses(surplus)) == (True, False, [503])
+
+
+def test_a_stop_closes_a_connection_after_its_response_in_progress():
+    idle, busy = Peer(), Peer()
+    busy.send(GET * 2)
+    idle.connection.stop()
+    busy.connection.stop()
+    assert (idle.is_closed, busy.has_ended) == (True, False)
+    busy.answer()
+    assert (statuses(busy), len(busy.requests), busy.has_ended) == ([200], 1, True)
+
+
+@pytest.mark.parametrize(
+    ("method", "has_disconnected", "is_started"), [("GET", True, False), ("GET", False, True), ("PUT", True, True)]
+)
+def test_a_server_that_is_behind_skips_only_the_reads_of_disconnected_callers(method, has_disconnected, is_started):
+    peer = Peer()
+    peer.shared.is_behind, peer.has_disconnected = True, has_disconnected
+    peer.send(head(method, "/"))
+    assert bool(peer.requests) == is_started
