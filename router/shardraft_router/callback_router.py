@@ -18,7 +18,6 @@ from shardraft_router.values import ReadPolicy, consistency_of
 from shardraft_router.watch import Watch
 
 Callback: TypeAlias = Callable[[], object]
-"""A callback must not raise: the later callbacks of its batch would never run."""
 PendingRead: TypeAlias = ReadCall
 
 
@@ -109,7 +108,7 @@ class CallbackRouter(Router):
         return reading_of(call, key)
 
     def run(self, coroutine: Coroutine[Any, None, None]) -> None:
-        """Run ``coroutine`` now until it waits, and later to its end. Like a ``Callback``, it must not raise."""
+        """Run ``coroutine`` now until it waits, and later to its end."""
         try:
             awaited: Awaited = coroutine.send(None)
             while not hasattr(awaited, "waiter"):
@@ -152,4 +151,7 @@ class CallbackRouter(Router):
     def _run_ready(self) -> None:
         ready, self._ready = self._ready, []
         for callback in ready:
-            callback()
+            try:
+                callback()
+            except Exception as error:  # The other callers must still be served.
+                self._loop.call_exception_handler({"message": "a callback of the router failed", "exception": error})

@@ -100,6 +100,7 @@ class Connection(CallerSocket):
         self.active: ServedRequest | None = None
         self.upgraded: UpgradedConnection | None = None
         self._queued: list[ServedRequest] = []
+        self._queued_bytes = 0
         self._incomplete: ServedRequest | None = None
         """The active or queued request whose body is arriving."""
         self._is_starting = False
@@ -137,8 +138,11 @@ class Connection(CallerSocket):
             self._refuse(problem)
         except httptools.HttpParserError as error:
             cause = error.__context__ or error
+            if not isinstance(cause, Problem | _PipelineFull | httptools.HttpParserError):
+                raise  # A callback has a bug.
             reason = f"this is not valid HTTP/1.1 ({str(cause)[:100]}); percent-encode keys, and use http, not https"
             self._refuse(cause if isinstance(cause, Problem) else Problem(400, "malformed", reason))
+        self._queued_bytes = self._queued_bytes + len(data) if self._queued and self.active is not None else 0
         if self.active is not None:
             self.active.notify()
             self.limit_reading()
@@ -223,11 +227,13 @@ class Connection(CallerSocket):
         if parser.should_upgrade():
             return
         self._unparsed_bytes, self._is_within_head, self._head_deadline = 0, False, math.inf
-        if url[:1] == b"/" and url.isascii() and ord("#") not in url:
+        if not url.isascii():
+            raise Problem(400, "malformed", "the URL is not ASCII: percent-encode keys")
+        if url[:1] == b"/" and ord("#") not in url:
             path, _, query = url.partition(b"?")
         else:
             parts = httptools.parse_url(url)
-            path, query = parts.path.decode("ascii").encode(), parts.query or b""
+            path, query = parts.path or b"/", parts.query or b""
         request = self._incomplete = ServedRequest(self, parser.get_method().decode(), path, query, self._headers)
         if self._root:
             request.root, request.path = self._root, path_below(self._root, path)
@@ -284,9 +290,9 @@ class Connection(CallerSocket):
 
     def limit_reading(self) -> None:
         """Read only while little input is buffered. A stream reads past queued requests, to notice a disconnect."""
-        is_stream = self.active is not None and self.active.awaits_disconnect
+        reads_on = self.active is not None and self.active.awaits_disconnect and self._queued_bytes < READ_BYTES
         is_body_waiting = self._incomplete is not None and len(self._incomplete.received) > READ_BYTES
-        self.set_reading(not is_body_waiting and (is_stream or not self._queued))
+        self.set_reading(not is_body_waiting and (reads_on or not self._queued))
 
     def finish(self, request: ServedRequest) -> None:
         """End the active request. Its handler has returned."""

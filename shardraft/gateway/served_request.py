@@ -95,7 +95,7 @@ class ServedRequest(HttpRequest):
 
     async def _receive_body(self, seconds: float) -> tuple[bytes | bytearray, bool] | None:
         connection = self.connection
-        if self.headers.pop(b"expect", b"").lower() == b"100-continue":
+        if self.headers.pop(b"expect", b"").lower() == b"100-continue" and not self.is_http_1_0:
             connection.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         if not (self.received or self.is_complete):
             self._body_deadline = time.monotonic() + seconds

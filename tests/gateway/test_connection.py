@@ -148,6 +148,15 @@ def test_reading_pauses_while_the_handler_does_not_take_the_body():
     assert READ_BYTES < len(peer.requests[0].received) <= 2 * READ_BYTES
 
 
+def test_a_stream_reads_only_a_little_of_the_requests_behind_it():
+    peer = Peer()
+    peer.send(GET)
+    peer.requests[0].awaits_disconnect = True
+    requests = (head("PUT", "/", "Content-Length: 60000") + bytes(60_000)) * 16
+    peer.send(requests)
+    assert len(requests) - len(peer.unread) <= 2 * READ_BYTES
+
+
 def test_the_next_request_waits_until_the_caller_has_read_the_previous_response():
     peer = Peer()
     peer.window = 10
@@ -167,7 +176,7 @@ def test_a_caller_that_does_not_read_is_disconnected_at_unread_ms_max():
     assert not peer.is_closed
     peer.pass_time(1800)
     assert peer.is_closed
-    assert not (peer.shared.open or peer.shared.idle or peer.shared.timed)
+    assert [*peer.shared.open, *peer.shared.idle, *peer.shared.timed] == []
 
 
 def test_a_close_sends_the_whole_response_and_then_lingers():

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from shardraft.gateway import Gateway, dispatch, keys
+from shardraft.gateway import Gateway, connection, dispatch, keys
 from shardraft.gateway.dispatch import Dispatch
 from shardraft.gateway.limits import PIECE_BYTES
 from shardraft_router.callback_router import CallbackRouter
@@ -55,6 +55,12 @@ def test_a_known_kind_of_get_does_not_admit_other_headers(call):
     assert call("GET", "/v1/kv/absent").status == call("GET", "/v1/kv/absent").status == 404
     call("GET", "/v1/kv/absent", Origin="http://other.example").problem(403)
     call("GET", "/v1/kv/absent", Host="other.example").problem(403)
+
+
+def test_no_handler_reads_a_header_that_the_server_drops():
+    others = [path for path in (ROOT / "shardraft/gateway").rglob("*.py") if path.name != "connection.py"]
+    source = b"".join(path.read_bytes().lower() for path in others)
+    assert [name for name in connection._DROPPED_HEADERS if b'"%b"' % name in source] == []
 
 
 def test_at_most_plans_max_kinds_are_remembered(cluster, monkeypatch):
