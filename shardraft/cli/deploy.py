@@ -283,6 +283,8 @@ def _directory_lines(directory: Path, outcome: Outcome, *, is_founding: bool) ->
         yield from _table([_machine_row(directory, description, machine) for machine in outcome.machines])
         yield "\nCopy each directory to its machine, and run there:"
         yield from (f"  {_install_line(description, machine, is_founding)}" for machine in outcome.machines)
+    if not is_founding and any(map(description.is_founder, outcome.machines)):
+        yield "If the cluster has not been founded yet, add --found on the machines for which init printed it."
     if outcome.clients:
         yield "\nGive each client its directory, as SHARDRAFT_CERTIFICATES:"
         rows = [

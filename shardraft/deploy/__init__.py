@@ -29,3 +29,11 @@ Writing and installing share these modules:
 - ``documents``: the JSON encoding of the manifest and the description.
 - ``files``: atomic writes.
 """
+
+from __future__ import annotations
+
+from shardraft.deploy.changes import Changes
+from shardraft.deploy.description import Client
+from shardraft.deploy.directory import Outcome, init_deployment, update_deployment
+
+__all__ = ["init_deployment", "update_deployment", "Changes", "Client", "Outcome"]

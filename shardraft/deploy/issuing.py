@@ -21,7 +21,7 @@ from shardraft.tls.roles import Principal
 def is_current(authority: Authority, holder: Holder) -> bool:
     """Returns whether the holder's certificates are complete, match it, are not revoked and do not expire soon."""
     folder = authority.folder / holder.name
-    if authority.current_serial(holder.name) is None or _served_names(folder) != set(holder.serves):
+    if authority.current_serial(holder.name) is None or not _served_names(folder).issuperset(holder.serves):
         return False
     hosts = {CERTIFICATE: holder.host} | {sibling_certificate(each): each for each in holder.siblings}
     # ``Credentials`` would wait for a missing file, as during a renewal.
@@ -48,13 +48,16 @@ def _served_names(folder: Path) -> set[str]:
 
 
 def issue(authority: Authority, holder: Holder, days: int) -> None:
+    """Issue the holder's certificates. They keep the names that the operator has added, such as a load balancer's."""
+    is_renewal = authority.current_serial(holder.name) is not None
+    added = _served_names(authority.folder / holder.name).difference(holder.serves) if is_renewal else ()
     authority.issue(
         holder.name,
         holder.role,
         host=holder.host,
         siblings=holder.siblings,
         prefix=holder.prefix,
-        serves=holder.serves,
+        serves=[*holder.serves, *sorted(added)],
         days=days,
     )
 

@@ -6,6 +6,7 @@ import hashlib
 import os
 import shutil
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -15,8 +16,9 @@ from shardraft.deploy import issuing, rendering
 from shardraft.deploy.description import Client, Description, Machine
 from shardraft.deploy.environment_file import assignment, read_environment, read_lines, variables_of, with_variables
 from shardraft.deploy.files import PRIVATE, TEMPORARY_PREFIX, write_file
-from shardraft.deploy.manifest import ARCHIVER, ARCHIVER_ENVIRONMENT, MANIFEST, TOKENS
+from shardraft.deploy.manifest import ARCHIVER, ARCHIVER_ENVIRONMENT, MANIFEST, TOKENS, read_manifest
 from shardraft.deploy.rendering import Holder
+from shardraft.errors import InvalidArgument
 from shardraft.gateway.access_tokens import decode_tokens, encode_tokens, read_token_file
 from shardraft.tls.authority import Authority
 from shardraft_router.endpoints import ENDPOINTS_FILE
@@ -112,8 +114,13 @@ class Writer:
         decode_tokens(data, source)  # A gateway would refuse every access token because of a damaged file.
         if copy.exists() and copy.stat().st_mtime_ns > modified_ns and copy.read_bytes() != data:
             self.warnings.append(f"{copy} is newer than {source}, and was kept: make changes only in {source}")
-        elif write_file(copy, data, PRIVATE):
+        elif not copy.exists() or copy.read_bytes() != data:
+            write_file(copy, data, PRIVATE)
             os.utime(copy, ns=(modified_ns, modified_ns))
+        else:
+            # Copying the operator's directory resets the times of its files. An old file must not look new.
+            with suppress(InvalidArgument):
+                return read_manifest(copy.parent).tokens_modified or copy.stat().st_mtime
         return copy.stat().st_mtime
 
 

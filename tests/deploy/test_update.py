@@ -158,6 +158,21 @@ def test_the_token_file_is_copied_unless_it_is_damaged_or_older(prod):
         update_deployment(prod)
 
 
+def test_an_unchanged_token_file_keeps_its_time_after_the_directory_was_copied(prod, original):
+    for path in prod.rglob("tokens.json"):
+        os.utime(path, (4e9, 4e9))
+    update_deployment(prod, renew=["10.0.0.1"])
+    assert read_manifest(prod / "10.0.0.1").tokens_modified == read_manifest(original / "10.0.0.1").tokens_modified
+
+
+def test_a_name_that_the_operator_added_to_a_gateway_survives_renewals(prod, capsys):
+    Authority(prod / "ca").issue("gateway-1", "write", serves=["10.0.0.1", "kv.example.org"])
+    assert listed(update_deployment(prod)) == ["10.0.0.1"]
+    assert run(["deploy", "update", str(prod), "--renew=all"]) == 0
+    assert Credentials(prod / "10.0.0.1/gateway").certificate.names == ("kv.example.org",)
+    assert "not been founded yet, add --found" in capsys.readouterr().out
+
+
 def test_a_forgotten_founder_is_revoked_stays_a_peer_and_its_id_is_not_reused(prod, original):
     outcome = update_deployment(prod, Changes(hosts=["10.0.0.3"]), forget=["10.0.0.3"], force=True)
     assert outcome.revoked == ("gateway-3", "host-3")

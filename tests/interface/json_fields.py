@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import io
 import json
 import urllib.error
 import urllib.request
+from contextlib import redirect_stderr, redirect_stdout
+from unittest import mock
+
+from shardraft.cli import main
+from shardraft.deploy.system import System
 
 COMMANDS = (
     "put k v --token", "get k", "scan k", "watch k --follow --limit 1", "delete k --token", "status", "health", "tree",
@@ -18,6 +24,8 @@ COMMANDS = (
     "restore {folder}/backup --data-dir {folder}/restored --id 1", "shrink --data-dir {folder}/restored",
     "tokens create shop --file {folder}/tokens --grant read:shop/", "tokens list --file {folder}/tokens",
     "certificates show {folder}/ca/shop", "certificates revoke shop --dir {folder}/ca", "sim --seconds 1",
+    "deploy init {folder}/prod --host 127.0.0.1", "deploy update {folder}/prod --renew all",
+    "deploy install {folder}/prod/127.0.0.1 --dry-run",
 )  # fmt: skip
 PREPARATIONS = ("certificates init --dir {folder}/ca", "certificates client shop --dir {folder}/ca")
 ROUTES = (
@@ -27,7 +35,7 @@ ROUTES = (
     "DELETE /v1/locks/l?fencing={fencing}",
 )  # fmt: skip
 BODIES = {"POST /v1/batch": {"operations": [{"op": "put", "key": "b/k", "value": "v"}]}}
-GROUPS = ("certificates", "member", "tokens")
+GROUPS = ("certificates", "deploy", "member", "tokens")
 COUNTS_BY_NAME = ("sim .checked", "sim .faults_by_kind")
 """Objects whose keys depend on the seed."""
 
@@ -49,6 +57,8 @@ def _route_fields(cluster):
 def _command_fields(cluster):
     def run(command):
         words = [word.format(folder=cluster.directory, third=cluster.endpoints[2]) for word in command.split()]
+        if name_of(command) == "deploy install":
+            return _install(words, cluster.directory)
         ran = cluster.shardraft(*words)
         # The exit code of `health` is its verdict, which need not be healthy.
         assert ran.returncode == 0 or (words[0] == "health" and ran.stdout), (command, ran.stderr)
@@ -59,6 +69,18 @@ def _command_fields(cluster):
     for command in COMMANDS:
         for line in run(f"{command} --json"):
             yield from _fields(f"{name_of(command)} ", json.loads(line))
+
+
+def _install(words, folder):
+    """Run the command on a stand-in machine, so that the result does not depend on what this one has installed."""
+    paths = {name: folder / name for name in ("config_dir", "data_root", "unit_dir")}
+    with (
+        mock.patch.multiple(System, has_systemd=lambda _: False, **paths),
+        redirect_stdout(io.StringIO()) as output,
+        redirect_stderr(io.StringIO()),
+    ):
+        assert main.run(words) == 0
+    return output.getvalue().splitlines()
 
 
 def name_of(command):

@@ -30,6 +30,7 @@ CLUSTER = ("--shards", "2", "--learners", "1,1")
 PUBLIC_MODULES = {
     "shardraft": ("build", *shardraft._ROUTER_NAMES, *shardraft._EMBEDDING_MODULES),
     "shardraft.cli.layout": ("LOOPBACK", "free_ports"),
+    "shardraft.deploy": None,
     "shardraft.errors": None,
     "shardraft.gateway": None,
     "shardraft.local.layout": ("LOOPBACK", "free_ports"),
