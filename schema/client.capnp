@@ -220,13 +220,15 @@ struct ChangesRequest {
   ageMsMax @7 :UInt32;
   # The reply sets `proved` for a shard only if the replica's freshness proof is at most this many milliseconds old.
   ended @8 :Data;
-  # One u64 per subscription that the client no longer needs. The host answers their polls at once. A host that offers
-  # standing polls also accepts a request with only this field, and replies without shards.
+  # One u64 per subscription that the client no longer needs. The host answers their polls at once.
   periodMs @9 :UInt16;
-  # If not 0, the poll stands: `holdMs` does not apply, and the host sends a `progress` at least this often while there
-  # are no changes. The host rounds the period down to one of a few values, from 30 to 1,000.
+  # If not 0, the poll stands: it stays open beyond `holdMs`, and the host sends a `progress` this often while there are
+  # no changes. The host rounds the period down to one of a few values, from 30 to 1,000.
   standPeriods @10 :UInt8;
   # A standing poll is answered after about this many periods. The host may lower it.
+  #
+  # A host that offers standing polls also accepts a request without cursors that has `ended` or this field, and does not
+  # reply to it. The subscription's standing poll, if there is one, then stays open for this many periods from now.
 }
 
 struct TransferRequest {

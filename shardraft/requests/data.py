@@ -138,14 +138,15 @@ class ChangesRequest:
     age_ms_max: int
     """The reply sets ``is_proved`` for a shard only if the replica's freshness proof is at most this old."""
     ended: tuple[int, ...] = ()
-    """Subscriptions that the client no longer needs. Their waiting polls are answered at once.
-
-    A host that offers standing polls also accepts a request that has only these and no cursors.
-    """
+    """Subscriptions that the client no longer needs. Their waiting polls are answered at once."""
     period_ms: int = 0
     """If not 0, the poll stands: instead of a reply after ``hold_ms``, it gets a ``PollProgress`` in each period."""
     stand_periods: int = 0
-    """For about how many periods a standing poll stays open."""
+    """For about how many periods a standing poll stays open.
+
+    A request without cursors only applies ``ended``, and extends the subscription's standing poll by this many periods
+    from now. It gets no reply. Only a host that offers standing polls accepts it.
+    """
 
 
 @attrs.frozen(slots=True)

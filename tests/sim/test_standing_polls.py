@@ -7,7 +7,7 @@ import pytest
 
 from shardraft.config import HostConfig, Limits, RaftConfig
 from shardraft.host.watches.standing import TURN_REPORTS_MAX
-from shardraft.requests import ChangesReply, ChangesRequest, CompactRequest, LockRequest, PollProgress
+from shardraft.requests import ChangesReply, ChangesRequest, ChangesStatus, CompactRequest, LockRequest, PollProgress
 from shardraft.requests.pacing import ReplyWindow
 from shardraft.requests.standing import PERIODS_MS, STAND_MS_MAX, limit_periods, round_period_ms
 from shardraft.sim.options import SimulationOptions
@@ -62,7 +62,7 @@ def position(cluster, watcher):
 
 
 @pytest.mark.parametrize("parts", [0, 2])
-def test_an_idle_watch_polls_every_ten_seconds_and_its_reports_list_no_shards(parts):
+def test_an_idle_watch_extends_its_poll_every_ten_seconds_and_no_message_lists_shards(parts):
     cluster = started(shards=8, parts=parts)
     watcher = watch(cluster)
     cluster.run(seconds=8)
@@ -71,10 +71,20 @@ def test_an_idle_watch_polls_every_ten_seconds_and_its_reports_list_no_shards(pa
     cluster.run(seconds=30)
     reports = of_kind(turns, PollProgress)
     assert 2 <= len(polls) <= 4
-    assert 25 <= len(reports) <= 28
-    assert sum(bool(report.shards) for report in reports) <= len(polls) + 1
+    assert 29 <= len(reports) <= 31
+    assert not any(poll.cursors for poll in polls)
+    assert not any(report.shards for report in reports)
+    assert not of_kind(turns, ChangesReply)
     cluster.write(b"w/a", b"1")
     cluster.run_until(lambda: bool(watcher.backlog), seconds_max=0.05)
+
+
+def test_a_poll_that_is_not_extended_is_answered_after_its_periods():
+    cluster = started()
+    stand(cluster, 1)
+    turns = record_turns(cluster, LEARNER)
+    cluster.run(seconds=12)
+    assert [type(reply) for turn in turns for reply in turn] == [PollProgress] * 9 + [ChangesReply]
 
 
 def test_a_router_polls_each_second_at_a_host_without_the_offer():
@@ -200,6 +210,38 @@ def test_no_report_passes_a_change_that_the_turn_had_no_time_to_deliver():
     cluster.run(seconds=0.5)
     assert [len(reply.shards[0].keys) for reply in of_kind(turns, ChangesReply)] == [1] * 20
     assert not of_kind(turns, PollProgress)
+
+
+def test_a_poll_that_is_ended_while_woken_does_not_claim_to_be_current():
+    cluster = started(config=HostConfig(limits=Limits(turn_read_bytes_max=1)))
+    for number in range(1, 11):
+        stand(cluster, number)
+    cluster.run(seconds=2)
+    turns, checks = record_turns(cluster, LEARNER), cluster.world.standing_polls
+    record = checks.turn_begun
+
+    def end_all_after_the_first_reply(host, turn):
+        record(host, turn)
+        if of_kind(turns, ChangesReply):
+            stand(cluster, 11, cursors=(), ended=tuple(range(1, 11)))
+
+    checks.turn_begun = end_all_after_the_first_reply
+    cluster.write(b"w/a", b"1")
+    cluster.run(seconds=1)
+    pages = [reply.shards[0] for reply in of_kind(turns, ChangesReply)]
+    assert [page.status for page in pages if not page.keys] == [ChangesStatus.BEHIND] * 9
+
+
+def test_a_new_poll_waits_for_its_first_proof():
+    cluster = started()
+    cluster.run(seconds=5)
+    clock = cluster.process(LEARNER).clock
+    cluster.run_until(lambda: clock.now_us() % 1_000_000 > 950_000)
+    cluster.process(1).pause(200_000)
+    stand(cluster, 1)
+    turns = record_turns(cluster, LEARNER)
+    cluster.run(seconds=2)
+    assert [reply.shards[0].is_proved for reply in of_kind(turns, ChangesReply)] == [True]
 
 
 def test_a_replica_polls_again_before_the_margin_for_a_hosts_clock_exceeds_its_bound():

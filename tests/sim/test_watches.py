@@ -109,7 +109,7 @@ def test_ten_thousand_watchers_share_a_few_polls_and_name_their_keys_once() -> N
     assert [number for number, watcher in enumerate(watchers) if watcher.backlog] == [207]
     assert 3 <= len({poll.subscription for poll in polls}) <= 4
     assert len(polls) <= 10
-    assert all(not poll.bounds and len(poll.cursors) == 4 for poll in polls)
+    assert all(not poll.bounds and len(poll.cursors) in (0, 4) for poll in polls)
     assert held.size_bytes < 250 * len(watchers)
 
 

@@ -212,8 +212,8 @@ class Polls:
             self._unsubscribe(next(iter(self._idle)))
         for number in request.ended:
             self._end(connection, number, now_us)
-        if request.ended and not request.cursors:
-            self._outbox.reply(connection, ChangesReply(request.request_id, ()))
+        if not request.cursors and (request.ended or request.stand_periods):
+            self._extend(connection, request, now_us)
             return
         try:
             subscription = self._subscribe(connection, request, now_us)
@@ -242,9 +242,15 @@ class Polls:
                 for replica in self._history_chain(local, search.revision):
                     replica.history.pin(max(search.revision, replica.machine.splits.first_revision), now_us)
         if request.period_ms:
-            poll.over_us, poll.standing = NEVER_US, self._standing.add(poll.serial, connection, request, now_us)
+            poll.standing = self._standing.add(poll.serial, connection, request, now_us)
         else:
             heappush(self._deadlines, (poll.over_us, poll.serial))
+
+    def _extend(self, connection: int, request: ChangesRequest, now_us: int) -> None:
+        subscription = self._subscriptions.get(connection, {}).get(request.subscription)
+        poll = None if subscription is None else subscription.poll
+        if poll is not None and poll.standing is not None and request.stand_periods:
+            poll.standing.extend(request.stand_periods, now_us)
 
     def _subscribe(self, connection: int, request: ChangesRequest, now_us: int) -> Subscription:
         if not self._proofs.can_ask:
@@ -273,6 +279,8 @@ class Polls:
         subscription = self._subscriptions.get(connection, {}).get(number)
         if subscription is not None:
             if subscription.poll is not None:
+                self._check_outdated(subscription.poll, now_us)  # A change may have woken the poll.
+                self._decoded.clear()
                 self._answer(subscription.poll, now_us)
             self._unsubscribe(subscription)
 
@@ -339,8 +347,14 @@ class Polls:
         self._decoded.clear()
         if has_reports:
             for serial in self._standing.turn(self._woken, now_us):
-                poll = self._woken[serial] = self._held[serial]
-                poll.is_over, poll.over_us = True, now_us
+                self._stop_standing(self._held[serial])
+
+    def _stop_standing(self, poll: HeldPoll) -> None:
+        """Answer ``poll`` once its ``hold_ms`` has passed. A new poll may need that time for its first proof."""
+        assert poll.standing is not None
+        self._standing.remove(poll.standing)
+        poll.standing = None
+        heappush(self._deadlines, (poll.over_us, poll.serial))
 
     def _check(self, poll: HeldPoll, now_us: int) -> None:
         """Search the shards of ``poll`` that may have changed, or all of them if they are few or the poll is over."""

@@ -73,6 +73,11 @@ class StandingPoll:
         self.has_positions = False
         """Whether the poll has received the group's previous report, so that it needs only ``advanced``."""
 
+    def extend(self, periods: int, now_us: int) -> None:
+        """Let the poll stand for ``periods`` from now, of which the last ends with its reply."""
+        period_us = self.period.period_us
+        self.over_us = now_us + period_us * (limit_periods(periods, period_us // 1000) - 1)
+
 
 class Period:
     """The standing polls that have the same poll period."""
@@ -109,7 +114,7 @@ class StandingPolls:
     def add(self, serial: int, connection: int, request: ChangesRequest, now_us: int) -> StandingPoll:
         period_ms = round_period_ms(request.period_ms)
         period = self._periods.get(1000 * period_ms)
-        if period is None:
+        if period is None or not period.polls:
             period = self._periods[1000 * period_ms] = Period(1000 * period_ms, now_us)
             self.deadline_us = min(self.deadline_us, period.renew_us)
         key = request.age_ms_max, frozenset([cursor.shard for cursor in request.cursors])
@@ -118,7 +123,7 @@ class StandingPolls:
             group = period.groups[key] = PollGroup(key)
         group.size += 1
         poll = period.polls[serial] = StandingPoll(serial, connection, request.request_id, period, group, now_us)
-        poll.over_us += period.period_us * (limit_periods(request.stand_periods, period_ms) - 1)
+        poll.extend(request.stand_periods, now_us)
         return poll
 
     def remove(self, poll: StandingPoll) -> None:
@@ -132,7 +137,7 @@ class StandingPolls:
         return any(now_us >= period.report_us and not period.unreported for period in self._periods.values())
 
     def turn(self, woken: Mapping[int, object], now_us: int) -> list[int]:
-        """Renew proofs and send reports as they are due. Returns the serial numbers of the polls to answer now.
+        """Renew proofs and send reports as they are due. Returns the serial numbers of the polls that stop standing.
 
         ``woken`` has the polls that may have an undelivered change. If ``begins_reports``, it must reflect the
         current state of every replica.

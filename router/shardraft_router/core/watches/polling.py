@@ -52,6 +52,8 @@ _MERGE_RATIO: Final = 4
 
 A cohort is skipped if it has more than this many times as many watchers as all smaller cohorts in the merge.
 """
+_SPARE_PERIODS: Final = 2
+"""A standing poll is extended this many periods before it would end. If that is too late, a new poll follows."""
 AVOID_PERIODS: Final = 30
 """The time, in poll periods, for which a replica that failed a shard's polls is tried last."""
 
@@ -71,6 +73,7 @@ class PollAttempt:
         "moves",
         "poller",
         "reported_us",
+        "reports_left",
         "request_id",
         "sent_us",
         "timeout_from_us",
@@ -87,6 +90,8 @@ class PollAttempt:
         """Whether the router has asked the host to answer this standing poll now."""
         self.reported_us = 0
         """When the last progress report arrived, or else when the poll was sent."""
+        self.reports_left = 0
+        """The number of progress reports after which the router extends the poll."""
         self.moves = 0
         """The value of ``Poller.moves`` when the poll was last known to be at the right replica."""
         self._by_shard: dict[ShardId, CohortCursor] = {}
@@ -145,6 +150,8 @@ class Poller:
         self._unsent: dict[Cohort, None] = {}
         """The cohorts that have a cursor without a poll in flight."""
         self._joining: dict[Watcher, None] = {}
+        self._expiring: dict[PollAttempt, Link] = {}
+        """The standing polls that the next flush extends."""
         self._sources: dict[ShardId, ChangeSource] = {}
         self._ended: dict[str, list[int]] = {}
         """For each endpoint, the subscriptions of dissolved cohorts, which the next poll to it cancels."""
@@ -161,7 +168,7 @@ class Poller:
 
     @property
     def has_unsent(self) -> bool:
-        return bool(self._unsent or self._joining)
+        return bool(self._unsent or self._joining or self._expiring)
 
     # --- cohorts
 
@@ -194,6 +201,8 @@ class Poller:
         self._unsent.pop(cohort, None)
         for endpoint in cohort.polls:
             self._ended.setdefault(endpoint, []).append(cohort.number)
+        if self._expiring:
+            self._expiring = {each: link for each, link in self._expiring.items() if each.cohort is not cohort}
         return watchers
 
     def _merge(self, ratio: int) -> None:
@@ -224,6 +233,8 @@ class Poller:
         if shard_map is not self._shard_map:
             self._follow_map(shard_map)
         self._follow_ranking()
+        if self._expiring:
+            self._extend_expiring()
         if now_us >= self._review_us and (self._needs_review or self._unsent):
             self._review_us = now_us + self._hold_us
             self._review(now_us)
@@ -247,6 +258,21 @@ class Poller:
         if groups is not self._groups or preferred is not self._preferred:
             self._needs_review |= groups != self._groups or preferred is not self._preferred
             self._groups, self._preferred = groups, preferred
+
+    def _extend_expiring(self) -> None:
+        """Keep standing polls open. Unlike a new poll, this costs nothing for each shard."""
+        for attempt, link in self._expiring.items():
+            if attempt.request_id in link.pending and not attempt.is_ending:
+                periods = self._exchange.stand_periods(self._period_us // 1000)
+                attempt.reports_left = periods - _SPARE_PERIODS
+                self._send_without_cursors(attempt.cohort, link, periods)
+        self._expiring, self._needs_review = {}, True
+
+    def _send_without_cursors(self, cohort: Cohort, link: Link, stand_periods: int) -> None:
+        """End the subscriptions in ``_ended``, and extend the poll of ``cohort``. The host sends no reply."""
+        request_id, ended = self._exchange.take_request_id(), tuple(dict.fromkeys(self._ended.pop(link.endpoint, [])))
+        request = ChangesRequest(request_id, cohort.number, [], cohort.slot_bytes, (), 0, 0, 0, ended, 0, stand_periods)
+        self._exchange.requests.append((link.endpoint, request))
 
     def _poll(self, cohort: Cohort, now_us: int) -> None:
         del self._unsent[cohort]
@@ -298,6 +324,7 @@ class Poller:
         )
         attempt = PollAttempt(self, request_id, cohort, cursors)
         attempt.is_standing, attempt.reported_us, attempt.moves = stands, now_us, self.moves
+        attempt.reports_left = request.stand_periods - _SPARE_PERIODS
         exchange.send(link, attempt, request, now_us)
         exchange.await_poll(attempt, now_us + (self._report_wait_us() if stands else request.hold_ms * 1000))
 
@@ -355,6 +382,9 @@ class Poller:
             self._end_standing(attempt, link)
         elif attempt.cursors[0].request_id == attempt.request_id:  # A later poll replaces all cursors together.
             self._advance(attempt, progress, link, now_us)
+            attempt.reports_left -= 1
+            if not attempt.reports_left:
+                self._expiring[attempt] = link
             if attempt.moves != self.moves:
                 attempt.moves = self.moves
                 has_moved = any(self._source(cursor.shard).link is not link for cursor in attempt.cursors)
@@ -375,10 +405,9 @@ class Poller:
         if attempt.is_ending:
             return
         attempt.is_ending, cohort = True, attempt.cohort
-        ended = dict.fromkeys([*self._ended.pop(link.endpoint, []), cohort.number])
+        self._ended.setdefault(link.endpoint, []).append(cohort.number)
         cohort.polls.pop(link.endpoint, None)
-        request = ChangesRequest(self._exchange.take_request_id(), 0, [], cohort.slot_bytes, (), 0, 0, 0, tuple(ended))
-        self._exchange.requests.append((link.endpoint, request))  # It is not pending: the poll's reply is enough.
+        self._send_without_cursors(cohort, link, 0)
 
     def answered(self, attempt: PollAttempt, link: Link, reply: ChangesReply, now_us: int) -> None:
         cohort = attempt.cohort
