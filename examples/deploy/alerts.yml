@@ -152,6 +152,14 @@ groups:
           summary: "Process {{ $labels.host }} is overloaded: {{ $value }} % of requests are refused or answered late."
           description: "Find the busiest programs with `shardraft clients` and slow them down, or add cores or hosts."
 
+      - alert: ShardraftConnectionStorm
+        expr: shardraft_connection_storm == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "More clients connect to process {{ $labels.host }} than it can admit at once."
+          description: "Make programs keep their routers open, or add learners."
+
       - alert: ShardraftConnectionsNearLimit
         expr: shardraft_connections / shardraft_connections_max >= 0.9
         for: 5m

@@ -35,6 +35,12 @@ def reply(host, tier=0, **gauges):
             "host 1 is overloaded: 60 % of the requests are refused or answered late",
             {"overloaded": 1, "overload_refused_percent": 60},
         ),
+        (
+            {"connection_storm": 1, "handshake_wait_us": 1_500_000},
+            "connection-storm",
+            "host 1 is in a connection storm: new clients have waited up to 1,500 ms for their handshakes, or given up",
+            {"connection_storm": 1},
+        ),
     ],
 )
 def test_each_kind_of_slowness_is_named_with_its_figure(gauges, code, reason, metrics):

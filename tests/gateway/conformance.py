@@ -50,6 +50,7 @@ ALERTS = {
     "SlowDisk": ('shardraft_log_sync_duration_seconds_bucket{le="0.1"}', "0+9x40", "0x40"),
     "Throttled": ("shardraft_throttled{}", "0x40", "1x40"),
     "Overloaded": ("shardraft_overloaded{}", "0x40", "1x40"),
+    "ConnectionStorm": ("shardraft_connection_storm{}", "0x40", "1x40"),
     "LongTurns": ("shardraft_main_loop_longest_turn_seconds{}", "0.05x40", "0.4x40"),
     "LearnerStale": ("shardraft_replica_age_seconds{}", "1x40", "60x40"),
     "TransactionsStuck": ("shardraft_transactions_waiting_seconds{}", "6 stale", "6+60x40"),

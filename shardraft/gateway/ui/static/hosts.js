@@ -14,7 +14,9 @@ const FIGURES = {
   Uptime: (host) => duration(host.uptime_seconds),
 };
 
-const SLOWNESS = { "disk-slow": "Slow disk", throttled: "Throttled", overloaded: "Overloaded" };
+const SLOWNESS = {
+  "disk-slow": "Slow disk", throttled: "Throttled", overloaded: "Overloaded", "connection-storm": "Connection storm",
+};
 
 export function renderHosts({ hosts, shards, placement }) {
   if (!hosts.length) return render("hosts", empty("Unknown until a host answers."));
