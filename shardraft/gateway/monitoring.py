@@ -30,23 +30,22 @@ async def health(request: HttpRequest) -> HttpResponse:
 
 
 async def readiness(request: HttpRequest) -> HttpResponse:
-    """Serve the readiness probe. It needs every process of the gateway's machine, or any process of a whole cluster.
+    """Serve the readiness probe. It needs every host of the gateway's machine, or any process otherwise.
 
+    A rolling restart must wait for all hosts, because they form quorums. A learner's parts do not, and a load balancer
+    would stop sending to those that run.
     A shard without a majority is reported but does not fail the probe: that would take every gateway out of service.
     """
     view = await _own_view(request.backend)
     replies = view.processes
-    needs_all = request.backend.near is not None
-    if not replies or (needs_all and view.unreachable):
-        raise Problem(
-            503,
-            "unavailable",
-            "; ".join(f"{each.endpoint} does not answer: {each.reason}" for each in view.unreachable),
-        )
+    needs_all = request.backend.near is not None and not all(reply.parts for reply in replies)
+    silent = [f"{each.endpoint} does not answer: {each.reason}" for each in view.unreachable]
+    if not replies or (needs_all and silent):
+        raise Problem(503, "unavailable", "; ".join(silent))
     reasons = [f"{_name(reply)} is not ready: {reason}" for reply in replies if (reason := _why_not_ready(reply))]
     if len(reasons) == len(replies) or (needs_all and reasons):
         raise Problem(503, "unavailable", "; ".join(reasons))
-    lines = ["ready"]
+    lines = ["ready"] if request.backend.near is None else ["ready", *silent]
     # A gateway that represents one host must not wait for other hosts, so it reports the leaders that its host knows.
     shards = view.shards if request.backend.near is None else [each for host in view.hosts for each in host.shards]
     contact = contact_of(view)

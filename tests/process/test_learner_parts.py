@@ -2,6 +2,7 @@
 
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection
+from itertools import islice
 
 import pytest
 
@@ -66,10 +67,10 @@ def test_one_address_leads_to_all_data_after_a_restart_without_the_voters(tmp_pa
 def test_a_part_in_a_crash_loop_is_named_and_the_gateway_serves_the_other(tmp_path, capsys, down, directory, options):
     voter, first, second, http = (Endpoint("127.0.0.1", port) for port in reserve_ports(4))
     host = ServerProcess("host", 1, voter, tmp_path / "host", f"--peer=1={voter}", "--shards=2")
-    options = [f"--parent={voter}", "--processes=2", f"--http={http}", *options]
+    options = [f"--parent={voter}", "--processes=2", f"--http={http}", "--http-tunnel", *options]
     learner = ServerProcess("learner", 101, first, tmp_path / "learner", *options)
     running, endpoint = (1101, second) if down == 101 else (101, first)
-    call = Caller(http.port)
+    call, url = Caller(http.port), f"http://{http}"
     with ExitStack() as stack:
         for process in (host, learner):
             stack.callback(process.destroy)
@@ -89,6 +90,9 @@ def test_a_part_in_a_crash_loop_is_named_and_the_gateway_serves_the_other(tmp_pa
             assert (down,) in [each.hosts for each in router.admin.health().findings]
         assert main.run(["tree", f"--endpoint={voter}"]) == 0
         assert f"2 parts, part {down} down" in capsys.readouterr().out
+        eventually(lambda: call("GET", "/readyz").status == 200)
+        assert f"{first if down == 101 else second} does not answer".encode() in call("GET", "/readyz").body
+        check_watches_deliver_all_shards(call, url)
         assert learner.stop() in (0, 1)  # The damaged part may be in the middle of a start, which then fails.
         assert host.stop() == 0
         learner.start()
@@ -97,3 +101,20 @@ def test_a_part_in_a_crash_loop_is_named_and_the_gateway_serves_the_other(tmp_pa
         assert f'shardraft_ready{{host="{running}"}}'.encode() in call("GET", "/metrics").body
         assert [each["id"] for each in call("GET", "/v1/tree").json["parts"] if each["state"] == "down"] == [down]
         assert [each["id"] for each in call("GET", "/v1/status").json["learners"]] == [running]
+        with open_router(url, timeout_seconds=30) as router:
+            assert router.read(key, policy=Stale()).value == ITEMS[key]
+
+
+def read_until(events, line):
+    assert any(each.startswith(line) for each in events)
+
+
+def check_watches_deliver_all_shards(call, url):
+    """Watch over HTTP and through the tunnel, and write every key. The voter must stand in for the missing part."""
+    with open_router(url, timeout_seconds=30) as router, router.watch() as changes:
+        with call.open("GET", "/v1/watch?prefix=") as events:
+            read_until(events, b"event: ready")
+            router.put_many(ITEMS)
+            for _ in ITEMS:
+                read_until(events, b"event: put")
+        assert {each.key for each in islice(changes, len(ITEMS))} == ITEMS.keys()

@@ -143,9 +143,10 @@ class RouterCore:
 
     @property
     def preferred_learner(self) -> str | None:
-        """The endpoint that was passed to ``prefer``, if a learner is connected there."""
+        """The endpoint that was passed to ``prefer`` if a learner is connected there, or else another part of it."""
         link = self._replicas.preferred
-        return link.endpoint if link is not None and link.up and link.tier else None
+        parts = [] if link is None else [link, *[self._links.at(each) for each in link.part_endpoints]]
+        return next((each.endpoint for each in parts if each.up and each.tier), None)
 
     @property
     def writes_retried(self) -> int:
