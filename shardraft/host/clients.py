@@ -354,6 +354,7 @@ class Clients:
             **self._overload.counters(now_us),
             **transaction_counters(self._transactions),
             **self._throttling.gauges(),
+            **self._addresses.gauges(),
             **self._sync_times.gauges(self._throttling.delay_us, now_us),
         }
         reply = StatusReply(

@@ -13,7 +13,7 @@ from shardraft.gateway.ui.overview import overview_of
 from shardraft.gateway.ui.rates import Rates
 from shardraft.placement.state import state_of
 from shardraft.shards.labels import HostLabel
-from shardraft.shards.marks import DRAIN_REMOVED, Mark, MarkKind
+from shardraft.shards.marks import DRAIN_LOST, DRAIN_REMOVED, Mark, MarkKind
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.sim.machines import Zones
 from shardraft.sim.operators.procedures import SimAdmin
@@ -70,6 +70,17 @@ def test_a_cluster_that_was_always_on_one_machine_has_no_finding(domain, removed
     assert health_of(view_on("aaa", domain=domain, removed=removed)).findings == ()
 
 
+@pytest.mark.parametrize(("departed", "codes"), [((2,), []), ((2, 1002), ["machine-majority"])])
+@pytest.mark.parametrize("mark", [1, DRAIN_LOST])
+def test_one_lost_host_beside_a_processes_command_is_not_taken_for_a_machine(mark, departed, codes):
+    hosts = (1, 1001, 2001)
+    addresses = tuple(HostAddress(host, f"a:{7400 + host // 1000}") for host in hosts)
+    marks = tuple(Mark(MarkKind.DRAIN, host, 1, mark) for host in departed)
+    shard_map = attrs.evolve(ShardMap.bootstrap(b"id", addresses, 1), marks=marks)
+    replies = cluster(Membership.of(dict(enumerate(hosts, 1))))
+    assert [each.code for each in health_of(view_of(replies, shard_map)).findings] == codes
+
+
 def test_one_machine_of_a_zone_can_be_checked_and_is_shown():
     view = view_on("aab")
     assert [health_of(view, name).can_stop.safe for name in ("a", "machine:2", "b", "zone")] == [0, 0, 1, 0]
@@ -117,6 +128,8 @@ def running_on(layout):
     world.start()
     for _ in range(options.spares):
         world.placement.join(world.processes[1])
+    for host in endpoints:
+        world.processes[host].host.addresses.founders = lambda: frozenset([1, 2, 3])
     world.run(4)
     return world, SimAdmin(world, list(endpoints.values())[:3])
 
@@ -152,6 +165,30 @@ def test_a_cluster_that_was_founded_on_two_machines_heals_after_a_removal():
     admin.run(remove_hosts(3))
     world.run(6)
     assert voters_by_machine(admin, "0101") == {"011"}
+
+
+@pytest.mark.parametrize("is_dead", [False, True])
+def test_a_cluster_that_was_founded_on_two_machines_heals_after_it_has_replaced_one(is_dead):
+    layout = "010122"
+    world, admin = running_on(layout)
+    if is_dead:
+        world.crash(2)
+        world.crash(4)
+        world.run(2)
+    admin.run(remove_hosts("machine1"))
+    world.run(6)
+    assert voters_by_machine(admin, layout) <= {"002", "022"}
+    admin.run(remove_hosts(1))
+    world.run(6)
+    assert voters_by_machine(admin, layout) == {"022"}
+
+
+def test_a_cluster_that_has_grown_from_one_machine_to_three_keeps_its_voters_apart():
+    world, admin = running_on("0001122")
+    world.run(4)
+    admin.run(remove_hosts("machine2"))
+    world.run(6)
+    assert voters_by_machine(admin, "0001122") == {"01"}
 
 
 def test_founders_that_share_a_machine_are_separated():
