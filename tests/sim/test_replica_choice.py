@@ -144,9 +144,7 @@ def test_the_watches_of_routers_with_one_endpoint_spread(learners, seed, nodes):
     for _ in range(30):
         watch(client_in(cluster, seeds=[seed]))
     cluster.run(seconds=3)
-    polls = [requests_to(cluster, node, ChangesRequest) for node in nodes]
-    cluster.run(seconds=1)
-    assert all(3 <= len(each) <= 20 for each in polls)
+    assert all(3 <= cluster.host(node).polls.count <= 20 for node in nodes)
 
 
 def test_a_router_with_a_preferred_learner_looks_for_an_alternative_only_later():

@@ -10,6 +10,8 @@ from shardraft_router.core.routing.links import Link
 
 COVER_HOSTS_MAX: Final = 4
 """A router accepts a cover of this many hosts. If all routers took the smallest cover, they could all take the same."""
+SECOND_HOSTS_MAX: Final = 12
+"""How many hosts are tried as the second of a cover. It limits the work in a large cluster."""
 
 
 def cover_first(voters: list[Link], shard_map: ShardMap, shard: ShardId) -> list[Link]:
@@ -28,7 +30,7 @@ def cover_first(voters: list[Link], shard_map: ShardMap, shard: ShardId) -> list
                 held[member.host] |= 1 << position
     best: list[HostId] = []
     for first in [host for host, shards in held.items() if shards & watched]:
-        cover = min([_completed([first, second], held) for second in held], key=len)
+        cover = min([_completed([first, second], held) for second in list(held)[:SECOND_HOSTS_MAX]], key=len)
         if not best or len(cover) < len(best):
             best = cover
         if len(best) <= COVER_HOSTS_MAX:

@@ -27,7 +27,7 @@ IDLE_US_MAX: Final = 300_000_000
 FAILED_UNUSED_US_MAX: Final = 500_000
 """The router stops dialing a host if an attempt fails and no call has needed the host for this long."""
 ISOLATED_BACK_OFF_US: Final = (10_000_000, 30_000_000)
-"""A router without calls that has reached no host for the first time pauses between its attempts, up to the second."""
+"""How long a router without calls fails to reach any host before it pauses its attempts, and the longest pause."""
 PAUSE_US: Final = 5_000_000
 """A connection on which nothing has arrived for this long must be confirmed before it carries a write."""
 
@@ -186,6 +186,8 @@ class Links:
         self._release_us = NEVER_US
         self._release_timer_us = NEVER_US
         """Like ``_release_us``, but it ignores links with a long poll, whose replies cause flushes anyway."""
+        self._polled: list[Link] = []
+        """The links that ``_release_timer_us`` ignores."""
         self._has_released = False
         self._failed: dict[Link, None] = {}
         """The links that have failed since the last ``release_unused``."""
@@ -312,6 +314,9 @@ class Links:
             self._release_timer_us = max(due_us, self._release_us)
             if not self._has_released:
                 self._has_released = self.changed = True
+        for link in self._polled:
+            if not link.pending:
+                self._release_timer_us = self._release_us
         return min(self._release_timer_us, self._redial_us)
 
     def _schedule_release(self, now_us: int) -> None:
@@ -328,13 +333,14 @@ class Links:
 
     def _release_links(self, next_reads: list[Link], now_us: int) -> int:
         """Release the links whose time has ended. Returns when the next one's time ends."""
-        due_us = NEVER_US
+        due_us, self._polled = NEVER_US, []
         for link in self.by_endpoint.values():
             if not (link.is_kept or link in self._used):
                 continue
             is_polled = any(attempt.timeout_from_us > attempt.sent_us for attempt in link.pending.values())
             if is_polled:
                 link.used_us = now_us
+                self._polled.append(link)
             used_until_us = link.used_us + (IDLE_US_MAX if link.expects_use or link in next_reads else UNUSED_US_MAX)
             kept_until_us = link.kept_us + (IDLE_US_MAX if link.expects_use else UNUSED_US_MAX)
             self._release(link, now_us >= used_until_us, now_us >= kept_until_us, now_us)

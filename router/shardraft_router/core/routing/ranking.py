@@ -288,8 +288,8 @@ class Ranking:
         self._refresh_us = now_us + self._period_us
         by_age = sorted(self._order, key=lambda link: link.probed_us)
         for link in by_age:
-            # A router without reads leaves the voters to the rarer probes.
-            if link.up and not link.maps_in_flight and (self.reads or link in self._nearest_learners[:1]):
+            # A router without reads relies on the rarer refreshes of the shard map, which also report learners.
+            if link.up and not link.maps_in_flight and self.reads:
                 self._maps.request_map(link, now_us)
         if self.reads or not uses_preferred:
             self._search_for_lost_learners(now_us)
