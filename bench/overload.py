@@ -36,7 +36,9 @@ LISTED_KEYS = 100
 SETTLING_SHARE = 1 / 3
 """The first part of a run does not count, because the queues are still filling."""
 LAG_SECONDS_MAX = 0.2
-"""If calls start later than this, the client process is the bottleneck, and the run is marked."""
+"""If calls start later than this, the client process is the bottleneck, and the run does not count."""
+SHARE_FACTORS = {"lock": 2, "transaction": 2}
+"""These calls take several commits. With the usual share, they would miss the timeout even at the capacity."""
 VALUE = bytes(100)
 CALLS = ("get", "put", "list", "count", "lock", "transaction")
 
@@ -203,7 +205,7 @@ async def capacity(target: Target, name: str, seconds: float) -> float:
 
 
 async def goodput(target: Target, name: str, rate: float, seconds: float) -> tuple[float, float]:
-    """Offer ``rate`` calls per second. Returns the goodput, and the longest delay with which a call has started."""
+    """Offer ``rate`` calls per second. Returns the goodput, and the longest delay of a counted call's start."""
     due = began = time.monotonic()
     counted_from, successes, lag = began + SETTLING_SHARE * seconds, 0, 0.0
 
@@ -217,24 +219,28 @@ async def goodput(target: Target, name: str, rate: float, seconds: float) -> tup
         while (due := due + random.expovariate(rate)) < began + seconds and time.monotonic() < began + seconds:
             if due > time.monotonic():
                 await asyncio.sleep(due - time.monotonic())
-            lag = max(lag, time.monotonic() - due)
+            if time.monotonic() >= counted_from:
+                lag = max(lag, time.monotonic() - due)
             calls.create_task(call())
     return successes / (began + seconds - counted_from), lag
 
 
-async def measure(system: str, options: argparse.Namespace) -> dict[tuple[str, int], float]:
-    """Return the goodput in percent of the capacity, by call and by the multiple of the capacity that was offered."""
-    percents: dict[tuple[str, int], float] = {}
+async def measure(system: str, options: argparse.Namespace) -> dict[tuple[str, int], float | None]:
+    """Return the goodput in percent of the capacity, by call and by the multiple of the capacity that was offered.
+
+    It is None if the client process could not offer that many calls.
+    """
+    percents: dict[tuple[str, int], float | None] = {}
     with tempfile.TemporaryDirectory() as directory:
         async with SYSTEMS[system](Path(directory)) as target:
             for name in [name for name in options.calls if name in target.calls]:
                 await capacity(target, name, 0.5)  # Opens the connections and sessions at full speed.
-                with cpu_quota(target.pids, options.cpu_percent / 100):
+                with cpu_quota(target.pids, SHARE_FACTORS.get(name, 1) * options.cpu_percent / 100):
                     await asyncio.sleep(1)
                     rate = await capacity(target, name, options.seconds / 2)
                     for factor in options.factors:
                         good, lag = await goodput(target, name, factor * rate, options.seconds)
-                        percents[name, factor] = 100 * good / rate
+                        percents[name, factor] = 100 * good / rate if lag <= LAG_SECONDS_MAX else None
                         remark = f" (calls started up to {lag:.1f} s late)" if lag > LAG_SECONDS_MAX else ""
                         print(f"{system}, {name}: {good / rate:.0%} of {rate:.0f}/s at {factor}x{remark}", flush=True)
                 await asyncio.sleep(options.rest_seconds)
@@ -258,12 +264,16 @@ def main() -> None:
     for _ in range(options.rounds):
         for system in options.systems:
             for (name, factor), percent in asyncio.run(measure(system, options)).items():
-                percents.setdefault((system, name, factor), []).append(percent)
+                rounds = percents.setdefault((system, name, factor), [])
+                if percent is not None:
+                    rounds.append(percent)
     columns = [(system, factor) for system in options.systems for factor in options.factors]
 
     def cell(system: str, name: str, factor: int) -> Cell:
         rounds = percents.get((system, name, factor))
-        return Figure.of(rounds, ".0f", "%") if rounds else "not measured"
+        if rounds is None:
+            return "not measured"
+        return Figure.of(rounds, ".0f", "%") if rounds else "client too slow"
 
     header = ["goodput, of the capacity", *[f"{system}, {factor} times" for system, factor in columns]]
     rows = [[name, *[cell(system, name, factor) for system, factor in columns]] for name in options.calls]

@@ -35,7 +35,7 @@ COUNTERS: Final = {
     "requests_waiting": "Requests that wait for a commit or for a read to be confirmed.",
     "requests_redirected_total": "Requests that belonged to another leader or shard.",
     "requests_overloaded_total": "Requests refused because a limit was reached.",
-    "requests_shed_total": "Requests that the overloaded host had no time for, and refused or postponed.",
+    "requests_shed_total": "Requests that the overloaded host had no time for, and refused.",
     "requests_timed_out_total": "Requests whose deadline passed while they waited.",
     "requests_too_stale_total": "Reads refused because the replica was not as fresh as they asked.",
     "requests_refused_total": "Requests refused for any other reason.",

@@ -534,6 +534,8 @@ class Host:
 
     def _run_voter(self, voter: Voter, now_us: int) -> None:
         self._turn_of(voter, now_us)
+        if voter.claim_writes.groups and voter.append_claim_writes(now_us):
+            self._turn_of(voter, now_us)
         self._deadlines.arm(voter)
         if voter.has_transaction_work:
             self.transactions.collect(voter, now_us)

@@ -16,7 +16,7 @@ PATIENCE_US_MAX: Final = 4_000_000
 """A router takes a request for lost after this long (``unanswered_ms_max``), whatever its timeout."""
 ABANDONED_US_MIN: Final = 1_400_000
 """A read whose connection closes after this wait was late: a router leaves a silent host after ``silence_ms_max``."""
-WAITS_PER_TIMEOUT: Final = 6
+WAITS_PER_TIMEOUT: Final = 4
 """A timeout has room for this many waits, because a call can take several requests, of several turns each."""
 WAIT_US_MAX: Final = 1_500_000
 """The limit on one wait, so that the reply arrives well within ``PATIENCE_US_MAX``."""
@@ -113,7 +113,7 @@ class Overload:
         self._share_shed += 1
 
     def record_shed(self, now_us: int) -> None:
-        """Record that a request was refused or postponed."""
+        """Record that a request was refused."""
         self._last_shed_us = self._last_refused_us = now_us
         self._share_shed += 1
         self.shed_total += 1

@@ -10,6 +10,7 @@ from typing import Final, TypeAlias
 import attrs
 
 from shardraft.errors import NotLeader, Overloaded, SessionExpired, ShardraftError, TooLarge
+from shardraft.host.claim_writes import ClaimWrites
 from shardraft.host.context import HostContext
 from shardraft.host.expiry import ExpiryTimer
 from shardraft.host.messages import DelegatedChunk, HashCheck, SnapshotChunkReply, SnapshotDelegationReply
@@ -126,6 +127,7 @@ class Voter(Replica):
         self._snapshots_wanted: list[ReplicaId] = []
         self._outbox = context.outbox
         self._commits = context.commits
+        self.claim_writes = ClaimWrites()
         self._slot_bytes = slot_bytes
         self._hosts = ReplicaHosts(raft)
         self._appended: dict[Index, Pending] = {}
@@ -252,7 +254,8 @@ class Voter(Replica):
                 self.load.record_batch(batch)
             if batch.cross_shard or (self.machine.transactions.holds and self._must_wait(batch)):
                 self.deferred.append((pending, batch))
-            else:
+            # On a slow disk, a further commit could cost a waiter its timeout or its lease.
+            elif self._commits.slow_us or not self.claim_writes.delays(pending, batch):
                 self._append(pending, batch, request.payload, now_us)
         except ShardraftError as error:
             error.shard = self.shard
@@ -266,7 +269,7 @@ class Voter(Replica):
         return self.machine.transactions.blocks(batch) and self.machine.sessions.result_of(batch) is None
 
     def append_deferred(self, pending: Pending, batch: Batch, now_us: int) -> None:
-        """Append a write that has waited for a hold."""
+        """Append a write that has waited for a hold, or for its group of ``claim_writes``."""
         assert isinstance(pending.request, WriteRequest)
         payload = pending.request.payload
         try:
@@ -274,6 +277,17 @@ class Voter(Replica):
                 self._append(pending, batch, payload, now_us)
         except Overloaded as error:
             self._pending.fail(pending, error)
+
+    def append_claim_writes(self, now_us: int) -> bool:
+        """Append the delayed writes of lock waiters that are due. Returns whether there were any."""
+        is_leader = self.raft.role is Role.LEADER and not self.stopped
+        due = self.claim_writes.take_due(is_leader)
+        for pending, batch in due:
+            if is_leader:
+                self.append_deferred(pending, batch, now_us)
+            else:
+                self._pending.fail(pending, self._not_leader())
+        return len(due) > 0
 
     def _append(self, pending: Pending, batch: Batch, payload: bytes, now_us: int) -> None:
         if self.before_append is not None:

@@ -88,14 +88,32 @@ def test_an_overloaded_host_serves_its_capacity_and_refuses_the_rest_before_the_
     assert rig.reply(reads[outcomes.index(Overloaded)]).error.retry_after_ms < LONG_WAIT_MS // 10
 
 
-def test_a_client_that_marks_nothing_is_never_refused_and_still_gets_the_hosts_capacity():
+def test_a_client_that_marks_nothing_is_never_refused():
     rig = Rig(marks=False).overloaded()
     requests = rig.turns(30, reads_per_turn=3)
     rig.process.is_syncing = False
     writes = [rig.write() for _ in range(100)]
     rig.turns(30, reads_per_turn=3)
-    assert rig.outcomes(requests).count("served") == 30
     assert set(rig.outcomes(requests + writes)) == {"served", DeadlineExceeded}
+
+
+def test_the_reads_of_a_client_that_marks_nothing_keep_their_order():
+    rig = Rig(marks=False).overloaded()
+    rig.turns(30)
+    reads = [rig.read() for _ in range(20)]
+    rig.turns(20, reads_per_turn=3)
+    assert [reply.request_id for reply in rig.process.replies[-20:]] == reads
+
+
+def test_clients_that_do_and_do_not_mark_share_the_host():
+    rig = Rig().overloaded()
+    rig.turns(30)
+    rig.overload.marking_connections.clear()
+    unmarked = [rig.read() for _ in range(100)]
+    rig.turns(2)
+    rig.overload.marking_connections.add(CLIENT)
+    marked = rig.turns(10, reads_per_turn=3)
+    assert (rig.outcomes(unmarked).count("served"), rig.outcomes(marked).count("served")) == (2 + 5, 5)
 
 
 def test_patient_and_continuing_reads_are_served_beside_the_surplus():

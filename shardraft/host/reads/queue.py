@@ -18,8 +18,7 @@ QueuedRead: TypeAlias = tuple[Pending, Reader]
 class ReadQueue:
     """The reads that wait only for the main loop.
 
-    Under overload, a read that has waited for too long is refused. If its client does not mark its requests, the read
-    is *postponed* instead: it runs only when no other read waits.
+    Under overload, a new read that has waited for too long is refused, unless its client does not mark its requests.
     """
 
     def __init__(self, pending: PendingRequests) -> None:
@@ -29,7 +28,12 @@ class ReadQueue:
         self._continuing: deque[QueuedRead] = deque()
         """Reads of calls that the host has already worked for. They take turns with ``_reads``. Only overload adds any.
         """
-        self._postponed: deque[QueuedRead] = deque()
+        self._unmarked: deque[QueuedRead] = deque()
+        """Reads of clients that do not mark their requests. They take turns with all others. Only overload adds any.
+
+        They keep their order. Any of them may be a later page, and skipping that would waste the earlier pages.
+        """
+        self._prefers_unmarked = False
         self._prefers_continuing = False
         self.count = 0
         """The total length of the three queues."""
@@ -39,7 +43,11 @@ class ReadQueue:
         has_begun = pending.answerable_us >= 0
         if not has_begun:
             pending.answerable_us = self._pending.turn_us
-        if self._overload.is_overloaded and (has_begun or continues(pending.request)):
+        if not self._overload.is_overloaded:
+            self._reads.append((pending, reader))
+        elif pending.connection not in self._overload.marking_connections:
+            self._unmarked.append((pending, reader))
+        elif has_begun or continues(pending.request):
             self._continuing.append((pending, reader))
         else:
             self._reads.append((pending, reader))
@@ -51,6 +59,10 @@ class ReadQueue:
         if not self.count:
             return None
         self.count -= 1
+        if self._unmarked:
+            self._prefers_unmarked = not self._prefers_unmarked
+            if self._prefers_unmarked or not (self._reads or self._continuing):
+                return self._unmarked.popleft()
         if self._continuing:
             # One new call may cause many further reads, so equal turns alone would let these fall behind.
             first = self._continuing[0][0]
@@ -58,16 +70,11 @@ class ReadQueue:
             self._prefers_continuing = is_behind or not self._prefers_continuing
             if self._prefers_continuing or not self._reads:
                 return self._continuing.popleft()
-        if self._reads:
-            return self._reads.popleft()
-        return self._postponed.pop()  # The newest has the most time left.
+        return self._reads.popleft()
 
     def _shed(self, now_us: int) -> None:
         """Remove the reads at the front that have waited for too long."""
-        reads, postponed = self._reads, self._postponed
-        while postponed and postponed[0][0].answered:
-            postponed.popleft()
-            self.count -= 1
+        reads = self._reads
         while reads and len(reads) + len(self._continuing) > KEPT_READS:
             pending = reads[0][0]
             request = pending.request
@@ -85,5 +92,4 @@ class ReadQueue:
                 self._overload.record_shed(now_us)
                 self._pending.fail(pending, overloaded_error(request.shard))
             else:
-                self._overload.record_shed(now_us)
-                postponed.append(read)
+                self._unmarked.append(read)

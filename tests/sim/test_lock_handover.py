@@ -1,0 +1,68 @@
+"""The writes of a contended lock's waiters do not delay its releases."""
+
+from random import Random
+
+import pytest
+
+from shardraft.errors import LockHeld
+from shardraft.host.claim_writes import GROUPS_MAX
+from shardraft.sim.disk import SimDisk
+from shardraft.types import NEVER_US
+from shardraft_router.core import RouterLimits
+from tests.sim.test_lock_contention import claim, hold, started
+
+SYNC_US = 20_000
+
+
+@pytest.fixture
+def cluster(monkeypatch):
+    """Three hosts whose syncs take ``SYNC_US`` and overlap, as on network storage."""
+    cluster, submit = started(hosts=3), SimDisk.submit_log
+    monkeypatch.setattr(
+        SimDisk, "submit_log", lambda *arguments: cluster.world.agenda.after(SYNC_US, submit, *arguments)
+    )
+    return cluster
+
+
+def routers(cluster, count):
+    clients = [cluster.world.add_client(RouterLimits()) for _ in range(count)]
+    for number, client in enumerate(clients):
+        claim(client, lock=b"connects %d" % number, served=[])
+    cluster.run(seconds=0.3)
+    return clients
+
+
+def grants(cluster, clients, lock, wait_us):
+    """Offer the lock to five waiters per sync, and return its grants during the second of two seconds."""
+    served, random = [], Random(1)
+    for step in range(2_000_000 * 5 // SYNC_US):
+        client = random.choice(clients)
+        claim(client, min(client.clock.now_us() + wait_us, NEVER_US), lock, served=served)
+        cluster.run(seconds=SYNC_US / 5e6)
+        if step == 1_000_000 * 5 // SYNC_US:
+            served.clear()
+    return len(served)
+
+
+def test_a_lock_whose_waiters_give_up_passes_on_once_per_commit(cluster):
+    assert grants(cluster, routers(cluster, 16), b"lock", 300_000) >= 1_000_000 / (SYNC_US + 2_700)
+
+
+def test_a_waiter_that_was_delayed_still_gives_up(cluster):
+    clients = routers(cluster, 4 * GROUPS_MAX)
+    hold(cluster)
+    waiters = [claim(client, 0) for client in clients]
+    cluster.run(seconds=6 * SYNC_US / 1e6)
+    assert {type(each.error) for each in waiters} == {LockHeld}
+    assert not cluster.host(cluster.leader()).voters[1].claim_writes.groups
+
+
+def test_delayed_waiters_join_the_queue_of_the_next_leader(cluster):
+    clients, served, leader = routers(cluster, 4 * GROUPS_MAX), [], cluster.leader()
+    cluster.cut_one_way(leader, *cluster.followers())
+    waiters = [claim(client, served=served) for client in clients]
+    cluster.run_until(lambda: not cluster.leads(leader))
+    cluster.run(seconds=0.01)
+    assert not cluster.host(leader).voters[1].claim_writes.groups
+    cluster.heal()
+    cluster.run_until(lambda: len(served) == len(waiters))
