@@ -21,7 +21,10 @@ from shardraft.cli.paths import UserPath
 @click.option("--rejoin", is_flag=True, help="Let this machine rejoin the cluster once, after it has lost its data.")
 @click.option("--dry-run", is_flag=True, help="Print every step, and change nothing.")
 @click.option(
-    "--force", is_flag=True, help="Skip the waits: restart even if that stops the cluster, and return at once."
+    "--force",
+    is_flag=True,
+    help="Skip the waits: restart even if that stops the cluster, and return at once. Also accept an older copy of the "
+    "directory, and an address that is forwarded to this machine.",
 )
 @click.option(
     "--timeout",
@@ -52,7 +55,7 @@ def install_command(directory: Path, as_json: bool, **options: Any) -> None:
 
     def report(line: str) -> None:
         steps.append(line)
-        if as_json:
+        if as_json or line.startswith("warning:"):
             click.echo(line, err=True)
         else:
             print_done(line)

@@ -22,14 +22,15 @@ from shardraft import __version__
 from shardraft.deploy import installed_files as installed
 from shardraft.deploy.environment_file import read_environment
 from shardraft.deploy.files import PRIVATE, write_file
-from shardraft.deploy.install_record import RECORD, read_install_record
+from shardraft.deploy.install_record import InstallRecord, read_install_record
 from shardraft.deploy.manifest import ARCHIVER, ARCHIVER_ENVIRONMENT, read_manifest
 from shardraft.deploy.services import Services
 from shardraft.deploy.supervisors import advice_without_systemd
 from shardraft.deploy.system import USER, Account, System
 from shardraft.deploy.units import ARCHIVE_UNIT, file_name, main_unit, unit_text
+from shardraft.deploy.waits import local_endpoint
 from shardraft.errors import Conflict, InvalidArgument
-from shardraft.server.permits import FOUND, JOIN, REJOIN, is_member, read_permit
+from shardraft.server.permits import FOUND, JOIN, REJOIN, encode_permit, is_member, read_permit
 from shardraft.storage.directory import PERMIT_NAME
 from shardraft.storage.siblings import process_ids, sibling_directory
 
@@ -57,7 +58,9 @@ class Installation:
         self._files = installed.read_files(directory, manifest)
         self._unit = main_unit(manifest)
         self._data_dir = system.data_root / str(manifest.id)
-        self._services = Services(manifest, system, options.timeout_seconds, report)
+        variables = read_environment(directory / manifest.environment_file)
+        listen = variables.get(f"SHARDRAFT_{manifest.role.upper()}_LISTEN", "")
+        self._services = Services(manifest, local_endpoint(listen, manifest), system, options.timeout_seconds, report)
 
     def run(self) -> str:
         """Perform all steps, and return a sentence about the machine's state. Raises ``ShardraftError``."""
@@ -91,9 +94,8 @@ class Installation:
             raise InvalidArgument(f"{manifest.address} is {kind}, so it cannot found the cluster: omit --found")
 
     def _install(self) -> str:
-        self._record = read_install_record(self._system.config_dir, self.manifest)
-        if self._record.may_join and self._system.has_systemd():
-            self._check_address()
+        record = read_install_record(self._system.config_dir, self.manifest, allow_older=self._options.force)
+        self._record = record or self._new_record()
         if self._system.account() is None:
             self._command(*_ADD_USER, USER)
         self._make_directory(self._system.config_dir)
@@ -103,19 +105,33 @@ class Installation:
         self._grant_permit()
         self._write_units()
         outcome = self._run_main_service(has_new_certificates)
-        self._run_archiver()
+        if "archive" in self.manifest.services:
+            self._run_archiver()
+        else:
+            self._remove_archiver()
         return "nothing was changed (--dry-run)" if self._options.dry_run else outcome
 
-    def _check_address(self) -> None:
-        """Refuse the directory of another machine at the first installation, when there is no record to compare."""
-        address = self.manifest.address
-        if self._system.has_address(address):
-            return
-        variables = read_environment(self._directory / self.manifest.environment_file)
-        if not variables.get(f"SHARDRAFT_{self.manifest.role.upper()}_ADVERTISE"):
-            raise Conflict(f"this machine does not have the address {address}: give its own directory")
-        # Behind a NAT device, a machine does not have the address that it advertises.
-        self._report(f"warning: {address} is no address of this machine; check that this is its own directory")
+    def _new_record(self) -> InstallRecord:
+        """Return the first record. Raises ``Conflict`` if the machine is another, or in use."""
+        manifest, system, config_dir = self.manifest, self._system, self._system.config_dir
+        # Behind a NAT device, a machine lacks the address that it advertises.
+        if system.has_systemd() and not self._options.force and not system.has_address(manifest.address):
+            raise Conflict(
+                f"this machine does not have the address {manifest.address}: give its own directory. "
+                "If that address is forwarded to this machine, add --force"
+            )
+        manual = [*config_dir.glob("host-*.env"), *config_dir.glob("learner-*.env")]
+        for path in sorted(filter(Path.exists, [*manual, *(config_dir / name for name in self._files)])):
+            raise Conflict(
+                f"{path} was not written by shardraft deploy install, and may belong to another cluster: "
+                f"disable the services that use it, and move {config_dir} away"
+            )
+        if self._options.found and self._services.has_data(self._data_dir):
+            raise Conflict(
+                f"{self._data_dir} has the data of an existing cluster: omit --found if it is that of "
+                f"{manifest.cluster}, and otherwise move it away"
+            )
+        return InstallRecord(cluster=manifest.cluster, cluster_id=manifest.cluster_id, name=manifest.name)
 
     # Steps.
 
@@ -156,10 +172,10 @@ class Installation:
             path = config_dir / name
             if installed.is_newer(path, data, self.manifest):
                 self._step(
-                    f"keep {path}, which is newer than {self._directory / name}",
+                    f"warning: keep {path}, which is newer than {self._directory / name}; to replace it, delete it",
                     partial(installed.set_access, path, installed.FILE_MODE, group),
                 )
-            elif not installed.is_current(path, data, group):
+            elif not installed.is_current(path, data, self.manifest, group):
                 text = f"write {path} (root:{USER}, mode {installed.FILE_MODE:o})"
                 self._step(text, partial(installed.copy_file, path, data, self.manifest, group))
                 has_new_certificates |= name.suffix in (".crt", ".key", ".crl")
@@ -187,7 +203,10 @@ class Installation:
                 for name in (*directories, *names):
                     os.chown(name, account.user, account.group, dir_fd=descriptor, follow_symlinks=False)
 
-        if not self._system.unit_state(self._unit).is_running:
+        is_replaced = not data_dir.is_dir() or data_dir.stat().st_uid != account.user
+        if is_replaced:
+            self._update_record(started="")  # A running service still has its former directory open.
+        if is_replaced or not self._system.unit_state(self._unit).is_running:
             self._step(f"prepare {data_dir} ({USER}:{USER}, mode 700)", prepare)
 
     def _grant_permit(self) -> None:
@@ -200,8 +219,9 @@ class Installation:
         permit = self._record.choose_permit(found=options.found, rejoin=options.rejoin)
         if options.found and permit != FOUND and read_permit(data_dir) != FOUND:
             self._report(
-                "--found is ignored: this machine has had its permit to found, or has belonged to the cluster "
-                f"(see {self._system.config_dir / RECORD})"
+                "--found is ignored: this machine has had its permit to found, or has belonged to the cluster. "
+                f"Only if the cluster was never founded, stop the service, move {self._system.config_dir} away, "
+                "and install again"
             )
         if options.rejoin and not empty:
             self._report(f"--rejoin is ignored: {data_dir} has its data")
@@ -216,7 +236,11 @@ class Installation:
     def _write_permit(self, directory: Path, permit: str) -> None:
         with self._system.acting_as(self._account):
             directory.mkdir(mode=0o700, exist_ok=True)
-            write_file(directory / PERMIT_NAME, f"{permit}\n".encode(), PRIVATE)
+            write_file(
+                directory / PERMIT_NAME,
+                encode_permit(permit, self.manifest.endpoints if permit == REJOIN else ()),
+                PRIVATE,
+            )
 
     # Services.
 
@@ -238,7 +262,9 @@ class Installation:
         outcome = f"{unit} was started, and --force skips the wait for it"
         if not options.force:
             self._report(f"wait until {unit} is up and has caught up")
-            outcome = "" if options.dry_run else services.await_start(unit, self._data_dir)
+            outcome = (
+                "" if options.dry_run else services.await_start(unit, self._data_dir, had_quorum=self._record.is_away)
+            )
             if not options.dry_run and is_member(self._data_dir):
                 self._update_record(may_found=False)
             if self._record.is_away:
@@ -248,20 +274,25 @@ class Installation:
 
     def _await_safe_stop(self) -> None:
         if self._services.has_data(self._data_dir):
-            self._services.await_safe_stop(partial(self._update_record, is_away=True), owns_mark=self._record.is_away)
+            self._services.await_safe_stop(
+                lambda is_away: self._update_record(is_away=is_away), owns_mark=self._record.is_away
+            )
+
+    def _remove_archiver(self) -> None:
+        """Stop an archiver that has moved to another machine, and delete its key, which has the role admin."""
+        config_dir = self._system.config_dir
+        if not (config_dir / ARCHIVER).exists() or any(name.parts[0] == ARCHIVER for name in self._files):
+            return
+        if (self._system.unit_dir / ARCHIVE_UNIT).exists():
+            self._command("systemctl", "disable", "--now", ARCHIVE_UNIT)
+        if Path(ARCHIVER_ENVIRONMENT) not in self._files:
+            path = config_dir / ARCHIVER_ENVIRONMENT
+            self._step(f"delete {path}", partial(path.unlink, missing_ok=True))
+        self._step(f"delete {config_dir / ARCHIVER}", partial(shutil.rmtree, config_dir / ARCHIVER))
 
     def _run_archiver(self) -> None:
-        if "archive" not in self.manifest.services:
-            if self._record.archiver_started:
-                self._command("systemctl", "disable", "--now", ARCHIVE_UNIT)
-                key = self._system.config_dir / ARCHIVER
-                self._step(f"delete {key}, which has the role admin", partial(shutil.rmtree, key, ignore_errors=True))
-                self._update_record(archiver_started="")
-            return
-        settings, state = (
-            self._digest(ARCHIVE_UNIT, [Path(ARCHIVER_ENVIRONMENT)]),
-            self._system.unit_state(ARCHIVE_UNIT),
-        )
+        settings = self._digest(ARCHIVE_UNIT, [Path(ARCHIVER_ENVIRONMENT)])
+        state = self._system.unit_state(ARCHIVE_UNIT)
         if self._record.archiver_started != settings or not state.is_running:
             self._restart(ARCHIVE_UNIT)
             self._update_record(archiver_started=settings)

@@ -10,7 +10,7 @@ import attrs
 from shardraft.deploy.documents import encode_document, read_document
 from shardraft.deploy.files import write_file
 from shardraft.deploy.manifest import Manifest
-from shardraft.errors import Conflict
+from shardraft.errors import Conflict, PermissionDenied
 from shardraft.server.permits import FOUND, JOIN, REJOIN
 
 RECORD: Final = "installed.json"
@@ -31,7 +31,7 @@ class InstallRecord:
     started: str = ""
     """A digest of the settings with which the host or learner was last started."""
     archiver_started: str = ""
-    """The same for the archiver. Empty if the machine runs none."""
+    """The same for the archiver."""
     is_away: bool = False
     """Whether an installation may have left the machine in maintenance mode."""
 
@@ -47,13 +47,14 @@ class InstallRecord:
         return JOIN if self.may_join else ""
 
 
-def read_install_record(config_dir: Path, manifest: Manifest) -> InstallRecord:
-    """Return the machine's record, or a new one. Raises ``Conflict`` unless ``manifest`` may be installed over it."""
+def read_install_record(config_dir: Path, manifest: Manifest, *, allow_older: bool) -> InstallRecord | None:
+    """Return the machine's record, if it has one. Raises ``Conflict`` unless ``manifest`` may be installed over it."""
     try:
         record = read_document(config_dir / RECORD, InstallRecord, FORMAT)
     except FileNotFoundError:
-        _check_not_manual(config_dir, manifest)
-        return InstallRecord(cluster=manifest.cluster, cluster_id=manifest.cluster_id, name=manifest.name)
+        return None
+    except PermissionError:
+        raise PermissionDenied(f"only root may read {config_dir}: run the command with sudo") from None
     start_over = f"To reuse this machine, disable its services, and move {config_dir} and its data away"
     if record.cluster_id != manifest.cluster_id:
         raise Conflict(
@@ -65,18 +66,9 @@ def read_install_record(config_dir: Path, manifest: Manifest) -> InstallRecord:
             f"this machine is {record.name}, and the directory is that of {manifest.name} at {manifest.address}: "
             f"give its own directory. {start_over}"
         )
-    if record.revision > manifest.revision:
+    if record.revision > manifest.revision and not allow_older:
         raise Conflict(
             f"revision {record.revision} is installed, and the directory has the older revision {manifest.revision}: "
-            "copy the current directory to this machine"
+            "copy the current directory to this machine, or add --force to go back"
         )
     return record
-
-
-def _check_not_manual(config_dir: Path, manifest: Manifest) -> None:
-    """Refuse a machine that was set up by hand, because its files would be overwritten."""
-    for path in sorted([*config_dir.glob("host-*.env"), *config_dir.glob("learner-*.env")]):
-        raise Conflict(
-            f"{path} was not written by shardraft deploy install, so this machine may belong to another cluster than "
-            f"{manifest.cluster}: disable its services, and move {config_dir} away"
-        )

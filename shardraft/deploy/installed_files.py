@@ -68,12 +68,14 @@ def needs_restart(name: Path, manifest: Manifest) -> bool:
     return name.parts[0] not in (manifest.name, GATEWAY, TOKENS, MANIFEST, ARCHIVER, ARCHIVER_ENVIRONMENT)
 
 
-def is_current(path: Path, data: bytes, group: int | None) -> bool:
-    """Returns whether the installed file has this content, and the right owner and mode."""
-    return path.is_file() and has_access(path, FILE_MODE, group) and path.read_bytes() == data
+def is_current(path: Path, data: bytes, manifest: Manifest, group: int) -> bool:
+    """Returns whether the installed file is as ``copy_file`` would leave it."""
+    if not path.is_file() or not has_access(path, FILE_MODE, group) or path.read_bytes() != data:
+        return False
+    return path.name != TOKENS or path.stat().st_mtime_ns <= _nanoseconds(manifest.tokens_modified)
 
 
-def has_access(path: Path, mode: int, group: int | None) -> bool:
+def has_access(path: Path, mode: int, group: int) -> bool:
     status = path.stat()
     return (status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode)) == (os.geteuid(), group, mode)
 

@@ -11,11 +11,12 @@ from typing import Final
 from shardraft.deploy.manifest import GATEWAY, Manifest
 from shardraft.deploy.system import System
 from shardraft.deploy.units import ARCHIVE_UNIT
-from shardraft.deploy.waits import Cluster, Wait, await_safe_stop, own_endpoint
+from shardraft.deploy.waits import Cluster, Wait, await_safe_stop
 from shardraft.errors import Conflict, DeadlineExceeded, ShardraftError
 from shardraft.requests.admin import named
 from shardraft.server.permits import FOUND, JOIN, is_member, read_permit
 from shardraft.storage.siblings import sibling_directories
+from shardraft.types import Endpoint
 from shardraft.wire.hello import Purpose
 from shardraft_router.blocking import open_router
 
@@ -30,19 +31,20 @@ _RESTART_SECONDS_MIN: Final = 60.0
 
 class Services:
     def __init__(
-        self, manifest: Manifest, system: System, timeout_seconds: float, report: Callable[[str], None]
+        self, manifest: Manifest, local: Endpoint, system: System, timeout_seconds: float, report: Callable[[str], None]
     ) -> None:
         self._manifest, self._system, self._timeout_seconds, self._report = manifest, system, timeout_seconds, report
+        self._local = local
 
     @contextmanager
     def _cluster(self) -> Iterator[Cluster]:
         manifest = self._manifest
         # A host's certificate may read statuses and set maintenance mode. A learner's may do neither.
         certificates = self._system.config_dir / (manifest.name if manifest.role == "host" else GATEWAY)
-        endpoints = list(dict.fromkeys([*manifest.endpoints, str(own_endpoint(manifest))]))
+        endpoints = list(dict.fromkeys([*manifest.endpoints, str(self._local)]))
         with open_router(endpoints, certificates=certificates, timeout_seconds=REQUEST_SECONDS) as router:
             router._find()[0].purpose = Purpose.COMMAND  # Hosts reserve connections for commands.
-            yield Cluster(router, manifest)
+            yield Cluster(router, manifest, self._local)
 
     def _wait(self, goal: str) -> Wait:
         return Wait(goal, self._timeout_seconds, self._report)
@@ -51,7 +53,7 @@ class Services:
         """Returns whether a process of the machine belongs to the cluster. Otherwise a stop cannot affect a quorum."""
         return any(map(is_member, [data_dir, *sibling_directories(data_dir, self._manifest.id).values()]))
 
-    def await_safe_stop(self, record_mark: Callable[[], None], *, owns_mark: bool) -> None:
+    def await_safe_stop(self, record_mark: Callable[[bool], None], *, owns_mark: bool) -> None:
         try:
             with self._cluster() as cluster:
                 wait = self._wait("for a safe stop")
@@ -84,8 +86,11 @@ class Services:
         while self._system.unit_state(unit).invocation in ("", former.invocation):
             wait.pause("systemd has not started it; see systemctl list-jobs, and check that its volume is mounted")
 
-    def await_start(self, unit: str, data_dir: Path) -> str:
-        """Wait until the host or learner has caught up, or can only wait for others. Returns a sentence about it."""
+    def await_start(self, unit: str, data_dir: Path, *, had_quorum: bool) -> str:
+        """Wait until the host or learner has caught up, and return a sentence about it.
+
+        A host may also just await its peers, as after a founding or a restore, unless the cluster ``had_quorum``.
+        """
         name = f"{self._manifest.role} {self._manifest.id}"
         wait, invocation = self._wait(f"for {name}"), self._system.unit_state(unit).invocation
         alone_since = None
@@ -95,7 +100,7 @@ class Services:
                 obstacle, patience_seconds = self._find_obstacle(cluster, unit, data_dir)
                 if not obstacle:
                     return f"{name} is up, and has caught up"
-                if patience_seconds is not None:
+                if patience_seconds is not None and not had_quorum:
                     alone_since = alone_since or time.monotonic()
                     if time.monotonic() - alone_since >= patience_seconds:
                         return f"{name} is running, and awaits its peers: {obstacle}"
@@ -119,9 +124,9 @@ class Services:
 
     def _find_obstacle(self, cluster: Cluster, unit: str, data_dir: Path) -> tuple[str, float | None]:
         """Return why the machine is not up yet, or "". If only its peers can help, also return how long to wait."""
-        manifest, own = self._manifest, str(own_endpoint(self._manifest))
+        manifest, own = self._manifest, self._local
         if manifest.is_founder and read_permit(data_dir) in (FOUND, JOIN) and not isinstance(cluster.status(own), str):
-            peers = [each for each in manifest.endpoints if each != own]
+            peers = [each for each in manifest.endpoints if each != str(Endpoint(manifest.address, manifest.port))]
             silent = [status for status in map(cluster.status, peers) if isinstance(status, str)]
             causes = f" (not reached: {'; '.join(silent)})" if silent else ""
             advice = (

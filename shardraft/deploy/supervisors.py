@@ -33,7 +33,8 @@ def advice_without_systemd(directory: Path, manifest: Manifest, permit: str) -> 
         for environment, _, arguments in services
     ]
     return [
-        "Without systemd, copy the directory as root, and create the data directory. Write the permit only once:",
+        "To update a machine, skip the permit below, and do not overwrite a newer tokens.json or ca.crl.",
+        "Without systemd, run as root:",
         f"  mkdir -p -m 700 {CONFIG_DIR} {data_dirs}",
         f"  cp -r {shlex.quote(f'{directory.absolute()}/.')} {CONFIG_DIR}",
         f"  echo {permit} > {data_dir / PERMIT_NAME}",

@@ -52,8 +52,8 @@ class Wait:
 class Cluster:
     """The cluster, as the machine of ``manifest`` sees it through ``router``."""
 
-    def __init__(self, router: Router, manifest: Manifest) -> None:
-        self._router, self._manifest = router, manifest
+    def __init__(self, router: Router, manifest: Manifest, local: Endpoint) -> None:
+        self._router, self._manifest, self._local = router, manifest, local
         self._own = set(process_ids(manifest.id, manifest.processes))
 
     def is_away(self) -> bool:
@@ -93,7 +93,7 @@ class Cluster:
     def why_not_ready(self) -> str:
         """Return why a process of the machine is not ready, or ""."""
         manifest = self._manifest
-        endpoints = process_endpoints(own_endpoint(manifest), manifest.processes)
+        endpoints = process_endpoints(self._local, manifest.processes)
         for host, endpoint in zip(sorted(self._own), endpoints, strict=True):
             status = self.status(endpoint)
             if isinstance(status, str):
@@ -116,34 +116,42 @@ class CannotSpare(Exception):
     """The cluster has too few machines to keep its quorum without this one."""
 
 
-def own_endpoint(manifest: Manifest) -> Endpoint:
-    return Endpoint(manifest.address, manifest.port)
+def local_endpoint(listen: str, manifest: Manifest) -> Endpoint:
+    """Return where the machine reaches its own process 0. A NAT device may not forward the advertised address back."""
+    try:
+        endpoint = Endpoint.of(listen)
+    except ValueError:
+        return Endpoint(manifest.address, manifest.port)  # The service will report the invalid option.
+    loopback = "::1" if ":" in endpoint.host else "127.0.0.1"
+    return Endpoint(loopback, endpoint.port) if endpoint.is_wildcard else endpoint
 
 
 def await_safe_stop(
-    cluster: Cluster, wait: Wait, away_seconds: float, record_mark: Callable[[], None], *, owns_mark: bool
+    cluster: Cluster, wait: Wait, away_seconds: float, record_mark: Callable[[bool], None], *, owns_mark: bool
 ) -> None:
     """Return once the machine is in maintenance mode, and the cluster keeps its quorums without it.
 
-    ``record_mark`` is called before a mark is set. ``owns_mark`` says whether an existing mark stems from an earlier
-    installation. Otherwise it is the operator's, and stays as it is.
+    ``record_mark`` is told before a mark is set, and after it is withdrawn. ``owns_mark`` says whether an existing mark
+    stems from an earlier installation. Otherwise it is the operator's, and stays as it is.
     """
-    is_marked = owns_mark
+
+    def withdraw() -> None:
+        nonlocal owns_mark
+        if owns_mark:
+            cluster.set_away(0)
+            record_mark(owns_mark := False)
+
     while True:
         try:
-            if is_marked:
-                cluster.set_away(0)
-                is_marked = False
+            withdraw()
             obstacle = cluster.why_not_stop()
             if not obstacle and not cluster.is_away():
-                record_mark()
-                is_marked = True
+                record_mark(owns_mark := True)
                 cluster.set_away(away_seconds + AWAY_MARGIN_SECONDS)
-                if obstacle := cluster.why_not_stop():
-                    cluster.set_away(0)
-                    is_marked = False
+                obstacle = cluster.why_not_stop()
             if not obstacle:
                 return
+            withdraw()
         except CannotSpare as error:
             raise Conflict(f"a restart would interrupt the cluster ({error}): add --force to accept that") from None
         except ShardraftError as error:

@@ -1,11 +1,12 @@
 """``--require-permit``: a process uses an empty data directory only if the directory contains a *permit*.
 
-The permit is a file with one word, and the process deletes it once it belongs to a cluster. A disk that is replaced
-or not mounted has no permit, so it never founds a second cluster, and never receives a copy of the data.
+The permit is a file that begins with one word, and the process deletes it once it belongs to a cluster. A disk that is
+replaced or not mounted has no permit, so it never founds a second cluster, and never receives a copy of the data.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +18,7 @@ from shardraft.server.processes.options import is_emptied_founder
 from shardraft.storage.directory import PERMIT_NAME, DataDirectory, sync_directory
 from shardraft.storage.identity import has_identity
 from shardraft.storage.identity_record import read_record
+from shardraft.types import Endpoint
 
 FOUND: Final = "found"
 """Permits a host to found a cluster, or to join the one that its peers have founded."""
@@ -26,16 +28,27 @@ REJOIN: Final = "rejoin"
 """Permits a process that has lost its data to copy it from its cluster."""
 
 
+def encode_permit(permit: str, endpoints: Sequence[str] = ()) -> bytes:
+    """Return the content of a permit's file. ``endpoints`` are those of current hosts, through which to rejoin."""
+    return f"{' '.join([permit, *endpoints])}\n".encode()
+
+
 def read_permit(data_dir: Path) -> str:
     """Return the permit in a data directory, or "" if it has none. Raises ``InvalidArgument`` and ``OSError``."""
-    path = data_dir / PERMIT_NAME
+    return _read_file(data_dir / PERMIT_NAME)[0]
+
+
+def _read_file(path: Path) -> tuple[str, list[Endpoint]]:
     try:
-        permit = path.read_text(encoding="utf-8-sig", errors="replace").strip()
+        words = path.read_text(encoding="utf-8-sig", errors="replace").split()
     except FileNotFoundError:
-        return ""
-    if permit not in (FOUND, JOIN, REJOIN):
+        return "", []
+    if not words or words[0] not in (FOUND, JOIN, REJOIN):
         raise InvalidArgument(f"{path} must contain one of the words {FOUND}, {JOIN} and {REJOIN}")
-    return permit
+    try:
+        return words[0], [Endpoint.of(word) for word in words[1:]]
+    except ValueError as error:
+        raise InvalidArgument(f"{path}: {error}") from None
 
 
 def is_member(data_dir: Path) -> bool:
@@ -61,7 +74,7 @@ def apply_permit(options: ServerOptions) -> ServerOptions:
     try:
         if is_member(data_dir) or DataDirectory(data_dir).restoring.exists():
             return attrs.evolve(options, no_bootstrap=True)
-        permit = read_permit(data_dir)
+        permit, endpoints = _read_file(data_dir / PERMIT_NAME)
         may_rejoin = permit == REJOIN or options.rejoin_if_empty
         # A sibling needs no permit to join, because the disk has the data or the permit of process 0.
         is_permitted = may_rejoin or options.process_index or (permit and not was_emptied(data_dir))
@@ -73,6 +86,10 @@ def apply_permit(options: ServerOptions) -> ServerOptions:
             "mounted. If the data is lost, run shardraft deploy install with --rejoin, "
             f"or write the word {REJOIN} into {data_dir / PERMIT_NAME}"
         )
+    if options.peers and set(endpoints) - set(dict(options.peers).values()):
+        # The --peer list never changes, so it may name no other host that still exists.
+        others = tuple(each for each in endpoints if each != dict(options.peers)[options.host])
+        options = attrs.evolve(options, peers=(), join=others, advertise=Endpoint.of(options.announced))
     may_found = permit == FOUND and not is_emptied_founder(options)
     return attrs.evolve(options, no_bootstrap=not may_found, rejoin_if_empty=may_rejoin)
 

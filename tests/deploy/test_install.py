@@ -212,7 +212,7 @@ def test_certificates_are_reloaded_and_options_need_a_restart(prod, machine):
 
 def test_other_clusters_other_machines_and_older_copies_are_refused(prod, machine, tmp_path):
     with pytest.raises(Conflict, match=r"does not have the address 10\.0\.0\.3"):
-        machine.install(prod / "10.0.0.3")
+        machine.install(prod / "10.0.0.3", force=False)
     old = shutil.copytree(prod / HOST, tmp_path / "old")
     update_deployment(prod, renew_all=True)
     machine.install(prod / HOST)
@@ -221,11 +221,36 @@ def test_other_clusters_other_machines_and_older_copies_are_refused(prod, machin
     refused = {tmp_path / "other" / "prod" / HOST: "its own cluster", prod / "10.0.0.2": "is host-1", old: "older"}
     for directory, cause in refused.items():
         with pytest.raises(Conflict, match=cause):
-            machine.install(directory)
+            machine.install(directory, force=False)
     assert machine.files() == before
     (machine.config_dir / "installed.json").unlink()
     with pytest.raises(Conflict, match="was not written by"):
         machine.install(prod / HOST)
+
+
+def test_a_first_installation_does_not_spend_its_permit_on_foreign_data(prod, machine):
+    machine.data_root.joinpath("1").mkdir(parents=True)
+    machine.enter_cluster()
+    with pytest.raises(Conflict, match="has the data of an existing cluster"):
+        machine.install(prod / HOST, found=True)
+    machine.lose_disk()
+    machine.install(prod / HOST, found=True)
+    assert machine.permit == "found"
+
+
+def test_a_running_service_is_restarted_if_its_directory_was_moved(prod, machine):
+    machine.install(prod / HOST)
+    (machine.data_root / "1").rename(machine.data_root / "1.old")
+    machine.install(prod / HOST)
+    assert (machine.verbs, machine.permit) == (["restart"], "")
+
+
+def test_an_archiver_that_has_moved_is_stopped_and_loses_its_key(prod, machine):
+    machine.install(prod / "10.0.0.2")
+    update_deployment(prod, Changes(archiver=HOST))
+    machine.install(prod / "10.0.0.2")
+    assert machine.verbs == ["reload", "disable"]  # The former key is on the new revocation list.
+    assert not {"archiver", "backup.env"} & {path.name for path in machine.config_dir.iterdir()}
 
 
 @pytest.mark.parametrize("name", ["host-1.env", "host-1/tls-1001.crt", "gateway/tls.key", "tokens.json"])

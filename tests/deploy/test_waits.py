@@ -26,7 +26,7 @@ class Machine:
 
     def may_stop(self, owns_mark=False):
         try:
-            await_safe_stop(self, Wait("for a safe stop", 0, print), 1, lambda: None, owns_mark=owns_mark)
+            await_safe_stop(self, Wait("for a safe stop", 0, print), 1, lambda _: None, owns_mark=owns_mark)
         except DeadlineExceeded:
             return False
         return True

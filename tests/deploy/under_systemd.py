@@ -141,7 +141,7 @@ def check_sandbox(site):
     machine, unit = site.network[1], site.unit_of(1)
     assert machine.unit(unit, "OOMPolicy") == "continue"
     pid = machine.unit(unit, "MainPID")
-    assert "NoNewPrivs:\t1" in machine.run(f"cat /proc/{pid}/status")
+    assert "NoNewPrivs:\t1" in machine.run(f"grep NoNewPrivs /proc/{pid}/status")
     inside = f"nsenter --target {pid} --mount"
     assert "Read-only file system" in machine.run(f"{inside} touch /etc/shardraft/file /var/lib/file", expected=1)
     assert machine.run(f"touch /tmp/file; {inside} find /root /tmp -type f") == ""
@@ -190,13 +190,15 @@ def restore(site, hosts, learners):
     for number in (*hosts, *learners):
         stop, move = command(INSTALLING, "^systemctl stop"), command(INSTALLING, "^mv ")
         site.network[number].run(f"id={site.id_of(number)}; {stop}; {move}")
+        assert site.network[number].unit(site.unit_of(number), "ActiveState") == "inactive"
     ticket = ""
     for number in hosts:
         site.network.copy("monday.backup", number)
         line = command(INSTALLING, "^shardraft restore")
         output = site.network[number].run(f"id={site.id_of(number)} ticket={ticket}; {line}")
         ticket = ticket or re.findall(r"--ticket (\w+)", output)[0]
-    site.install(*hosts)
+    assert "awaits its peers" in site.install(hosts[0])
+    site.install(*hosts[1:])
     site.install(*learners, options="--rejoin")
     site.await_health()
 
@@ -262,3 +264,29 @@ def test_machines_restart_in_turn_and_replaced_disks_found_nothing(site):
     for output in site.install(1, 2, 3, options="--found", expected=1):
         assert "--found is ignored" in output
         assert "--rejoin" in output
+
+
+def test_the_sole_founder_of_an_enlarged_cluster_with_dns_names_rejoins(site):
+    for machine in (site.operator, *(site.network[number] for number in (1, 2, 3))):
+        machine.run("printf '10.0.0.%s m%s.example\\n' 1 1 2 2 3 3 >> /etc/hosts")
+
+    def install(number, options="", expected=0):
+        site.network.copy(f"prod/m{number}.example", number)
+        return site.network[number].run(f"shardraft deploy install m{number}.example {options}", expected)
+
+    site.operator.run("shardraft deploy init prod --host m1.example")
+    assert CAUGHT_UP in install(1, "--found")
+    site.operator.run("echo SHARDRAFT_HOST_CONFIG=/etc/shardraft/config.toml >> prod/m1.example/host-1.env")
+    (site.prod / "m1.example" / "config.toml").write_text(QUICK_PLANNER)
+    assert "add --force" in install(1, expected=1)
+    install(1, "--force")
+    site.operator.run("shardraft deploy update prod --host m2.example,m3.example")
+    install(2)
+    install(3)
+    with site.checked_load():
+        eventually(lambda: site.ops("health --can-stop 1").returncode == 0, within_seconds=300)
+        eventually(lambda: site.ops("health").stdout == "healthy\n", within_seconds=300)
+        site.network[1].run("systemctl stop shardraft-host@1; rm -r /var/lib/shardraft/1")
+        assert CAUGHT_UP in install(1, "--rejoin")
+        site.network[1].run("systemctl restart shardraft-host@1")
+        site.await_health()

@@ -53,6 +53,14 @@ def test_a_host_that_its_cluster_knows_with_other_data_needs_a_permit_to_rejoin(
         apply_permit(options)
 
 
+def test_a_founder_rejoins_through_hosts_that_were_added_later(options):
+    (options.data_dir / "permit").write_text("rejoin 127.0.0.1:1 127.0.0.1:2")
+    assert apply_permit(options).peers == options.peers
+    (options.data_dir / "permit").write_text("rejoin 127.0.0.1:1 127.0.0.1:4")
+    permitted = apply_permit(options)
+    assert (permitted.peers, permitted.join) == ((), (Endpoint("127.0.0.1", 4),))
+
+
 def test_the_data_of_a_sibling_forbids_founding(options):
     (options.data_dir / "permit").write_text("found")
     (options.data_dir / "host-1001").mkdir()
