@@ -15,7 +15,7 @@ from shardraft.gateway.exchange import HttpRequest, Problem, Scope
 from shardraft.gateway.https import RefusalLog, WarningLog
 from shardraft.gateway.lock_access import check_keys, check_lock_names, may_access, may_list
 from shardraft.gateway.parameters import shown
-from shardraft.gateway.routes import PUBLIC_PATHS, Access, HttpRoute, Touches
+from shardraft.gateway.routes import PUBLIC_PATHS, Access, HttpRoute, Touches, find_route
 from shardraft.requests.kinds import Right
 from shardraft.shards.keyspace import prefix_range
 from shardraft.tls.credentials import Credentials
@@ -104,10 +104,15 @@ class AdmissionPolicy:
             gauges["gateway_https_certificate_end_timestamp_seconds"] = self.https_certificate.leaf.ends
         return gauges
 
-    def authenticate_early(self, request: HttpRequest) -> None:
-        """With access tokens, identify the caller before routing, so that an unknown caller gets no other error."""
+    def admit(self, request: HttpRequest) -> HttpRoute:
+        """Route, parse and check ``request``. If it then has a ``caller``, ``authorize_locks`` must follow."""
+        # With access tokens, identify the caller before routing, so that an unknown caller gets no other error.
         if self.tokens is not None and request.path.decode("latin-1") not in PUBLIC_PATHS:
             self._authenticate(request)
+        route, tail = find_route(request.method, request.path, request.query)
+        route.bind(request, tail)
+        self._check(request, route)
+        return route
 
     def check_caller(self, request: HttpRequest, route: HttpRoute) -> None:
         """Authenticate the caller, and authorize the request. The other checks depend only on method and headers."""
@@ -115,7 +120,7 @@ class AdmissionPolicy:
             self._authenticate(request)
         _authorize(request, route)
 
-    def check(self, request: HttpRequest, route: HttpRoute) -> None:
+    def _check(self, request: HttpRequest, route: HttpRoute) -> None:
         if route.path not in PUBLIC_PATHS:
             self.check_caller(request, route)
         if route.touches is Touches.BODY:

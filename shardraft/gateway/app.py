@@ -29,7 +29,7 @@ from shardraft.gateway.exchange import (
 from shardraft.gateway.limits import GatewayLimits, Usage
 from shardraft.gateway.listings import ListingSlots
 from shardraft.gateway.reconnection import for_event_source
-from shardraft.gateway.routes import Access, HttpRoute, find_route
+from shardraft.gateway.routes import Access, HttpRoute
 from shardraft.gateway.tunnel import Tunnel, refuse_websocket, tunnel_refusal
 from shardraft.gateway.ui.survey import SharedSurvey
 from shardraft.gateway.unsupported import check_no_streamed_body
@@ -95,8 +95,6 @@ class Gateway:
             self.tunnel.add_configured(parse_endpoints(endpoints))
         self._router: SharedRouter | None = None
         self._backends: RunVar[Backend | None] = RunVar("shardraft gateway", None)
-        self._state_key = f"shardraft_backend_{id(self)}"
-        """The backend's key in ASGI's lifespan state, where a request finds it faster than in ``_backends``."""
         self._streams: set[anyio.CancelScope] = set()
         self._is_stopping = False
 
@@ -152,12 +150,10 @@ class Gateway:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "http":
-            backend = scope.get("state", {}).get(self._state_key) or self.backend()
-            await self.serve(AsgiRequest(backend, scope, receive, send))
+            await self.serve(AsgiRequest(self.backend(), scope, receive, send))
         elif scope["type"] == "lifespan":
             await receive()
             async with self:
-                scope.get("state", {})[self._state_key] = self.backend()
                 await send({"type": "lifespan.startup.complete"})
                 await receive()
             await send({"type": "lifespan.shutdown.complete"})
@@ -176,15 +172,13 @@ class Gateway:
                 self.policy.record_refusal(scope, str(problem))
             await refuse_websocket(scope, send, problem)
 
-    async def serve(self, request: HttpRequest) -> None:
-        """Admit ``request``, and send its response. Only servers call this."""
+    async def serve(self, request: HttpRequest, route: HttpRoute | None = None) -> None:
+        """Answer ``request``. With ``route``, it has passed all checks already. Only servers call this."""
         try:
-            self.policy.authenticate_early(request)
-            route, tail = find_route(request.method, request.path, request.query)
-            route.bind(request, tail)
-            self.policy.check(request, route)
-            if request.caller is not None:
-                await authorize_locks(request, route)
+            if route is None:
+                route = self.policy.admit(request)
+                if request.caller is not None:
+                    await authorize_locks(request, route)
             if route.access is Access.PROBE:
                 response = await route.handle(request)
                 assert response is not None

@@ -6,18 +6,8 @@ from urllib.parse import quote
 
 import anyio
 
-from shardraft.gateway.exchange import (
-    COMMON_HEADERS,
-    Backend,
-    CallerDisconnected,
-    Headers,
-    HttpRequest,
-    HttpResponse,
-    Receive,
-    Scope,
-    Send,
-    path_below,
-)
+from shardraft.gateway import exchange
+from shardraft.gateway.exchange import Backend, Headers, HttpRequest, HttpResponse, Receive, Scope, Send
 
 
 def path_of(scope: Scope) -> bytes:
@@ -26,7 +16,7 @@ def path_of(scope: Scope) -> bytes:
     The server's decoded path is lossy: %FE and %FF become the same character.
     """
     path: bytes = (scope.get("raw_path") or quote(scope["path"]).encode()).partition(b"?")[0]
-    return path_below(scope.get("root_path", ""), path)
+    return exchange.path_below(scope.get("root_path", ""), path)
 
 
 class AsgiRequest(HttpRequest):
@@ -48,7 +38,7 @@ class AsgiRequest(HttpRequest):
         with anyio.move_on_after(seconds):
             message = await self._receive()
             if message["type"] == "http.disconnect":
-                raise CallerDisconnected
+                raise exchange.CallerDisconnected
             return message.get("body", b""), not message.get("more_body")
         return None
 
@@ -63,7 +53,7 @@ class AsgiRequest(HttpRequest):
 
     async def begin(self, status: int, media_type: str, headers: Headers) -> None:
         self.response_started = True
-        headers = [(b"content-type", media_type.encode()), *headers, *COMMON_HEADERS]
+        headers = [(b"content-type", media_type.encode()), *headers, *exchange.COMMON_HEADERS]
         await self._send({"type": "http.response.start", "status": status, "headers": headers})
 
     async def _write_piece(self, data: bytes, is_last: bool) -> None:

@@ -9,15 +9,17 @@ from __future__ import annotations
 import math
 import time
 from abc import ABC, abstractmethod
-from selectors import EVENT_READ, EVENT_WRITE, BaseSelector
+from selectors import EVENT_READ, EVENT_WRITE
 from socket import MSG_PEEK, SHUT_WR, socket
-from typing import Final
+from typing import TYPE_CHECKING, Final, cast
 
 from shardraft.errors import ProtocolError
-from shardraft.gateway.admission import TLS_SESSION, AdmissionPolicy
+from shardraft.gateway.admission import TLS_SESSION
 from shardraft.gateway.exchange import Problem, Scope
-from shardraft.gateway.limits import GatewayLimits
 from shardraft.tls.session import TlsSession, begins_tls
+
+if TYPE_CHECKING:
+    from shardraft.gateway.connection import Connection, Connections
 
 READ_BYTES: Final = 64 << 10
 """The most that a connection reads before the others have their turn."""
@@ -25,17 +27,11 @@ LINGER_SECONDS: Final = 1.0
 
 
 class CallerSocket(ABC):
-    """A non-blocking socket that is registered in ``selector``. No method waits, or raises for a network error."""
+    """A non-blocking socket in the selector of ``shared``. No method waits, or raises for a network error."""
 
-    def __init__(
-        self,
-        sock: socket,
-        client: tuple[str, int] | None,
-        selector: BaseSelector,
-        policy: AdmissionPolicy,
-        limits: GatewayLimits,
-    ) -> None:
-        self.scope: Scope = {"client": client, TLS_SESSION: None} if policy.serves_https else {"client": client}
+    def __init__(self, sock: socket, client: tuple[str, int] | None, shared: Connections) -> None:
+        self.shared = shared
+        self.scope: Scope = {"client": client, TLS_SESSION: None} if shared.policy.serves_https else {"client": client}
         """What the admission check needs to know about the connection, under the keys of an ASGI scope."""
         self.unsent = b""
         """What the kernel has not accepted yet. Writers wait until it is empty, so it stays small."""
@@ -46,11 +42,10 @@ class CallerSocket(ABC):
         self._abort_at = math.inf
         """The deadline for the caller to read ``unsent``, or the end of the lingering close."""
         self._socket = sock
-        self._selector = selector
-        self._policy = policy
-        self._limits = limits
+        self._policy = shared.policy
+        self._limits = shared.limits
         self._session: TlsSession | None = None
-        self._may_begin_tls = policy.serves_https
+        self._may_begin_tls = shared.policy.serves_https
         self._is_reading = True
         self._events = 0
         self._update_events()
@@ -61,9 +56,6 @@ class CallerSocket(ABC):
 
     @abstractmethod
     def _on_drained(self) -> None: ...
-
-    @abstractmethod
-    def _on_deadline_set(self) -> None: ...
 
     @abstractmethod
     def _refuse(self, problem: Problem) -> None: ...
@@ -154,7 +146,7 @@ class CallerSocket(ABC):
 
     def _abort_after(self, seconds: float) -> None:
         self._abort_at = time.monotonic() + seconds
-        self._on_deadline_set()
+        self.shared.timed.add(cast("Connection", self))
 
     def set_reading(self, is_reading: bool) -> None:
         """Resume or pause reading. While it is paused, TCP slows the caller down."""
@@ -165,11 +157,11 @@ class CallerSocket(ABC):
         events = 0 if self.is_closed else EVENT_READ * self._is_reading | EVENT_WRITE * bool(self.unsent)
         before, self._events = self._events, events
         if events and not before:
-            self._selector.register(self._socket, events, self)
+            self.shared.selector.register(self._socket, events, self)
         elif before and not events:
-            self._selector.unregister(self._socket)
+            self.shared.selector.unregister(self._socket)
         elif events != before:
-            self._selector.modify(self._socket, events, self)
+            self.shared.selector.modify(self._socket, events, self)
 
     def close(self, *, lingers: bool = True) -> None:
         """Send what is unsent, half-close the connection, and discard incoming data for ``LINGER_SECONDS``.

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import re
 import time
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from email.utils import formatdate
+from itertools import takewhile
 from selectors import BaseSelector
 from socket import socket
 from typing import TYPE_CHECKING, Final
 
+import attrs
 import httptools
 
 from shardraft.gateway.admission import AdmissionPolicy
@@ -41,31 +44,37 @@ class _PipelineFull(Exception):
     """Stops the parser at the first request beyond ``pipelined_max``."""
 
 
+def log_exception() -> None:
+    logging.getLogger("shardraft").exception("a request failed", extra={"event": "request-failed"})
+
+
+def for_each(connections: Iterable[Connection], action: Callable[[Connection], object]) -> None:
+    """Call ``action``, which may close connections. An exception ends only its own connection."""
+    for connection in list(connections):
+        try:
+            action(connection)
+        except Exception:
+            log_exception()
+            connection.abort()
+
+
+@attrs.define(eq=False)
 class Connections:
     """The open connections of one server. ``sweep`` enforces their timeouts, so that a request needs no timer."""
 
-    def __init__(
-        self,
-        selector: BaseSelector,
-        policy: AdmissionPolicy,
-        limits: GatewayLimits,
-        start_request: Callable[[ServedRequest], None],
-        start_websocket: Callable[[UpgradedConnection], None],
-    ) -> None:
-        self.selector = selector
-        self.policy = policy
-        self.limits = limits
-        self.start_request = start_request
-        self.start_websocket = start_websocket
-        self.open: set[Connection] = set()
-        self.idle: OrderedDict[Connection, float] = OrderedDict()
-        """When each connection without a request in flight became idle, longest idle first."""
-        self.timed: set[Connection] = set()
-        """The connections that may have a deadline other than ``idle_ms_max``."""
-        self.is_behind = False
-        """Whether requests queue for the server's CPU time, so that their callers may have given up."""
-        self.date_line = b""
-        self.sweep(time.monotonic())
+    selector: BaseSelector
+    policy: AdmissionPolicy
+    limits: GatewayLimits
+    start_request: Callable[[ServedRequest], None]
+    start_websocket: Callable[[UpgradedConnection], None]
+    open: set[Connection] = attrs.Factory(set)
+    idle: OrderedDict[Connection, float] = attrs.Factory(OrderedDict)
+    """When each connection without a request or an unsent response became idle, longest idle first."""
+    timed: set[Connection] = attrs.Factory(set)
+    """The connections that may have a deadline other than ``idle_ms_max``."""
+    is_behind: bool = False
+    """Whether requests queue for the server's CPU time, so that their callers may have given up."""
+    date_line: bytes = b""
 
     def make_room(self, newcomer: Connection) -> bool:
         """Close the longest-idle other connections until ``newcomer`` fits. Returns False if too few are idle."""
@@ -78,25 +87,16 @@ class Connections:
 
     def sweep(self, now: float) -> None:
         self.date_line = b"date: %b\r\n" % formatdate(usegmt=True).encode()
-        for connection in list(self.timed):
-            if not connection.check_deadlines(now):
-                self.timed.discard(connection)
-        expired = []
-        for connection, since in self.idle.items():
-            if now - since < self.limits.idle_ms_max / 1000:
-                break
-            expired.append(connection)
-        for connection in expired:
-            if connection not in self.timed:
-                connection.close(lingers=False)
+        for_each(self.timed, lambda connection: connection.check_deadlines(now))
+        expired = takewhile(lambda each: now - self.idle[each] >= self.limits.idle_ms_max / 1000, self.idle)
+        for_each((each for each in expired if each not in self.timed), lambda each: each.close(lingers=False))
 
 
 class Connection(CallerSocket):
     """Starts one request at a time, and the next after ``finish``. The ``on_`` methods are callbacks of httptools."""
 
     def __init__(self, sock: socket, client: tuple[str, int] | None, shared: Connections) -> None:
-        super().__init__(sock, client, shared.selector, shared.policy, shared.limits)
-        self.shared = shared
+        super().__init__(sock, client, shared)
         self.active: ServedRequest | None = None
         self.upgraded: UpgradedConnection | None = None
         self._queued: list[ServedRequest] = []
@@ -148,7 +148,7 @@ class Connection(CallerSocket):
             self.limit_reading()
         elif self._queued:
             self._start_queued()
-        elif self.upgraded is None:
+        elif self.upgraded is None and (self._is_within_head or not self._url):  # An empty line may follow a request.
             self._await_head()
 
     def _parse(self, data: bytes) -> None:
@@ -181,7 +181,7 @@ class Connection(CallerSocket):
         scope = {**self.scope, "raw_path": self._url, "root_path": self._root, "headers": list(self._headers.items())}
         self.upgraded = UpgradedConnection(request, scope, self)
         self._unparsed_bytes, self._head_deadline = 0, math.inf
-        del self.shared.idle[self]
+        self.shared.idle.pop(self, None)
         self.shared.start_websocket(self.upgraded)
 
     def on_message_begin(self) -> None:
@@ -299,7 +299,8 @@ class Connection(CallerSocket):
         self.active = None
         if self.is_closed:
             return
-        self.shared.idle[self] = time.monotonic()
+        if not self.unsent:
+            self.shared.idle[self] = time.monotonic()
         if not (request.keeps_alive and request.has_responded):
             self.close()
         elif self._queued:
@@ -311,25 +312,21 @@ class Connection(CallerSocket):
         if waiting := self.upgraded or self.active:
             waiting.notify()
         else:
+            self.shared.idle.setdefault(self, time.monotonic())
             self._start_queued()
 
     # --- timeouts and the end
 
     def _await_head(self) -> None:
-        if self._head_deadline == math.inf:
+        if self._head_deadline == math.inf and not self.is_closing:
             self._head_deadline = time.monotonic() + self._limits.head_ms_max / 1000
-            self._on_deadline_set()
-
-    def _on_deadline_set(self) -> None:
-        if not self.is_closed:
             self.shared.timed.add(self)
 
-    def check_deadlines(self, now: float) -> bool:
-        """Act on the deadlines that have passed. Returns whether any remains."""
+    def check_deadlines(self, now: float) -> None:
         if now >= self._abort_at:
             self.abort()
         if self.is_closing:
-            return not self.is_closed
+            return
         if now >= self._head_deadline and self._has_received_http:
             seconds = self._limits.head_ms_max / 1000
             self._refuse(Problem(408, "request_timeout", f"the request's headers did not arrive within {seconds:g} s"))
@@ -338,7 +335,8 @@ class Connection(CallerSocket):
             # to the request that it is about to send, and stop for good. After a close, it reconnects.
             self.close()
         awaits_body = self.active is not None and self.active.check_body_deadline(now)
-        return awaits_body or min(self._abort_at, self._head_deadline) < math.inf
+        if not awaits_body and self._abort_at == self._head_deadline == math.inf:
+            self.shared.timed.discard(self)
 
     def stop(self) -> None:
         """Close the connection after the response in progress, because the server is stopping."""

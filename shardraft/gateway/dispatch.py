@@ -8,11 +8,10 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import Coroutine, Hashable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import attrs
 
@@ -20,10 +19,11 @@ from shardraft.errors import ShardraftError
 from shardraft.gateway import keys
 from shardraft.gateway.admission import authorize_locks
 from shardraft.gateway.app import Gateway
+from shardraft.gateway.connection import log_exception
 from shardraft.gateway.exchange import TEXT, HttpResponse, Problem
 from shardraft.gateway.limits import PIECE_BYTES
 from shardraft.gateway.parameters import unquote
-from shardraft.gateway.routes import find_route
+from shardraft.gateway.routes import HttpRoute
 from shardraft.gateway.served_request import ServedRequest
 from shardraft_router import ReadPolicy
 from shardraft_router.callback_router import CallbackRouter
@@ -31,16 +31,14 @@ from shardraft_router.callback_router import CallbackRouter
 if TYPE_CHECKING:
     from shardraft.gateway.upgraded import UpgradedConnection
 
+_Plan: TypeAlias = tuple[HttpRoute, Mapping[str, Any], ReadPolicy | None]
+"""A route, its arguments, and for a plain get, the read policy."""
+
 PLANS_MAX: Final = 256
-"""How many kinds of plain gets are remembered. Each is smaller than ``head_bytes_max``, and lasts a second at most."""
+"""How many kinds of requests are remembered. Each is smaller than ``head_bytes_max``, and lasts a second at most."""
 _KEYS: Final = b"/v1/kv/"
-_GET_KEY: Final = find_route("GET", _KEYS, b"")[0]
 _PLAIN_ARGUMENTS: Final = frozenset(["policy", "max_age", "at_least", "timeout"])
 _INTERNAL_ERROR: Final = HttpResponse(500, TEXT, b"Internal Server Error", [(b"connection", b"close")])
-
-
-def log_exception() -> None:
-    logging.getLogger("shardraft").exception("a request failed", extra={"event": "request-failed"})
 
 
 class Dispatch:
@@ -52,8 +50,8 @@ class Dispatch:
         self._router = CallbackRouter(gateway.router)
         self._backend = attrs.evolve(gateway.backend(), relay=self._router.relay)
         self._needs_tasks = False
-        self._plans: dict[Hashable, tuple[Mapping[str, Any], ReadPolicy]] = {}
-        """The arguments and read policy of the plain gets that passed all checks, by their query and headers."""
+        self._plans: dict[Hashable, _Plan] = {}
+        """The kinds of requests that passed all checks, by their method, query and headers."""
         self.refresh()
 
     def refresh(self) -> None:
@@ -73,53 +71,44 @@ class Dispatch:
             self._start_task(self._serve(request))
             return
         request.router = router
-        if request.method == "GET":
-            # After an error, ``Gateway.serve`` finds it again in its own order of checks, and reports it.
-            try:
-                if (policy := self._admit_plain_get(request)) is not None:
-                    _PlainGet(self.gateway, router, request, policy)
-                    return
-            except Exception:
-                request.caller = None
-        router.run(self._serve(request))
-
-    def _admit_plain_get(self, request: ServedRequest) -> ReadPolicy | None:
-        """Run the checks of ``Gateway.serve``, and return the read policy. Returns None if the get is not plain."""
-        admission, tail = self.gateway.policy, request.path[len(_KEYS) :]
-        kind = request.query, *request.headers.items()
-        if (plan := self._plans.get(kind)) is not None:
-            request.arguments, request.key = plan[0], unquote(tail)
-            admission.check_caller(request, _GET_KEY)
+        try:
+            route, _, policy = self._admit(request)
+            if policy is not None:
+                _PlainGet(self.gateway, router, request, policy)
+                return
+        except Exception:  # ``Gateway.serve`` meets the error again, in its own order of checks, and reports it.
+            request.caller = None
+            router.run(self._serve(request))
         else:
-            admission.authenticate_early(request)
-            _GET_KEY.bind(request, tail)
-            admission.check(request, _GET_KEY)
-            if request.arguments.keys() - _PLAIN_ARGUMENTS or b"transfer-encoding" in request.headers:
-                return None
-            plan = request.arguments, keys.read_policy(request)
+            router.run(self._serve(request, route))
+
+    def _admit(self, request: ServedRequest) -> _Plan:
+        """Run the checks of ``Gateway.serve``. For a known kind of request, only those of its caller and key."""
+        kind = request.method, request.query, *request.headers.items()
+        if (plan := self._plans.get(kind)) is not None:
+            request.arguments, request.key = plan[1], plan[1].get("key") or unquote(request.path[len(_KEYS) :])
+            self.gateway.policy.check_caller(request, plan[0])
+        else:
+            route = self.gateway.policy.admit(request)
+            is_plain = request.arguments.keys() <= _PLAIN_ARGUMENTS and b"transfer-encoding" not in request.headers
+            plan = route, request.arguments, keys.read_policy(request) if is_plain and request.method == "GET" else None
             if len(self._plans) < PLANS_MAX:
                 self._plans[kind] = plan
         if request.caller is not None:
             with suppress(StopIteration):
-                authorize_locks(request, _GET_KEY).send(None)
+                authorize_locks(request, plan[0]).send(None)
                 raise AssertionError("the check waited, although the router has the shard map")
-        return plan[1]
+        return plan
 
-    async def _serve(self, request: ServedRequest) -> None:
+    async def _serve(self, request: ServedRequest, route: HttpRoute | None = None) -> None:
         try:
-            await self.gateway.serve(request)
+            await self.gateway.serve(request, route)
         except Exception:
             _fail(request)
         request.connection.finish(request)
 
     def start_websocket(self, websocket: UpgradedConnection) -> None:
-        async def serve() -> None:
-            try:
-                await websocket.run(self.gateway)
-            except Exception:
-                log_exception()
-
-        self._start_task(serve())
+        self._start_task(websocket.run(self.gateway))
 
     def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(coroutine)

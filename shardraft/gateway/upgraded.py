@@ -8,6 +8,7 @@ from typing import Any
 
 from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.gateway.caller_socket import READ_BYTES, CallerSocket
+from shardraft.gateway.connection import log_exception
 from shardraft.gateway.exchange import PROBLEM, Problem, Receive, Scope, Send
 from shardraft.gateway.served_request import encode_refusal
 from shardraft.tunnel.websocket import ServerWebSocket
@@ -37,6 +38,8 @@ class UpgradedConnection:
     async def run(self, app: Callable[[Scope, Receive, Send], Awaitable[None]]) -> None:
         try:
             await app(self._scope, self._receive, self._send)
+        except Exception:
+            log_exception()
         finally:
             self.close()
 

@@ -201,6 +201,37 @@ def test_at_connections_max_an_idle_connection_is_replaced_and_a_busy_one_is_not
     assert (idle.is_closed, busy.has_ended, statuses(surplus)) == (True, False, [503])
 
 
+def test_a_connection_with_an_unsent_response_is_not_replaced():
+    slow = Peer(GatewayLimits(connections_max=1))
+    slow.window = 0
+    slow.send(GET)
+    slow.answer()
+    Peer(shared=slow.shared)
+    slow.read(1000)
+    assert statuses(slow) == [200]
+    Peer(shared=slow.shared)
+    assert slow.is_closed
+
+
+def test_an_empty_line_after_a_request_starts_no_timeout():
+    peer = Peer(GatewayLimits(idle_ms_max=HOUR_MS))
+    peer.send(GET)
+    peer.answer()
+    peer.send(b"\r\n")
+    peer.pass_time(60)
+    assert (statuses(peer), peer.has_ended) == ([200], False)
+
+
+def test_an_exception_in_a_sweep_ends_only_its_connection(caplog):
+    broken = Peer()
+    other = Peer(shared=broken.shared)
+    broken.connection.check_deadlines = lambda now: 1 / 0
+    for peer in (broken, other):
+        peer.send(b"GET")
+    other.pass_time(60)
+    assert (broken.is_closed, statuses(other), len(caplog.records)) == (True, [408], 1)
+
+
 def test_a_stop_closes_a_connection_after_its_response_in_progress():
     idle, busy = Peer(), Peer()
     busy.send(GET * 2)
