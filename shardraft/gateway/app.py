@@ -109,7 +109,7 @@ class Gateway:
         return self._router
 
     async def __aenter__(self) -> Gateway:
-        self.backend()
+        self._backend()
         await self.router.__aenter__()
         return self
 
@@ -120,8 +120,7 @@ class Gateway:
         if router is not None:
             await router.__aexit__(None, None, None)
 
-    def backend(self) -> Backend:
-        """Return the state that the requests in the running event loop share. Only servers call this."""
+    def _backend(self) -> Backend:
         backend = self._backends.get()
         if backend is None:
             listings = ListingSlots(self.limits.listings_max)
@@ -150,7 +149,7 @@ class Gateway:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "http":
-            await self.serve(AsgiRequest(self.backend(), scope, receive, send))
+            await self._serve(AsgiRequest(self._backend(), scope, receive, send))
         elif scope["type"] == "lifespan":
             await receive()
             async with self:
@@ -172,8 +171,8 @@ class Gateway:
                 self.policy.record_refusal(scope, str(problem))
             await refuse_websocket(scope, send, problem)
 
-    async def serve(self, request: HttpRequest, route: HttpRoute | None = None) -> None:
-        """Answer ``request``. With ``route``, it has passed all checks already. Only servers call this."""
+    async def _serve(self, request: HttpRequest, route: HttpRoute | None = None) -> None:
+        """Answer ``request``. With ``route``, it has passed all checks already."""
         try:
             if route is None:
                 route = self.policy.admit(request)
@@ -189,7 +188,7 @@ class Gateway:
         except CallerDisconnected:
             return
         except (ShardraftError, Problem) as error:
-            refusal = self.refusal_of(request, error)
+            refusal = self._refusal_of(request, error)
         if request.response_started:
             # The stream's access token is no longer valid. Send no error event: the handler may have been cancelled in
             # the middle of another event, which the caller would then take as complete.
@@ -197,8 +196,8 @@ class Gateway:
         else:
             await request.respond(refusal)
 
-    def refusal_of(self, request: HttpRequest, error: ShardraftError | Problem) -> HttpResponse:
-        """Log and count ``error``, and return its response. Only servers call this."""
+    def _refusal_of(self, request: HttpRequest, error: ShardraftError | Problem) -> HttpResponse:
+        """Log and count ``error``, and return its response."""
         problem = error if isinstance(error, Problem) else Problem.of(error)
         if isinstance(error, PermissionDenied) or problem.status == 401:
             self.policy.record_refusal(request.scope, str(error), request.caller)

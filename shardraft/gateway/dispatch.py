@@ -48,7 +48,7 @@ class Dispatch:
         self.gateway = gateway
         self.tasks: set[asyncio.Task[None]] = set()
         self._router = CallbackRouter(gateway.router)
-        self._backend = attrs.evolve(gateway.backend(), relay=self._router.relay)
+        self._backend = attrs.evolve(gateway._backend(), relay=self._router.relay)
         self._needs_tasks = False
         self._plans: dict[Hashable, _Plan] = {}
         """The kinds of requests that passed all checks, by their method, query and headers."""
@@ -76,14 +76,14 @@ class Dispatch:
             if policy is not None:
                 _PlainGet(self.gateway, router, request, policy)
                 return
-        except Exception:  # ``Gateway.serve`` meets the error again, in its own order of checks, and reports it.
+        except Exception:  # ``Gateway._serve`` meets the error again, in its own order of checks, and reports it.
             request.caller = None
             router.run(self._serve(request))
         else:
             router.run(self._serve(request, route))
 
     def _admit(self, request: ServedRequest) -> _Plan:
-        """Run the checks of ``Gateway.serve``. For a known kind of request, only those of its caller and key."""
+        """Run the checks of ``Gateway._serve``. For a known kind of request, only those of its caller and key."""
         kind = request.method, request.query, *request.headers.items()
         if (plan := self._plans.get(kind)) is not None:
             request.arguments, request.key = plan[1], plan[1].get("key") or unquote(request.path[len(_KEYS) :])
@@ -102,7 +102,7 @@ class Dispatch:
 
     async def _serve(self, request: ServedRequest, route: HttpRoute | None = None) -> None:
         try:
-            await self.gateway.serve(request, route)
+            await self.gateway._serve(request, route)
         except Exception:
             _fail(request)
         request.connection.finish(request)
@@ -125,17 +125,18 @@ def _fail(request: ServedRequest) -> None:
 
 
 class _PlainGet:
-    """The steps of ``Gateway.serve`` and ``keys.get_key`` for an admitted request, as callbacks."""
+    """The steps of ``Gateway._serve`` and ``keys.get_key`` for an admitted request, as callbacks."""
 
     __slots__ = ("_began", "_gateway", "_read", "_request", "_router")
 
     def __init__(self, gateway: Gateway, router: CallbackRouter, request: ServedRequest, policy: ReadPolicy) -> None:
-        self._gateway, self._router, self._request, self._began = gateway, router, request, time.monotonic()
+        self._gateway, self._router, self._request = gateway, router, request
+        self._began = time.monotonic()
         gateway.usage.enter(is_stream=False)
         try:
             self._read = router.start_read(request.key, policy, request.arguments.get("timeout"), self._respond)
         except Exception:
-            gateway.usage.requests -= 1  # ``Gateway.serve`` counts the request instead.
+            gateway.usage.requests -= 1  # ``Gateway._serve`` counts the request instead.
             raise
 
     def _respond(self) -> None:
@@ -145,7 +146,7 @@ class _PlainGet:
                 response = keys.response_to_reading(request, self._router.finish_read(self._read, request.key))
                 request.hold(len(response.body))
             except (ShardraftError, Problem) as error:
-                response = self._gateway.refusal_of(request, error)
+                response = self._gateway._refusal_of(request, error)
             if len(response.body) > PIECE_BYTES:
                 self._router.run(self._respond_in_pieces(response))
                 return
