@@ -117,6 +117,16 @@ def test_memory_is_bounded_while_many_callers_do_not_read_a_large_value(call, ga
         assert call("GET", "/v1/kv/floods/small").status == 200
 
 
+def test_memory_is_bounded_while_many_callers_pipeline_puts_behind_a_watch(call, gateway):
+    put = head("PUT", "/v1/kv/floods/written", "Content-Length: 60000", "Cookie: " + "c" * 30_000) + bytes(60_000)
+    data = repeated(put)
+    with bounded_memory(gateway), ExitStack() as stack:
+        for _ in range(12):
+            connection = stack.enter_context(call.connect(WATCH))
+            assert connection.recv(1)
+            flood(call, connection, data)
+
+
 @pytest.fixture(scope="module")
 def separate(cluster):
     """A gateway in its own process, and its pid. A thread of this process would share the interpreter with the load."""
