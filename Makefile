@@ -159,9 +159,10 @@ test-sanitizers: $(VENV)/developing
 		tests/fuzzing tests/wire/test_writes.py tests/formats \
 		tests/storage/test_writers.py tests/storage/test_disk_contract.py tests/storage/test_key_index.py)
 
-## mutated input for every decoder, for 30 minutes or MINUTES=N
+## mutated input for every decoder, for 30 minutes or MINUTES=N; then for HTTP connections, for a sixth of that
 test-fuzzing: $(VENV)/developing $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m tests.fuzzing --minutes $(MINUTES)
+	$(AS_COMPILED) $(BIN)/python -m tests.fuzzing.connections --minutes $$((($(MINUTES) + 5) / 6))
 
 ## make test in the source archive, as an ordinary user without a compiler
 test-archive: $(VENV)/developing
