@@ -193,9 +193,9 @@ test-newest:
 	.ci/newest-python
 
 # Each end of the accepted ranges is installed beside .venv, and comes before it on the import path.
-# So is the extra uvloop, which must stay out of .venv: all other tests and the benchmarks use the default event loop.
+# So is uvloop, which must stay out of .venv: all other tests and the benchmarks use the default event loop.
 ENDS ?= oldest newest
-## the gateway and the commands with the oldest and the newest accepted uvicorn and click; the gateway with uvloop
+## the gateway and the commands with the oldest and the newest accepted httptools and click; the router with uvloop
 test-dependencies: $(VENV)/developing
 	set -e; for end in $(ENDS); do \
 		target=$(CURDIR)/build/dependencies/$$end; rm -rf $$target; \
@@ -205,7 +205,7 @@ test-dependencies: $(VENV)/developing
 	done
 	$(INSTALL) --upgrade --target build/dependencies/uvloop uvloop
 	PYTHONPATH=$(CURDIR)/build/dependencies/uvloop $(BIN)/python -m pytest -n $(WORKERS) -m "$(ORDINARY)" \
-		$(or $(TESTS),tests/gateway tests/tunnel/test_gateway.py tests/blocking/with_uvloop.py)
+		$(or $(TESTS),tests/blocking/with_uvloop.py)
 
 # It installs what is committed, and compiles once.
 # INSTALL_PYTHON=PATH makes the environments with another interpreter.
