@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +10,9 @@ import click
 
 from shardraft.cli.common import json_flag, print_done, print_json
 from shardraft.cli.paths import UserPath
+from shardraft.deploy.environment_file import read_environment
+from shardraft.deploy.manifest import CONFIG_DIR, Manifest
+from shardraft.errors import InvalidArgument
 
 
 @click.command("install")
@@ -61,8 +65,31 @@ def install_command(directory: Path, as_json: bool, **options: Any) -> None:
             print_done(line)
 
     installation = Installation(directory, InstallOptions(program=running_program(), **options), System(), report)
+    _check_service_options(directory, installation.manifest)
     outcome = installation.run()
     if as_json:
         print_json({"id": installation.manifest.id, "steps": steps, "outcome": outcome})
     else:
         print_done(outcome)
+
+
+def _check_service_options(directory: Path, manifest: Manifest) -> None:
+    """Parse the service's options and settings as the service will, so that a typing error stops no running host."""
+    from shardraft.cli.serve import config_of, host_command, learner_command
+
+    path, command = directory / manifest.environment_file, host_command if manifest.role == "host" else learner_command
+    variables = {
+        name: value.replace(f"{CONFIG_DIR}/", f"{directory.absolute()}/")
+        for name, value in read_environment(path).items()
+    }
+    own = dict(os.environ)
+    os.environ.clear()
+    try:
+        os.environ.update(variables)
+        with command.make_context(manifest.role, ["--id", str(manifest.id), "--data-dir", "/"]) as context:
+            config_of(context.params["config_path"], manifest.processes, is_learner=manifest.role == "learner")
+    except click.UsageError as error:
+        raise InvalidArgument(f"{path}: {error.format_message()}") from None
+    finally:
+        os.environ.clear()
+        os.environ.update(own)

@@ -248,6 +248,7 @@ class Installation:
         options, services, unit = self._options, self._services, self._unit
         settings = self._digest(unit, [name for name in self._files if installed.needs_restart(name, self.manifest)])
         state, is_outdated = self._system.unit_state(unit), self._record.started != settings
+        was_serving = state.is_running and services.has_data(self._data_dir) and not is_outdated
         if has_new_certificates and state.state == "active":
             self._command("systemctl", "reload", unit)
         if state.is_running and is_outdated and self.manifest.role == "host" and not options.force:
@@ -262,9 +263,8 @@ class Installation:
         outcome = f"{unit} was started, and --force skips the wait for it"
         if not options.force:
             self._report(f"wait until {unit} is up and has caught up")
-            outcome = (
-                "" if options.dry_run else services.await_start(unit, self._data_dir, had_quorum=self._record.is_away)
-            )
+            needs_leaders = was_serving or self._record.is_away
+            outcome = "" if options.dry_run else services.await_start(unit, self._data_dir, needs_leaders=needs_leaders)
             if not options.dry_run and is_member(self._data_dir):
                 self._update_record(may_found=False)
             if self._record.is_away:

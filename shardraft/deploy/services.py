@@ -86,10 +86,10 @@ class Services:
         while self._system.unit_state(unit).invocation in ("", former.invocation):
             wait.pause("systemd has not started it; see systemctl list-jobs, and check that its volume is mounted")
 
-    def await_start(self, unit: str, data_dir: Path, *, had_quorum: bool) -> str:
+    def await_start(self, unit: str, data_dir: Path, *, needs_leaders: bool) -> str:
         """Wait until the host or learner has caught up, and return a sentence about it.
 
-        A host may also just await its peers, as after a founding or a restore, unless the cluster ``had_quorum``.
+        A host may also just await its peers, as after a founding or a restore, unless it ``needs_leaders``.
         """
         name = f"{self._manifest.role} {self._manifest.id}"
         wait, invocation = self._wait(f"for {name}"), self._system.unit_state(unit).invocation
@@ -100,7 +100,7 @@ class Services:
                 obstacle, patience_seconds = self._find_obstacle(cluster, unit, data_dir)
                 if not obstacle:
                     return f"{name} is up, and has caught up"
-                if patience_seconds is not None and not had_quorum:
+                if patience_seconds is not None and not needs_leaders:
                     alone_since = alone_since or time.monotonic()
                     if time.monotonic() - alone_since >= patience_seconds:
                         return f"{name} is running, and awaits its peers: {obstacle}"
@@ -135,7 +135,10 @@ class Services:
             )
             return advice, 0 if peers and len(silent) == len(peers) else PEERS_SECONDS
         if obstacle := cluster.why_not_ready():
-            return obstacle, None
+            statuses = map(cluster.status, manifest.endpoints)
+            is_new = not (manifest.is_founder or is_member(data_dir))
+            is_alone = is_new and all(isinstance(each, str) for each in statuses)
+            return (f"{obstacle}, and no host answers: install the hosts first" if is_alone else obstacle), None
         if self._system.unit_state(unit).state != "active":
             return "it has not told systemd that it is up", None
         behind, leaderless = cluster.shards_behind() if manifest.role == "host" else ([], [])

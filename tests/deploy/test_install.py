@@ -262,6 +262,19 @@ def test_an_incomplete_directory_is_refused(prod, machine, monkeypatch, name):
     assert machine.files() == {}
 
 
+@pytest.mark.parametrize(
+    ("option", "cause"), [("LOG_LEVEL=bogus", "'bogus' is not"), ("CONFIG=/etc/shardraft/a.toml", "typo")]
+)
+def test_invalid_options_are_refused_before_any_step(prod, machine, monkeypatch, capsys, option, cause):
+    monkeypatch.setattr("shardraft.deploy.system.System", lambda: machine)
+    (prod / HOST / "a.toml").write_text("[limits]\ntypo = 1\n")
+    with open(prod / HOST / "host-1.env", "a") as file:
+        file.write(f"SHARDRAFT_HOST_{option}\n")
+    assert run(["deploy", "install", str(prod / HOST), "--force"]) == 2
+    assert cause in capsys.readouterr().err
+    assert machine.files() == {}
+
+
 def test_an_environment_file_from_windows_is_installed_as_plain_text(prod, machine):
     path = prod / HOST / "host-1.env"
     clean = path.read_text()

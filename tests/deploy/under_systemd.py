@@ -260,6 +260,7 @@ def test_machines_restart_in_turn_and_replaced_disks_found_nothing(site):
     site.install(2, options="--force")
     assert site.invocations(2) != before
     site.lose_disk(1)
+    assert "gave up" in site.install(2, options="--timeout 15", expected=1), "a serving host needs its leaders"
     site.lose_disk(2)
     for output in site.install(1, 2, 3, options="--found", expected=1):
         assert "--found is ignored" in output
