@@ -40,7 +40,9 @@ class Client(Protocol):
 
 class ShardraftClient:
     def __init__(self, endpoints: list[str], certificates: str) -> None:
-        self._router = open_router(endpoints, certificates=Path(certificates) if certificates else False)
+        self._router = open_router(
+            endpoints, certificates=Path(certificates) if certificates else False, timeout_seconds=_WAIT_SECONDS_MAX
+        )
 
     async def put(self, key: bytes, value: bytes) -> None:
         await self._router.put(key, value)

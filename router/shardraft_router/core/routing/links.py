@@ -528,6 +528,7 @@ class Links:
             links += [self._advertised[host] for host in self.voters if self.by_host[host] in links]
         needs_voter = any(link.is_kept for link in voters) or self.keeps_all_voters
         is_served = any(link.up and not (needs_voter and link.tier) and not is_url(link.endpoint) for link in links)
+        is_served |= not links and self._has_released  # An idle router needs only one connection, for shard maps.
         links += [seed for seed in self.seeds if self._seed_is_wanted(seed, links, is_served, needs_voter)]
         if not any(link.up for link in links):
             links += connected[:1]  # The router needs some source of shard maps.
