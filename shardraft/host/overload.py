@@ -1,7 +1,7 @@
 """Detects overload, and decides which requests the host has no time for (docs/protocol/overload.md).
 
-A host is *overloaded* after it has answered a request too late while its main loop was busy. Until then it refuses
-nothing, so a workload whose calls all finish in time never sees this module.
+A host is *overloaded* after it has answered a request too late while its main loop was busy, or once its turns are too
+long for a request's timeout. Until then it refuses nothing.
 """
 
 from __future__ import annotations
@@ -24,6 +24,10 @@ CALM_US: Final = 3_000_000
 """An overload ends after this long without a late or refused request."""
 BUSY_PERCENT_MIN: Final = 70
 """A main loop that is busy for less of its time waits for something else, such as a disk or its peers."""
+LONG_TURN_US_MIN: Final = 150_000
+"""A turn of this length shows at once that the main loop is busy. Averages would show it only after longer turns."""
+TURNS_PER_REQUEST: Final = 3
+"""A request waits for the running turn, then for its own, and then for the turn with the followers' answers."""
 WINDOW_US: Final = 250_000
 """The period after which the measurements of the main loop lose half of their weight."""
 BACKLOG_MIN: Final = 8
@@ -65,6 +69,8 @@ class Overload:
         self.served = 0
         """The requests that were answered in the current window."""
         self.shed_total = 0
+        self.long_turn_us = 0
+        """How long the last turn took; 0 unless that was at least ``LONG_TURN_US_MIN``."""
         self._began_us = 0
         self._last_shed_us = 0
         self._last_refused_us = -CALM_US
@@ -81,6 +87,7 @@ class Overload:
     def turn_ended(self, took_us: int, now_us: int) -> None:
         """Record the main loop's busy time for a turn. The driver calls this, because the core has no clock."""
         self._window_busy_us += took_us
+        self.long_turn_us = took_us if took_us >= LONG_TURN_US_MIN else 0
         if now_us - self._window_began_us >= WINDOW_US:
             self._end_window(now_us)
 
@@ -100,7 +107,16 @@ class Overload:
 
     @property
     def _is_busy(self) -> bool:
-        return 100 * self._busy_us > BUSY_PERCENT_MIN * self._elapsed_us
+        return self.long_turn_us > 0 or 100 * self._busy_us > BUSY_PERCENT_MIN * self._elapsed_us
+
+    def admitted_after_long_turn(self, timeout_ms: int, now_us: int) -> None:
+        """Begin an overload if such turns would make the request late.
+
+        Each long turn lets more requests pile up for the next. Before the first late answer, the turns could exceed the
+        election timeout.
+        """
+        if not self.is_overloaded and TURNS_PER_REQUEST * self.long_turn_us > patience_us(timeout_ms):
+            self.record_late(now_us)
 
     def record_late(self, now_us: int) -> None:
         """Record that a request was not answered in time. This begins an overload if the main loop is the cause."""

@@ -193,6 +193,8 @@ class PendingRequests:
             error = DeadlineExceeded("the deadline had passed on arrival", shard=request.shard)
             self.refuse(connection, request, error)
             return None
+        if self.overload.long_turn_us and not continues(request):
+            self.overload.admitted_after_long_turn(request.timeout_ms, now_us)
         deadline_us = now_us + 1000 * min(request.timeout_ms, self._limits.deadline_ms_max)
         self._serial += 1
         if isinstance(request, (ScanRequest, OrderedScanRequest)):

@@ -6,7 +6,7 @@ import pytest
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import DeadlineExceeded, Overloaded
 from shardraft.host.events import ConnectionClosed
-from shardraft.host.overload import ABANDONED_US_MIN, BACKLOG_MIN, CALM_US, REPORTED_US_MIN, WINDOW_US
+from shardraft.host.overload import ABANDONED_US_MIN, BACKLOG_MIN, CALM_US, LONG_TURN_US_MIN, REPORTED_US_MIN, WINDOW_US
 from shardraft.host.reads.queue import KEPT_READS
 from shardraft.requests import Consistency, ErrorReply, MapRequest, ReadRequest, ScanRequest, StatusRequest
 from shardraft.requests.locks import LockRequest
@@ -175,6 +175,20 @@ def test_a_router_that_has_left_the_silent_host_is_a_sign_of_overload(waited_us)
     rig.turns(1)
     assert rig.overload.is_overloaded is (waited_us == ABANDONED_US_MIN)
     assert not rig.overload.marking_connections
+
+
+@pytest.mark.parametrize(
+    ("turn_us", "timeout_ms", "begins"),
+    [(200_000, TIMEOUT_MS, True), (200_000, 10_000, False), (LONG_TURN_US_MIN - 1, 100, False)],
+)
+def test_a_turn_that_is_too_long_for_a_timeout_begins_an_overload(turn_us, timeout_ms, begins):
+    rig = Rig(busy_us=0)
+    rig.cluster.now_us += turn_us
+    rig.overload.turn_ended(turn_us, rig.cluster.now_us)
+    read = rig.read(timeout_ms)
+    rig.turns(2)
+    assert rig.overload.is_overloaded is begins
+    assert rig.outcomes([read]) == ["served"]
 
 
 def test_a_few_late_requests_among_many_raise_no_warning():
