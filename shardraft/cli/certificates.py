@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import sys
 from pathlib import Path
 
@@ -12,6 +13,7 @@ import click
 from shardraft.cli.common import json_flag, print_done, print_json
 from shardraft.cli.paths import UserPath
 from shardraft.cli.selecting import single_option
+from shardraft.deploy.description import AUTHORITY, DESCRIPTION
 from shardraft.errors import InvalidArgument
 from shardraft.local.sizes import PROCESSES_MAX
 from shardraft.reporting import EXIT_REFUSED
@@ -193,7 +195,11 @@ def revoke_command(
         return
     for each in revoked:
         print_done(f"revoked {each['name'] or 'the certificate'} with serial number {each['serial']}")
-    print_done(f"copy {path} beside the ca.crt of every host, learner, gateway and client; then run shardraft health")
+    if folder.name == AUTHORITY and (folder.parent / DESCRIPTION).exists():
+        remedy = f"run shardraft deploy update {shlex.quote(str(folder.parent))}, and install what it lists"
+    else:
+        remedy = f"copy {path} beside the ca.crt of every host, learner, gateway and client"
+    print_done(f"{remedy}; then run shardraft health")
 
 
 def _serials_of(target: str, authority: Authority, names: dict[int, str], keep_current: bool) -> list[int]:

@@ -279,9 +279,11 @@ def _update_lines(directory: Path, outcome: Outcome) -> Iterator[str]:
 def _directory_lines(directory: Path, outcome: Outcome, *, is_founding: bool) -> Iterator[str]:
     description = outcome.description
     if outcome.machines:
-        yield "\nThese machines need an install. Open their TCP ports to the other machines and to clients:"
+        yield "\nThese machines need an install. Their TCP ports must be open to the other machines and to clients:"
         yield from _table([_machine_row(directory, description, machine) for machine in outcome.machines])
-        yield "\nCopy each directory to its machine, and run there:"
+        is_mixed = len({machine.name in outcome.renewed for machine in outcome.machines}) > 1
+        order = ", in this order, so that a replaced certificate arrives before its revocation" if is_mixed else ""
+        yield f"\nCopy each directory to its machine, and run there{order}:"
         yield from (f"  {_install_line(description, machine, is_founding)}" for machine in outcome.machines)
     if not is_founding and any(map(description.is_founder, outcome.machines)):
         yield "If the cluster has not been founded yet, add --found on the machines for which init printed it."

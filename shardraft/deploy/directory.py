@@ -34,7 +34,10 @@ class Outcome:
 
     description: Description
     machines: tuple[Machine, ...]
-    """The machines that need an install, because their directories are new or have changed."""
+    """The machines that need an install, because their directories are new or have changed.
+
+    Those with a replaced certificate come first, because a revocation list on the others would cut them off.
+    """
     clients: tuple[Client, ...]
     """The clients whose directories are new or have changed."""
     renewed: tuple[str, ...]
@@ -118,9 +121,10 @@ def _write(directory: Path, description: Description, authority: Authority, rene
     write_file(directory / DESCRIPTION, written.encode())
     machines = zip(description.machines, written.machines, strict=True)
     clients = zip(description.clients, written.clients, strict=True)
+    changed = [new for old, new in machines if old.digest != new.digest]
     return Outcome(
         description=written,
-        machines=tuple(new for old, new in machines if old.digest != new.digest),
+        machines=tuple(sorted(changed, key=lambda machine: machine.name not in writer.renewed)),
         clients=tuple(new for old, new in clients if old.digest != new.digest),
         renewed=tuple(writer.renewed),
         revoked=(),

@@ -114,6 +114,13 @@ def test_a_revoked_certificate_is_replaced_and_the_list_reaches_every_directory(
     assert all(is_revoked(original / "ops", at=key.parent) for key in prod.glob("10.*/*/tls.key"))
 
 
+def test_the_owner_of_a_revoked_certificate_is_installed_first(prod, capsys):
+    assert run(["certificates", "revoke", f"--dir={prod}/ca", "host-2"]) == 0
+    assert "run shardraft deploy update" in capsys.readouterr().out
+    assert run(["deploy", "update", str(prod)]) == 0
+    assert "before its revocation:\n  sudo shardraft deploy install 10.0.0.2\n" in capsys.readouterr().out
+
+
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_the_operators_settings_are_kept(prod, encoding):
     path = prod / "10.0.0.1/host-1.env"
@@ -223,7 +230,7 @@ def test_the_next_update_completes_an_interrupted_one_and_lists_its_machines(pro
         patch.setattr(writing, "write_file", write_until_interrupted)
         assert run(["deploy", "update", str(prod), "--processes=2", "--host=10.0.0.6"]) == 130
     outcome = update_deployment(prod)
-    assert (listed(outcome), outcome.warnings) == ([*HOSTS, "10.0.0.6"], ())
+    assert (sorted(listed(outcome)), outcome.warnings) == ([*HOSTS, "10.0.0.6"], ())
     assert {read_environment(path)["SHARDRAFT_HOST_PROCESSES"] for path in prod.glob("*/host-*.env")} == {"2"}
 
 
