@@ -12,20 +12,12 @@ import anyio
 from anyio.lowlevel import RunVar
 
 from shardraft.errors import InvalidArgument, PermissionDenied, ShardraftError, Unavailable
+from shardraft.gateway import exchange
 from shardraft.gateway.access_tokens import AccessToken
 from shardraft.gateway.admission import AdmissionPolicy, authorize_locks
 from shardraft.gateway.asgi import AsgiRequest, path_of
 from shardraft.gateway.authentication import TokenFile
-from shardraft.gateway.exchange import (
-    Backend,
-    CallerDisconnected,
-    HttpRequest,
-    HttpResponse,
-    Problem,
-    Receive,
-    Scope,
-    Send,
-)
+from shardraft.gateway.exchange import Backend, HttpRequest, HttpResponse, Problem, Receive, Scope, Send
 from shardraft.gateway.limits import GatewayLimits, Usage
 from shardraft.gateway.listings import ListingSlots
 from shardraft.gateway.reconnection import for_event_source
@@ -185,7 +177,7 @@ class Gateway:
             else:
                 await self._within_limits(request, route)
             return
-        except CallerDisconnected:
+        except exchange.CallerDisconnected:
             return
         except (ShardraftError, Problem) as error:
             refusal = self._refusal_of(request, error)
