@@ -55,7 +55,7 @@ _WARNINGS: Final = (
     _Warning(
         "connection-storm",
         "connection_storm",
-        "handshake_wait_us",
+        "process_handshake_wait_us",
         1000,
         "{names} {verb} in a connection storm: "
         "new clients have waited up to {figure} ms for their handshakes, or given up",

@@ -184,6 +184,7 @@ class Running:
             record=self._record,
             tls=None if credentials is None else TlsAcceptor(credentials, takes_plain=options.takes_plain),
             gateway=options.http_credentials,
+            loop_idle_us=self._inbox.idle_us,
         )
         listener.pools.gateway_processes = options.http_processes
         return listener

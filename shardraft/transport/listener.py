@@ -32,7 +32,7 @@ from shardraft.transport.handshake import (
 )
 from shardraft.transport.local_listeners import OwnerListener
 from shardraft.transport.log_events import ClientCertificateEnds, ConnectionRefused, HandlerFailed, Record
-from shardraft.transport.pacing import HandshakePacer
+from shardraft.transport.pacing import HandshakePacer, never_idle
 from shardraft.transport.pools import ConnectionPools, handshakes_per_pass, inbound_sockets_max
 from shardraft.transport.sockets import ACCEPTS_PER_PASS, EagerListener, remote_name, tune
 from shardraft.wire.client import encode_reply, refusal_of
@@ -65,6 +65,7 @@ class Listener:
         record: Record,
         tls: TlsAcceptor | None = None,
         gateway: Credentials | None = None,
+        loop_idle_us: Callable[[], int] = never_idle,
     ) -> None:
         self._admit = admit
         self._tls = tls
@@ -81,7 +82,7 @@ class Listener:
         sizes = limits.connections_max, limits.reserved_connections_max, timing.refusals_max
         self.pools = ConnectionPools(*sizes, gateway)
         self._sockets_max = inbound_sockets_max(*sizes)
-        self.pacer = HandshakePacer(handshakes_per_pass(timing.refusals_max))
+        self.pacer = HandshakePacer(handshakes_per_pass(timing.refusals_max), loop_idle_us)
         self.abandoned_total = 0
         """The number of connections that the other side closed before their handshakes began."""
         self._start_handler: Callable[[trio.abc.Stream, bytes, bool], None]

@@ -12,9 +12,15 @@ from shardraft.tls.credentials import HOST_PROTOCOL
 from shardraft.transport.flow import nothing
 
 HANDSHAKES_PER_PASS: Final = 16
-"""The most handshake steps, of up to a millisecond each, that begin between two turns of the main loop."""
+"""The most handshake steps, of up to a few milliseconds each, that begin between two turns of the main loop."""
 HANDSHAKE_SHARE: Final = 0.5
 """The share of its time that a process spends on handshakes while more of them wait."""
+IDLE_HANDSHAKE_SHARE: Final = 0.8
+"""The share while the main loop has little to do, as after a restart."""
+LOOP_BUSY_SHARE_MIN: Final = 0.15
+"""A main loop that works for this share of the time has more than a little to do. It can get 20 % in any case."""
+LOOP_WINDOW_SECONDS: Final = 0.1
+"""The time over which that share is measured."""
 BURST_SECONDS: Final = 0.05
 """The most unused time that handshakes can save up. A burst that needs less is not delayed."""
 CHARGE_SECONDS_MAX: Final = 0.05
@@ -31,10 +37,23 @@ def is_tls_of_host(first_bytes: bytes) -> bool:
     return HOST_PROTOCOL.encode() in first_bytes
 
 
-class TimeShare(trio.abc.Instrument):
-    """A token bucket of time. It is charged with the running time of the tasks that are metered."""
+def never_idle() -> int:
+    """The idle time of a main loop that is not measured."""
+    return 0
 
-    def __init__(self) -> None:
+
+class TimeShare(trio.abc.Instrument):
+    """A token bucket of time. It is charged with the running time of the tasks that are metered.
+
+    ``loop_idle_us`` returns the total time for which the main loop has waited for work.
+    """
+
+    def __init__(self, loop_idle_us: Callable[[], int]) -> None:
+        self._share = HANDSHAKE_SHARE
+        self._loop_idle_us = loop_idle_us
+        self._window_began = -float("inf")
+        self._window_idle_us = 0
+        """The result of ``loop_idle_us`` when the window began."""
         self._repaid_at = -float("inf")
         """The time at which the bucket is full again."""
         self._tasks: set[trio.lowlevel.Task] = set()
@@ -44,13 +63,22 @@ class TimeShare(trio.abc.Instrument):
         """Charge the time from ``began`` until now."""
         now = trio.current_time()
         seconds = min(now - began, CHARGE_SECONDS_MAX)
-        self._repaid_at = max(self._repaid_at, now - seconds) + seconds / HANDSHAKE_SHARE
+        self._repaid_at = max(self._repaid_at, now - seconds) + seconds / self._share
 
     async def wait(self) -> None:
         """Wait until the present debt is repaid. Later charges do not prolong the wait, so no waiter starves."""
+        now = trio.current_time()
+        if now - self._window_began >= LOOP_WINDOW_SECONDS:
+            self._choose_share(now)
         due = self._repaid_at - BURST_SECONDS / HANDSHAKE_SHARE
-        if due > trio.current_time():
+        if due > now:
             await trio.sleep_until(due)
+
+    def _choose_share(self, now: float) -> None:
+        idle_us = self._loop_idle_us()
+        busy_share = 1 - (idle_us - self._window_idle_us) / 1e6 / (now - self._window_began)
+        self._share = HANDSHAKE_SHARE if busy_share >= LOOP_BUSY_SHARE_MIN else IDLE_HANDSHAKE_SHARE
+        self._window_began, self._window_idle_us = now, idle_us
 
     def start_metering(self) -> None:
         """Charge the running time of the current task, until it calls ``stop_metering``."""
@@ -83,8 +111,8 @@ class HandshakePacer:
     The steps of hosts go first, then those of TLS handshakes in progress, and then new clients.
     """
 
-    def __init__(self, batch_size: int = HANDSHAKES_PER_PASS) -> None:
-        self.share = TimeShare()
+    def __init__(self, batch_size: int = HANDSHAKES_PER_PASS, loop_idle_us: Callable[[], int] = never_idle) -> None:
+        self.share = TimeShare(loop_idle_us)
         self.before_batch: Callable[[], None] = nothing
         """Called before each batch, so that steps which are no longer needed can be removed."""
         self._batch_size = batch_size

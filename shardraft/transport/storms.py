@@ -41,5 +41,5 @@ class StormDetector:
         return {
             "connection_storm": int(self.is_storm),
             "connections_abandoned_total": self._abandoned_total,
-            "handshake_wait_us": int(self._longest_wait_seconds * 1e6),
+            "process_handshake_wait_us": int(self._longest_wait_seconds * 1e6),
         }

@@ -36,7 +36,7 @@ def reply(host, tier=0, **gauges):
             {"overloaded": 1, "overload_refused_percent": 60},
         ),
         (
-            {"connection_storm": 1, "handshake_wait_us": 1_500_000},
+            {"connection_storm": 1, "process_handshake_wait_us": 1_500_000},
             "connection-storm",
             "host 1 is in a connection storm: new clients have waited up to 1,500 ms for their handshakes, or given up",
             {"connection_storm": 1},

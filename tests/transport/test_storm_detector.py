@@ -14,7 +14,11 @@ def test_a_storm_is_reported_for_a_while_after_its_last_sign(wait_seconds, aband
     storms.poll(wait_seconds, total)
     assert storms.is_behind
     for _ in range(CALM_POLLS_MIN):
-        gauges = {"connection_storm": 1, "connections_abandoned_total": total, "handshake_wait_us": wait_seconds * 1e6}
+        gauges = {
+            "connection_storm": 1,
+            "connections_abandoned_total": total,
+            "process_handshake_wait_us": wait_seconds * 1e6,
+        }
         assert storms.gauges() == gauges
         storms.poll(0.0, total)
         assert not storms.is_behind

@@ -16,11 +16,10 @@ from shardraft.transport.accept_queue import FIRST_BYTES_MAX
 from shardraft.transport.handshake import TlsAcceptor
 from shardraft.transport.listener import Listener
 from shardraft.transport.pacing import (
-    BURST_SECONDS,
     CHARGE_SECONDS_MAX,
     FIFO_SECONDS_MAX,
     HANDSHAKE_SHARE,
-    HANDSHAKES_PER_PASS,
+    IDLE_HANDSHAKE_SHARE,
     HandshakePacer,
 )
 from shardraft.transport.sockets import ACCEPTS_PER_PASS, EagerListener
@@ -205,8 +204,12 @@ async def test_hosts_go_first_then_handshakes_in_progress_then_new_clients(nurse
 
 
 @pytest.mark.parametrize("first_bytes", [b"", b"shardraft-host"])
-async def test_handshakes_get_their_share_of_the_time_and_no_more(autojump_clock, first_bytes):
-    pacer, count, cost = HandshakePacer(), 2_000, 0.001
+@pytest.mark.parametrize(
+    ("loop_idle_share", "share"), [(IDLE_HANDSHAKE_SHARE, HANDSHAKE_SHARE), (0.9, IDLE_HANDSHAKE_SHARE)]
+)
+async def test_handshakes_get_their_share_of_the_time_and_no_more(autojump_clock, first_bytes, loop_idle_share, share):
+    pacer = HandshakePacer(loop_idle_us=lambda: int(loop_idle_share * trio.current_time() * 1e6))
+    count, cost = 2_000, 0.001
 
     async def shake_hands():
         pacer.share.start_metering()
@@ -221,8 +224,7 @@ async def test_handshakes_get_their_share_of_the_time_and_no_more(autojump_clock
             for _ in range(count):
                 handshakes.start_soon(shake_hands)
         background.cancel_scope.cancel()
-    unpaid = BURST_SECONDS + 3 * HANDSHAKES_PER_PASS * cost
-    assert count * cost - unpaid <= (trio.current_time() - began) * HANDSHAKE_SHARE <= count * cost
+    assert count * cost / (trio.current_time() - began) == pytest.approx(share, rel=0.06)
 
 
 async def test_a_pause_of_the_process_within_a_handshake_does_not_delay_the_others(autojump_clock):
