@@ -46,6 +46,7 @@ COUNTERS: Final = {
     "connections_abandoned_total": "Connections that their clients closed before the handshake began.",
     "handshakes_waiting": "Accepted connections whose handshakes wait for their share of time.",
     "connection_storm": "1 while more clients connect than the process can admit at once, and for 10 s afterwards.",
+    "founding_machines": "The machines that the cluster was founded on; absent once a founder has left.",
     "raft_campaigns_total": "Times that a replica here asked for votes or pre-votes.",
     "raft_elections_won_total": "Times that a replica here became leader.",
     "raft_reconfigurations_total": "Changes of the voters of a shard.",
