@@ -267,17 +267,16 @@ def main() -> None:
                 rounds = percents.setdefault((system, name, factor), [])
                 if percent is not None:
                     rounds.append(percent)
-    columns = [(system, factor) for system in options.systems for factor in options.factors]
 
     def cell(system: str, name: str, factor: int) -> Cell:
-        rounds = percents.get((system, name, factor))
-        if rounds is None:
-            return "not measured"
+        rounds = percents[system, name, factor]
         return Figure.of(rounds, ".0f", "%") if rounds else "client too slow"
 
-    header = ["goodput, of the capacity", *[f"{system}, {factor} times" for system, factor in columns]]
-    rows = [[name, *[cell(system, name, factor) for system, factor in columns]] for name in options.calls]
-    save_table("overload", header, rows)
+    for system in options.systems:
+        header = ["goodput, of the capacity", *[f"{system}, {factor} times" for factor in options.factors]]
+        names = [name for name in CALLS if (system, name, options.factors[0]) in percents]
+        rows = [[name, *[cell(system, name, factor) for factor in options.factors]] for name in names]
+        save_table(f"overload-{system}", header, rows)
 
 
 if __name__ == "__main__":

@@ -16,6 +16,8 @@ from shardraft.shards.keyspace import LOCKS
 
 GROUPS_MAX: Final = 2
 """The most uncommitted groups of one lock. The remaining log batches are left for its releases."""
+DELAYED_BYTES_MAX: Final = 4096
+"""A larger write is never delayed, because ``uncommitted_bytes_max`` does not count delayed writes."""
 
 _WITHDRAWAL: Final = bytes([KEEP, DELETE])
 
@@ -43,10 +45,10 @@ class ClaimWrites:
         self._delayed: dict[bytes, list[Write]] = {}
         """By lock, the writes that will form its next group."""
 
-    def delays(self, pending: Pending, batch: Batch) -> bool:
+    def delays(self, pending: Pending, batch: Batch, size_bytes: int) -> bool:
         """Return whether the write must wait for ``take_due``. Otherwise the caller must append it now."""
         lock = _lock_of(batch)
-        if not lock:
+        if not lock or size_bytes > DELAYED_BYTES_MAX:
             return False
         count = self._group_counts.get(lock, 0)
         if count >= GROUPS_MAX:
@@ -56,10 +58,10 @@ class ClaimWrites:
         self.groups.append((lock, pending))
         return False
 
-    def take_due(self, is_leader: bool) -> list[Write]:
-        """Return the writes whose wait is over, because an earlier group is answered or the leadership has ended."""
+    def take_due(self) -> list[Write]:
+        """Return the writes whose wait is over, because an earlier group is answered."""
         due: list[Write] = []
-        while self.groups and (self.groups[0][1].answered or not is_leader):
+        while self.groups and self.groups[0][1].answered:
             lock = self.groups.popleft()[0]
             writes = [write for write in self._delayed.pop(lock, []) if not write[0].answered]
             if writes:
@@ -70,3 +72,11 @@ class ClaimWrites:
             else:
                 del self._group_counts[lock]
         return due
+
+    def take_all(self) -> list[Write]:
+        """Return all delayed writes and forget the groups, because the leadership has ended."""
+        delayed = [write for writes in self._delayed.values() for write in writes]
+        self.groups.clear()
+        self._group_counts.clear()
+        self._delayed.clear()
+        return delayed

@@ -255,7 +255,7 @@ class Voter(Replica):
             if batch.cross_shard or (self.machine.transactions.holds and self._must_wait(batch)):
                 self.deferred.append((pending, batch))
             # On a slow disk, a further commit could cost a waiter its timeout or its lease.
-            elif self._commits.slow_us or not self.claim_writes.delays(pending, batch):
+            elif self._commits.slow_us or not self.claim_writes.delays(pending, batch, len(request.payload)):
                 self._append(pending, batch, request.payload, now_us)
         except ShardraftError as error:
             error.shard = self.shard
@@ -280,12 +280,11 @@ class Voter(Replica):
 
     def append_claim_writes(self, now_us: int) -> bool:
         """Append the delayed writes of lock waiters that are due. Returns whether there were any."""
-        is_leader = self.raft.role is Role.LEADER and not self.stopped
-        due = self.claim_writes.take_due(is_leader)
+        due = self.claim_writes.take_due()
         for pending, batch in due:
-            if is_leader:
+            try:
                 self.append_deferred(pending, batch, now_us)
-            else:
+            except NotLeader:  # Proposing runs the timers first, which may end the leadership.
                 self._pending.fail(pending, self._not_leader())
         return len(due) > 0
 
@@ -418,7 +417,7 @@ class Voter(Replica):
         led, self._leads = self._leads, self.raft.role is Role.LEADER
         if self._leads:
             return False
-        if self._appended or self._reads_arrived:
+        if self._appended or self._reads_arrived or self.claim_writes.groups:
             self._fail_waiting()
         return led
 
@@ -519,6 +518,8 @@ class Voter(Replica):
         for pending in (*appended.values(), *chain.from_iterable(sent_again.values())):
             error = NotLeader(leader=self.raft.leader_host, applied="unknown", shard=self.shard)
             self._pending.fail(pending, error)
+        for pending, _ in self.claim_writes.take_all():
+            self._pending.fail(pending, self._not_leader())
         arrived, self._reads_arrived = self._reads_arrived, []
         for pending in arrived:
             self._pending.fail(pending, self._not_leader())

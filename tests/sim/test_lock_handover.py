@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from shardraft.errors import LockHeld
-from shardraft.host.claim_writes import GROUPS_MAX
+from shardraft.host.claim_writes import DELAYED_BYTES_MAX, GROUPS_MAX
 from shardraft.sim.disk import SimDisk
 from shardraft.types import NEVER_US
 from shardraft_router.core import RouterLimits
@@ -55,6 +55,16 @@ def test_a_waiter_that_was_delayed_still_gives_up(cluster):
     cluster.run(seconds=6 * SYNC_US / 1e6)
     assert {type(each.error) for each in waiters} == {LockHeld}
     assert not cluster.host(cluster.leader()).voters[1].claim_writes.groups
+
+
+@pytest.mark.parametrize(("name_bytes", "commits"), [(0, 2), (DELAYED_BYTES_MAX, 1)])
+def test_only_small_writes_are_delayed(cluster, name_bytes, commits):
+    clients = routers(cluster, GROUPS_MAX + 1)
+    waiters = [claim(client, name=bytes(name_bytes)) for client in clients]
+    cluster.run(seconds=(commits - 0.5) * SYNC_US / 1e6)
+    assert not all(each.fencing for each in waiters)
+    cluster.run(seconds=SYNC_US / 1e6)
+    assert all(each.fencing for each in waiters)
 
 
 def test_delayed_waiters_join_the_queue_of_the_next_leader(cluster):
