@@ -18,7 +18,6 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
-from importlib.util import find_spec
 from pathlib import Path
 
 from bench.harness.http_load import (
@@ -257,7 +256,7 @@ def compare_processes(ours: Installation, options: argparse.Namespace) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=0.8, help="duration of one round of one system")
+    parser.add_argument("--seconds", type=float, default=0.7, help="duration of one round of one system")
     parser.add_argument("--shards", type=int, default=8)
     parser.add_argument("--baseline", metavar="PYTHON", help="an interpreter that has the version to compare with")
     parser.add_argument(
@@ -272,8 +271,7 @@ def main() -> None:
         raise SystemExit("error: install etcd (make bench-deps) and h2load (Debian nghttp2-client)")
     if options.baseline and not os.access(options.baseline, os.X_OK):
         parser.error(f"--baseline {options.baseline} is not an executable file")
-    loop = "uvloop" if find_spec("uvloop") else "no uvloop"
-    print(f"{loop}, {options.shards} shards; etcd {etcd_version()}; all fsync on a majority of 3 voters")
+    print(f"{options.shards} shards; etcd {etcd_version()}; all fsync on a majority of 3 voters")
     interpreters = {OURS: sys.executable} | ({BASELINE: options.baseline} if options.baseline else {})
     with ExitStack() as stack:
         installations = {name: Installation(stack, python, options.shards) for name, python in interpreters.items()}
