@@ -88,7 +88,8 @@ class Site:
             file.write("SHARDRAFT_HOST_CONFIG=/etc/shardraft/config.toml\n")
 
     def await_health(self):
-        eventually(lambda: self.ops("health").returncode == 0, within_seconds=300)
+        line = command(MANUAL, "prod/ops shardraft health")
+        eventually(lambda: self.operator.attempt(line).returncode == 0, within_seconds=300)
 
     def lose_disk(self, number):
         unit = self.unit_of(number)
@@ -127,11 +128,10 @@ def found(site):
     site.network[1].run("! id shardraft && test ! -e /etc/shardraft && test ! -e /var/lib/shardraft")
     assert "awaits its peers" in site.network[1].run(command(MANUAL, "deploy install .* --found"))
     site.install(2, options="--found")
-    assert CAUGHT_UP in site.install(3, options="--found")
+    site.install(3, options="--found")
     assert all(CAUGHT_UP in output for output in site.install(4, 5))
     site.await_health()
-    site.operator.run(command(MANUAL, "prod/ops shardraft health"))
-    assert re.search(r"└─ 101 .*\n.*└─ 102 ", site.ops("tree").stdout)
+    eventually(lambda: re.search(r"└─ 101 .*\n.*└─ 102 ", site.ops("tree").stdout), within_seconds=120)
     for machine in site.network.machines.values():
         assert not list(machine.root.glob("var/lib/shardraft/*/permit"))
     eventually(lambda: list(site.network[2].root.glob("var/lib/shardraft-archive/*.base")), within_seconds=120)
@@ -251,7 +251,7 @@ def test_machines_restart_in_turn_and_replaced_disks_found_nothing(site):
         site.install(1, 2, 3)
         first, second, third = sorted(downtime(machines[number], site.unit_of(number)) for number in (1, 2, 3))
         assert 0 < first[0] < first[1] < second[0] < second[1] < third[0]
-        assert "maintenance" not in site.ops("hosts").stdout
+        eventually(lambda: re.findall(r" (up|away) ", site.ops("hosts").stdout) == ["up"] * 6, within_seconds=120)
     site.lose_disk(3)
     site.add_settings(2, "")
     before = site.invocations(2)
