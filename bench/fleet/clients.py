@@ -20,7 +20,8 @@ PREFIX: Final = b"config/"
 KEYS: Final = [PREFIX + b"%02d" % number for number in range(20)]
 TTL_SECONDS: Final = 10
 _STARTING_MAX: Final = 4
-_WAIT_SECONDS_MAX: Final = 60
+_CALL_SECONDS_MAX: Final = 60
+_COMMAND_SECONDS_MAX: Final = 300
 _CHANGE_PAUSE_SECONDS: Final = 0.005
 
 OnValue = Callable[[bytes], object]
@@ -41,7 +42,7 @@ class Client(Protocol):
 class ShardraftClient:
     def __init__(self, endpoints: list[str], certificates: str) -> None:
         self._router = open_router(
-            endpoints, certificates=Path(certificates) if certificates else False, timeout_seconds=_WAIT_SECONDS_MAX
+            endpoints, certificates=Path(certificates) if certificates else False, timeout_seconds=_CALL_SECONDS_MAX
         )
 
     async def put(self, key: bytes, value: bytes) -> None:
@@ -137,7 +138,7 @@ async def _serve(cluster: dict[str, Any]) -> None:
         clients = Clients(lambda: kind(cluster["endpoints"], cluster["certificates"]), tasks)
         answer(None)
         while command := await asyncio.to_thread(next_command):
-            async with asyncio.timeout(_WAIT_SECONDS_MAX):
+            async with asyncio.timeout(_COMMAND_SECONDS_MAX):
                 answer(await getattr(clients, command[0])(*command[1:]))
         os._exit(0)  # Closing hundreds of clients would only take time.
 
