@@ -92,7 +92,8 @@ def test_one_path_reaches_the_cluster_and_only_a_removed_host_is_forgotten(tmp_p
                 return set(router.admin.addresses())
 
         running.enter_context(service(prod / "127.0.0.2", tmp_path / "2", "join"))
-        eventually(lambda: members() == {1, 2}, within_seconds=60)
+        # Host 2 deletes its permit once it has joined. Until then it could repeat its request after the removal.
+        eventually(lambda: not (tmp_path / "2/permit").exists() and members() == {1, 2}, within_seconds=60)
         with pytest.raises(Conflict, match="still a member"):
             update_deployment(prod, forget=["127.0.0.2"], timeout_seconds=60)
         assert run(["member", "remove", "--host=machine:2", "--timeout=60"]) == 0, capsys.readouterr()
