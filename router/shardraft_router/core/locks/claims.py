@@ -197,7 +197,9 @@ class Locks:
             query.error = Unavailable("the leader of the lock's shard is not connected", shard=route.shard.shard)
             return query
         hold_ms = exchange.limits.watch_hold_ms
-        query.period_us = standing_period_us(1000 * hold_ms) if until_first and offers_standing(link) else 0
+        # Without a fencing number, the claim may yet be refused. Its query would then get reports that nobody needs.
+        may_stand = until_first and fencing != 0 and offers_standing(link)
+        query.period_us = standing_period_us(1000 * hold_ms) if may_stand else 0
         periods = exchange.stand_periods(query.period_us // 1000) if query.period_us else 0
         request = LockRequest(
             exchange.take_request_id(), route.shard.shard, hold_ms, prefix, claim_id, fencing, until_first, periods
