@@ -16,12 +16,10 @@ from pathlib import Path
 from typing import Final
 
 from bench.capacity.clients import raise_file_limit
-from bench.fleet.fleets import Fleet, Layout, etcd_fleet, shardraft_fleet
+from bench.fleet.fleets import SETTLE_SECONDS, Fleet, Layout, etcd_fleet, shardraft_fleet
 from bench.harness.saved import DEFAULT_OUT, Cell, Figure, save_table
 from bench.systems.etcd import Etcd
 
-SETTLE_SECONDS: Final = 10
-"""The time in which new routers close the connections that they do not use."""
 CHANGES: Final = 5
 LATENCY_ROUNDS: Final = 9
 LATENCY_CHANGES: Final = 30

@@ -23,7 +23,9 @@ from bench.systems.etcd import EtcdServers, etcd_version
 CLIENTS_PER_PROCESS: Final = 250
 FIRST_CLIENTS: Final = 10
 """The clients that run first. The servers' use with them is subtracted, which leaves the cost of a further client."""
-FIRST_SECONDS: Final = 4
+FIRST_SECONDS: Final = 6
+SETTLE_SECONDS: Final = 10
+"""The time in which new routers close the connections that they do not use, and hosts finish earlier work."""
 ROUND_SECONDS: Final = 10
 """About the life of a standing poll, and the interval of etcd's pings."""
 PARTIES: Final = ("voters", "learners", "client")
@@ -78,7 +80,7 @@ class Fleet:
         await self.first.ask("start", activity, count, 1)
 
     async def measure_first(self) -> None:
-        await asyncio.sleep(1)
+        await asyncio.sleep(SETTLE_SECONDS)
         before = self._totals()
         await asyncio.sleep(FIRST_SECONDS)
         after = self._totals()
