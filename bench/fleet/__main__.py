@@ -67,7 +67,7 @@ async def measure(fleets: Sequence[Fleet], activity: str, count: int, rounds: in
         await asyncio.gather(*[fleet.start_first(stack, activity) for fleet in fleets])
         await asyncio.gather(*[fleet.measure_first() for fleet in fleets])
         await asyncio.gather(*[fleet.start_others(stack, count) for fleet in fleets])
-        await asyncio.sleep(0 if activity == "register" else SETTLE_SECONDS)
+        await asyncio.sleep(SETTLE_SECONDS)
         await asyncio.gather(*[fleet.measure_idle(rounds) for fleet in fleets])
         for fleet in [*fleets] * changes:
             await fleet.measure_change()
