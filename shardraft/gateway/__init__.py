@@ -37,6 +37,7 @@ Start with ``routes``, then read ``app``.
 
 from __future__ import annotations
 
+import shardraft.requests  # noqa: F401  # Locks the package before its modules, as every other import does.
 from shardraft.gateway.app import Gateway
 from shardraft.gateway.limits import GatewayLimits
 

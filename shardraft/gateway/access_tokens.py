@@ -14,7 +14,6 @@ from typing import Any, Final
 
 import attrs
 
-import shardraft.requests  # noqa: F401  # Locks the package before its module, as every other import does.
 from shardraft.errors import InvalidArgument, PermissionDenied
 from shardraft.requests.kinds import Right
 from shardraft.shards.keyspace import LOCKS, KeyRange
