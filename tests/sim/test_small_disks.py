@@ -36,7 +36,10 @@ def test_invariants_hold_when_snapshots_run_out_of_disk_space() -> None:
             name for name in ("SnapshotNotSpooled", "SnapshotNotStaged", "SnapshotInstalled") if f" {name} " in line
         )
 
-    for seed in (3, 14):
+    # Any change to the code changes which seeds have these events, so the test goes on until it has seen them all.
+    for seed in range(40):
         world = SimulationOptions(seed=seed, shards=1, learners=(2,), seconds=8.0, kinds=KINDS, config=MANY_SNAPSHOTS)
-        assert simulate(world, listener=hear).faults_by_kind["small disk"] > 0
+        simulate(world, listener=hear)
+        if len(heard) == 3:
+            break
     assert all(heard[name] for name in ("SnapshotNotSpooled", "SnapshotNotStaged", "SnapshotInstalled")), heard

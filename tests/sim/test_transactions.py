@@ -1,5 +1,7 @@
 """Transactions across shards in simulated worlds."""
 
+from collections import Counter
+
 import pytest
 
 from shardraft.sim.options import SimulationOptions
@@ -15,13 +17,15 @@ def test_scenario(name):
 
 @pytest.mark.heavy
 def test_the_workload_runs_every_kind_of_operation():
-    options = SimulationOptions(seed=1, shards=3, learners=(1,), seconds=3.0, transactions=True, only_faults=())
-    checked = simulate(options).checked
+    checked = Counter()
+    for seed in (1, 2):  # One world has only about five guarded batches, and may have none.
+        options = SimulationOptions(seed=seed, shards=3, learners=(1,), seconds=3.0, transactions=True, only_faults=())
+        checked.update(simulate(options).checked)
     writes = {"atomic_batches", "guarded_batches", "updates", "plain_writes", "adds", "conflicts"}
     reads = {"read_only_transactions", "large_reads", "gets_at_voters", "gets_at_learners", "scans", "backups"}
     assert writes | reads <= {name for name, count in checked.items() if count}
-    assert checked["cross_shard_commits"] > 20
-    assert checked["operations_serialized"] > 20
+    assert checked["cross_shard_commits"] > 40
+    assert checked["operations_serialized"] > 40
 
 
 @pytest.mark.seeds
