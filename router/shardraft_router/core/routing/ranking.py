@@ -19,7 +19,7 @@ READS_PER_LEARNER: Final = 32
 """A router uses one more learner, up to ``learners_max``, for this many reads per refresh period."""
 ROTATION_READS_MIN: Final = 10
 """A router replaces one of its learners in each refresh period, but only after this many reads."""
-VOTER_PROBE_PERIODS: Final = 120
+VOTER_PROBE_PERIODS: Final = 60
 VOTER_PROBE_READS: Final = 10_000
 """A router probes one voter per ``VOTER_PROBE_PERIODS`` refresh periods, and another for this many reads.
 
