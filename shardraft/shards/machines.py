@@ -93,11 +93,11 @@ def founding_machines(shard_map: ShardMap, founders: Collection[HostId]) -> int:
 def machines_to_record(shard_map: ShardMap, machines: Mapping[HostId, Machine], founding: int) -> int:
     """Return the number of machines that ``member remove`` records. ``founding`` is a result of ``founding_machines``.
 
-    A cluster that was founded on two machines has a third while it replaces one. That machine must not count, or the
-    cluster could no longer heal on two. Once a founder has left, the earlier records stand in for ``founding``.
+    A cluster that was founded on one or two machines may have a third only while it moves. That machine must not count,
+    or the cluster could no longer heal on two. Once a founder has left, the earlier records stand in for ``founding``.
     """
     count = machine_count(machines)
-    return min(count, 2) if (founding or _recorded_machines(shard_map)) == 2 else count
+    return min(count, 2) if (founding or _recorded_machines(shard_map)) in (1, 2) else count
 
 
 def _recorded_machines(shard_map: ShardMap) -> int:

@@ -183,12 +183,15 @@ def test_a_cluster_that_was_founded_on_two_machines_heals_after_it_has_replaced_
     assert voters_by_machine(admin, layout) == {"022"}
 
 
-def test_a_cluster_that_has_grown_from_one_machine_to_three_keeps_its_voters_apart():
-    world, admin = running_on("0001122")
+@pytest.mark.parametrize(("removed", "healed"), [("machine2", {"001", "011"}), ("machine0", {"112", "122"})])
+def test_a_cluster_that_was_founded_on_one_machine_heals_after_it_has_had_three(removed, healed):
+    layout = "0001122"
+    world, admin = running_on(layout)
     world.run(4)
-    admin.run(remove_hosts("machine2"))
+    assert voters_by_machine(admin, layout) == {"012"}
+    admin.run(remove_hosts(removed))
     world.run(6)
-    assert voters_by_machine(admin, "0001122") == {"01"}
+    assert voters_by_machine(admin, layout) <= healed
 
 
 def test_founders_that_share_a_machine_are_separated():
