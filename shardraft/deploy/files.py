@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from shardraft.platform.files import sync
+from shardraft.storage.directory import sync_directory
 
 PUBLIC: Final = 0o644
 PRIVATE: Final = 0o600
@@ -35,11 +36,3 @@ def write_file(path: Path, data: bytes, mode: int = PUBLIC) -> bool:
         Path(temporary).unlink(missing_ok=True)
     sync_directory(path.parent)
     return True
-
-
-def sync_directory(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        sync(descriptor)
-    finally:
-        os.close(descriptor)

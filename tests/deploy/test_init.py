@@ -8,7 +8,9 @@ import pytest
 
 from shardraft.cli.main import run
 from shardraft.cli.serve import host_command, learner_command
-from shardraft.deploy.description import read_description
+from shardraft.deploy.changes import Changes
+from shardraft.deploy.description import DAYS_MAX, read_description
+from shardraft.deploy.directory import init_deployment
 from shardraft.deploy.environment_file import assignment, read_environment
 from shardraft.deploy.manifest import read_manifest
 from shardraft.errors import InvalidArgument
@@ -129,6 +131,15 @@ def test_a_layout_that_cannot_work_is_refused_before_anything_is_written(argumen
     assert init(HOSTS, *arguments.split()) == 2
     assert cause in capsys.readouterr().err
     assert not PROD.exists()
+
+
+def test_the_validity_of_certificates_is_limited(capsys):
+    assert init(HOSTS, f"--days={DAYS_MAX + 1}") == 2
+    assert str(DAYS_MAX) in capsys.readouterr().err
+    with pytest.raises(InvalidArgument, match=f"in days must be from 1 to {DAYS_MAX}"):
+        init_deployment(PROD, Changes(hosts=["10.0.0.1"], certificate_days=DAYS_MAX + 1))
+    assert not PROD.exists()
+    assert init(HOSTS, f"--days={DAYS_MAX}") == 0
 
 
 @pytest.mark.parametrize("text", ["a b", "a\nX=1", "$HOME", "%i", 'a"', "a'", "a\\", "a;b", "`a`", "a/../b"])

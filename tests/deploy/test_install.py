@@ -3,6 +3,7 @@
 import os
 import shutil
 import stat
+import subprocess
 from contextlib import nullcontext
 
 import attrs
@@ -12,7 +13,7 @@ from shardraft.cli.main import run
 from shardraft.deploy.changes import Changes
 from shardraft.deploy.directory import init_deployment, update_deployment
 from shardraft.deploy.install import Installation, InstallOptions, _locked
-from shardraft.deploy.program import check_executable, check_visible, find_hidden
+from shardraft.deploy.program import _TRIAL_SECONDS_MAX, check_executable, check_visible, find_hidden
 from shardraft.deploy.system import Account, System, UnitState
 from shardraft.deploy.units import EXAMPLE_PROGRAM, unit_text
 from shardraft.errors import Conflict, InvalidArgument
@@ -108,6 +109,7 @@ class Machine(System):
 @pytest.fixture(autouse=True)
 def without_syncs(monkeypatch):
     monkeypatch.setattr("shardraft.deploy.files.sync", lambda _: None)
+    monkeypatch.setattr("shardraft.deploy.files.sync_directory", lambda _: None)
 
 
 @pytest.fixture
@@ -363,3 +365,12 @@ def test_a_program_that_the_sandbox_hides_is_found():
 def test_a_program_that_cannot_be_executed_is_refused(tmp_path):
     with pytest.raises(InvalidArgument, match="cannot run"):
         check_executable([str(tmp_path)], os.geteuid(), os.getegid())
+
+
+def test_a_program_that_hangs_is_refused(monkeypatch):
+    def hang(command, *, timeout, **_):
+        raise subprocess.TimeoutExpired(command, timeout)
+
+    monkeypatch.setattr(subprocess, "run", hang)
+    with pytest.raises(InvalidArgument, match=f"cannot run shardraft .*timed out after {_TRIAL_SECONDS_MAX} seconds"):
+        check_executable(["shardraft"], os.geteuid(), os.getegid())

@@ -9,7 +9,7 @@ from shardraft.config import HostConfig, Limits, RaftConfig
 from shardraft.host.watches.standing import TURN_REPORTS_MAX
 from shardraft.requests import ChangesReply, ChangesRequest, ChangesStatus, CompactRequest, LockRequest, PollProgress
 from shardraft.requests.pacing import ReplyWindow
-from shardraft.requests.standing import PERIODS_MS, STAND_MS_MAX, limit_periods, round_period_ms
+from shardraft.requests.standing import _PERIODS_MAX, PERIODS_MS, STAND_MS_MAX, limit_periods, round_period_ms
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft.sim.workloads.standing_polls import StandingPollChecks
@@ -268,7 +268,7 @@ def test_periods_are_rounded_and_the_time_to_stand_is_limited():
     assert {round_period_ms(period_ms) for period_ms in range(1, 1 << 16)} == set(PERIODS_MS)
     assert round_period_ms(1) == PERIODS_MS[0] > 0
     assert limit_periods(255, 1_000) == STAND_MS_MAX // 1_000
-    assert limit_periods(333, 30) == 255
+    assert limit_periods(333, 30) == _PERIODS_MAX == 255
     assert limit_periods(0, 1_000) == 1
 
 
