@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.upgrade.released import LEVELS, unpack
+from tests.upgrade.released import LEVELS
 
 HOSTS = """
 import sys
@@ -48,12 +48,9 @@ with open_router(sys.argv[1], timeout_seconds=60) as router, ThreadPoolExecutor(
 @pytest.mark.parametrize(
     "commit", [each for each, level in LEVELS.items() if level in (1, 2, 4, 5)], ids=lambda commit: commit[:7]
 )
-def test_no_update_under_the_lock_is_lost(tmp_path: Path, commit: str, hosts_are_old: bool) -> None:
-    if reason := unpack(tmp_path, commit):
-        pytest.skip(reason)
-
+def test_no_update_under_the_lock_is_lost(released: Path, hosts_are_old: bool) -> None:
     def start(is_old, *arguments):
-        old = {"cwd": tmp_path, "env": os.environ | {"PYTHONPATH": f"{tmp_path}:{tmp_path / 'router'}"}}
+        old = {"cwd": released, "env": os.environ | {"PYTHONPATH": f"{released}:{released / 'router'}"}}
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
         return stack.enter_context(
             subprocess.Popen([sys.executable, "-c", *arguments], **pipes, **(old if is_old else {}))
