@@ -4,7 +4,7 @@
 source "$(dirname "${BASH_SOURCE[0]}")/records.sh"
 
 names=()
-declare -A commands inputs groups preparations
+declare -A commands inputs groups preparations is_background
 
 # stage NAME COMMAND... [-- INPUT...]
 # The inputs are the paths on which the result depends, and `!PATH` excludes one. They only affect `--list`.
@@ -28,6 +28,14 @@ together() {
         groups[$name]=${*:2}
         preparations[$name]=$1
     done
+}
+
+# background PREPARATION NAME...
+# Runs these stages in turn at the lowest priority, beside the stages that follow. PREPARATION is as for `together`.
+background() {
+    local name
+    together "$@"
+    for name in "${@:2}"; do is_background[$name]=1; done
 }
 
 list_stages() {
@@ -60,15 +68,31 @@ result_line() {
 }
 
 # Runs one stage, records it, and leaves its line for the summary in the directory $summary.
+# run_stage NAME [NICENESS]
 run_stage() {
     local name=$1 commit digest started result=passed
     commit=$(current_commit) digest=$(digest_of "$name")
     echo "==> $name: ${commands[$name]}"
     started=$SECONDS
-    bash -c "${commands[$name]}" || result=FAILED
+    nice -n "${2:-0}" bash -c "${commands[$name]}" || result=FAILED
     record "$name" "$commit" "$result" $((SECONDS - started)) "$digest"
     result_line "$name" $((SECONDS - started)) "$result" >"$summary/$name"
     printf '<== %s\n\n' "$(<"$summary/$name")"
+}
+
+# Like run_stage, for a stage whose output mixes with that of others.
+run_labeled() {
+    run_stage "$@" 2>&1 | sed --unbuffered "s/^/$1 | /"
+}
+
+start_in_background() {
+    local name
+    for name; do touch "$summary/$name"; done  # So run_stages does not start them again.
+    (
+        trap - INT
+        export PYTEST_TIMEOUT=3600  # A test may get almost no CPU time for minutes.
+        for name; do run_labeled "$name" 19; done
+    ) &
 }
 
 run_together() {
@@ -76,13 +100,15 @@ run_together() {
     # Without the preparation the stages would compete to make it, so they then run in turn and show their own errors.
     if [ $# = 1 ] || ! bash -c "${preparations[$1]}"; then
         for name; do run_stage "$name"; done
-        return
+    elif [ -n "${is_background[$1]:-}" ]; then
+        start_in_background "$@"
+    else
+        for name; do
+            # A background job ignores Ctrl-C, unless it restores the signal.
+            (trap - INT; run_labeled "$name") &
+        done
+        wait
     fi
-    for name; do
-        # A background job ignores Ctrl-C, unless it restores the signal.
-        (trap - INT; run_stage "$name" 2>&1 | sed --unbuffered "s/^/$name | /") &
-    done
-    wait
 }
 
 # Prints the stage NAME and those of the SELECTED stages that may run beside it.
@@ -119,8 +145,9 @@ run_stages() {
         # shellcheck disable=SC2046
         [ -e "$summary/$name" ] || run_together $(companions_of "$name" "$@")
     done
+    wait
     for name; do
-        cat "$summary/$name" 2>/dev/null || result_line "$name" 0 FAILED  # Something killed the stage's shell.
+        grep --no-messages . "$summary/$name" || result_line "$name" 0 FAILED  # Something killed the stage's shell.
         grep --quiet --no-messages 'passed$' "$summary/$name" || overall=FAILED
     done
     result_line total $SECONDS $overall

@@ -42,7 +42,10 @@ def summary_of(output):
     return re.findall(r"(?m)^(\w+) +\d+:\d\d  (\w+)$", output)
 
 
-@pytest.mark.parametrize("grouping", [":", "together true bad good", "together false bad good"])
+@pytest.mark.parametrize(
+    "grouping",
+    [":", "together true bad good", "together false bad good", "background true bad good", "background false bad good"],
+)
 @pytest.mark.parametrize(
     ("arguments", "code", "summary"),
     [
@@ -63,11 +66,24 @@ def test_stages_of_a_group_run_at_the_same_time_after_their_preparation(run):
     assert output.count("\nb | hello\n") == 1
 
 
-def test_ctrl_c_ends_every_stage_of_a_group(start):
-    stages = "stage a cat message pipe; stage b cat message pipe"
-    with start(f'{stages}; together "echo ready >message; mkfifo pipe" a b') as process:
+def test_background_stages_run_once_and_in_turn_at_the_lowest_priority_beside_the_others(run):
+    stages = 'stage a "cat pipe >niceness"; stage b "nice >pipe"; stage c "cat niceness; nice"'
+    code, output = run(f'{stages}; background "mkfifo pipe" a c')
+    assert (code, output.count("==> ")) == (0, 3)
+    assert re.findall(r"c \| (-?\d+)\n", output) == [str(os.nice(0)), str(min(os.nice(0) + 19, 19))]
+
+
+def test_the_stages_of_a_killed_background_job_fail(run):
+    code, output = run("stage a true; stage b true; background true a b; run_labeled() { kill $BASHPID; }")
+    assert (code, summary_of(output)) == (1, [("a", "FAILED"), ("b", "FAILED"), ("total", "FAILED")])
+
+
+@pytest.mark.parametrize("grouping", ["together {} a b", "background {} a c"])
+def test_ctrl_c_ends_every_stage_of_a_group(start, grouping):
+    stages = "stage a cat message pipe; stage b cat message pipe; stage c cat pipe; "
+    with start(stages + grouping.format('"echo ready >message; mkfifo pipe"')) as process:
         for _ in "ab":
-            next(line for line in process.stdout if line.endswith("| ready\n"))
+            next(line for line in process.stdout if line.endswith("ready\n"))
         os.killpg(process.pid, signal.SIGINT)
         assert "passed" not in process.stdout.read()  # This returns only when no process holds the pipe.
     assert process.returncode == 130
