@@ -28,7 +28,16 @@ from shardraft.host.turn import (
 from shardraft.learner.ready import WHOLE_LINK, LearnerLogEvent
 from shardraft.platform.log_limit import RATE_LIMIT_WINDOW_SECONDS, LogLimit
 from shardraft.platform.standard_error import DroppingStream
-from shardraft.raft.ready import BecameFollower, BecameLeader, Campaigned, Reconfigured, Refused, StateLost
+from shardraft.raft.ready import (
+    BecameFollower,
+    BecameLeader,
+    Campaigned,
+    Reconfigured,
+    Refused,
+    StateLost,
+    TransferBegan,
+    TransferGivenUp,
+)
 from shardraft.reporting import escape_controls
 from shardraft.requests.error_texts import Reason
 from shardraft.server.event_names import EVENT_NAMES
@@ -238,6 +247,8 @@ class Telemetry:
         fields = _fields_of(log_event)
         if isinstance(log_event, BecameFollower):
             fields["leader"] = self.host_of(log_event.shard, log_event.leader) or None
+        elif isinstance(log_event, TransferBegan | TransferGivenUp):
+            fields["target"] = self.host_of(log_event.shard, log_event.target) or None
         elif isinstance(log_event, Reconfigured):
             del fields["membership"]
             fields |= _hosts_of(log_event.membership)

@@ -11,7 +11,16 @@ import pytest
 from shardraft.errors import ErrorCode
 from shardraft.host.turn import ReplicaStopped, ShardForceRecovered, SnapshotImpossible
 from shardraft.learner.ready import WHOLE_LINK, LearnerLogEvent
-from shardraft.raft.ready import BecameFollower, BecameLeader, Campaigned, Reconfigured, Refused, StateLost
+from shardraft.raft.ready import (
+    BecameFollower,
+    BecameLeader,
+    Campaigned,
+    Reconfigured,
+    Refused,
+    StateLost,
+    TransferBegan,
+    TransferGivenUp,
+)
 from shardraft.requests.error_texts import CONNECTION_LIMIT
 from shardraft.server import telemetry as module
 from shardraft.server.telemetry import (
@@ -82,6 +91,13 @@ def test_a_leader_is_named_by_its_host(capsys: Captured) -> None:
     telemetry.record((BecameFollower(4, 2, 1, "heard from the leader"),))
     expected = {"shard": 4, "term": 2, "leader": 41, "reason": "heard from the leader"}
     assert logged(capsys) == [{"level": "info", "event": "became-follower", **expected}]
+
+
+def test_the_target_of_a_transfer_is_named_by_its_host(capsys: Captured) -> None:
+    telemetry = make_telemetry()
+    telemetry.host_of = lambda shard, replica: 10 * shard + replica
+    telemetry.record((TransferBegan(4, 2, 1), TransferGivenUp(5, 2, 3)))
+    assert [event["target"] for event in logged(capsys)] == [41, 53]
 
 
 def test_a_configuration_is_logged_with_host_ids(capsys: Captured) -> None:
