@@ -22,6 +22,7 @@ from shardraft.host.identity.rejoin import RejoinPlan, plan_rejoin, replacement_
 from shardraft.host.identity.upgrade import acquire_founding_id
 from shardraft.reporting import counted
 from shardraft.requests import ClientRequest
+from shardraft.requests.admin import PeerStatus
 from shardraft.requests.placement import REJOIN_REPORT_REQUEST, HostReport, map_of
 from shardraft.server.host_client import reply_in
 from shardraft.server.joining import request_once
@@ -201,6 +202,7 @@ class Enrollment:
             if error.code in (ErrorCode.PERMISSION_DENIED, ErrorCode.UNIMPLEMENTED):
                 refusals[address.endpoint] = str(error)
             guard.probe_failed(address.host, error.code)
+            self._report_absence(address.host, "")
             return None
         except (OSError, trio.TooSlowError) as error:
             reason = str(error)
@@ -209,13 +211,27 @@ class Enrollment:
             record(ConnectFailed(address.endpoint, attempt, reason))
             self._unreachable.add(address.host)
             guard.probe_failed(address.host)
+            self._report_absence(address.host, f"{address.endpoint}: {reason}")
             return None
+        self._report_absence(address.host, "")
         refusals.pop(address.endpoint, None)
         self._cluster_ids[address.host] = reply.cluster_id
         is_restored = reply.cluster_id != self._context.make_hello().cluster_id
         start = Start(reply.incarnation, reply.boot_nonce)
         guard.probe_answered(address.host, start, reply.identity, is_restored=is_restored)
         return reply
+
+    def _report_absence(self, peer: HostId, error: str) -> None:
+        """Report the ``error`` of a probe as the state of the link to ``peer``, if that has never had a link.
+
+        Without it, ``health`` would ask the replicas. A new leader counts a follower's silence only from its election.
+        """
+        if self._guard.is_pending or self._guard.may_dial(peer):
+            return
+        if error:
+            self._context.peer_statuses[peer] = PeerStatus(peer, False, error)
+        else:
+            self._context.peer_statuses.pop(peer, None)
 
     async def exchange_hellos(self, address: HostAddress) -> HelloReply:
         """Send one probe. Raises like ``request_once``, and ``ProtocolError`` if another host answers."""

@@ -9,7 +9,7 @@ import pytest
 from shardraft.cli.main import run
 from shardraft_router.runtime.dialing import Destinations
 from tests.eventually import eventually
-from tests.process.cluster import process_cluster
+from tests.process.cluster import ProcessCluster, process_cluster
 from tests.process.test_growing import QUICK, SECONDS_MAX, Operator
 from tests.upgrade import released
 
@@ -50,6 +50,26 @@ def test_a_quorum_is_reported_lost_only_once_the_reachable_host_has_lost_it(comm
         eventually(lambda: "shardraft recover" in output("health")[1], within_seconds=SECONDS_MAX)
         assert "trying for" not in output("health")[1]
         assert "--lost 1,2" in output("recover")[1]
+
+
+def test_a_founder_that_has_never_started_is_not_said_to_be_in_contact(tmp_path, capsys):
+    cluster = ProcessCluster(tmp_path, hosts=3, shards=1, learners=None, limits="", data_dirs=None)
+
+    def links_to_host_3():
+        replies = [cluster.status(host) for host in (1, 2)]
+        return [peer.is_running for reply in replies if reply for peer in reply.peers if peer.host == 3]
+
+    try:
+        cluster.start(1, 2)
+        eventually(lambda: links_to_host_3() == [False, False], within_seconds=SECONDS_MAX)
+        assert run(["health", "--endpoint", str(cluster.endpoints[1])]) != 0
+        said = capsys.readouterr().out
+        assert "host 3 is unreachable" in said
+        assert "cannot be judged" not in said
+        cluster.start(3)
+        eventually(lambda: links_to_host_3() == [True, True], within_seconds=SECONDS_MAX)
+    finally:
+        cluster.destroy()
 
 
 def test_shards_are_listed_in_key_order_and_a_drained_host_is_reported_removed(tmp_path, capsys):
