@@ -16,6 +16,8 @@ import pytest
 
 import shardraft
 import shardraft_router
+from shardraft.kv.commands import ANY_REVISION, PUT
+from shardraft.types import NEVER_US
 from shardraft_router.blocking import Stale, command, open_router
 from shardraft_router.core import RouterLimits
 from shardraft_router.runtime.replica_cache import CacheFile
@@ -66,7 +68,8 @@ def run_script(cluster, router, released, tmp_path):
         ran = subprocess.run(
             [sys.executable, path], cwd=tmp_path, env=environment, capture_output=True, text=True, check=False
         )
-        assert (ran.returncode, ran.stderr, router.get(tmp_path.name)) == (0, "", b"%d" % count)
+        assert (ran.returncode, ran.stderr) == (0, "")
+        eventually(lambda: router.get(tmp_path.name) == b"%d" % count)  # The script may not have awaited its reply.
         eventually(released)
 
     return run
@@ -357,6 +360,105 @@ def test_a_forked_child_that_closes_an_inherited_loop_leaves_the_parents_session
         """,
         2,
     )
+
+
+# Unanswered writes.
+
+UNANSWERED = """
+import asyncio, gc, multiprocessing, os, signal, anyio, attrs, shardraft_router
+from shardraft.errors import DeadlineExceeded
+from shardraft_router import blocking
+from shardraft_router.core import RouterLimits
+
+def keep_connections(owner):
+    owner.settings = attrs.evolve(owner.settings, limits=RouterLimits(silence_ms_max=30_000, unanswered_ms_max=30_000))
+
+async def start_write():
+    global task
+    await (router.put("opens", b"") if {is_open} else router.get("connects"))
+    os.kill({pid}, signal.SIGSTOP)
+    task = asyncio.create_task(router.add(KEY))
+    while not router._core.has_unanswered_writes():
+        await asyncio.sleep(0)
+
+async def cancel_write():
+    await (router.put("opens", b"") if {is_open} else router.get("connects"))
+    os.kill({pid}, signal.SIGSTOP)
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(router.add, KEY)
+        while not router._core.has_unanswered_writes():
+            await anyio.lowlevel.checkpoint()
+        tasks.cancel_scope.cancel()
+
+async def cancel_write_and_close():
+    await cancel_write()
+    await router.aclose()
+
+def time_out():
+    global router
+    router = blocking.open_router()
+    keep_connections(router._opened)
+    router.put("opens", b"") if {is_open} else router.get("connects")
+    os.kill({pid}, signal.SIGSTOP)
+    try:
+        router.add(KEY, timeout_seconds=0.5)
+    except DeadlineExceeded:
+        pass
+
+router, loop = shardraft_router.open_router(), {new_loop}
+keep_connections(router._drivers)
+loop.set_exception_handler(lambda *_: None)  # asyncio reports the program's pending task.
+try:
+    {ending}
+finally:
+    os.kill({pid}, signal.SIGCONT)
+os._exit(0)
+"""
+"""Ends a router while its host is suspended. ``os._exit`` keeps the exit hooks from making up for that ending."""
+
+ENDINGS = {
+    "closed loop": "loop.run_until_complete(start_write()); loop.close()",
+    "stopped loop": "loop.run_until_complete(start_write()); shardraft_router.prepare_exit()",
+    "asyncio": "asyncio.run(start_write())",
+    "trio": "anyio.run(cancel_write, backend='trio')",
+    "aclose": "asyncio.run(cancel_write_and_close())",
+    "dropped async router": "loop.run_until_complete(cancel_write()); del router; gc.collect()",
+    "dropped blocking router": "time_out(); del router; gc.collect()",
+    "child": "child = multiprocessing.get_context('fork').Process(target=time_out); child.start(); child.join()",
+}
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+@pytest.mark.parametrize("is_open", [pytest.param(True, marks=pytest.mark.slow), False])
+def test_an_unanswered_write_does_not_keep_its_session_open(cluster, run_script, ending, is_open):
+    new_loop = "asyncio.new_event_loop()"
+    run_script(UNANSWERED.format(pid=cluster.pids[1], new_loop=new_loop, ending=ENDINGS[ending], is_open=is_open))
+
+
+def test_a_stopped_loop_can_write_again_after_prepare_exit(run_script):
+    run_script(
+        """
+        import asyncio, shardraft_router
+
+        router, loop = shardraft_router.open_router(), asyncio.new_event_loop()
+        for _ in range(2):
+            loop.run_until_complete(router.add(KEY))
+            shardraft_router.prepare_exit()
+        """,
+        2,
+    )
+
+
+def test_a_queued_write_opens_no_session_while_its_loop_is_closed(cluster, released):
+    shared, loop = shardraft_router.open_router(cluster.endpoints), asyncio.new_event_loop()
+
+    async def main():
+        await shared.put("key", b"")
+        shared._core.write(PUT, b"key", b"", ANY_REVISION, NEVER_US)
+
+    loop.run_until_complete(main())
+    loop.close()
+    eventually(released)
 
 
 # Sending a router to another process.

@@ -28,6 +28,7 @@ from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.reads import decode_read_reply
 from shardraft.wire.requests import encode_request
 from shardraft.wire.writes import decode_write_reply
+from shardraft_router.blocking.timeouts import detached
 from shardraft_router.conditions import UNCONDITIONAL, condition_of
 from shardraft_router.core.arguments import Given
 from shardraft_router.core.calls import AtomicCall, Call, ReadCall, ReadGroup, WriteCall
@@ -488,7 +489,7 @@ def _condition_of(key: bytes, if_revision: Given, if_absent: Given, if_unchanged
 
 def _raise_error_of(call: Call) -> None:
     if call.error is not None:
-        raise call.error
+        raise detached(call.error)
 
 
 def _succeeded(call: ReadCall) -> ReadCall:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 
 from shardraft.errors import Conflict
 from shardraft_router.blocking.driver import BlockingDriver, run_to_end
+from shardraft_router.blocking.timeouts import detached
 from shardraft_router.core.arguments import Duration
 from shardraft_router.core.keys import Key, encode_keys
 from shardraft_router.runtime.dispatcher import now_us
@@ -61,7 +62,7 @@ def _commit(driver: BlockingDriver, transaction: Transaction) -> bool:
         run.workspace.changed_key = operations[call.conflict_at][1]  # The driver will not send this commit again.
         return False
     if call.error is not None:
-        raise call.error
+        raise detached(call.error)
     return True
 
 

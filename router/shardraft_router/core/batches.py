@@ -10,7 +10,7 @@ Also, a shard's sequence numbers have no gaps that would use up its window.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Protocol, TypeAlias
 
 from shardraft.errors import ShardraftError
@@ -40,7 +40,17 @@ AtomicMember: TypeAlias = tuple[AtomicCall, Sequence[int]]
 class Session:
     """Assigns sequence numbers to batches, and tracks which batches may still be retried."""
 
-    __slots__ = ("is_retired", "may_reopen", "next_sequence", "opened", "outstanding", "session", "unresolved_batches")
+    __slots__ = (
+        "closed_below",
+        "has_unknown_attempt",
+        "is_retired",
+        "may_reopen",
+        "next_sequence",
+        "opened",
+        "outstanding",
+        "session",
+        "unresolved_batches",
+    )  # fmt: skip
 
     def __init__(self, session: SessionId) -> None:
         self.session = session
@@ -49,6 +59,10 @@ class Session:
         """Whether the shard has acknowledged a batch of this session, or was sent a barrier that opens it."""
         self.may_reopen = False
         """Whether an attempt that opens the session got no reply, and so may still reach the shard."""
+        self.has_unknown_attempt = False
+        """Whether any attempt has ended with an unknown outcome. Otherwise no batch has a duplicate."""
+        self.closed_below = 0
+        """Batches with a lower sequence number are never sent again, because the shard may have discarded results."""
         self.unresolved_batches = 0
         """An upper bound on the batches that have a lost attempt and no result, and so may still be applied."""
         self.is_retired = False
@@ -76,6 +90,20 @@ class Session:
         It may not if a delayed duplicate could reopen the session, and apply twice. The shard refuses other duplicates.
         """
         return self.opened and not self.outstanding and not self.may_reopen
+
+    def may_close_despite(self, unsettled: Iterable[FrozenBatch]) -> bool:
+        """Return whether the shard may safely discard the session, provided that no batch of it is sent again.
+
+        ``unsettled`` has the batches of the session's lane. A batch can be applied twice only if it has a duplicate,
+        and if an attempt reopens the session (docs/protocol/writes.md, "When a session ends").
+        """
+        own = [batch for batch in unsettled if batch.session is self]
+        if self.may_reopen or len(own) != sum(self.outstanding.values()):
+            return False  # The lane does not know the attempts of a batch that is being rerouted.
+        if any(batch.in_flight and batch.opens_session for batch in own):
+            # The leader may delay this attempt until after the closing batch, although they share a connection.
+            return not self.has_unknown_attempt
+        return self.opened or self.has_unknown_attempt
 
     def closing_batch(self, epoch: int) -> Batch:
         return Batch(self.session, self.next_sequence, self.next_sequence, False, False, epoch, b"", (), ())

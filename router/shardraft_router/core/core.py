@@ -362,18 +362,30 @@ class RouterCore:
         return link is not None and link.up and link.is_confirmed(now_us)
 
     def has_unanswered_writes(self) -> bool:
-        """Returns whether a session has a batch in flight, which keeps ``close_sessions`` from ending it."""
+        """Returns whether a session has a batch in flight, which may keep ``close_sessions`` from ending it."""
         return self._lanes is not None and any(lane.session.outstanding for lane in self._lanes.write_lanes())
 
-    def close_sessions(self, now_us: int) -> list[HostCall]:
-        """Request each shard's leader to free this router's session, without retries. Call this before ``close``."""
+    def pause_writes(self) -> None:
+        """Send no write until ``resume_writes``, so that none opens a new session after ``close_sessions``."""
+        self._exchange.are_writes_paused = True
+
+    def resume_writes(self) -> None:
+        self._exchange.are_writes_paused = False
+        self._queue_lanes()
+
+    def close_sessions(self, now_us: int, *, despite_writes: bool = False) -> list[HostCall]:
+        """Request each shard's leader to free this router's session, without retries. Call this before ``close``.
+
+        With ``despite_writes``, sessions with unanswered writes end too, where that is safe. Such a write still gets
+        its reply. If its outcome is unknown, it fails with ``SessionExpired`` instead of being retried.
+        """
         calls: list[HostCall] = []
         if self._lanes is None:
             return calls
         for lane in self._lanes.write_lanes():
             link = self._links.of(lane.route.leader)
             if link is not None and link.up:
-                for make_request in lane.close_sessions():
+                for make_request in lane.close_sessions(despite_writes):
                     call = self.call_host(link.endpoint, make_request, now_us + 1000 * self.limits.close_ms_max)
                     call.needs_confirmed_link = False  # An event loop that is ending cannot wait for a reply.
                     calls.append(call)

@@ -107,6 +107,7 @@ class Exchange:
     __slots__ = (
         "_next_request_id",
         "_window_waiters",
+        "are_writes_paused",
         "backoffs",
         "cancelled",
         "check_us",
@@ -158,6 +159,8 @@ class Exchange:
         self.cancelled = 0
         """The number of calls that were cancelled since the queues were last swept."""
         self.writes_retried = 0
+        self.are_writes_paused = False
+        """Whether the write lanes send nothing, because a write would open a new session in an ending router."""
         self.expiry_us = NEVER_US
         """A lower bound on the deadlines of all unfinished calls."""
         self.wake_us = NEVER_US

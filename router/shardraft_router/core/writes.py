@@ -213,14 +213,21 @@ class WriteLane:
             self._target.refused(link, retry_cause, now_us)
             self.retire_session(now_us)
 
-    def close_sessions(self) -> list[RequestFactory]:
+    def close_sessions(self, despite_writes: bool) -> list[RequestFactory]:
         """Return factories for the requests that free the lane's sessions at the shard, where that is safe.
 
-        Later writes open a new session.
+        Later writes open a new session. For ``despite_writes``, see ``RouterCore.close_sessions``.
         """
-        closable = [session for session in [*self.retired.waiting, self.session] if session.may_close]
-        self.retired.waiting = [session for session in self.retired.waiting if not session.may_close]
-        if self.session.may_close:
+        closable: list[Session] = []
+        for session in [*self.retired.waiting, self.session]:
+            if session.may_close:
+                closable.append(session)
+            elif despite_writes and session.may_close_despite(self.unsettled.values()):
+                closable.append(session)
+                session.closed_below = session.next_sequence
+                self.inherited[session] = session.next_sequence  # A lock's release must still wait for its batches.
+        self.retired.waiting = [session for session in self.retired.waiting if session not in closable]
+        if self.session in closable:
             self.session = self._sessions.fresh()
         return [self._closing_request(session) for session in closable]
 
@@ -246,6 +253,8 @@ class WriteLane:
         return bool(self.pending or self.waiting or self.urgent)
 
     def flush(self, now_us: int) -> None:
+        if self._exchange.are_writes_paused:
+            return
         if self._blocked.waiting:
             self._retry_blocked(now_us)
         if not self.has_unsent:
@@ -299,6 +308,11 @@ class WriteLane:
             self.waiting.sort(key=_is_ordinary)
         while self.waiting and not (only_urgent and _is_ordinary(self.waiting[0])):
             batch = self.waiting.pop(0)
+            if batch.sequence < batch.session.closed_below:
+                self._session_expired(
+                    batch, SessionExpired("the router ended the session", shard=self.route.shard.shard)
+                )
+                continue
             if batch.is_live:
                 if isinstance(batch.cause, Overloaded):
                     # The shard may have refused the batch because it retains too many results for the session. Encode
@@ -420,6 +434,8 @@ class WriteLane:
             self._take_result(batch, reply.result)
         elif isinstance(reply, ErrorReply):
             self._attempt_ended(batch)
+            if reply.error.applied == "unknown":
+                batch.session.has_unknown_attempt = True
             self._refused(batch, link, reply.error, now_us)
         else:
             raise ProtocolError(ErrorCode.INVALID_ARGUMENT, f"{type(reply).__name__} cannot be the reply to a write")
@@ -431,6 +447,7 @@ class WriteLane:
         if not batch.lost_attempts:
             batch.session.unresolved_batches += 1
         batch.lost_attempts += 1
+        batch.session.has_unknown_attempt = True
         batch.maybe_applied = True
         batch.cause = reason
         if not link.up:

@@ -108,7 +108,7 @@ class AsyncDriver(Driver):
 
     def _close_now_or_soon(self) -> None:
         """Close at once if no reply is needed, because the program may never run this loop again."""
-        if self.renewals or self.core.locks.claims or self.core.has_unanswered_writes():
+        if self.renewals or self.core.locks.claims or (self._loop.is_running() and self.core.has_unanswered_writes()):
             self._close_wanted.set()
         else:
             self.abandon()
@@ -116,7 +116,6 @@ class AsyncDriver(Driver):
     async def _close_on_request(self) -> None:
         await self._close_wanted.wait()
         # The loop may end at any time now. This task is not shielded, because no other task would be left to wake it.
-        self._prepare_last_sends()
         await self._leave_cluster()
         self._scope.cancel()
 
@@ -124,13 +123,12 @@ class AsyncDriver(Driver):
         """Send the cleanup requests that ``close`` would send. ``read`` passes one connection's replies to the driver.
 
         Each connection calls this when the event loop cancels all tasks of a router that was not closed. It waits only
-        for unanswered writes, because a session cannot end before their replies.
+        for unanswered writes, because some sessions cannot end before their replies.
         """
         if self.dispatcher.closed or self._scope.cancel_called:
             return
         if not self._ending_deadline_us:
             self._ending_deadline_us = now_us() + 1000 * self.limits.close_ms_max
-            self._prepare_last_sends()
             self._start_leaving()
         self.pump()
         while not self.dispatcher.closed and now_us() < self._ending_deadline_us:
@@ -140,15 +138,10 @@ class AsyncDriver(Driver):
                 await read()
                 return  # The connection has failed.
             self.pump()
-        self._send_session_ends()
+        self._send_session_ends(is_last=True)
 
-    def _prepare_last_sends(self) -> None:
-        for connection in self._connections.values():
-            connection.prepare_last_sends()
-
-    def _send_session_ends(self) -> None:
-        if not self.dispatcher.closed and self.core.close_sessions(now_us()):
-            self._prepare_last_sends()
+    def _send_session_ends(self, *, is_last: bool) -> None:
+        if not self.dispatcher.closed and self._request_session_ends(is_last=is_last):
             self.pump()
 
     def prepare_exit(self) -> None:
@@ -156,8 +149,11 @@ class AsyncDriver(Driver):
 
         def prepare() -> None:
             # The replies are not awaited. That needs a running loop, which would run the program's tasks too.
+            is_stopped = not self._loop.is_running()
             with suppress(RuntimeError):  # The core wants a new connection, which only a task can open.
-                self._send_session_ends()
+                self._send_session_ends(is_last=is_stopped)
+            if is_stopped:
+                self.call_soon(self.core.resume_writes)  # An exit handler may run the loop again.
             self._save_cache_files()
             done.set()
 
@@ -180,7 +176,7 @@ class AsyncDriver(Driver):
         for awaited in self._loop.awaited() if is_loop_closed else ():
             awaited.waiter = None  # A closed loop raises an error at each attempt to wake a task.
         with suppress(RuntimeError):  # The core wants a new connection, which only a task can open.
-            self._send_session_ends()
+            self._send_session_ends(is_last=True)
         self._end()
         if not is_loop_closed:
             self._loop.cancel()
@@ -418,10 +414,6 @@ class AsyncConnection:
     def close(self) -> None:
         self._outbox = None
         self._lifetime.cancel()
-
-    def prepare_last_sends(self) -> None:
-        if self._outbox is not None:
-            self._outbox.channel.prepare_last_sends()
 
     async def run(self) -> None:
         """Connect, and reconnect with backoff after each failure, until ``close`` is called."""

@@ -404,11 +404,20 @@ class Driver(ABC):
                 await self.sleep(CLEANUP_POLL_SECONDS)
         if self.dispatcher.closed:
             return
-        calls = self.core.close_sessions(now_us())
+        calls = self._request_session_ends(is_last=self.is_closing)
         self.pump()  # An event loop may end before its next flush.
         for call in calls:
             if not call.done:
                 await self.dispatcher.wait(call)
+
+    def _request_session_ends(self, *, is_last: bool) -> list[HostCall]:
+        """Queue the requests that end the sessions. With ``is_last``, no write follows them.
+
+        Otherwise the callers that are still waiting keep their sessions, so that their writes can be retried.
+        """
+        if is_last:
+            self.core.pause_writes()
+        return self.core.close_sessions(now_us(), despite_writes=is_last or not self.dispatcher.in_flight)
 
     def _has_only_cancelled_writes(self) -> bool:
         """Returns whether writes are unanswered, but no caller is left that could send further ones."""

@@ -48,10 +48,6 @@ class Channel(Protocol):
 
     async def send(self, data: bytes) -> None: ...
 
-    def prepare_last_sends(self) -> None:
-        """Make ``send_at_once`` work even where it is slow, because the task that calls ``send`` may not run again."""
-        ...
-
     def unsent_bytes(self) -> int:
         """Return the number of bytes that were passed to this channel and have not reached the peer."""
         ...
@@ -64,11 +60,10 @@ class StreamChannel:
         self._stream = stream
         self._socket: socket.socket = stream.extra(SocketAttribute.raw_socket)
         self._waiting = 0
-        # Write directly to the descriptor only under asyncio's selector loop. Other event loops may still report a
+        # Only asyncio's selector loop needs no check before a direct write. Other event loops may still report a
         # descriptor that they have closed, and that another file has reused.
         self._may_write = SOCKETS_ARE_FILES and isinstance(asyncio.get_running_loop(), asyncio.SelectorEventLoop)
         self._inode = self._current_inode()
-        self._may_write_after_check = False
 
     def _current_inode(self) -> int | None:
         try:
@@ -76,15 +71,12 @@ class StreamChannel:
         except OSError:
             return None
 
-    def prepare_last_sends(self) -> None:
-        self._may_write_after_check = self._inode is not None
-
     async def receive(self) -> bytes:
         return await self._stream.receive(RECEIVE_BYTES)
 
     def send_at_once(self, data: bytes) -> bytes:
         try:
-            if self._may_write or (self._may_write_after_check and self._current_inode() == self._inode):
+            if self._may_write or (self._inode is not None and self._current_inode() == self._inode):
                 return data[os.write(self._socket.fileno(), data) :]
             return data
         except OSError:
@@ -131,9 +123,6 @@ class SocketChannel:
         except OSError:
             return data  # The socket is full or broken. The writer task will find out which.
         return data[sent:] if sent < len(data) else b""
-
-    def prepare_last_sends(self) -> None:
-        pass
 
     async def send(self, data: bytes) -> None:
         unsent = memoryview(data)

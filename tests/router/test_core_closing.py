@@ -1,0 +1,159 @@
+"""A closing router ends its sessions despite unanswered writes, and no write is applied twice."""
+
+from __future__ import annotations
+
+from itertools import permutations
+
+import pytest
+
+from shardraft.errors import DeadlineExceeded, NotLeader, SessionExpired
+from shardraft.kv.commands import KEEP
+from shardraft.requests import ErrorReply
+from tests.router.cluster import FakeCluster, World, at, writes
+
+LEADER = at(1)
+
+
+def start(*, is_open: bool) -> World:
+    """Return a world that holds all further requests. With ``is_open``, the router has written once."""
+    world = World(FakeCluster(hosts=1, shards=1)).ready()
+    if is_open:
+        world.put(b"key", b"opens")
+        world.settle()
+    world.holding = True
+    return world
+
+
+def take_writes(world: World) -> list:
+    world.settle()
+    taken = [request for endpoint, request in world.outbox if writes(endpoint, request)]
+    world.outbox = [each for each in world.outbox if not writes(*each)]
+    return taken
+
+
+def close(world: World) -> list:
+    world.core.close_sessions(world.now_us, despite_writes=True)
+    return take_writes(world)
+
+
+def sessions(world: World) -> int:
+    return len(world.cluster.machines[1].sessions)
+
+
+def retry(world: World, request, failure: str) -> list:
+    """Make the outcome of ``request`` unknown, and return its next attempt."""
+    if failure == "connection":
+        world.cut(LEADER)
+    else:
+        error = NotLeader(leader=1, applied="unknown")
+        world.core.received(LEADER, ErrorReply(request.request_id, error), world.now_us)
+    world.pass_time(0.5)
+    return take_writes(world)
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_session_ends_behind_its_unanswered_write(is_open, is_cancelled) -> None:
+    world = start(is_open=is_open)
+    call = world.put(b"key", b"last")
+    requests = take_writes(world)
+    if is_cancelled:
+        world.core.cancel(call)
+    for request in requests + close(world):
+        world.deliver(LEADER, request)
+    assert (sessions(world), world.cluster.applied[b"last"], call.error) == (0, 1, None)
+
+
+def test_a_session_ends_after_its_first_write_has_timed_out_at_the_leader() -> None:
+    world = start(is_open=False)
+    call = world.put(b"key", b"last", seconds=0.1)
+    (request,) = take_writes(world)
+    world.pass_time(0.2)
+    error = DeadlineExceeded("not committed yet", applied="unknown")
+    world.core.received(LEADER, ErrorReply(request.request_id, error), world.now_us)
+    for each in (request, *close(world)):
+        world.cluster.answer(LEADER, each)
+    assert (sessions(world), world.cluster.applied[b"last"], call.error.applied) == (0, 1, "unknown")
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+@pytest.mark.parametrize("failure", ["connection", "leader"])
+@pytest.mark.parametrize("order", list(permutations(range(3))))
+def test_a_delayed_duplicate_is_not_applied_twice(is_open, failure, order) -> None:
+    world = start(is_open=is_open)
+    world.put(b"key", b"last")
+    (first,) = take_writes(world)
+    (second,) = retry(world, first, failure)
+    closing = close(world)
+    for index in order:
+        for request in ([first], [second], closing)[index]:
+            world.cluster.answer(LEADER, request)
+    assert world.cluster.applied[b"last"] <= 1
+    assert sessions(world) == (0 if is_open else 1)
+
+
+def test_a_session_stays_open_if_another_batch_could_reopen_it_for_a_duplicate() -> None:
+    world = start(is_open=False)
+    opening = []
+    for value in (b"answered", b"delayed", b"finds the leader"):
+        world.put(value, value)
+        opening += take_writes(world)
+    world.deliver(LEADER, opening[0])
+    world.put(b"key", b"last")
+    (first,) = take_writes(world)
+    assert retry(world, first, "leader") == []  # Only one batch looks for the leader.
+    world.deliver(LEADER, opening[2])
+    (second,) = take_writes(world)
+    for request in (first, *close(world), opening[1], second):
+        world.cluster.answer(LEADER, request)
+    assert (sessions(world), world.cluster.applied[b"last"]) == (1, 1)
+
+
+@pytest.mark.parametrize("failure", ["connection", "leader"])
+def test_a_write_with_an_unknown_outcome_is_not_retried_after_its_session_has_ended(failure) -> None:
+    world = start(is_open=False)
+    call = world.put(b"key", b"last")
+    (first,) = take_writes(world)
+    for request in (first, *close(world)):
+        world.cluster.answer(LEADER, request)
+    assert retry(world, first, failure) == []
+    assert isinstance(call.error, SessionExpired)
+    assert (call.error.applied, world.cluster.applied[b"last"]) == ("unknown", 1)
+
+
+def test_a_write_that_the_end_of_its_session_overtakes_takes_a_new_session() -> None:
+    world = start(is_open=True)
+    call = world.put(b"key", b"last")
+    requests = take_writes(world)
+    for request in close(world) + requests:
+        world.deliver(LEADER, request)
+    world.holding = False
+    world.settle()
+    assert (call.done, call.error, world.cluster.applied[b"last"]) == (True, None, 1)
+
+
+def test_paused_writes_open_no_new_session_until_they_resume() -> None:
+    world = start(is_open=True)
+    world.holding = False
+    call = world.put(b"key", b"queued")
+    world.core.pause_writes()
+    close(world)
+    assert (sessions(world), call.sent) == (0, False)
+    world.core.resume_writes()
+    world.settle()
+    assert (call.done, call.error) == (True, None)
+
+
+def test_a_locks_release_still_waits_for_a_write_of_an_ended_session() -> None:
+    world = start(is_open=False)
+    call = world.put(b"key", b"delayed")
+    (delayed,) = take_writes(world)
+    world.core.cancel(call)
+    close(world)
+    world.cut(LEADER)
+    world.holding = False
+    world.core.tasks.spawn(world.core.locks.remove(b"key", 10_000_000))
+    world.pass_time(1)
+    assert bytes([KEEP]) in [batch.kinds for batch in world.cluster.batches]
+    world.cluster.answer(LEADER, delayed)
+    assert world.cluster.stored(b"key") is None
