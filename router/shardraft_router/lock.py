@@ -21,6 +21,7 @@ from shardraft_router.core.keys import Key
 from shardraft_router.core.limits import ttl_ms_of
 from shardraft_router.core.locks.claims import Claim
 from shardraft_router.runtime.dispatcher import now_us
+from shardraft_router.runtime.process_exit import unless_finalizing
 from shardraft_router.runtime.waiting import Signal
 from shardraft_router.transaction import Result, Transaction, transact
 from shardraft_router.values import Delete, Keep, Put, operation_of
@@ -74,6 +75,7 @@ class Lease:
         """The scope that interrupts the ``async with`` body; None outside the body."""
         self._is_released = False
 
+    @unless_finalizing
     def __del__(self) -> None:
         claim = self._claim
         if claim is not None and not (self._is_released or claim.is_released) and self._process == os.getpid():

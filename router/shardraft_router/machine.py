@@ -20,6 +20,7 @@ from shardraft_router.core.tasks import Steps
 from shardraft_router.runtime.broadcast import Broadcast, wait_deadline_us
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.driver import Driver
+from shardraft_router.runtime.process_exit import unless_finalizing
 from shardraft_router.values import LINEARIZABLE, ReadPolicy, consistency_of
 from shardraft_router.wrong_client import async_only
 
@@ -65,6 +66,7 @@ class Machine(Generic[State]):
         self._state_bytes_max = state_bytes_max
         self._closed = driver.signal()
 
+    @unless_finalizing
     def __del__(self) -> None:
         if self._writer is not None and not self._local.is_closed:
             self._driver.call_soon(self._local.close)

@@ -21,6 +21,7 @@ from shardraft_router.core.watches.local_replica import REPLICA_AGE_US_MIN, Loca
 from shardraft_router.readings import SERVED_LOCALLY, Reading, age_since, direct_reading, direct_value, read_locally
 from shardraft_router.runtime.broadcast import Broadcast, wait_deadline_us
 from shardraft_router.runtime.dispatcher import now_us
+from shardraft_router.runtime.process_exit import unless_finalizing
 from shardraft_router.runtime.replica_cache import CachedState, CacheFile
 from shardraft_router.runtime.replica_saver import ReplicaSaver
 from shardraft_router.values import Bounded, ReadPolicy, consistency_of
@@ -76,6 +77,7 @@ class Replica:
         """The state from before a fork. It becomes ``_cached`` if no host answers by ``_answer_due_us``."""
         self._answer_due_us = self._yield_due_us = self._version = 0
 
+    @unless_finalizing
     def __del__(self) -> None:
         if self._local is not None and not self._local.is_closed:
             self._driver.call_soon(self._local.close)

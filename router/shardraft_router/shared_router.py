@@ -15,6 +15,7 @@ from shardraft_router.router import Router
 from shardraft_router.runtime.async_driver import AsyncDriver
 from shardraft_router.runtime.driver import Settings, cannot_pickle
 from shardraft_router.runtime.event_loops import current_loop
+from shardraft_router.runtime.process_exit import unless_finalizing
 from shardraft_router.wrong_client import async_only, refuse_await
 
 
@@ -78,6 +79,7 @@ class LoopDrivers:
         self.bound: weakref.WeakSet[Router] = weakref.WeakSet()
         """The routers that ``async with`` returned."""
 
+    @unless_finalizing
     def __del__(self) -> None:
         for driver in self.by_loop.values():
             driver.close_soon()

@@ -199,6 +199,29 @@ def test_a_router_that_is_collected_inside_another_routers_call_ends_its_session
 
 
 @pytest.mark.slow
+def test_objects_that_outlive_the_modules_end_silently(run_script):
+    run_script("""
+        import asyncio, os, sys
+        import shardraft_router
+        from shardraft_router import blocking
+
+        async def main():
+            router = shardraft_router.open_router()
+            await router.get(KEY)
+            return router, await router.open_replica(KEY).open()
+
+        def objects():
+            router = blocking.open_router()
+            router.add(KEY, 1)
+            opened = router.lock(KEY).__enter__(), router.watch(key=KEY).__enter__(), router.open_replica(KEY).open()
+            return opened, asyncio.run(main())
+
+        # Python clears the modules that are still referred to, and finalizes these objects after that.
+        os.objects, sys.all_modules = objects(), dict(sys.modules)
+    """)
+
+
+@pytest.mark.slow
 def test_a_dropped_local_store_ends_its_session(tmp_path):
     with shardraft.open_local(tmp_path) as store:
         dropped = shardraft.open_local(tmp_path)
@@ -228,7 +251,7 @@ def test_a_dropped_async_router_serves_its_objects_and_closes_after_the_last(clu
         assert not driver.is_closing
         del lease
         await eventually_async(lambda: holds(driver.dispatcher.closed and not driver.sockets))
-        assert sessions(router) < with_session
+        await eventually_async(lambda: holds(sessions(router) < with_session))  # The replies were not awaited.
 
     async def holds(condition):
         return condition

@@ -42,6 +42,7 @@ from shardraft_router.core.keys import Key, encode_key
 from shardraft_router.core.limits import STATE_BYTES_MAX
 from shardraft_router.core.scans import item_of
 from shardraft_router.endpoints import Certificates
+from shardraft_router.runtime.process_exit import unless_finalizing
 from shardraft_router.runtime.waiting import Signal
 from shardraft_router.transaction import foreign_bucket, not_a_bucket
 from shardraft_router.wrong_client import blocking_only, refuse_await
@@ -122,6 +123,7 @@ class BlockingWatch(Stream[original.Change]):
     next = blocking(original.Watch.next)
     take = locked(original.Watch.take)
 
+    @unless_finalizing
     def __del__(self) -> None:
         if self._ended is not None and not self._ended.is_set:
             self._find()[0].call_soon(self._ended.set)  # The background thread may then end.

@@ -10,8 +10,11 @@ import os
 import sys
 import threading
 import weakref
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeVar
+
+Owner = TypeVar("Owner")
 
 _LAST_PRIORITY: Final = -1000
 """``multiprocessing`` runs finalizers in descending order of priority. Those of the program may still use a router."""
@@ -80,6 +83,17 @@ def track(driver: ExitingDriver) -> None:
     """Make ``prepare_exit`` cover ``driver``, and run when this process exits."""
     _HOOKS.drivers[id(driver)] = driver
     _HOOKS.install()
+
+
+def unless_finalizing(method: Callable[[Owner], None]) -> Callable[[Owner], None]:
+    """Decorate a ``__del__`` that must do nothing once the interpreter shuts down, and may have cleared its modules."""
+    is_finalizing = sys.is_finalizing
+
+    def finalize(self: Owner) -> None:
+        if not is_finalizing():
+            method(self)
+
+    return finalize
 
 
 def prepare_exit() -> None:
