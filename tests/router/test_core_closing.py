@@ -157,3 +157,31 @@ def test_a_locks_release_still_waits_for_a_write_of_an_ended_session() -> None:
     assert bytes([KEEP]) in [batch.kinds for batch in world.cluster.batches]
     world.cluster.answer(LEADER, delayed)
     assert world.cluster.stored(b"key") is None
+
+
+def test_a_late_end_of_a_session_does_not_undo_the_barrier_of_a_release() -> None:
+    world = start(is_open=False)
+    claim = world.core.locks.claim(b"lock", b"", 60_000, 5_000_000, world.deadline(), lambda: None)
+    (put,) = take_writes(world)
+    world.deliver(LEADER, put)
+    world.outbox.clear()  # The fake cluster answers no lock query.
+    world.deliver(LEADER, *close(world))
+    call = world.put(b"key", b"delayed")
+    (delayed,) = take_writes(world)
+    world.core.cancel(call)
+    closing = close(world)
+    claim.release()
+    world.cut(LEADER)
+    world.holding = False
+    world.pass_time(1)
+    for request in (*closing, delayed):
+        world.cluster.answer(LEADER, request)
+    assert (claim.is_released, world.cluster.applied[b"delayed"]) == (True, 0)
+
+
+@pytest.mark.parametrize("is_closing", [False, True])
+def test_only_a_closing_router_ends_the_session_of_a_claims_unanswered_put(is_closing) -> None:
+    world = start(is_open=False)
+    world.core.locks.claim(b"lock", b"", 60_000, 5_000_000, world.deadline(), lambda: None)
+    take_writes(world)
+    assert len(world.core.close_sessions(world.now_us, despite_writes=True, is_closing=is_closing)) == is_closing

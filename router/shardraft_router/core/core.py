@@ -373,15 +373,19 @@ class RouterCore:
         self._exchange.are_writes_paused = False
         self._queue_lanes()
 
-    def close_sessions(self, now_us: int, *, despite_writes: bool = False) -> list[HostCall]:
+    def close_sessions(self, now_us: int, *, despite_writes: bool = False, is_closing: bool = False) -> list[HostCall]:
         """Request each shard's leader to free this router's session, without retries. Call this before ``close``.
 
         With ``despite_writes``, sessions with unanswered writes end too, where that is safe. Such a write still gets
         its reply. If its outcome is unknown, it fails with ``SessionExpired`` instead of being retried.
+        ``is_closing`` means that the router will release no further lock.
         """
         calls: list[HostCall] = []
         if self._lanes is None:
             return calls
+        if self.locks.claims and not is_closing:
+            # A delayed closing batch could delete the barrier of a release, and so admit an earlier write after it.
+            despite_writes = False
         for lane in self._lanes.write_lanes():
             link = self._links.of(lane.route.leader)
             if link is not None and link.up:

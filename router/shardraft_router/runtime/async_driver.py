@@ -171,6 +171,7 @@ class AsyncDriver(Driver):
         """Close without running the event loop, and so without waiting for replies. No task may call this."""
         if self.dispatcher.closed or self.pid != os.getpid():
             return
+        self.is_closing = True
         # The loop is closed already if the program took its ``close`` method before ``loop_closing`` replaced it.
         is_loop_closed = self.is_loop_closed()
         for awaited in self._loop.awaited() if is_loop_closed else ():

@@ -417,7 +417,8 @@ class Driver(ABC):
         """
         if is_last:
             self.core.pause_writes()
-        return self.core.close_sessions(now_us(), despite_writes=is_last or not self.dispatcher.in_flight)
+        despite_writes = is_last or not self.dispatcher.in_flight
+        return self.core.close_sessions(now_us(), despite_writes=despite_writes, is_closing=self.is_closing)
 
     def _has_only_cancelled_writes(self) -> bool:
         """Returns whether writes are unanswered, but no caller is left that could send further ones."""
