@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pickle
 import socket
+from functools import partial
 from typing import Any
 
 import anyio
@@ -82,6 +83,13 @@ def test_invalid_cluster_arguments_are_refused(arguments: dict[str, Any], said: 
 @pytest.mark.slow
 def test_without_a_majority_an_error_is_both_unavailable_and_deadline_exceeded(request: pytest.FixtureRequest) -> None:
     running = request.getfixturevalue("shardraft_cluster")
+
+    def unavailable(call: Any, *arguments: bytes) -> Unavailable | None:
+        with pytest.raises(DeadlineExceeded) as raised:
+            call(*arguments, timeout_seconds=0.1)
+        # Until a surviving leader steps down, its own timeout may be the cause.
+        return raised.value if isinstance(raised.value, Unavailable) else None
+
     with open_router() as router:
         router.put(b"key", b"value")
         for hosts, said in (((1, 2), "no majority"), ((3,), "no host can be reached")):
@@ -89,9 +97,9 @@ def test_without_a_majority_an_error_is_both_unavailable_and_deadline_exceeded(r
                 running.kill(host)
             router.status()
             for call, arguments in ((router.get, [b"key"]), (router.put, [b"key", b""])):
-                with pytest.raises(Unavailable, match=said) as raised:
-                    call(*arguments, timeout_seconds=0.1)
-                assert isinstance(pickle.loads(pickle.dumps(raised.value)), DeadlineExceeded)
+                error = eventually(partial(unavailable, call, *arguments))
+                assert said in str(error)
+                assert isinstance(pickle.loads(pickle.dumps(error)), DeadlineExceeded)
     with pytest.raises(Unavailable, match="no majority to elect one"):
         running.kill_leader()
 
