@@ -9,6 +9,7 @@ import subprocess
 import sys
 import textwrap
 import threading
+import weakref
 
 import anyio
 import attrs
@@ -173,6 +174,16 @@ def test_a_dropped_object_is_closed_and_then_its_dropped_router(cluster, release
         held.append(held)
     del dropped, held
     eventually(released)
+
+
+def test_the_finalizers_of_a_cycle_see_that_its_router_is_gone(cluster):
+    cycle, seen = [open_router(cluster.endpoints)], []
+    cycle.append(cycle)
+    owner = driver_of(cycle[0]).owner
+    weakref.finalize(owner(), lambda: seen.append(owner()))
+    del cycle
+    gc.collect()
+    assert seen == [None]
 
 
 def test_a_dropped_replica_saves_its_cache_file_and_leaves_its_router_usable(cluster, router, tmp_path):

@@ -46,7 +46,8 @@ class DriverOwner:
             if self._current is None or self._current[0].dispatcher.closed:
                 self.settings = environment.with_endpoints(self.settings)
                 driver = BlockingDriver(self.settings)
-                driver.owner = weakref.ref(self)
+                # Python 3.15 clears a weak reference without a callback only after the finalizers of a cycle.
+                driver.owner = weakref.ref(self, lambda _: None)
                 self._current, self.fast_path = (driver, original.Router(driver)), driver.fast_path
                 if self.preferred is not None:
                     self._current[1].prefer(self.preferred)
