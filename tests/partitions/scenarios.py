@@ -15,8 +15,12 @@ from tests.partitions.workloads import Workloads
 from tests.process.cluster import ProcessCluster
 
 LEARNER, WATCHER = 101, 200
-PARTITION_SECONDS, HEALED_SECONDS = 20, 6
-"""A partition outlasts every connection timeout and the lifetime of a detour."""
+PARTITION_SECONDS, HEALED_SECONDS = 25, 6
+"""A partition outlasts every connection timeout and the lifetime of a detour.
+
+Under one-way loss, a connection may take twice ``unacknowledged_ms_max`` to close. One end still receives what the
+other sends until that gives up, and only then starts to wait.
+"""
 OUTAGE_SECONDS_MAX = {"puts": 5, "transactions": 5, "locks": 5, "watch": 10}
 
 
