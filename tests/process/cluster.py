@@ -85,7 +85,8 @@ class ProcessCluster:
             raise
 
     def _ready_view(self, behind_max: int) -> ClusterView | None:
-        view = self.view()
+        replies = self._statuses()
+        view = view_of(replies)
         caught_up = (
             len(view.hosts) == len(self.hosts)
             and len(view.learners) == len(self.learners)
@@ -93,12 +94,17 @@ class ProcessCluster:
             and view.all_led
             and not any(entries > behind_max for shard in view.shards for _, entries in shard.behind)
             and not any(_is_behind(learner.lag_entries, behind_max) for learner in view.learners)
+            # A new learner that has applied every entry serves only after one more sync.
+            and not any(reply.readiness.ready is False for reply in replies if reply.host in self.learners)
         )
         return view if caught_up else None
 
     def view(self) -> ClusterView:
         """Return the cluster view built from the status of all processes that reply."""
-        return view_of([reply for reply in map(self.status, self.processes) if reply is not None])
+        return view_of(self._statuses())
+
+    def _statuses(self) -> list[StatusReply]:
+        return [reply for reply in map(self.status, self.processes) if reply is not None]
 
     def status(self, host: HostId) -> StatusReply | None:
         """Return the status of one process, or None if it does not reply."""

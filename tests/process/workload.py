@@ -14,7 +14,7 @@ from contextlib import contextmanager
 import attrs
 import trio
 
-from shardraft.errors import NotLeader
+from shardraft.errors import NotLeader, Unavailable
 from shardraft.requests import Consistency, ErrorReply, ReadReply, ReadRequest
 from shardraft.types import HostId, Revision, ShardId
 from shardraft_router import Router, open_router
@@ -154,13 +154,15 @@ def _check_replica(
 
 
 def _answer(cluster: ProcessCluster, hosts: tuple[HostId, ...], request: ReadRequest) -> ReadReply | None:
-    """Return the reply of the first of ``hosts`` that serves the read, or None if all reply ``NotLeader``."""
+    """Return the reply of the first of ``hosts`` that serves the read, or None if none does yet."""
     for host in hosts:
         reply = ask(cluster.endpoints[host], request)
         if isinstance(reply, ReadReply):
             return reply
         assert isinstance(reply, ErrorReply), f"host {host}, shard {request.shard}: {reply}"
-        assert isinstance(reply.error, NotLeader), f"host {host}, shard {request.shard}: {reply}"
+        # A new replica that has applied every entry may still wait for the proof that it has caught up.
+        is_new = isinstance(reply.error, Unavailable) and "has not caught up" in str(reply.error)
+        assert is_new or isinstance(reply.error, NotLeader), f"host {host}, shard {request.shard}: {reply}"
     return None
 
 
