@@ -25,7 +25,7 @@ from shardraft.requests import (
 )
 from shardraft.requests.placement import MoveRequest
 from shardraft.requests.splits import MeasureRequest, RecordSplitRequest, SplitRequest
-from shardraft.types import Index, Term
+from shardraft.types import Index, SessionId, ShardId, Term
 
 WaitingRequest: TypeAlias = (
     WriteRequest
@@ -78,6 +78,8 @@ class Pending:
         "connection",
         "contended",
         "holds_index",
+        "is_session_ended",
+        "opened_session",
         "request",
         "serial",
         "shared",
@@ -101,6 +103,13 @@ class Pending:
         """
         self.term: Term = 0
         """The term in which the write was appended."""
+        self.opened_session: SessionId | None = None
+        """The session under which this write is in ``PendingRequests.opening_writes``."""
+        self.is_session_ended = False
+        """Whether the leader has appended the end of the session that this write may open, since the write arrived.
+
+        The write must then not be appended, because it would open the session again.
+        """
         self.age_us: int | None = 0
         """For a read: the proved upper bound on the state's age when the read arrived, or None without a proof."""
         self.holds_index: Index = 0
@@ -159,6 +168,7 @@ class PendingRequests:
         "_outbox",
         "_serial",
         "_waiting",
+        "opening_writes",
         "overload",
         "pacing",
         "scan_count",
@@ -174,6 +184,8 @@ class PendingRequests:
         """A heap of (deadline, serial number). Items of answered requests stay until they reach the top."""
         self._waiting: dict[int, Pending] = {}
         """The unanswered requests, by serial number."""
+        self.opening_writes: dict[tuple[ShardId, SessionId], dict[int, Pending]] = {}
+        """The writes in ``_waiting`` that may open a session, by shard and session, and then by serial number."""
         self._serial = 0
         self.scan_count = 0
         """The number of scans and counts in ``_waiting``."""
@@ -202,6 +214,22 @@ class PendingRequests:
         pending = self._waiting[self._serial] = Pending(self._serial, connection, request, now_us)
         heapq.heappush(self._deadlines, (deadline_us, self._serial))
         return pending
+
+    def add_opening_write(self, pending: Pending, session: SessionId) -> None:
+        pending.opened_session = session
+        self.opening_writes.setdefault((pending.request.shard, session), {})[pending.serial] = pending
+
+    def end_session(self, shard: ShardId, session: SessionId) -> None:
+        """Set ``is_session_ended`` on the unanswered writes that may open ``session``."""
+        for pending in self.opening_writes.pop((shard, session), {}).values():
+            pending.opened_session, pending.is_session_ended = None, True
+
+    def _remove_opening_write(self, pending: Pending, session: SessionId) -> None:
+        key = pending.request.shard, session
+        writes = self.opening_writes[key]
+        del writes[pending.serial]
+        if not writes:
+            del self.opening_writes[key]
 
     def refuse(self, connection: int, request: ClientRequest, error: ShardraftError) -> None:
         self._outbox.counters.refused(error)
@@ -239,6 +267,8 @@ class PendingRequests:
             del self._waiting[pending.serial]
             if isinstance(pending.request, (ScanRequest, OrderedScanRequest)):
                 self.scan_count -= 1
+            elif pending.opened_session is not None:
+                self._remove_opening_write(pending, pending.opened_session)
 
     def fail(self, pending: Pending, error: ShardraftError) -> None:
         if pending.answered:

@@ -243,6 +243,8 @@ class Voter(Replica):
             if level < FEATURE_LEVEL and level_of(batch) > level:
                 raise refusal(batch, now_us)
             self.machine.check(batch, self._slot_bytes)
+            if batch.opens_session:
+                self._pending.add_opening_write(pending, batch.session)
             if self._joins_earlier_attempt(pending, batch, request.payload):
                 return
             if level < RENEWALS_LEVEL and KEEP in batch.kinds:
@@ -273,9 +275,12 @@ class Voter(Replica):
         assert isinstance(pending.request, WriteRequest)
         payload = pending.request.payload
         try:
-            if not self._joins_earlier_attempt(pending, batch, payload):
-                self._append(pending, batch, payload, now_us)
-        except Overloaded as error:
+            if self._joins_earlier_attempt(pending, batch, payload):
+                return
+            if pending.is_session_ended:
+                raise session_error(Refusal.SESSION_EXPIRED, self.shard)
+            self._append(pending, batch, payload, now_us)
+        except (Overloaded, SessionExpired) as error:
             self._pending.fail(pending, error)
 
     def append_claim_writes(self, now_us: int) -> bool:
@@ -296,6 +301,8 @@ class Voter(Replica):
         pending.term = entry.term
         self._appended[entry.index] = pending
         self._index_of[batch.session, batch.sequence] = entry.index
+        if not batch.kinds:
+            self._pending.end_session(self.shard, batch.session)
 
     def _check_renewals(self, batch: Batch) -> None:
         """Raise ``TooLarge`` if the batch's TTL renewals would make the replicas rewrite too many bytes of values.

@@ -57,8 +57,8 @@ class TransactingCluster(Cluster):
             self.run(0)
         return lambda: self.reply_to(process, request.request_id)
 
-    def send(self, batch, **options):
-        shard = self.shard_map.shard_of(min(batch.keys)).shard
+    def send(self, batch, shard=None, **options):
+        shard = shard or self.shard_map.shard_of(min(batch.keys)).shard
         return self.submit(write_request(next(self.ids), shard, batch), **options)
 
     def transact(self, *operations, **options):

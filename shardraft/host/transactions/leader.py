@@ -216,6 +216,7 @@ class TransactionLeader:
         """Propose the waiting steps and writes that can proceed. Returns whether the voter has new entries to send."""
         if not self.reads.is_idle:
             self._read_parts()
+        self._refuse_ended_sessions()
         stuck_us = self.voter.transaction_durations.stuck_us
         ready, refused = self._queue.select(now_us, is_paused, self.voter.is_draining, stuck_us)
         for waiter, hold in refused:
@@ -236,6 +237,13 @@ class TransactionLeader:
             # A backup is waiting for the open records to end, and cannot see a ``Begin`` that is only queued.
             self.proposals.is_urgent = True
         return (self.proposals.is_urgent and self.proposals.propose(now_us)) or bool(ready)
+
+    def _refuse_ended_sessions(self) -> None:
+        """Fail the waiting writes that would open an ended session again. ``WaitQueue.select`` then removes them."""
+        for waiter in self._queue.waiters:
+            client = waiter.pending
+            if client is not None and client.is_session_ended and not waiter.is_proposed:
+                self._context.pending.fail(client, session_error(Refusal.SESSION_EXPIRED, self.voter.shard))
 
     def _add_step(self, step: Begin | Prepare, waiter: Waiter, now_us: int) -> None:
         """Queue a waiter's step. If possible, a ``Begin`` waits for the votes, to share one entry with ``Commit``."""
