@@ -3,7 +3,7 @@
 import pytest
 
 from shardraft import testing
-from shardraft_router.blocking import LeaseLost, Put, open_router
+from shardraft_router.blocking import DeadlineExceeded, LeaseLost, Put, open_router
 from shardraft_router.core.transactions.runs import SNAPSHOT_AFTER_LOSSES
 
 KEYS = [b"%d/account" % number for number in range(8)]
@@ -79,3 +79,16 @@ def test_a_function_whose_body_would_never_run_is_refused(router):
         for target in (router, router.bucket("refused/")):
             with pytest.raises(TypeError, match="plain function"):
                 target.transact(function)
+
+
+def test_a_timeout_that_the_function_raises_keeps_its_context(router):
+    def fail(transaction):
+        try:
+            raise KeyError("context")
+        except KeyError:
+            raise DeadlineExceeded("the program's own")  # noqa: B904
+
+    with pytest.raises(DeadlineExceeded, match="own") as raised:
+        router.transact(fail)
+    assert isinstance(raised.value.__context__, KeyError)
+    assert not raised.value.__suppress_context__

@@ -141,8 +141,13 @@ class BlockingDriver(Driver):
         try:
             result: Result = self.call(run_to_end, function, arguments, named)
         except DeadlineExceeded as error:
-            raise detached(error) from error.__cause__
-        return result
+            timeout = detached(error)
+        else:
+            return result
+        try:
+            raise timeout  # Inside the handler, the original would replace the error's context.
+        finally:
+            del timeout  # The traceback refers to this frame.
 
     def call(self, function: Callable[..., Result], /, *arguments: Any, **named: Any) -> Result:
         """Run one of the router's plain functions under the mutex."""

@@ -16,5 +16,7 @@ def detached(error: ShardraftError) -> ShardraftError:
     if not isinstance(error, DeadlineExceeded):
         return error
     raised = copy(error).with_traceback(error.__traceback__)
-    raised.__cause__, error.__traceback__ = error.__cause__, None
+    raised.__cause__, raised.__context__ = error.__cause__, error.__context__
+    raised.__suppress_context__ = error.__suppress_context__
+    error.__traceback__ = None
     return raised
