@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
 import socket
 import struct
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from random import Random
+from types import SimpleNamespace
 
 import anyio
 import pytest
 from anyio.abc import SocketAttribute, SocketStream
 
 from shardraft_router.runtime.async_driver import Outbox
-from shardraft_router.runtime.event_loops import RECEIVE_BYTES, Channel, new_loop_adapter
+from shardraft_router.runtime.event_loops import RECEIVE_BYTES, Channel, StreamChannel, new_loop_adapter
 from shardraft_router.runtime.waiting import Signal
 from tests.router.server import has_arrived
 
@@ -113,6 +116,16 @@ async def test_a_small_frame_is_sent_without_a_writer_task() -> None:
     async with connected() as (channel, other):
         assert channel.send_at_once(b"frame") == b""
         assert await other.receive() == b"frame"
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+@pytest.mark.parametrize(("inode", "unsent"), [(7, b""), (0, b"frame")])
+async def test_other_event_loops_write_directly_only_to_a_socket_with_an_inode(monkeypatch, inode, unsent) -> None:
+    async with connected() as (_, stream):
+        with monkeypatch.context() as patch:
+            patch.setattr(asyncio, "SelectorEventLoop", Narrow)
+            patch.setattr(os, "fstat", lambda _: SimpleNamespace(st_ino=inode))
+            assert StreamChannel(stream).send_at_once(b"frame") == unsent
 
 
 async def test_a_large_reply_arrives_in_parts_that_later_reads_do_not_overwrite() -> None:

@@ -66,8 +66,9 @@ class StreamChannel:
         self._inode = self._current_inode()
 
     def _current_inode(self) -> int | None:
+        """Return the socket's inode number, or None if it is unknown. Some systems report 0 for every socket."""
         try:
-            return os.fstat(self._socket.fileno()).st_ino if SOCKETS_ARE_FILES else None
+            return (os.fstat(self._socket.fileno()).st_ino or None) if SOCKETS_ARE_FILES else None
         except OSError:
             return None
 
