@@ -179,6 +179,7 @@ KNOWN = {
         "try-gives-up-at-the-front",
         "release-wakes-nobody",
         "session-freed-too-early",
+        "session-ended-despite-a-duplicate",
     ),
     "splits": (
         "child-made-twice",

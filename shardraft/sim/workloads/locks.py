@@ -34,6 +34,7 @@ _VISITS: Final = b"visits"
 _CONTENDERS: Final = 3
 _TTLS_MS: Final = (300, 900, 1_500, 2_500)
 _TIMEOUT_US: Final = 3_000_000
+_VISIT_TIMEOUTS_US: Final = (300, 3_000, 300_000, _TIMEOUT_US)
 _CHECK_US: Final = 20_000
 _BUSY_LOCK: Final = b"{busy}"
 _BURST_CLIENTS: Final = 3
@@ -198,11 +199,15 @@ class LockWorkload:
             kind = self._random.choice((KEEP, KEEP, PUT_EXPIRING, PUT))
 
     def _visit(self, client: SimClient) -> Steps:
-        """Act like a short-lived application: do one put in a new session, and then close the session."""
+        """Act like a short-lived application: do one put in a new session, and then close the session.
+
+        After a short timeout, the put may still be unanswered then.
+        """
         self._maybe_stall(client)
         value = b"visit at %d" % self._world.agenda.now_us
-        yield client.core.write(PUT, _VISITS, value, ANY_REVISION, client.clock.now_us() + _TIMEOUT_US)
-        client.core.close_sessions(client.clock.now_us())
+        deadline_us = client.clock.now_us() + self._random.choice(_VISIT_TIMEOUTS_US)
+        yield client.core.write(PUT, _VISITS, value, ANY_REVISION, deadline_us)
+        client.core.close_sessions(client.clock.now_us(), despite_writes=True)
 
     # Faults.
 
