@@ -79,7 +79,7 @@ class Pending:
         "contended",
         "holds_index",
         "is_session_ended",
-        "opened_session",
+        "opening_session",
         "request",
         "serial",
         "shared",
@@ -103,7 +103,7 @@ class Pending:
         """
         self.term: Term = 0
         """The term in which the write was appended."""
-        self.opened_session: SessionId | None = None
+        self.opening_session: SessionId | None = None
         """The session under which this write is in ``PendingRequests.opening_writes``."""
         self.is_session_ended = False
         """Whether the leader has appended the end of the session that this write may open, since the write arrived.
@@ -216,13 +216,13 @@ class PendingRequests:
         return pending
 
     def add_opening_write(self, pending: Pending, session: SessionId) -> None:
-        pending.opened_session = session
+        pending.opening_session = session
         self.opening_writes.setdefault((pending.request.shard, session), {})[pending.serial] = pending
 
     def end_session(self, shard: ShardId, session: SessionId) -> None:
         """Set ``is_session_ended`` on the unanswered writes that may open ``session``."""
         for pending in self.opening_writes.pop((shard, session), {}).values():
-            pending.opened_session, pending.is_session_ended = None, True
+            pending.opening_session, pending.is_session_ended = None, True
 
     def _remove_opening_write(self, pending: Pending, session: SessionId) -> None:
         key = pending.request.shard, session
@@ -267,8 +267,8 @@ class PendingRequests:
             del self._waiting[pending.serial]
             if isinstance(pending.request, (ScanRequest, OrderedScanRequest)):
                 self.scan_count -= 1
-            elif pending.opened_session is not None:
-                self._remove_opening_write(pending, pending.opened_session)
+            elif pending.opening_session is not None:
+                self._remove_opening_write(pending, pending.opening_session)
 
     def fail(self, pending: Pending, error: ShardraftError) -> None:
         if pending.answered:

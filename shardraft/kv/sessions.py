@@ -288,7 +288,7 @@ class SessionTable:
             self._others_bytes -= session.size_bytes
 
     def close(self, session_id: SessionId) -> None:
-        """Delete a session at its client's request. The client guarantees that none of its batches can still arrive."""
+        """Delete a session at its client's request. The client guarantees that no batch can then be applied twice."""
         if session_id in self._sessions:
             self._end(session_id)
 

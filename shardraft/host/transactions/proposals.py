@@ -27,7 +27,6 @@ class Proposals:
         self._encoded: list[bytes] = []
         self._waiters: list[Waiter | None] = []
         self._in_flight: dict[Index, list[Waiter | None]] = {}
-        self._reserved_index: Index = 0
         self._has_waited = False
         """Whether a queued step was already queued at the last tick."""
 
@@ -72,15 +71,16 @@ class Proposals:
         if self._next_count() < len(self._steps):
             self.is_urgent = True
             return 0
-        self._reserved_index = self._voter.raft.log.last_index + 1
         self._voter.before_append = self._append_reserved
-        return self._reserved_index << POSITION_BITS | (len(self._steps) - 1)
+        return (self._voter.raft.log.last_index + 1) << POSITION_BITS | (len(self._steps) - 1)
 
     def _append_reserved(self, now_us: int) -> None:
-        """Append the reserved entry before a plain write takes its index, which would waste the early ``Prepare``."""
+        """Append the reserved entry before a plain write takes its index, which would waste the early ``Prepare``.
+
+        Even if another entry has taken the index, the ``Begin`` must precede a batch that ends its session.
+        """
         self._voter.before_append = None
-        if self._voter.raft.log.last_index < self._reserved_index:
-            self.propose(now_us)
+        self.propose(now_us)
 
     def propose(self, now_us: int) -> bool:
         """Append as many queued steps as Raft accepts. Returns whether any were appended."""
