@@ -10,6 +10,7 @@ import sys
 import textwrap
 import threading
 import weakref
+from contextlib import suppress
 
 import anyio
 import attrs
@@ -17,9 +18,10 @@ import pytest
 
 import shardraft
 import shardraft_router
+from shardraft import testing
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.types import NEVER_US
-from shardraft_router.blocking import Stale, command, open_router
+from shardraft_router.blocking import Conflict, Stale, command, open_router
 from shardraft_router.core import RouterLimits
 from shardraft_router.runtime.replica_cache import CacheFile
 from tests.blocking.test_router import driver_of
@@ -467,6 +469,23 @@ ENDINGS = {
 def test_an_unanswered_write_does_not_keep_its_session_open(cluster, run_script, ending, is_open):
     new_loop = "asyncio.new_event_loop()"
     run_script(UNANSWERED.format(pid=cluster.pids[1], new_loop=new_loop, ending=ENDINGS[ending], is_open=is_open))
+
+
+@pytest.mark.slow
+def test_a_session_ends_at_a_leader_that_the_router_has_not_met():
+    def transfer():
+        with suppress(Conflict):  # The target may not have caught up yet.
+            return operator.admin.transfer(1, first % 3 + 1).leader != first
+
+    with testing.cluster(hosts=3, shards=1) as cluster, open_router(cluster.endpoints) as operator:
+        router = open_router(cluster.endpoints)
+        router._opened.settings = attrs.evolve(router._opened.settings, limits=PATIENT)
+        with router:
+            router.put("key", b"", timeout_seconds=LONG)
+            eventually(lambda: sessions(operator) == 1)
+            first = cluster.leader()
+            eventually(transfer)
+        eventually(lambda: sessions(operator) == 0)
 
 
 def test_a_stopped_loop_can_write_again_after_prepare_exit(run_script):

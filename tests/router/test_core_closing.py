@@ -6,9 +6,10 @@ from itertools import permutations
 
 import pytest
 
-from shardraft.errors import DeadlineExceeded, NotLeader, SessionExpired
+from shardraft.errors import DeadlineExceeded, NotLeader, Overloaded, SessionExpired
 from shardraft.kv.commands import KEEP
 from shardraft.requests import ErrorReply
+from shardraft_router.core.routing.route import LONG_WAIT_MS
 from tests.router.cluster import FakeCluster, World, at, writes
 
 LEADER = at(1)
@@ -185,3 +186,44 @@ def test_only_a_closing_router_ends_the_session_of_a_claims_unanswered_put(is_cl
     world.core.locks.claim(b"lock", b"", 60_000, 5_000_000, world.deadline(), lambda: None)
     take_writes(world)
     assert len(world.core.close_sessions(world.now_us, despite_writes=True, is_closing=is_closing)) == is_closing
+
+
+def start_three_hosts() -> World:
+    world = World(FakeCluster(hosts=3, shards=1)).ready()
+    world.put(b"key", b"opens")
+    world.settle()
+    return world
+
+
+@pytest.mark.parametrize(
+    "error", [DeadlineExceeded("slow", applied="unknown"), Overloaded("no disk space", retry_after_ms=LONG_WAIT_MS)]
+)
+@pytest.mark.parametrize("failures", [1, 2])
+def test_a_session_ends_at_a_leader_that_the_router_has_left_after_a_failure(error, failures) -> None:
+    world = start_three_hosts()
+    world.holding = True
+    for _ in range(failures):
+        call = world.put(b"key", b"fails")
+        world.settle()
+        while not (writes(*(sent := world.outbox.pop(0))) and sent[0] == LEADER):
+            world.deliver(*sent)
+            world.settle()
+        world.core.cancel(call)
+        world.core.received(LEADER, ErrorReply(sent[1].request_id, error), world.now_us)
+        world.pass_time(2)
+    world.holding = False
+    world.core.close_sessions(world.now_us)
+    world.settle()
+    assert sessions(world) == 0
+
+
+@pytest.mark.parametrize("leader", [0, 1, 3])
+def test_the_end_of_a_session_follows_one_redirect(leader) -> None:
+    world = start_three_hosts()
+    world.cluster.lead(leader)
+    calls = world.core.close_sessions(world.now_us)
+    world.settle()
+    redirected = world.core.follow_redirects(calls)
+    world.settle()
+    assert [call.endpoint for call in redirected] == ([at(3)] if leader == 3 else [])
+    assert sessions(world) == (0 if leader else 1)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Final
 
-from shardraft.errors import ErrorCode, InvalidArgument, ProtocolError, TooLarge, Unavailable
+from shardraft.errors import ErrorCode, InvalidArgument, NotLeader, ProtocolError, TooLarge, Unavailable
 from shardraft.kv.commands import BatchCodec
 from shardraft.requests import ClientReply, Consistency, LearnerAddress, MapReply, PollProgress
 from shardraft.requests.error_texts import ANOTHER_CLUSTER
@@ -387,13 +387,22 @@ class RouterCore:
             # A delayed closing batch could delete the barrier of a release, and so admit an earlier write after it.
             despite_writes = False
         for lane in self._lanes.write_lanes():
-            link = self._links.of(lane.route.leader)
-            if link is not None and link.up:
+            link = lane.route.likely_leader()
+            if link is not None:
                 for make_request in lane.close_sessions(despite_writes):
                     call = self.call_host(link.endpoint, make_request, now_us + 1000 * self.limits.close_ms_max)
                     call.needs_confirmed_link = False  # An event loop that is ending cannot wait for a reply.
                     calls.append(call)
         return calls
+
+    def follow_redirects(self, calls: list[HostCall]) -> list[HostCall]:
+        """Repeat the calls of ``close_sessions`` that a former leader refused, at the host that it named."""
+        redirected: list[HostCall] = []
+        for call in calls:
+            link = self._links.of(call.error.leader) if isinstance(call.error, NotLeader) else None
+            if link is not None:
+                redirected.append(self.call_host(link.endpoint, call.make_request, call.deadline_us))
+        return redirected
 
     def cancel(self, call: Call) -> Certainty:
         """Cancel ``call``, so that it is never reported as completed, and return what is known of its outcome.

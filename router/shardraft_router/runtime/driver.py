@@ -405,6 +405,11 @@ class Driver(ABC):
         if self.dispatcher.closed:
             return
         calls = self._request_session_ends(is_last=self.is_closing)
+        await self._await_session_ends(calls)
+        if not self.dispatcher.closed:
+            await self._await_session_ends(self.core.follow_redirects(calls))
+
+    async def _await_session_ends(self, calls: list[HostCall]) -> None:
         self.pump()  # An event loop may end before its next flush.
         for call in calls:
             if not call.done:
