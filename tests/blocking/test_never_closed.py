@@ -481,7 +481,7 @@ def test_a_session_ends_at_a_leader_that_the_router_has_not_met():
         router = open_router(cluster.endpoints)
         router._opened.settings = attrs.evolve(router._opened.settings, limits=PATIENT)
         with router:
-            router.put("key", b"", timeout_seconds=LONG)
+            router.put("key", b"", timeout_seconds=60)
             eventually(lambda: sessions(operator) == 1)
             first = cluster.leader()
             eventually(transfer)
