@@ -145,7 +145,7 @@ class Process:
         self._draw_turn_delay_us = make_sampler(random, _TURN_DELAY_US)
         self._codec = codec
         self._world = surroundings
-        self._events_max = config.limits.turn_events_max
+        self.turn_events_max = config.limits.turn_events_max
         self._inbox: list[Any] = []
         self._held: list[tuple[Any, tuple[Any, ...]]] = []
         """Events that arrived during a pause, as (event class, fields)."""
@@ -306,9 +306,9 @@ class Process:
         now_us = self.clock.now_us()  # No time passes within a turn. Slow reads delay the next one instead.
         store = self.disk.store
         reading_us = store.reading_us
-        events, self._inbox = self._inbox, self._inbox[self._events_max :]
+        events, self._inbox = self._inbox, self._inbox[self.turn_events_max :]
         if self._inbox:
-            del events[self._events_max :]  # A turn handles at most ``turn_events_max`` events, oldest first.
+            del events[self.turn_events_max :]  # A turn handles at most ``turn_events_max`` events, oldest first.
         try:
             for event in events:
                 world.process_stepped(self, event)

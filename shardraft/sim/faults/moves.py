@@ -166,6 +166,10 @@ class MoveFaults:
             return  # It would answer its backlog before it stops, so the leader could rightly count it as live.
         if not self.stop(shard, leader, self._world.processes[stopped]):
             return
+        # The replica still acknowledges the entries that its disk is writing, and so counts as live until then.
+        yield from self._until(lambda: not self._is_writing(shard, stopped))
+        if self._is_writing(shard, stopped):
+            return
         clients = [client.node for client in self._world.clients]
         nodes = [process.node for process in self._world.voters()]
         self._schedule.cut("silence clients", both_ways(clients, nodes), (2 * _SILENT_US, 3 * _SILENT_US))
@@ -177,6 +181,11 @@ class MoveFaults:
             outsiders = self._outsiders(shard)
             yield from self._replace(shard, outsiders, [stopped])
             yield from self._replace(shard, [stopped], outsiders)
+
+    def _is_writing(self, shard: ShardId, node: HostId) -> bool:
+        host = self._world.processes[node].host
+        voter = None if host is None else host.voters.get(shard)
+        return voter is not None and voter.raft.log.persisted_index < voter.raft.log.last_index
 
     def stop(self, shard: ShardId, leader: Process, process: Process) -> bool:
         """Stop the replica on ``process`` by sending it a wrong applied hash in the leader's name.

@@ -16,6 +16,7 @@ from shardraft.host.events import HostDiscovered
 from shardraft.levels import PLANNER_LEVEL
 from shardraft.placement.coordinator import Move
 from shardraft.placement.planner import describe
+from shardraft.raft.commit_timer import MEMORY_US
 from shardraft.requests import ChangeMembersReply, ClientReply
 from shardraft.requests.placement import HostReport, PushMapRequest
 from shardraft.shards.shard_map import HostAddress
@@ -103,8 +104,9 @@ class SimPlacement:
             if self._acted_us > began_us + CONVERGES_WITHIN_US:
                 raise world.failure("the planner does not fall silent")
         # Wait for pending leadership transfers. The planner relies on each leader to transfer leadership to the
-        # preferred replica, which happens only some seconds after a late election.
-        deadline_us = world.agenda.now_us + _QUIET_US
+        # preferred replica, which happens only some seconds after a late election. It also waits until it has forgotten
+        # a slow commit, such as one during a crash of its followers.
+        deadline_us = world.agenda.now_us + MEMORY_US + _QUIET_US
         while self._is_transfer_pending() and world.agenda.now_us < deadline_us:
             world.run(0.5)
         try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from random import Random
 from typing import Final
 
+from shardraft.config import Limits
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.raft.commit_timer import MEMORY_US
 from shardraft.requests import Consistency
@@ -67,10 +68,17 @@ class SlowEnding:
         """Require that patient calls complete beside a flood of impatient ones, once that has filled the queues."""
         world, calls_before = self._world, self.calls
         self._sync_us = 0
+        # Tiny turns batch nothing. On a slow CPU, the heartbeats of a few shards would then exceed a host's capacity.
+        self._limit_turns(Limits().turn_events_max)
         Overloading(world).start(self._random, lambda: self.calls == calls_before)
         world.run_until(world.agenda.now_us + _FILLING_US)
         self._require_calls("overload", 0)
         world.run_until(world.agenda.now_us + _FILLING_US)  # The flood's last calls end.
+        self._limit_turns(world.config.limits.turn_events_max)
+
+    def _limit_turns(self, events_max: int) -> None:
+        for process in self._world.processes.values():
+            process.turn_events_max = events_max
 
     def _survives_a_crash(self) -> bool:
         """Returns whether each shard has three voters that are up to date, and no fault has changed its members."""
