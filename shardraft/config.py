@@ -189,7 +189,7 @@ class Limits:
     """The longest timeout of a request; a longer one is reduced to this."""
     turn_events_max: int = 1024
     """The maximum number of events processed in one turn of the main loop; the rest wait for the next turn. Each
-    message from a peer counts as an event.
+    message from a peer counts as an event. Below two for each shard that the host leads, heartbeats cost far more CPU.
     """
     turn_read_bytes_max: int = 8 << 20
     """The maximum size of the keys and values returned to readers in one turn; further reads wait for the next turn."""

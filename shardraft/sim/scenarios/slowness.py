@@ -5,7 +5,6 @@ from __future__ import annotations
 from random import Random
 from typing import Final
 
-from shardraft.config import Limits
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.raft.commit_timer import MEMORY_US
 from shardraft.requests import Consistency
@@ -68,8 +67,9 @@ class SlowEnding:
         """Require that patient calls complete beside a flood of impatient ones, once that has filled the queues."""
         world, calls_before = self._world, self.calls
         self._sync_us = 0
-        # Tiny turns batch nothing. On a slow CPU, the heartbeats of a few shards would then exceed a host's capacity.
-        self._limit_turns(Limits().turn_events_max)
+        # A turn must hold one round of heartbeat replies. On a slow CPU, they would otherwise arrive faster than turns.
+        replies = len(world.shard_map.shards) * (world.options.hosts - 1)
+        self._limit_turns(max(world.config.limits.turn_events_max, replies))
         Overloading(world).start(self._random, lambda: self.calls == calls_before)
         world.run_until(world.agenda.now_us + _FILLING_US)
         self._require_calls("overload", 0)
