@@ -472,13 +472,13 @@ def test_an_unanswered_write_does_not_keep_its_session_open(cluster, run_script,
 
 
 @pytest.mark.slow
-def test_a_session_ends_at_a_leader_that_the_router_has_not_met():
+def test_a_session_ends_at_a_leader_that_took_over_while_the_router_was_idle():
     def transfer():
         with suppress(Conflict):  # The target may not have caught up yet.
             return operator.admin.transfer(1, first % 3 + 1).leader != first
 
     with testing.cluster(hosts=3, shards=1) as cluster, open_router(cluster.endpoints) as operator:
-        router = open_router(cluster.endpoints)
+        router = open_router(cluster.endpoint)  # Further endpoints would be connected before the transfer.
         router._opened.settings = attrs.evolve(router._opened.settings, limits=PATIENT)
         with router:
             router.put("key", b"", timeout_seconds=60)

@@ -217,13 +217,28 @@ def test_a_session_ends_at_a_leader_that_the_router_has_left_after_a_failure(err
     assert sessions(world) == 0
 
 
-@pytest.mark.parametrize("leader", [0, 1, 3])
-def test_the_end_of_a_session_follows_one_redirect(leader) -> None:
+@pytest.mark.parametrize("former", ["follows", "is silent", "is down"])
+def test_a_session_ends_at_a_new_leader_without_a_redirect(former) -> None:
     world = start_three_hosts()
+    world.cluster.lead(3)
+    if former == "is down":
+        world.kill(LEADER)
+    world.lose = lambda endpoint, _: former == "is silent" and endpoint == LEADER
+    (calls,) = world.core.close_sessions(world.now_us)
+    world.settle()
+    assert [call.endpoint for call in calls if call.reply is not None] == [at(3)]
+    assert sessions(world) == 0
+    assert world.core.follow_redirect(calls) is None
+
+
+@pytest.mark.parametrize("leader", [0, 3])
+def test_the_end_of_a_session_follows_a_redirect_to_a_leader_that_is_not_connected(leader) -> None:
+    world = start_three_hosts()
+    world.pass_time(30)
+    assert list(world.connected) == [LEADER]
     world.cluster.lead(leader)
-    calls = world.core.close_sessions(world.now_us)
+    (calls,) = world.core.close_sessions(world.now_us)
     world.settle()
-    redirected = world.core.follow_redirects(calls)
+    redirected = world.core.follow_redirect(calls)
     world.settle()
-    assert [call.endpoint for call in redirected] == ([at(3)] if leader == 3 else [])
-    assert sessions(world) == (0 if leader else 1)
+    assert (redirected is not None, sessions(world)) == ((True, 0) if leader else (False, 1))

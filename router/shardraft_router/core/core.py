@@ -373,36 +373,42 @@ class RouterCore:
         self._exchange.are_writes_paused = False
         self._queue_lanes()
 
-    def close_sessions(self, now_us: int, *, despite_writes: bool = False, is_closing: bool = False) -> list[HostCall]:
+    def close_sessions(
+        self, now_us: int, *, despite_writes: bool = False, is_closing: bool = False
+    ) -> list[list[HostCall]]:
         """Request each shard's leader to free this router's session, without retries. Call this before ``close``.
+
+        Each session gets a call to every connected voter, of which one must succeed. The presumed leader may be wrong
+        after a timeout or an idle period, and an event loop that is ending cannot wait for a redirect.
 
         With ``despite_writes``, sessions with unanswered writes end too, where that is safe. Such a write still gets
         its reply. If its outcome is unknown, it fails with ``SessionExpired`` instead of being retried.
         ``is_closing`` means that the router will release no further lock.
         """
-        calls: list[HostCall] = []
+        calls: list[list[HostCall]] = []
         if self._lanes is None:
             return calls
         if self.locks.claims and not is_closing:
             # A delayed closing batch could delete the barrier of a release, and so admit an earlier write after it.
             despite_writes = False
+        deadline_us = now_us + 1000 * self.limits.close_ms_max
         for lane in self._lanes.write_lanes():
-            link = lane.route.likely_leader()
-            if link is not None:
-                for make_request in lane.close_sessions(despite_writes):
-                    call = self.call_host(link.endpoint, make_request, now_us + 1000 * self.limits.close_ms_max)
+            links = lane.route.connected_links()
+            for make_request in lane.close_sessions(despite_writes) if links else ():
+                calls.append([self.call_host(link.endpoint, make_request, deadline_us) for link in links])
+                for call in calls[-1]:
                     call.needs_confirmed_link = False  # An event loop that is ending cannot wait for a reply.
-                    calls.append(call)
         return calls
 
-    def follow_redirects(self, calls: list[HostCall]) -> list[HostCall]:
-        """Repeat the calls of ``close_sessions`` that a former leader refused, at the host that it named."""
-        redirected: list[HostCall] = []
+    def follow_redirect(self, calls: list[HostCall]) -> HostCall | None:
+        """Repeat one session's ``calls`` of ``close_sessions`` at a leader that was not connected, if they name one."""
+        if any(call.reply is not None for call in calls):
+            return None
         for call in calls:
             link = self._links.of(call.error.leader) if isinstance(call.error, NotLeader) else None
-            if link is not None:
-                redirected.append(self.call_host(link.endpoint, call.make_request, call.deadline_us))
-        return redirected
+            if link is not None and all(each.endpoint != link.endpoint for each in calls):
+                return self.call_host(link.endpoint, call.make_request, call.deadline_us)
+        return None
 
     def cancel(self, call: Call) -> Certainty:
         """Cancel ``call``, so that it is never reported as completed, and return what is known of its outcome.

@@ -404,18 +404,23 @@ class Driver(ABC):
                 await self.sleep(CLEANUP_POLL_SECONDS)
         if self.dispatcher.closed:
             return
-        calls = self._request_session_ends(is_last=self.is_closing)
-        await self._await_session_ends(calls)
-        if not self.dispatcher.closed:
-            await self._await_session_ends(self.core.follow_redirects(calls))
-
-    async def _await_session_ends(self, calls: list[HostCall]) -> None:
+        sessions = self._request_session_ends(is_last=self.is_closing)
         self.pump()  # An event loop may end before its next flush.
+        redirected: list[HostCall] = []
+        for calls in sessions:
+            await self._await_first_reply(calls)
+            if not self.dispatcher.closed and (call := self.core.follow_redirect(calls)) is not None:
+                redirected.append(call)
+        for call in redirected:
+            await self._await_first_reply([call])
+
+    async def _await_first_reply(self, calls: list[HostCall]) -> None:
+        """Wait until one of ``calls`` succeeds, or all have failed. A hung follower must not delay the program."""
         for call in calls:
-            if not call.done:
+            if not (call.done or self.dispatcher.closed) and all(each.reply is None for each in calls):
                 await self.dispatcher.wait(call)
 
-    def _request_session_ends(self, *, is_last: bool) -> list[HostCall]:
+    def _request_session_ends(self, *, is_last: bool) -> list[list[HostCall]]:
         """Queue the requests that end the sessions. With ``is_last``, no write follows them.
 
         Otherwise the callers that are still waiting keep their sessions, so that their writes can be retried.

@@ -32,7 +32,6 @@ class ShardRoute:
 
     __slots__ = (
         "_exchange",
-        "_left_leader",
         "_links",
         "_quick_failures",
         "epoch",
@@ -49,8 +48,6 @@ class ShardRoute:
         self._links = links
         self._exchange = exchange
         self.leader: HostId = NO_HOST
-        self._left_leader: HostId = NO_HOST
-        """The host that the route left after a failure other than ``NotLeader``, until the leader is found again."""
         self.failures = 0
         """Consecutive failures to reach the leader. While it is not 0, each lane keeps only one request in flight."""
         self._quick_failures = 0
@@ -114,16 +111,10 @@ class ShardRoute:
             self._exchange.check_at(now_us + SLOW_LEADER_US)
         return link if link.up else None
 
-    def likely_leader(self) -> Link | None:
-        """Return the connected host that most likely leads, for a request that cannot search for the leader.
-
-        After a timeout, ``leader`` is only the next host to ask. The slow host probably still leads.
-        """
-        for host in (self._left_leader, self.leader):
-            link = self._links.of(host)
-            if link is not None and link.up:
-                return link
-        return None
+    def connected_links(self) -> list[Link]:
+        """Return the connected links to the presumed leader and to the other voters, in that order."""
+        links = map(self._links.of, dict.fromkeys((self.leader, *self.voters)))
+        return [link for link in links if link is not None and link.up]
 
     def _is_unreachable(self, link: Link, now_us: int) -> bool:
         """Returns whether to ask another voter for the leader, instead of waiting for ``link`` to connect."""
@@ -136,7 +127,7 @@ class ShardRoute:
 
     def reached(self, link: Link) -> None:
         """Record that the host of ``link`` is the leader, because it sent a reply that only a leader can send."""
-        self.leader, self._left_leader, self._quick_failures = link.host, NO_HOST, 0
+        self.leader, self._quick_failures = link.host, 0
         if self.failures or self.redirects or self.resume_us:
             self.failures = self.redirects = self.resume_us = 0
             for lane in self.lanes:
@@ -146,7 +137,6 @@ class ShardRoute:
         """Choose the next host to try, after the host of ``link`` refused a request or its connection closed."""
         if link.host != self.leader:
             return  # Outdated: another refusal or reply has already changed the presumed leader.
-        self._left_leader = NO_HOST if isinstance(error, NotLeader) else link.host
         if isinstance(error, NotLeader) and self._is_known(error.leader) and error.leader != link.host:
             self.leader = error.leader
             if error.leader not in self.voters or self._may_have_moved(error.leader, now_us):
@@ -167,7 +157,7 @@ class ShardRoute:
         request.
         """
         if link.host == self.leader:
-            self.redirects, self._left_leader = 0, link.host
+            self.redirects = 0
             self._try_next(link.host)
 
     def _try_next(self, host: HostId) -> None:
