@@ -77,6 +77,20 @@ def test_a_session_ends_after_its_first_write_has_timed_out_at_the_leader() -> N
     assert (sessions(world), world.cluster.applied[b"last"], call.error.applied) == (0, 1, "unknown")
 
 
+def test_a_session_ends_although_its_only_write_was_not_applied() -> None:
+    """An entry opens its session even if it meets a held key, and then waits at the leader until its timeout."""
+    world = start(is_open=False)
+    call = world.put(b"key", b"held", seconds=0.1)
+    (request,) = take_writes(world)
+    world.cluster.machines[1].sessions.admit(world.batches_sent()[-1][1], 0)
+    world.pass_time(0.2)
+    world.core.received(LEADER, ErrorReply(request.request_id, DeadlineExceeded("held")), world.now_us)
+    assert (sessions(world), call.done) == (1, True)
+    for each in close(world):
+        world.deliver(LEADER, each)
+    assert sessions(world) == 0
+
+
 @pytest.mark.parametrize("is_open", [False, True])
 @pytest.mark.parametrize("failure", ["connection", "leader"])
 @pytest.mark.parametrize("order", list(permutations(range(3))))

@@ -103,7 +103,8 @@ class Session:
         if any(batch.in_flight and batch.opens_session for batch in own):
             # The leader may delay this attempt until after the closing batch, although they share a connection.
             return not self.has_unknown_attempt
-        return self.opened or self.has_unknown_attempt
+        # Even a refused batch may have opened the session, if its entry met a held key.
+        return self.next_sequence > 0
 
     def closing_batch(self, epoch: int) -> Batch:
         return Batch(self.session, self.next_sequence, self.next_sequence, False, False, epoch, b"", (), ())
