@@ -158,7 +158,7 @@ class RecoveryClients:
         """Stop the clients and check their results.
 
         Only ``recovered`` shards may have rejected causal tokens. Plain watches on those shards must have ended with
-        ``Compacted``, and no other watch may have failed.
+        ``Compacted``. Another plain watch may end so only if it has fallen behind the logs, which can be tiny here.
         """
         world = self._world
         self._is_running = False
@@ -169,11 +169,21 @@ class RecoveryClients:
         for key, watcher in self._watches:
             must_end = key in keys and watcher.known is None
             wait(partial(self._is_complete, key, watcher), f"the watcher of {key!r} does not catch up")
-            if not (isinstance(watcher.error, Compacted) if must_end else watcher.error is None):
+            may_end = must_end or (watcher.known is None and self._is_behind_every_history(key, watcher))
+            has_ended_rightly = may_end and isinstance(watcher.error, Compacted)
+            if not has_ended_rightly and (must_end or watcher.error is not None):
                 raise world.failure(f"recovery: the error of the watcher of {key!r} is {watcher.error!r}")
             seen = [change.revision for change in watcher.backlog]
             if seen != sorted(set(seen)) and not (key in keys and watcher.known is not None):
                 raise world.failure(f"recovery: the watcher of {key!r} saw changes twice or out of order")
+
+    def _is_behind_every_history(self, key: bytes, watcher: Watcher) -> bool:
+        """Return whether the watch ended for a reason other than a recovery, before the oldest change of any voter."""
+        shard = self._world.shard_map.locate(key)[0].shard
+        seen = max([change.revision for change in watcher.backlog], default=0)
+        hosts = [process.host for process in self._world.voters() if process.host is not None]
+        firsts = [host.replicas[shard].history.first_revision() for host in hosts if shard in host.replicas]
+        return "recovered" not in str(watcher.error) and all(seen < first for first in firsts)
 
     def _is_complete(self, key: bytes, watcher: Watcher) -> bool:
         last = self._writes[key][-1].revision
