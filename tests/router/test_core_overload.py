@@ -7,6 +7,7 @@ import pytest
 from shardraft.errors import DeadlineExceeded, Overloaded
 from shardraft.host.overload import overloaded_error
 from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT, with_ttl
+from shardraft.levels import GROUPS_LEVEL
 from shardraft.requests import Consistency, OrderedScanRequest
 from shardraft.shards.keyspace import prefix_range
 from shardraft_router.core import Call, RouterLimits
@@ -43,6 +44,37 @@ def test_refused_writes_share_a_later_batch_and_are_applied_once():
     world.pass_time(2)
     assert [call.error for call in calls if call.done] == [None] * 5
     assert [len(batch.keys) for batch in world.cluster.batches] == [5]
+
+
+@pytest.mark.parametrize("continues", [False, True])
+def test_during_a_backoff_a_write_between_two_batches_is_sent_and_each_is_applied_once(continues):
+    cluster = FakeCluster(shards=1)
+    cluster.feature_level = GROUPS_LEVEL
+    world = refuse_new_requests(World(cluster).ready())
+    refused = world.put(b"key")
+    world.settle()
+    accept_all(world)
+    world.pass_time(1)
+    core, deadline_us = world.core, world.deadline()
+    guard = (KEEP, b"absent", b"", 0 if continues else ANY_REVISION)
+    calls = [
+        core.write_atomic([guard, (PUT, b"a", b"first", ANY_REVISION)], deadline_us),
+        core.write(DELETE, b"key", b"", refused.revision if continues else ANY_REVISION, deadline_us),
+        core.write_atomic([guard, (PUT, b"b", b"second", ANY_REVISION)], deadline_us),
+    ]
+    world.pass_time(2)
+    assert [(call.done, call.error) for call in calls] == [(True, None)] * 3
+    assert (cluster.applied[b"first"], cluster.stored(b"key"), cluster.applied[b"second"]) == (1, None, 1)
+
+
+def test_the_core_crashes_instead_of_sending_a_call_in_two_batches():
+    world = one_shard()
+    world.holding = True
+    call = world.put(b"key")
+    world.settle()
+    world.core.submit_routed(call)
+    with pytest.raises(AssertionError, match="two live batches"):
+        world.pass_time(0.5)
 
 
 @pytest.mark.parametrize("start", [World.put, World.read])

@@ -347,6 +347,7 @@ def singles(calls: BatchCalls) -> list[WriteCall]:
 def freeze(session: Session, calls: BatchCalls, lane: BatchOwner) -> FrozenBatch:
     """Make a batch of ``calls`` with the next sequence number of ``session``, and mark the calls as sent."""
     for call in calls:
+        assert not call.sent, "a call is in two live batches, and could be applied twice"
         call.sent = True
     return FrozenBatch(session, session.begin(), calls, NO_POSITIONS, lane)
 

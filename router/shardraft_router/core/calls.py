@@ -38,7 +38,10 @@ class Call:
     group: Group | None
     """The group that this call is part of, if any. Only the group is reported as completed, not its parts."""
     sent: bool
-    """Whether the call has been sent to a host."""
+    """Whether the call has been sent to a host.
+
+    An unfinished write has this flag exactly while it is in a live batch, and ``freeze`` then refuses it.
+    """
     waiter: object
     """Reserved for the driver, which uses it to find the waiting caller."""
 

@@ -342,7 +342,7 @@ class WriteLane:
             return None
         untaken = list(chosen)
         batch = self._freeze(untaken)
-        taken = set(chosen[: len(chosen) - len(untaken)])
+        taken = set(chosen).difference(untaken)  # Not a prefix: atomic calls overtake plain writes.
         queue[:] = [call for call in queue if not call.done and call not in taken]
         if batch is None and taken and queue:
             self._exchange.wake_at(now_us)  # The chosen calls needed no batch, so others can take their place.
