@@ -20,6 +20,7 @@ Start with ``procedure``, then read ``operations``.
 - ``view``: the cluster view, built from status replies.
 - ``contact``: whether unreachable hosts are lost, or only unreachable from here.
 - ``redundancy``: the voters and machines that shards should have.
+- ``findings``: the class of all findings.
 - ``certificate_health``: processes with outdated revocation lists.
 - ``learner_parts``: presents the parts of a learner as one learner.
 - ``learner_health``: the findings about learners.

@@ -9,6 +9,8 @@ import attrs
 
 from shardraft.admin.certificate_health import CallerCertificate, outdated_lists
 from shardraft.admin.contact import CONNECTING_MS_MAX, Contact, contact_of
+from shardraft.admin.findings import Finding as Finding
+from shardraft.admin.findings import Severity as Severity
 from shardraft.admin.learner_health import is_paused, learner_findings
 from shardraft.admin.learner_parts import joined_findings
 from shardraft.admin.machines import whole_machines
@@ -26,7 +28,6 @@ from shardraft.requests.admin import CATCHING_UP, DISK_STALLED, DIVERGED, REFUSE
 from shardraft.types import NO_HOST, HostId, ShardId
 
 Verdict: TypeAlias = Literal["healthy", "degraded", "unavailable"]
-Severity: TypeAlias = Literal["unavailable", "degraded", "warning"]
 
 _WORST_FIRST: Final = ("unavailable", "degraded", "warning")
 _CONFLICT: Final = "founding-conflict"
@@ -68,20 +69,6 @@ _REMEDIES: Final = {
     DIVERGED: "keep its data directory for diagnosis, and replace it with a new host or learner",
     REFUSED: "correct its id, addresses, version or certificate; if it was removed from the cluster, stop it",
 }
-
-
-@attrs.frozen(slots=True)
-class Finding:
-    """One problem. ``code`` is stable and meant for programs; ``reason`` and ``remedy`` are for people."""
-
-    severity: Severity
-    code: str
-    reason: str
-    remedy: str
-    hosts: tuple[HostId, ...] = ()
-    shards: tuple[ShardId, ...] = ()
-    domain: str = ""
-    """The failure domain of ``hosts`` in ``host-unreachable`` and the ``-majority`` findings; otherwise empty."""
 
 
 @attrs.frozen(slots=True)
@@ -130,7 +117,7 @@ def health_of(
         findings += [*_of_learners(view), *_failed_links(view), *_few_voters(view)]
     findings += [finding for reply in view.processes for finding in _of_process(reply)]
     findings += [*conflict_findings(view), *domain_warnings(view), *_certificates(view, caller)]
-    findings += [*_stuck_transactions(view, contact), *_of_sessions(view), *_slowness(view)]
+    findings += [*_stuck_transactions(view, contact), *_of_sessions(view), *slowness_findings(view.processes)]
     if state is not None and not view.address_problem:
         findings += [*_stuck_split(view, state, contact), *_cancelled_splits(state), *_dominant_shard(state)]
     findings = _after_recovery(_by_machine(findings, view, contact), view, state)
@@ -362,11 +349,6 @@ def _of_learners(view: ClusterView) -> Iterator[Finding]:
 def _of_sessions(view: ClusterView) -> Iterator[Finding]:
     for each in session_findings(view):
         yield Finding(each.severity, each.code, each.reason, each.remedy, (), each.shards)
-
-
-def _slowness(view: ClusterView) -> Iterator[Finding]:
-    for each in slowness_findings(view.processes):
-        yield Finding("warning", each.code, each.reason, each.remedy, each.hosts)
 
 
 def _stuck_transactions(view: ClusterView, contact: Contact) -> Iterator[Finding]:

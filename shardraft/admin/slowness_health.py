@@ -10,8 +10,8 @@ from typing import Final
 
 import attrs
 
+from shardraft.admin.findings import Finding
 from shardraft.requests.admin import StatusReply, named
-from shardraft.types import HostId
 
 
 @attrs.frozen(slots=True)
@@ -64,17 +64,7 @@ _WARNINGS: Final = (
 )
 
 
-@attrs.frozen(slots=True)
-class SlownessFinding:
-    """A ``health.Finding`` with the severity ``warning``."""
-
-    code: str
-    reason: str
-    remedy: str
-    hosts: tuple[HostId, ...]
-
-
-def slowness_findings(processes: Sequence[StatusReply]) -> Iterator[SlownessFinding]:
+def slowness_findings(processes: Sequence[StatusReply]) -> Iterator[Finding]:
     """Yield one finding for each kind of slowness, because processes that share a machine become slow together."""
     counters = [(reply, dict(reply.counters)) for reply in processes]
     for warning in _WARNINGS:
@@ -85,7 +75,7 @@ def slowness_findings(processes: Sequence[StatusReply]) -> Iterator[SlownessFind
         figures = [gauges[warning.figure] // warning.divisor for _, gauges in slow if warning.figure in gauges]
         verb = "is" if len(replies) == 1 else "are"
         reason = warning.reason.format(names=_names(replies), verb=verb, figure=_range(figures))
-        yield SlownessFinding(warning.code, reason, warning.remedy, tuple(sorted(reply.host for reply in replies)))
+        yield Finding("warning", warning.code, reason, warning.remedy, tuple(sorted(reply.host for reply in replies)))
 
 
 def slowness_codes(reply: StatusReply) -> list[str]:
