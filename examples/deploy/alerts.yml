@@ -161,12 +161,48 @@ groups:
           description: "Make programs keep their routers open, or add learners."
 
       - alert: ShardraftConnectionsNearLimit
-        expr: shardraft_connections / shardraft_connections_max >= 0.9
+        expr: shardraft_connections / shardraft_connections_max >= 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Process {{ $labels.host }} is at or near its limit of connections."
           description: "Look for a program that leaks routers with `shardraft clients`, or raise `connections_max`."
+
+      - alert: ShardraftSessionsNearLimit
+        expr: max by (job, shard) (shardraft_state_sessions_used_percent) >= 80
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Shard {{ $labels.shard }} uses {{ $value }} % of its sessions."
+          description: "At the limit, new clients cannot write. Make programs end their sessions, or raise `sessions_max`."
+
+      - alert: ShardraftWatchesNearLimit
+        expr: shardraft_watch_bytes / shardraft_watch_bytes_max >= 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Process {{ $labels.host }} uses {{ $value | humanizePercentage }} of its memory for watches."
+          description: "Look for a program that leaks watches with `shardraft clients`, or raise `watch_bytes_max`."
+
+      - alert: ShardraftRequestsNearLimit
+        expr: shardraft_requests_waiting / shardraft_requests_in_flight_max >= 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Process {{ $labels.host }} is at or near its limit of unanswered requests."
+          description: "Find the busiest programs with `shardraft clients`, or raise `requests_in_flight_max`."
+
+      - alert: ShardraftLimitReached
+        expr: >-
+          increase(shardraft_connections_refused_total[2m]) > 0
+          or shardraft_state_sessions_used_percent >= 100
+          or shardraft_watches_refusing == 1
+          or shardraft_requests_refusing == 1
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "Process {{ $labels.host }} refuses connections, sessions, watches or requests at a limit."
+          description: "`shardraft health` names the limit and the remedy."
 
       - alert: ShardraftLongTurns
         expr: shardraft_main_loop_longest_turn_seconds > 0.25

@@ -24,7 +24,7 @@ Start with ``procedure``, then read ``operations``.
 - ``certificate_health``: processes with outdated revocation lists.
 - ``learner_parts``: presents the parts of a learner as one learner.
 - ``learner_health``: the findings about learners.
-- ``session_health``: shards whose sessions are running out.
+- ``limit_health``: resources that are near or at their limits.
 - ``slowness_health``: the warnings about slow disks, throttling and overload.
 - ``health``: the health verdict.
 """

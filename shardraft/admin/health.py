@@ -13,11 +13,11 @@ from shardraft.admin.findings import Finding as Finding
 from shardraft.admin.findings import Severity as Severity
 from shardraft.admin.learner_health import is_paused, learner_findings
 from shardraft.admin.learner_parts import joined_findings
+from shardraft.admin.limit_health import limit_findings
 from shardraft.admin.machines import whole_machines
 from shardraft.admin.recover_health import FencedHosts, may_be_recovered, unreachable_ranges
 from shardraft.admin.redundancy import dead_machine_remedy, machine_majorities, machine_remedy, shortages
 from shardraft.admin.selection import Selection, selected_hosts
-from shardraft.admin.session_health import session_findings
 from shardraft.admin.slowness_health import slowness_findings
 from shardraft.admin.view import ClusterView, ShardView
 from shardraft.errors import InvalidArgument
@@ -25,6 +25,8 @@ from shardraft.levels import SPLITS_LEVEL
 from shardraft.placement.reshaping import dominant_shard
 from shardraft.placement.state import ClusterState
 from shardraft.requests.admin import CATCHING_UP, DISK_STALLED, DIVERGED, REFUSED, StatusReply, StuckTransactions, named
+from shardraft.shards.machines import MACHINE_PREFIX
+from shardraft.shards.parts import ID_STEP
 from shardraft.types import NO_HOST, HostId, ShardId
 
 Verdict: TypeAlias = Literal["healthy", "degraded", "unavailable"]
@@ -73,7 +75,10 @@ _REMEDIES: Final = {
 
 @attrs.frozen(slots=True)
 class StopCheck:
-    """Whether every shard of ``hosts`` keeps a working quorum without all of them. If not, ``findings`` says why."""
+    """Whether every shard of ``hosts`` keeps a working quorum without all of them.
+
+    If not, ``findings`` says why. It also has a warning if other hosts would stop with the same service.
+    """
 
     host: HostId
     """The first of ``hosts``, or 0 if a failure domain is unknown."""
@@ -105,7 +110,7 @@ def health_of(
 
     Stuck splits and shards that should be split are reported only if ``state`` is given; see ``needs_planner_state``.
     """
-    stop = None if can_stop is None else check_stop(view, can_stop)
+    stop = None if can_stop is None else _with_sibling_warning(view, check_stop(view, can_stop))
     if not view.hosts or not view.shards:
         return Health("unavailable", (_cluster_unreachable(view), *_certificates(view, caller)), stop)
     contact = contact_of(view)
@@ -117,7 +122,7 @@ def health_of(
         findings += [*_of_learners(view), *_failed_links(view), *_few_voters(view)]
     findings += [finding for reply in view.processes for finding in _of_process(reply)]
     findings += [*conflict_findings(view), *domain_warnings(view), *_certificates(view, caller)]
-    findings += [*_stuck_transactions(view, contact), *_of_sessions(view), *slowness_findings(view.processes)]
+    findings += [*_stuck_transactions(view, contact), *limit_findings(view), *slowness_findings(view.processes)]
     if state is not None and not view.address_problem:
         findings += [*_stuck_split(view, state, contact), *_cancelled_splits(state), *_dominant_shard(state)]
     findings = _after_recovery(_by_machine(findings, view, contact), view, state)
@@ -346,11 +351,6 @@ def _of_learners(view: ClusterView) -> Iterator[Finding]:
         yield Finding(each.severity, each.code, each.reason, each.remedy, (each.host,))
 
 
-def _of_sessions(view: ClusterView) -> Iterator[Finding]:
-    for each in session_findings(view):
-        yield Finding(each.severity, each.code, each.reason, each.remedy, (), each.shards)
-
-
 def _stuck_transactions(view: ClusterView, contact: Contact) -> Iterator[Finding]:
     """Yield one finding per shard that stuck transactions wait for.
 
@@ -440,6 +440,25 @@ def _certificates(view: ClusterView, caller: CallerCertificate | None) -> Iterat
         yield _finding("warning", "certificate", f"{caller.name}: {caller.warning}")
     for reason, hosts in outdated_lists(view.processes, caller):
         yield _finding("warning", "revocation-list-outdated", reason, hosts)
+
+
+def _with_sibling_warning(view: ClusterView, stop: StopCheck) -> StopCheck:
+    """Add a warning if the check omits hosts that stop with the same ``--processes`` command. It keeps its verdict."""
+    machines = view.machines
+    checked = [host for host in stop.hosts if host in machines]
+    siblings = {each for host in checked for each in machines[host].hosts if each % ID_STEP == host % ID_STEP}
+    omitted = siblings.difference(checked)
+    if not omitted:
+        return stop
+    reason = f"stopping the service also stops {named('host', omitted)}, which this check does not cover"
+    if obstacle := next(_obstacles(view, siblings), None):
+        reason += f"; it is not safe to stop the service ({obstacle.reason})"
+    names = sorted({f"{MACHINE_PREFIX}{min(siblings.intersection(machines[host].hosts))}" for host in checked})
+    remedy = f"check the whole machine with `shardraft health --can-stop {','.join(names)}`"
+    if not all(siblings.issuperset(machines[host].hosts) for host in checked):
+        remedy += f", or only the service with `shardraft health --can-stop {','.join(map(str, sorted(siblings)))}`"
+    warning = Finding("warning", "siblings-unchecked", reason, remedy, tuple(sorted(omitted)))
+    return attrs.evolve(stop, findings=(*stop.findings, warning))
 
 
 def _obstacles(view: ClusterView, stopping: set[HostId]) -> Iterator[Finding]:

@@ -40,8 +40,8 @@ def health_command(can_stop: Selection, as_json: bool, endpoints: tuple[str, ...
 
     \b
     shardraft health
-    shardraft health --can-stop 2
-    shardraft health --can-stop machine:1
+    shardraft health --can-stop machine:2
+    shardraft health --can-stop 1,4
 
     \b
     Exit codes:
@@ -51,6 +51,7 @@ def health_command(can_stop: Selection, as_json: bool, endpoints: tuple[str, ...
 
     With --can-stop the exit code is 0 if every shard of those hosts keeps a quorum of up-to-date voters without all of
     them, and 1 if not or if that is unknown. The check reserves nothing, so stop no other host meanwhile.
+    An id names one process. Before you stop a service that has --processes, check machine:ID.
     """
     health = with_router(
         target_of(endpoints, timeout_seconds),

@@ -33,6 +33,11 @@ COUNTERS: Final = {
     "write_requests_total": "Batches of writes that clients sent to this process.",
     "read_requests_total": "Reads and scans that clients sent to this process; one may name many keys.",
     "requests_waiting": "Requests that wait for a commit or for a read to be confirmed.",
+    "requests_in_flight_max": "The limit on waiting requests.",
+    "requests_refusing": "1 for 10 s after a request was refused at requests_in_flight_max.",
+    "watch_bytes": "Memory for the watched key ranges.",
+    "watch_bytes_max": "The limit on the memory for watched key ranges.",
+    "watches_refusing": "1 for 10 s after a watch was refused at watch_bytes_max.",
     "requests_redirected_total": "Requests that belonged to another leader or shard.",
     "requests_overloaded_total": "Requests refused because a limit was reached.",
     "requests_shed_total": "Requests that the overloaded host had no time for, and refused.",
@@ -201,6 +206,10 @@ OF_SHARDS: Final[dict[str, tuple[str, Callable[[ShardStatus], float | None]]]] =
     "state_flushed_index": ("The last entry that the state on disk holds.", lambda shard: shard.flushed_index),
     "state_revision": ("The last revision; it grows by one with each change of a key.", lambda shard: shard.revision),
     "state_sessions": ("Sessions of writing clients.", lambda shard: shard.sessions),
+    "state_sessions_used_percent": (
+        "How close the shard is to refusing new sessions, which it does at 100. From its leader.",
+        lambda shard: shard.sessions_used_percent,
+    ),
 }
 TRANSACTIONS_WAITING: Final = (
     "transactions_waiting_seconds",

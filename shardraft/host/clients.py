@@ -104,6 +104,7 @@ class Clients:
         self._voters = context.voters
         self._replicas = context.replicas
         self._pending = context.pending
+        self._polls = context.polls
         self._overload = context.pending.overload
         self._outbox = context.outbox
         self._proofs = context.proofs
@@ -348,9 +349,10 @@ class Clients:
         ]
         buffered = sum(replica.machine.buffer_bytes for replica in replicas.values())
         gauges = {
-            "requests_waiting": self._pending.count,
             "state_buffer_bytes": buffered,
             "outdated_backup": 1 if self._outbox.counters.had_outdated_backup(now_us) else 0,
+            **self._pending.gauges(now_us),
+            **self._polls.gauges(now_us),
             **self._overload.counters(now_us),
             **transaction_counters(self._transactions),
             **self._throttling.gauges(),

@@ -56,6 +56,8 @@ unknown.
 
 LATE_US_MIN: Final = 10_000
 """A request that ends sooner is no sign of overload, whatever its timeout."""
+REFUSING_US: Final = 10_000_000
+"""After a refusal at a limit, the status reports the resource as refusing for this long."""
 
 
 def continues(request: WaitingRequest) -> bool:
@@ -166,6 +168,7 @@ class PendingRequests:
         "_deadlines",
         "_limits",
         "_outbox",
+        "_refusing_until_us",
         "_serial",
         "_waiting",
         "opening_writes",
@@ -187,6 +190,7 @@ class PendingRequests:
         self.opening_writes: dict[tuple[ShardId, SessionId], dict[int, Pending]] = {}
         """The writes in ``_waiting`` that may open a session, by shard and session, and then by serial number."""
         self._serial = 0
+        self._refusing_until_us = 0
         self.scan_count = 0
         """The number of scans and counts in ``_waiting``."""
         self.turn_us = 0
@@ -196,9 +200,17 @@ class PendingRequests:
     def count(self) -> int:
         return len(self._waiting)
 
+    def gauges(self, now_us: int) -> dict[str, int]:
+        return {
+            "requests_waiting": len(self._waiting),
+            "requests_in_flight_max": self._limits.requests_in_flight_max,
+            "requests_refusing": int(now_us < self._refusing_until_us),
+        }
+
     def admit(self, connection: int, request: WaitingRequest, now_us: int) -> Pending | None:
         """Register a waiting request. Returns None if it was refused, in which case the error has been sent."""
         if len(self._waiting) >= self._limits.requests_in_flight_max:
+            self._refusing_until_us = now_us + REFUSING_US
             self.refuse(connection, request, Overloaded("this host holds too many requests", shard=request.shard))
             return None
         if request.timeout_ms <= 0:

@@ -55,7 +55,11 @@ ALERTS = {
     "LearnerStale": ("shardraft_replica_age_seconds{}", "1x40", "60x40"),
     "TransactionsStuck": ("shardraft_transactions_waiting_seconds{}", "6 stale", "6+60x40"),
     "OutdatedBackup": ("shardraft_outdated_backup{}", "0x40", "1x40"),
-    "ConnectionsNearLimit": ("shardraft_connections{}", "10x40", "95x40"),
+    "ConnectionsNearLimit": ("shardraft_connections{}", "79x40", "80x40"),
+    "SessionsNearLimit": ("shardraft_state_sessions_used_percent{}", "79x40", "80x40"),
+    "WatchesNearLimit": ("shardraft_watch_bytes{}", "79x40", "80x40"),
+    "RequestsNearLimit": ("shardraft_requests_waiting{}", "79x40", "80x40"),
+    "LimitReached": ("shardraft_connections_refused_total{}", "3x40", "0+1x40"),
     "GatewayCertificate": ("shardraft_gateway_certificate_warning{}", "0x40", "1x40"),
     "AccessTokenExpiring": ("shardraft_gateway_token_warning{}", "0x40", "1x40"),
     "TokenFileUnusable": ('shardraft_gateway_token_file_unusable{instance="gateway"}', "0x40", "1x40"),
@@ -74,10 +78,11 @@ def test_promtool_fires_each_alert_for_its_own_fault_only(tmp_path: Path) -> Non
     healthy["shardraft_gateway_revocation_list_timestamp_seconds{}"] = "5x40"
     healthy |= {"shardraft_state_quota_bytes{}": "100x40", "shardraft_uptime_seconds{}": "200000x40"}
     healthy |= {"shardraft_shards{}": "8x40"}
-    healthy["shardraft_connections_max{}"] = "100x40"
+    healthy |= {f"shardraft_{name}_max{{}}": "100x40" for name in ("connections", "watch_bytes", "requests_in_flight")}
     healthy |= {"shardraft_timer_delay_seconds{}": "0.04x40", "shardraft_overload_refused_percent{}": "60x40"}
     healthy |= {"shardraft_recent_sync_seconds{}": "0.2x40", "shardraft_disk_slow{}": "0x40"}
     faults = [*ALERTS.items(), ("SlowDisk", ("shardraft_disk_slow{}", "0x40", "1x40"))]
+    faults += [("LimitReached", (f"shardraft_{name}_refusing{{}}", "0x40", "1x40")) for name in ("watches", "requests")]
     tests = []
     for name, (metric, _, failing) in faults:
         series = [

@@ -16,6 +16,7 @@ from typing import Final
 from shardraft.config import Limits
 from shardraft.errors import Conflict, InvalidArgument, Overloaded, ShardraftError, Unavailable
 from shardraft.host.context import HostContext
+from shardraft.host.pending import REFUSING_US
 from shardraft.host.replica import Replica
 from shardraft.host.watches.history import EntryChanges
 from shardraft.host.watches.ranges import RangeIndex
@@ -187,6 +188,7 @@ class Polls:
         """When all watched shards must be checked again, and not only those that have applied entries."""
         self._serial = 0
         self._turn_bytes = 0
+        self._refusing_until_us = 0
         self.size_bytes = 0
 
     @property
@@ -205,11 +207,19 @@ class Polls:
             return NEVER_US
         return min(deadlines[0][0] if deadlines else NEVER_US, self._standing.deadline_us)
 
+    def gauges(self, now_us: int) -> dict[str, int]:
+        # Expired subscriptions must not count: the next poll would free them.
+        self._drop_expired(now_us)
+        return {
+            "watch_bytes": self.size_bytes,
+            "watch_bytes_max": self._limits.watch_bytes_max,
+            "watches_refusing": int(now_us < self._refusing_until_us),
+        }
+
     # Adding and removing polls.
 
     def requested(self, connection: int, request: ChangesRequest, now_us: int) -> None:
-        while self._idle and next(iter(self._idle.values())) + IDLE_US <= now_us:
-            self._unsubscribe(next(iter(self._idle)))
+        self._drop_expired(now_us)
         for number in request.ended:
             self._end(connection, number, now_us)
         if not request.cursors and (request.ended or request.stand_periods):
@@ -246,6 +256,10 @@ class Polls:
         else:
             heappush(self._deadlines, (poll.over_us, poll.serial))
 
+    def _drop_expired(self, now_us: int) -> None:
+        while self._idle and next(iter(self._idle.values())) + IDLE_US <= now_us:
+            self._unsubscribe(next(iter(self._idle)))
+
     def _extend(self, connection: int, request: ChangesRequest, now_us: int) -> None:
         subscription = self._subscriptions.get(connection, {}).get(request.subscription)
         poll = None if subscription is None else subscription.poll
@@ -268,6 +282,7 @@ class Polls:
         self._serial += 1
         subscription = Subscription(self._serial, connection, request)
         if self.size_bytes + subscription.size_bytes > self._limits.watch_bytes_max:
+            self._refusing_until_us = now_us + REFUSING_US
             raise Overloaded("this host has reached its limit for watches (watch_bytes_max)", retry_after_ms=1000)
         self.size_bytes += subscription.size_bytes
         self._subscriptions.setdefault(connection, {})[subscription.number] = subscription

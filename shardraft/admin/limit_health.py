@@ -1,0 +1,133 @@
+"""The health findings about resources whose exhaustion shuts clients out (docs/limits.md).
+
+One rule covers them all: a resource is a warning from ``WARNING_PERCENT``, and degrades the cluster once it refuses.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final
+
+import attrs
+
+from shardraft.admin.findings import Finding
+from shardraft.admin.view import ClusterView
+from shardraft.reporting import size_in_words
+from shardraft.requests.admin import StatusReply, named
+
+WARNING_PERCENT: Final = 80
+"""A resource is reported once this share of its limit is in use."""
+
+_SESSIONS_REMEDY: Final = (
+    "make short-lived programs end their sessions (docs/short-programs.md), "
+    "or raise sessions_max and session_results_bytes_max under [limits] on all hosts, and restart them"
+)
+
+
+@attrs.frozen(slots=True, kw_only=True)
+class _Resource:
+    """A resource of one process, which reports its use and its limit as gauges."""
+
+    low_code: str
+    full_code: str
+    used: str
+    """The gauge with the amount in use."""
+    setting: str
+    """The setting with the limit, and the gauge with its effective value."""
+    is_refusing: Callable[[Mapping[str, int]], bool]
+    format_amount: Callable[[int], str] = "{:,}".format
+    noun: str
+    refused: str
+    remedy: str
+
+
+_RESOURCES: Final = (
+    _Resource(
+        low_code="connections-low",
+        full_code="connections-full",
+        used="connections",
+        setting="connections_max",
+        is_refusing=lambda gauges: (
+            gauges["connections"] >= gauges["connections_max"] and bool(gauges.get("connections_refused_total"))
+        ),
+        noun="connections",
+        refused="new clients",
+        remedy="find the programs with many connections in `shardraft clients`, and close their routers; "
+        "or raise connections_max under [limits] and the limit on open files, and restart the process",
+    ),
+    _Resource(
+        low_code="watches-low",
+        full_code="watches-full",
+        used="watch_bytes",
+        setting="watch_bytes_max",
+        is_refusing=lambda gauges: bool(gauges.get("watches_refusing")),
+        format_amount=size_in_words,
+        noun="for watches",
+        refused="new watches",
+        remedy="find the programs that watch in `shardraft clients`, and close their watches; "
+        "or raise watch_bytes_max under [limits], and restart the process",
+    ),
+    _Resource(
+        low_code="requests-low",
+        full_code="requests-full",
+        used="requests_waiting",
+        setting="requests_in_flight_max",
+        is_refusing=lambda gauges: bool(gauges.get("requests_refusing")),
+        noun="places for unanswered requests",
+        refused="further requests",
+        remedy="find the busiest programs in `shardraft clients`, and reduce their concurrent calls; "
+        "or raise requests_in_flight_max under [limits], and restart the process",
+    ),
+)
+
+
+def limit_findings(view: ClusterView) -> Iterator[Finding]:
+    """Yield a finding for each resource that is near or at its limit. A resource that is not reported has none."""
+    yield from _sessions(view)
+    for reply in view.processes:
+        gauges = dict(reply.counters)
+        for resource in _RESOURCES:
+            if resource.used in gauges and resource.setting in gauges:
+                yield from _of_resource(reply, gauges, resource)
+
+
+def _is_near(used: int, limit: int) -> bool:
+    return 100 * used >= WARNING_PERCENT * limit
+
+
+def _name_of(reply: StatusReply) -> str:
+    return f"{'learner' if reply.tier else 'host'} {reply.host}"
+
+
+def _of_resource(reply: StatusReply, gauges: Mapping[str, int], resource: _Resource) -> Iterator[Finding]:
+    used, limit = gauges[resource.used], gauges[resource.setting]
+    if not _is_near(used, limit):
+        return
+    amounts = f"{resource.format_amount(used)} of its {resource.format_amount(limit)}"
+    use = f"{_name_of(reply)} uses {amounts} {resource.noun} ({resource.setting})"
+    if resource.is_refusing(gauges):
+        reason = f"{use}, and refuses {resource.refused}"
+        yield Finding("degraded", resource.full_code, reason, resource.remedy, (reply.host,))
+    else:
+        reason = f"{use}; at the limit, it refuses {resource.refused}"
+        yield Finding("warning", resource.low_code, reason, resource.remedy, (reply.host,))
+
+
+def _sessions(view: ClusterView) -> Iterator[Finding]:
+    """Yield one finding for the shards that refuse new sessions, and one for those that are close to it."""
+    leaders = {shard.shard: shard.leader for shard in view.shards}
+    percents = {
+        status.shard: status.sessions_used_percent
+        for reply in view.hosts
+        for status in reply.shards
+        if leaders.get(status.shard) == reply.host and status.sessions_used_percent is not None
+    }
+    full = tuple(sorted(shard for shard, percent in percents.items() if percent >= 100))
+    if full:
+        reason = f"no session is free in {named('shard', full)}, so new clients cannot write there"
+        yield Finding("degraded", "sessions-full", reason, _SESSIONS_REMEDY, (), full)
+    low = tuple(sorted(shard for shard, percent in percents.items() if _is_near(percent, 100) and percent < 100))
+    if low:
+        used = f"{'up to ' if len(low) > 1 else ''}{max(percents[shard] for shard in low)} %"
+        reason = f"{used} of the sessions of {named('shard', low)} are in use; at 100 %, new clients cannot write there"
+        yield Finding("warning", "sessions-low", reason, _SESSIONS_REMEDY, (), low)

@@ -1,0 +1,64 @@
+"""``health`` reports a resource before it runs out."""
+
+import attrs
+import pytest
+
+from shardraft.admin.limit_health import WARNING_PERCENT, limit_findings
+from shardraft.admin.view import view_of
+from shardraft.config import Limits
+from shardraft.kv.sessions import SessionRecord, SessionTable
+from tests.admin.test_health import cluster, verdict_and_codes
+
+
+@pytest.mark.parametrize(
+    ("percent", "expected"),
+    [
+        (None, ["healthy"]),
+        (WARNING_PERCENT - 1, ["healthy"]),
+        (WARNING_PERCENT, ["healthy", "sessions-low"]),
+        (100, ["degraded", "sessions-full"]),
+    ],
+)
+def test_the_leaders_use_of_sessions_decides_the_finding(percent, expected):
+    leader, *followers = cluster()
+    leader = attrs.evolve(leader, shards=(attrs.evolve(leader.shards[0], sessions_used_percent=percent),))
+    assert verdict_and_codes(view_of([leader, *followers])) == expected
+
+
+def test_sessions_that_are_evictable_or_inherited_do_not_count():
+    limits = Limits(sessions_max=4)
+    records = [SessionRecord(b"%16d" % number, number // 2, 0, (), number % 2 == 1) for number in range(8)]
+    table, idle_us = SessionTable(records, limits), 1000 * limits.session_idle_ms_min
+    assert [table.used_percent(idle_us + later_us) for later_us in range(5)] == [100, 75, 50, 25, 0]
+
+
+def test_stored_results_count_too():
+    records = [SessionRecord(b"%16d" % number, 0, 0, (), False) for number in range(10)]
+    size_bytes = SessionTable(records, Limits()).own_bytes
+    assert SessionTable(records, Limits(session_results_bytes_max=2 * size_bytes)).used_percent(0) == 50
+
+
+def findings_with(tier=0, **gauges):
+    reply = attrs.evolve(cluster()[1], tier=tier, counters=tuple(gauges.items()))
+    return list(limit_findings(view_of([reply])))
+
+
+@pytest.mark.parametrize("tier", [0, 1])
+@pytest.mark.parametrize(
+    ("name", "used", "limit", "refusing"),
+    [
+        ("connections", "connections", "connections_max", "connections_refused_total"),
+        ("watches", "watch_bytes", "watch_bytes_max", "watches_refusing"),
+        ("requests", "requests_waiting", "requests_in_flight_max", "requests_refusing"),
+    ],
+)
+def test_a_resource_is_a_warning_from_80_percent_until_something_is_refused(tier, name, used, limit, refusing):
+    def found(amount, refusals):
+        findings = findings_with(tier, **{used: amount, limit: 500, refusing: refusals})
+        assert all("of its 500" in each.reason and limit in each.reason for each in findings)
+        return [(each.severity, each.code) for each in findings]
+
+    assert found(399, 0) == found(399, 1) == []
+    assert found(400, 0) == found(500, 0) == [("warning", f"{name}-low")]
+    assert found(500, 1) == [("degraded", f"{name}-full")]
+    assert findings_with(tier, **{used: 500}) == [], "an earlier version reports no limit"
