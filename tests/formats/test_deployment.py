@@ -1,4 +1,4 @@
-"""The description of a cluster and a machine's manifest keep their format, and a faulty edit is named."""
+"""The files of ``deploy`` keep their format, and a faulty edit is named."""
 
 from pathlib import Path
 
@@ -6,9 +6,12 @@ import attrs
 import pytest
 
 from shardraft.deploy.description import Client, read_description
+from shardraft.deploy.install_record import read_install_record
 from shardraft.deploy.manifest import read_manifest
 from shardraft.deploy.rendering import manifest_of
 from shardraft.errors import InvalidArgument
+from shardraft.server.permits import REJOIN, read_permit
+from shardraft.storage.directory import PERMIT_NAME
 
 DESCRIPTION = Path(__file__).with_name("cluster-1.json").read_text()
 MANIFEST = Path(__file__).with_name("manifest-1.json").read_text()
@@ -23,6 +26,16 @@ def test_the_samples_are_read_and_written(tmp_path, encoding):
     assert (description.retired_ids, description.clients[1]) == ((103,), Client("shop", "write", "shop/"))
     assert manifest_of(description, description.machine("10.0.0.4")) == attrs.evolve(manifest, tokens_modified=0)
     assert (description.encode(), manifest.encode()) == (DESCRIPTION.encode(), MANIFEST.encode())
+
+
+def test_the_record_and_the_permit_of_an_installed_machine_are_read(tmp_path):
+    (tmp_path / "machine.json").write_text(MANIFEST)
+    for sample, name in ("installed-1.json", "installed.json"), ("permit-1.txt", PERMIT_NAME):
+        (tmp_path / name).write_bytes(Path(__file__).with_name(sample).read_bytes())
+    record = read_install_record(tmp_path, read_manifest(tmp_path), allow_older=False)
+    assert (record.revision, record.started, record.is_away) == (1, "5e" * 32, True)
+    assert record.choose_permit(found=True, rejoin=False) == ""
+    assert read_permit(tmp_path) == REJOIN
 
 
 @pytest.mark.parametrize(

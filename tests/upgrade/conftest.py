@@ -6,11 +6,14 @@ import pytest
 
 from tests.upgrade.released import LEVELS, unpack
 
-_OLDEST, *_BETWEEN, _LAST = LEVELS
-COMMITS = [_OLDEST, *(pytest.param(commit, marks=pytest.mark.nightly) for commit in _BETWEEN), _LAST]
+
+def in_tiers(commits):
+    """Return parameters with which every change tests the first and the last commit, and the night tests the others."""
+    first, *between, last = commits
+    return [first, *(pytest.param(commit, marks=pytest.mark.nightly) for commit in between), last]
 
 
-@pytest.fixture(params=COMMITS, ids=lambda commit: commit[:7])
+@pytest.fixture(params=in_tiers(LEVELS), ids=lambda commit: commit[:7])
 def commit(request: pytest.FixtureRequest) -> str:
     return request.param
 

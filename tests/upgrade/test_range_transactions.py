@@ -4,11 +4,12 @@ import pytest
 
 from shardraft_router.blocking import InvalidArgument, open_router
 from tests.process.cluster import ProcessCluster
+from tests.upgrade.conftest import in_tiers
 from tests.upgrade.released import LEVELS
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", [each for each in LEVELS if LEVELS[each] < 4], ids=lambda commit: commit[:7])
+@pytest.mark.parametrize("commit", in_tiers(each for each in LEVELS if LEVELS[each] < 4), ids=lambda commit: commit[:7])
 def test_a_transaction_that_scans_is_refused_and_writes_nothing(tmp_path, released):
     def scan(transaction, prefix, writes):
         transaction.scan(prefix=prefix)

@@ -9,11 +9,14 @@ import pytest
 
 from shardraft.levels import RANGES_LEVEL
 from tests.process.cluster import ProcessCluster
+from tests.upgrade.conftest import in_tiers
 from tests.upgrade.released import LEVELS
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", [each for each in LEVELS if LEVELS[each] >= RANGES_LEVEL], ids=lambda each: each[:7])
+@pytest.mark.parametrize(
+    "commit", in_tiers(each for each in LEVELS if LEVELS[each] >= RANGES_LEVEL), ids=lambda each: each[:7]
+)
 def test_old_and_new_routers_commit_a_busy_range_in_a_mixed_cluster(tmp_path, released):
     cluster = ProcessCluster(tmp_path, hosts=3, shards=6)
     cluster.processes[2].source_tree = released

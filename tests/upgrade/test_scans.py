@@ -9,6 +9,7 @@ import pytest
 from shardraft_router import Stale
 from shardraft_router.blocking import Router, open_router
 from tests.process.cluster import ProcessCluster
+from tests.upgrade.conftest import in_tiers
 from tests.upgrade.released import LEVELS
 
 LISTED = {b"list/%04d" % number: b"%d" % number for number in range(400)}
@@ -28,7 +29,7 @@ def check_scans(router: Router) -> None:
 # Only releases. The router has one fallback, so development versions would only repeat it.
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "commit", [each for each in LEVELS if LEVELS[each] in (1, 2, 4, 5)], ids=lambda commit: commit[:7]
+    "commit", in_tiers(each for each in LEVELS if LEVELS[each] in (1, 2, 4, 5)), ids=lambda commit: commit[:7]
 )
 def test_scans_keep_their_order_through_a_rolling_upgrade(tmp_path: Path, released: Path) -> None:
     cluster = ProcessCluster(tmp_path, shards=3)
