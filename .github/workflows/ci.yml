@@ -79,3 +79,42 @@ jobs:
           name: wheels-${{ matrix.runner }}
           path: dist/*.whl
           if-no-files-found: error
+
+  portable:
+    name: sdist and client wheel
+    if: github.event_name != 'pull_request'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
+        with:
+          python-version: "3.11"
+      - run: make sdist client-wheel
+      - uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
+        with:
+          name: portable
+          path: dist/*
+          if-no-files-found: error
+
+  # Only this job may write to the repository, so it builds nothing and installs nothing.
+  release:
+    if: github.event_name == 'push' && github.ref_type == 'tag'
+    needs: [wheels, portable]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@37930b1c2abaa49bbe596cd826c3c89aef350131 # v7.0.0
+        with:
+          path: dist
+          merge-multiple: true
+      - run: .ci/release "$GITHUB_REF_NAME"
+        env:
+          GH_TOKEN: ${{ github.token }}

@@ -29,10 +29,10 @@ jobs:
       matrix:
         stage: ${{ fromJSON(needs.list.outputs.stages) }}
     runs-on: ubuntu-24.04
-    # The stages need root and Debian's packages. Two of them create loop devices and network namespaces.
+    # The stages need root and Debian's packages. Three of them create loop devices, namespaces or control groups.
     container:
       image: python:${{ matrix.stage == 'python3.15' && '3.15' || matrix.stage == 'python3.14' && '3.14' || matrix.stage == 'python3.13' && '3.13' || matrix.stage == 'python3.12' && '3.12' || '3.11' }}-bookworm
-      options: --init --shm-size=1g --cap-add SYS_NICE ${{ (matrix.stage == 'mounts' || matrix.stage == 'partitions') && '--privileged --volume /dev:/dev' || '' }}
+      options: --init --shm-size=1g --cap-add SYS_NICE ${{ (matrix.stage == 'mounts' || matrix.stage == 'partitions' || matrix.stage == 'deploy') && '--privileged --volume /dev:/dev' || '' }}
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
