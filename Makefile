@@ -26,6 +26,8 @@ WORKERS ?= 2
 IN_PARALLEL := -n $(WORKERS) --dist worksteal --durations 10 $(if $(SHUFFLE),--shuffle=$(SHUFFLE))
 PYTEST := $(BIN)/python -m pytest $(IN_PARALLEL)
 ORDINARY := not seeds and not planted and not nightly
+# ONCE=1 leaves out the tests that "make test-compiled" runs.
+IN_PLAIN := $(ORDINARY)$(if $(ONCE), and not compiled)
 
 # Wheels are compiled, so that is what is measured. The rest of the tree is found after it.
 BUILD_CACHE := $(abspath $(or $(SHARDRAFT_BUILD_CACHE),build))
@@ -50,7 +52,7 @@ demo: $(VENV)/running
 
 ## the everyday tests; TESTS=PATH runs a part, including its slow tests; SHUFFLE=SEED shuffles
 test: $(VENV)/developing
-	$(PYTEST) -m "$(ORDINARY)$(if $(TESTS),, and not slow and not heavy)" $(TESTS)
+	$(PYTEST) -m "$(IN_PLAIN)$(if $(TESTS),, and not slow and not heavy)" $(TESTS)
 
 ## run the tests that a change adds or edits 20 times under CPU load; BASE=COMMIT, TESTS=PATH, REPEAT=--help
 repeat: $(VENV)/developing
@@ -98,6 +100,10 @@ compiled: $(VENV)/compiling
 client-wheel: $(VENV)/developing
 	$(BIN)/python -m compiling.client dist
 
+## build the source archive in dist
+sdist: $(VENV)/developing
+	$(BIN)/python -m build --sdist --no-isolation
+
 ## remove .venv and all build output
 clean:
 	rm -rf $(VENV) build dist .pytest_cache .mypy_cache .ruff_cache .hypothesis
@@ -128,25 +134,23 @@ sim-soak: $(VENV)/developing $(COMPILE)
 # A heavy test that replaces code cannot run compiled, so it runs here.
 ## real clusters that are killed, damaged and upgraded, and the manual's examples
 test-slow: $(VENV)/developing
-	$(PYTEST) -m "$(ORDINARY) and (slow or heavy and replaces_code)"
+	$(PYTEST) -m "$(IN_PLAIN) and (slow or heavy and replaces_code)"
 
-UNIT_TESTS := $(addprefix tests/,octets raft kv shards learner host conformance wire storage formats transport \
-	platform/test_at_once.py server router fuzzing test_environments.py arguments gateway/test_odd_values.py)
-FAST_PATH_TESTS := tests/blocking tests/tls/test_handshakes.py tests/tls/test_records.py
-PYTEST_COMPILED := $(COMPILED_FIRST) $(PYTEST) -o pythonpath= tests/compiling/is_compiled.py
-
-# The tests with the excluded markers have their own stages. A failed run does not stop the next one.
+# A failed run does not stop the next one.
 ## the compiled packages, simulations in both builds, and a wheel; needs a C compiler
 test-compiled: $(VENV)/developing compiled
 	failed=0; \
-	$(PYTEST_COMPILED) $(UNIT_TESTS) -m "not replaces_code and not heavy and not seeds and not nightly" || failed=1; \
-	$(PYTEST_COMPILED) $(FAST_PATH_TESTS) -m "not slow" || failed=1; \
+	$(COMPILED_FIRST) $(PYTEST) -o pythonpath= --require-compiled -m "$(ORDINARY) and compiled" || failed=1; \
 	$(PYTEST) tests/compiling/compiled.py || failed=1; \
 	exit $$failed
 
 ## tests that need much CPU time, compiled; PLAIN=1 needs no C compiler
 test-heavy: $(VENV)/developing $(COMPILE)
 	$(AS_COMPILED) $(PYTEST) $(if $(COMPILE),-o pythonpath=) -m "$(ORDINARY) and heavy and not slow and not replaces_code"
+
+## as plain Python, the tests that .ci/run only runs compiled
+test-plain: $(VENV)/developing
+	$(PYTEST) -m "$(ORDINARY) and (compiled or heavy and not slow and not replaces_code)"
 
 # "make upgrade" runs the nightly tests of tests/upgrade.
 ## the tests with the marker nightly

@@ -8,7 +8,7 @@ import signal
 import pytest
 from hypothesis import HealthCheck, settings
 
-pytest_plugins = ["tests.checks.shuffling", "tests.checks.skips"]
+pytest_plugins = ["tests.checks.builds", "tests.checks.shuffling", "tests.checks.skips"]
 
 SCENARIO_SECONDS_MAX = 3600
 """The timeout in files that are not named ``test_*.py``. Their tests compile, install, or run for many rounds."""

@@ -15,6 +15,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from tests.checks.builds import runs_compiled
 from tests.rules import ROOT, Module, imports_of
 
 TIER_MARKERS = ("slow", "heavy", "seeds", "planted", "nightly", "replaces_code")
@@ -44,6 +45,7 @@ def runs_of(command):
     parser = argparse.ArgumentParser()
     parser.add_argument("paths", nargs="*")
     parser.add_argument("-s", action="store_true")
+    parser.add_argument("--require-compiled", action="store_true")
     for option in ("-m", "-k", "-n", "-o", "--dist", "--durations", "--shuffle", "--ignore"):
         parser.add_argument(option)
     recipes = output_of(*command.split(), "--dry-run")
@@ -61,9 +63,15 @@ def holds(expression, true_words):
     return not expression or eval(expression, {}, defaultdict(bool, dict.fromkeys(true_words, True)))
 
 
+def selecting(runs, file, markers):
+    """Return the runs that select a test of ``file`` with exactly these markers."""
+    markers = [*markers, "compiled"] if runs_compiled(file, markers) else markers
+    return [run for run in runs if file in run.files and holds(run.m, markers)]
+
+
 def is_run(file, names, markers, scripts=("run", "nightly")):
     """Returns whether the stages select all tests ``names`` in ``file``, if they have exactly these markers."""
-    runs = [run for script in scripts for run in pytest_runs(script) if file in run.files and holds(run.m, markers)]
+    runs = [run for script in scripts for run in selecting(pytest_runs(script), file, markers)]
     return all(any(holds(run.k, name.split("_")) for run in runs) for name in names)
 
 
@@ -94,11 +102,20 @@ def test_a_test_outside_the_tiers_is_found():
 
 
 def test_the_tests_that_skip_in_plain_python_run_compiled():
-    compiled = {file for run in runs_of("make test-compiled") if run.o == "pythonpath=" for file in run.files}
     skip = re.compile(r'(reason=|skip\()f?"[^"\n]*(compiled build|no fast path)')
     files = [file for file in ROOT.glob("tests/**/test_*.py") if skip.search(file.read_text())]
     assert files
-    assert [file for file in files if file not in compiled] == []
+    assert [file for file in files if not runs_compiled(file, [])] == []
+
+
+@pytest.mark.parametrize("directory", ["raft", "blocking", "cli"])
+def test_a_landing_runs_each_test_once_and_the_night_runs_it_plain(directory):
+    file = min(ROOT.glob(f"tests/{directory}/test_*.py"))
+    for markers in [each for size in range(4) for each in combinations(("slow", "heavy", "replaces_code"), size)]:
+        (run,) = selecting(pytest_runs("run"), file, markers)
+        is_compiled = run.o == "pythonpath="
+        assert not (is_compiled and "replaces_code" in markers)
+        assert bool(selecting(runs_of(stages_of("nightly")["plain"]), file, markers)) == is_compiled
 
 
 def test_every_test_target_is_a_stage():

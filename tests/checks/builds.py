@@ -1,0 +1,44 @@
+"""A pytest plugin that gives the marker ``compiled`` to the tests that ``.ci/run`` runs on the compiled build.
+
+These tests pass in both builds. Users install the compiled one, so the plain one waits for the night.
+"""
+
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+import shardraft
+
+_TESTS = Path(__file__).parents[1]
+_UNIT_TESTS = (
+    "arguments conformance formats fuzzing host kv learner octets raft router server shards storage transport wire "
+    "gateway/test_odd_values.py platform/test_at_once.py test_environments.py"
+)
+_FAST_PATH_TESTS = "blocking tls/test_handshakes.py tls/test_records.py"
+
+
+@cache
+def _is_among(file, paths):
+    return any(file.is_relative_to(_TESTS / path) for path in paths.split())
+
+
+def runs_compiled(file, markers):
+    if "replaces_code" in markers or "heavy" in markers:  # Heavy tests have their own compiled stage.
+        return False
+    return _is_among(file, _UNIT_TESTS) or (_is_among(file, _FAST_PATH_TESTS) and "slow" not in markers)
+
+
+def pytest_addoption(parser):
+    parser.addoption("--require-compiled", action="store_true", help="fail unless the compiled build is imported")
+
+
+def pytest_configure(config):
+    if config.getoption("require_compiled") and shardraft.build() != "compiled":
+        raise pytest.UsageError(f"{shardraft.__file__} is not compiled")
+
+
+@pytest.hookimpl(trylast=True)  # After tests/conftest.py has marked the cases of a sweep.
+def pytest_itemcollected(item):
+    if runs_compiled(item.path, {marker.name for marker in item.iter_markers()}):
+        item.add_marker(pytest.mark.compiled)
