@@ -7,7 +7,7 @@ import, are imported only by the functions that use them.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from functools import partial, reduce
 from typing import TYPE_CHECKING, Final
 
@@ -71,36 +71,44 @@ async def request_statuses(
     endpoints = dict.fromkeys([*driver.core.voters, *(each.endpoint for each in driver.core.learners if learners)])
     make_request = partial(StatusRequest, timeout_ms=PROVE_AGES_MS if prove_ages else 0)
     had_map = driver.core.shard_map is not None
-    calls = await call_hosts(driver, endpoints, make_request, deadline_us)
+    calls = await (_call_with_seeds if learners else call_hosts)(driver, endpoints, make_request, deadline_us)
     if not had_map and driver.core.shard_map is not None and now_us() < deadline_us:
         # The shard map arrived late, so only the seed endpoints were queried. Query again, or the other hosts would
         # look dead.
         return await request_statuses(driver, deadline_us, prove_ages=prove_ages, learners=learners)
-    if learners:
-        calls += await _request_unlisted_parts(driver, calls, make_request, deadline_us)
+    if learners and now_us() < deadline_us:
+        # The voters list only the parts that they feed.
+        unlisted = [endpoint for endpoint in _missing_parts(calls) if endpoint not in endpoints]
+        calls += await call_hosts(driver, unlisted, make_request, deadline_us)
     return maps, calls
 
 
-async def _request_unlisted_parts(
-    driver: Driver, calls: list[HostCall], make_request: RequestFactory, deadline_us: int
+async def _call_with_seeds(
+    driver: Driver, endpoints: Collection[str], make_request: RequestFactory, deadline_us: int
 ) -> list[HostCall]:
-    """Request the status of the parts that ``calls`` lack, and return the further calls."""
-    if now_us() >= deadline_us:
-        return []
-    asked = {call.endpoint for call in calls}
-    # The voters list only the parts that they feed.
-    missing = [endpoint for endpoint in _missing_parts(calls) if endpoint not in asked]
-    # Without the voters, nobody lists the last running part of a learner. The router then knows it only as a seed.
-    answered = {call.reply.host for call in calls if isinstance(call.reply, StatusReply)}
-    has_silent_parts = any(each.parent == NO_HOST and each.host not in answered for each in driver.core.learners)
-    seeds = [seed for seed in driver.core.seeds if has_silent_parts and seed not in asked and seed not in missing]
-    further = await call_hosts(driver, [*missing, *seeds], make_request, deadline_us) if missing or seeds else []
-    return [
-        call
-        for call in further
-        if call.endpoint in missing
-        or (isinstance(call.reply, StatusReply) and call.reply.parts and call.reply.host not in answered)
-    ]
+    """Request the status at ``endpoints``, and from the other learners among the router's seeds.
+
+    No process lists a learner without a parent, so the router knows it only as a seed.
+    All requests start together, because silent voters use up the time until the deadline.
+    """
+    core = driver.core
+    seed_calls = [core.call_host(seed, make_request, deadline_us) for seed in core.seeds if seed not in endpoints]
+    try:
+        calls = await call_hosts(driver, endpoints, make_request, deadline_us)
+        replies = [call.reply for call in calls if isinstance(call.reply, StatusReply)]
+        has_voter = any(not reply.tier for reply in replies)
+        # An obsolete seed must not delay every view of a working cluster.
+        awaited = [call for call in seed_calls if not (has_voter and driver.is_unreachable(call.endpoint))]
+        await driver.wait_for_hosts(awaited)
+    finally:
+        for call in seed_calls:
+            core.cancel(call)
+    answered = {reply.host for reply in replies}
+    for call in seed_calls:
+        if isinstance(call.reply, StatusReply) and call.reply.tier and call.reply.host not in answered:
+            answered.add(call.reply.host)
+            calls.append(call)
+    return calls
 
 
 def _missing_parts(calls: list[HostCall]) -> dict[str, HostId]:
@@ -180,8 +188,15 @@ async def _collect_once(driver: Driver, deadline_us: int, *, prove_ages: bool, l
         probes = await call_hosts(driver, untried, MapRequest, deadline_us)
         errors = [probe.error for probe in probes if probe.error is not None]
         problem = address_problem(errors) if len(errors) == len(probes) else ""
+    view = view_of(replies, shard_map, unreachable)
+    # An edge gets its address from the parent's report, which a learner without a parent lacks.
+    reached = {call.reply.host: call.endpoint for call in calls if isinstance(call.reply, StatusReply)}
     return attrs.evolve(
-        view_of(replies, shard_map, unreachable),
+        view,
+        edges=tuple(
+            edge if edge.parent or edge.endpoint else attrs.evolve(edge, endpoint=reached[edge.child])
+            for edge in view.edges
+        ),
         address_problem=problem,
         learner_addresses=driver.core.learners,
         id_conflicts=await _find_id_conflicts(driver, replies, deadline_us) if learners else (),
