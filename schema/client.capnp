@@ -341,6 +341,8 @@ struct Request {
     # Report an archiver's progress, and ask which shards the host leads.
     entries @28 :Rescue.EntriesRequest;
     # Request committed log entries of `shard`.
+    claimClients @31 :List(Data);
+    # Ask which clients last wrote or renewed the lock claims with these routing keys, at most 1,024.
   }
 
   continues @29 :Bool;
@@ -464,6 +466,8 @@ struct LockReply {
   # The id of the claim directly ahead of the requested one.
   previousRevision @6 :UInt64;
   # The revision of `previous`; 0 if there is no such claim.
+  holderClient @7 :Text;
+  # The client that last wrote or renewed the first claim, if the leader knows it and the requested claim is behind it.
 }
 
 struct ChangesReply {
@@ -720,6 +724,8 @@ struct StatusReply {
   # The number of parts of the sender's learner; 0 unless the sender is a part.
   idConflicts @19 :List(IdConflict);
   # The ids with which several learners are connecting to this process.
+  descendants @20 :List(UInt32);
+  # All learners below this process, including those without an advertised address. Empty before version 0.7.0.
 }
 
 struct RecentEvent {
@@ -903,6 +909,8 @@ struct ReplicaReport {
   # The remaining time before the planner may split the shard again after a cancelled split.
   splitObstacle @25 :Text;
   # Why the replica cancelled the last split that it attempted as the leader; empty if that split succeeded.
+  reads @26 :Int64 = -1;
+  # The keys and the pages of scans that clients have requested from this replica; -1 before version 0.7.0.
 }
 
 struct SurveyReply {
@@ -947,6 +955,8 @@ struct SurveyReply {
   # Whether the host gets too little CPU time to lead.
   hasSlowDisk @18 :Bool;
   # Whether the host's recent log syncs took longer than `election_timeout_ms`.
+  storesExpectations @19 :Bool;
+  # Whether the host stores `ShardMap.expectations`.
 }
 
 struct TransferReply {
@@ -1034,6 +1044,12 @@ struct ClientConnection {
   # The rate of requests in the last 5 to 10 seconds.
   bytesPerSecond @9 :Float64;
   # The rate of bytes in both directions, over the same time.
+  clientName @10 :Text;
+  # `Hello.clientName`, with unprintable characters replaced.
+  polls @11 :Int32 = -1;
+  # The open polls of watches and in-memory replicas; -1 before version 0.7.0.
+  costPerSecond @12 :Float64 = -1;
+  # The estimated cost of the connection, as a rate of small requests; -1 before version 0.7.0.
 }
 
 struct ClientsReply {
@@ -1103,5 +1119,7 @@ struct Reply {
     # A page of committed log entries.
     progress @25 :PollProgress;
     # Precedes the reply to a standing `changes` or `lock`, any number of times.
+    claimClients @26 :List(Text);
+    # The reply to `claimClients`: one name for each key, which is empty if the host does not know it.
   }
 }

@@ -67,6 +67,8 @@ struct Hello {
   purpose @13 :UInt8;
   # Clients only: 1 for a program that administers the cluster, 2 for an administrative command, 3 for the receiver's
   # own HTTP gateway, otherwise 0. These may use reserved connections.
+  clientName @14 :Text;
+  # Clients only: the name by which operators recognize the program. Hosts do not verify it.
 }
 
 struct PeerIdentity {
@@ -258,6 +260,8 @@ struct Mark {
   #     2: `host` is in maintenance.
   #     3: the planner is off.
   #     4: shards may be split.
+  #     5: the learner `host` is expected to run.
+  #     6: an archive is expected to be current.
   host @1 :UInt32;
   # The host that the mark applies to; 0 for a setting of the whole cluster.
   version @2 :UInt64;
@@ -265,7 +269,7 @@ struct Mark {
   value @3 :UInt64;
   # 0 if the mark is cleared or has expired. Otherwise the remaining milliseconds for maintenance, 2 for the drain of a
   # host that `recover` has fenced, 3 plus the number of the cluster's machines for the drain of a host that `member
-  # remove` takes out, and 1 in all other cases.
+  # remove` takes out, the allowed lag in seconds for an archive, and 1 in all other cases.
 }
 
 struct ShardMap {
@@ -286,7 +290,7 @@ struct ShardMap {
   marks @6 :List(Mark);
   # The operators' settings for the planner. Clients can ignore them.
   laterMarks @7 :List(Mark);
-  # The operator settings whose `Mark.kind` is above 3. They are not in `marks`, where version 0.1.0 would refuse them.
+  # The operator settings whose `Mark.kind` is 4. They are not in `marks`, where version 0.1.0 would refuse them.
   splits @8 :Data;
   # Every split since the cluster was founded, in order, each a record followed by its boundary:
   #     epoch u64 | parent u32 | child u32 | length of the boundary u16
@@ -295,4 +299,7 @@ struct ShardMap {
   # 0.4.0 drop the labels, and the placement coordinator restores them from the hosts' reports.
   removals @10 :List(Removal);
   # Ascending by host. Versions up to 0.4.0 drop the records.
+  expectations @11 :List(Mark);
+  # The operator settings whose `Mark.kind` is above 4. Versions up to 0.6.0 drop them, and would refuse them in
+  # `laterMarks`. As an exception to rule 4, a reader skips the kinds in this list that it does not know.
 }

@@ -10,9 +10,21 @@ import click
 from shardraft.cli.common import json_option, print_json, target_of, target_options, with_router
 from shardraft.cli.shards import format_size, print_rows
 from shardraft.reporting import exit_code_of, line_of
-from shardraft.requests.clients import LISTED_CLIENTS_MAX, ClientConnection, ClientsReply, load_of
+from shardraft.requests.clients import LISTED_CLIENTS_MAX, ClientConnection, ClientsReply, cost_of
 
-_COLUMNS = ("host", "name", "address", "requests/s", "bytes/s", "requests", "received", "sent")
+_COLUMNS = (
+    "host",
+    "client",
+    "name",
+    "address",
+    "cost/s",
+    "requests/s",
+    "bytes/s",
+    "polls",
+    "requests",
+    "received",
+    "sent",
+)
 
 
 @click.command("clients")
@@ -28,8 +40,13 @@ _COLUMNS = ("host", "name", "address", "requests/s", "bytes/s", "requests", "rec
 def clients_command(limit: int, as_json: bool, endpoints: tuple[str, ...], timeout_seconds: float) -> int:
     """List the busiest client connections of all hosts and learners. With TLS, this needs the role admin.
 
-    The name is that of the client's certificate. Rates cover the last 5 to 10 seconds. The totals count what the host
-    has received and sent since the client connected. One request may carry many operations.
+    The list is ordered by cost: an estimate of the host's work, in which one small request counts as 1. It includes the
+    rows that scans and counts walk. Polls are the open requests of watches and in-memory replicas.
+
+    The client is the router's client_name, by default HOSTNAME:PID. The name is that of its certificate.
+
+    Rates cover the last 5 to 10 seconds. The totals count what the host has received and sent since the client
+    connected. One request may carry many operations.
 
     If a process does not answer, the others are still listed, and the exit code is not 0.
     """
@@ -38,7 +55,7 @@ def clients_command(limit: int, as_json: bool, endpoints: tuple[str, ...], timeo
     replies = [each for each in results if isinstance(each, ClientsReply)]
     failures = [each for each in results if not isinstance(each, ClientsReply)]
     rows = [(reply.host, each) for reply in replies for each in reply.connections]
-    rows = sorted(rows, key=lambda row: -load_of(row[1].requests_per_second, row[1].bytes_per_second))[:limit]
+    rows = sorted(rows, key=lambda row: -_cost(row[1]))[:limit]
     total = sum(reply.total for reply in replies)
     if as_json:
         clients = [{"host": host, **attrs.asdict(each)} for host, each in rows]
@@ -53,12 +70,19 @@ def clients_command(limit: int, as_json: bool, endpoints: tuple[str, ...], timeo
     return max((exit_code_of(each.error) for each in failures), default=0)
 
 
+def _cost(client: ClientConnection) -> float:
+    """Return the figure to rank by. For a host that reports no cost, the traffic is a lower bound."""
+    return client.cost_per_second or cost_of(client.requests_per_second, client.bytes_per_second)
+
+
 def _cells_of(client: ClientConnection) -> list[str]:
     return [
-        (client.name if client.name.isprintable() else repr(client.name)) or "-",
+        *((name if name.isprintable() else repr(name)) or "-" for name in (client.client_name, client.name)),
         client.address,
+        "?" if client.cost_per_second is None else f"{client.cost_per_second:,.1f}",
         f"{client.requests_per_second:,.1f}",
         format_size(round(client.bytes_per_second)),
+        "?" if client.polls is None else f"{client.polls:,}",
         f"{client.requests:,}",
         format_size(client.received_bytes),
         format_size(client.sent_bytes),

@@ -57,6 +57,7 @@ Requests:
 - ``overload``: detects overload, and decides which requests the host has no time for.
 - ``reply_pacing``: keeps large replies within the window of their connection.
 - ``lock_queues``: a leader's index of lock queues.
+- ``client_accounts``: attributes work and lock claims to clients.
 - ``claim_writes``: groups the writes of a contended lock's waiters.
 - ``readiness``: whether a rolling restart may move on from this process.
 - ``counters``: the counters for status replies and metrics.

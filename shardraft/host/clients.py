@@ -272,6 +272,7 @@ class Clients:
 
     def _begin_read(self, replica: Replica, pending: Pending, request: ReadRequest | ScanRequest, now_us: int) -> None:
         """Make an admitted read wait until the replica satisfies its consistency."""
+        replica.read_count += len(request.keys) if isinstance(request, ReadRequest) else 1
         if request.consistency is Consistency.SNAPSHOT or request.consistency is Consistency.RANGE_SNAPSHOT:
             self._read_snapshot(replica, pending, now_us)
             return
@@ -381,6 +382,7 @@ class Clients:
             self._reporter.events.report(now_us),
             tree.parts,
             tuple([IdConflict(host, endpoints) for host, endpoints in tree.id_conflicts.current(now_us).items()]),
+            descendants=tuple([each.host for each in tree.feed.descendants]),
         )
         self._outbox.reply(connection, reply)
 

@@ -62,7 +62,7 @@ from shardraft.levels import FEATURE_LEVEL
 from shardraft.raft.messages import RequestPreVote, ShardMessage
 from shardraft.raft.ready import HardState, LogSummary, Role
 from shardraft.requests.archive import ArchivedRequest, EntriesRequest
-from shardraft.requests.locks import LockRequest
+from shardraft.requests.locks import ClaimClientsRequest, LockRequest
 from shardraft.requests.recovery import (
     FenceRequest,
     FetchRequest,
@@ -186,6 +186,7 @@ class Host:
         """Register with ``Clients`` the handlers for the request types that it does not dispatch by default."""
         route = self.clients.route
         route(LockRequest, self.lock_queues.requested)
+        route(ClaimClientsRequest, self.lock_queues.clients_requested)
         route(RecordSplitRequest, self.split_leader.record)
         route(SplitRequest, self.split_leader.split)
         route(MeasureRequest, self.measuring.requested)

@@ -12,12 +12,21 @@ from heapq import heappop, heappush
 from typing import Final
 
 from shardraft.errors import InvalidArgument, NotLeader, Overloaded, ShardraftError, WrongShard
+from shardraft.host.client_accounts import ClientAccounts
 from shardraft.host.context import HostContext
 from shardraft.host.voter import Voter
 from shardraft.kv.scan import ROW_BYTES
 from shardraft.kv.state_machine import ShardStateMachine
 from shardraft.requests import ErrorReply, PollProgress
-from shardraft.requests.locks import CLAIM_ID_BYTES, HOLDER_NAME_BYTES_MAX, LockReply, LockRequest
+from shardraft.requests.locks import (
+    CLAIM_ID_BYTES,
+    HOLDER_NAME_BYTES_MAX,
+    REQUESTED_CLAIMS_MAX,
+    ClaimClientsReply,
+    ClaimClientsRequest,
+    LockReply,
+    LockRequest,
+)
 from shardraft.requests.standing import limit_periods, round_period_ms
 from shardraft.shards.keyspace import prefix_range
 from shardraft.types import NEVER_US, Revision, ShardId
@@ -85,16 +94,18 @@ class _Queue:
             return 0 < request.claim_revision <= applied
         return not request.until_first or self.order[0][1] == request.claim
 
-    def reply(self, request: LockRequest, machine: ShardStateMachine) -> LockReply:
+    def reply(self, request: LockRequest, machine: ShardStateMachine, clients: ClientAccounts) -> LockReply:
         own = self.revisions.get(request.claim, 0)
         position = bisect_left(self.order, (own, request.claim))
         holder_revision, holder = self.order[0] if self.order else (0, b"")
         previous_revision, previous = self.order[position - 1] if position else (0, b"")
         stored = machine.get(self.prefix + holder) if position else None
         name = b"" if stored is None else stored.value[:HOLDER_NAME_BYTES_MAX]
+        client = clients.client_of(self.prefix + holder) if position else ""
         return LockReply(
-            request.request_id, machine.revision, own, holder, holder_revision, name, previous, previous_revision
-        )
+            request.request_id, machine.revision, own, holder, holder_revision, name, previous, previous_revision,
+            client,
+        )  # fmt: skip
 
 
 class _ShardIndex:
@@ -209,6 +220,14 @@ class LockQueues:
         heappush(self._deadlines, (now_us + hold_us, self._serial, request.shard))
         self._has_work = True
 
+    def clients_requested(self, connection: int, request: ClaimClientsRequest, now_us: int) -> None:
+        if len(request.keys) > REQUESTED_CLAIMS_MAX:
+            error = InvalidArgument(f"one request can name at most {REQUESTED_CLAIMS_MAX} claims")
+            self._outbox.reply(connection, ErrorReply(request.request_id, error))
+            return
+        names = tuple([self._outbox.clients.client_of(key) for key in request.keys])
+        self._outbox.reply(connection, ClaimClientsReply(request.request_id, names))
+
     def _unless_leader(self, shard: ShardId) -> ShardraftError | None:
         voter = self._voters.get(shard)
         if voter is None or not voter.serving or voter.installing or voter.raft.leading is None:
@@ -290,7 +309,7 @@ class LockQueues:
                 continue
             del index.changed[queue.prefix]
             for waiter in queue.take_answerable(index.revision):
-                self._outbox.reply(waiter.connection, queue.reply(waiter.request, voter.machine))
+                self._outbox.reply(waiter.connection, queue.reply(waiter.request, voter.machine, self._outbox.clients))
                 index.remove(waiter)
         if not index.waiters:
             self._unused[voter.shard] = self._active.pop(voter.shard)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from shardraft.host.client_accounts import ClientAccounts
 from shardraft.host.counters import Counters
 from shardraft.host.messages import LinkMessage, PeerMessage
 from shardraft.host.reply_pacing import ReplyPacing
@@ -17,7 +18,17 @@ class Outbox:
     messages go to ``Commits.hold`` instead.
     """
 
-    __slots__ = ("closes", "counters", "link_messages", "log_events", "pacing", "peer_messages", "replies", "snapshots")
+    __slots__ = (
+        "clients",
+        "closes",
+        "counters",
+        "link_messages",
+        "log_events",
+        "pacing",
+        "peer_messages",
+        "replies",
+        "snapshots",
+    )
 
     def __init__(self) -> None:
         self.peer_messages: dict[HostId, list[PeerMessage]] = {}
@@ -27,6 +38,7 @@ class Outbox:
         self.closes: list[int] = []
         self.log_events: list[HostLogEvent] = []
         self.counters = Counters()
+        self.clients = ClientAccounts()
         self.pacing = ReplyPacing()
 
     def to_host(self, host: HostId, message: PeerMessage) -> None:

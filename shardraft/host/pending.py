@@ -171,6 +171,7 @@ class PendingRequests:
         "_refusing_until_us",
         "_serial",
         "_waiting",
+        "clients",
         "opening_writes",
         "overload",
         "pacing",
@@ -181,6 +182,7 @@ class PendingRequests:
     def __init__(self, limits: Limits, outbox: Outbox) -> None:
         self._limits = limits
         self._outbox = outbox
+        self.clients = outbox.clients
         self.pacing = outbox.pacing
         self.overload = Overload()
         self._deadlines: list[tuple[int, int]] = []

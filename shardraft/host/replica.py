@@ -98,6 +98,8 @@ class Replica:
         """Whether the next entry was not applied in the last attempt, because it must read more of the store."""
         self.written_bytes = 0
         """The size of all entries applied since this process started: an upper bound on the shard's growth."""
+        self.read_count = 0
+        """The keys and the pages of scans that clients have requested since this process started."""
         self.compaction_due_us = 0
         """When to check again whether an oversized log can be compacted."""
         self._codec = codec

@@ -623,6 +623,8 @@ class Voter(Replica):
         elif isinstance(result, Refusal):
             self._pending.fail(pending, session_error(result, self.shard))
         else:
+            if pending.batch is not None:
+                self._pending.clients.record_write(pending.connection, pending.batch, result)
             self._pending.answer(pending, WriteReply(pending.request.request_id, result, entry.index))
 
 

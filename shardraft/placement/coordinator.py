@@ -20,7 +20,7 @@ from shardraft.placement.splits import finishing_request, starting_request
 from shardraft.placement.state import DOUBLINGS_MAX, ClusterState, ShardState, state_of
 from shardraft.requests.placement import FailedMove, HostReport, MoveRequest, map_to_push
 from shardraft.requests.splits import RecordSplitRequest, SplitRequest
-from shardraft.shards.marks import without_remaining_time
+from shardraft.shards.marks import EXPECTATION_KINDS, without_remaining_time
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, HostId, Index, ShardId
 
@@ -248,7 +248,8 @@ def _is_behind(reply: HostReport, shard_map: ShardMap) -> bool:
     own = reply.shard_map
     if own.epoch < shard_map.epoch:
         return True
-    if without_remaining_time(own.marks) != without_remaining_time(shard_map.marks) or any(
+    marks = [mark for mark in shard_map.marks if reply.stores_expectations or mark.kind not in EXPECTATION_KINDS]
+    if without_remaining_time(own.marks) != without_remaining_time(marks) or any(
         own.host_by_id(each.host) is None for each in shard_map.hosts
     ):
         return True

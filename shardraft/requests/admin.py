@@ -404,6 +404,8 @@ class StatusReply(AdminReply):
     """The number of parts of the sender's learner; 0 unless the sender is a part."""
     id_conflicts: tuple[IdConflict, ...] = ()
     """The ids with which several learners are connecting to this process."""
+    descendants: tuple[HostId, ...] = ()
+    """All learners below this process, including those without an advertised address. Empty up to version 0.6.0."""
 
 
 @attrs.frozen(slots=True)

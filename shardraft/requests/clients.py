@@ -12,14 +12,20 @@ from shardraft.types import HostId
 
 LISTED_CLIENTS_MAX: Final = 200
 NAME_CHARACTERS_MAX: Final = 128
-"""A longer certificate name is truncated in the list."""
-_REQUEST_BYTES: Final = 4096
-"""The cost of a request for the ranking, as an equivalent number of bytes transferred."""
+"""The longest ``client_name``. A longer certificate name is truncated in the list."""
+_REQUEST_BYTES: Final = 32 << 10
+"""The cost of receiving and answering a small request, as an equivalent number of bytes copied."""
 
 
-def load_of(requests: float, transferred_bytes: float) -> float:
-    """Return the figure by which connections are ranked."""
-    return _REQUEST_BYTES * requests + transferred_bytes
+def cost_of(requests: float, work_bytes: float) -> float:
+    """Return the figure by which connections are ranked: the number of small requests that would cost as much."""
+    return requests + work_bytes / _REQUEST_BYTES
+
+
+def printable_name(name: str) -> str:
+    """Return a client's name in a form that is safe in error messages and terminals."""
+    name = name[:NAME_CHARACTERS_MAX]
+    return name if name.isprintable() else "".join([each if each.isprintable() else "?" for each in name])
 
 
 @attrs.frozen(slots=True)
@@ -39,6 +45,12 @@ class ClientConnection:
     requests_per_second: float
     bytes_per_second: float
     """In both directions."""
+    client_name: str = ""
+    """The name that the router gave itself. Unlike ``name``, it is not verified."""
+    polls: int | None = None
+    """The open polls of watches and in-memory replicas. None from hosts up to version 0.6.0, as is the cost."""
+    cost_per_second: float | None = None
+    """An estimate of the host's work, including the rows walked, as an equivalent rate of small requests."""
 
 
 @attrs.frozen(slots=True)

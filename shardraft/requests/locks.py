@@ -1,4 +1,4 @@
-"""The request with which a client learns its position in the queue of a lock (docs/protocol/locks.md)."""
+"""The requests with which a client learns about the queue of a lock (docs/protocol/locks.md)."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from typing import Final
 
 import attrs
 
+from shardraft.requests.admin import AdminReply, AdminRequest
 from shardraft.requests.kinds import RequestKind, Right
 from shardraft.types import Revision, ShardId
 
@@ -13,6 +14,8 @@ CLAIM_ID_BYTES: Final = 32
 """The key of a claim is the prefix of its lock followed by an id of this length."""
 HOLDER_NAME_BYTES_MAX: Final = 256
 """The length to which a ``LockReply`` truncates the lock holder's name. Clients use the name only in error messages."""
+REQUESTED_CLAIMS_MAX: Final = 1024
+"""The most keys in one ``ClaimClientsRequest``."""
 
 
 @attrs.frozen(slots=True)
@@ -50,6 +53,25 @@ class LockReply:
     holder_name: bytes
     previous: bytes
     previous_revision: Revision
+    holder_client: str = ""
+    """The client that last wrote or renewed the first claim; empty if unknown."""
 
 
-KINDS: Final[list[RequestKind]] = [RequestKind("lock", LockRequest, LockReply, Right.READ)]
+@attrs.frozen(slots=True)
+class ClaimClientsRequest(AdminRequest):
+    """Asks a leader which clients last wrote or renewed the claims with these routing keys."""
+
+    keys: tuple[bytes, ...]
+
+
+@attrs.frozen(slots=True)
+class ClaimClientsReply(AdminReply):
+    """One name for each requested key; empty where the host does not know it."""
+
+    client_names: tuple[str, ...]
+
+
+KINDS: Final[list[RequestKind]] = [
+    RequestKind("lock", LockRequest, LockReply, Right.READ),
+    RequestKind("claimClients", ClaimClientsRequest, ClaimClientsReply, Right.READ),
+]

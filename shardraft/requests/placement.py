@@ -132,6 +132,8 @@ class ReplicaReport:
     """The remaining time before the planner may split the shard again after a cancelled split."""
     split_obstacle: str = ""
     """Why the replica cancelled the last split that it attempted as the leader; empty if that split succeeded."""
+    reads: int | None = None
+    """The keys and the pages of scans that clients have requested from this replica; None up to version 0.6.0."""
 
 
 @attrs.frozen(slots=True)
@@ -170,6 +172,8 @@ class HostReport(AdminReply):
     """Whether the host gets too little CPU time to lead; False up to version 0.5.0."""
     has_slow_disk: bool = False
     """Whether recent log syncs took longer than ``election_timeout_ms``; False up to version 0.5.0."""
+    stores_expectations: bool = False
+    """Whether the host stores the marks of ``EXPECTATION_KINDS``; False up to version 0.6.0."""
 
 
 def latest_intent(replies: Sequence[HostReport]) -> tuple[Split, ...]:
@@ -241,9 +245,9 @@ def map_to_push(replies: Sequence[HostReport], *settings: tuple[MarkKind, HostId
         shard_map = shard_map.with_removal(member_host, is_removed=False)
     needed = {member.host for shard in shard_map.shards for member in shard.membership.members}
     needed.update([reply.host for reply in replies])
-    marks = shard_map.marks
-    for kind, host, value in settings:
-        marks = newest([*marks, Mark(kind, host, marks[-1].version + 1 if marks else 1, value)])
+    version = shard_map.marks[-1].version if shard_map.marks else 0
+    added = [Mark(kind, host, version + 1 + number, value) for number, (kind, host, value) in enumerate(settings)]
+    marks = newest([*shard_map.marks, *added])
     return attrs.evolve(shard_map, hosts=tuple([each for each in shard_map.hosts if each.host in needed]), marks=marks)
 
 

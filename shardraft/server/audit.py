@@ -39,6 +39,8 @@ _SETTINGS: Final = {
     MarkKind.AWAY: ("host {} not away", "host {} away"),
     MarkKind.PLANNER_OFF: ("planner on", "planner off"),
     MarkKind.RESHAPE: ("reshaping off", "reshaping on"),
+    MarkKind.EXPECTED_LEARNER: ("learner {} not expected", "learner {} expected"),
+    MarkKind.EXPECTED_ARCHIVE: ("archive not expected", "archive expected within {1} s"),
 }
 """The descriptions of a cleared and of a set mark."""
 
@@ -68,7 +70,7 @@ class ConnectionAudit:
             details = ["released"]
         if isinstance(request, placement.PushMapRequest) and (marks := self._new_marks(request.shard_map)):
             action = "change-settings"
-            details = [_SETTINGS[mark.kind][bool(mark.value)].format(mark.host) for mark in marks]
+            details = [_SETTINGS[mark.kind][bool(mark.value)].format(mark.host, mark.value) for mark in marks]
         self._record(AdminRequested(action, ", ".join(details), self._connection.remote, *self._connection.holder))
 
     def _begins_action(self, request: ClientRequest) -> bool:

@@ -1,11 +1,13 @@
-"""Measures the traffic of each client connection, for ``shardraft clients``."""
+"""Measures the traffic and the cost of each client connection, for ``shardraft clients``."""
 
 from __future__ import annotations
 
 from heapq import nlargest
+from operator import sub
 from typing import Final
 
-from shardraft.requests.clients import LISTED_CLIENTS_MAX, NAME_CHARACTERS_MAX, ClientConnection, load_of
+from shardraft.host.client_accounts import ClientAccount
+from shardraft.requests.clients import LISTED_CLIENTS_MAX, NAME_CHARACTERS_MAX, ClientConnection, cost_of
 from shardraft.server.intake import ClientIntake
 from shardraft.transport.connection import Connection
 
@@ -14,34 +16,36 @@ SAMPLE_US: Final = 5_000_000
 
 
 class _Meter:
-    def __init__(self, connection: Connection, intake: ClientIntake, now_us: int) -> None:
+    def __init__(self, connection: Connection, intake: ClientIntake, account: ClientAccount, now_us: int) -> None:
         self._connection = connection
         self._intake = intake
+        self._account = account
         self._connected_us = now_us
-        self._older = self._newer = (now_us, 0, 0)
+        self._older = self._newer = (now_us, 0, 0, 0)
 
-    def _totals(self, now_us: int) -> tuple[int, int, int]:
-        return now_us, self._intake.requests, self._connection.bytes_received + self._connection.bytes_sent
+    def _totals(self, now_us: int) -> tuple[int, int, int, int]:
+        transferred = self._connection.bytes_received + self._connection.bytes_sent
+        return now_us, self._intake.requests, transferred, self._account.work_bytes
 
     def sample(self, now_us: int) -> None:
         self._older, self._newer = self._newer, self._totals(now_us)
 
-    def rates(self, now_us: int) -> tuple[float, float]:
-        """Return the requests and the bytes per second."""
-        _, requests, transferred = self._totals(now_us)
-        since_us, requests_before, transferred_before = self._older
+    def rates(self, now_us: int) -> tuple[float, float, float]:
+        """Return the requests, the bytes and the cost per second."""
+        elapsed_us, requests, transferred, work = map(sub, self._totals(now_us), self._older)
         # Over a shorter time, the first requests of a new connection would look like a high rate.
-        seconds = max(now_us - since_us, SAMPLE_US) / 1e6
-        return (requests - requests_before) / seconds, (transferred - transferred_before) / seconds
+        seconds = max(elapsed_us, SAMPLE_US) / 1e6
+        return requests / seconds, transferred / seconds, cost_of(requests, transferred + work) / seconds
 
     def describe(self, now_us: int) -> ClientConnection:
         connection = self._connection
         peer = None if connection.tls is None else connection.tls.peer
         name, serial, role = ("", "", "") if peer is None else (peer.common_name, peer.serial, peer.principal.role)
+        requests, transferred, cost = self.rates(now_us)
         return ClientConnection(
             connection.remote, name[:NAME_CHARACTERS_MAX], serial[:NAME_CHARACTERS_MAX], role,
             max(0, now_us - self._connected_us) // 1000, self._intake.requests, connection.bytes_received,
-            connection.bytes_sent, *self.rates(now_us),
+            connection.bytes_sent, requests, transferred, self._account.name, self._account.polls, cost,
         )  # fmt: skip
 
 
@@ -52,8 +56,8 @@ class ClientList:
         self._meters: dict[Connection, _Meter] = {}
         self._sample_us = 0
 
-    def add(self, connection: Connection, intake: ClientIntake, now_us: int) -> None:
-        self._meters[connection] = _Meter(connection, intake, now_us)
+    def add(self, connection: Connection, intake: ClientIntake, account: ClientAccount, now_us: int) -> None:
+        self._meters[connection] = _Meter(connection, intake, account, now_us)
 
     def remove(self, connection: Connection) -> None:
         self._meters.pop(connection, None)
@@ -67,5 +71,5 @@ class ClientList:
     def busiest(self, limit: int, now_us: int) -> tuple[int, tuple[ClientConnection, ...]]:
         """Return the number of connections, and the busiest of them."""
         meters = self._meters.values()
-        listed = nlargest(min(limit, LISTED_CLIENTS_MAX), meters, key=lambda meter: load_of(*meter.rates(now_us)))
+        listed = nlargest(min(limit, LISTED_CLIENTS_MAX), meters, key=lambda meter: meter.rates(now_us)[2])
         return len(meters), tuple(meter.describe(now_us) for meter in listed)

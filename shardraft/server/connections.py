@@ -9,6 +9,7 @@ from typing import Final, TypeAlias
 import attrs
 
 from shardraft.errors import ErrorCode, ProtocolError, ShardraftError, Unavailable
+from shardraft.host.client_accounts import ClientAccount
 from shardraft.host.events import (
     ConnectionClosed,
     Event,
@@ -26,6 +27,7 @@ from shardraft.host.turn import FenceHosts
 from shardraft.levels import KEEPALIVE_LEVEL
 from shardraft.requests import AddressRequest, ClientRequest, ErrorReply, StatusRequest
 from shardraft.requests.admin import ID_CONFLICT_REMEDY, IdConflict
+from shardraft.requests.clients import printable_name
 from shardraft.requests.kinds import Right
 from shardraft.server.audit import UNAUDITED, ConnectionAudit
 from shardraft.server.client_list import ClientList
@@ -302,12 +304,14 @@ class Connections:
         intake = ClientIntake(self._inbox.put, number, self.gate, refuse, check, guard, permitted)
         windows = self._host.outbox.pacing.windows
         windows[number] = connection.reply_window(self._inbox.wake)
+        accounts = self._host.outbox.clients.accounts
+        accounts[number] = ClientAccount(printable_name(hello.client_name), connection.remote)
         if not is_host_client(connection, hello):
-            self.clients.add(connection, intake, now_us())
+            self.clients.add(connection, intake, accounts[number], now_us())
         try:
             await connection.serve_frames(intake.take, self._inbox.clients)
         finally:
-            del windows[number]
+            del windows[number], accounts[number]
             self.clients.remove(connection)
 
     def fence(self, command: FenceHosts) -> None:

@@ -32,6 +32,14 @@ class MarkKind(IntEnum):
     PLANNER_OFF = 3
     RESHAPE = 4
     """Shards may be split."""
+    EXPECTED_LEARNER = 5
+    """The learner should be running."""
+    EXPECTED_ARCHIVE = 6
+    """Some archive should be current. Archivers have no ids."""
+
+
+EXPECTATION_KINDS: Final = (MarkKind.EXPECTED_LEARNER, MarkKind.EXPECTED_ARCHIVE)
+"""The kinds that ``shardraft expect`` sets. Versions up to 0.6.0 drop such marks."""
 
 
 @attrs.frozen(slots=True)
@@ -50,6 +58,7 @@ class Mark:
     """The remaining milliseconds for ``AWAY``, and otherwise 1; 0 if cleared or expired.
 
     ``DRAIN_LOST`` and ``DRAIN_REMOVED`` describe the other values of a ``DRAIN`` mark.
+    For ``EXPECTED_ARCHIVE``, the value is the allowed lag in seconds.
     """
 
 
@@ -70,3 +79,11 @@ def without_remaining_time(marks: Iterable[Mark]) -> list[Mark]:
     The value of an ``AWAY`` mark is the remaining maintenance time, which differs from host to host.
     """
     return [Mark(mark.kind, mark.host, mark.version, min(mark.value, 1)) for mark in marks]
+
+
+def expectation_marks(marks: Iterable[Mark]) -> list[Mark]:
+    return [mark for mark in marks if mark.kind in EXPECTATION_KINDS]
+
+
+def expected_learners(marks: Iterable[Mark]) -> list[HostId]:
+    return sorted([mark.host for mark in marks if mark.kind is MarkKind.EXPECTED_LEARNER and mark.value])

@@ -20,7 +20,7 @@ from shardraft.shards.keyspace import (
     split_evenly,
 )
 from shardraft.shards.labels import HostLabel, newest_labels
-from shardraft.shards.marks import Mark, MarkKind
+from shardraft.shards.marks import Mark, MarkKind, expectation_marks, newest
 from shardraft.shards.removals import Removal, newest_removals
 from shardraft.shards.splits import FIRST_EPOCH, SHARDS_MAX, Split, outside_tags
 from shardraft.types import META_SHARD, NO_REPLICA, HostId, Index, Membership, ReplicaId, ShardId
@@ -176,6 +176,8 @@ class ShardMap:
         With equal epochs this map is the base, and is returned itself if ``other`` adds nothing. If both maps list a
         host, the address in the base map wins. Configurations are not merged if the epochs differ and the base map has
         no splits. Each host gets its newer label and removal record, and ``departed_hosts`` are left out.
+
+        The expectations are merged too, because the base map may come from a version that drops them.
         """
         later, earlier = (other, self) if other.epoch > self.epoch else (self, other)
         joined = later.with_hosts(earlier.hosts).with_removals(earlier.removals)
@@ -186,6 +188,10 @@ class ShardMap:
         if departed:
             joined = attrs.evolve(joined, hosts=tuple([each for each in joined.hosts if each.host not in departed]))
         joined = joined.with_labels(earlier.labels)
+        expectations = expectation_marks(earlier.marks)
+        if expectations and earlier.marks != joined.marks:
+            marks = newest([*joined.marks, *expectations])
+            joined = joined if marks == joined.marks else attrs.evolve(joined, marks=marks)
         return later if departed and joined == later else joined
 
     def with_splits(self, splits: tuple[Split, ...], epoch: int = 0) -> ShardMap:

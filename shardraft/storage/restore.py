@@ -24,7 +24,7 @@ from shardraft.raft.membership import encode_membership
 from shardraft.shards.founding import FOUNDING_ID_BYTES, RESTORED
 from shardraft.shards.labels import HostLabel
 from shardraft.shards.lineage import first_number
-from shardraft.shards.marks import DRAIN_LOST, MarkKind
+from shardraft.shards.marks import DRAIN_LOST, EXPECTATION_KINDS, MarkKind
 from shardraft.shards.shard_map import HostAddress, Shard, ShardMap
 from shardraft.storage.backup_file import Advance, Backup
 from shardraft.storage.directory import DataDirectory, DirectoryLock, rename_file, replace_file
@@ -155,7 +155,7 @@ class Restore:
             Shard(shard.shard, shard.key_range, Membership.of(dict(enumerate(voters, 1))))
             for voters, shard in zip(self._placement, old.shards, strict=True)
         )
-        marks = tuple(mark for mark in old.marks if mark.kind is MarkKind.RESHAPE)
+        marks = tuple(mark for mark in old.marks if mark.kind in (MarkKind.RESHAPE, *EXPECTATION_KINDS))
         new = attrs.evolve(new, epoch=old.epoch, hosts=self.hosts, shards=shards, marks=marks, splits=old.splits)
         # A machine that never starts after the restore cannot report its failure domain.
         labeled = [each for each in locations_of(self.hosts, old) if each.domain != each.machine]

@@ -14,6 +14,7 @@ from shardraft.errors import ErrorCode, InvalidArgument, PermissionDenied, Proto
 from shardraft.kv.commands import CHECK_RANGE, Batch
 from shardraft.kv.ranges import decode_query
 from shardraft.requests.kinds import Right
+from shardraft.requests.locks import ClaimClientsRequest
 from shardraft.requests.snapshot_reads import batch_of_read
 from shardraft.requests.table import REQUEST_KINDS
 from shardraft.shards.keyspace import LOCKS, KeyRange, prefix_range
@@ -167,7 +168,7 @@ def _keys_of(request: requests.ClientRequest, slot_bytes: int | None) -> Iterato
         yield from _operated_on(_CODEC.decode_batch(request.payload), slot_bytes)
     elif isinstance(request, requests.ReadRequest) and request.consistency is requests.Consistency.RANGE_SNAPSHOT:
         yield from _operated_on(batch_of_read(request), slot_bytes)
-    elif isinstance(request, requests.ReadRequest):
+    elif isinstance(request, requests.ReadRequest | ClaimClientsRequest):
         yield from (only(key[slot_bytes:]) for key in request.keys)
     elif isinstance(request, requests.ScanRequest):
         if request.within != requests.NO_KEYS:

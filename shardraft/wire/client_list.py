@@ -9,7 +9,8 @@ from shardraft.wire.schema import load
 
 
 def encode_clients(reply: ClientsReply) -> bytes:
-    words = sum([20 + len(each.address + each.name + each.serial + each.role) // 2 for each in reply.connections])
+    texts = [each.address + each.name + each.serial + each.role + each.client_name for each in reply.connections]
+    words = sum([25 + len(text) // 2 for text in texts])
     message = load("client").Reply.new_message(16 + words)
     message.requestId = reply.request_id
     body = message.init("clients")
@@ -19,6 +20,9 @@ def encode_clients(reply: ClientsReply) -> bytes:
         item.connectedMs, item.requests = each.connected_ms, each.requests
         item.receivedBytes, item.sentBytes = each.received_bytes, each.sent_bytes
         item.requestsPerSecond, item.bytesPerSecond = each.requests_per_second, each.bytes_per_second
+        item.clientName = each.client_name
+        item.polls = -1 if each.polls is None else each.polls
+        item.costPerSecond = -1.0 if each.cost_per_second is None else each.cost_per_second
     framed: bytes = message.to_bytes()
     return framed
 
@@ -30,7 +34,8 @@ def decode_clients(request_id: int, reader: Any) -> ClientsReply:
     connections = [
         ClientConnection(
             item.address, item.name, item.serial, item.role, item.connectedMs, item.requests, item.receivedBytes,
-            item.sentBytes, item.requestsPerSecond, item.bytesPerSecond,
+            item.sentBytes, item.requestsPerSecond, item.bytesPerSecond, item.clientName,
+            None if item.polls < 0 else item.polls, None if item.costPerSecond < 0 else item.costPerSecond,
         )
         for item in reader.connections
     ]  # fmt: skip

@@ -17,7 +17,7 @@ class FlatCodec:
 
     An attribute maps to the field with the same name in camel case, in the root struct or else in the member's struct.
     A member that is not a struct holds the one remaining attribute, or none if it is Void. Fields may be numbers,
-    booleans, text, bytes, or lists of numbers or bytes.
+    booleans, text, bytes, or lists of these.
     """
 
     def __init__(self, root: str, name: str, value_class: Any) -> None:

@@ -64,6 +64,7 @@ class Hello:
     identity: PeerIdentity | None = None
     is_probe: bool = False
     purpose: Purpose = Purpose.DATA
+    client_name: str = ""
 
 
 @attrs.frozen(slots=True)
@@ -122,6 +123,8 @@ def encode_hello(hello: Hello) -> bytes:
     message.featureLevel = hello.feature_level
     message.isProbe = hello.is_probe
     message.purpose = int(hello.purpose)
+    if hello.client_name:
+        message.clientName = hello.client_name
     _write_identity(message, hello.founding_id, hello.identity)
     encoded: bytes = message.to_bytes()
     return encoded
@@ -153,6 +156,7 @@ def decode_hello(frame: bytes) -> Hello:
             identity=_read_identity(message.identity),
             is_probe=message.isProbe,
             purpose=Purpose(message.purpose) if message.purpose <= Purpose.OWN_GATEWAY else Purpose.DATA,
+            client_name=message.clientName,
         )
     except MALFORMED:
         raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "this is not a hello of this protocol") from None

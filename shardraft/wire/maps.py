@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.labels import HostLabel
-from shardraft.shards.marks import Mark, MarkKind, newest
+from shardraft.shards.marks import EXPECTATION_KINDS, Mark, MarkKind, expectation_marks, newest
 from shardraft.shards.removals import Removal
 from shardraft.shards.shard_map import HostAddress, Partitioning, Shard, ShardMap
 from shardraft.shards.splits import decode_splits, encode_splits
@@ -17,6 +17,7 @@ from shardraft.wire.thread_switch import allow_thread_switch
 
 UNCACHED_SHARDS_MAX: Final = 32
 """The decoder remembers the last map with more shards. Routers request it every few seconds, but it rarely changes."""
+_KNOWN_EXPECTATIONS: Final = frozenset([int(kind) for kind in EXPECTATION_KINDS])
 
 
 def shard_map_bytes(shard_map: ShardMap) -> int:
@@ -28,7 +29,7 @@ def shard_map_bytes(shard_map: ShardMap) -> int:
     )
     splits = sum(24 + len(split.boundary) for split in shard_map.splits)
     labels = sum(40 + 4 * len(label.domain) for label in shard_map.labels)
-    return 208 + hosts + shards + splits + labels + 24 * len(shard_map.marks) + 16 * len(shard_map.removals)
+    return 224 + hosts + shards + splits + labels + 24 * len(shard_map.marks) + 16 * len(shard_map.removals)
 
 
 def write_shard_map(builder: Any, shard_map: ShardMap) -> None:
@@ -42,7 +43,8 @@ def write_shard_map(builder: Any, shard_map: ShardMap) -> None:
         item.endpoint = host.endpoint
     builder.shards = _encoded_shards(shard_map.shards)
     _write_marks(builder, "marks", [mark for mark in shard_map.marks if mark.kind <= MarkKind.PLANNER_OFF])
-    _write_marks(builder, "laterMarks", [mark for mark in shard_map.marks if mark.kind > MarkKind.PLANNER_OFF])
+    _write_marks(builder, "laterMarks", [mark for mark in shard_map.marks if mark.kind is MarkKind.RESHAPE])
+    _write_marks(builder, "expectations", expectation_marks(shard_map.marks))
     if shard_map.splits:
         builder.splits = encode_splits(shard_map.splits)
     if shard_map.labels:
@@ -112,7 +114,9 @@ def _read_map(reader: Any) -> ShardMap:
 
 def _read_marks(reader: Any) -> tuple[Mark, ...]:
     marks = [Mark(MarkKind(each.kind), each.host, each.version, each.value) for each in reader.marks]
-    later = [Mark(MarkKind(each.kind), each.host, each.version, each.value) for each in reader.laterMarks]
+    # A kind of a later version must not make the whole map unreadable.
+    known = [each for each in reader.expectations if each.kind in _KNOWN_EXPECTATIONS]
+    later = [Mark(MarkKind(each.kind), each.host, each.version, each.value) for each in [*reader.laterMarks, *known]]
     return newest([*marks, *later]) if later else tuple(marks)
 
 

@@ -198,7 +198,7 @@ def _decode_map(request_id: int, reader: Any) -> ClientReply:
 def _encode_status(reply: StatusReply) -> bytes:
     address_bytes = sum(48 + 4 * len(child.endpoint) for child in reply.children)
     members = sum(32 * len(shard.membership.members) + 32 * len(shard.followers) for shard in reply.shards)
-    members += 4 * (len(reply.level.awaited) + len(reply.former_learners) + len(reply.fenced))
+    members += 4 * (len(reply.level.awaited) + len(reply.former_learners) + len(reply.descendants) + len(reply.fenced))
     texts = [reply.version, reply.room.reason, *[name for name, _ in reply.counters]]
     texts += [reply.build, reply.domain, reply.readiness.code, reply.readiness.reason, reply.readiness.conflict]
     texts += [reply.certificate_warning, *[peer.error for peer in reply.peers]]
@@ -236,6 +236,8 @@ def _encode_status(reply: StatusReply) -> bytes:
         readiness.conflict = reply.readiness.conflict
     if reply.former_learners:
         status.formerLearners = reply.former_learners
+    if reply.descendants:
+        status.descendants = reply.descendants
     if reply.fenced:
         status.fenced = reply.fenced
     if reply.peers:
@@ -336,6 +338,7 @@ def _decode_status(request_id: int, reader: Any) -> ClientReply:
         tuple(RecentEvent(item.kind, item.text, item.ageMs) for item in reader.events),
         reader.parts,
         tuple(IdConflict(item.host, tuple(item.endpoints)) for item in reader.idConflicts),
+        descendants=tuple(reader.descendants),
     )
 
 

@@ -32,7 +32,7 @@ def decode_push_map(request_id: int, message: Any) -> PushMapRequest:
 
 def encode_report(reply: HostReport) -> bytes:
     """Encode ``reply`` as one framed, single-segment message."""
-    words = sum([32 + 4 * len(each.membership.members) + 3 * len(each.followers) for each in reply.replicas])
+    words = sum([33 + 4 * len(each.membership.members) + 3 * len(each.followers) for each in reply.replicas])
     words += 3 * (len(reply.heard) + len(reply.setbacks)) + len(reply.domain) + shard_map_bytes(reply.shard_map) // 8
     intent = encode_splits(reply.intent)
     words += len(intent) // 8 + sum([_split_words(each) for each in reply.replicas])
@@ -46,6 +46,7 @@ def encode_report(reply: HostReport) -> bytes:
     body.busyPercent = -1 if reply.busy_percent is None else reply.busy_percent
     body.sustainedPercent, body.storesRemovals = reply.sustained_percent, reply.stores_removals
     body.isThrottled, body.hasSlowDisk = reply.is_throttled, reply.has_slow_disk
+    body.storesExpectations = reply.stores_expectations
     write_shard_map(body.init("shardMap"), reply.shard_map)
     _write_config(body.init("config"), reply.config)
     for builder, report in zip(body.init("replicas", len(reply.replicas)), reply.replicas, strict=True):
@@ -84,6 +85,7 @@ def decode_report(request_id: int, reader: Any) -> HostReport:
         reader.storesRemovals,
         reader.isThrottled,
         reader.hasSlowDisk,
+        stores_expectations=reader.storesExpectations,
     )
 
 
@@ -137,6 +139,7 @@ def _write_report(builder: Any, report: ReplicaReport) -> None:
     builder.measuredBytes, builder.isMeasuring = report.measured_bytes, report.is_measuring
     builder.middle, builder.loadBoundary = report.middle, report.load_boundary
     builder.togetherMs, builder.retryMs = report.together_ms, report.retry_ms
+    builder.reads = -1 if report.reads is None else report.reads
     if report.split_obstacle:
         builder.splitObstacle = report.split_obstacle
     if report.operations_per_second is not None:
@@ -172,6 +175,7 @@ def _read_report(reader: Any) -> ReplicaReport:
         reader.togetherMs,
         reader.retryMs,
         reader.splitObstacle,
+        reads=None if reader.reads < 0 else reader.reads,
     )
 
 

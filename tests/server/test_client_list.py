@@ -2,7 +2,8 @@
 
 from types import SimpleNamespace
 
-from shardraft.requests.clients import LISTED_CLIENTS_MAX, NAME_CHARACTERS_MAX, ClientsReply
+from shardraft.host.client_accounts import ClientAccount
+from shardraft.requests.clients import LISTED_CLIENTS_MAX, NAME_CHARACTERS_MAX, ClientsReply, printable_name
 from shardraft.server.client_list import SAMPLE_US, ClientList
 from shardraft.tls.roles import Principal
 from shardraft.wire.client import decode_reply, encode_reply
@@ -15,7 +16,8 @@ class Client:
 
     def __init__(self, clients, name):
         self.tls = SimpleNamespace(peer=SimpleNamespace(common_name=name, serial="1", principal=Principal("c", "read")))
-        clients.add(self, self, 0)
+        self.account = ClientAccount(printable_name(name), self.remote)
+        clients.add(self, self, self.account, 0)
 
 
 def test_recent_traffic_ranks_above_earlier_traffic():
@@ -29,6 +31,13 @@ def test_recent_traffic_ranks_above_earlier_traffic():
     total, listed = clients.busiest(2, 2 * SAMPLE_US)
     rates = [(each.name, each.requests_per_second, each.bytes_per_second) for each in listed]
     assert (total, rates) == (3, [("reader", 0, 2e7), ("writer", 10, 0)])
+
+
+def test_a_few_expensive_requests_rank_above_many_cheap_ones():
+    clients = ClientList()
+    web, dashboard = Client(clients, "web"), Client(clients, "dash\x1b[2Jboard")
+    web.requests, dashboard.requests, dashboard.account.work_bytes = 100, 1, 10**7
+    assert [each.client_name for each in clients.busiest(2, SAMPLE_US)[1]] == ["dash?[2Jboard", "web"]
 
 
 def test_the_largest_reply_is_bounded():

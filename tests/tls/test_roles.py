@@ -16,6 +16,7 @@ from shardraft.learner.messages import ChildHello
 from shardraft.requests import placement, recovery, splits
 from shardraft.requests.archive import ArchivedRequest, EntriesRequest
 from shardraft.requests.clients import ClientsRequest
+from shardraft.requests.locks import ClaimClientsRequest
 from shardraft.shards.keyspace import KeyRange, prefix_range
 from shardraft.tls.authority import Authority
 from shardraft.tls.roles import NEEDED, Principal, Right, only
@@ -37,6 +38,7 @@ TABLE: list[tuple[Any, str]] = [
     (r.ChangesRequest(1, 1, [b"k"], 2, (), 1, 0, 0), READERS),
     (r.ReserveRequest(1, NOWHERE, 1, (b"..k",)), "write admin"),
     (r.LockRequest(1, NOWHERE, 0, b"..k", b"", 0, False), READERS),
+    (ClaimClientsRequest(1, (b"key",)), READERS),
     (r.WriteRequest(1, NOWHERE, 1, 100, samples.CODEC.encode_batch(samples.BATCH)), "write admin"),
     (placement.HostReportRequest(1), "host admin"),
     (placement.PushMapRequest(1, samples.SHARD_MAP), "host admin"),
@@ -153,6 +155,7 @@ def test_no_scan_or_poll_reaches_beyond_a_prefix() -> None:
     assert not scans(0, b"", b"", prefix_range(b"shop/"))
     for prefix, is_allowed in ((b"...locks/{shop/a}/", True), (b"...locks/{bank}/", False), (b".", False)):
         assert passes(SHOP.check_request, r.LockRequest(1, 1, 0, prefix, b"", 0, False), 2) == is_allowed
+        assert passes(SHOP.check_request, ClaimClientsRequest(1, (prefix + b"0",)), 2) == is_allowed
     assert polls(2, b"shop/", b"shop0")
     assert not polls(3, b"shop/", b"shop0")
     assert not polls(2, b"shop/a", b"shop/b", b"shop/c")

@@ -122,7 +122,7 @@ from shardraft.requests import (
 )
 from shardraft.requests.archive import ArchivedReply, ArchivedRequest, EntriesReply, EntriesRequest
 from shardraft.requests.clients import ClientConnection, ClientsReply, ClientsRequest
-from shardraft.requests.locks import LockReply, LockRequest
+from shardraft.requests.locks import ClaimClientsReply, ClaimClientsRequest, LockReply, LockRequest
 from shardraft.requests.placement import (
     FailedMove,
     HostReport,
@@ -301,6 +301,7 @@ REQUESTS: Final[dict[str, ClientRequest]] = {
     "place": AddressRequest(9, 4, "d.example:4004"),
     "archived": ArchivedRequest(10, (1, 2), (30, 40), 1_800_000_000_000_000),
     "entries": EntriesRequest(10, 2, 41, 50),
+    "claim_clients": ClaimClientsRequest(10, (b"first", b"second")),
     "clients": ClientsRequest(10, 20),
     "hold_level": HoldLevelRequest(10, 3),
     "survey": HostReportRequest(11, 2),
@@ -368,6 +369,7 @@ REPLIES: Final[dict[str, ClientReply]] = {
     "place": AddressReply(10),
     "archived": ArchivedReply(10, (2,), (3,), (4_000_000,), 5, 6, 7),
     "entries": EntriesReply(10, b"entries", 2, 3, 4_000_000, 5),
+    "claim_clients": ClaimClientsReply(10, ("web-1:4711", "")),
     "clients": ClientsReply(
         11, 2, 9, (ClientConnection("10.0.0.7:5123", "café", "1f", "write", 1, 2, 3, 4, 0.5, 6.0),)
     ),

@@ -53,6 +53,12 @@ def test_a_status_from_before_memberships_were_reported_is_decoded() -> None:
     assert decoded == attrs.evolve(sample, shards=sample.shards[:1], level=LevelStatus(), room=DiskStatus())
 
 
+@pytest.mark.parametrize("path", sorted(GOLDEN.glob("older/*_0_6_0.bin")), ids=lambda path: path.stem)
+def test_messages_of_version_0_6_0_are_understood(path: Path) -> None:
+    form = FORMATS[path.stem.removesuffix("_0_6_0")]
+    assert form.decode(path.read_bytes()) == form.sample
+
+
 def test_a_reservation_from_before_ranges_has_none() -> None:
     form = FORMATS["request_reserve"]
     older = (GOLDEN / "older" / "request_reserve_0_2_0.bin").read_bytes()

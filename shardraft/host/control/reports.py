@@ -211,6 +211,7 @@ class HostReporter:
             self.busy_time.busy_percent(),
             self.busy_time.sustained_percent(),
             stores_removals=True,
+            stores_expectations=True,
             is_throttled=self._throttling.declines_leadership,
             has_slow_disk=self._sync_times.exceed(1000 * self._config.raft.election_timeout_ms, now_us),
         )
@@ -271,6 +272,7 @@ class HostReporter:
             self._timers.together_ms(voter.shard, now_us),
             self._timers.retry_ms(voter.shard, now_us),
             voter.split_obstacle,
+            reads=voter.read_count,
         )
 
 

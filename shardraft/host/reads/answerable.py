@@ -130,7 +130,7 @@ class AnswerableReads:
             elif self._paced.defer(pending, replica):
                 continue
             elif replica.serving:
-                bytes_left -= replica.answer_read(pending)
+                bytes_left -= self._pending.clients.charge(pending.connection, replica.answer_read(pending))
                 if pending.blocker is not None:
                     self.block(replica, pending, pending.blocker, now_us)
                 elif not pending.answered:
@@ -159,4 +159,4 @@ class AnswerableReads:
             if read.whole.connection in self._closed:
                 self._drop_abandoned(read.whole, now_us)
             elif not read.whole.answered and not self._paced.defer(read.whole, read):
-                bytes_left -= read.answer(now_us)
+                bytes_left -= self._pending.clients.charge(read.whole.connection, read.answer(now_us))

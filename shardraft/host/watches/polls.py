@@ -237,6 +237,7 @@ class Polls:
         poll = HeldPoll(self._serial, subscription, request, self._limits)
         poll.bytes_left = min(poll.bytes_left, self._outbox.pacing.window_bytes(connection))
         subscription.poll = self._held[poll.serial] = self._woken[poll.serial] = poll
+        self._outbox.clients.count_polls(connection, 1)
         hold_us = 1000 * min(request.hold_ms, self._limits.deadline_ms_max)
         poll.over_us = now_us + hold_us - (now_us + hold_us) % max(1, hold_us // HOLD_STEPS)
         poll.arrived_us = now_us
@@ -322,6 +323,7 @@ class Polls:
     def _release(self, poll: HeldPoll) -> None:
         poll.subscription.poll = None
         del self._held[poll.serial]
+        self._outbox.clients.count_polls(poll.subscription.connection, -1)
         self._woken.pop(poll.serial, None)
         if poll.standing is not None:
             self._standing.remove(poll.standing)
@@ -345,8 +347,10 @@ class Polls:
         self._turn_bytes = self._limits.turn_read_bytes_max
         while self._woken and self._turn_bytes > 0:
             _, poll = self._woken.popitem(last=False)
+            bytes_before = self._turn_bytes
             self._check(poll, now_us)
             self._turn_bytes -= _STEP_BYTES
+            self._outbox.clients.charge(poll.subscription.connection, bytes_before - self._turn_bytes)
             is_due = poll.is_full or now_us >= poll.subscription.paced_until_us
             if poll.is_over or poll.has_error or (poll.has_result and is_due):
                 self._check_outdated(poll, now_us)

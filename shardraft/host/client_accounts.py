@@ -1,0 +1,82 @@
+"""Attributes a host's work and its lock claims to clients, so that an operator can find the program behind them.
+
+Nothing here is replicated or stored, and no decision depends on it.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Final
+
+from shardraft.kv.commands import DELETE, KEEP, PUT, PUT_EXPIRING, Batch, BatchResult, Outcome
+from shardraft.shards.keyspace import LOCKS
+
+NAMED_CLAIMS_MAX: Final = 32_768
+"""The most claims whose client a host remembers. It forgets the least recently renewed, so expired claims go first."""
+_SMALL_WORK_BYTES: Final = 4096
+"""The fixed cost of a request covers this much work, so an ordinary get or put needs no accounting."""
+_WRITE_BYTES: Final = 4096
+"""The cost of one operation of a batch, as an equivalent number of bytes copied."""
+
+
+class ClientAccount:
+    """What the host knows about one client connection."""
+
+    def __init__(self, name: str, address: str) -> None:
+        self.name = name
+        """The router's ``client_name``; empty up to version 0.6.0."""
+        self.address = address
+        self.work_bytes = 0
+        """The work beyond the fixed cost of the requests, as an equivalent number of bytes copied."""
+        self.polls = 0
+
+
+class ClientAccounts:
+    """The accounts of one host's clients."""
+
+    def __init__(self) -> None:
+        self.accounts: dict[int, ClientAccount] = {}
+        """By connection. The driver adds and removes them."""
+        self._claims: OrderedDict[bytes, str] = OrderedDict()
+
+    def charge(self, connection: int, work_bytes: int) -> int:
+        """Record work for the client of ``connection``, and return ``work_bytes``."""
+        if work_bytes > _SMALL_WORK_BYTES and connection in self.accounts:
+            self.accounts[connection].work_bytes += work_bytes
+        return work_bytes
+
+    def count_polls(self, connection: int, change: int) -> None:
+        if connection in self.accounts:
+            self.accounts[connection].polls += change
+
+    def record_write(self, connection: int, batch: Batch, result: BatchResult) -> None:
+        """Record an applied batch: its cost, and the claims that it wrote, renewed or deleted."""
+        kinds = batch.kinds
+        if len(kinds) == 1 and kinds[0] == PUT:
+            return
+        self.charge(connection, _WRITE_BYTES * len(kinds))
+        if PUT_EXPIRING not in kinds and KEEP not in kinds and DELETE not in kinds:
+            return
+        if len(result.outcomes) != len(kinds) or LOCKS not in b"".join(batch.keys):
+            return
+        for number, key in enumerate(batch.keys):
+            if LOCKS not in key:
+                continue
+            outcome = Outcome(result.outcomes[number])
+            # A ``KEEP`` without a TTL only checks a claim, as a waiter does with the holder's when it gives up.
+            is_renewed = outcome is Outcome.KEPT and kinds[number] == KEEP and len(batch.values[number]) > 0
+            if is_renewed or outcome is Outcome.WRITTEN:
+                self._record_claim(key, self.accounts.get(connection))
+            elif outcome is Outcome.DELETED:
+                self._record_claim(key, None)
+
+    def _record_claim(self, key: bytes, account: ClientAccount | None) -> None:
+        self._claims.pop(key, "")
+        if account is not None:
+            self._claims[key] = account.name or account.address
+        if len(self._claims) > NAMED_CLAIMS_MAX:
+            self._claims.popitem(last=False)
+
+    def client_of(self, key: bytes) -> str:
+        """Return the client that last wrote or renewed a claim through this host, or "" if that is unknown."""
+        return self._claims.get(key, "")
