@@ -174,7 +174,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Shard {{ $labels.shard }} uses {{ $value }} % of its sessions."
-          description: "At the limit, new clients cannot write. Make programs end their sessions, or raise `sessions_max`."
+          description: "At the limit, new clients cannot write. Make short-lived programs close their routers."
 
       - alert: ShardraftWatchesNearLimit
         expr: shardraft_watch_bytes / shardraft_watch_bytes_max >= 0.8

@@ -13,7 +13,7 @@ from shardraft.admin.findings import Finding as Finding
 from shardraft.admin.findings import Severity as Severity
 from shardraft.admin.learner_health import is_paused, learner_findings
 from shardraft.admin.learner_parts import joined_findings
-from shardraft.admin.limit_health import limit_findings
+from shardraft.admin.limit_health import DISK_REMEDY, limit_findings
 from shardraft.admin.machines import whole_machines
 from shardraft.admin.recover_health import FencedHosts, may_be_recovered, unreachable_ranges
 from shardraft.admin.redundancy import dead_machine_remedy, machine_majorities, machine_remedy, shortages
@@ -24,7 +24,16 @@ from shardraft.errors import InvalidArgument
 from shardraft.levels import SPLITS_LEVEL
 from shardraft.placement.reshaping import dominant_shard
 from shardraft.placement.state import ClusterState
-from shardraft.requests.admin import CATCHING_UP, DISK_STALLED, DIVERGED, REFUSED, StatusReply, StuckTransactions, named
+from shardraft.requests.admin import (
+    CATCHING_UP,
+    DISK_STALLED,
+    DIVERGED,
+    REFUSED,
+    Refused,
+    StatusReply,
+    StuckTransactions,
+    named,
+)
 from shardraft.shards.machines import MACHINE_PREFIX
 from shardraft.shards.parts import ID_STEP
 from shardraft.types import NO_HOST, HostId, ShardId
@@ -40,6 +49,7 @@ _MACHINE_CODES: Final = ("host-unreachable", "replicas-missing")
 _STALLED_REMEDY: Final = "start the hosts that are down; for those that are running, see their own findings"
 _TOGETHER_REMEDY: Final = "stop fewer hosts at a time; `shardraft shards` shows the voters of each shard"
 _QUOTA_REMEDY: Final = "delete keys, raise state_bytes_max under [limits] and restart the process, or add a host"
+_NO_DELETES_REMEDY: Final = "add the disk space that the reason names, or replace the host"
 _REMEDIES: Final = {
     "cluster-unreachable": "check the endpoints and certificates, and that the hosts are running",
     "addresses-unreachable": "check again from the cluster's own network; the other hosts cannot be judged from here",
@@ -56,7 +66,7 @@ _REMEDIES: Final = {
     "split-cancelled": "remove the cause; an automatic split is tried again by itself (see `shardraft plan`)",
     "shard-dominant": "allow splits with `shardraft reshape --on`; first read its --help if you have routers of 0.1.0",
     "outdated-backup": "upgrade the program that makes backups, and take a new one",
-    "disk-space": "free disk space on that machine, delete keys, or add a host",
+    "disk-space": DISK_REMEDY,
     "certificate": "renew or correct the files, and check them with `shardraft certificates show`",
     "revocation-list-outdated": "copy the newest ca.crl beside its ca.crt; versions up to 0.3.0 also need an upgrade",
     "domain-majority": "run hosts in at least three failure domains; `shardraft plan` shows pending moves",
@@ -424,6 +434,8 @@ def _of_process(reply: StatusReply) -> Iterator[Finding]:
         finding = _finding(
             "degraded" if reply.room.refused else "warning", "disk-space", describe_disk_status(reply), hosts
         )
+        if reply.room.refused is Refused.WRITES:
+            finding = attrs.evolve(finding, remedy=_NO_DELETES_REMEDY)
         yield attrs.evolve(finding, remedy=_QUOTA_REMEDY) if reply.room.is_at_quota else finding
     if dict(reply.counters).get("outdated_backup"):
         reason = f"an older version took a backup from {name} in the last day; it may contain partial transactions"

@@ -17,10 +17,18 @@ from shardraft.requests.admin import StatusReply, named
 
 WARNING_PERCENT: Final = 80
 """A resource is reported once this share of its limit is in use."""
+DISK_SHARE_PERCENT_MIN: Final = 25
+"""With a smaller share of its disk, the store is not what fills it. Such a disk may stay nearly full for years."""
+DISK_LEFT_BYTES_MIN: Final = 1 << 30
+"""With less space left, a nearly full disk is reported whatever fills it."""
+LEARNER_RESERVE_BYTES: Final = 128 << 20
+"""Equals the constant of that name in ``host.disk_space``, which this package must not import."""
 
+DISK_REMEDY: Final = "delete keys, or add disk space"
+_QUOTA_REMEDY: Final = "delete keys, or raise state_bytes_max under [limits] and restart the process"
 _SESSIONS_REMEDY: Final = (
-    "make short-lived programs end their sessions (docs/short-programs.md), "
-    "or raise sessions_max and session_results_bytes_max under [limits] on all hosts, and restart them"
+    "make short-lived programs close their routers, and wait five minutes for the abandoned sessions; "
+    "raise sessions_max only as docs/short-programs.md describes, or the replicas diverge"
 )
 
 
@@ -89,6 +97,9 @@ def limit_findings(view: ClusterView) -> Iterator[Finding]:
         for resource in _RESOURCES:
             if resource.used in gauges and resource.setting in gauges:
                 yield from _of_resource(reply, gauges, resource)
+        if not reply.room.reason:  # Otherwise the process has reached one of these limits: see ``disk-space``.
+            yield from _quota(reply, gauges)
+            yield from _disk(reply, gauges)
 
 
 def _is_near(used: int, limit: int) -> bool:
@@ -111,6 +122,32 @@ def _of_resource(reply: StatusReply, gauges: Mapping[str, int], resource: _Resou
     else:
         reason = f"{use}; at the limit, it refuses {resource.refused}"
         yield Finding("warning", resource.low_code, reason, resource.remedy, (reply.host,))
+
+
+def _quota(reply: StatusReply, gauges: Mapping[str, int]) -> Iterator[Finding]:
+    used, quota = gauges.get("state_used_bytes"), gauges.get("state_quota_bytes")
+    if used is None or quota is None:
+        return
+    limit = quota - min(LEARNER_RESERVE_BYTES, quota // 2) if reply.tier else quota
+    if _is_near(used, limit):
+        reason = _describe_storage(reply, used, limit, "its quota (state_bytes_max)")
+        yield Finding("warning", "quota-low", reason, _QUOTA_REMEDY, (reply.host,))
+
+
+def _disk(reply: StatusReply, gauges: Mapping[str, int]) -> Iterator[Finding]:
+    used, limit, size = gauges.get("disk_data_bytes"), gauges.get("disk_limit_bytes"), gauges.get("disk_size_bytes")
+    if used is None or limit is None or size is None:
+        return
+    left = limit - used
+    if _is_near(size - left, size) and (100 * used >= DISK_SHARE_PERCENT_MIN * size or left < DISK_LEFT_BYTES_MIN):
+        # Deleting all keys would not help if other files fill the disk.
+        remedy = "remove other files from that disk, or add disk space" if _is_near(size - limit, size) else DISK_REMEDY
+        yield Finding("warning", "disk-low", _describe_storage(reply, used, limit, "its disk"), remedy, (reply.host,))
+
+
+def _describe_storage(reply: StatusReply, used: int, limit: int, source: str) -> str:
+    use = f"{_name_of(reply)} uses {size_in_words(used)} of the {size_in_words(limit)} that {source} allows"
+    return f"{use}; at the limit, it {'pauses replication' if reply.tier else 'refuses puts'}"
 
 
 def _sessions(view: ClusterView) -> Iterator[Finding]:

@@ -3,9 +3,10 @@
 import attrs
 import pytest
 
-from shardraft.admin.limit_health import WARNING_PERCENT, limit_findings
+from shardraft.admin.limit_health import LEARNER_RESERVE_BYTES, WARNING_PERCENT, limit_findings
 from shardraft.admin.view import view_of
 from shardraft.config import Limits
+from shardraft.host import disk_space
 from shardraft.kv.sessions import SessionRecord, SessionTable
 from tests.admin.test_health import cluster, verdict_and_codes
 
@@ -62,3 +63,29 @@ def test_a_resource_is_a_warning_from_80_percent_until_something_is_refused(tier
     assert found(400, 0) == found(500, 0) == [("warning", f"{name}-low")]
     assert found(500, 1) == [("degraded", f"{name}-full")]
     assert findings_with(tier, **{used: 500}) == [], "an earlier version reports no limit"
+
+
+@pytest.mark.parametrize(("tier", "quota", "limit"), [(0, 1000, 1000), (1, 1128, 1000), (1, 100, 50)])
+def test_the_quota_of_a_learner_ends_where_it_pauses(tier, quota, limit):
+    assert LEARNER_RESERVE_BYTES == disk_space.LEARNER_RESERVE_BYTES
+    used = (limit << 20) * WARNING_PERCENT // 100
+    assert findings_with(tier, state_used_bytes=used - 1, state_quota_bytes=quota << 20) == []
+    (finding,) = findings_with(tier, state_used_bytes=used, state_quota_bytes=quota << 20)
+    assert (finding.severity, finding.code) == ("warning", "quota-low")
+
+
+@pytest.mark.parametrize(
+    ("data", "left", "size", "advice"),
+    [
+        (79_000, 20_001, 100_000, []),
+        (79_000, 20_000, 100_000, ["delete"]),
+        (25_000, 5_000, 100_000, ["delete"]),
+        (24_999, 5_000, 100_000, []),
+        (1, 1_024, 100_000, []),
+        (1, 1_023, 100_000, ["remove"]),
+        (1, 600, 1_024, []),
+    ],
+)
+def test_a_disk_is_reported_only_if_the_store_fills_it_or_little_is_left(data, left, size, advice):
+    found = findings_with(disk_data_bytes=data << 20, disk_limit_bytes=(data + left) << 20, disk_size_bytes=size << 20)
+    assert [each.remedy.split()[0] for each in found] == advice

@@ -93,6 +93,8 @@ class ServerProcess:
         """The source tree that the next ``start`` runs; None means this checkout."""
         self.more_arguments: tuple[str, ...] = ()
         """Additional command-line arguments for the next ``start``."""
+        self.wrapper: tuple[str, ...] = ()
+        """A command that runs the server at the next ``start``. It requires ``forks`` to be false."""
         self.forks = True
         """Whether to save the time of the imports by forking, unless the test has changed the environment.
 
@@ -117,7 +119,7 @@ class ServerProcess:
     def start(self) -> None:
         assert not self.runs, "it runs already"
         self.events, self._log_ended = [], False
-        command = [*python_of(self.source_tree), *self._command, *self.more_arguments]
+        command = [*self.wrapper, *python_of(self.source_tree), *self._command, *self.more_arguments]
         if self.forks and self.source_tree is None and _server_variables() == _INITIAL_VARIABLES:
             self._process = _ForkedProcess(command)
         else:
