@@ -69,7 +69,6 @@ class ThreadedServer:
             self._addresses[host] = f"127.0.0.1:{listener.getsockname()[1]}"
         self.endpoints = list(self._addresses.values())
         self.cluster = _Cluster(shards=3, slots=1024, codec=CapnpBatchCodec(), addresses=self._addresses)
-        self.cluster.feature_level = 3
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 

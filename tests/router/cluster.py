@@ -10,11 +10,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from random import Random
+from types import SimpleNamespace
 
 import attrs
 
 from shardraft.config import Limits
-from shardraft.errors import NotLeader, Overloaded, SessionExpired, ShardraftError, Unimplemented, WrongShard
+from shardraft.errors import NotLeader, Overloaded, ShardraftError, Unimplemented, WrongShard
+from shardraft.host.transactions.held_keys import key_held_error
+from shardraft.host.voter import session_error
 from shardraft.kv.commands import (
     ANY_REVISION,
     DELETE,
@@ -32,6 +35,7 @@ from shardraft.kv.records import encode_record
 from shardraft.kv.scan import RowIterator
 from shardraft.kv.state_machine import MachineState, ShardStateMachine
 from shardraft.kv.time_slice import UNLIMITED, TimeSlice
+from shardraft.levels import FEATURE_LEVEL
 from shardraft.requests import (
     ClientReply,
     ClientRequest,
@@ -51,17 +55,20 @@ from shardraft.requests import (
     WriteReply,
     WriteRequest,
 )
-from shardraft.shards.keyspace import KeyRange, Partitioning
+from shardraft.requests.locks import LockReply, LockRequest
+from shardraft.requests.reservations import ReserveRequest
+from shardraft.shards.keyspace import KeyRange, Partitioning, prefix_range
 from shardraft.shards.shard_map import HostAddress, Shard, ShardMap
 from shardraft.sim.codec import PlainCodec
 from shardraft.sim.store import look_up
 from shardraft.types import HostId, ShardId
 from shardraft_router.core import Call, ReadCall, RouterCore, RouterLimits, WriteCall
+from shardraft_router.core.locks.queries import Contender, reply_from_scan
 from tests.router.operators import OPERATORS_REQUESTS, answer_operator
 from tests.router.ordered import answer_ordered_scan
 
 CLUSTER_ID = b"the test cluster"
-ShardRequest = WriteRequest | ReadRequest | ScanRequest
+ShardRequest = WriteRequest | ReadRequest | ScanRequest | LockRequest
 
 
 class MemoryReader:
@@ -109,6 +116,11 @@ def learner_at(host: HostId) -> str:
     return f"l{host}:7000"
 
 
+def key_held(shard: ShardId = 1) -> Overloaded:
+    """Return a host's error for a key that an unfinished transaction holds."""
+    return key_held_error(shard, SimpleNamespace(transaction=(shard, 1)))
+
+
 class FakeCluster:
     """Answers client requests as a cluster would. ``leaders`` maps each shard to its leader's host id, or to 0."""
 
@@ -153,7 +165,7 @@ class FakeCluster:
         """Hosts to which a leadership transfer fails."""
         self.old_hosts: set[HostId] = set()
         """Hosts whose version does not know ordered scans."""
-        self.feature_level = 0
+        self.feature_level = FEATURE_LEVEL
         self.time_us = 1
         self.page_entries_max = 1000
         self.page_bytes_max = 1 << 22
@@ -230,6 +242,8 @@ class FakeCluster:
                 if host in self.old_hosts:
                     raise Unimplemented("this host does not know the request")
                 return answer_ordered_scan(self, host, tier, request)
+            if isinstance(request, ReserveRequest):
+                raise Unimplemented("the fake cluster has no reservations")
             return self._answer(host, tier, request)
         except ShardraftError as error:
             return ErrorReply(request.request_id, error)
@@ -238,7 +252,7 @@ class FakeCluster:
         machine = self.machines.get(request.shard)
         if machine is None:
             raise WrongShard(epoch=self.shard_map.epoch, shard=request.shard)
-        is_stale = not isinstance(request, WriteRequest) and request.consistency is Consistency.STALE
+        is_stale = isinstance(request, ReadRequest | ScanRequest) and request.consistency is Consistency.STALE
         leader = self.leaders[request.shard]
         if leader != host and not is_stale:
             raise NotLeader(leader=leader, shard=request.shard)
@@ -251,7 +265,17 @@ class FakeCluster:
             values = [stored.value if stored else None for stored in found]
             revisions = [stored.revision if stored else 0 for stored in found]
             return ReadReply(request.request_id, machine.last_applied, None, tier, values, revisions)
+        if isinstance(request, LockRequest):
+            return self._lock_position(machine, request)
         return self._scan(machine, tier, request)
+
+    def _lock_position(self, machine: ShardStateMachine, request: LockRequest) -> LockReply:
+        """Answer at once. Tests of waiters need a real host, which holds the request until the claim is first."""
+        keys = prefix_range(request.prefix)
+        rows = sorted(machine.scan(keys.start, keys.end, 1000, 1 << 20).rows, key=lambda row: row[1].revision)
+        queue = [Contender(stored.value, stored.revision, key) for key, stored in rows]
+        reply = reply_from_scan(queue, request.prefix + request.claim, machine.revision)
+        return attrs.evolve(reply, request_id=request.request_id, revision=machine.revision)
 
     def _scan(self, machine: ShardStateMachine, tier: int, request: ScanRequest) -> ScanReply:
         wanted = KeyRange(request.start, request.end)
@@ -300,10 +324,8 @@ class FakeCluster:
     def _apply_batch(self, machine: ShardStateMachine, batch: Batch) -> BatchResult:
         before = machine.revision
         result = machine.apply_batch(machine.last_applied + 1, 1, self.time_us, 0, batch)
-        if result is Refusal.SESSION_EXPIRED:
-            raise SessionExpired(shard=machine.shard)
         if isinstance(result, Refusal):
-            raise Overloaded(f"the shard refuses: {result.name}", shard=machine.shard)
+            raise session_error(result, machine.shard)
         for index, value in enumerate(batch.values):
             if result.outcomes[index] == Outcome.WRITTEN and result.revision_of(index) > before:
                 self.applied[value] += 1

@@ -4,7 +4,6 @@ import pytest
 
 from shardraft.errors import NotYet, Unavailable
 from shardraft.kv.commands import ADD
-from shardraft.levels import FEATURE_LEVEL
 from shardraft.requests import Consistency, ErrorReply, MapRequest, ReadRequest
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.freshness import Demand
@@ -66,7 +65,6 @@ def test_a_router_whose_endpoint_dies_settles_on_another_host():
 
 def test_a_first_addition_through_a_learner_fetches_the_feature_level():
     world = World(FakeCluster(shards=1, learners={11: 1}), endpoints=[learner_at(11)])
-    world.cluster.feature_level = FEATURE_LEVEL
     world.core.additions.add(b"counter", 1, 0, world.deadline(), False)
     world.pass_time(1)
     assert [batch.kinds for batch in world.cluster.batches] == [bytes([ADD])]
@@ -181,7 +179,6 @@ def test_hedged_reads_have_a_budget():
 
 def test_a_transaction_waits_for_the_feature_level_before_it_validates_absent_keys():
     world = World(FakeCluster(shards=1, learners={11: 1}), endpoints=[learner_at(11)])
-    world.cluster.feature_level = FEATURE_LEVEL
     world.settle()
     run = TransactionRun(world.core.transactions, world.deadline(), lambda: world.now_us, lambda: None)
     run.begin()

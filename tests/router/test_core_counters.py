@@ -4,6 +4,7 @@ import attrs
 import pytest
 
 from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, Overloaded
+from shardraft.host.overload import overloaded_error
 from shardraft.kv.commands import ADD, PRESENT, PUT_EXPIRING, Expiring, level_of
 from shardraft.kv.counters import AMOUNT_MAX
 from shardraft_router.core import RouterLimits
@@ -87,7 +88,7 @@ def test_queued_additions_that_are_cancelled_or_time_out_are_never_applied(world
 
 
 def test_a_cancelled_addition_is_not_retried(world):
-    world.refuse = lambda *sent: Overloaded() if writes(*sent) else None
+    world.refuse = lambda *sent: overloaded_error(1) if writes(*sent) else None
     call = start(world, 100)
     world.settle()
     assert world.core.cancel(call) == "unknown"

@@ -6,7 +6,7 @@ import pytest
 from shardraft.config import Limits
 from shardraft.errors import Conflict, InvalidArgument, TooLarge
 from shardraft.kv.commands import ANY_REVISION, PUT, level_of
-from shardraft.requests import MapReply, WriteRequest
+from shardraft.requests import WriteRequest
 from shardraft.shards.keyspace import Partitioning
 from shardraft.wire.batch import CapnpBatchCodec
 from tests.router.cluster import FakeCluster, World
@@ -15,18 +15,15 @@ from tests.router.cluster import FakeCluster, World
 class Repeating(FakeCluster):
     """Applies every write twice, and answers with the result of the duplicate."""
 
-    reported_level = 2
-
     def answer(self, endpoint, request):
         if isinstance(request, WriteRequest):
             super().answer(endpoint, request)
-        reply = super().answer(endpoint, request)
-        return attrs.evolve(reply, feature_level=self.reported_level) if isinstance(reply, MapReply) else reply
+        return super().answer(endpoint, request)
 
 
 def start(level=2, **options):
     cluster = Repeating(shards=1, partitioning=Partitioning.RANGE, codec=CapnpBatchCodec(), **options)
-    cluster.reported_level = level
+    cluster.feature_level = level
     return World(cluster).ready()
 
 

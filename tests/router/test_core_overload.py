@@ -7,7 +7,6 @@ import pytest
 from shardraft.errors import DeadlineExceeded, Overloaded
 from shardraft.host.overload import overloaded_error
 from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT, with_ttl
-from shardraft.levels import GROUPS_LEVEL
 from shardraft.requests import Consistency, OrderedScanRequest
 from shardraft.shards.keyspace import prefix_range
 from shardraft_router.core import Call, RouterLimits
@@ -48,9 +47,8 @@ def test_refused_writes_share_a_later_batch_and_are_applied_once():
 
 @pytest.mark.parametrize("continues", [False, True])
 def test_during_a_backoff_a_write_between_two_batches_is_sent_and_each_is_applied_once(continues):
-    cluster = FakeCluster(shards=1)
-    cluster.feature_level = GROUPS_LEVEL
-    world = refuse_new_requests(World(cluster).ready())
+    world = refuse_new_requests(one_shard())
+    cluster = world.cluster
     refused = world.put(b"key")
     world.settle()
     accept_all(world)

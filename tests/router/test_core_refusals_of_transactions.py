@@ -2,12 +2,12 @@
 
 import pytest
 
-from shardraft.errors import InvalidArgument, NotLeader, Overloaded, Unavailable
+from shardraft.errors import InvalidArgument, NotLeader, Unavailable
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import ErrorReply, WriteRequest
-from shardraft.requests.error_texts import KEY_HELD, OUTCOME_LOST, with_reason
+from shardraft.requests.error_texts import OUTCOME_LOST, with_reason
 from shardraft.wire.errors import reason_in
-from tests.router.cluster import FakeCluster, World
+from tests.router.cluster import FakeCluster, World, key_held
 
 
 class Refusing(FakeCluster):
@@ -24,7 +24,7 @@ class Refusing(FakeCluster):
 
 def test_a_blocked_write_that_may_have_been_applied_keeps_its_identity():
     world = World(Refusing(shards=1)).ready()
-    world.cluster.errors = [NotLeader(applied="unknown"), Overloaded(KEY_HELD), Overloaded(KEY_HELD)]
+    world.cluster.errors = [NotLeader(applied="unknown"), key_held(), key_held()]
     call = world.core.write(PUT, b"k", b"v", ANY_REVISION, world.deadline())
     world.pass_time(1)
     assert (call.done, call.error, world.cluster.applied) == (True, None, {b"v": 1})

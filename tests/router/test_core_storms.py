@@ -8,11 +8,13 @@ from random import Random
 import attrs
 import pytest
 
-from shardraft.errors import NotLeader, Overloaded, ShardraftError, Unavailable
-from shardraft.kv.commands import ANY_REVISION, PUT
+from shardraft.errors import NotLeader, ShardraftError, Unavailable
+from shardraft.host.overload import overloaded_error
+from shardraft.host.voter import session_error
+from shardraft.kv.commands import ANY_REVISION, PUT, Refusal
 from shardraft.requests import ClientRequest
 from shardraft_router.core import AtomicCall, Call, RouterLimits, WriteCall, WriteGroup
-from tests.router.cluster import FakeCluster, World, at
+from tests.router.cluster import FakeCluster, World, at, key_held
 
 LIMITS = RouterLimits(
     batches_in_flight_max=3,
@@ -53,7 +55,8 @@ class Storm:
     def refuse(self, endpoint: str, request: ClientRequest) -> ShardraftError | None:
         if not self.chance(0.1):
             return None
-        return self.random.choice([NotLeader(leader=self.random.randrange(4)), Overloaded(), Unavailable("busy")])
+        errors = [NotLeader(leader=self.random.randrange(4)), Unavailable("busy")]
+        return self.random.choice([*errors, overloaded_error(1), key_held(), session_error(Refusal.WINDOW_FULL, 1)])
 
     def step(self) -> None:
         seen, random = self.seen, self.random

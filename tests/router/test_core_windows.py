@@ -2,8 +2,8 @@
 
 import pytest
 
-from shardraft.errors import Overloaded
-from shardraft.kv.commands import ANY_REVISION, PUT
+from shardraft.host.voter import session_error
+from shardraft.kv.commands import ANY_REVISION, PUT, Refusal
 from shardraft.requests import ErrorReply, MapRequest, ReadRequest, WriteRequest
 from shardraft.requests.pacing import QUEUE_US_MAX, WINDOW_BYTES_MAX, WINDOW_BYTES_MIN, next_window
 from shardraft.wire.client import CapnpBatchCodec
@@ -69,7 +69,7 @@ def test_a_renewal_and_its_retry_ignore_a_full_window(loading):
     first, request = on_the_way(loading)
     loading.outbox.clear()
     loading.deliver(at(1), first)
-    loading.core.received(at(1), ErrorReply(request.request_id, Overloaded()), loading.now_us)
+    loading.core.received(at(1), ErrorReply(request.request_id, session_error(Refusal.WINDOW_FULL, 1)), loading.now_us)
     loading.pass_time(0.1)
     assert loading.core._links.at(at(1)).window.is_full
     deliver(loading)
