@@ -17,13 +17,14 @@ from shardraft.errors import InvalidArgument, LeaseLost, ShardraftError
 from shardraft.types import NEVER_US
 from shardraft_router.conditions import UNCONDITIONAL, HasRevision
 from shardraft_router.core.arguments import Duration, check_callable, int_of, iterator_of, seconds_of
+from shardraft_router.core.calls import detached
 from shardraft_router.core.keys import Key
 from shardraft_router.core.limits import ttl_ms_of
 from shardraft_router.core.locks.claims import Claim
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.process_exit import unless_finalizing
 from shardraft_router.runtime.waiting import Signal
-from shardraft_router.transaction import Result, Transaction, transact
+from shardraft_router.transaction import Result, Transaction, let_releases_pass, transact
 from shardraft_router.values import Delete, Keep, Put, operation_of
 from shardraft_router.wrong_client import async_only
 
@@ -148,7 +149,7 @@ class Lease:
         self.check()
         operations = [operation_of(write) for write in iterator_of(writes, "writes")]
         claim, dispatcher = self._acquired(), self._driver.dispatcher
-        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_for_slot(timeout_seconds)
+        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_to_write(timeout_seconds)
         call = claim.write(operations, deadline_us)
         await dispatcher.wait(call)
         if call.conflict_at == 0:
@@ -191,14 +192,17 @@ class Lease:
         return self
 
     async def release(self) -> None:
-        """Release the lock. Raises ``LeaseLost`` if it was lost before. A second call does nothing."""
+        """Release the lock, after the writes that the router has begun. A second call does nothing.
+
+        Raises ``LeaseLost`` if the lock was lost or broken before.
+        """
         claim = self._acquired()
         if self._is_released or self._process != os.getpid():
             return
-        loss = self._loss_at_release(claim)
+        was_valid = self._is_valid_at_release(claim)
         await self._release(claim)
-        if loss is not None:
-            raise loss
+        if not was_valid or claim.error is not None:
+            raise _error_of(claim)
 
     async def __aenter__(self) -> Lease:
         await self._acquire()
@@ -218,23 +222,23 @@ class Lease:
         if kind is not GeneratorExit:
             _ENTERED.set(tuple(weakref.ref(lease) for lease in _entered()))
         claim = self._acquired()
-        loss = self._loss_at_release(claim)
+        was_released = self._is_released
+        was_valid = was_released or self._is_valid_at_release(claim)
         try:
             was_cancelled = scope is not None and scope.leave(kind, error, trace)
         finally:
             await self._release(claim)
-        if was_cancelled:
-            raise claim.error or claim.loss() from None
-        if loss is not None and (error is None or _is_only_lease_lost(error)):
-            raise loss from None
+        is_lost = not was_released and (not was_valid or claim.error is not None)
+        if was_cancelled or (is_lost and (error is None or _is_only_lease_lost(error))):
+            raise _error_of(claim) from None
 
-    def _loss_at_release(self, claim: Claim) -> ShardraftError | None:
-        if self._is_released or claim.holds(now_us()):
-            return None
+    def _is_valid_at_release(self, claim: Claim) -> bool:
+        if claim.holds(now_us()):
+            return True
         # Log the loss here. The core has not detected it yet, and will not detect it after the release.
         if not claim.is_ended:
             self._driver.log(logging.WARNING, "%s", str(claim.loss()))
-        return claim.error or claim.loss()
+        return False
 
     async def acquire_detached(self) -> tuple[bytes, int]:
         """Acquire the lock for a holder in another process, and return its ``key`` and ``fencing``.
@@ -270,6 +274,7 @@ class Lease:
         timeout_us = driver.begin(self._timeout_seconds) - now
         if driver.is_closing:
             raise driver.dispatcher.closed_error()
+        let_releases_pass()
         observer = _ClaimObserver(self, driver.signal())
         claim = self._claim = observer.claim = driver.core.locks.claim(
             self._lock, self._name, self._ttl_ms, timeout_us, now + self._wait_us, observer.changed
@@ -278,7 +283,7 @@ class Lease:
         try:
             while not claim.is_acquired:
                 if claim.error is not None:
-                    raise claim.error
+                    raise _error_of(claim)
                 await self._changed.wait()
             self.check()
             driver.run_until(observer.released, claim.renewal_due_us)
@@ -346,6 +351,11 @@ class _ClaimObserver:
             lease._driver.log(logging.WARNING, "%s", str(claim.error))
             if lease._scope is not None:
                 lease._scope.cancel()
+
+
+def _error_of(claim: Claim) -> ShardraftError:
+    """Return the error to raise for a claim that has failed, or whose lease has expired."""
+    return claim.loss() if claim.error is None else detached(claim.error)
 
 
 def _entered() -> list[Lease]:

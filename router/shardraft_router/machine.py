@@ -153,10 +153,11 @@ class Machine(Generic[State]):
         driver, writer = self._driver, self._check_open()
         text = self._definition.encode_command(command, arguments, call_id, keywords)
         shape = None if keywords else self._definition.shape_of(command, arguments)
-        deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds)
-        pending = writer.submit(text, deadline_us, shape)
-        await driver.wait(pending.call)
-        return writer.result_of(pending)
+        with driver.compound_write():
+            deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds)
+            pending = writer.submit(text, deadline_us, shape)
+            await driver.wait(pending.call)
+            return writer.result_of(pending)
 
     async def query(
         self,

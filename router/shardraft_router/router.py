@@ -161,7 +161,7 @@ class Router:
         kind = PUT
         if ttl_seconds is not None:
             kind, value = PUT_EXPIRING, expiring(value, ttl_ms_of(ttl_seconds))
-        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_for_slot(timeout_seconds)
+        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_to_write(timeout_seconds)
         if not self._knows_limits:
             await self._learn_limits([value], deadline_us)
         call = self._core.write(kind, key, value, condition, deadline_us)
@@ -186,7 +186,7 @@ class Router:
         key = encode_key(key)
         warn_if_unconditional(if_revision, False, if_unchanged)
         condition = condition_of(key, if_revision, False, if_unchanged)
-        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_for_slot(timeout_seconds)
+        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_to_write(timeout_seconds)
         call = self._core.write(DELETE, key, b"", condition, deadline_us)
         await dispatcher.wait(call)
         if call.error is not None:
@@ -210,7 +210,7 @@ class Router:
         key = encode_key(key)
         warn_if_unconditional(if_revision, False, if_unchanged)
         condition, ttl = condition_of(key, if_revision, False, if_unchanged), with_ttl(ttl_ms_of(ttl_seconds))
-        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_for_slot(timeout_seconds)
+        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_to_write(timeout_seconds)
         call = self._core.write(KEEP, key, ttl, condition, deadline_us)
         await dispatcher.wait(call)
         if call.error is not None:
@@ -282,7 +282,7 @@ class Router:
         if not items:
             return {}
         keys, values = encode_items(items)
-        deadline_us = deadline_us or await self._driver.wait_for_slot(timeout_seconds)
+        deadline_us = deadline_us or await self._driver.wait_to_write(timeout_seconds)
         await self._learn_limits(values, deadline_us)
         group = self._core.put_many(keys, values, deadline_us, 0 if ttl_seconds is None else ttl_ms_of(ttl_seconds))
         await dispatcher.wait(group)
@@ -308,7 +308,7 @@ class Router:
         """
         operations = [operation_of(write) for write in iterator_of(writes, "writes")]
         dispatcher = self._dispatcher
-        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_for_slot(timeout_seconds)
+        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_to_write(timeout_seconds)
         await self._learn_limits([value for _, _, value, _ in operations], deadline_us)
         call = self._core.write_atomic(operations, deadline_us)
         await dispatcher.wait(call)
@@ -454,7 +454,7 @@ class Router:
         """
         key = encode_key(key)
         ttl_ms = 0 if ttl_seconds is None else ttl_ms_of(ttl_seconds)
-        deadline_us = self._dispatcher.begin(timeout_seconds) or await self._driver.wait_for_slot(timeout_seconds)
+        deadline_us = self._dispatcher.begin(timeout_seconds) or await self._driver.wait_to_write(timeout_seconds)
         call = self._core.additions.add(key, amount, ttl_ms, deadline_us, bool(if_present))
         await self._dispatcher.wait(call)
         if call.error is not None:

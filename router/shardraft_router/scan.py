@@ -191,18 +191,21 @@ async def delete_prefix(driver: Driver, prefix: bytes, timeout_seconds: Duration
     check_scan(prefix, None, None, None)
     if not prefix:
         raise InvalidArgument("an empty prefix would delete every key")
-    await driver.await_map(driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds))
-    deletion = PrefixDeletion(driver.core, prefix)
-    return await _run_deletion(driver, deletion, deletion.run(lambda: driver.begin(timeout_seconds)))
+    with driver.compound_write():
+        deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds)
+        await driver.await_map(deadline_us)
+        deletion = PrefixDeletion(driver.core, prefix)
+        return await _run_deletion(driver, deletion, deletion.run(lambda: driver.begin(timeout_seconds)))
 
 
 async def delete_many(driver: Driver, keys: Sequence[bytes], timeout_seconds: Duration | None) -> int:
     """See ``Router.delete_many``."""
     for key in keys:
         check_key(key, driver.limits)
-    deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds)
-    deletion = Deletion(driver.core)
-    return await _run_deletion(driver, deletion, deletion.delete(keys, deadline_us))
+    with driver.compound_write():
+        deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds)
+        deletion = Deletion(driver.core)
+        return await _run_deletion(driver, deletion, deletion.delete(keys, deadline_us))
 
 
 async def _run_deletion(driver: Driver, deletion: Deletion, steps: Steps) -> int:

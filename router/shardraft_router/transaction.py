@@ -13,6 +13,7 @@ from shardraft.reporting import counted
 from shardraft.shards.keyspace import KeyRange
 from shardraft_router.core.arguments import Default, Duration
 from shardraft_router.core.counters import absent_counter, amount_of, not_a_counter
+from shardraft_router.core.earlier_writes import CompoundWrite
 from shardraft_router.core.keys import Key, encode_key, encode_keys, encode_range
 from shardraft_router.core.limits import check_key, check_scan, check_value, ttl_ms_of
 from shardraft_router.core.scans import wanted_range
@@ -60,8 +61,10 @@ class TransactionScan(Generic[Pair]):
 class Transaction:
     """One attempt of ``Router.transact``. Reads see its own writes; nothing is written until the function returns."""
 
-    def __init__(self, driver: Driver, run: TransactionRun, signal: Signal) -> None:
+    def __init__(self, driver: Driver, run: TransactionRun, signal: Signal, write: CompoundWrite) -> None:
         self._signal = signal
+        self._write = write
+        """Makes the release of a lock wait, from the first attempt to commit writes until the transaction ends."""
         self._driver = driver
         self._run = run
         self._workspace = run.workspace
@@ -232,6 +235,8 @@ class Transaction:
         """Try to commit. Returns False after a conflict, in which case the function must run again."""
         if self._is_single_read():
             return True
+        if self._workspace.writes:
+            self._write.begin()
         await self._perform(self._run.commit(self._may_guard_other_reads()))
         return self._run.committed
 
@@ -278,13 +283,19 @@ async def transact(
     return await run_attempts(first_attempt(driver, deadline_us), function)
 
 
+def let_releases_pass() -> None:
+    """Keep releases from waiting for the transaction whose function is running, because it now waits for a lock."""
+    if (enclosing := _ENCLOSING.get()) is not None and not enclosing._is_over:
+        enclosing._write.end()
+
+
 def first_attempt(driver: Driver, deadline_us: int) -> Transaction:
     """Begin a transaction. This changes nothing in the core."""
     enclosing, signal = _ENCLOSING.get(), driver.signal()
     is_nested = enclosing is not None and not enclosing._is_over
     run = TransactionRun(driver.core.transactions, deadline_us, now_us, signal.set, is_nested)
     run.begin()
-    return Transaction(driver, run, signal)
+    return Transaction(driver, run, signal, driver.compound_write())
 
 
 async def run_attempts(transaction: Transaction, function: Callable[[Transaction], Awaitable[Result]]) -> Result:
@@ -305,8 +316,10 @@ async def run_attempts(transaction: Transaction, function: Callable[[Transaction
             # attempt may stay first in the key queues.
             driver.dispatcher.flush_soon()
             run.begin()
-            transaction = Transaction(driver, run, signal)
+            transaction = Transaction(driver, run, signal, transaction._write)
     finally:
+        transaction._write.has_failed = not run.committed
+        transaction._write.end()
         run.leave_queues()
         if driver.core.transactions.exchange.requests and not driver.dispatcher.closed:
             driver.dispatcher.flush_soon()  # Send the requests that release the reservation.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable
+from contextlib import nullcontext
 
 from shardraft.errors import Conflict
 from shardraft_router.blocking.driver import BlockingDriver, run_to_end
@@ -40,10 +41,11 @@ def transact(
         results.append(run_to_end(first._call, (run_outside,), {}))
     except Exception as error:
         errors.append(error)  # The function may have read stale values, in which case it must run again.
-    else:
-        if driver.pid == os.getpid() and _commit(driver, first):
+    # The release of a lock must not pass between a conflict on the fast path and the next attempt.
+    with first._write if first._workspace.writes else nullcontext():
+        if not errors and driver.pid == os.getpid() and _commit(driver, first):
             return results[0]
-    result: Result = driver.run(run_attempts, first, run_in_driver)
+        result: Result = driver.run(run_attempts, first, run_in_driver)
     return result
 
 

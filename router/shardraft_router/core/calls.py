@@ -26,6 +26,18 @@ A result includes every write that was acknowledged before its ``as_of_us``.
 """
 
 
+def detached(error: ShardraftError) -> ShardraftError:
+    """Return a copy of a stored ``error``, which may be raised or modified. A stored error must never be raised.
+
+    Its traceback would refer to a frame that refers to the call. That cycle would keep the call's values and the
+    caller's variables alive until a garbage collection, or for as long as the core keeps the call.
+    """
+    own = copy(error)
+    if error.__cause__ is not None:  # Any assignment hides the context in a traceback.
+        own.__cause__ = error.__cause__
+    return own
+
+
 class Call:
     """The base class of all calls."""
 
@@ -127,7 +139,7 @@ class MapWait(Call):
 class AtomicCall(Call):
     """A caller's atomic batch. Once it has succeeded, ``revisions`` has the revision of each operation."""
 
-    __slots__ = ("conditions", "conflict_at", "cross_shard", "keys", "kinds", "revisions", "values")
+    __slots__ = ("conditions", "conflict_at", "cross_shard", "is_withdrawal", "keys", "kinds", "revisions", "values")
 
     def __init__(
         self,
@@ -146,6 +158,8 @@ class AtomicCall(Call):
         self.conflict_at = -1
         """The index of the operation whose condition failed; -1 if there was no conflict."""
         self.cross_shard = False
+        self.is_withdrawal = False
+        """Whether the batch only removes a waiter from a lock's queue, so that no release needs to wait for it."""
 
 
 class ReadCall(Call):
@@ -334,7 +348,7 @@ class WriteGroup(Group):
         if isinstance(part, PutsCall):
             revision = part.first_revision
             for offset in part.offsets:
-                outcomes[offset] = revision if part.error is None else _copy_error(part.error)
+                outcomes[offset] = revision if part.error is None else detached(part.error)
                 revision += 1
         else:
             assert isinstance(part, WriteCall), "each part of a WriteGroup must be a PutsCall or a WriteCall"
@@ -360,13 +374,6 @@ class WriteGroup(Group):
             self.parts.extend(singles)
             self.remaining += len(singles) - 1
         return singles
-
-
-def _copy_error(error: ShardraftError) -> ShardraftError:
-    """Return a copy of ``error`` for one key, because the code that raises an error may modify it."""
-    own = copy(error)
-    own.__cause__ = error.__cause__
-    return own
 
 
 class ReadGroup(Group):

@@ -21,6 +21,7 @@ from shardraft_router.core.calls import (
     Group,
     HostCall,
     PageCall,
+    PutsCall,
     ReadCall,
     ReadGroup,
     RequestFactory,
@@ -114,6 +115,8 @@ class RouterCore:
         self._lanes: Lanes | None = None
         self._unmapped: list[Call] = []
         """Calls that were made before the shard map was known. They still have user keys, not routing keys."""
+        self.unqueued_writes: dict[Call, None] = {}
+        """A ``CompoundWrite`` or ``SlotWait`` for each write that has begun, but may be in no queue of the core."""
         self._level_waits: list[Call] = []
         self._is_check_postponed = False
 
@@ -364,6 +367,21 @@ class RouterCore:
     def has_unanswered_writes(self) -> bool:
         """Returns whether a session has a batch in flight, which may keep ``close_sessions`` from ending it."""
         return self._lanes is not None and any(lane.session.outstanding for lane in self._lanes.write_lanes())
+
+    def queued_writes(self) -> list[Call]:
+        """Return the writes in all queues and live batches, including some that are done; see ``EarlierWrites``."""
+        calls = list(self.unqueued_writes)
+        waiting_for_map: list[Call | FrozenBatch] = [*self._unmapped, *self._exchange.unrouted]
+        for item in waiting_for_map:
+            if isinstance(item, FrozenBatch):
+                calls.extend(item.calls)
+            elif isinstance(item, (WriteCall, PutsCall, AtomicCall, WriteGroup)):
+                calls.append(item)
+        self.additions.collect_calls(calls)
+        if self._lanes is not None:
+            for lane in self._lanes.write_lanes():
+                lane.collect_calls(calls)
+        return calls
 
     def pause_writes(self) -> None:
         """Send no write until ``resume_writes``, so that none opens a new session after ``close_sessions``."""

@@ -120,6 +120,11 @@ class Additions:
         self._waiting[key].append(call)
         return call
 
+    def collect_calls(self, calls: list[Call]) -> None:
+        """Append the additions to all keys to ``calls``."""
+        for waiting in self._waiting.values():
+            calls.extend(waiting)
+
     def abandoned(self, call: AddCall) -> None:
         """Handle an addition that was cancelled or timed out. A write that no caller waits for is not retried."""
         write = call.write

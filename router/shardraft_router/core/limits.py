@@ -109,7 +109,7 @@ class RouterLimits:
     release_ms_max: int = 2_000
     """How long the caller waits for a lock's release. After that, the release continues in the background."""
     close_ms_max: int = 250
-    """How long a closing router waits for shards to free its sessions. Any remaining sessions expire later."""
+    """How long a closing router waits for running writes and lock bodies, and then for shards to free its sessions."""
     cancelled_calls_max: int = 256
     """The number of cancelled calls that may stay in queues before all queues are swept to free their memory."""
 

@@ -252,6 +252,14 @@ class WriteLane:
     def has_unsent(self) -> bool:
         return bool(self.pending or self.waiting or self.urgent)
 
+    def collect_calls(self, calls: list[Call]) -> None:
+        """Append the calls that are queued, blocked or in an unsettled batch to ``calls``, except for ``urgent``."""
+        calls.extend(self.pending)
+        if self._blocked.waiting:
+            calls.extend([item for item in self._blocked.waiting if not isinstance(item, FrozenBatch)])
+        for batch in self.unsettled.values():
+            calls.extend(batch.calls)
+
     def flush(self, now_us: int) -> None:
         if self._exchange.are_writes_paused:
             return

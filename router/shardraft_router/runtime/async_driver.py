@@ -31,6 +31,7 @@ from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.hello import HELLO_BYTES_MAX
 from shardraft.wire.send_queue import SendQueue
 from shardraft_router.core import Call
+from shardraft_router.core.earlier_writes import EarlierWrites
 from shardraft_router.runtime import process_exit
 from shardraft_router.runtime.certificates import POLL_US
 from shardraft_router.runtime.connecting import find_addresses, open_any
@@ -108,7 +109,8 @@ class AsyncDriver(Driver):
 
     def _close_now_or_soon(self) -> None:
         """Close at once if no reply is needed, because the program may never run this loop again."""
-        if self.renewals or self.core.locks.claims or (self._loop.is_running() and self.core.has_unanswered_writes()):
+        has_writes = self.core.has_unanswered_writes() or not EarlierWrites(self.core).have_ended()
+        if self.renewals or self.core.locks.claims or (has_writes and self._loop.is_running()):
             self._close_wanted.set()
         else:
             self.abandon()

@@ -27,6 +27,7 @@ from shardraft.wire.client import CapnpBatchCodec, encode_requests
 from shardraft.wire.hello import Hello, Purpose, Role, decode_hello_reply, encode_hello
 from shardraft_router.core import NEVER_US, Call, HostCall, Output, RouterCore, RouterLimits
 from shardraft_router.core.arguments import Duration, plain, seconds_of
+from shardraft_router.core.earlier_writes import CompoundWrite, EarlierWrites, SlotWait
 from shardraft_router.core.locks.renewals import KeyRenewal
 from shardraft_router.runtime.certificates import CertificateMonitor
 from shardraft_router.runtime.dialing import Destinations, LocalHost, Session, TunnelSession
@@ -250,8 +251,24 @@ class Driver(ABC):
 
         The caller must submit its call before its next await, or another caller could take the slot.
         """
+        return await self._wait_for_slot(self.begin(timeout_seconds))
+
+    async def wait_to_write(self, timeout_seconds: Duration | None) -> int:
+        """Like ``wait_for_slot``, for a write, which the release of a lock must not overtake."""
+        wait = SlotWait(self.begin(timeout_seconds))
+        self.core.unqueued_writes[wait] = None
+        try:
+            return await self._wait_for_slot(wait.deadline_us)
+        finally:
+            wait.done = True
+            del self.core.unqueued_writes[wait]
+
+    def compound_write(self) -> CompoundWrite:
+        """Return the context manager for a write of several calls, which the release of a lock must not overtake."""
+        return CompoundWrite(self.core.unqueued_writes)
+
+    async def _wait_for_slot(self, deadline_us: int) -> int:
         dispatcher = self.dispatcher
-        deadline_us = dispatcher.deadline_us(timeout_seconds)
         waiter = dispatcher.call_slots.join()
         has_slot = False
         try:
@@ -282,7 +299,9 @@ class Driver(ABC):
 
     async def wait_for_cleanup(self, is_done: Callable[[], bool]) -> None:
         """Wait briefly for deletes in the background, even when cancelled. Keys that remain expire by themselves."""
-        deadline_us = now_us() + 1000 * self.limits.release_ms_max
+        await self._poll_until(is_done, now_us() + 1000 * self.limits.release_ms_max)
+
+    async def _poll_until(self, is_done: Callable[[], bool], deadline_us: int) -> None:
         with self.cancel_scope(shield=True), suppress(Unavailable):  # Another thread may close the router.
             while not self.dispatcher.closed and not is_done() and now_us() < deadline_us:
                 self.dispatcher.flush_soon()
@@ -378,8 +397,20 @@ class Driver(ABC):
     async def _leave_cluster(self) -> None:
         if not self.dispatcher.closed:
             self._start_leaving()
+            await self._finish_begun_work()
             await self.wait_for_cleanup(self._has_deleted_keys)
             await self._close_sessions()
+
+    async def _finish_begun_work(self) -> None:
+        """Wait briefly for the writes that were already called, and for cancelled jobs to leave their locks' bodies.
+
+        A body that is still running afterwards keeps its lock until the TTL.
+        """
+        writes, claims = EarlierWrites(self.core), self.core.locks.claims
+        await self._poll_until(
+            lambda: writes.have_ended() and all(claim.is_ended for claim in claims),
+            now_us() + 1000 * self.limits.close_ms_max,
+        )
 
     def _has_deleted_keys(self) -> bool:
         return not self.renewals and not any(each.is_releasing for each in self.core.locks.claims)

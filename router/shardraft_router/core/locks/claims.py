@@ -19,6 +19,7 @@ from shardraft.types import NEVER_US, HostId, Revision
 from shardraft_router.core.arguments import Given
 from shardraft_router.core.batches import Session, SessionSource
 from shardraft_router.core.calls import AtomicCall, Call, PageCall, ReadCall, UrgentWrite, WriteCall
+from shardraft_router.core.earlier_writes import EarlierWrites, WriteQueues
 from shardraft_router.core.exchange import (
     FINAL_ERRORS,
     Exchange,
@@ -41,10 +42,12 @@ _SLEEP_US_MAX: Final = 1_000_000
 """The longest sleep of a claim before it reads the clock again. Event loop timers stop while a machine is suspended."""
 _NOT_INDEXED: Final[tuple[type[ShardraftError], ...]] = (Overloaded, *FINAL_ERRORS)
 """Errors of a lock query after which the claim falls back to scanning the lock's queue itself."""
+_FIRST_POLL_US: Final = 1_000
+"""How soon a release checks again whether the earlier writes have ended."""
 _MILLION: Final = 1_000_000
 
 
-class LockCore(Protocol):
+class LockCore(WriteQueues, Protocol):
     """The part of ``RouterCore`` that locks use."""
 
     @property
@@ -253,7 +256,7 @@ class Locks:
         return call
 
     def remove(self, key: bytes, timeout_us: int) -> Steps:
-        """Delete a claim's key, once no earlier write of this router to the key's shard can still be applied.
+        """Delete a claim's key, once no earlier batch of this router to the key's shard can still be applied.
 
         Otherwise a delayed write, such as the claim's own put, could be applied after the release. So this first waits
         until all earlier batches are answered or abandoned. The delete's batch then reports that no lower sequence
@@ -263,22 +266,33 @@ class Locks:
         if (yield from self.settle_writes(key, deadline_us)):  # Otherwise the key expires by its TTL.
             yield self.write(DELETE, key, b"", ANY_REVISION, deadline_us)
 
-    def has_only_queue_writes(self, key: bytes) -> bool:
-        """Return whether every unsettled write to the shard of the claim ``key`` affects only claims of its lock."""
-        routing = self._shard_map.routing_key(key)
-        lane, prefix = self.core.write_lane(routing), routing[:-CLAIM_ID_BYTES]
+    def outlast(self, earlier: EarlierWrites, key: bytes, deadline_us: int) -> Generator[Call, None, bool]:
+        """Wait until the ``earlier`` writes have ended, and none can be applied after the next write of ``key``.
+
+        Returns False on failure.
+        """
+        began_us = self.tasks.now_us
+        while not earlier.have_ended():
+            if self.tasks.now_us >= deadline_us:
+                return False
+            yield self._next_poll(began_us)
+        if not self._may_apply_late(earlier, key):
+            return True  # Waiting for the batches of later calls or of other waiters would leave the lock unused.
+        return (yield from self.settle_writes(key, deadline_us))
+
+    def _may_apply_late(self, ended: EarlierWrites, key: bytes) -> bool:
+        """Return whether the shard of ``key`` may still apply one of the ``ended`` writes, which got no result."""
+        lane = self.core.write_lane(self._shard_map.routing_key(key))
         session = lane.session
         if lane.inherited or session.unresolved_batches:
-            return False
-        harmless = 0
+            return True
         for batch in lane.unsettled.values():
-            if batch.session is not session or not all(_writes_only_below(call, prefix) for call in batch.calls):
-                return False
-            harmless += 1
-        return harmless == sum(session.outstanding.values())  # A batch that is being rerouted is in no lane.
+            if batch.session is not session or any(ended.includes(call) for call in batch.calls):
+                return True
+        return len(lane.unsettled) != sum(session.outstanding.values())  # A batch that is being rerouted is in no lane.
 
     def settle_writes(self, key: bytes, deadline_us: int) -> Generator[Call, None, bool]:
-        """Wait until no earlier write to the shard of ``key`` can be applied after the next; False on failure."""
+        """Wait until no earlier batch to the shard of ``key`` can be applied after the next; False on failure."""
         routing = self._shard_map.routing_key(key)
         session = self.core.write_lane(routing).session
         if not (yield from self._await_settled(session, session.next_sequence, deadline_us)):
@@ -308,13 +322,17 @@ class Locks:
 
         Returns False on timeout.
         """
-        sleep_us = 500
+        began_us = self.tasks.now_us
         while session.answered_below < below:
             if self.tasks.now_us >= deadline_us:
                 return False
-            sleep_us = min(2 * sleep_us, 1000 * self.exchange.limits.back_off_ms_max)
-            yield self.tasks.sleep(sleep_us)
+            yield self._next_poll(began_us)
         return True
+
+    def _next_poll(self, began_us: int) -> Call:
+        """Return the timer for the next check of a wait. The interval doubles, up to ``back_off_ms_max``."""
+        interval_us = _FIRST_POLL_US + self.tasks.now_us - began_us
+        return self.tasks.sleep(min(interval_us, 1000 * self.exchange.limits.back_off_ms_max))
 
     def close(self) -> None:
         """End all claims and queue reads, because the router is closing."""
@@ -348,6 +366,7 @@ class Claim:
         self.until_us = 0
         """The end of the lease: ``key`` is guaranteed not to expire before this time."""
         self.error: ShardraftError | None = None
+        """Why the claim has failed. A release sets it too, if it finds that the lock was broken."""
         self.is_acquired = False
         self.is_ended = False
         self.is_releasing = False
@@ -419,7 +438,10 @@ class Claim:
         if not self.is_releasing:
             self.is_releasing = True
             self._end()
-            self._tasks.spawn(self._release())
+            if self.is_acquired:
+                self._tasks.spawn(self._unlock(EarlierWrites(self._locks.core)))
+            else:
+                self._tasks.spawn(self._leave_queue())
 
     def stop_waiting(self) -> None:
         """Release a waiting claim before the router closes.
@@ -605,6 +627,7 @@ class Claim:
         writes = [(KEEP, self.key[:-CLAIM_ID_BYTES] + ahead, b"", revision), (DELETE, self.key, b"", ANY_REVISION)]
         call = self._locks.core.write_atomic(writes, self._tasks.now_us + self._timeout_us)
         self.is_withdrawing = True
+        call.is_withdrawal = True
         self._withdrawal = call
         if self._held_query is None or self._held_query.is_done:
             self._query_until_first()
@@ -698,12 +721,19 @@ class Claim:
                 call, Unavailable("the claim has ended", applied="unknown" if call.sent else "no")
             )
 
-    def _release(self) -> Steps:
-        if self.is_acquired and self._locks.has_only_queue_writes(self.key):
-            # The put was answered, and no write of the critical section can still be applied. Waiting for the writes
-            # of this router's other waiters would leave the lock unused.
-            yield self._locks.write(DELETE, self.key, b"", ANY_REVISION, self._tasks.now_us + self._timeout_us)
-        elif self.key and not self.is_withdrawn and self._may_have_key():
+    def _unlock(self, earlier: EarlierWrites) -> Steps:
+        """Delete the holder's key after the ``earlier`` writes. If they take too long, the key expires by its TTL."""
+        locks, tasks = self._locks, self._tasks
+        if (yield from locks.outlast(earlier, self.key, max(self.until_us, tasks.now_us + self._timeout_us))):
+            delete = locks.write(DELETE, self.key, b"", ANY_REVISION, tasks.now_us + self._timeout_us)
+            yield delete
+            # After the end of the lease, a missing key proves nothing: it may have expired during this release.
+            if delete.error is None and not delete.revision and tasks.now_us < self.until_us and self.error is None:
+                self.error = self.loss("its key was deleted")
+        self._released()
+
+    def _leave_queue(self) -> Steps:
+        if self.key and not self.is_withdrawn and self._may_have_key():
             yield from self._locks.remove(self.key, self._timeout_us)
         self._released()
 
@@ -716,12 +746,6 @@ class Claim:
         self._locks.claims.pop(self, None)
         self.is_released = True
         self._on_change()
-
-
-def _writes_only_below(call: Call, prefix: bytes) -> bool:
-    if isinstance(call, AtomicCall):
-        return all(key.startswith(prefix) for key in call.keys)
-    return isinstance(call, UrgentWrite) and call.key.startswith(prefix)
 
 
 def _fencing_of(contender: Contender) -> Revision:

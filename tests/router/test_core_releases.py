@@ -1,0 +1,141 @@
+"""The release of a lock follows the router's earlier writes, wherever they wait, and overtakes its later ones."""
+
+import pytest
+
+from shardraft.errors import LeaseLost, WrongShard
+from shardraft.host.overload import overloaded_error
+from shardraft.kv.commands import ANY_REVISION, PUT
+from shardraft_router.core import RouterLimits
+from tests.router.cluster import FakeCluster, World, key_held, writes
+
+KEY = b"{job}/late"
+REFUSALS = {"overload": overloaded_error(1), "transaction": key_held(), "old map": WrongShard()}
+WRITES = {
+    "put": lambda world: world.put(KEY),
+    "put_many": lambda world: world.core.put_many([KEY, KEY + b"2"], [b"1", b"2"], world.deadline()),
+    "batch": lambda world: world.core.write_atomic([(PUT, KEY, b"", ANY_REVISION)], world.deadline()),
+    "add": lambda world: world.core.additions.add(KEY, 1, 0, world.deadline()),
+    "other shard": lambda world: world.put(in_other_shard(world)),
+    "across shards": lambda world: world.core.write_atomic(
+        [(PUT, key, b"", ANY_REVISION) for key in (KEY, in_other_shard(world))], world.deadline()
+    ),
+}
+
+
+def in_other_shard(world):
+    locate = world.cluster.shard_map.locate
+    return next(key for key in (b"late%d" % n for n in range(99)) if locate(key)[0] != locate(KEY)[0])
+
+
+def acquire(world, lock=b"job", ttl_ms=60_000):
+    claim = world.core.locks.claim(lock, b"", ttl_ms, 5_000_000, world.deadline(), lambda: None)
+    world.pass_time(0.1)
+    assert claim.is_acquired
+    return claim
+
+
+def refuse(world, text, error):
+    """Refuse the writes whose keys contain ``text``."""
+
+    def refusal(endpoint, request):
+        keys = world.cluster.codec.decode_batch(request.payload).keys if writes(endpoint, request) else ()
+        return error if any(text in key for key in keys) else None
+
+    world.refuse = refusal
+
+
+@pytest.fixture
+def world():
+    return World(FakeCluster(), limits=RouterLimits(batches_in_flight_max=2)).ready()
+
+
+@pytest.mark.parametrize("write", WRITES)
+@pytest.mark.parametrize("refusal", REFUSALS)
+def test_a_release_waits_for_a_refused_write(world, write, refusal):
+    claim = acquire(world)
+    refuse(world, b"late", REFUSALS[refusal])
+    call = WRITES[write](world)
+    world.pass_time(0.02)
+    claim.release()
+    world.pass_time(6)  # Longer than the claim's own timeout.
+    assert world.cluster.stored(claim.key)
+    refuse(world, b"late", None)
+    world.pass_time(4)
+    assert (call.done, call.error, claim.error, world.cluster.stored(claim.key)) == (True, None, None, None)
+
+
+@pytest.mark.parametrize("write", WRITES)
+@pytest.mark.parametrize("batches_ahead", [0, 2])
+def test_a_release_follows_a_write_that_was_not_sent_yet(world, write, batches_ahead):
+    claim = acquire(world)
+    world.holding = True
+    for _ in range(batches_ahead):
+        world.put(b"{job}/ahead")
+        world.pass_time(0.05)
+    call = WRITES[write](world)
+    claim.release()
+    world.holding = False
+    world.pass_time(1)
+    assert (call.done, call.error) == (True, None)
+    assert world.cluster.batches[-1].keys[0].endswith(claim.key)
+
+
+def test_a_release_does_not_wait_for_a_later_write(world):
+    claim = acquire(world)
+    refuse(world, b"late", key_held())
+    world.put(KEY)
+    claim.release()
+    world.pass_time(0.01)
+    world.lose = lambda endpoint, request: writes(endpoint, request) and b"unanswered" in request.payload
+    later = world.put(b"{job}/next", b"unanswered")
+    refuse(world, b"late", None)
+    world.pass_time(0.3)
+    assert (world.cluster.stored(claim.key), later.sent, later.done) == (None, True, False)
+
+
+def test_renewals_continue_while_a_release_waits(world):
+    claim, other = acquire(world), acquire(world, b"{job}/other", ttl_ms=600)
+    refuse(world, b"late", overloaded_error(1))
+    world.put(KEY)
+    claim.release()
+    world.pass_time(3)
+    assert (claim.is_released, other.holds(world.now_us)) == (False, True)
+
+
+@pytest.mark.parametrize("write", ["put", "put_many", "batch", "add"])
+def test_a_write_that_is_cancelled_during_the_release_cannot_land_after_it(world, write):
+    claim = acquire(world)
+    world.holding = True
+    call = WRITES[write](world)
+    claim.release()
+    world.pass_time(0.01)
+    (delayed,) = [each for each in world.outbox if writes(*each)]
+    world.outbox.remove(delayed)
+    world.core.cancel(call)
+    world.holding = False
+    while not claim.is_released:
+        world.pass_time(0.1)
+    world.cluster.answer(*delayed)
+    assert (world.cluster.stored(claim.key), world.cluster.stored(KEY)) == (None, None)
+
+
+def test_the_key_is_left_to_expire_if_a_write_outlasts_the_lease(world):
+    claim = acquire(world, ttl_ms=1000)
+    refuse(world, b"late", key_held())
+    world.put(KEY)
+    claim.release()
+    world.pass_time(7)
+    assert claim.is_released
+    assert world.cluster.stored(claim.key)
+
+
+@pytest.mark.parametrize(("release_seconds", "is_lost"), [(0.1, True), (2, False)])
+def test_a_missing_key_proves_a_broken_lock_only_during_the_lease(world, release_seconds, is_lost):
+    claim = acquire(world, ttl_ms=1000)
+    world.delete(claim.key)
+    world.settle()
+    refuse(world, b"late", key_held())
+    world.put(KEY, seconds=release_seconds)
+    claim.release()
+    world.pass_time(3)
+    assert (claim.is_released, isinstance(claim.error, LeaseLost)) == (True, is_lost)

@@ -1,0 +1,135 @@
+"""How locks end in the async client: after earlier writes, when they were broken, and when the router closes."""
+
+import asyncio
+
+import anyio
+import pytest
+
+from shardraft.requests import WriteRequest
+from shardraft_router import LeaseLost, Put, open_router
+from shardraft_router.core import RouterLimits
+from shardraft_router.runtime.driver import Driver
+from tests.router.server import serving
+
+pytestmark = pytest.mark.anyio
+
+
+@pytest.fixture(autouse=True)
+def patient(monkeypatch):
+    """Keeps a busy machine from ending the waits of a release or of a closing router."""
+    monkeypatch.setattr(Driver, "limits", RouterLimits(close_ms_max=30_000, release_ms_max=30_000))
+
+
+async def write_in(transaction):
+    transaction.put("key", b"1")
+
+
+WRITES = {
+    "put": lambda router: router.put("key", b"1"),
+    "delete": lambda router: router.delete("key"),
+    "keep": lambda router: router.keep("key", 60),
+    "put_many": lambda router: router.put_many({"key": b"1"}),
+    "batch": lambda router: router.batch([Put("key", b"1")]),
+    "add": lambda router: router.add("key"),
+    "delete_many": lambda router: router.delete_many(["key"]),
+    "delete_prefix": lambda router: router.delete_prefix("key"),
+    "transact": lambda router: router.transact(write_in),
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+async def test_a_release_follows_a_write_that_waits_for_a_call_slot(write):
+    async with serving(hosts=1, shards=1) as server, open_router(server.endpoints, in_flight_max=1) as router:
+        await router.put("key", b"0")
+        lease = await router.lock("job", ttl_seconds=600).acquire()
+        server.hold()
+        async with anyio.create_task_group() as tasks:
+            for step in (lambda: router.get("key"), lambda: WRITES[write](router), lease.release):
+                tasks.start_soon(step)
+                await anyio.wait_all_tasks_blocked()
+            server.release()
+        assert [batch.keys[0][2:] for batch in server.cluster.batches[-2:]] == [b"key", lease.key]
+        assert not router._core.unqueued_writes
+
+
+async def test_a_transaction_that_runs_again_can_take_and_release_a_lock():
+    async def function(transaction):
+        if await transaction.get("key") is None:
+            await router.put("key", b"conflict")
+        async with router.lock("job") as lease:
+            transaction.put("key", b"done")
+        assert server.cluster.stored(lease.key) is None
+
+    async with serving(hosts=1, shards=1) as server, open_router(server.endpoints) as router:
+        await router.transact(function)
+        assert await router.get("key") == b"done"
+
+
+async def test_the_end_of_a_broken_lock_raises_lease_lost_once():
+    async def break_lock(error=None):
+        async with router.lock("job", ttl_seconds=600) as lease:
+            await router.delete(lease.key)
+            if error:
+                raise error
+
+    async with serving(hosts=1, shards=1) as server, open_router(server.endpoints) as router:
+        with pytest.raises(LeaseLost, match="its key was deleted"):
+            await break_lock()
+        with pytest.raises(KeyError):
+            await break_lock(KeyError())
+        async with router.lock("job", ttl_seconds=600) as lease:
+            await router.delete(lease.key)
+            with pytest.raises(LeaseLost):
+                await lease.release()
+            await lease.release()
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_closing_sends_the_cleanup_and_release_of_a_cancelled_job():
+    async def job():
+        async with router.lock("job", ttl_seconds=600) as lease:
+            holding.set_result(lease.key)
+            try:
+                await anyio.sleep_forever()
+            finally:
+                await router.put("state", b"stopped")
+
+    holding = asyncio.Future()
+    async with serving(hosts=1, shards=1) as server:
+        async with open_router(server.endpoints) as router:
+            task = asyncio.create_task(job())
+            key = await holding
+            task.cancel()
+        await asyncio.wait([task])
+        assert (server.cluster.stored(key), server.cluster.stored(b"state").value) == (None, b"stopped")
+        assert not server.cluster.batches[-1].keys, "the session ends last"
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+@pytest.mark.parametrize("is_connected", [False, True])
+async def test_closing_sends_the_puts_that_were_called(is_connected):
+    async with serving(hosts=1, shards=1) as server:
+        async with open_router(server.endpoints, in_flight_max=2) as router:
+            if is_connected:
+                await router.get("key")
+            puts = asyncio.gather(*[router.put(f"key{number}", b"") for number in range(5)])
+            await anyio.lowlevel.checkpoint()
+        assert len(set(await puts)) == 5
+
+
+async def test_a_body_that_still_runs_keeps_its_lock_when_the_router_closes(monkeypatch):
+    async with serving(hosts=1, shards=1) as server:
+        async with open_router(server.endpoints) as router:
+            monkeypatch.setattr(Driver, "limits", RouterLimits(close_ms_max=20))
+            lease = await router.lock("job", ttl_seconds=600).acquire()
+        await server.seen(WriteRequest, 2)
+        assert server.cluster.stored(lease.key)
+
+
+async def test_an_idle_router_closes_without_sleeping(monkeypatch):
+    async with serving(hosts=1, shards=1) as server:
+        async with open_router(server.endpoints) as router:
+            async with router.lock("job"):
+                await router.put("key", b"")
+            monkeypatch.delattr(Driver, "sleep")
+        assert not server.cluster.batches[-1].keys
