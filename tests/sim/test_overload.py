@@ -5,7 +5,7 @@ import pytest
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft.sim.workloads.flood import CALLS
-from tests.sim.overload_clusters import capacity, goodput, make_flood, shed_requests, slow_cluster, until
+from tests.sim.overload_clusters import capacity, goodput, make_flood, rate_in_time, shed_requests, slow_cluster, until
 
 pytestmark = pytest.mark.heavy
 
@@ -43,3 +43,16 @@ def test_invariants_hold_under_overload_and_other_faults(workload):
     kinds = ("overload", "crash any", "isolate")
     report = simulate(SimulationOptions(seed=1, seconds=8.0, kinds=kinds, **workload))
     assert report.faults_by_kind["overload"] > 0
+
+
+@pytest.mark.parametrize("routers", [16, 200])
+def test_a_light_client_lists_keys_beside_a_flood_of_long_counts(routers):
+    cluster = slow_cluster(hosts=1, shards=3, step_us=100, read_us=1_000)
+    counts, lists = make_flood(cluster, "count", routers, 2_000_000), make_flood(cluster, "list", 1, 2_000_000)
+    rate = capacity(cluster, counts, callers=4, seconds=4)
+    counts.offer(5 * rate, until(cluster, 25))
+    cluster.run(seconds=10)
+    lists.offer(1, until(cluster, 13))
+    assert rate_in_time(cluster, counts, 0, 15) >= 0.6 * rate
+    assert lists.in_time > 10 * lists.failed
+    assert shed_requests(cluster) > 0

@@ -8,6 +8,7 @@ on comparing the clocks of two hosts.
 - ``catch_up``: when a new replica begins to serve reads.
 - ``answerable``: the queue of reads that no longer wait, which limits the work of each turn.
 - ``queue``: the order of those reads, and which of them an overloaded host refuses.
+- ``light_clients``: the clients whose reads go first under overload.
 - ``paced``: the reads that wait for a slow connection.
 - ``scans``: selects the rows of one page of a scan of one shard.
 - ``ordered``: answers a scan of several shards in the order of user keys.

@@ -119,6 +119,7 @@ class AnswerableReads:
         if not self.waiting:
             return
         ready, bytes_left = self._ready, self._bytes_max
+        ready.begin_turn(now_us)
         self._time_slice.begin()
         while bytes_left > 0 and not self._time_slice.is_over and (queued := ready.take(now_us)) is not None:
             pending, replica = queued
@@ -130,7 +131,9 @@ class AnswerableReads:
             elif self._paced.defer(pending, replica):
                 continue
             elif replica.serving:
-                bytes_left -= self._pending.clients.charge(pending.connection, replica.answer_read(pending))
+                cost_bytes = self._pending.clients.charge(pending.connection, replica.answer_read(pending))
+                ready.charge(pending, self._share_of_turn(cost_bytes, bytes_left))
+                bytes_left -= cost_bytes
                 if pending.blocker is not None:
                     self.block(replica, pending, pending.blocker, now_us)
                 elif not pending.answered:
@@ -144,6 +147,10 @@ class AnswerableReads:
         if not self.waiting:
             self._closed.clear()
 
+    def _share_of_turn(self, cost_bytes: int, bytes_left: int) -> int:
+        """Return what a read has used of the turn's budget. One that ends the time slice has used all that was left."""
+        return max(cost_bytes, bytes_left) if self._time_slice.is_over else cost_bytes
+
     def _drop_abandoned(self, pending: Pending, now_us: int) -> None:
         if not pending.answered and now_us - pending.arrived_us >= ABANDONED_US_MIN:
             self._pending.overload.record_late(now_us)
@@ -152,6 +159,7 @@ class AnswerableReads:
     def _answer_shared(self, bytes_left: int, now_us: int) -> None:
         """Spend the rest of the turn's budget on reads of several shards. One runs even if nothing is left."""
         bytes_left = max(bytes_left, 1)
+        self._shared.begin_turn(now_us)
         self._time_slice.begin()
         while bytes_left > 0 and not self._time_slice.is_over and (queued := self._shared.take(now_us)) is not None:
             read = queued[1]
@@ -159,4 +167,6 @@ class AnswerableReads:
             if read.whole.connection in self._closed:
                 self._drop_abandoned(read.whole, now_us)
             elif not read.whole.answered and not self._paced.defer(read.whole, read):
-                bytes_left -= self._pending.clients.charge(read.whole.connection, read.answer(now_us))
+                cost_bytes = self._pending.clients.charge(read.whole.connection, read.answer(now_us))
+                self._shared.charge(read.whole, self._share_of_turn(cost_bytes, bytes_left))
+                bytes_left -= cost_bytes

@@ -7,6 +7,7 @@ from typing import Final, TypeAlias
 
 from shardraft.host.overload import overloaded_error, wait_us_max
 from shardraft.host.pending import Pending, PendingRequests, continues
+from shardraft.host.reads.light_clients import LightClients
 from shardraft.host.reads.paced import Reader
 
 KEPT_READS: Final = 2
@@ -19,6 +20,7 @@ class ReadQueue:
     """The reads that wait only for the main loop.
 
     Under overload, a new read that has waited for too long is refused, unless its client does not mark its requests.
+    Each turn then begins with reads of light clients, so that the long calls of others cannot starve them.
     """
 
     def __init__(self, pending: PendingRequests) -> None:
@@ -37,6 +39,12 @@ class ReadQueue:
         self._prefers_continuing = False
         self.count = 0
         """The total length of the three queues."""
+        self._clients: LightClients | None = None
+        """None unless the host was overloaded at the start of this turn."""
+        self._light: list[Pending] = []
+        """The reads that may go first in this turn, in that order. Each is still in one of the three queues."""
+        self._went_first = False
+        """Whether the last read that ``take`` returned was one of ``_light``."""
 
     def add(self, pending: Pending, reader: Reader) -> None:
         self.count += 1
@@ -52,8 +60,41 @@ class ReadQueue:
         else:
             self._reads.append((pending, reader))
 
+    def begin_turn(self, now_us: int) -> None:
+        """Choose the reads that go first. Must precede a turn's calls of ``take``."""
+        if self._light:
+            self._light = []
+        if not self._overload.is_overloaded:
+            self._clients = None
+            return
+        clients = self._clients or LightClients(now_us)
+        self._clients = clients
+        clients.decay(now_us)
+        if clients.credit_bytes > 0:
+            new = [pending for pending, _ in self._reads] + [pending for pending, _ in self._unmarked]
+            self._light = clients.choose(new, [pending for pending, _ in self._continuing])
+
+    def charge(self, pending: Pending, cost_bytes: int) -> None:
+        """Record the cost of the last read that ``take`` returned."""
+        if self._clients is not None:
+            self._clients.charge(pending, cost_bytes, self._went_first)
+
+    def _remove(self, pending: Pending) -> QueuedRead:
+        self.count -= 1
+        for queue in [self._reads, self._continuing, self._unmarked]:
+            for position, read in enumerate(queue):
+                if read[0] is pending:
+                    del queue[position]
+                    return read
+        raise AssertionError("no other read is taken or refused before those that go first")
+
     def take(self, now_us: int) -> QueuedRead | None:
         """Remove and return the next read, which may have been answered meanwhile. Returns None if none is left."""
+        if self._clients is not None:
+            self._went_first = bool(self._light) and self._clients.credit_bytes > 0
+            if self._went_first:
+                return self._remove(self._light.pop(0))
+            self._light.clear()
         if self._overload.is_overloaded:
             self._shed(now_us)
         if not self.count:
