@@ -7,6 +7,7 @@ hosts are never compared.
 
 from __future__ import annotations
 
+from enum import IntEnum
 from ipaddress import AddressValueError, IPv6Address, ip_address
 from typing import Final, TypeAlias
 from unicodedata import normalize
@@ -236,3 +237,27 @@ def _shown(text: str) -> str:
     """Return ``text`` shortened, and escaped if necessary, for a one-line error message."""
     short = text if len(text) <= _ENDPOINT_CHARS_SHOWN else text[:_ENDPOINT_CHARS_SHOWN] + "..."
     return short if short and short.isprintable() else repr(short)
+
+
+class Fitness(IntEnum):
+    """How well a host can lead; higher is better. Every rule that moves a leader ranks the hosts by it.
+
+    Rules with different rankings would undo each other's transfers. Leader priorities decide between equally fit hosts.
+    """
+
+    FULL = 0
+    """The host is low on disk space, so it would refuse writes."""
+    LEAVING = 1
+    """The host is draining or in maintenance."""
+    SLOW = 2
+    """The host is throttled, has a slow disk, or still admits its clients after a restart."""
+    FIT = 3
+
+
+def fitness_of(*, is_full: bool, is_leaving: bool, is_slow: bool) -> Fitness:
+    """Return the lowest ``Fitness`` that applies."""
+    if is_full:
+        return Fitness.FULL
+    if is_leaving:
+        return Fitness.LEAVING
+    return Fitness.SLOW if is_slow else Fitness.FIT

@@ -61,6 +61,14 @@ class SyncTimes:
         is_known = now_us - self._last_sync_us < SYNC_MEMORY_US
         return is_known and max(self._durations_us[-1], self._median_us()) > limit_us
 
+    def agree_on(self, limit_us: int) -> bool:
+        """Returns whether the latest sync and the median are on the same side of ``limit_us``. Needs a known sync."""
+        return (self._durations_us[-1] > limit_us) == (self._median_us() > limit_us)
+
+    def idle_us(self, now_us: int) -> int:
+        """Return the time since the latest sync ended."""
+        return now_us - self._last_sync_us
+
     def gauges(self, timer_delay_us: int, now_us: int) -> dict[str, int]:
         """Return the gauges for a status reply. ``timer_delay_us`` keeps a late main loop from blaming the disk."""
         if now_us - self._last_sync_us >= SYNC_MEMORY_US:

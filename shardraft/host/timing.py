@@ -18,6 +18,8 @@ DUE_VOTERS_MAX: Final = 128
 """The most voters whose timers fire in one turn. The timers of groups that woke up together are due together."""
 HEARTBEAT_GROUPS_MAX: Final = 128
 """The most groups on a host that use ``heartbeat_ms``. With more groups, the interval grows in proportion."""
+DISK_PROBE_US: Final = 2_000_000
+"""A host measures a slow disk again after this long without a sync."""
 
 
 def heartbeat_us_for(groups: int, config: RaftConfig) -> int:
@@ -165,13 +167,11 @@ class Piggybacking:
 
 
 class DiskWatch:
-    """Tells every voter when the host's oldest log batch is late.
+    """Tells every voter when the host's oldest log batch is late, and whether its disk is too slow to lead.
 
     A group sees only its own writes. So an idle group would keep its leader on a stalled disk until the next client
     write, and would then lose another election timeout (docs/protocol/raft.md, "Slow disks"; hashicorp/raft#503).
     """
-
-    __slots__ = ("_commits", "_late_us", "_reported_us", "_touch", "_voters")
 
     def __init__(self, context: HostContext) -> None:
         self._commits = context.commits
@@ -180,6 +180,11 @@ class DiskWatch:
         self._touch = context.touch
         self._reported_us = NEVER_US
         """When the batch that the voters know to be late began, or ``NEVER_US``."""
+        self._sync_times = context.sync_times
+        self._slow_us = 1000 * context.config.raft.election_timeout_ms
+        self._is_slow = False
+        self._review_us = 0
+        """When ``_is_slow`` is next updated. It needs no timer, because a host with peers has regular turns."""
 
     @property
     def deadline_us(self) -> int | None:
@@ -191,6 +196,8 @@ class DiskWatch:
 
     def tick(self, now_us: int) -> None:
         """Notify every voter when a batch becomes late, and when it is durable."""
+        if now_us >= self._review_us:
+            self._review_speed(now_us)
         begun_us = self._commits.oldest_begun_us
         late_begun_us = NEVER_US if begun_us is None or now_us - begun_us <= self._late_us else begun_us
         if late_begun_us == self._reported_us:
@@ -200,6 +207,36 @@ class DiskWatch:
             voter.raft.host_write_is_late(late_begun_us, now_us)
             if voter.raft.has_ready:
                 self._touch(voter)
+
+    def _review_speed(self, now_us: int) -> None:
+        self._review_us = now_us + self._slow_us
+        was_slow = self._is_slow
+        self._is_slow = self._sync_times.exceed(self._slow_us, now_us)
+        if not was_slow and not self._is_slow:
+            return
+        voters = [voter for voter in self._voters.values() if not voter.stopped]
+        for voter in voters:
+            if voter.raft.has_slow_disk is not self._is_slow:
+                voter.raft.disk_speed_changed(self._is_slow, now_us)
+                self._touch(voter)
+        if (
+            self._is_slow
+            and self._commits.oldest_begun_us is None
+            and self._sync_times.idle_us(now_us) >= DISK_PROBE_US
+        ):
+            self._probe(voters, now_us)
+
+    def _probe(self, voters: list[Voter], now_us: int) -> None:
+        """Repeat a write. Otherwise an idle host would learn its disk's speed only by leading again."""
+        # A late write makes idle leaders append entries, so a host that leads only confirms a change of speed.
+        if any(voter.raft.leading is not None for voter in voters) and self._sync_times.agree_on(self._slow_us):
+            return
+        for voter in voters:
+            if not voter.installing:
+                voter.raft.advance(now_us)
+                voter.raft.rewrite_hard_state()
+                self._touch(voter)
+                return
 
 
 class Timing:

@@ -11,7 +11,7 @@ from shardraft.placement.draft import IMBALANCE_MIN, Draft, without
 from shardraft.placement.reshaping import host_loads
 from shardraft.placement.state import ClusterState, ShardState
 from shardraft.placement.steps import Action, Step
-from shardraft.types import HostId, ShardId
+from shardraft.types import Fitness, HostId, ShardId, fitness_of
 
 TRANSFERS_MAX: Final = 16
 """The number of leadership transfers at which a plan stops adding more, and leaves the rest to the next plan.
@@ -59,28 +59,38 @@ def _in_operations(state: ClusterState, operations: Counter[HostId]) -> _Loads:
     return _Loads({host: operations[host] for host in hosts}, shards, busy_min, reason)
 
 
+def _fitness_of_targets(draft: Draft) -> dict[HostId, Fitness]:
+    """Return the fitness of each host that is ready for a transfer."""
+    hosts = draft.state.hosts
+    # If all are throttled, none is faster. Under equal quotas they notice it one after the other, and the last one
+    # has all leaderships by then.
+    are_all_throttled = all(each.is_throttled for each in hosts.values())
+    return {
+        host: fitness_of(
+            is_full=not draft.has_space(host),
+            is_leaving=host not in draft.available,
+            is_slow=each.has_slow_disk or (each.is_throttled and not are_all_throttled),
+        )
+        for host, each in hosts.items()
+        if each.answers and host not in draft.starting and not each.passed_over_ms
+    }
+
+
 class LeaderPlanner:
     """Plans leadership transfers.
 
     It first moves leaders off hosts that are draining, in maintenance or low on disk space, and to hosts with a higher
     leader priority. Then it balances the number of leaders per host, and finally the load per host.
 
-    A throttled host hands its leaderships over by itself (``host.throttling``), and the planner gives it none back.
+    A slow host gives up its leaderships by itself. The planner gives it one only to relieve a host that is less fit.
     """
 
     def __init__(self, draft: Draft) -> None:
         self._draft = draft
         self._changed = {step.shard for step in draft.steps if step.action is not Action.WAIT}
-        self._eligible = {host for host in draft.available if host not in draft.starting and draft.has_space(host)}
-        """The hosts that may become the target of a transfer."""
-        self._eligible -= {host for host, each in draft.state.hosts.items() if each.passed_over_ms}
-        self._throttled = {host for host in self._eligible if draft.state.hosts[host].is_throttled}
-        """The hosts that may become a target only if a drain or maintenance has no other."""
-        # If all are throttled, none is faster. Under equal quotas they notice it one after the other, and the last one
-        # has all leaderships by then.
-        if not all(draft.state.hosts[host].is_throttled for host in draft.state.hosts):
-            self._eligible -= self._throttled
-        self._eligible_with_fast_disk = {host for host in self._eligible if not draft.state.hosts[host].has_slow_disk}
+        fitness = _fitness_of_targets(draft)
+        self._fit = {host for host in fitness if fitness[host] is Fitness.FIT}
+        self._slow = {host for host in fitness if fitness[host] is Fitness.SLOW}
         self._leads = Counter(shard.heir or shard.leader for shard in draft.state.shards)
         self._open: dict[HostId, list[ShardState]] = {host: [] for host in draft.state.hosts}
         """For each host, the shards that it leads and that can still be transferred in this plan."""
@@ -120,16 +130,13 @@ class LeaderPlanner:
             self._balance_load(_in_time(state, operations))
 
     def _relieve(self, host: HostId, why: str) -> None:
-        is_leaving = host in self._draft.draining or self._draft.state.hosts[host].away_ms > 0
         for shard in list(self._open[host]):
-            targets = self._successors(shard, self._eligible)
-            if not targets and is_leaving:
-                targets = self._successors(shard, self._throttled)
+            targets = self._successors(shard, self._fit) or self._successors(shard, self._slow)
             if targets and self._transfers < TRANSFERS_MAX:
                 self._lead(shard, min(targets, key=self._leads.__getitem__), f"host {host} is {why}")
 
     def _follow_priorities(self) -> None:
-        highest = max(map(self._priority, self._eligible), default=0)
+        highest = max(map(self._priority, self._fit), default=0)
         for host, shards in self._open.items():
             for shard in list(shards) if self._priority(host) < highest else ():
                 target = min(self._targets(shard), key=self._leads.__getitem__, default=host)
@@ -233,7 +240,7 @@ class LeaderPlanner:
         """
         if self._draft.state.hosts[shard.leader].has_slow_disk:
             return []
-        successors = self._successors(shard, self._eligible_with_fast_disk)
+        successors = self._successors(shard, self._fit)
         return [host for host in successors if self._priority(host) >= self._priority(shard.leader)]
 
     def _priority(self, host: HostId) -> int:

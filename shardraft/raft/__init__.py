@@ -17,6 +17,7 @@ Start with the contract below, then read ``core`` and ``table``.
 - ``membership``: configurations, their encoding, and quorum arithmetic.
 - ``reconfiguration``: the leader's steps of a membership change.
 - ``transfer``: leadership transfer.
+- ``ranking``: the drains and leader priorities by which a leader ranks its successors.
 - ``log``: the in-memory view of the log, and its configurations.
 - ``entry``: log entries and their encoding.
 - ``messages``: the messages between replicas.

@@ -264,6 +264,11 @@ class Raft(Group):
         self.is_throttled = is_throttled
         self._fitness_changed(now_us)
 
+    def disk_speed_changed(self, has_slow_disk: bool, now_us: int) -> None:
+        """Like ``space_changed``, for whether the host's log syncs take longer than ``election_timeout_ms``."""
+        self.has_slow_disk = has_slow_disk
+        self._fitness_changed(now_us)
+
     def _fitness_changed(self, now_us: int) -> None:
         self.advance(now_us)
         if self.quiescent_contact is not None:

@@ -362,7 +362,7 @@ class Follower(RoleState):
                 message.from_replica,
                 message.round,
                 raft.lacks_space,
-                raft.is_throttled,
+                raft.is_slow,
                 raft.timer_delay_ms,
             )
         )

@@ -12,6 +12,7 @@ from shardraft.raft.entry import Entry, EntryKind
 from shardraft.raft.log import Configurations, RaftLog
 from shardraft.raft.membership import decode_membership
 from shardraft.raft.messages import UNKNOWN_DELAY, AppendEntriesReply, RequestPreVote, RequestVote, ShardMessage
+from shardraft.raft.ranking import NO_PREFERENCES
 from shardraft.raft.ready import HardState, RaftLogEvent, ReadyBuilder, Reconfigured, Refused
 from shardraft.types import NEVER_US, NO_HOST, NO_REPLICA, TERM_MAX, HostId, Index, Membership, ReplicaId, ShardId, Term
 
@@ -37,6 +38,7 @@ class Group:
         "election_timeout_us_max",
         "feeds",
         "has_ready",
+        "has_slow_disk",
         "heartbeat_us",
         "host_write_us",
         "is_sole_voter",
@@ -53,6 +55,7 @@ class Group:
         "outbox",
         "persisted_term",
         "persisted_vote",
+        "preferences",
         "preferred",
         "quiescent_contact",
         "random",
@@ -142,6 +145,8 @@ class Group:
         """When the caller must next call ``tick``."""
         self.has_ready = self.term != hard_state.current_term
         """Whether ``take_ready`` may have output. Code that produces output must set it."""
+        self.preferences = NO_PREFERENCES
+        """The host sets this from its shard map."""
         self.preferred = preferred
         """The replica that should lead whenever it can, or ``NO_REPLICA``."""
         self.keeps_leadership = False
@@ -158,8 +163,10 @@ class Group:
         self.lacks_space = False
         """Whether the host is low on disk space. If so, this replica leads only while no other voter can."""
         self.is_throttled = False
+        """Whether the host gets too little CPU time, or still admits its clients after a restart."""
+        self.has_slow_disk = False
         self.timer_delay_ms = UNKNOWN_DELAY
-        """The host sets this and ``is_throttled``. ``HeartbeatReply`` documents them."""
+        """The host sets this. ``HeartbeatReply`` documents it."""
         self.feeds = False
         """Whether learners follow this replica. The host sets it."""
         self.caught_up_index: Index = 0
@@ -216,6 +223,11 @@ class Group:
     def preferred_target(self) -> ReplicaId:
         """The replica to which this replica should transfer the leadership when it leads, or ``NO_REPLICA``."""
         return NO_REPLICA if self.keeps_leadership or self.preferred == self.replica else self.preferred
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether ``Fitness.SLOW`` applies to this host."""
+        return self.is_throttled or self.has_slow_disk
 
     def keep_leadership(self) -> None:
         """Keep the leadership even if another replica is preferred, as an operator has requested."""

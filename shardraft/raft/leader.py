@@ -40,6 +40,8 @@ Among equal disks, a write that waits behind earlier ones and begins a new segme
 """
 HUNG_TIMEOUTS: Final = 15
 """A leader whose write is not durable after this many election timeouts steps down, even if no voter seems faster."""
+LAST_RESORT_TIMEOUTS: Final = 5
+"""A leader whose successors are all full or leaving keeps leading until a write takes this many election timeouts."""
 _COMMIT_TIMEOUTS_MAX: Final = 5
 """A commit that took longer than this many election timeouts shows an outage, and not the speed of the disks."""
 
@@ -298,7 +300,7 @@ class Quiescence:
         if raft.preferred_target == NO_REPLICA:
             return True
         preferred = leader.progress.get(raft.preferred_target)
-        if preferred is None or not preferred.is_fit_to_lead:
+        if preferred is None or not leader.transfer.is_fit(preferred):
             return True
         return raft.now_us - preferred.active_us > raft.election_timeout_us_max
 
@@ -347,6 +349,7 @@ class Leader(RoleState):
 
     role: ClassVar[Role] = Role.LEADER
     __slots__ = (
+        "_disk_check_index",
         "_last_time_us",
         "_uncommitted_bytes",
         "_uncommitted_bytes_max",
@@ -379,6 +382,8 @@ class Leader(RoleState):
         self.heartbeat_timer = HeartbeatTimer(self)
         self.push = CommitPush(self)
         self.commit_timer = CommitTimer()
+        self._disk_check_index: Index = 0
+        """The last empty entry that ``_check_disk`` appended."""
         self.committed_own_term = False
         """Whether an entry of this term is committed.
 
@@ -643,7 +648,7 @@ class Leader(RoleState):
         if message.round > progress.round:
             progress.round = message.round
             progress.lacks_space = message.lacks_space
-            progress.is_throttled = message.is_throttled
+            progress.is_slow = message.is_slow
             progress.timer_delay_ms = message.timer_delay_ms
             if self.reads.unacknowledged or raft.lease_us:
                 self._count_rounds()
@@ -715,8 +720,15 @@ class Leader(RoleState):
         if age_us > HUNG_TIMEOUTS * raft.election_timeout_us_max:
             return True
         age_us_max = max(raft.election_timeout_us_max, STALL_FACTOR * self.commit_us)
-        if age_us > late_us(age_us_max) and log.persisted_index == log.last_index and self._uncommitted_bytes_max >= 0:
-            self.append_entry(EntryKind.NOOP, b"")
+        if age_us <= late_us(age_us_max):
+            return False
+        if self.transfer.is_best_despite_slow_disk():
+            age_us_max = max(age_us_max, LAST_RESORT_TIMEOUTS * raft.election_timeout_us_max)
+        # The write of an empty entry is late too, and would cause the next one in the host's other groups.
+        # So a second one in a row waits for a write that is slow enough to end the leadership.
+        append_after_us = age_us_max if log.last_index == self._disk_check_index else late_us(age_us_max)
+        if age_us > append_after_us and log.persisted_index == log.last_index and self._uncommitted_bytes_max >= 0:
+            self._disk_check_index = self.append_entry(EntryKind.NOOP, b"").index
         return age_us > age_us_max and raft.commit_index > log.persisted_index
 
     @property

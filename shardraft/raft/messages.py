@@ -139,11 +139,8 @@ class HeartbeatReply(ShardMessage):
 
     If so, the sender should lead only if all other voters are low too.
     """
-    is_throttled: bool = False
-    """Whether the sender's host has too little CPU time left, so that it should not become the leader.
-
-    Either the host is throttled, or it still admits its clients after a restart.
-    """
+    is_slow: bool = False
+    """Whether ``Fitness.SLOW`` applies to the sender's host."""
     timer_delay_ms: int = UNKNOWN_DELAY
     """How late the timers of the sender's host fire, rounded up."""
 

@@ -45,7 +45,7 @@ class Progress:
         "_sent_us",
         "active_us",
         "commit_sent",
-        "is_throttled",
+        "is_slow",
         "lacks_space",
         "match_index",
         "next_index",
@@ -71,9 +71,9 @@ class Progress:
         """The latest heartbeat round that the follower has acknowledged, or 0."""
         self.lacks_space = False
         """Whether the follower's host was low on disk space, according to its latest heartbeat reply."""
-        self.is_throttled = False
+        self.is_slow = False
         self.timer_delay_ms = UNKNOWN_DELAY
-        """This and ``is_throttled`` are from the same reply."""
+        """This and ``is_slow`` are from the same reply."""
         self.active_us = now_us
         """When the follower last replied, for check-quorum. It starts at the creation time, as a grace period."""
         self._messages_max = config.in_flight_messages_max
@@ -88,11 +88,6 @@ class Progress:
         self._sent_us = now_us
 
     # What to send
-
-    @property
-    def is_fit_to_lead(self) -> bool:
-        """Whether the follower's host is neither low on disk space nor throttled, as far as is known."""
-        return not self.lacks_space and not self.is_throttled
 
     @property
     def window_full(self) -> bool:

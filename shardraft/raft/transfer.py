@@ -1,8 +1,8 @@
 """Leadership transfer (thesis 3.10), and the policy that starts a transfer automatically.
 
-A leader transfers to the preferred replica, unless that replica's host is low on disk space or throttled. A leader
-whose own host is low transfers to a voter whose host is not. A throttled host starts its transfers itself
-(``host.throttling``).
+All rules rank the voters by ``Fitness``. A leader transfers to the preferred replica only if that is fit. A leader
+whose own host is low on disk space transfers to the best voter whose host is not. A throttled host starts its transfers
+itself (``host.throttling``).
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from shardraft.errors import Conflict, InvalidArgument
 from shardraft.raft.messages import UNKNOWN_DELAY, TimeoutNow
 from shardraft.raft.progress import Progress
 from shardraft.raft.ready import TransferBegan, TransferGivenUp
-from shardraft.types import NO_REPLICA, ReplicaId
+from shardraft.types import NO_REPLICA, Fitness, ReplicaId, fitness_of
 
 if TYPE_CHECKING:
     from shardraft.raft.leader import Leader
@@ -79,7 +79,7 @@ class LeadershipTransfer:
 
         Raises ``InvalidArgument`` if ``replica`` is not another voter. Raises ``Conflict`` if a transfer to a different
         replica is in progress, if ``replica`` is None and no other voter replied within an election timeout, or if the
-        host of ``replica`` is low on disk space and this host is not, or is throttled while better voters remain.
+        host of ``replica`` is low on disk space and this host is not, or is slow while better voters remain.
         """
         raft = self._leader.raft
         if replica is not None and (replica == raft.replica or replica not in raft.membership.voters):
@@ -96,19 +96,40 @@ class LeadershipTransfer:
         if replica is not None and target.lacks_space and not raft.lacks_space:
             text = f"the host of replica {replica} has too little disk space to lead"
             raise Conflict(text, shard=raft.shard)
-        if replica is not None and target.is_throttled and self._has_better_voters():
-            text = f"host {raft.host_of(replica)} is throttled, or still admits its clients after a restart"
-            raise Conflict(f"{text}: give it more CPU time, or try again later", shard=raft.shard)
+        if replica is not None and target.is_slow and self._has_better_voters():
+            causes = "is throttled, has a slow disk, or still admits its clients after a restart"
+            text = f"host {raft.host_of(replica)} {causes}: see shardraft health, or try again later"
+            raise Conflict(text, shard=raft.shard)
         self._begin(target.replica, keep)
 
     def _has_better_voters(self) -> bool:
-        """Returns whether this leader and another voter are fit to lead, so that no drain needs a throttled one.
+        """Returns whether this leader and another voter are fit to lead, so that no drain needs a slow one.
 
-        A planner of version 0.5.0 or earlier knows nothing of throttling, and would otherwise undo a handover.
+        A planner of version 0.5.0 or earlier knows nothing of slow hosts, and would otherwise undo a handover.
         """
+        is_fit = self._own_fitness(self._leader.raft.is_slow) is Fitness.FIT
+        return is_fit and any(self.is_fit(each) for each in self._active_voters())
+
+    def _own_fitness(self, is_slow: bool) -> Fitness:
         raft = self._leader.raft
-        is_fit = not raft.is_throttled and not raft.lacks_space
-        return is_fit and any(each.is_fit_to_lead for each in self._active_voters())
+        return fitness_of(is_full=raft.lacks_space, is_leaving=self._is_leaving(raft.replica), is_slow=is_slow)
+
+    def _fitness(self, progress: Progress) -> Fitness:
+        is_leaving = self._is_leaving(progress.replica)
+        return fitness_of(is_full=progress.lacks_space, is_leaving=is_leaving, is_slow=progress.is_slow)
+
+    def _is_leaving(self, replica: ReplicaId) -> bool:
+        raft = self._leader.raft
+        return raft.host_of(replica) in raft.preferences.leaving
+
+    def is_fit(self, progress: Progress) -> bool:
+        """Returns whether the follower's host has the highest ``Fitness``, as far as is known."""
+        return self._fitness(progress) is Fitness.FIT
+
+    def is_best_despite_slow_disk(self) -> bool:
+        """Returns whether this leader outranks the other voters even if it is slow. They would transfer back to it."""
+        own = self._own_fitness(True)
+        return all(self._fitness(each) < own for each in self._active_voters())
 
     def _begin(self, replica: ReplicaId, keep: bool) -> None:
         raft = self._leader.raft
@@ -125,23 +146,21 @@ class LeadershipTransfer:
         self.advance()
 
     def _best(self) -> Progress | None:
-        """Return the best transfer target among the voters that replied within an election timeout, or None.
+        """Return the best transfer target among the voters that replied within an election timeout, or None."""
+        return max(self._active_voters(), key=self._rank, default=None)
 
-        Voters that have disk space and are keeping up rank first, and then those that are not throttled. Ties are
-        broken by the highest ``match_index``, then the preferred replica, then the lowest id.
-        """
-        preferred = self._leader.raft.preferred
-        return max(
-            self._active_voters(),
-            key=lambda each: (
-                self._is_eligible(each),
-                not each.is_throttled,
-                each.match_index,
-                each.replica == preferred,
-                -each.replica,
-            ),
-            default=None,
-        )
+    def _rank(self, progress: Progress) -> list[int]:
+        """Return the sort key of a transfer target. A transfer to a voter that lags would time out, however fit."""
+        raft = self._leader.raft
+        return [
+            int(self._is_eligible(progress)),
+            int(self._fitness(progress)),
+            int(progress.match_index >= self._committed_before),
+            raft.preferences.priority_of(raft.host_of(progress.replica)),
+            progress.match_index,
+            int(progress.replica == raft.preferred),
+            -progress.replica,
+        ]
 
     def _active_voters(self) -> list[Progress]:
         """Return the other voters that replied within an election timeout."""
@@ -184,11 +203,10 @@ class LeadershipTransfer:
         raft.send(TimeoutNow(raft.shard, raft.term, raft.replica, replica, keep, self._disks_are_slow))
 
     def best_for_retirement(self) -> ReplicaId:
-        """Return the successor of a removed leader: the best voter if it has the entire log, otherwise
-        ``NO_REPLICA``.
-        """
-        best = self._best()
-        return best.replica if best is not None and best.match_index == self._leader.raft.log.last_index else NO_REPLICA
+        """Return the successor of a removed leader: the best voter with the entire log, or ``NO_REPLICA``."""
+        last_index = self._leader.raft.log.last_index
+        complete = [each for each in self._active_voters() if each.match_index == last_index]
+        return max(complete, key=self._rank).replica if complete else NO_REPLICA
 
     # Periodic checks
 
@@ -250,7 +268,7 @@ class LeadershipTransfer:
             return True
         if raft.timer_delay_ms == UNKNOWN_DELAY:
             return False
-        return leader.round == 0 or any(each.is_throttled for each in leader.followers)
+        return leader.round == 0 or any(each.is_slow or each.lacks_space for each in leader.followers)
 
     @property
     def will_transfer(self) -> bool:
@@ -262,7 +280,7 @@ class LeadershipTransfer:
         return self._leader.raft.now_us >= self._handover_us and any(map(self._is_eligible, self._active_voters()))
 
     def expire_reports(self) -> None:
-        """Treat the followers' reports of disk space and throttling as outdated until they acknowledge a new round."""
+        """Treat the followers' reports of disk space and slowness as outdated until they acknowledge a new round."""
         self._report_round = self._leader.round + 1
 
     def request_reports(self) -> None:
@@ -288,7 +306,7 @@ class LeadershipTransfer:
             for each in self._active_voters()
             if each.round >= self._report_round
             and self._is_eligible(each)
-            and not each.is_throttled
+            and self.is_fit(each)
             and each.timer_delay_ms != UNKNOWN_DELAY
             and FASTER_FACTOR * each.timer_delay_ms <= raft.timer_delay_ms
         ]
@@ -320,7 +338,7 @@ class LeadershipTransfer:
         progress = leader.progress.get(raft.preferred_target)
         follows = (
             progress is not None
-            and progress.is_fit_to_lead
+            and self.is_fit(progress)
             and progress.replica in raft.membership.voters
             and raft.now_us - progress.active_us < raft.election_timeout_us
             and progress.match_index >= self._committed_before

@@ -62,7 +62,7 @@ _TRANSACTION: Final = struct.Struct("<IIII")
 FEEDS_BIT: Final = 2
 FLAG_BIT: Final = 1
 _SLOW_DISKS_BIT: Final = 2
-_THROTTLED_BIT: Final = 2
+_SLOW_BIT: Final = 2
 _TIMER_DELAY_SHIFT: Final = 16
 
 
@@ -172,13 +172,13 @@ def _unpack_heartbeats(rows: Rows, _: list[bytes]) -> Sequence[Heartbeat]:
 
 def pack_heartbeat_reply(message: HeartbeatReply) -> bytes:
     m = message
-    word = int(m.lacks_space) | (_THROTTLED_BIT if m.is_throttled else 0) | m.timer_delay_ms << _TIMER_DELAY_SHIFT
+    word = int(m.lacks_space) | (_SLOW_BIT if m.is_slow else 0) | m.timer_delay_ms << _TIMER_DELAY_SHIFT
     return _ONE.pack(m.shard, m.from_replica, m.to_replica, word, m.term, m.round)
 
 
 def heartbeat_reply_of(shard: int, term: int, sender: int, target: int, number: int, word: int) -> HeartbeatReply:
-    lacks_space, is_throttled = word & FLAG_BIT != 0, word & _THROTTLED_BIT != 0
-    return HeartbeatReply(shard, term, sender, target, number, lacks_space, is_throttled, word >> _TIMER_DELAY_SHIFT)
+    lacks_space, is_slow = word & FLAG_BIT != 0, word & _SLOW_BIT != 0
+    return HeartbeatReply(shard, term, sender, target, number, lacks_space, is_slow, word >> _TIMER_DELAY_SHIFT)
 
 
 def _unpack_heartbeat_replies(rows: Rows, _: list[bytes]) -> Sequence[HeartbeatReply]:

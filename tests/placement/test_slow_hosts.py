@@ -13,6 +13,10 @@ CASES = {
         cluster(3, "123", {1: SLOW_DISK | {"away_ms": 1}, 2: SLOW_DISK, 3: SLOW_DISK}),
         ["shard 1: let host 2 lead"],
     ),
+    "maintenance beside a slow disk": (
+        cluster(3, "123", {1: {"away_ms": 1}, 2: SLOW_DISK | {"leader_priority": 9}}),
+        ["shard 1: let host 3 lead"],
+    ),
     "balance": (cluster(3, "123 123 213 213", {3: THROTTLED}), []),
     "balance among the others": (cluster(3, "123 123", {2: THROTTLED}), ["shard 2: let host 3 lead"]),
     "priority": (cluster(3, "123 213", {3: THROTTLED | {"leader_priority": 9}}), []),

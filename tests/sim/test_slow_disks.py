@@ -165,6 +165,7 @@ def test_ttls_run_on_slow_disks():
     cluster.set_syncs(2)
     cluster.keep_calling(1)
     cluster.put_expiring(cluster.client(), b"brief", 20_000)
+    assert cluster.read(b"brief") is not None
     cluster.run(seconds=25)
     assert cluster.read(b"brief") is None
 

@@ -7,7 +7,7 @@ Procedures that span several hosts do not belong here: they are in ``admin`` and
 - ``address_search``: where to look for peers that have moved.
 - ``reports``: host reports for the planner, and whether this host is the placement coordinator.
 - ``busy_time``: the share of time for which the main loop is busy, for those reports.
-- ``priorities``: leader priorities in the transfers that a host starts by itself.
+- ``priorities``: leader priorities, drains and maintenance in the transfers that a host starts by itself.
 - ``levels``: raises the feature level during a rolling upgrade.
 - ``backups``: serves snapshots to clients for a backup or a recovery.
 - ``archivers``: serves committed log entries to archivers.

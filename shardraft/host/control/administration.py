@@ -12,7 +12,7 @@ import attrs
 from shardraft.errors import Conflict, InvalidArgument, NotLeader, Overloaded, ShardraftError, Unavailable, WrongShard
 from shardraft.host.compaction import compaction_at
 from shardraft.host.context import HostContext
-from shardraft.host.control.priorities import successor
+from shardraft.host.control.priorities import apply_preferences
 from shardraft.host.events import StopRequested
 from shardraft.host.pending import Pending
 from shardraft.host.replica import Replica
@@ -301,11 +301,11 @@ class Departure:
         """
         self._is_requested = True
         self._leaving = [voter for voter in self._voters.values() if voter.raft.role is Role.LEADER]
-        shard_map = self._addresses.shard_map
+        if self._leaving:
+            apply_preferences(self._addresses.as_of(event.now_us), self._leaving, self._touch)
         for voter in self._leaving:
-            target = None if shard_map is None or voter.raft.transferee else successor(voter, shard_map, event.now_us)
             try:
-                voter.raft.transfer(target, event.now_us)
+                voter.raft.transfer(None, event.now_us)
             except Conflict:
                 continue  # There is no other live voter to transfer to.
             self._touch(voter)

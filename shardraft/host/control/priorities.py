@@ -1,37 +1,49 @@
-"""Applies leader priorities to the leadership transfers that a host starts without the planner.
+"""Applies leader priorities, drains and maintenance to the transfers that a host starts without the planner.
 
-Elections ignore priorities, so a priority can never leave a shard without a leader.
+Elections ignore all three, so they can never leave a shard without a leader.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
+
 from shardraft.host.lifecycle import PREFERRED_REPLICA
-from shardraft.host.voter import Voter, live_followers
+from shardraft.host.voter import Voter
+from shardraft.raft.ranking import HostPreferences
+from shardraft.shards.labels import LEADER_PRIORITY_DEFAULT
+from shardraft.shards.marks import MarkKind
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_REPLICA, ReplicaId
 
 
-def preferred_replica(voter: Voter, shard_map: ShardMap) -> ReplicaId:
+def apply_preferences(shard_map: ShardMap, voters: Iterable[Voter], touch: Callable[[Voter], None]) -> None:
+    """Update the preferred replica and the ``HostPreferences`` of each voter from ``shard_map``."""
+    preferences = _preferences_of(shard_map)
+    for voter in voters:
+        raft = voter.raft
+        if voter.stopped:
+            continue
+        preferred = _preferred_replica(voter, preferences) if shard_map.labels else raft.preferred
+        # A quiescent leader must notice that the maintenance of the preferred replica's host has ended.
+        may_return = raft.preferred_target != NO_REPLICA and raft.preferences.leaving != preferences.leaving
+        raft.preferences = preferences
+        if may_return or preferred != raft.preferred:
+            raft.prefer(preferred)
+            touch(voter)
+
+
+def _preferences_of(shard_map: ShardMap) -> HostPreferences:
+    leaving = [mark.host for mark in shard_map.marks if mark.value and mark.kind in (MarkKind.DRAIN, MarkKind.AWAY)]
+    priorities = {label.host: label.leader_priority for label in shard_map.labels}
+    return HostPreferences(frozenset(leaving), priorities, LEADER_PRIORITY_DEFAULT)
+
+
+def _preferred_replica(voter: Voter, preferences: HostPreferences) -> ReplicaId:
     """Return the shard's preferred replica, or ``NO_REPLICA`` if another voter has a higher leader priority.
 
     Otherwise Raft would transfer the leadership to that replica after each election, and the planner would undo it.
     """
-    priorities = _priorities(voter, shard_map)
+    membership = voter.raft.membership
+    priorities = {replica: preferences.priority_of(membership.host_of(replica)) for replica in membership.voters}
     is_outranked = PREFERRED_REPLICA in priorities and priorities[PREFERRED_REPLICA] < max(priorities.values())
     return NO_REPLICA if is_outranked else PREFERRED_REPLICA
-
-
-def successor(voter: Voter, shard_map: ShardMap, now_us: int) -> ReplicaId | None:
-    """Return the up-to-date voter with the highest leader priority, or None if priorities do not decide."""
-    priorities = _priorities(voter, shard_map)
-    candidates = [
-        (priorities[each.replica], each.match_index, each.replica)
-        for each in live_followers(voter, now_us)
-        if each.replica in priorities and each.is_fit_to_lead and each.match_index >= voter.raft.commit_index
-    ]
-    return max(candidates)[2] if candidates and max(candidates)[0] > min(priorities.values()) else None
-
-
-def _priorities(voter: Voter, shard_map: ShardMap) -> dict[ReplicaId, int]:
-    membership = voter.raft.membership
-    return {replica: shard_map.label_of(membership.host_of(replica)).leader_priority for replica in membership.voters}

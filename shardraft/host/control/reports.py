@@ -12,7 +12,7 @@ from shardraft.errors import Conflict, InvalidArgument, ShardraftError
 from shardraft.host.context import HostContext
 from shardraft.host.control.administration import next_replica
 from shardraft.host.control.busy_time import BusyTime
-from shardraft.host.control.priorities import preferred_replica
+from shardraft.host.control.priorities import apply_preferences
 from shardraft.host.recent_events import RecentEvents
 from shardraft.host.splits.guards import is_splitting
 from shardraft.host.splits.sizes import ShardSizes
@@ -163,17 +163,7 @@ class HostReporter:
     def map_pushed(self, connection: int, request: PushMapRequest, now_us: int) -> None:
         if not self._refuses(connection, request.request_id) and self._addresses.merge_map(connection, request, now_us):
             self._lifecycle.drop_leftovers(request.shard_map, now_us)
-            self._apply_priorities(self._addresses.as_of(now_us))
-
-    def _apply_priorities(self, shard_map: ShardMap) -> None:
-        """Update each shard's preferred replica. A restart, a split or a move is soon followed by a report request."""
-        if not shard_map.labels:
-            return
-        for voter in self._voters.values():
-            preferred = preferred_replica(voter, shard_map)
-            if preferred != voter.raft.preferred and not voter.stopped:
-                voter.raft.prefer(preferred)
-                self._touch(voter)
+            apply_preferences(self._addresses.as_of(now_us), self._voters.values(), self._touch)
 
     def report_requested(self, connection: int, request: HostReportRequest, now_us: int) -> None:
         is_rejoin = request.shard == REJOIN_REPORT_REQUEST.shard
@@ -186,7 +176,8 @@ class HostReporter:
         shard_map, usage = self._addresses.as_of(now_us), self._disk_space.usage
         sizes = self._sizes.estimate(usage.state_bytes if usage else 0, shard_map, now_us)
         self._review(shard_map, now_us)
-        self._apply_priorities(shard_map)
+        # A restart, a split or a move is soon followed by a report request, which so reaches every new voter.
+        apply_preferences(shard_map, self._voters.values(), self._touch)
         disk_bytes = min(self.disk_bytes, self._config.limits.state_bytes_max)
         free_bytes = 0 if self._disk_space.is_low else self._disk_space.status().free_bytes
         manual_us = self._administration.manual_us
@@ -286,8 +277,10 @@ def _transfer_target(voter: Voter, now_us: int) -> HostId:
     Returns ``NO_HOST`` if there is none. The planner uses the result to avoid correcting an imbalance that is about to
     end.
     """
-    raft = voter.raft
+    raft, leading = voter.raft, voter.raft.leading
+    if leading is None:
+        return NO_HOST
     for progress in live_followers(voter, now_us):
-        if progress.replica == (raft.transferee or raft.preferred_target) and progress.is_fit_to_lead:
+        if progress.replica == (raft.transferee or raft.preferred_target) and leading.transfer.is_fit(progress):
             return raft.membership.host_of(progress.replica)
     return NO_HOST

@@ -6,9 +6,8 @@ from collections import Counter
 from typing import Final
 
 from shardraft.host.context import HostContext
+from shardraft.host.control.priorities import apply_preferences
 from shardraft.host.voter import Voter
-from shardraft.shards.marks import MarkKind
-from shardraft.shards.shard_map import ShardMap
 from shardraft.types import HostId
 
 HANDOVERS_MAX: Final = 32
@@ -41,9 +40,9 @@ class Handover:
 
     def step(self, now_us: int) -> None:
         if self._asked:
-            shard_map = self._addresses.as_of(now_us)
+            apply_preferences(self._addresses.as_of(now_us), self._asked, self._touch)
             for voter in self._asked:
-                self._hand_over(voter, shard_map, now_us)
+                self._hand_over(voter, now_us)
         self._asked, self._waiting = self._waiting[:HANDOVERS_MAX], self._waiting[HANDOVERS_MAX:]
         for voter in self._asked:
             if voter.raft.leading is not None and not voter.stopped:
@@ -51,18 +50,15 @@ class Handover:
                 voter.raft.leading.transfer.request_reports()
                 self._touch(voter)
 
-    def _hand_over(self, voter: Voter, shard_map: ShardMap, now_us: int) -> None:
+    def _hand_over(self, voter: Voter, now_us: int) -> None:
         raft = voter.raft
         if raft.leading is None or voter.stopped:
             return
         raft.advance(now_us)
-        # The planner would take the leadership away from a host that is draining or in maintenance.
-        leaving = {mark.host for mark in shard_map.marks if mark.value and mark.kind in (MarkKind.DRAIN, MarkKind.AWAY)}
         candidates = [
-            (shard_map.label_of(host).leader_priority, -self._leads[host], replica, host)
+            (raft.preferences.priority_of(host), -self._leads[host], replica, host)
             for replica in raft.leading.transfer.faster_voters()
             for host in [raft.host_of(replica)]
-            if host not in leaving
         ]
         if not candidates:
             return
