@@ -114,10 +114,12 @@ groups:
       # The hosts export this metric, so it ages when the archiver stops. The rule looks back across their restarts.
       # It ignores samples from the future, which come from a wrong clock. If there are no others, it fires.
       # An idle archive advances once a minute, and scraping and the subquery can each add a minute.
+      # After `shardraft expect archive`, the next rule replaces this one.
       - alert: ShardraftArchiveBehind
         expr: >-
           time() - (max by (job) (max_over_time((shardraft_archived_timestamp_seconds < time() + 60)[2d:1m]))
           or 0 * max by (job) (shardraft_archived_timestamp_seconds)) > 240
+          unless on (job) shardraft_archive_behind
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -125,6 +127,14 @@ groups:
           description: >-
             Check the log and the clock of `shardraft archive`.
             Once the hosts compact their logs, the archive has a gap.
+
+      - alert: ShardraftExpectedArchiveBehind
+        expr: max by (job) (shardraft_archive_behind) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The archive of {{ $labels.job }} is further behind than `shardraft expect` allows."
+          description: "Start `shardraft archive`, or check its log and its clock."
 
       - alert: ShardraftSlowDisk
         expr: >-
@@ -211,6 +221,14 @@ groups:
         annotations:
           summary: "The main loop of process {{ $labels.host }} stalls for up to {{ $value | humanizeDuration }}."
           description: "Stalls cause elections. If its major faults rise, add memory or a faster disk; otherwise add CPU."
+
+      - alert: ShardraftLearnerMissing
+        expr: max by (job) (shardraft_learners_missing) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} expected learners of {{ $labels.job }} are not in the read tree."
+          description: "`shardraft expect` names them. Start them, or check their logs and their parents."
 
       - alert: ShardraftLearnerStale
         expr: max by (job, host) (shardraft_replica_age_seconds) > 30 or on (job, host) shardraft_tree_has_parent == 0

@@ -21,6 +21,7 @@ values implicitly, and never retries a write in a way that could apply it twice.
 - ``watch``: streams of changes.
 - ``transaction``: transactions and their retry loop.
 - ``lock``: locks and elections.
+- ``held_locks``: lists the locks, for the command and the status page.
 - ``registration``: keys that the router keeps renewing.
 - ``replica``: in-memory replicas of a prefix.
 - ``machine``: replicated instances of a program's own class.

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Generator, Iterable
 from contextlib import closing
 from decimal import Decimal
 from typing import SupportsFloat
 
-from shardraft.admin import checks, operations, splits
+from shardraft.admin import checks, expectations, operations, splits
 from shardraft.admin.backup import BackupSink, back_up
 from shardraft.admin.certificate_health import CallerCertificate
 from shardraft.admin.health import Health, health_of, needs_planner_state
@@ -269,6 +270,25 @@ class Admin:
             )
         precondition = checks.check_maintenance if check and seconds else None
         await self._run(operations.set_mark(MarkKind.AWAY, host, round(seconds * 1000), precondition), timeout_seconds)
+
+    async def expect_learners(
+        self, ids: Iterable[HostId], *, undo: bool = False, timeout_seconds: Duration | None = None
+    ) -> None:
+        """Add learners to those that should be running, or with ``undo`` remove them. ``health`` reports missing ones.
+
+        ``view`` returns them as ``expected_learners`` and ``missing_learners``.
+        """
+        if isinstance(ids, bytes | bytearray | memoryview):
+            raise TypeError(f"ids must be a collection of ints, not {type(ids).__name__}")
+        learners = [_number_of(each, "each of ids", lowest=1) for each in iterator_of(ids, "ids")]
+        await self._run(expectations.expect_learners(learners, undo=bool(undo)), timeout_seconds)
+
+    async def expect_archive(self, within_seconds: Duration, *, timeout_seconds: Duration | None = None) -> None:
+        """Declare that an archive should be at most ``within_seconds`` behind. With 0, ``health`` ignores archives."""
+        seconds, longest = seconds_of(within_seconds, "within_seconds"), expectations.ARCHIVE_LAG_SECONDS_MAX
+        if not 0 <= seconds <= longest:
+            raise InvalidArgument(f"the allowed lag (within_seconds) must be from 0 to {longest // 86_400} days")
+        await self._run(expectations.expect_archive(math.ceil(seconds)), timeout_seconds)
 
     async def switch_planner(self, *, on: bool, timeout_seconds: Duration | None = None) -> None:
         """Turn the planner on or off. While it is off it starts no moves; those in progress continue."""

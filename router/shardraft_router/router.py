@@ -28,6 +28,7 @@ from shardraft_router.lock import Lease
 from shardraft_router.readings import Reading, items_of, reading_of
 from shardraft_router.registration import Registration
 from shardraft_router.replica import Replica
+from shardraft_router.runtime.claim_clients import with_client_names
 from shardraft_router.runtime.cluster_view import PROVE_AGES_MS, call_hosts, discover, request_statuses
 from shardraft_router.runtime.driver import Driver
 from shardraft_router.scan import Scan, count_keys, delete_many, delete_prefix, first_page
@@ -597,7 +598,7 @@ class Router:
         await dispatcher.wait(call)
         if call.error is not None:
             raise call.error
-        return call.contenders
+        return await with_client_names(self._driver, call.contenders, deadline_us)
 
     def register(
         self, key: Key, value: bytes, *, ttl_seconds: Duration = 10.0, timeout_seconds: Duration | None = None

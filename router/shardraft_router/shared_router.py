@@ -27,6 +27,7 @@ def open_router(
     zone: str | None = None,
     certificates: Certificates = None,
     tunnel_headers: GivenHeaders = None,
+    client_name: str | None = None,
 ) -> SharedRouter:
     """Open a router for trio or asyncio: ``async with open_router("shardraft://h1:7001,h2:7001") as router``.
 
@@ -42,12 +43,13 @@ def open_router(
     or with False, connections are not encrypted. ``tunnel_headers``: HTTP headers for an authenticating proxy in front
     of a URL endpoint, as a mapping or the path of a file; by default ``SHARDRAFT_TUNNEL_HEADERS`` or
     ``SHARDRAFT_TUNNEL_HEADERS_FILE``.
+    ``client_name``: identifies this program in ``shardraft clients`` and as a lock's holder; by default "HOSTNAME:PID".
 
     An error in the body is never wrapped in an ExceptionGroup. Raises ``InvalidArgument`` for invalid arguments.
     """
     refuse_await("open_router", "is not a coroutine: remove `await`, or write `async with open_router(...) as router`")
     settings = environment.initial_settings(
-        endpoints, timeout_seconds, in_flight_max, zone, certificates, tunnel_headers
+        endpoints, timeout_seconds, in_flight_max, zone, certificates, tunnel_headers, client_name
     )
     drivers = LoopDrivers(settings)
     if endpoints is None:

@@ -8,6 +8,7 @@ Start with ``procedure``, then read ``operations``.
 - ``operations``: short operations, such as a leadership transfer.
 - ``members``: adding, removing and replacing hosts.
 - ``splits``: splitting a shard.
+- ``expectations``: declaring the learners and the archive that should run.
 - ``selection``: selecting hosts by id, failure domain or machine.
 - ``machines``: grouping hosts by machine and failure domain.
 - ``checks``: safety checks and warnings before a drain, maintenance or a change of voters.
@@ -23,6 +24,7 @@ Start with ``procedure``, then read ``operations``.
 - ``findings``: the class of all findings.
 - ``certificate_health``: processes with outdated revocation lists.
 - ``learner_parts``: presents the parts of a learner as one learner.
+- ``expectation_health``: missing learners, and an archive that is behind.
 - ``learner_health``: the findings about learners.
 - ``limit_health``: resources that are near or at their limits.
 - ``slowness_health``: the warnings about slow disks, throttling and overload.

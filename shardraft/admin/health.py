@@ -9,6 +9,7 @@ import attrs
 
 from shardraft.admin.certificate_health import CallerCertificate, outdated_lists
 from shardraft.admin.contact import CONNECTING_MS_MAX, Contact, contact_of
+from shardraft.admin.expectation_health import expectation_findings
 from shardraft.admin.findings import Finding as Finding
 from shardraft.admin.findings import Severity as Severity
 from shardraft.admin.learner_health import is_paused, learner_findings
@@ -136,7 +137,7 @@ def health_of(
     if state is not None and not view.address_problem:
         findings += [*_stuck_split(view, state, contact), *_cancelled_splits(state), *_dominant_shard(state)]
     findings = _after_recovery(_by_machine(findings, view, contact), view, state)
-    findings = joined_findings(findings, view)
+    findings = [*joined_findings(findings, view), *expectation_findings(view)]
     # A conflict of founding ids causes unreachable hosts and missing replicas, so list it before those findings.
     findings.sort(key=lambda finding: (_WORST_FIRST.index(finding.severity), finding.code != _CONFLICT))
     worst: Severity = findings[0].severity if findings else "warning"

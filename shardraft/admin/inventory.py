@@ -13,7 +13,7 @@ from shardraft.errors import Conflict, Unavailable, Unimplemented
 from shardraft.requests import MapReply, MapRequest, StatusReply, StatusRequest
 from shardraft.requests.error_texts import is_cluster_mismatch
 from shardraft.requests.recovery import FetchRequest, HoldSplitsRequest, InventoryRequest, RecoveryReply, ReplicaInfo
-from shardraft.shards.marks import newest
+from shardraft.shards.marks import expected_learners, newest
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import HostId, Index, ShardId, is_endpoint, is_url
 
@@ -68,7 +68,7 @@ class Inventory:
     @property
     def unreachable_learners(self) -> list[HostId]:
         known = {each.host for node in self.nodes.values() for each in node.map_reply.learners}
-        return sorted(known - self.nodes.keys())
+        return sorted(known.union(expected_learners(self.shard_map.marks)) - self.nodes.keys())
 
     @property
     def outdated(self) -> list[HostId]:

@@ -1,6 +1,6 @@
 """Presents the parts of a divided learner as one learner, and finds the parts that are missing.
 
-The cluster keeps no list of learners. But each part announces the number of parts, so one part reveals all the others.
+The cluster keeps no list of parts. But each part announces the number of parts, so one part reveals all the others.
 """
 
 from __future__ import annotations

@@ -157,8 +157,15 @@ def set_mark(
         if kind in (MarkKind.DRAIN, MarkKind.AWAY) and shard_map.host_by_id(host) is None:
             raise _unknown_host(host)
     reachable = {reply.host for reply in replies}
-    request = PushMapRequest(0, map_to_push(replies, *[(kind, host, value) for host in hosts]))
-    endpoints = [each.endpoint for each in shard_map.hosts if each.host in reachable]
+    yield from push_marks(replies, [(kind, host, value) for host in hosts], reachable, deadline_us)
+
+
+def push_marks(
+    replies: Sequence[HostReport], settings: Sequence[tuple[MarkKind, HostId, int]], to: set[HostId], deadline_us: int
+) -> Procedure[None]:
+    """Send the merged map of ``replies`` with ``settings`` to the hosts ``to``. At least one must store it."""
+    request = PushMapRequest(0, map_to_push(replies, *settings))
+    endpoints = [each.endpoint for each in request.shard_map.hosts if each.host in to]
     outcomes = yield from request_all(endpoints, request, deadline_us, changes=True)
     if not any(isinstance(outcome, AddressReply) for outcome in outcomes):
         raise _most_informative(outcomes)

@@ -10,7 +10,8 @@ import attrs
 from shardraft.requests import ShardStatus, StatusReply
 from shardraft.requests.admin import DISK_STALLED, IdConflict, LearnerAddress
 from shardraft.shards.machines import Machine, machines_max, machines_of
-from shardraft.shards.parts import holds_shard
+from shardraft.shards.marks import expected_learners
+from shardraft.shards.parts import holds_shard, learner_id
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.types import NO_HOST, HostId, Index, Membership, ReplicaId, ShardId, Term
 
@@ -184,6 +185,8 @@ class ClusterView:
     """The learners that the reachable processes list below them, whether or not they have answered."""
     id_conflicts: tuple[IdConflict, ...] = ()
     """The learner ids that have answered at several advertised addresses."""
+    timestamp_seconds: float | None = attrs.field(default=None, eq=False)
+    """When the view was taken, by the client's wall clock."""
 
     def unreachable_as_value(self) -> list[dict[str, str]]:
         """The unreachable processes as JSON."""
@@ -207,6 +210,31 @@ class ClusterView:
     def machines(self) -> dict[HostId, Machine]:
         """The machine of each voter host, including those that are down."""
         return machines_of(self.endpoints, self.domains)
+
+    @property
+    def expected_learners(self) -> list[HostId]:
+        """The learners that ``shardraft expect`` has declared."""
+        return expected_learners(self.shard_map.marks) if self.shard_map else []
+
+    @property
+    def present_learners(self) -> set[HostId]:
+        """The learners and parts that have answered, or that a reachable process lists below it."""
+        parts = [(reply.host, reply.parts) for reply in self.processes if reply.tier]
+        parts += [(child.host, child.parts) for reply in self.processes for child in reply.children]
+        present = {each for host, count in parts for each in (host, learner_id(host, count))}
+        present.update(each.host for each in self.learner_addresses if each.parent != NO_HOST)
+        return present.union(*(reply.descendants for reply in self.processes))
+
+    @property
+    def missing_learners(self) -> list[HostId]:
+        """The expected learners that are not present."""
+        return sorted(set(self.expected_learners) - self.present_learners)
+
+    @property
+    def departed_learners(self) -> list[HostId]:
+        """The undeclared learners and parts that have left the tree. A process forgets them when it restarts."""
+        former = {host for reply in self.processes for host in reply.former_learners}
+        return sorted(former.difference(self.present_learners, self.expected_learners, self.endpoints))
 
     @property
     def all_led(self) -> bool:

@@ -92,11 +92,12 @@ def skip_internal_key(key: bytes, warnings: ImportWarnings) -> bool:
 
 def fields_of(key: bytes, value: bytes | None = None) -> dict[str, str]:
     """Return the JSON fields of a record. The value's field is omitted if ``value`` is None."""
-    fields = _field("key", key)
-    return fields if value is None else fields | _field("value", value)
+    fields = data_field("key", key)
+    return fields if value is None else fields | data_field("value", value)
 
 
-def _field(name: str, data: bytes) -> dict[str, str]:
+def data_field(name: str, data: bytes) -> dict[str, str]:
+    """Return ``data`` as the JSON field ``name``, or as ``NAME_base64`` if it is not UTF-8."""
     try:
         return {name: data.decode()}
     except UnicodeDecodeError:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import json
 import os
 import sys
 from collections.abc import Callable
@@ -34,7 +35,7 @@ from shardraft.errors import Conflict, TooLarge
 from shardraft.reporting import EXIT_REFUSED, counted, shown
 
 if TYPE_CHECKING:
-    from shardraft_router import ReadPolicy, Router
+    from shardraft_router import ReadPolicy, Router, ScanItem
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
@@ -94,10 +95,12 @@ def get_command(
     with blocking_router(target_of(endpoints, timeout_seconds)) as router:
         reading = router.read(wanted, policy)
     if as_json:
+        is_ttl_known = reading.ttl_ms is not None or reading.value is None  # The earliest hosts report no TTLs.
         print_json(
             {
                 **fields_of(wanted, reading.value),
                 "revision": reading.revision,
+                **({"ttl_seconds": reading.ttl_seconds} if is_ttl_known else {}),
                 "applied_index": reading.applied_index,
                 "age_seconds": reading.age_seconds,
                 "served_by": reading.served_by,
@@ -352,7 +355,8 @@ def scan_command(
 ) -> int:
     """List the keys that begin with PREFIX in order, one "KEY<tab>VALUE" per line.
 
-    Unprintable characters are escaped. For exact data use --json, which prints one record per line.
+    Unprintable characters are escaped. For exact data use --json, which prints one record per line, with the key's
+    revision and remaining TTL.
     """
     if prefix and named_prefix:
         raise click.UsageError("give either a PREFIX or --prefix")
@@ -384,8 +388,12 @@ def scan_command(
             policy=policy,
         )
         async with pages:
-            async for key, value in pages:
-                output.write(_line(key, None if keys_only else value, as_json=as_json, is_base64=is_base64))
+            if as_json:
+                async for item in pages.items():
+                    output.write(_item_line(item, keys_only=keys_only))
+            else:
+                async for key, value in pages:
+                    output.write(_line(key, None if keys_only else value, as_json=False, is_base64=is_base64))
 
     with_router(target_of(endpoints, timeout_seconds), count if only_count else scan, is_administrative=False)
     return 0
@@ -435,6 +443,12 @@ def _line(key: bytes, value: bytes | None, *, as_json: bool, is_base64: bool) ->
     if is_base64:
         return b"\t".join(base64.b64encode(cell) for cell in cells) + b"\n"
     return "\t".join(shown(cell) for cell in cells).encode() + b"\n"
+
+
+def _item_line(item: ScanItem, *, keys_only: bool) -> bytes:
+    fields = fields_of(item.key, None if keys_only else item.value)
+    record = {**fields, "revision": item.revision, "ttl_seconds": item.ttl_seconds}
+    return json.dumps(record, ensure_ascii=False).encode() + b"\n"
 
 
 def _is_text(value: bytes) -> bool:

@@ -15,9 +15,8 @@ from shardraft.cli.common import (
     target_options,
     with_router,
 )
-from shardraft.cli.shards import format_size, measure_load, print_rows
+from shardraft.cli.shards import Load, format_rate, format_size, measure_load, print_rows
 from shardraft.placement.state import ClusterState, HostState
-from shardraft.types import ShardId
 
 
 @click.command("hosts")
@@ -29,13 +28,13 @@ def hosts_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: fl
     Hosts are grouped by failure domain, and then by machine. The state is up, silent (unreachable, but not yet
     considered dead), dead, away (in maintenance), draining or drained.
 
-    Sizes are estimates. Load is the writes per second that its replicas apply, measured for half a second. Busy is the
-    share of the last minute (load_window_ms) for which its main loop was working; at 100% the host can serve no more.
-    Leader priorities are shown if they differ.
+    Sizes are estimates. Load is measured for half a second: the writes that its replicas apply, and the keys and pages
+    of scans that clients read from it. Busy is the share of the last minute (load_window_ms) for which its main loop
+    was working; at 100% the host can serve no more. Leader priorities are shown if they differ.
     """
-    state, loads = with_router(target_of(endpoints, timeout_seconds), measure_load, awaits="host")
+    state, load = with_router(target_of(endpoints, timeout_seconds), measure_load, awaits="host")
     machines = state.machines
-    values = [_host_value(state, each, loads) | {"machine": machines[host].name} for host, each in state.hosts.items()]
+    values = [_host_value(state, each, load) | {"machine": machines[host].name} for host, each in state.hosts.items()]
     groups = hosts_by_domain(state.domains)
     if as_json:
         domains = [{"name": name, "hosts": hosts} for name, hosts in groups.items()]
@@ -48,18 +47,31 @@ def hosts_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: fl
             *(each[name] for name in ("id", "endpoint", "domain", "state", "replicas", "leads")),
             *map(format_size, (each["size_bytes"], each["free_bytes"])),
             f"{each['writes_per_second']:,}",
+            format_rate(each["reads_per_second"]),
             "?" if each["busy_percent"] is None else f"{each['busy_percent']}%",
         ]
         for each in values
     ]
-    columns = ["host", "endpoint", "domain", "state", "replicas", "leads", "size", "free", "writes/s", "busy"]
+    columns = [
+        "host",
+        "endpoint",
+        "domain",
+        "state",
+        "replicas",
+        "leads",
+        "size",
+        "free",
+        "writes/s",
+        "reads/s",
+        "busy",
+    ]
     if len({each["leader_priority"] for each in values}) > 1:
         columns.append("priority")
         rows = [[*row, each["leader_priority"]] for row, each in zip(rows, values, strict=True)]
     print_rows(columns, rows)
 
 
-def _host_value(state: ClusterState, host: HostState, loads: dict[ShardId, int]) -> dict[str, Any]:
+def _host_value(state: ClusterState, host: HostState, load: Load) -> dict[str, Any]:
     held = shards_on(state, host.host)
     if host.is_lost:
         condition = "dead"
@@ -81,7 +93,8 @@ def _host_value(state: ClusterState, host: HostState, loads: dict[ShardId, int])
         "leads": sum(shard.leader == host.host for shard in held),
         "size_bytes": sum(shard.size_bytes for shard in held),
         "free_bytes": host.free_bytes if host.answers else None,
-        "writes_per_second": sum(loads[shard.shard] for shard in held) if host.answers else 0,
+        "writes_per_second": sum(load.writes[shard.shard] for shard in held) if host.answers else 0,
+        "reads_per_second": load.reads_of([(host.host, shard.shard) for shard in held]) if host.answers else None,
         "busy_percent": host.busy_percent,
         "leader_priority": host.leader_priority,
     }

@@ -50,6 +50,7 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
     "Change a running cluster": {
         "drain": ("drain", "Move all replicas off a host."),
         "away": ("away", "Put a host into maintenance mode."),
+        "expect": ("expect", "Declare the learners and the archive that should run."),
         "plan": ("plan", "Show the planner's next steps, or switch it on or off."),
         "split": ("split", "Split a shard in two."),
         "reshape": ("split", "Show, allow or forbid shard splits."),
@@ -72,6 +73,7 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "hosts": ("hosts", "Show each host's replicas, size and load."),
         "shards": ("shards", "Show each shard's placement, size and load."),
         "clients": ("clients", "List the busiest client connections."),
+        "locks": ("locks", "List the held locks, with holders and waiters."),
         "sim": ("sim", "Simulate a cluster with faults and check its guarantees."),
         "help": ("main", "Show the help of a command."),
     },

@@ -22,12 +22,25 @@ from shardraft.placement.state import ClusterState, ShardState, state_of
 from shardraft.reporting import shown, size_in_words
 from shardraft.requests.placement import HostReport, map_of
 from shardraft.shards.shard_map import Partitioning, Shard, ShardMap
-from shardraft.types import ShardId
+from shardraft.types import HostId, ShardId
 
 if TYPE_CHECKING:
     from shardraft_router import Router
 
 _SAMPLE_SECONDS: Final = 0.5
+
+
+@attrs.frozen(slots=True)
+class Load:
+    """The writes per second of each shard, and the reads per second of each replica that reports them."""
+
+    writes: dict[ShardId, int]
+    reads: dict[tuple[HostId, ShardId], float]
+
+    def reads_of(self, replicas: Sequence[tuple[HostId, ShardId]]) -> int | None:
+        """Return the total rate of ``replicas``, or None if the rate of any is unknown."""
+        is_known = all(replica in self.reads for replica in replicas)
+        return round(sum(self.reads[replica] for replica in replicas)) if is_known else None
 
 
 @click.command("shards")
@@ -36,16 +49,19 @@ _SAMPLE_SECONDS: Final = 0.5
 def shards_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: float) -> None:
     """Show each shard: its leader and voters, its size and load, and where it is moving.
 
-    Sizes are estimates, of one replica. Load is writes per second, measured for half a second. A shard's keys begin at
-    the slot or key under "from", and end where those of the next row begin.
+    Sizes are estimates, of one replica. A shard's keys begin at the slot or key under "from", and end where those of
+    the next row begin.
+
+    Load is measured for half a second. Reads are the keys and the pages of scans that clients request from the
+    reachable voters; learners are not included.
     """
 
     async def fetch(router: Router) -> list[dict[str, Any]]:
-        state, loads = await measure_load(router)
+        state, load = await measure_load(router)
         # Fetch the map last, so that it includes every shard in ``state``.
         shard_map = map_of(await router.admin.survey())
         starts = {shard.shard: _start_value(shard_map, shard) for shard in shard_map.shards}
-        by_id = {each.shard: _shard_value(state, each, loads[each.shard]) for each in state.shards}
+        by_id = {each.shard: _shard_value(state, each, load) for each in state.shards}
         return [by_id[shard] | start for shard, start in starts.items() if shard in by_id]
 
     values = with_router(target_of(endpoints, timeout_seconds), fetch, awaits="host")
@@ -60,26 +76,42 @@ def shards_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: f
             listed(each["voters"]),
             format_size(each["size_bytes"]),
             f"{each['writes_per_second']:,}",
+            format_rate(each["reads_per_second"]),
             ", ".join(f"{listed(each[name])} {name}" for name in conditions if each[name]) or "ok",
             f"slot {each['first_slot']}" if "first_slot" in each else each["start"] or "(lowest key)",
         ]
         for each in values
     ]
-    print_rows(("shard", "leader", "voters", "size", "writes/s", "replicas", "from"), rows)
+    print_rows(("shard", "leader", "voters", "size", "writes/s", "reads/s", "replicas", "from"), rows)
 
 
-async def measure_load(router: Router) -> tuple[ClusterState, dict[ShardId, int]]:
-    """Return the cluster's state and each shard's writes per second, measured over ``_SAMPLE_SECONDS``."""
+async def measure_load(router: Router) -> tuple[ClusterState, Load]:
+    """Return the cluster's state and its load, measured over ``_SAMPLE_SECONDS``."""
     import trio
 
     await router.admin.addresses()  # Connect first, so that connecting is not part of the measured time.
     began = time.monotonic()
-    before = {shard.shard: shard.revision for shard in (state_of(await router.admin.survey())).shards if shard.leader}
+    earlier = await router.admin.survey()
     await trio.sleep(_SAMPLE_SECONDS)
     seconds = time.monotonic() - began
-    state = state_of(_with_own_addresses(await router.admin.survey()))
-    writes = {shard.shard: shard.revision - before.get(shard.shard, shard.revision) for shard in state.shards}
-    return state, {shard: max(0, round(count / seconds)) for shard, count in writes.items()}
+    later = await router.admin.survey()
+    return state_of(_with_own_addresses(later)), load_between(earlier, later, seconds)
+
+
+def load_between(earlier: Sequence[HostReport], later: Sequence[HostReport], seconds: float) -> Load:
+    revisions = {shard.shard: shard.revision for shard in state_of(earlier).shards if shard.leader}
+    writes = {
+        shard.shard: max(0, round((shard.revision - revisions.get(shard.shard, shard.revision)) / seconds))
+        for shard in state_of(later).shards
+    }
+    counts = {(report.host, each.shard): each.reads for report in earlier for each in report.replicas}
+    reads: dict[tuple[HostId, ShardId], float] = {}
+    for report in later:
+        for each in report.replicas:
+            before = counts.get((report.host, each.shard))
+            if before is not None and each.reads is not None and each.reads >= before:
+                reads[report.host, each.shard] = (each.reads - before) / seconds
+    return Load(writes, reads)
 
 
 def _with_own_addresses(reports: Sequence[HostReport]) -> list[HostReport]:
@@ -95,7 +127,8 @@ def _with_own_addresses(reports: Sequence[HostReport]) -> list[HostReport]:
     return corrected
 
 
-def _shard_value(state: ClusterState, shard: ShardState, load: int) -> dict[str, Any]:
+def _shard_value(state: ClusterState, shard: ShardState, load: Load) -> dict[str, Any]:
+    reachable = [(host, shard.shard) for host in shard.voters if state.hosts[host].answers]
     return {
         "shard": shard.shard,
         "leader": shard.leader or None,
@@ -105,7 +138,8 @@ def _shard_value(state: ClusterState, shard: ShardState, load: int) -> dict[str,
         "stopped": list(shard.stopped),
         "silent": [host for host in sorted(shard.hosts) if not state.hosts[host].answers],
         "size_bytes": shard.size_bytes,
-        "writes_per_second": load,
+        "writes_per_second": load.writes[shard.shard],
+        "reads_per_second": load.reads_of(reachable) if reachable else None,
     }
 
 
@@ -125,3 +159,7 @@ def print_rows(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None
 
 def format_size(size_bytes: int | None) -> str:
     return "?" if size_bytes is None else size_in_words(size_bytes)
+
+
+def format_rate(per_second: int | None) -> str:
+    return "?" if per_second is None else f"{per_second:,}"

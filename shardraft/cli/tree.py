@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import attrs
 import click
 
+from shardraft.admin.expectation_health import archive_problem
 from shardraft.admin.learner_parts import (
     Part,
     describe_problems,
@@ -27,6 +28,7 @@ from shardraft.admin.view import ClusterView, Edge
 from shardraft.cli.colour import BAD, COMMAND, WARNING, coloured, print_coloured
 from shardraft.cli.common import json_flag, print_json, target_of, target_options, with_router
 from shardraft.reporting import EXIT_UNAVAILABLE
+from shardraft.requests.admin import named
 from shardraft.types import HostId
 
 if TYPE_CHECKING:
@@ -37,7 +39,8 @@ _STYLES: Final = {
     r"^[ │├└─]+(?= \d)": "dim",
     r"\blag 0\b": "green",
     r"\b(lag|age) \?|\b(copying|searching|attaching|not advertised)$|^no parent|\(not heard\)": WARNING,
-    r"\b(diverged|unreachable|down)$|^unreachable": BAD,
+    r"\b(diverged|unreachable|down)$|^unreachable|^missing": BAD,
+    r"^departed|^warning": WARNING,
     **COMMAND,
 }
 
@@ -99,15 +102,31 @@ def _ranges(numbers: Sequence[int]) -> str:
 
 
 def _as_value(view: ClusterView) -> dict[str, Any]:
-    return {"tree": tree_as_value(view), "parts": parts_as_value(view), "unreachable": view.unreachable_as_value()}
+    return {
+        "tree": tree_as_value(view),
+        "parts": parts_as_value(view),
+        "unreachable": view.unreachable_as_value(),
+        "missing": view.missing_learners,
+        "departed": view.departed_learners,
+        "archive_problem": archive_problem(view) or None,
+    }
 
 
 def _as_text(view: ClusterView) -> str:
     lines = draw(view)
-    if view.processes and not view.edges:
+    if view.processes and not view.edges and not view.missing_learners:
         lines.append("no learners; `shardraft learner --help` says how to start one")
-    text = "\n".join([*lines, *(f"unreachable {each}" for each in view.unreachable)])
+    text = "\n".join([*lines, *_absences(view), *(f"unreachable {each}" for each in view.unreachable)])
     return text if sys.stdout.encoding.lower() == "utf-8" else text.translate(str.maketrans("└├│─", "`||-"))
+
+
+def _absences(view: ClusterView) -> Iterator[str]:
+    if view.processes and view.missing_learners:
+        yield f"missing {named('learner', view.missing_learners)}: see `shardraft expect`"
+    if view.departed_learners:
+        yield f"departed {named('learner', view.departed_learners)}"
+    if problem := archive_problem(view):
+        yield f"warning: {problem}"
 
 
 async def _fetch_view(router: Router) -> ClusterView:

@@ -15,6 +15,7 @@ from prometheus_client import CollectorRegistry, ProcessCollector, generate_late
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from shardraft.admin.expectation_health import archive_problem, declared_lag_seconds
 from shardraft.admin.learner_health import firewalled_learners
 from shardraft.admin.view import ClusterView, ShardView
 from shardraft.gateway import counters as columns
@@ -106,6 +107,13 @@ OF_CLUSTER: Final[dict[str, tuple[str, Callable[[ShardView], int]]]] = {
     "shards_with_majority_on_one_machine": (
         "Shards with at least half of their voters on one machine, unless the cluster has always had only one.",
         lambda shard: bool(shard.majority_machine),
+    ),
+}
+OF_EXPECTATIONS: Final[dict[str, tuple[str, Callable[[ClusterView], float | None]]]] = {
+    "learners_missing": ("Expected learners that are not in the read tree.", lambda view: len(view.missing_learners)),
+    "archive_behind": (
+        "1 while the archive is further behind than its declared lag; absent without a declaration.",
+        lambda view: None if declared_lag_seconds(view) is None else bool(archive_problem(view)),
     ),
 }
 OF_PROCESSES: Final[dict[str, tuple[str, Callable[[StatusReply], float | None]]]] = {
@@ -292,6 +300,8 @@ def _family(name: str, text: str, samples: dict[tuple[int, ...], float | None]) 
 def _of_cluster(view: ClusterView) -> Iterator[Metric]:
     for name, (text, count) in OF_CLUSTER.items():
         yield _family(name, text, {(): sum(map(count, view.shards)) if view.shards else None})
+    for name, (text, of_view) in OF_EXPECTATIONS.items():
+        yield _family(name, text, {(): of_view(view) if view.hosts else None})
 
 
 def _of_processes(replies: Sequence[StatusReply], unreachable: int) -> Iterator[Metric]:

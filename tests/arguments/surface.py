@@ -107,7 +107,7 @@ class Caller:
             "peers": {1: self.endpoint}, "join": None, "parents": None, "advertise": self.endpoint, "tls": "allow",
             "partitioning": "hash", "cluster": "a", "domain": "a", "leader_priority": 1,
             "http": None, "http_certificates": None,
-            "hold_feature_level": 1,
+            "hold_feature_level": 1, "client_name": "web", "ids": [101],
         }
         # fmt: on
         return usual | {

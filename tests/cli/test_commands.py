@@ -144,7 +144,7 @@ def test_a_scan_escapes_unprintable_characters(cluster: DevCluster) -> None:
     out(cluster.shardraft("put", "lines/a", "--file", "-", stdin=b"1\n2\t\x1b\xff"))
     assert out(cluster.shardraft("scan", "lines/")) == "lines/a\t1\\n2\\t\\x1b\\xff\n"
     (line,) = out(cluster.shardraft("scan", "lines/", "--json")).splitlines()
-    assert json.loads(line) == {"key": "lines/a", "value_base64": "MQoyCRv/"}
+    assert json.loads(line).items() >= {"key": "lines/a", "value_base64": "MQoyCRv/"}.items()
 
 
 def test_export_then_import_then_export_gives_the_same_bytes(cluster: DevCluster, tmp_path: Path) -> None:

@@ -47,6 +47,8 @@ ALERTS = {
     "ScrubOverdue": ("shardraft_last_scrub_timestamp_seconds{}", "1x40", "-200000x5 stale"),
     "BackupOverdue": ("shardraft_last_backup_timestamp_seconds{}", "1 stale", "-200000x40"),
     "ArchiveBehind": ("shardraft_archived_timestamp_seconds{}", "0+60x40", "1 stale"),
+    "ExpectedArchiveBehind": ("shardraft_archive_behind{}", "0 stale", "1x40"),
+    "LearnerMissing": ("shardraft_learners_missing{}", "0x40", "1x40"),
     "SlowDisk": ('shardraft_log_sync_duration_seconds_bucket{le="0.1"}', "0+9x40", "0x40"),
     "Throttled": ("shardraft_throttled{}", "0x40", "1x40"),
     "Overloaded": ("shardraft_overloaded{}", "0x40", "1x40"),

@@ -71,13 +71,14 @@ def check_lock_list(call, endpoints, monkeypatch):
         data = call("GET", f"/ui/api/locks?prefix={prefix}").json
         return [(lock["name"], lock["holder"], lock["waiting"]) for lock in data["locks"]], data["is_complete"]
 
-    with blocking.open_router(endpoints, timeout_seconds=60) as router:
+    with blocking.open_router(endpoints, timeout_seconds=60, client_name="worker") as router:
         options = {"name": b"first", "ttl_seconds": 600}
         with router.lock(b"ui/a", **options) as lease, router.lock(b"ui/{b}", **options):
             waiter = lease.key[:-32] + b"0" * 32  # Its key sorts before the holder's.
             router.put(waiter, b"second")
             both = [("ui/a", "first", 1), ("ui/{b}", "first", 0)]
             assert listed("ui/") == (both, True)
+            assert call("GET", "/ui/api/locks?prefix=ui/").json["locks"][0]["client_name"] == "worker"
             assert set(both) <= set(listed("")[0])
             assert listed("%7Bui/") == ([], True)
             monkeypatch.setattr(lock_list, "LOCKS_MAX", 1)
@@ -229,15 +230,6 @@ async def test_rates_and_lags_are_unknown_without_a_quorum():
     assert data["shards"][0]["writes"] is data["edges"][0]["lag_entries"] is data["history"][-1]["writes"] is None
     assert "reads" in data["history"][-1]["partial"]
     assert data["placement"].keys() == {"error"}
-
-
-@pytest.mark.trio
-async def test_a_learner_that_disconnects_is_remembered_for_a_while():
-    cluster = Surveyed(learners=2)
-    assert (await cluster.after(0))["departed_learners"] == []
-    cluster.learners = 1
-    assert (await cluster.after(4))["departed_learners"] == [{"id": 102, "age_seconds": 4}]
-    assert (await cluster.after(HISTORY_SECONDS_MAX))["departed_learners"] == []
 
 
 @pytest.mark.trio

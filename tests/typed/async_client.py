@@ -303,6 +303,8 @@ async def administering(admin: Admin, file: BackupFile) -> None:
     assert_type(await admin.replace_host(3, by=4), tuple[ShardChange, ...])
     assert_type(await admin.drain(1), None)
     assert_type(await admin.away(1, 60), None)
+    assert_type(await admin.expect_learners([101]), None)
+    assert_type(await admin.expect_archive(300), None)
     assert_type(await admin.switch_planner(on=True), None)
     assert_type(await admin.split(1), ShardSplit)
     assert_type(await admin.reshape(), Reshaping)

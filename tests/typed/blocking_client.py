@@ -302,6 +302,8 @@ def administering(admin: Admin, file: BackupFile) -> None:
     assert_type(admin.replace_host(3, by=4), tuple[ShardChange, ...])
     assert_type(admin.drain(1), None)
     assert_type(admin.away(1, 60), None)
+    assert_type(admin.expect_learners([101]), None)
+    assert_type(admin.expect_archive(300), None)
     assert_type(admin.switch_planner(on=True), None)
     assert_type(admin.split(1), ShardSplit)
     assert_type(admin.reshape(), Reshaping)

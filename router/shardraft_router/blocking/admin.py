@@ -22,6 +22,8 @@ class BlockingAdmin(Twin[original.Admin]):
     survey = blocking(original.Admin.survey)
     drain = blocking(original.Admin.drain)
     away = blocking(original.Admin.away)
+    expect_learners = blocking(original.Admin.expect_learners)
+    expect_archive = blocking(original.Admin.expect_archive)
     add_host = blocking(original.Admin.add_host)
     remove_host = blocking(original.Admin.remove_host)
     replace_host = blocking(original.Admin.replace_host)

@@ -61,6 +61,7 @@ def open_router(
     zone: str | None = None,
     certificates: Certificates = None,
     tunnel_headers: GivenHeaders = None,
+    client_name: str | None = None,
 ) -> BlockingRouter:
     """Open a router for all threads of this process and its forks. Arguments as in ``shardraft_router.open_router``.
 
@@ -69,7 +70,7 @@ def open_router(
     """
     refuse_await("open_router")
     settings = environment.initial_settings(
-        endpoints, timeout_seconds, in_flight_max, zone, certificates, tunnel_headers
+        endpoints, timeout_seconds, in_flight_max, zone, certificates, tunnel_headers, client_name
     )
     opened = DriverOwner(settings)
     if endpoints is None:

@@ -22,6 +22,7 @@ anyio, so that ``shardraft_router.blocking`` can run the same coroutines without
 - ``replica_cache``, ``replica_saver``: the cache file of an in-memory replica, and saving it in the background.
 - ``procedures``: runs the procedures of ``shardraft.admin``.
 - ``cluster_view``: collects the maps, statuses and reports of all hosts.
+- ``claim_clients``: asks the leaders for the clients of lock claims.
 - ``members``: the cluster's addresses, for a gateway's tunnel.
 
 Start with ``driver``, then read ``dispatcher`` and ``async_driver``.

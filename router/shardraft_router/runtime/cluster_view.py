@@ -6,6 +6,7 @@ import, are imported only by the functions that use them.
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Collection, Iterable
 from functools import partial, reduce
@@ -198,6 +199,7 @@ async def _collect_once(driver: Driver, deadline_us: int, *, prove_ages: bool, l
             for edge in view.edges
         ),
         address_problem=problem,
+        timestamp_seconds=time.time(),
         learner_addresses=driver.core.learners,
         id_conflicts=await _find_id_conflicts(driver, replies, deadline_us) if learners else (),
     )

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import os
+import socket
 import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
@@ -21,6 +22,7 @@ import attrs
 from shardraft.errors import Applied, DeadlineExceeded, InvalidArgument, ProtocolError, Unavailable
 from shardraft.platform.names import describe_slow_lookup
 from shardraft.requests import ClientReply
+from shardraft.requests.clients import printable_name
 from shardraft.tls.credentials import Credentials
 from shardraft.tunnel.headers import TunnelHeaders
 from shardraft.wire.client import CapnpBatchCodec, encode_requests
@@ -85,6 +87,7 @@ class Settings:
     credentials: Credentials | None = None
     local: LocalHost | None = None
     headers: TunnelHeaders | None = None
+    client_name: str | None = None
 
     def __attrs_post_init__(self) -> None:
         most, longest = self.in_flight_max, self.limits.timeout_ms_max / 1000
@@ -150,6 +153,7 @@ class Driver(ABC):
 
     def __init__(self, settings: Settings, waiting: Waiting, flush: Callable[[], object]) -> None:
         self.pid = os.getpid()
+        self._client_name = settings.client_name or printable_name(f"{socket.gethostname()}:{self.pid}")
         self.owner: Callable[[], object] = lambda: self
         """A weak reference to the object whose garbage collection closes this driver.
 
@@ -577,7 +581,13 @@ class Driver(ABC):
         """Return the encoded hello, which is the first frame on each connection."""
         purpose = Purpose.OWN_GATEWAY if endpoint in self.gateway_hosts else self.purpose
         return encode_hello(
-            Hello(role=Role.CLIENT, cluster_id=self.cluster_id, founding_id=self.core.founding_id, purpose=purpose)
+            Hello(
+                role=Role.CLIENT,
+                cluster_id=self.cluster_id,
+                founding_id=self.core.founding_id,
+                purpose=purpose,
+                client_name=self._client_name,
+            )
         )
 
     def check_hello_reply(self, endpoint: str, frame: bytes, session: Session | None) -> tuple[int, int]:

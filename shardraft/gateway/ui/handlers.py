@@ -72,8 +72,7 @@ def _viewer_of(token: AccessToken) -> Principal:
 
 
 async def locks(request: HttpRequest) -> HttpResponse:
-    shard_map = (await request.backend.survey.view()).shard_map
-    if shard_map is None:
+    if (await request.backend.survey.view()).shard_map is None:
         raise Unavailable("cannot list locks: no host is reachable")
     async with listing_slot(request):
-        return json_response(await list_locks(request.router, shard_map.partitioning, request.key))
+        return json_response(await list_locks(request.router, request.key))

@@ -27,7 +27,12 @@ def learner_tree(view: ClusterView, usage: Mapping[HostId, Figures]) -> dict[str
     """Return the learners and the edges between them. ``usage`` has the CPU and memory use of each process."""
     parts = parts_of(view)
     edges = [attrs.asdict(edge, recurse=False) | {"shards": len(edge.shards)} for edge in joined_edges(view, parts)]
-    return {"learners": _learners(view, usage, parts), "edges": edges}
+    return {
+        "learners": _learners(view, usage, parts),
+        "edges": edges,
+        "missing_learners": view.missing_learners if view.processes else [],
+        "departed_learners": view.departed_learners,
+    }
 
 
 def _learners(view: ClusterView, usage: Mapping[HostId, Figures], parts: dict[HostId, Part]) -> list[dict[str, Any]]:

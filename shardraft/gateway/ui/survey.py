@@ -22,7 +22,6 @@ from shardraft.placement.state import ClusterState, state_of
 from shardraft.requests.kinds import Right
 from shardraft.tls.credentials import Credentials
 from shardraft.tls.roles import RIGHTS
-from shardraft.types import HostId
 from shardraft_router import Router
 
 INTERVAL_SECONDS_MIN: Final = 2.0
@@ -56,12 +55,6 @@ class SharedSurvey:
         self._placement: dict[str, Any] = {}
         self._history: deque[tuple[float, dict[str, object]]] = deque()
         self._events = EventList()
-        self._learners_seen_at: dict[HostId, float] = {}
-        """When each learner was last seen.
-
-        The cluster forgets a disconnected learner, so without this record the page could not show that a learner
-        crashed.
-        """
         self._finished_at = float("-inf")
         self._interval_seconds = INTERVAL_SECONDS_MIN
 
@@ -80,11 +73,6 @@ class SharedSurvey:
             "placement": self._placement if with_placement else {"error": "your certificate needs the admin role"},
             "history": [{"age_seconds": round(self._finished_at - at, 2), **point} for at, point in self._history],
             "events": self._events.as_value(self._clock()),
-            "departed_learners": [
-                {"id": host, "age_seconds": self._clock() - at}
-                for host, at in self._learners_seen_at.items()
-                if at < self._finished_at
-            ],
             "age_seconds": self._clock() - self._finished_at,
             "interval_seconds": self._interval_seconds,
             "timeout_seconds": self._timeout_seconds,
@@ -110,11 +98,9 @@ class SharedSurvey:
         baseline = {} if is_consecutive else {"is_baseline": True}  # See static/history.js.
         self._history.append((self._finished_at, rates.totals(view) | baseline))
         self._events.update(view.processes, self._finished_at)
-        self._learners_seen_at |= {each["id"]: self._finished_at for each in self._overview["learners"]}
         self._forget_before(self._finished_at - HISTORY_SECONDS_MAX)
 
     def _forget_before(self, oldest: float) -> None:
-        self._learners_seen_at = {host: at for host, at in self._learners_seen_at.items() if at >= oldest}
         while self._history[0][0] < oldest:
             self._history.popleft()
 

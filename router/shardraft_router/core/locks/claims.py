@@ -29,7 +29,7 @@ from shardraft_router.core.exchange import (
 )
 from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.limits import check_value, not_bytes
-from shardraft_router.core.locks.queries import Contender, LocalWaiters, LockQuery, reply_from_scan
+from shardraft_router.core.locks.queries import Contender, LocalWaiters, LockQuery, describe_holder, reply_from_scan
 from shardraft_router.core.tasks import CoreTasks, Steps
 from shardraft_router.core.watches.start import Watches
 from shardraft_router.core.writes import WriteLane
@@ -634,7 +634,7 @@ class Claim:
         yield from self._await(call)
         self.is_withdrawing, self.is_withdrawn = False, call.error is None
         if not isinstance(call.error, Conflict):  # After any other error the delete may still be applied.
-            holder = reply.holder_name.decode(errors="backslashreplace") or "somebody else"
+            holder = describe_holder(reply)
             text = f"the lock {self.lock.decode(errors='backslashreplace')} is held by {holder}"
             self._fail(LockHeld(text, found_revision=reply.holder_revision))
 

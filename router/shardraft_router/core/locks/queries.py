@@ -16,11 +16,20 @@ from shardraft_router.core.routing.links import Link
 
 @attrs.frozen(slots=True)
 class Contender:
-    """A holder of a lock or a waiter: the ``name`` it gave, its fencing number, and the key of its claim."""
+    """A holder of a lock or a waiter: the ``name`` it gave, its fencing number, and the key of its claim.
+
+    ``client_name`` is that of the router that last wrote or renewed the claim; empty if the shard's leader has not seen
+    such a write.
+    """
 
     name: bytes
     fencing: Revision
     key: bytes
+    client_name: str = attrs.field(default="", eq=False)
+
+    def __repr__(self) -> str:
+        client_name = getattr(self, "client_name", "")  # A pickle of version 0.6.0 or earlier lacks this field.
+        return f"Contender(name={self.name!r}, fencing={self.fencing!r}, key={self.key!r}, client_name={client_name!r})"
 
 
 class LockQuery:
@@ -54,6 +63,14 @@ class LockQuery:
     def lost(self, link: Link, now_us: int, reason: ShardraftError) -> None:
         self.error = reason
         self._on_done()
+
+
+def describe_holder(reply: LockReply) -> str:
+    """Name the holder for the text of ``LockHeld``."""
+    name, client = reply.holder_name.decode(errors="backslashreplace"), reply.holder_client
+    if not client or client == name:
+        return name or "somebody else"
+    return f"{name} (client {client})" if name else f"client {client}"
 
 
 def reply_from_scan(contenders: Sequence[Contender], key: bytes, revision: Revision) -> LockReply:

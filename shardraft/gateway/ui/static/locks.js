@@ -4,7 +4,9 @@ import { Poller, getJson } from "./api.js";
 import { empty, html, notice, render, table } from "./dom.js";
 import { bytesAsText, count, duration } from "./format.js";
 
-const COLUMNS = { Lock: "data", Holder: "data", "Fencing number": "number", "Expires in": "number", Waiting: "number" };
+const COLUMNS = {
+  Lock: "data", Holder: "data", Client: "data", "Fencing number": "number", "Expires in": "number", Waiting: "number",
+};
 
 /** Shows the locks under a percent-encoded prefix. Returns a function that stops all requests. */
 export function openLocks(prefix) {
@@ -31,6 +33,7 @@ const content = ({ locks, is_complete }) => [
 const row = (lock) => [
   bytesAsText(lock, "name"),
   bytesAsText(lock, "holder") || html("em", { class: "note" }, "unnamed"),
+  lock.client_name ?? html("em", { class: "note" }, "unknown"),
   lock.fencing,
   duration(lock.ttl_seconds),
   count(lock.waiting),

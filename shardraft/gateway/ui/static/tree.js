@@ -14,25 +14,25 @@ const OUTLINE_WIDTH_MAX = 640;
 const OUTLINE_INDENT = 16;
 const OUTLINE_ROW_HEIGHT = 46;
 const DETAIL_LENGTH_MAX = 16;
-const DEPARTURES_SHOWN = 6;
+const ABSENCES_SHOWN = 6;
 const unfolded = new Set();
 let latest;
 
 export function renderTree(data = latest) {
   latest = data;
   byId("edge-details").hidden = !data.edges.length;
-  render("departed", data.departed_learners.length > 0 && departures(data.departed_learners));
+  render("departed",
+    absences("Expected, but missing", data.missing_learners), absences("No longer in the tree", data.departed_learners));
   render("edges", byId("edge-details").open && edgeTable(data));
   if (data.learners.length) return render("tree", drawing(data));
   const isKnown = data.hosts.some((host) => host.is_reachable);
   render("tree", empty(isKnown ? "No learners (read replicas) are connected." : "Unknown until a host answers."));
 }
 
-function departures(learners) {
-  const named = learners.slice(0, DEPARTURES_SHOWN)
-    .map(({ id, age_seconds }) => `learner ${id} (last seen ${duration(age_seconds)} ago)`);
-  const omitted = learners.length - named.length;
-  return notice(`No longer in the tree: ${named.join(", ")}`, omitted > 0 && ` and ${omitted} more`, ".");
+function absences(title, ids) {
+  const named = ids.slice(0, ABSENCES_SHOWN).map((id) => `learner ${id}`);
+  const omitted = ids.length - named.length;
+  return ids.length > 0 && notice(`${title}: ${named.join(", ")}`, omitted > 0 && ` and ${omitted} more`, ".");
 }
 
 function drawing(data) {
