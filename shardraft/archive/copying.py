@@ -24,6 +24,7 @@ from shardraft.raft.entry import Entry, EntryKind
 from shardraft.requests import Consistency, MapReply, MapRequest, ReadReply, ReadRequest
 from shardraft.requests.archive import ArchivedReply, ArchivedRequest, EntriesReply, EntriesRequest
 from shardraft.requests.error_texts import is_cluster_mismatch
+from shardraft.shards.marks import MarkKind
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.types import INTEGER_MAX, Index, ShardId, Term, is_endpoint
 
@@ -111,6 +112,18 @@ class Copier:
             return 0
         stored_us = min((each.complete_us for each in self.stored), default=0)
         return stored_us if stored_us >= self.base.valid_us else 0
+
+    @property
+    def reportable_us(self) -> int:
+        """``restorable_us`` in the whole seconds that hosts export, or 0 if the rounded date cannot be restored."""
+        rounded_us = self.restorable_us // _SECOND_US * _SECOND_US
+        return 0 if self.base is None or rounded_us < self.base.valid_us else rounded_us
+
+    @property
+    def is_expected(self) -> bool:
+        """Whether ``shardraft expect`` has declared an archive."""
+        marks = self._map.marks if self._map else ()
+        return any(mark.kind is MarkKind.EXPECTED_ARCHIVE and mark.value for mark in marks)
 
     @property
     def latest_us(self) -> int:
@@ -236,12 +249,8 @@ class Copier:
         return Segment(tuple(self.positions.values()), tuple(self._pages))
 
     def _report(self) -> ArchivedRequest:
-        # Hosts export whole seconds, and the rounded date must be restorable too.
-        exported_us = self.restorable_us // _SECOND_US * _SECOND_US
-        if not self.reports_lag or self.base is None or exported_us < self.base.valid_us:
-            exported_us = 0
         shards, indexes = tuple(each.shard for each in self.stored), tuple(each.index for each in self.stored)
-        return ArchivedRequest(0, shards, indexes, exported_us)
+        return ArchivedRequest(0, shards, indexes, self.reportable_us if self.reports_lag else 0)
 
     def _update_map(self, endpoints: Sequence[str]) -> Procedure[list[ShardMap]]:
         """Merge the maps of those ``endpoints`` that reply, and return them."""

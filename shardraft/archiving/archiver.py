@@ -116,6 +116,8 @@ class Archiver:
 
     def _is_waiting(self) -> bool:
         """Return whether a single run must wait: for a job, for a base, or for a clock that was set back a little."""
+        if self.copier.is_expected and not self.copier.reportable_us:
+            return True  # The run would otherwise end without a report.
         return self._job is not None or self.copier.needs_base or self._clock() < self.copier.complete_us
 
     def _pause(self, until_us: int, *, is_failing: bool) -> Procedure[None]:
@@ -200,7 +202,8 @@ class Archiver:
         clock.adjust(change_us)
         self._has_checked_clock = True
         # After a single run the lag would grow without end, and raise the alert about a stopped archiver.
-        copier.reports_lag = not self.options.once
+        # With a declared lag, that is intended: the next run must come in time.
+        copier.reports_lag = not self.options.once or copier.is_expected
         if abs(jump_us) > STEP_US_MAX:
             yield from self._begin_era(jump_us)
 

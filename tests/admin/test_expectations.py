@@ -125,5 +125,5 @@ def test_recover_names_an_expected_learner_that_it_cannot_ask():
     cluster.crash(2)
     cluster.crash(3)
     events = []
-    admin.run(recover(ENDPOINTS, lost=[2, 3], on_progress=events.append))
+    admin.run(recover(ENDPOINTS, [], 0, on_progress=events.append))
     assert any("learners 101 are unreachable" in event.message for event in events)

@@ -79,3 +79,11 @@ def test_a_stopped_archiver_is_started_or_given_up(tmp_path):
         run(*undo, *target)
         cleared(findings, "archive-behind")
         assert contents_at(tmp_path, "latest") == {b"key": b"kept"}
+
+
+def test_a_single_run_reports_to_a_cluster_that_expects_an_archive(tmp_path):
+    with testing.cluster(hosts=1, shards=1) as hosts:
+        target = ["--endpoint", hosts.endpoint, "--timeout=60"]
+        assert run("expect", "archive", "--within=1d", *target)["archive"]["lag_seconds"] is None
+        run("archive", tmp_path, "--once", *target)
+        assert run("expect", *target)["archive"]["lag_seconds"] is not None

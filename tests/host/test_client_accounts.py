@@ -3,7 +3,7 @@
 import pytest
 
 from shardraft.host.client_accounts import NAMED_CLAIMS_MAX, ClientAccount, ClientAccounts
-from shardraft.kv.commands import DELETE, KEEP, PUT_EXPIRING, BatchResult, Outcome, with_ttl
+from shardraft.kv.commands import DELETE, KEEP, PUT_EXPIRING, Batch, BatchResult, Outcome, with_ttl
 
 CLAIM, TTL = b".locks/{a}/1", with_ttl(1000)
 
