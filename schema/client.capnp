@@ -726,6 +726,10 @@ struct StatusReply {
   # The ids with which several learners are connecting to this process.
   descendants @20 :List(UInt32);
   # All learners below this process, including those without an advertised address. Empty before version 0.7.0.
+  upstream @21 :UInt8;
+  # 1 if a learner has a path to a voter host, 2 if it is cut off, and 3 if it is stranded. Otherwise unknown.
+  refusedLearners @22 :List(UInt32);
+  # The learners of another cluster that this process of a restored cluster has recently refused.
 }
 
 struct RecentEvent {
@@ -1068,6 +1072,7 @@ struct Reply {
 
   requestId @0 :UInt64;
   # The id of the request that this answers; 0 for an error of the connection itself, which is then closed.
+  # It stays open after a notice (`Hello.acceptsNotice`).
   union {
     none @1 :Void;
     # The default of an unset union. Such a reply is refused.

@@ -69,6 +69,8 @@ struct Hello {
   # own HTTP gateway, otherwise 0. These may use reserved connections.
   clientName @14 :Text;
   # Clients only: the name by which operators recognize the program. Hosts do not verify it.
+  acceptsNotice @15 :Bool;
+  # Clients only: whether a learner that becomes stranded may say so in an error reply with `requestId` 0.
 }
 
 struct PeerIdentity {
@@ -130,6 +132,8 @@ struct HelloReply {
   # that has not joined a cluster, and before version 0.2.0.
   identity @11 :PeerIdentity;
   # The replying host's identity; present if the Hello had one.
+  isStranded @12 :Bool;
+  # Whether the sender is a stranded learner. A new client prefers the cluster of any other endpoint.
 }
 
 enum ErrorCode {

@@ -182,6 +182,8 @@ struct ParentHello {
   # The listening addresses of the parent's parent, grandparent and so on.
   parts @7 :UInt8;
   # The number of parts of the sender's learner; 0 unless the sender is a part.
+  upstream @8 :UInt8;
+  # 2 if the parent is cut off from the voter hosts, 3 if it is stranded, and otherwise 0.
 }
 
 struct Referral {

@@ -60,6 +60,23 @@ _JOINERS: Final = "\u200c\u200d"
 """The zero-width non-joiner and joiner. They are not printable, but host names in some scripts need them."""
 
 
+class Upstream(IntEnum):
+    """Whether a learner has a path to a voter host. The numbers are part of the wire format."""
+
+    UNKNOWN = 0
+    """The process is a voter host, has just started, or runs a version that does not report this."""
+    CONNECTED = 1
+    CUT_OFF = 2
+    """The learner has no parent, or only parents that are cut off."""
+    STRANDED = 3
+    """The learner is cut off, and a restored cluster refuses it or an ancestor."""
+
+
+def upstream_of(number: int) -> Upstream:
+    """Return the ``Upstream`` with this number, or ``UNKNOWN`` for that of a later version."""
+    return Upstream(number) if number <= Upstream.STRANDED else Upstream.UNKNOWN
+
+
 @attrs.frozen(slots=True)
 class Member:
     """One member of a shard's configuration: a replica id and the host of that replica."""

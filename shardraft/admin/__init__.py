@@ -26,6 +26,7 @@ Start with ``procedure``, then read ``operations``.
 - ``learner_parts``: presents the parts of a learner as one learner.
 - ``expectation_health``: missing learners, and an archive that is behind.
 - ``learner_health``: the findings about learners.
+- ``stranded_health``: the learners that a restore has stranded.
 - ``limit_health``: resources that are near or at their limits.
 - ``slowness_health``: the warnings about slow disks, throttling and overload.
 - ``health``: the health verdict.

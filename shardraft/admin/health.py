@@ -20,6 +20,7 @@ from shardraft.admin.recover_health import FencedHosts, may_be_recovered, unreac
 from shardraft.admin.redundancy import dead_machine_remedy, machine_majorities, machine_remedy, shortages
 from shardraft.admin.selection import Selection, selected_hosts
 from shardraft.admin.slowness_health import slowness_findings
+from shardraft.admin.stranded_health import stranded_findings
 from shardraft.admin.view import ClusterView, ShardView
 from shardraft.errors import InvalidArgument
 from shardraft.levels import SPLITS_LEVEL
@@ -123,14 +124,15 @@ def health_of(
     """
     stop = None if can_stop is None else _with_sibling_warning(view, check_stop(view, can_stop))
     if not view.hosts or not view.shards:
-        return Health("unavailable", (_cluster_unreachable(view), *_certificates(view, caller)), stop)
+        warnings = [*stranded_findings(view), *_certificates(view, caller)]
+        return Health("unavailable", (_cluster_unreachable(view), *warnings), stop)
     contact = contact_of(view)
     if view.address_problem:
         # The cluster may well be healthy, so do not report a lost quorum and advise a forced recovery.
         findings = [_addresses_unreachable(view)]
     else:
         findings = [*_leaderless(view.shards, contact), *_unreachable(view, contact), *_replicas(view, contact)]
-        findings += [*_of_learners(view), *_failed_links(view), *_few_voters(view)]
+        findings += [*_of_learners(view), *stranded_findings(view), *_failed_links(view), *_few_voters(view)]
     findings += [finding for reply in view.processes for finding in _of_process(reply)]
     findings += [*conflict_findings(view), *domain_warnings(view), *_certificates(view, caller)]
     findings += [*_stuck_transactions(view, contact), *limit_findings(view), *slowness_findings(view.processes)]

@@ -23,7 +23,7 @@ DOWN: Final = "down"
 DESCRIBED_PARTS_MAX: Final = 3
 """A finding describes this many parts of its learner, and only names the others."""
 _STREAMING: Final = "streaming"
-_WORST_STATES_FIRST: Final = ("diverged", "unreachable", "paused", "copying", "searching", "attaching")
+_WORST_STATES_FIRST: Final = ("diverged", "stranded", "unreachable", "paused", "copying", "searching", "attaching")
 
 Figure = TypeVar("Figure", int, float)
 

@@ -13,13 +13,13 @@ from shardraft.shards.machines import Machine, machines_max, machines_of
 from shardraft.shards.marks import expected_learners
 from shardraft.shards.parts import holds_shard, learner_id
 from shardraft.shards.shard_map import Shard, ShardMap
-from shardraft.types import NO_HOST, HostId, Index, Membership, ReplicaId, ShardId, Term
+from shardraft.types import NO_HOST, HostId, Index, Membership, ReplicaId, ShardId, Term, Upstream
 
 IN_SYNC_LAG_ENTRIES_MAX: Final = 1_000
 """A follower that lacks more committed entries than this is not in sync."""
 IN_SYNC_SILENCE_MS_MAX: Final = 3_000
 """A follower that its leader has not heard from for longer than this is not in sync."""
-_WORST_STATES_FIRST: Final = ("diverged", "paused", "copying", "searching", "attaching")
+_WORST_STATES_FIRST: Final = ("diverged", "stranded", "paused", "copying", "searching", "attaching")
 
 
 @attrs.frozen(slots=True)
@@ -517,6 +517,8 @@ def _edge(
     states = {shard.following for shard in shards}
     if not parent or not shards or "unknown" in states:
         states.add("searching")
+    if child.upstream is Upstream.STRANDED:
+        states.add("stranded")
     return Edge(
         parent or None,
         child.host,

@@ -39,7 +39,7 @@ _STYLES: Final = {
     r"^[ │├└─]+(?= \d)": "dim",
     r"\blag 0\b": "green",
     r"\b(lag|age) \?|\b(copying|searching|attaching|not advertised)$|^no parent|\(not heard\)": WARNING,
-    r"\b(diverged|unreachable|down)$|^unreachable|^missing": BAD,
+    r"\b(diverged|stranded|unreachable|down)$|^unreachable|^missing": BAD,
     r"^departed|^warning": WARNING,
     **COMMAND,
 }

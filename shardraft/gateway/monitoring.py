@@ -15,7 +15,9 @@ from shardraft.admin.view import ClusterView, Unreachable, view_of
 from shardraft.gateway.exchange import TEXT, Backend, HttpRequest, HttpResponse, Problem, json_response
 from shardraft.gateway.metrics import PROMETHEUS, render
 from shardraft.requests import StatusReply
-from shardraft.types import NO_HOST
+from shardraft.requests.admin import STRANDED_REMEDY
+from shardraft.requests.error_texts import is_from_restored_cluster
+from shardraft.types import NO_HOST, Upstream
 
 PROBE_SECONDS_MAX: Final = 2.0
 """A process that does not report its status within this time is considered down."""
@@ -37,6 +39,9 @@ async def readiness(request: HttpRequest) -> HttpResponse:
     A shard without a majority is reported but does not fail the probe: that would take every gateway out of service.
     """
     view = await _own_view(request.backend)
+    if request.backend.near is None and _is_on_former_cluster(view):
+        problem = "this gateway is stranded: a restored cluster refuses it or its learners, and it reaches no host"
+        raise Problem(503, "unavailable", f"{problem} of its own cluster; {STRANDED_REMEDY}")
     replies = view.processes
     needs_all = request.backend.near is not None and not all(reply.parts for reply in replies)
     silent = [f"{each.endpoint} does not answer: {each.reason}" for each in view.unreachable]
@@ -58,6 +63,17 @@ async def readiness(request: HttpRequest) -> HttpResponse:
     lines += [f"learner {reply.host} has no parent" for reply in replies if reply.tier and reply.parent == NO_HOST]
     lines += [f"{_name(reply)} is too old to report readiness" for reply in replies if reply.readiness.ready is None]
     return HttpResponse(200, TEXT, "".join(f"{line}\n" for line in lines + reasons).encode())
+
+
+def _is_on_former_cluster(view: ClusterView) -> bool:
+    """Returns whether there is evidence of a restore, and none of a path to a host of the gateway's own cluster.
+
+    The learners' readiness is not enough: one may run an earlier version, or be unable to reach the restored hosts.
+    """
+    states = {reply.upstream for reply in view.processes}
+    if view.hosts or Upstream.CONNECTED in states:
+        return False
+    return Upstream.STRANDED in states or any(is_from_restored_cluster(each.reason) for each in view.unreachable)
 
 
 def _name(reply: StatusReply) -> str:

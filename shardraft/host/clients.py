@@ -383,6 +383,8 @@ class Clients:
             tree.parts,
             tuple([IdConflict(host, endpoints) for host, endpoints in tree.id_conflicts.current(now_us).items()]),
             descendants=tuple([each.host for each in tree.feed.descendants]),
+            upstream=tree.upstream,
+            refused_learners=tree.refused_learners.current(now_us),
         )
         self._outbox.reply(connection, reply)
 

@@ -118,6 +118,8 @@ class ParentUnreachable:
 
     now_us: int
     endpoint: str
+    is_restored: bool = False
+    """Whether another cluster, which was restored from a backup, has refused the hello."""
 
 
 @attrs.frozen(slots=True)

@@ -9,8 +9,18 @@ from shardraft.errors import ShardraftError
 from shardraft.host.context import HostContext
 from shardraft.host.voter import Voter
 from shardraft.learner.ready import Following
-from shardraft.requests.admin import CATCHING_UP, DISK_STALLED, DIVERGED, REFUSED, Readiness, StatusReply, named
-from shardraft.types import NO_HOST, ShardId
+from shardraft.requests.admin import (
+    CATCHING_UP,
+    DISK_STALLED,
+    DIVERGED,
+    REFUSED,
+    STRANDED,
+    STRANDED_REMEDY,
+    Readiness,
+    StatusReply,
+    named,
+)
+from shardraft.types import NO_HOST, ShardId, Upstream
 
 LOG_WRITE_US_MAX: Final = 3_000_000
 """The process is unready while a log write has taken longer than this.
@@ -74,6 +84,8 @@ class ReadinessCheck:
         if begun_us is not None and now_us - begun_us > write_us_max:
             seconds = (now_us - begun_us) // 1_000_000
             return Readiness(False, DISK_STALLED, f"a write to its disk has not finished after {seconds} s")
+        if self._learner is not None and self._learner.upstream.value is Upstream.STRANDED:
+            return Readiness(False, REFUSED, f"it {STRANDED}; {STRANDED_REMEDY}")
         if self.refusals and self._is_isolated():
             endpoint = min(self.refusals)
             return Readiness(False, REFUSED, f"it is rejected by {endpoint}: {self.refusals[endpoint]}")

@@ -18,11 +18,12 @@ from shardraft.learner.feed import Feed
 from shardraft.learner.learner import Learner
 from shardraft.learner.messages import Attach, AttachOutcome, ChildHello, Detach, FeedAck, LearnerMessage, ParentHello
 from shardraft.learner.ready import EMPTY_FEED_READY, EMPTY_LEARNER_READY, PROBE, FeedReady, LearnerReady
+from shardraft.learner.upstream import RefusedLearners
 from shardraft.raft.ready import LogWrite, Refused
 from shardraft.requests import ChildStatus, LearnerAddress, ShardStatus
 from shardraft.shards.parts import part_endpoints, part_ids
 from shardraft.shards.shard_map import ShardMap
-from shardraft.types import NO_HOST, NO_SHARD, HostId, Index, ShardId, is_endpoint
+from shardraft.types import NO_HOST, NO_SHARD, HostId, Index, ShardId, Upstream, is_endpoint
 
 _REPLICATING: Final = (AttachOutcome.STREAMING, AttachOutcome.PARKED)
 _LEADS_US: Final = 5_000_000
@@ -52,6 +53,7 @@ class Tree:
         self.parts = 0 if learner is None else learner.parts
         self.feed = Feed(context.host, context.config.limits, context.config.raft.heartbeat_ms)
         self.id_conflicts = IdConflicts(context.host, "" if learner is None else learner.endpoint)
+        self.refused_learners = RefusedLearners(context.config.limits)
         self.replicas: dict[ShardId, LearnerReplica] = {}
         self._snapshots_wanted: list[tuple[int, ShardId]] = []
         self._received_map: ShardMap | None = None
@@ -96,6 +98,10 @@ class Tree:
     def parent(self) -> HostId:
         return NO_HOST if self.learner is None else self.learner.parent
 
+    @property
+    def upstream(self) -> Upstream:
+        return Upstream.UNKNOWN if self.learner is None else self.learner.upstream.value
+
     # Events.
 
     def parent_connected(self, event: ParentConnected) -> None:
@@ -108,7 +114,7 @@ class Tree:
 
     def parent_unreachable(self, event: ParentUnreachable) -> None:
         assert self.learner is not None, "only a learner has a parent"
-        self.learner.unreachable(event.endpoint, event.now_us)
+        self.learner.unreachable(event.endpoint, event.now_us, event.is_restored)
 
     def connection_closed(self, connection: int, now_us: int) -> None:
         if self.learner is not None:

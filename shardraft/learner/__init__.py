@@ -12,6 +12,7 @@ uncommitted entry. It is pure: the host opens the connections and stores the ent
 - ``learner``: the child's side, which validates, appends and acknowledges entries.
 - ``sources``: which parent feeds each shard of a learner, and when the shard switches to another.
 - ``parents``: a learner's connections to its parents, and reconnection backoff.
+- ``upstream``: whether a learner is cut off from the voters, or stranded after a restore.
 
 Start with ``messages``, then read ``feed`` and ``learner``.
 """

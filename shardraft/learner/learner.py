@@ -57,11 +57,12 @@ from shardraft.learner.ready import (
     LearnerShard,
 )
 from shardraft.learner.sources import FollowedShard, PartialSnapshot, Sources
+from shardraft.learner.upstream import UpstreamState
 from shardraft.levels import FEATURE_LEVEL
 from shardraft.raft.entry import Entry
 from shardraft.shards.parts import founding_shard, holds_shard
 from shardraft.shards.shard_map import ShardMap
-from shardraft.types import NEVER_US, NO_HOST, HostId, Index, ShardId
+from shardraft.types import NEVER_US, NO_HOST, HostId, Index, ShardId, Upstream
 
 SILENT_ROUND_TRIPS: Final = 8
 """A parent may be silent for this many round trips, up to four times ``silence_ms_max``."""
@@ -97,9 +98,10 @@ class Learner:
         self.hello: ParentHello | None = None
         """This learner's position in the tree, as announced to its children.
 
-        None until a parent has sent its hello. While the learner has no parent, the last value stays, so that its
-        children remain attached.
+        None until a parent has sent its hello, or a restarted learner has found none. During a failover the last
+        value stays, so that the children are not affected.
         """
+        self.upstream = UpstreamState(limits, has_restarted=shard_map is not None)
         self.parent: HostId = NO_HOST
         """The parent that feeds the most shards, or ``NO_HOST`` if there is no parent."""
         self.stuck: frozenset[ShardId] = frozenset()
@@ -273,6 +275,7 @@ class Learner:
 
     def connected(self, connection: int, now_us: int, endpoint: str = "", host: HostId = NO_HOST) -> None:
         """Handle a successful connection attempt to ``endpoint``. ``host`` is the id of the host that answered."""
+        self.upstream.refusing.discard(endpoint)
         self._parents.connected(connection, endpoint, host, now_us)
         self._sources.due_us = 0
 
@@ -281,8 +284,12 @@ class Learner:
         self._parents.resolved(name, addresses)
         self._sources.due_us = 0
 
-    def unreachable(self, endpoint: str, now_us: int) -> None:
-        """Handle a connection attempt to ``endpoint`` that failed or was rejected."""
+    def unreachable(self, endpoint: str, now_us: int, is_restored: bool = False) -> None:
+        """Handle a failed attempt to connect. ``is_restored`` means that a restored cluster has refused it."""
+        if is_restored:
+            self.upstream.refusing.add(endpoint)
+        else:
+            self.upstream.refusing.discard(endpoint)
         self._parents.failed(endpoint, now_us)
         self._sources.due_us = 0
 
@@ -334,7 +341,7 @@ class Learner:
             self._close(link, "the parent is silent", now_us)
         if now_us >= self._sources.due_us:
             self._sources.arrange(now_us)
-            self._update_position()
+            self._update_position(now_us)
 
     @property
     def next_deadline_us(self) -> int | None:
@@ -357,7 +364,7 @@ class Learner:
         self._sources.log_event(WHOLE_LINK, link, what)
         self._parents.lost(link, now_us)
         self._sources.link_ended(link)
-        self._update_position()
+        self._update_position(now_us)
 
     # Output.
 
@@ -400,7 +407,7 @@ class Learner:
 
     @property
     def tier(self) -> int | None:
-        """This learner's last known tier: one more than the highest of its parents. None before the first attach."""
+        """This learner's last known tier: one more than the highest of its parents. None until it has a hello."""
         return self.hello.tier if self.hello is not None else None
 
     @property
@@ -457,7 +464,7 @@ class Learner:
         self._parents.record_parts(message)
         self._sources.due_us = 0
 
-    def _update_position(self) -> None:
+    def _update_position(self, now_us: int) -> None:
         """Recompute ``parent`` and ``hello`` from the parents that feed shards, or from all parents if none does.
 
         ``hello.path`` includes the ancestors of all these parents, so that a loop through any of them is detected.
@@ -469,7 +476,12 @@ class Learner:
         ranked = sorted([(-shards, connection) for connection, shards in fed.items()])
         links = [self._links[connection] for shards, connection in ranked if shards or not ranked[0][0]]
         former, self.parent = self.parent, links[0].host if links else NO_HOST
+        due_us = self.upstream.update([link.upstream for link in links], now_us)
+        self._sources.due_us = min(self._sources.due_us, due_us)
         if not links:
+            if self.upstream.value >= Upstream.CUT_OFF and self.shard_map is not None:
+                # This learner is now the root of its branch, so even a former ancestor can follow it without a loop.
+                self._announce(self.tier or 1, (), () if self.hello is None else self.hello.ancestors)
             return
         for link in links:
             self._check_shard_map(link)
@@ -478,11 +490,16 @@ class Learner:
         path = dict.fromkeys([host for hello in hellos for host in hello.path])
         self._parents.ancestors = hellos[0].ancestors
         ancestors = (links[0].endpoint, *hellos[0].ancestors) if links[0].endpoint else ()
-        own_hello = ParentHello(self.host, tier, (*path, self.host), self.shard_map, self._level, ancestors, self.parts)
-        if own_hello != self.hello:
-            self.hello = own_hello
+        self._announce(tier, tuple(path), tuple(dict.fromkeys(ancestors)))
         if self.parent != former:
             self._sources.log_event(WHOLE_LINK, links[0], f"attached at tier {tier}")
+
+    def _announce(self, tier: int, path: tuple[HostId, ...], ancestors: tuple[str, ...]) -> None:
+        hello = ParentHello(
+            self.host, tier, (*path, self.host), self.shard_map, self._level, ancestors, self.parts, self.upstream.value
+        )
+        if hello != self.hello:
+            self.hello = hello
 
     def _check_shard_map(self, link: Uplink) -> None:
         received, known = link.hello.shard_map if link.hello is not None and link.has_new_map else None, self.shard_map

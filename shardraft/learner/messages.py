@@ -13,7 +13,7 @@ import attrs
 
 from shardraft.raft.entry import Entry
 from shardraft.shards.shard_map import ShardMap
-from shardraft.types import HostId, Index, ShardId, Term
+from shardraft.types import HostId, Index, ShardId, Term, Upstream
 
 
 @attrs.frozen(slots=True)
@@ -63,6 +63,8 @@ class ParentHello:
     """The endpoints of the parent's parent, grandparent and so on. The child falls back to them if the parent fails."""
     parts: int = 0
     """The number of parts of the sender's learner; 0 unless the sender is a part."""
+    upstream: Upstream = Upstream.CONNECTED
+    """Whether the parent has a path to a voter host. Versions up to 0.6.0 always count as connected."""
 
 
 @attrs.frozen(slots=True)

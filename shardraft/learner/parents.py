@@ -11,7 +11,7 @@ from shardraft.config import TransportConfig
 from shardraft.learner.messages import ChildHello, LearnerMessage, ParentHello
 from shardraft.shards.parts import holds_founding, learner_id, part_endpoints, part_ids, part_index
 from shardraft.shards.shard_map import ShardMap
-from shardraft.types import NEVER_US, NO_HOST, HostId, ShardId
+from shardraft.types import NEVER_US, NO_HOST, HostId, ShardId, Upstream
 
 
 @attrs.define(slots=True, eq=False)
@@ -40,6 +40,15 @@ class Uplink:
     def level(self) -> int:
         """The feature level that the other host supports; 0 until its hello has arrived."""
         return 0 if self.hello is None else self.hello.level
+
+    @property
+    def upstream(self) -> Upstream:
+        return Upstream.UNKNOWN if self.hello is None else self.hello.upstream
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether the other host has announced that it has no path to a voter host."""
+        return self.upstream >= Upstream.CUT_OFF
 
     def may_hold(self, founding: ShardId) -> bool:
         """Returns False if the other host is a part that does not hold this founding shard and its descendants."""

@@ -26,7 +26,7 @@ from shardraft.learner.parents import Parents, Reach, Uplink
 from shardraft.learner.ready import PROBE, Following, LearnerLogEvent, LearnerShard
 from shardraft.levels import HEALING_LEVEL
 from shardraft.shards.shard_map import ShardMap
-from shardraft.types import NEVER_US, HostId, Index, ShardId
+from shardraft.types import NEVER_US, HostId, Index, ShardId, Upstream
 
 _RETRY_US: Final = 20_000
 """The first delay before retrying hosts that lack a shard. It doubles each time, up to ``silence_ms_max``."""
@@ -60,6 +60,7 @@ class SwitchReason(Enum):
 
     UNANSWERED = "proves nothing, and may be cut off from the voters"
     STALLED = "does not send what is committed"
+    CUT_OFF = "has no path to the voters"
     FALLBACK = "stood in for a given parent"
     SPLIT = "stood in for the parent from before the split"
     LEADS = "leads, and has enough children"
@@ -184,6 +185,11 @@ class FollowedShard:
     """When the shard next tries to switch back to a preferred parent. None unless another host feeds it."""
     returns: int = 0
     """The number of attempts to return to the preferred parents since one of them last fed the shard."""
+    source_upstream: Upstream = Upstream.UNKNOWN
+    """The source's state at the last check. A change restarts the schedule of the next two fields."""
+    path_search_us: int = 0
+    """While the source is cut off, when the shard next searches for a source with a path to the voters."""
+    path_searches: int = 0
 
     @property
     def parent(self) -> Uplink | None:
@@ -588,6 +594,14 @@ class Sources:
             # If local writes are pending, the local disk explains the missing entries, and the source is not at fault.
             if followed.persisted_index >= followed.replica.last_index:
                 return SwitchReason.STALLED
+        if source.upstream is not followed.source_upstream:
+            followed.source_upstream, followed.path_search_us, followed.path_searches = source.upstream, 0, 0
+        if source.is_cut_off:
+            if not self._is_due(followed.path_search_us, now_us):
+                return None
+            followed.path_search_us = now_us + self._limits.parent_search_ms_max * 1000
+            followed.path_searches += 1
+            return SwitchReason.CUT_OFF
         if not self._preferred_endpoints(followed, source, now_us):
             followed.return_us, followed.returns = None, 0
             return None
@@ -637,6 +651,9 @@ class Sources:
         # hosts other than their configured parents, so that they do not all connect to the voter hosts.
         has_lasted = now_us - trial.began_us >= self._lacks_us * (self.tier - 1)
         is_wide = trial.reason is SwitchReason.STALLED or (is_unanswered and has_lasted)
+        if trial.reason is SwitchReason.CUT_OFF:
+            # The source gets time to find a parent first, which repairs its whole branch.
+            is_wide = followed.path_searches > 1 or source.upstream is Upstream.STRANDED
         endpoints = self._candidates(followed, True) if is_wide else list(self._parents.configured)
         if trial.reason in (SwitchReason.FALLBACK, SwitchReason.SPLIT):
             endpoints = self._preferred_endpoints(followed, source, now_us)
@@ -657,6 +674,8 @@ class Sources:
             self._request_proof(followed, source)
         elif link is None:
             followed.trial = None
+        elif link.is_cut_off:
+            self._drop_candidate(followed, trial)
         else:
             trial.due_us = now_us + self._lacks_us
             trial.has_proved = followed.proof_number is None or link.level < HEALING_LEVEL
@@ -666,14 +685,13 @@ class Sources:
     def _candidate_answered(self, followed: FollowedShard, trial: Trial, link: Uplink, reply: AttachReply) -> None:
         """Handle the ``AttachReply`` of a candidate source, and switch to that host unless it is behind this learner.
 
-        A switch that needs a snapshot is accepted only if the current source is stalled or does not answer.
+        A switch that needs a snapshot is accepted only if the current source is stalled, silent or cut off.
         """
         if trial.attached_index is None or reply.outcome is AttachOutcome.PARKED:
             return
         self.due_us = 0
-        is_better = reply.outcome is AttachOutcome.STREAMING or (
-            reply.outcome is AttachOutcome.COPYING and trial.reason in (SwitchReason.UNANSWERED, SwitchReason.STALLED)
-        )
+        has_failed = trial.reason in (SwitchReason.UNANSWERED, SwitchReason.STALLED, SwitchReason.CUT_OFF)
+        is_better = reply.outcome is AttachOutcome.STREAMING or (reply.outcome is AttachOutcome.COPYING and has_failed)
         if not is_better or (
             trial.reason is SwitchReason.STALLED and reply.commit_index <= followed.replica.last_index
         ):

@@ -10,7 +10,7 @@ import attrs
 
 from shardraft.requests.kinds import RequestKind, Right
 from shardraft.shards.shard_map import ShardMap
-from shardraft.types import LEVEL_NOT_HELD, HostId, Index, Membership, ReplicaId, Revision, ShardId, Term
+from shardraft.types import LEVEL_NOT_HELD, HostId, Index, Membership, ReplicaId, Revision, ShardId, Term, Upstream
 
 UNKNOWN_MEMBERSHIP = Membership((), ())
 """The empty configuration that is reported when the real one is unknown, as on a learner."""
@@ -318,6 +318,13 @@ DISK_STALLED: Final = "disk-stalled"
 DIVERGED: Final = "diverged"
 REFUSED: Final = "refused"
 
+STRANDED: Final = "is stranded: a restored cluster refuses it or its parent, and it reaches no host of its own cluster"
+STRANDED_REMEDY: Final = (
+    "if the restored cluster replaces the former one, save any newer data with "
+    "`shardraft backup FILE --stale --endpoint LEARNER`, start each stranded learner on an empty data directory, "
+    "and restart their programs and gateways"
+)
+
 NAMED_MAX: Final = 12
 """The maximum number of ids and ranges that ``named`` lists; it only counts the remaining ids."""
 _RANGE_IDS_MIN: Final = 4
@@ -406,6 +413,9 @@ class StatusReply(AdminReply):
     """The ids with which several learners are connecting to this process."""
     descendants: tuple[HostId, ...] = ()
     """All learners below this process, including those without an advertised address. Empty up to version 0.6.0."""
+    upstream: Upstream = Upstream.UNKNOWN
+    refused_learners: tuple[HostId, ...] = ()
+    """The learners of another cluster that this process of a restored cluster has recently refused."""
 
 
 @attrs.frozen(slots=True)

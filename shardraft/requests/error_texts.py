@@ -1,8 +1,8 @@
 """Error texts that the receiver recognizes, because the error code alone does not identify the cause.
 
 They are part of the wire format: released hosts send them and released routers match them, so they must not be
-reworded. ``tests/interface/pinned/error_texts.txt`` pins them. Only ``wire.errors`` matches them; all other code
-acts on the ``Reason`` that it derives.
+reworded. ``tests/interface/pinned/error_texts.txt`` pins them. Only this module and ``wire.errors`` match them;
+all other code acts on the results, such as the ``Reason``.
 """
 
 from __future__ import annotations
@@ -39,6 +39,8 @@ LEARNER_STUCK: Final = "this learner cannot advance"
 
 The router then sends such reads to the voters without a limit, as it does if the learner is dead.
 """
+LEARNER_STRANDED: Final = "this learner is stranded"
+"""The text of the error with request id 0 that tells a connected router so. The connection stays open."""
 
 ANOTHER_CLUSTER: Final = "another cluster"
 """Part of the error for a connection whose other side has a certificate or shard map of another cluster."""
@@ -46,6 +48,8 @@ DIFFERENT_CLUSTER: Final = "different cluster"
 """Part of the error for a connection whose two sides have different founding ids."""
 THIS_IS_CLUSTER: Final = "this is cluster"
 """Part of the error for a connection whose two sides have different cluster ids."""
+RESTORED_FROM_BACKUP: Final = ", restored from a backup, and not "
+"""Follows ``THIS_IS_CLUSTER`` and the id if the refusing cluster was restored. A refused learner may be stranded."""
 CONNECTION_LIMIT: Final = "this host has its limit of"
 """The start of the error for a connection beyond ``connections_max``."""
 
@@ -65,6 +69,7 @@ class Reason(Enum):
     CONNECTION_LIMIT = 7
     LEARNER_STUCK = 8
     HOST_OVERLOADED = 9
+    LEARNER_STRANDED = 10
 
 
 AnyError = TypeVar("AnyError", bound=ShardraftError)
@@ -84,3 +89,8 @@ def has_reason(error: ShardraftError | None, reason: Reason) -> bool:
 def is_cluster_mismatch(error: ShardraftError) -> bool:
     """Returns whether a connection failed because its two sides belong to different clusters."""
     return has_reason(error, Reason.CLUSTER_MISMATCH) or has_reason(error, Reason.OTHER_CLUSTER_ID)
+
+
+def is_from_restored_cluster(text: str) -> bool:
+    """Returns whether ``text`` has the refusal that a restored cluster sends to a member or client of another."""
+    return RESTORED_FROM_BACKUP in text

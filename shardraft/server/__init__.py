@@ -40,6 +40,7 @@ The network:
 - ``intake``: decodes received frames into events.
 - ``joining``: one-off requests to join a cluster or check an address.
 - ``enrollment``: probes for founding and rejoining a cluster.
+- ``after_restore``: the refusals of a restored cluster, and the refusals and notices of a stranded learner.
 - ``peer_book``: persists the peers' incarnations and the last ``--peer`` list.
 - ``peer_leaders``: asks the peers whether shards that seem leaderless here have a leader, for readiness.
 - ``moved_peers``: finds and verifies the new addresses of peers.

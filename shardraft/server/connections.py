@@ -29,6 +29,7 @@ from shardraft.requests import AddressRequest, ClientRequest, ErrorReply, Status
 from shardraft.requests.admin import ID_CONFLICT_REMEDY, IdConflict
 from shardraft.requests.clients import printable_name
 from shardraft.requests.kinds import Right
+from shardraft.server.after_restore import AfterRestore
 from shardraft.server.audit import UNAUDITED, ConnectionAudit
 from shardraft.server.client_list import ClientList
 from shardraft.server.inbox import Inbox
@@ -89,6 +90,7 @@ class Connections:
         self.on_peer: Callable[[HostId], None] = lambda host: None
         """Called with the id of each voter host that connects."""
         self.clients = ClientList()
+        self.after_restore = AfterRestore(host, identity)
         self._numbers = 0
         self._peer_links: dict[HostId, Connection] = {}
         """The newest inbound connection of each voter host."""
@@ -106,7 +108,7 @@ class Connections:
         Raises ``ProtocolError`` to reject the connection. The message is sent to the other side.
         """
         if not self._answers_any_cluster_id(hello):
-            self._book.check_restored(hello, self._identity.cluster_id)
+            self.after_restore.check(hello, is_restored=self._is_restored())
             check_cluster(hello.cluster_id, self._identity.cluster_id)
         self._check_endpoint(hello)
         if hello.role is Role.CLIENT:
@@ -133,7 +135,12 @@ class Connections:
             boot_nonce=identity.boot_nonce,
             founding_id=self._guard.record.founding_id,
             identity=self._present(hello) if hello.role is not Role.CLIENT else None,
+            is_stranded=self.after_restore.is_stranded,
         )
+
+    def _is_restored(self) -> bool:
+        """Returns whether this cluster was restored from a backup, even before this process joined it."""
+        return self._book.is_restored or self._guard.record.founding_id.startswith(RESTORED)
 
     def _reuses_id(self, hello: Hello) -> bool:
         """Returns whether ``hello`` comes from a new data directory, to which a removal of its id does not apply."""
@@ -176,7 +183,7 @@ class Connections:
         if not hello.is_probe or hello.identity is None or hello.identity.founding_id:
             return False
         record = self._guard.record
-        if self._book.is_restored or record.founding_id.startswith(RESTORED):
+        if self._is_restored():
             return True
         # A host that joined after a restore by version 0.1.0 has no record of that restore. So unless the cluster may
         # be newly founded, accept the probe of any known peer.
@@ -240,10 +247,13 @@ class Connections:
         self._network.connections[number] = connection
         try:
             if hello.role is Role.CLIENT:
+                if hello.accepts_notice and self._host.tier:
+                    self.after_restore.clients[connection] = False
                 await self._serve_client(connection, number, hello)
             else:
                 await self._serve_child(connection, number, hello)
         finally:
+            self.after_restore.clients.pop(connection, None)
             del self._network.connections[number]
             self._inbox.put(ConnectionClosed(now_us(), number))
 

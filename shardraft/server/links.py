@@ -18,7 +18,7 @@ from shardraft.host.events import ConnectionClosed, ParentConnected, ParentResol
 from shardraft.host.silence import Silence
 from shardraft.levels import KEEPALIVE_LEVEL
 from shardraft.requests.admin import PeerStatus
-from shardraft.requests.error_texts import Reason
+from shardraft.requests.error_texts import Reason, is_from_restored_cluster
 from shardraft.server.connections import Connections
 from shardraft.server.inbox import Inbox
 from shardraft.server.intake import LinkIntake
@@ -42,6 +42,7 @@ from shardraft.wire.peer import KEEPALIVE_FRAME, encode_peer_frame
 
 RESOLVE_SECONDS: Final = 10
 """The interval at which a learner looks up the names of its configured parents."""
+_SIGNS_OF_LOAD: Final = (ErrorCode.DEADLINE_EXCEEDED, ErrorCode.OVERLOADED)
 _LASTING_REFUSALS: Final = (ErrorCode.PERMISSION_DENIED, ErrorCode.UNIMPLEMENTED)
 """Rejections that a retry cannot fix: a wrong host id, cluster or certificate, or a version that is too old."""
 
@@ -337,6 +338,8 @@ class ParentLink:
         self._number = 0
         """The connection number, or 0 if the current attempt has not connected."""
         self._watch: LinkMonitor | None = None
+        self.is_restored = False
+        """Whether a restored cluster refuses this learner. A slow or overloaded host leaves this unchanged."""
         self._answers = 0
         """Number of keepalives and partial frames received from the parent."""
         self._intake = self._intake_of(0)
@@ -354,6 +357,10 @@ class ParentLink:
         self._link_context.telemetry.record_transport(log_event)
         if isinstance(log_event, ConnectionRefused) and log_event.code is ErrorCode.CONFLICT:
             self._link_context.connections.record_conflict(NO_HOST, log_event.text)
+        if isinstance(log_event, ConnectFailed):
+            self.is_restored = False
+        elif isinstance(log_event, ConnectionRefused) and log_event.code not in _SIGNS_OF_LOAD:
+            self.is_restored = is_from_restored_cluster(log_event.text)
 
     async def run_once(self) -> bool:
         """Connect, and serve the connection until it closes. Returns whether the link was established."""
@@ -449,7 +456,7 @@ class ParentLinks:
             await trio.sleep(RESOLVE_SECONDS)
 
     async def _attempt(self, endpoint: str) -> None:
-        context = self._link_context
+        context, is_restored = self._link_context, False
         try:
             link = self._failed.pop(endpoint, None) or ParentLink(endpoint, context)
         except ValueError as error:  # The address came from another host, so it may be invalid.
@@ -460,10 +467,11 @@ class ParentLinks:
             self._running.remove(link)
             if was_connected:
                 return
-            self._failed[endpoint] = link
-        context.inbox.put(ParentUnreachable(now_us(), endpoint))
+            self._failed[endpoint], is_restored = link, link.is_restored
+        context.inbox.put(ParentUnreachable(now_us(), endpoint, is_restored))
 
     def poll(self) -> None:
-        """Close the links whose parents have stopped responding. Called about once a second."""
+        """Close the links whose parents are silent, and report a stranded learner. Called about once a second."""
+        self._link_context.connections.after_restore.poll(self._link_context.telemetry)
         for link in self._running:
             link.poll()

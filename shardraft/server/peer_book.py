@@ -10,20 +10,13 @@ from typing import Final
 
 from shardraft.errors import ErrorCode, ProtocolError, StorageError
 from shardraft.host.identity.incarnations import KnownIncarnations, Start
-from shardraft.requests.error_texts import THIS_IS_CLUSTER
 from shardraft.storage.directory import DataDirectory, replace_file
 from shardraft.types import HostId
-from shardraft.wire.hello import Hello, Role
 
 _FORMAT_VERSION: Final = 1
 _FILE_NAME: Final = "peers.json"
 WRITE_WAIT_SECONDS_MAX: Final = 0.25
 """How long the main loop waits for a peer's incarnation to be stored. A longer wait would cost its leaderships."""
-_AFTER_RESTORE: Final = {
-    Role.CLIENT: "open a new client (restart the program), and read any cached data again",
-    Role.PEER: "stop the host, and start it on a directory that shardraft restore made with this cluster's --ticket",
-    Role.LEARNER: "stop the learner, and start it on an empty data directory",
-}
 
 
 class _Write:
@@ -127,15 +120,6 @@ class PeerBook:
             text = f"the start of host {host} is still being written to a slow disk; try again"
             raise ProtocolError(ErrorCode.UNAVAILABLE, text)
         self._unstored.pop(host, None)
-
-    def check_restored(self, hello: Hello, cluster_id: bytes) -> None:
-        """Raise ``ProtocolError``, with advice, if this cluster was restored and ``hello`` has another cluster id."""
-        if hello.cluster_id not in (b"", cluster_id) and self.is_restored:
-            raise ProtocolError(
-                ErrorCode.PERMISSION_DENIED,
-                f"{THIS_IS_CLUSTER} {cluster_id.hex()}, restored from a backup, and not {hello.cluster_id.hex()}: "
-                f"unless the address is wrong, {_AFTER_RESTORE[hello.role]}",
-            )
 
     def fence(self, hosts: Iterable[HostId]) -> None:
         """Permanently reject these hosts. Raises ``StorageError`` if that cannot be persisted."""

@@ -41,6 +41,7 @@ _REASONS: Final = [
     (error_texts.HOST_OVERLOADED, Reason.HOST_OVERLOADED),
     (error_texts.UNKNOWN_FLAG, Reason.UNKNOWN_FLAG),
     (error_texts.LEARNER_STUCK, Reason.LEARNER_STUCK),
+    (error_texts.LEARNER_STRANDED, Reason.LEARNER_STRANDED),
     (error_texts.THIS_IS_CLUSTER, Reason.OTHER_CLUSTER_ID),
     (error_texts.ANOTHER_CLUSTER, Reason.CLUSTER_MISMATCH),
     (error_texts.DIFFERENT_CLUSTER, Reason.CLUSTER_MISMATCH),

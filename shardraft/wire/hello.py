@@ -65,6 +65,8 @@ class Hello:
     is_probe: bool = False
     purpose: Purpose = Purpose.DATA
     client_name: str = ""
+    accepts_notice: bool = False
+    """Whether a learner may tell this client, without a request, that it has become stranded."""
 
 
 @attrs.frozen(slots=True)
@@ -92,6 +94,7 @@ class HelloReply:
     error: HelloRefused | None = None
     founding_id: bytes = b""
     identity: PeerIdentity | None = None
+    is_stranded: bool = False
 
 
 def choose_version(hello: Hello) -> int:
@@ -122,6 +125,7 @@ def encode_hello(hello: Hello) -> bytes:
     message.bootNonce = hello.boot_nonce
     message.featureLevel = hello.feature_level
     message.isProbe = hello.is_probe
+    message.acceptsNotice = hello.accepts_notice
     message.purpose = int(hello.purpose)
     if hello.client_name:
         message.clientName = hello.client_name
@@ -155,6 +159,7 @@ def decode_hello(frame: bytes) -> Hello:
             founding_id=_valid_founding_id(message.foundingId),
             identity=_read_identity(message.identity),
             is_probe=message.isProbe,
+            accepts_notice=message.acceptsNotice,
             purpose=Purpose(message.purpose) if message.purpose <= Purpose.OWN_GATEWAY else Purpose.DATA,
             client_name=message.clientName,
         )
@@ -169,6 +174,7 @@ def encode_hello_reply(reply: HelloReply) -> bytes:
     message.clusterId = reply.cluster_id
     message.host = reply.host
     message.tier = reply.tier
+    message.isStranded = reply.is_stranded
     message.incarnation = reply.incarnation
     message.bootNonce = reply.boot_nonce
     message.featureLevel = reply.feature_level
@@ -192,6 +198,7 @@ def decode_hello_reply(frame: bytes) -> HelloReply:
             cluster_id=message.clusterId,
             host=message.host,
             tier=message.tier,
+            is_stranded=message.isStranded,
             incarnation=message.incarnation,
             boot_nonce=message.bootNonce,
             feature_level=message.featureLevel,

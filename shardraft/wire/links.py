@@ -21,6 +21,7 @@ from shardraft.learner.messages import (
     Referral,
     ReferralReason,
 )
+from shardraft.types import Upstream, upstream_of
 from shardraft.wire.columns import Kind, Payloads, RecordKind, StructKind, read_entries
 from shardraft.wire.maps import read_shard_map, shard_map_bytes, write_shard_map
 from shardraft.wire.records import COMMON_KINDS, Rows
@@ -76,6 +77,7 @@ def _write_parent_hello(builder: Any, hello: ParentHello) -> None:
     builder.path = hello.path
     builder.level = hello.level
     builder.ancestors = hello.ancestors
+    builder.upstream = 0 if hello.upstream is Upstream.CONNECTED else int(hello.upstream)
     builder.parts = hello.parts
     if hello.shard_map is not None:
         builder.hasShardMap = True
@@ -85,7 +87,14 @@ def _write_parent_hello(builder: Any, hello: ParentHello) -> None:
 def _read_parent_hello(reader: Any) -> ParentHello:
     shard_map = read_shard_map(reader.shardMap) if reader.hasShardMap else None
     return ParentHello(
-        reader.parent, reader.tier, tuple(reader.path), shard_map, reader.level, tuple(reader.ancestors), reader.parts
+        reader.parent,
+        reader.tier,
+        tuple(reader.path),
+        shard_map,
+        reader.level,
+        tuple(reader.ancestors),
+        reader.parts,
+        upstream_of(reader.upstream) if reader.upstream else Upstream.CONNECTED,
     )
 
 

@@ -37,7 +37,7 @@ from shardraft.requests.clients import ClientsReply
 from shardraft.requests.placement import HostReport
 from shardraft.requests.recovery import RecoveryReply
 from shardraft.requests.table import REPLY_NAMES
-from shardraft.types import INTEGER_MAX
+from shardraft.types import INTEGER_MAX, upstream_of
 from shardraft.wire.changes import decode_changes_reply, encode_changes_reply
 from shardraft.wire.client_list import decode_clients, encode_clients
 from shardraft.wire.errors import read_error, write_error
@@ -210,7 +210,7 @@ def _encode_status(reply: StatusReply) -> bytes:
     status.host = reply.host
     status.version = reply.version
     status.tier, status.parts = reply.tier, reply.parts
-    status.parent = reply.parent
+    status.parent, status.upstream = reply.parent, int(reply.upstream)
     status.uptimeMs = reply.uptime_ms
     for item, shard in zip(status.init("shards", len(reply.shards)), reply.shards, strict=True):
         _write_shard_status(item, shard)
@@ -238,6 +238,8 @@ def _encode_status(reply: StatusReply) -> bytes:
         status.formerLearners = reply.former_learners
     if reply.descendants:
         status.descendants = reply.descendants
+    if reply.refused_learners:
+        status.refusedLearners = reply.refused_learners
     if reply.fenced:
         status.fenced = reply.fenced
     if reply.peers:
@@ -339,6 +341,8 @@ def _decode_status(request_id: int, reader: Any) -> ClientReply:
         reader.parts,
         tuple(IdConflict(item.host, tuple(item.endpoints)) for item in reader.idConflicts),
         descendants=tuple(reader.descendants),
+        upstream=upstream_of(reader.upstream),
+        refused_learners=tuple(reader.refusedLearners),
     )
 
 

@@ -293,7 +293,8 @@ class PolledConnection:
         if self._addresses:
             self.due_us = min(self.due_us, self._next_address_us)
         elif overdue and all(each.is_extended for each in waits):
-            self._driver.disconnected(self, no_answer())
+            self._driver.record_failure(self, no_answer())  # The attempt continues.
+            self._driver.pump()
 
     def _abandon(self, tcp: Socket, error: Exception) -> None:
         del self._greetings[tcp]

@@ -8,8 +8,8 @@ from typing import Final
 
 from shardraft.errors import ErrorCode, InvalidArgument, NotLeader, ProtocolError, TooLarge, Unavailable
 from shardraft.kv.commands import BatchCodec
-from shardraft.requests import ClientReply, Consistency, LearnerAddress, MapReply, PollProgress
-from shardraft.requests.error_texts import ANOTHER_CLUSTER
+from shardraft.requests import ClientReply, Consistency, ErrorReply, LearnerAddress, MapReply, PollProgress
+from shardraft.requests.error_texts import ANOTHER_CLUSTER, Reason, has_reason
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, HostId
 from shardraft_router.core.arguments import Given, plain
@@ -119,6 +119,8 @@ class RouterCore:
         """A ``CompoundWrite`` or ``SlotWait`` for each write that has begun, but may be in no queue of the core."""
         self._level_waits: list[Call] = []
         self._is_check_postponed = False
+        self.on_stranded: Callable[[str], None] | None = None
+        """Called with the endpoint of a connected learner that reports that it is stranded."""
 
     # --- queries
 
@@ -536,6 +538,9 @@ class RouterCore:
             return
         attempt = link.pending.pop(reply.request_id, None)
         if attempt is None:
+            is_notice = isinstance(reply, ErrorReply) and has_reason(reply.error, Reason.LEARNER_STRANDED)
+            if is_notice and self.on_stranded is not None:
+                self.on_stranded(endpoint)
             return
         if attempt.timeout_from_us > link.answered_us and not isinstance(
             attempt, (PollAttempt, LockQuery, ReserveAttempt)

@@ -23,6 +23,7 @@ from shardraft.errors import Applied, DeadlineExceeded, InvalidArgument, Protoco
 from shardraft.platform.names import describe_slow_lookup
 from shardraft.requests import ClientReply
 from shardraft.requests.clients import printable_name
+from shardraft.requests.error_texts import ANOTHER_CLUSTER
 from shardraft.tls.credentials import Credentials
 from shardraft.tunnel.headers import TunnelHeaders
 from shardraft.wire.client import CapnpBatchCodec, encode_requests
@@ -32,6 +33,7 @@ from shardraft_router.core.arguments import Duration, plain, seconds_of
 from shardraft_router.core.earlier_writes import CompoundWrite, EarlierWrites, SlotWait
 from shardraft_router.core.locks.renewals import KeyRenewal
 from shardraft_router.runtime.certificates import CertificateMonitor
+from shardraft_router.runtime.cluster_choice import ClusterChoice
 from shardraft_router.runtime.dialing import Destinations, LocalHost, Session, TunnelSession
 from shardraft_router.runtime.dispatcher import Dispatcher, now_us
 from shardraft_router.runtime.waiting import Awaited, Child, Signal, Waiting
@@ -178,6 +180,8 @@ class Driver(ABC):
             in_flight_max=settings.in_flight_max,
             flush=flush,
         )
+        self._choice = ClusterChoice(core, self.warn)
+        core.on_stranded = self._choice.warn_of_stranded
         self._waiting = waiting
         self._endpoints = settings.endpoints
         self._stale_reads_in_flight = 0
@@ -549,6 +553,7 @@ class Driver(ABC):
         for endpoint, reason in self.certificates.poll(now):
             if endpoint in self._connections:
                 self._connections[endpoint].drop()
+                self._choice.closed(endpoint)
                 self._log_outage(endpoint, reason)
                 self.core.host_disconnected(endpoint, now, reason)
                 self.dispatcher.flush_soon()
@@ -559,6 +564,7 @@ class Driver(ABC):
             if self.certificates is not None:
                 self.certificates.sessions.pop(endpoint, None)
             self._is_up.pop(endpoint, None)
+            self._choice.closed(endpoint)
             self.core.host_disconnected(endpoint, now_us(), "it is not needed")
             self.dispatcher.flush_soon()
         for endpoint in wanted:
@@ -587,6 +593,7 @@ class Driver(ABC):
                 founding_id=self.core.founding_id,
                 purpose=purpose,
                 client_name=self._client_name,
+                accepts_notice=True,
             )
         )
 
@@ -597,11 +604,12 @@ class Driver(ABC):
         """
         reply = decode_hello_reply(frame)
         if reply.error is not None:
+            self._choice.refused(endpoint, reply.error)
             raise ProtocolError(reply.error.code, reply.error.text)
         tls = session.tls if isinstance(session, TunnelSession) else session
         if tls is not None:
             tls.principal.check_answer(reply)
-        self.core.check_founding(endpoint, reply.founding_id)
+        self._choice.accepted(endpoint, reply)
         self.destinations.check_host(endpoint, reply.host)
         if self.certificates is not None and session is not None:
             self.certificates.sessions[endpoint] = session
@@ -619,6 +627,24 @@ class Driver(ABC):
         """Handle a connection that has completed its hello exchange."""
         if self._connections.get(connection.endpoint) is not connection:
             return  # The connection was closed after the hello reply arrived, but before its task ran.
+        if not self._choice.holds(connection.endpoint):
+            self._use(connection, host, tier)
+        self._use_deferred()
+
+    def _use_deferred(self) -> None:
+        """Once the router has chosen its cluster, use or drop the waiting connections to stranded learners."""
+        while (due := self._choice.next_due()) is not None:
+            endpoint, reply = due
+            connection = self._connections[endpoint]
+            try:
+                self._choice.accepted(endpoint, reply)
+            except ProtocolError:
+                connection.drop()
+                self.disconnected(connection, f"it is a stranded learner of {ANOTHER_CLUSTER}")
+            else:
+                self._use(connection, reply.host, reply.tier)
+
+    def _use(self, connection: Connection, host: int, tier: int) -> None:
         now = now_us()
         if (since_us := self._unreachable_since_us.pop(connection.endpoint, None)) is not None:
             self.log(logging.INFO, "reconnected to %s after %.1f s", connection.endpoint, (now - since_us) / 1e6)
@@ -653,6 +679,8 @@ class Driver(ABC):
     def disconnected(self, connection: Connection, reason: str) -> None:
         """Handle a lost connection, or a failed attempt to connect."""
         self.record_failure(connection, reason)
+        self._choice.closed(connection.endpoint)
+        self._use_deferred()
         self.pump()
 
     def record_failure(self, connection: Connection, reason: str) -> None:

@@ -64,7 +64,7 @@ class MapSource:
 
     Every host is queried when it connects. While calls wait for a newer map, one host at a time is queried again, with
     a backoff that grows until a newer map arrives. The map is also refreshed periodically. Otherwise a router whose
-    calls all succeed would never learn of new hosts, and would be stranded once the hosts that it knows are gone.
+    calls all succeed would never learn of new hosts, and would be cut off once the hosts that it knows are gone.
     """
 
     def __init__(self, links: Links, exchange: Exchange, on_map: Callable[[Link, MapReply, int], None]) -> None:

@@ -1,0 +1,47 @@
+"""The time limits of a router's choice between a stranded learner and its other seeds."""
+
+from random import Random
+
+import pytest
+
+from shardraft.errors import ErrorCode
+from shardraft.wire.client import CapnpBatchCodec
+from shardraft.wire.hello import HelloRefused, HelloReply
+from shardraft_router.core import RouterCore, RouterLimits
+from shardraft_router.runtime import cluster_choice
+from shardraft_router.runtime.cluster_choice import OVERLOADED_WAIT_US_MAX, WARNING_INTERVAL_US, ClusterChoice
+from tests.host.guards import OURS
+
+pytestmark = pytest.mark.replaces_code
+
+STRANDED = HelloReply(host=101, tier=1, founding_id=OURS, is_stranded=True)
+
+
+def new_choice(warnings):
+    seeds = ["host:1", "learner:1"]
+    core = RouterCore(
+        session=bytes(16), random=Random(0), limits=RouterLimits(), codec=CapnpBatchCodec(), endpoints=seeds
+    )
+    return ClusterChoice(core, warnings.append)
+
+
+def test_a_router_waits_for_an_overloaded_seed_up_to_a_limit(monkeypatch):
+    choice, due = new_choice([]), []
+    choice.accepted("learner:1", STRANDED)
+    assert choice.holds("learner:1")
+    for time_us in (0, OVERLOADED_WAIT_US_MAX - 1, OVERLOADED_WAIT_US_MAX):
+        monkeypatch.setattr(cluster_choice, "now_us", lambda time_us=time_us: time_us)
+        choice.refused("host:1", HelloRefused(ErrorCode.OVERLOADED, "too many connections"))
+        choice.closed("host:1")
+        due.append(choice.next_due())
+    assert due == [None, None, ("learner:1", STRANDED)]
+
+
+def test_a_warning_is_repeated_only_after_its_interval(monkeypatch):
+    warnings, counts = [], []
+    choice = new_choice(warnings)
+    for time_us in (0, WARNING_INTERVAL_US - 1, WARNING_INTERVAL_US):
+        monkeypatch.setattr(cluster_choice, "now_us", lambda time_us=time_us: time_us)
+        choice.warn_of_stranded("learner:1")
+        counts.append(len(warnings))
+    assert counts == [1, 1, 2]
