@@ -19,9 +19,29 @@ from shardraft_router.core.calls import AtomicCall, Call, ReadCall, ReadGroup, S
 CALM_US: Final = 5_000_000
 """A backoff ends after this long without a refusal."""
 PAUSE_US_MIN: Final = 40_000
+"""The first pause. It follows a refusal at a limit of one request."""
 PAUSE_US_MAX: Final = 1_600_000
 AMPLE_US: Final = 2_000_000
 """A call with this much time left is not stale, so that patient callers do not overtake each other."""
+_STALE_SHARE: Final = 4 / 5
+"""Otherwise a call is stale once it has only this share of the time that it had when the backoff first saw it."""
+_FIRST_LIMIT_SHARE: Final = 1 / 3
+"""The share of the requests in flight at which the limit starts. The load may be many times the host's capacity."""
+_LIMIT_DECREASE: Final = 2 / 3
+"""The factor by which each round of refusals reduces the limit."""
+_ROUNDS_PER_INCREASE: Final = 2
+"""The limit grows by one after this many times its value in answers."""
+_PAUSE_INCREASE: Final = 2
+"""The factor by which each round of refusals lengthens the pause."""
+_PAUSE_DECREASE: Final = 7 / 8
+"""The factor by which each answer shortens the pause."""
+_NEGLIGIBLE_PAUSE_US: Final = 10_000
+"""An answer ends a pause that is shorter than this."""
+_JITTER_STEP: Final = 1 / 8
+_JITTER_STEPS_MAX: Final = 2
+"""A pause varies by up to this many steps, so that routers that were refused together do not return together."""
+_PRUNING_GROWTH: Final = 2
+"""Finished calls are forgotten once the remembered calls have grown by this factor, which keeps the cost linear."""
 
 
 def is_host_overloaded(error: ShardraftError | None) -> bool:
@@ -75,8 +95,10 @@ class Backoff:
     def refused(self, error: ShardraftError, calls: Sequence[Call], in_flight: int, sent_us: int, now_us: int) -> None:
         """Record the refusal of the request for ``calls``, which was one of ``in_flight``."""
         if not self.is_active:
-            # The load may be many times the capacity, so the first decrease is larger than the later ones.
-            self.is_active, self._limit, self._pause_us, self._reduced_us = True, max(1, in_flight // 3), 0, 0
+            self.is_active = True
+            self._limit = max(1, int(in_flight * _FIRST_LIMIT_SHARE))
+            self._pause_us = 0
+            self._reduced_us = 0
         if is_host_overloaded(error):  # Timeouts alone may have another cause, so they do not prolong the backoff.
             self.cause, self._calm_us = error, now_us + CALM_US
         self._remember(calls, sent_us)
@@ -84,23 +106,23 @@ class Backoff:
         if sent_us >= self._reduced_us:  # Earlier requests say nothing about the current limit.
             self._reduced_us, self._answers = now_us, 0
             if self._limit > 1:
-                self._limit = max(1, 2 * min(self._limit, in_flight) // 3)
+                self._limit = max(1, int(min(self._limit, in_flight) * _LIMIT_DECREASE))
             else:
-                self._pause_us = min(max(2 * self._pause_us, PAUSE_US_MIN), PAUSE_US_MAX)
+                self._pause_us = min(max(_PAUSE_INCREASE * self._pause_us, PAUSE_US_MIN), PAUSE_US_MAX)
         self._pause(now_us)
 
     def answered(self, now_us: int) -> None:
         if self._pause_us:
-            self._pause_us = self._pause_us * 7 // 8 if 4 * self._pause_us >= PAUSE_US_MIN else 0
+            self._pause_us = int(self._pause_us * _PAUSE_DECREASE) if self._pause_us >= _NEGLIGIBLE_PAUSE_US else 0
             return
         self._answers += 1
-        if self._answers >= 2 * self._limit:
+        if self._answers >= _ROUNDS_PER_INCREASE * self._limit:
             self._limit, self._answers = self._limit + 1, 0
 
     def _pause(self, now_us: int) -> None:
         if self._pause_us:
-            # The jitter keeps routers that were refused together from returning together.
-            self._resume_us = now_us + self._pause_us * self._random.randint(6, 10) // 8
+            jitter = _JITTER_STEP * self._random.randint(-_JITTER_STEPS_MAX, _JITTER_STEPS_MAX)
+            self._resume_us = now_us + int(self._pause_us * (1 + jitter))
 
     @property
     def is_pausing(self) -> bool:
@@ -112,7 +134,9 @@ class Backoff:
 
     def end_if_calm(self, now_us: int) -> None:
         if self.is_active and now_us >= self._calm_us:
-            self.is_active, self.cause, self._stale_us = False, None, {}
+            self.is_active = False
+            self.cause = None
+            self._stale_us = {}
 
     def choose(self, calls: Sequence[Call], in_flight: int, now_us: int) -> list[Call]:
         """Return those of a lane's new ``calls`` that may be sent now, besides ``in_flight`` requests.
@@ -139,12 +163,13 @@ class Backoff:
         return now_us + PAUSE_US_MIN
 
     def _remember(self, calls: Sequence[Call], seen_us: int) -> None:
-        if len(self._stale_us) > 2 * self._pruned_count:
+        if len(self._stale_us) > _PRUNING_GROWTH * self._pruned_count:
             self._stale_us = {call: stale_us for call, stale_us in self._stale_us.items() if not call.done}
             self._pruned_count = len(self._stale_us)
         for call in calls:
             if call not in self._stale_us:
-                self._stale_us[call] = call.deadline_us - min((call.deadline_us - seen_us) * 4 // 5, AMPLE_US)
+                left_us = call.deadline_us - seen_us
+                self._stale_us[call] = call.deadline_us - min(int(left_us * _STALE_SHARE), AMPLE_US)
 
 
 class Backoffs:
