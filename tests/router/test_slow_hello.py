@@ -7,7 +7,8 @@ from shardraft.types import Endpoint
 from shardraft_router import blocking, open_router
 from shardraft_router.core import RouterCore
 from shardraft_router.runtime import hello_wait
-from shardraft_router.runtime.dialing import Destination
+from shardraft_router.runtime.dialing import BALANCED_SEEDS_MAX, Destination, Destinations
+from tests.router.cluster import FakeCluster, at
 from tests.router.server import FakeServer, serving
 
 ADDRESS = Endpoint("127.0.0.1", 1)
@@ -62,3 +63,46 @@ def test_only_a_slow_host_is_awaited(monkeypatch, member, unacknowledged, second
     monkeypatch.setattr(hello_wait, "now_us", lambda: round(seconds * 1e6))
     assert wait.extend(0) == is_extended
     assert wait.deadline_us <= hello_wait.HELLO_SECONDS_MAX * 1e6
+
+
+@pytest.mark.anyio
+@pytest.mark.replaces_code
+@pytest.mark.parametrize(("anyio_backend", "is_blocking"), [("trio", False), ("asyncio", False), ("trio", True)])
+async def test_a_spare_connection_passes_a_hung_host_behind_a_load_balancer(monkeypatch, is_blocking):
+    hung = []
+    serve = FakeServer._serve
+
+    async def hang_twice(server, endpoint, stream):
+        if len(hung) == 2:
+            await serve(server, endpoint, stream)
+        hung.append(stream)
+        while True:
+            await stream.receive()
+
+    monkeypatch.setattr(hello_wait, "CONNECT_SECONDS_MAX", 0.05)
+    monkeypatch.setattr(hello_wait, "HELLO_SECONDS_MAX", 3600)
+    monkeypatch.setattr(FakeServer, "_serve", hang_twice)
+    async with serving(hosts=1, shards=1) as server:
+        if is_blocking:
+            with blocking.open_router(server.endpoints, timeout_seconds=30) as router:
+                assert await anyio.to_thread.run_sync(router.get, b"key") is None
+                await server.connections(1)
+        else:
+            async with open_router(server.endpoints, timeout_seconds=30) as router:
+                assert await router.get(b"key") is None
+                await server.connections(1)
+
+
+def test_only_a_silent_seed_that_may_be_a_load_balancer_gets_spare_connections():
+    def wait_for(endpoint, seeds):
+        return hello_wait.HelloWait(Destinations(seeds, None, shard_map=lambda: FakeCluster().shard_map).of(endpoint))
+
+    seeds = [f"balancer{number}:7000" for number in range(BALANCED_SEEDS_MAX)]
+    assert not wait_for(at(1), [at(1)]).wants_spare
+    assert not wait_for("learner:7000", seeds).wants_spare
+    assert not wait_for(seeds[0], [*seeds, at(1)]).wants_spare
+    wait = wait_for(seeds[0], seeds)
+    assert wait.wants_spare
+    wait.bytes_received()
+    assert not wait.wants_spare
+    assert not hello_wait.HelloWait(Destination(ADDRESS, ADDRESS, None, None), is_spare=True).extend(0)

@@ -271,20 +271,15 @@ class PolledConnection:
 
     def _dial(self, now: int) -> None:
         """End the overdue hello exchanges, dial the next address if that is due, and fail if nothing is left."""
-        assert self._destination is not None
         overdue = [(tcp, greeting) for tcp, greeting in self._greetings.items() if now >= greeting.wait.deadline_us]
         for tcp, greeting in overdue:
             if greeting.unsent or not greeting.wait.extend(tcp.fileno()):
                 self._abandon(tcp, TimeoutError(no_answer()))
+            elif greeting.wait.wants_spare:
+                self._begin_greeting(greeting.address, is_spare=True)
         while self._addresses and now >= self._next_address_us:
-            address = self._addresses.pop(0)
-            try:
-                layers = self._destination.begin_session()
-                greeting = Greeting(self._driver.hello(), layers, HelloWait(self._destination))
-                self._greetings[begin_connecting(address)] = greeting
+            if self._begin_greeting(self._addresses.pop(0), is_spare=False):
                 self._next_address_us = now + round(NEXT_ADDRESS_SECONDS * 1e6)
-            except OSError as error:
-                self._errors.append(error)
         if not self._greetings:
             self._fail(why_failed(most_specific(self._errors)))
             return
@@ -292,9 +287,21 @@ class PolledConnection:
         self._progress, self.due_us = _Progress.GREETING, min(each.deadline_us for each in waits)
         if self._addresses:
             self.due_us = min(self.due_us, self._next_address_us)
-        elif overdue and all(each.is_extended for each in waits):
+        elif overdue and all(each.is_extended or each.is_spare for each in waits):
             self._driver.record_failure(self, no_answer())  # The attempt continues.
             self._driver.pump()
+
+    def _begin_greeting(self, address: Any, *, is_spare: bool) -> bool:
+        """Dial ``address``, and return False if that fails at once."""
+        assert self._destination is not None
+        wait = HelloWait(self._destination, is_spare=is_spare)
+        try:
+            greeting = Greeting(self._driver.hello(), self._destination.begin_session(), wait, address)
+            self._greetings[begin_connecting(address)] = greeting
+        except OSError as error:
+            self._errors.append(error)
+            return False
+        return True
 
     def _abandon(self, tcp: Socket, error: Exception) -> None:
         del self._greetings[tcp]

@@ -35,7 +35,9 @@ def begin_connecting(found: Any) -> socket.socket:
 class Greeting:
     """The state of one hello exchange."""
 
-    def __init__(self, hello: bytes, layers: Session | None, wait: HelloWait) -> None:
+    def __init__(self, hello: bytes, layers: Session | None, wait: HelloWait, address: Any = None) -> None:
+        self.address = address
+        """The result of ``getaddrinfo`` that was dialed; None for a socket that was already connected."""
         self.layers = layers
         self.unsent = bytearray(hello if layers is None else layers.seal(hello))
         self.wait = wait
@@ -64,6 +66,7 @@ class Greeting:
         data = tcp.recv(RECEIVE_BYTES)
         if not data:
             raise ProtocolError(ErrorCode.UNAVAILABLE, "the host closed the connection")
+        self.wait.bytes_received()
         if self.layers is None:
             return data
         try:

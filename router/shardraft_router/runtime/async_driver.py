@@ -34,7 +34,7 @@ from shardraft_router.core import Call
 from shardraft_router.core.earlier_writes import EarlierWrites
 from shardraft_router.runtime import process_exit
 from shardraft_router.runtime.certificates import POLL_US
-from shardraft_router.runtime.connecting import find_addresses, open_any
+from shardraft_router.runtime.connecting import Race, find_addresses
 from shardraft_router.runtime.dialing import Destination, Session, TunnelSession
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.driver import (
@@ -460,22 +460,22 @@ class AsyncConnection:
         A TCP connection alone does not decide, because the kernel also accepts one for a host that hangs.
         """
         addresses = [""] if destination.connected else await self._find_addresses(destination.address.host)
+        race: Race[tuple[ByteStream, int, int]] = Race(lambda opened: anyio.aclose_forcefully(opened[0]))
         try:
-            return await open_any(
-                addresses,
-                lambda address: self._connect_to(destination, address),
-                lambda opened: anyio.aclose_forcefully(opened[0]),
-            )
+            return await race.run(addresses, partial(self._connect_to, race, destination))
         except* KeyboardInterrupt:
             self._owner.interrupt()  # The attempts run in tasks of their own, which have no Ctrl-C protection.
         raise OSError("interrupted")
 
-    async def _connect_to(self, destination: Destination, address: str) -> tuple[ByteStream, int, int]:
-        wait = HelloWait(destination)
+    async def _connect_to(
+        self, race: Race[tuple[ByteStream, int, int]], destination: Destination, address: str, *, is_spare: bool = False
+    ) -> tuple[ByteStream, int, int]:
+        wait = HelloWait(destination, is_spare=is_spare)
+        dial_spare = partial(race.add, partial(self._connect_to, race, destination, address, is_spare=True))
         with anyio.fail_after(wait.seconds_left):
             stream = await self._reach(destination, address)
         try:
-            host, tier = await self._exchange_hellos(stream, destination.begin_session(), wait)
+            host, tier = await self._exchange_hellos(stream, destination.begin_session(), wait, dial_spare)
         except BaseException as error:
             await anyio.aclose_forcefully(stream)
             if isinstance(error, anyio.BrokenResourceError | anyio.EndOfStream):
@@ -497,14 +497,17 @@ class AsyncConnection:
         except Exception:
             raise OSError("the address is not usable") from None
 
-    async def _exchange_hellos(self, stream: ByteStream, layers: Session | None, wait: HelloWait) -> tuple[int, int]:
+    async def _exchange_hellos(
+        self, stream: ByteStream, layers: Session | None, wait: HelloWait, dial_spare: Callable[[], object]
+    ) -> tuple[int, int]:
         """Send the hello and wait for the reply. Returns the peer's host id and tier."""
         hello = self._owner.hello(self.endpoint)
         await stream.send(hello if layers is None else layers.seal(hello))
         decoder = FrameDecoder(HELLO_BYTES_MAX)
         frames: list[bytes] = []
         while not frames:
-            data = await self._receive_in_time(stream, wait)
+            data = await self._receive_in_time(stream, wait, dial_spare)
+            wait.bytes_received()
             try:
                 frames = decoder.feed(data if layers is None else layers.open(data))
             finally:
@@ -515,13 +518,15 @@ class AsyncConnection:
         self._layers = layers
         return self._owner.check_hello_reply(self.endpoint, frames[0], layers)
 
-    async def _receive_in_time(self, stream: ByteStream, wait: HelloWait) -> bytes:
+    async def _receive_in_time(self, stream: ByteStream, wait: HelloWait, dial_spare: Callable[[], object]) -> bytes:
         """Receive the next bytes of the hello exchange. Raises ``TimeoutError`` once ``wait`` has ended."""
         while True:
             with anyio.move_on_after(wait.seconds_left):
                 return await stream.receive()
             if not wait.extend(stream.extra(SocketAttribute.raw_socket).fileno()):
                 raise TimeoutError
+            if wait.wants_spare:
+                dial_spare()
             self._owner.call_soon(self._report_slow_hello)  # This task may have no Ctrl-C protection.
 
     def _report_slow_hello(self) -> None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from functools import partial
+from typing import Generic, TypeVar
 
 import anyio
 import anyio.to_thread
@@ -26,42 +27,53 @@ async def find_addresses(name: str) -> list[str]:
 
 async def connect_to_any(addresses: list[str], port: int) -> SocketStream:
     """Return a connection to the first of ``addresses`` that accepts one. Raises ``OSError``."""
-    return await open_any(addresses, lambda address: anyio.connect_tcp(address, port), anyio.aclose_forcefully)
-
-
-async def open_any(
-    addresses: list[str], open_one: Callable[[str], Awaitable[Opened]], close: Callable[[Opened], Awaitable[None]]
-) -> Opened:
-    """Return the first result of ``open_one`` for any of ``addresses``, and ``close`` all other results.
-
-    Each attempt starts when the previous one has failed or is slow. If all raise ``OSError`` or ``ProtocolError``, so
-    does this function.
-    """
     if len(addresses) == 1:
-        return await open_one(addresses[0])
-    results: list[Opened] = []
-    errors: list[Exception] = []
+        return await anyio.connect_tcp(addresses[0], port)
+    race: Race[SocketStream] = Race(anyio.aclose_forcefully)
+    return await race.run(addresses, lambda address: anyio.connect_tcp(address, port))
 
-    async def attempt(address: str, failed: anyio.Event) -> None:
+
+class Race(Generic[Opened]):
+    """Concurrent attempts to connect. The first result wins, and all others are passed to ``close``."""
+
+    def __init__(self, close: Callable[[Opened], Awaitable[None]]) -> None:
+        self._close = close
+        self._tasks = anyio.create_task_group()
+        self._results: list[Opened] = []
+        self._errors: list[Exception] = []
+
+    async def run(self, addresses: list[str], open_one: Callable[[str], Awaitable[Opened]]) -> Opened:
+        """Return the first result of ``open_one`` for any of ``addresses``, or of an attempt that was added.
+
+        Each attempt starts when the previous one has failed or is slow. If all raise ``OSError`` or ``ProtocolError``,
+        so does this method.
+        """
         try:
-            results.append(await open_one(address))
+            async with self._tasks:
+                for address in addresses[:-1]:
+                    with anyio.move_on_after(NEXT_ADDRESS_SECONDS):
+                        await self.add(partial(open_one, address)).wait()
+                await self._attempt(partial(open_one, addresses[-1]), anyio.Event())
+            if not self._results:
+                raise most_specific(self._errors)
+            return self._results.pop(0)
+        finally:
+            self._errors.clear()  # Their tracebacks refer to this object.
+            for result in self._results:
+                with anyio.CancelScope(shield=True):
+                    await self._close(result)
+
+    def add(self, open_one: Callable[[], Awaitable[Opened]]) -> anyio.Event:
+        """Start an attempt during ``run``, and return an event that is set if it fails."""
+        failed = anyio.Event()
+        self._tasks.start_soon(self._attempt, open_one, failed)
+        return failed
+
+    async def _attempt(self, open_one: Callable[[], Awaitable[Opened]], failed: anyio.Event) -> None:
+        try:
+            self._results.append(await open_one())
         except (OSError, ProtocolError) as error:
-            errors.append(error)
+            self._errors.append(error)
             failed.set()
         else:
-            tasks.cancel_scope.cancel()
-
-    try:
-        async with anyio.create_task_group() as tasks:
-            for address in addresses:
-                failed = anyio.Event()
-                tasks.start_soon(attempt, address, failed)
-                with anyio.move_on_after(NEXT_ADDRESS_SECONDS):
-                    await failed.wait()
-        if not results:
-            raise most_specific(errors)
-        return results.pop(0)
-    finally:
-        for result in results:
-            with anyio.CancelScope(shield=True):
-                await close(result)
+            self._tasks.cancel_scope.cancel()

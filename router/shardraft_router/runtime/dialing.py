@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
 
 import attrs
 
@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 
     from shardraft.shards.shard_map import ShardMap
     from shardraft.tunnel.websocket import WebSocket
+
+BALANCED_SEEDS_MAX: Final = 2
+"""A router with more seeds opens no spare connections. Its other seeds already lead past a hung host."""
 
 
 class TunnelSession:
@@ -80,6 +83,8 @@ class Destination:
     credentials: Credentials | None
     connected: socket.socket | None = None
     """A socket that is already connected to the host. The caller uses it instead of ``address``, and must close it."""
+    may_be_balancer: bool = False
+    """Whether ``address`` may be a TCP load balancer, so that a second connection may reach another host."""
 
     def begin_session(self) -> Session | None:
         """Create the TLS or tunnel session; None for a direct connection without TLS. Raises ``OSError``."""
@@ -148,7 +153,11 @@ class Destinations:
             connected = self.local.connect() if endpoint in self.seeds else None
             return Destination(member, member, None, None if connected else self.local.credentials(), connected)
         url = self._url_for(endpoint)
-        return Destination(member if url is None else url.proxy_for(member), member, url, self._credentials)
+        if url is not None:
+            return Destination(url.proxy_for(member), member, url, self._credentials)
+        is_unknown_seed = endpoint in self.seeds and not self._hosts_at(endpoint)
+        may_be_balancer = is_unknown_seed and len(self.seeds) <= BALANCED_SEEDS_MAX
+        return Destination(member, member, None, self._credentials, may_be_balancer=may_be_balancer)
 
     def _url_for(self, endpoint: str) -> TunnelUrl | None:
         url = None if endpoint in self.seeds else self._template or self._current

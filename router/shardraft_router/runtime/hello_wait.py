@@ -19,14 +19,25 @@ def no_answer() -> str:
 
 
 class HelloWait:
-    """The timeout of one attempt to connect. At ``deadline_us``, the driver reports a failure and calls ``extend``."""
+    """The timeout of one attempt to connect. At ``deadline_us``, the driver reports a failure and calls ``extend``.
 
-    def __init__(self, destination: Destination) -> None:
+    Behind a load balancer, a hung host looks like a slow one. So after each extension, the driver opens a *spare*
+    connection if ``wants_spare``. The first connection keeps its place in the host's queue; a spare is not extended.
+    """
+
+    def __init__(self, destination: Destination, *, is_spare: bool = False) -> None:
         began_us = now_us()
         self.deadline_us = began_us + round(CONNECT_SECONDS_MAX * 1e6)
         self.is_extended = False
+        self.is_spare = is_spare
+        self.wants_spare = destination.may_be_balancer
         # If a URL may lead to any host, the next connection may reach one that answers.
-        self._end_us = began_us + (0 if destination.member is None else round(HELLO_SECONDS_MAX * 1e6))
+        may_extend = destination.member is not None and not is_spare
+        self._end_us = began_us + (round(HELLO_SECONDS_MAX * 1e6) if may_extend else 0)
+
+    def bytes_received(self) -> None:
+        """Record that the host has begun its handshake. It is not hung, so a spare would only add to its load."""
+        self.wants_spare = False
 
     @property
     def seconds_left(self) -> float:
