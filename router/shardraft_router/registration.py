@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import logging
 import os
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
 
-from shardraft.errors import InvalidArgument
+from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, ShardraftError, Unavailable
+from shardraft.kv.commands import ABSENT
 from shardraft_router.core.arguments import Duration
-from shardraft_router.core.limits import ttl_ms_of
+from shardraft_router.core.limits import check_value, ttl_ms_of
 from shardraft_router.core.locks.renewals import KeyRenewal
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.wrong_client import async_only
 
 if TYPE_CHECKING:
     from shardraft_router.router import Router
+
+_TURN_POLL_SECONDS: Final = 0.005
+"""How often an update checks whether the previous put of its key has ended."""
 
 
 @async_only
@@ -23,6 +28,8 @@ class Registration:
 
     If the key expires in an outage or is deleted, it is written again. If another client overwrites it, it is left
     alone until it is absent again. Neither raises an error or cancels anything.
+
+    Change the value with ``update``. A plain ``put`` of the key counts as another client's, even on the same router.
     """
 
     def __init__(
@@ -36,6 +43,8 @@ class Registration:
         self._timeout_seconds = timeout_seconds
         self._process = os.getpid()
         self._renewal: KeyRenewal | None = None
+        self._updates: list[object] = []
+        """A ticket for each running ``update``, in the order of the calls."""
         self._finished = self._driver.signal()
         if ttl_ms_of(ttl_seconds) < (ttl_ms_min := self._driver.limits.lock_ttl_ms_min):
             raise InvalidArgument(f"the ttl_seconds of a registration must be at least {ttl_ms_min / 1000:g}")
@@ -67,6 +76,67 @@ class Registration:
         driver.dispatcher.flush_soon()
         driver.run_until(self._finished, self._renewal.due_us)
         return self
+
+    async def update(self, value: bytes, *, timeout_seconds: Duration | None = None) -> None:
+        """Change the registered value. Watchers see one change, and the key keeps being renewed.
+
+        Raises ``Conflict`` if another client has overwritten the key. After an unknown outcome, the registration
+        continues with whichever value the key has. ``timeout_seconds`` defaults to that of ``register``.
+        """
+        driver, ticket = self._driver, object()
+        deadline_us = driver.begin(self._timeout_seconds if timeout_seconds is None else timeout_seconds)
+        value = check_value(value, driver.limits)
+        renewal = self._renewal
+        if renewal is None or renewal.is_stopped:
+            raise RuntimeError("this Registration is not running: update it in its with block, or after start()")
+        self._updates.append(ticket)
+        try:
+            with driver.compound_write():
+                while self._updates[0] is not ticket or renewal.is_writing:
+                    await driver.sleep(min(_TURN_POLL_SECONDS, self._seconds_left(renewal, deadline_us)))
+                await self._put(renewal, value, deadline_us)
+        finally:
+            self._updates.remove(ticket)
+
+    async def _put(self, renewal: KeyRenewal, value: bytes, deadline_us: int) -> None:
+        sent_us = now_us()
+        renewal.begin_put()
+        try:
+            revision = await self._replace_own_value(renewal, value, deadline_us)
+        except BaseException as error:
+            renewal.put_failed(value, error.applied if isinstance(error, ShardraftError) else "unknown")
+            raise
+        else:
+            renewal.put_succeeded(value, revision, sent_us)
+        finally:
+            self._driver.dispatcher.flush_soon()  # The delete of a closed registration may wait for this put.
+
+    async def _replace_own_value(self, renewal: KeyRenewal, value: bytes, deadline_us: int) -> int:
+        """Write ``value`` if the key is absent or has a value of this registration, and return the new revision."""
+        router, key, expected = self._router, self._key, renewal.revision
+        while True:
+            seconds = self._seconds_left(renewal, deadline_us)
+            with suppress(Conflict):
+                return await router.put(
+                    key, value, if_revision=expected, ttl_seconds=self._ttl_seconds, timeout_seconds=seconds
+                )
+            found = await router.read(key, timeout_seconds=self._seconds_left(renewal, deadline_us))
+            expected = found.revision or ABSENT
+            if expected != ABSENT and not renewal.recognize(found.value, expected):
+                raise Conflict(
+                    f"the registered key {key!r} was overwritten by a put or another registration: "
+                    "give each instance its own key, or register again to take it back",
+                    key=key,
+                    found_revision=expected,
+                )
+
+    def _seconds_left(self, renewal: KeyRenewal, deadline_us: int) -> float:
+        """Return the time for the next step of an update, or raise if the update must end."""
+        if renewal.is_stopped:
+            raise Unavailable(f"the registration of {self._key!r} was closed during its update")
+        if (left_us := deadline_us - now_us()) <= 0:
+            raise DeadlineExceeded(f"the update of the registered key {self._key!r} timed out; it was not applied")
+        return left_us / 1e6
 
     async def aclose(self) -> None:
         """Stop renewing and delete the key. In an outage it is left to expire. It may be called more than once."""

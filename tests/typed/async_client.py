@@ -192,6 +192,7 @@ async def locking(lease: Lease, registration: Registration) -> None:
     assert_type(await lease.find_detached(7), bytes | None)
     assert_type(await registration.start(), Registration)
     assert_type(registration.is_registered, bool)
+    assert_type(await registration.update(b"ready", timeout_seconds=1), None)
     assert_type(await registration.aclose(), None)
 
 

@@ -191,6 +191,7 @@ def locking(lease: Lease, registration: Registration) -> None:
     assert_type(lease.find_detached(7), bytes | None)
     assert_type(registration.start(), Registration)
     assert_type(registration.is_registered, bool)
+    assert_type(registration.update(b"ready", timeout_seconds=1), None)
     assert_type(registration.close(), None)
 
 

@@ -314,6 +314,8 @@ class BlockingRegistration(Twin[original.Registration]):
         enter_or_undo(driver, registration.start, self.close)
         return self
 
+    update = blocking(original.Registration.update)
+
     def close(self) -> None:
         """Stop renewing and delete the key. In an outage it is left to expire. It may be called more than once."""
         driver, registration = self._find()
