@@ -36,6 +36,7 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import LEVEL_NOT_HELD, NO_HOST, HostId, ShardId
 from shardraft.wire.hello import Purpose
 from shardraft_router.core.arguments import Duration, check_callable, iterator_of, plain, seconds_of, text_of
+from shardraft_router.core.calls import detached
 from shardraft_router.core.keys import Key, encode_key
 from shardraft_router.core.limits import check_key
 from shardraft_router.endpoints import parse_endpoint
@@ -489,7 +490,7 @@ class Admin:
         call = driver.core.await_map(deadline_us)
         await driver.wait(call)
         if call.error is not None:
-            raise call.error
+            raise detached(call.error)
         shard_map = driver.core.shard_map
         assert shard_map is not None, "the shard map must be known after await_map succeeds"
         return shard_map

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, TypeAlias, cast
 
 from shardraft_router.core.arguments import Duration
-from shardraft_router.core.calls import Call, ReadCall
+from shardraft_router.core.calls import Call, ReadCall, detached
 from shardraft_router.readings import Reading, reading_of
 from shardraft_router.router import Router
 from shardraft_router.runtime.dispatcher import Dispatcher
@@ -104,7 +104,7 @@ class CallbackRouter(Router):
     def finish_read(call: PendingRead, key: bytes) -> Reading:
         """Return what ``read`` would return, apart from the TTL, or raise its error."""
         if call.error is not None:
-            raise call.error
+            raise detached(call.error)
         return reading_of(call, key)
 
     def run(self, coroutine: Coroutine[Any, None, None]) -> None:

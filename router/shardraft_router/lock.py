@@ -156,7 +156,7 @@ class Lease:
             claim.key_is_gone()
             self.check()
         if call.error is not None:
-            raise call.error
+            raise detached(call.error)
         return call.revisions[1:]
 
     async def transact(
@@ -264,7 +264,7 @@ class Lease:
         call = self._driver.core.locks.queue(self._lock, deadline_us, fencing)
         await dispatcher.wait(call)
         if call.error is not None:
-            raise call.error
+            raise detached(call.error)
         return call.contenders[0].key if call.contenders and call.contenders[0].fencing == fencing else None
 
     async def _acquire(self) -> Claim:

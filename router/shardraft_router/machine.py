@@ -10,6 +10,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, TypeVarT
 
 from shardraft.errors import DeadlineExceeded, InvalidArgument, TooStale, Unavailable
 from shardraft_router.core.arguments import Duration, plain
+from shardraft_router.core.calls import detached
 from shardraft_router.core.keys import encode_key
 from shardraft_router.core.machines.definition import Definition
 from shardraft_router.core.machines.format import CHECKED, WRITER_ID_BYTES, MachineKeys
@@ -231,7 +232,9 @@ class Machine(Generic[State]):
         pending = writer.request_snapshot(deadline_us)
         await driver.wait(pending.call)
         if pending.outcome is None:
-            raise pending.error or local.failure(pending.call.error or DeadlineExceeded("timed out storing a snapshot"))
+            if pending.error is not None:
+                raise pending.take_error()
+            raise local.failure(pending.call.error or DeadlineExceeded("timed out storing a snapshot"))
 
     def _check_open(self) -> LogWriter:
         if self._local.is_closed:
@@ -246,7 +249,7 @@ class Machine(Generic[State]):
                 if not call.done:
                     await self._driver.wait(call)
                 if call.error is not None:
-                    raise call.error
+                    raise detached(call.error)
 
 
 def _copy_of(result: Result, name: str) -> Result:

@@ -16,6 +16,7 @@ from shardraft_router.children import list_children
 from shardraft_router.conditions import UNCONDITIONAL, HasRevision, condition_of, warn_if_unconditional
 from shardraft_router.core import Call, HostCall, WriteGroup
 from shardraft_router.core.arguments import Default, Duration, check_callable, iterator_of, plain, text_of
+from shardraft_router.core.calls import detached
 from shardraft_router.core.keys import Key, encode_bound, encode_items, encode_key, encode_keys, encode_range
 from shardraft_router.core.limits import STATE_BYTES_MAX, check_scan, expiring, ttl_ms_of
 from shardraft_router.core.locks.claims import Contender
@@ -109,7 +110,7 @@ class Router:
         call = self._core.read(key, _LINEARIZABLE, deadline_us)
         await dispatcher.wait(call)
         if call.error is not None:
-            raise call.error
+            raise detached(call.error)
         value = call.values[0]
         return default if value is None else value
 
@@ -130,7 +131,7 @@ class Router:
         call.wants_ttl = True
         await dispatcher.wait(call)
         if call.error is not None:
-            raise call.error
+            raise detached(call.error)
         return reading_of(call, key)
 
     async def put(
@@ -168,7 +169,7 @@ class Router:
         call = self._core.write(kind, key, value, condition, deadline_us)
         await dispatcher.wait(call)
         if call.error is not None:
-            raise call.error
+            raise detached(call.error)
         return call.revision
 
     async def delete(
@@ -191,7 +192,7 @@ class Router:
         call = self._core.write(DELETE, key, b"", condition, deadline_us)
         await dispatcher.wait(call)
         if call.error is not None:
-            raise call.error
+            raise detached(call.error)
         return call.revision or None
 
     async def keep(
@@ -215,7 +216,7 @@ class Router:
         call = self._core.write(KEEP, key, ttl, condition, deadline_us)
         await dispatcher.wait(call)
         if call.error is not None:
-            raise call.error
+            raise detached(call.error)
 
     # --- many keys
 
@@ -261,7 +262,7 @@ class Router:
         group = self._core.read_many(wanted, consistency, deadline_us)
         await dispatcher.wait(group)
         if group.error is not None:
-            raise group.error
+            raise detached(group.error)
         return items_of(group) if revisions else group.found()
 
     async def put_many(
@@ -314,7 +315,7 @@ class Router:
         call = self._core.write_atomic(operations, deadline_us)
         await dispatcher.wait(call)
         if call.error is not None:
-            raise call.error
+            raise detached(call.error)
         return call.revisions
 
     def scan(
@@ -459,7 +460,7 @@ class Router:
         call = self._core.additions.add(key, amount, ttl_ms, deadline_us, bool(if_present))
         await self._dispatcher.wait(call)
         if call.error is not None:
-            raise call.error
+            raise detached(call.error)
         return call.total
 
     # --- changes
@@ -597,7 +598,7 @@ class Router:
         call = self._core.locks.queue(lock, deadline_us, verify_first=True)
         await dispatcher.wait(call)
         if call.error is not None:
-            raise call.error
+            raise detached(call.error)
         return await with_client_names(self._driver, call.contenders, deadline_us)
 
     def register(

@@ -10,6 +10,7 @@ from shardraft.errors import InvalidArgument, ShardraftError
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft_router.core.arguments import Duration
+from shardraft_router.core.calls import detached
 from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.limits import check_key, check_scan
 from shardraft_router.core.prefix_deletion import Deletion, PrefixDeletion
@@ -182,7 +183,7 @@ async def _shard_map(driver: Driver, deadline_us: int) -> ShardMap:
         known = core.await_map(deadline_us)
         await driver.wait(known)
         if known.error is not None:
-            raise known.error
+            raise detached(known.error)
     return core.shard_map
 
 

@@ -318,6 +318,8 @@ async def run_attempts(transaction: Transaction, function: Callable[[Transaction
             run.begin()
             transaction = Transaction(driver, run, signal, transaction._write)
     finally:
+        transaction._timeout = None  # Its traceback refers to the transaction.
+        run.workspace.forget_error()
         transaction._write.has_failed = not run.committed
         transaction._write.end()
         run.leave_queues()

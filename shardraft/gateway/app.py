@@ -252,5 +252,8 @@ class Gateway:
                 self._streams.remove(tasks.cancel_scope)
                 tasks.cancel_scope.cancel()
         if isinstance(outcome, Exception):
-            raise outcome
+            try:
+                raise outcome
+            finally:
+                outcome = None  # The traceback refers to this frame, and that cycle would keep the request alive.
         return outcome

@@ -22,7 +22,6 @@ processes.
 - ``fast_transactions``: the first attempt of a transaction, outside the driver.
 - ``fast_path``: sends a call and reads its reply without the driver, while nothing else uses the router.
 - ``handover``: opens the fast path, and takes over its call.
-- ``timeouts``: keeps the error of a call that timed out from keeping its router alive.
 - ``signals``: defers signal handlers while the main thread is inside the router.
 
 Start with ``driver``, then read ``twins``.

@@ -22,7 +22,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from shardraft.errors import Applied, DeadlineExceeded, Unavailable
+from shardraft.errors import Applied, Unavailable
 from shardraft.platform.polling import READABLE, Poll, Waker, new_immediate_poll, new_poll
 from shardraft.platform.processes import after_fork_in_child
 from shardraft.types import NEVER_US
@@ -30,7 +30,6 @@ from shardraft_router.blocking.connection import PolledConnection, Socket
 from shardraft_router.blocking.fast_path import IDLE_US, FastPath, Flight
 from shardraft_router.blocking.handover import Handover
 from shardraft_router.blocking.signals import SIGNALS
-from shardraft_router.blocking.timeouts import detached
 from shardraft_router.core import Call, HostCall
 from shardraft_router.runtime import process_exit
 from shardraft_router.runtime.dispatcher import now_us
@@ -138,16 +137,8 @@ class BlockingDriver(Driver):
 
     def run(self, function: Callable[..., Coroutine[Any, Any, Result]], /, *arguments: Any, **named: Any) -> Result:
         """Run one of the router's async functions to completion, under the mutex."""
-        try:
-            result: Result = self.call(run_to_end, function, arguments, named)
-        except DeadlineExceeded as error:
-            timeout = detached(error)
-        else:
-            return result
-        try:
-            raise timeout  # Inside the handler, the original would replace the error's context.
-        finally:
-            del timeout  # The traceback refers to this frame.
+        result: Result = self.call(run_to_end, function, arguments, named)
+        return result
 
     def call(self, function: Callable[..., Result], /, *arguments: Any, **named: Any) -> Result:
         """Run one of the router's plain functions under the mutex."""

@@ -28,10 +28,9 @@ from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.reads import decode_read_reply
 from shardraft.wire.requests import encode_request
 from shardraft.wire.writes import decode_write_reply
-from shardraft_router.blocking.timeouts import detached
 from shardraft_router.conditions import UNCONDITIONAL, condition_of
 from shardraft_router.core.arguments import Given
-from shardraft_router.core.calls import AtomicCall, Call, ReadCall, ReadGroup, WriteCall
+from shardraft_router.core.calls import AtomicCall, Call, ReadCall, ReadGroup, WriteCall, detached
 from shardraft_router.core.counters import AddCall
 from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.keys import encode_key

@@ -12,8 +12,8 @@ from contextlib import nullcontext
 
 from shardraft.errors import Conflict
 from shardraft_router.blocking.driver import BlockingDriver, run_to_end
-from shardraft_router.blocking.timeouts import detached
 from shardraft_router.core.arguments import Duration
+from shardraft_router.core.calls import detached
 from shardraft_router.core.keys import Key, encode_keys
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.transaction import Result, Transaction, first_attempt, run_attempts

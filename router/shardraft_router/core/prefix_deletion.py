@@ -9,7 +9,7 @@ from typing import Final
 from shardraft.kv.commands import ANY_REVISION, DELETE
 from shardraft.requests import Consistency
 from shardraft.shards.keyspace import LOCKS, Partitioning, prefix_range
-from shardraft_router.core.calls import WriteCall
+from shardraft_router.core.calls import WriteCall, detached
 from shardraft_router.core.core import RouterCore
 from shardraft_router.core.ordered_pages import ScanOptions
 from shardraft_router.core.scan_plans import plan_scan
@@ -50,7 +50,7 @@ class Deletion:
             for call in self._deletes:
                 yield call
                 if call.error is not None:
-                    raise call.error
+                    raise detached(call.error)
                 if call.revision:
                     self.count += 1
 

@@ -19,7 +19,7 @@ from shardraft.shards.keyspace import SLOT_BYTES, KeyRange, Partitioning, prefix
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, Revision
 from shardraft_router.core.arguments import Given
-from shardraft_router.core.calls import Call, PageCall
+from shardraft_router.core.calls import Call, PageCall, detached
 from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.limits import RouterLimits
 from shardraft_router.core.ordered_pages import OrderedPage, ScanOptions
@@ -184,7 +184,7 @@ class ScanCursor:
     def _check(self, call: PageCall | OrderedPage) -> None:
         if call.error is not None:
             self.close()
-            raise call.error
+            raise detached(call.error)
         self.as_of_us = min(self.as_of_us, call.as_of_us)
         self._has_page = True
 

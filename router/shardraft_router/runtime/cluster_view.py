@@ -23,7 +23,7 @@ from shardraft.shards.parts import part_endpoints, part_ids
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, HostId, is_endpoint
 from shardraft_router.core import RequestFactory
-from shardraft_router.core.calls import HostCall
+from shardraft_router.core.calls import HostCall, detached
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.driver import Driver
 from shardraft_router.values import HostUnreachable
@@ -132,7 +132,8 @@ async def collect_clients(driver: Driver, limit: int, deadline_us: int) -> tuple
     replies = [call.reply for call in calls if isinstance(call.reply, ClientsReply)]
     failures = [HostUnreachable(call.endpoint, call.error) for call in calls if call.error is not None]
     if not replies:
-        raise next((each.error for each in failures if isinstance(each.error, PermissionDenied)), failures[0].error)
+        denials = (each.error for each in failures if isinstance(each.error, PermissionDenied))
+        raise detached(next(denials, failures[0].error))
     return (*replies, *failures)
 
 

@@ -30,6 +30,7 @@ from shardraft.wire.client import CapnpBatchCodec, encode_requests
 from shardraft.wire.hello import Hello, Purpose, Role, decode_hello_reply, encode_hello
 from shardraft_router.core import NEVER_US, Call, HostCall, Output, RouterCore, RouterLimits
 from shardraft_router.core.arguments import Duration, plain, seconds_of
+from shardraft_router.core.calls import detached
 from shardraft_router.core.earlier_writes import CompoundWrite, EarlierWrites, SlotWait
 from shardraft_router.core.locks.renewals import KeyRenewal
 from shardraft_router.runtime.certificates import CertificateMonitor
@@ -300,7 +301,7 @@ class Driver(ABC):
             call = self.core.await_map(deadline_us)
             await self.wait(call)
             if call.error is not None:
-                raise call.error
+                raise detached(call.error)
 
     async def sleep(self, seconds: float) -> None:
         await self.wait_until(self.signal(), now_us() + round(seconds * 1e6))

@@ -744,6 +744,7 @@ class Claim:
 
     def _released(self) -> None:
         self._locks.claims.pop(self, None)
+        self._early_query = self._held_query = None  # Their callbacks form reference cycles with this claim.
         self.is_released = True
         self._on_change()
 

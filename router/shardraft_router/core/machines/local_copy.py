@@ -12,7 +12,7 @@ from typing import Final
 from shardraft.errors import Applied, DeadlineExceeded, ShardraftError, Unavailable
 from shardraft.requests import Consistency
 from shardraft.types import NEVER_US
-from shardraft_router.core.calls import UNPROVED_US, Call
+from shardraft_router.core.calls import UNPROVED_US, Call, detached
 from shardraft_router.core.core import RouterCore
 from shardraft_router.core.exchange import FINAL_ERRORS
 from shardraft_router.core.freshness import Demand, Freshness
@@ -195,7 +195,7 @@ class LocalCopy:
         while not watcher.is_started and not watcher.is_ended:
             yield self._wait_for_watch()
         if watcher.error is not None:
-            raise watcher.error
+            raise detached(watcher.error)
         yield from self._load()
         while not watcher.is_ended:
             if not watcher.backlog:
@@ -212,7 +212,7 @@ class LocalCopy:
             elif change.value is not None and change.revision > self.state.position:
                 yield from self._apply(self.state, change.key, change.value, change.revision)
         if isinstance(watcher.error, FINAL_ERRORS):
-            raise watcher.error
+            raise detached(watcher.error)
 
     def _adopt(self, manifest: Manifest) -> Steps:
         snapshot = None

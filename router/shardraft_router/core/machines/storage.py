@@ -13,7 +13,7 @@ from shardraft.errors import Conflict, InvalidArgument, Overloaded
 from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, PUT
 from shardraft.requests import Consistency
 from shardraft.shards.keyspace import prefix_range
-from shardraft_router.core.calls import AtomicCall, Call, Group
+from shardraft_router.core.calls import AtomicCall, Call, Group, detached
 from shardraft_router.core.core import RouterCore
 from shardraft_router.core.machines.errors import Diverged
 from shardraft_router.core.machines.format import MachineKeys, Manifest, decode_manifest
@@ -39,7 +39,7 @@ class StoredMachine:
 def finished(call: AnyCall) -> Generator[Call, None, AnyCall]:
     yield call
     if call.error is not None:
-        raise call.error
+        raise detached(call.error)
     return call
 
 

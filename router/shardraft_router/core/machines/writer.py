@@ -10,7 +10,7 @@ from typing import Any, Final
 from shardraft.errors import Compacted, Conflict, DeadlineExceeded, InvalidArgument, ShardraftError, TooLarge
 from shardraft.requests import Consistency
 from shardraft.types import NEVER_US
-from shardraft_router.core.calls import Call
+from shardraft_router.core.calls import Call, detached
 from shardraft_router.core.exchange import FINAL_ERRORS
 from shardraft_router.core.machines.format import CONFIRMATION, ENTRY_HEADER_BYTES_MAX, LogEntry, Manifest
 from shardraft_router.core.machines.local_copy import LocalCopy
@@ -52,6 +52,12 @@ class PendingCommand:
         self.call = call
         self.outcome: Outcome | None = None
         self.error: Exception | None = None
+
+    def take_error(self) -> BaseException:
+        """Remove and return ``error``, which may be the command's own and so cannot be copied; see ``detached``."""
+        error, self.error = self.error, None
+        assert error is not None
+        return error
 
 
 class LogWriter:
@@ -102,7 +108,7 @@ class LogWriter:
     def result_of(self, pending: PendingCommand) -> Any:
         """Return the result of a command whose call is done, or raise its error."""
         if pending.error is not None:
-            raise pending.error
+            raise pending.take_error()
         if pending.outcome is None:
             is_sent = pending.call.sent
             effect = "may still be applied; retrying is safe only with a call_id" if is_sent else "was not applied"
@@ -125,7 +131,7 @@ class LogWriter:
             number, outcomes = local.state.writers.get(local.writer, (0, None))
             if number == self._number and outcomes is not None:
                 for index, (pending, outcome) in enumerate(zip(self._in_flight, outcomes, strict=True)):
-                    pending.outcome, pending.error = outcome, local.state.exceptions.get(index)
+                    pending.outcome, pending.error = outcome, local.state.exceptions.pop(index, None)
                     self._tasks.wake(pending.call)
                 self._in_flight = []
 
@@ -259,7 +265,7 @@ class LogWriter:
             for pending in commands:
                 pending.call.sent = write.error.applied != "no"
             self._has_unresolved_entry |= write.error.applied != "no"
-            raise write.error
+            raise detached(write.error)
         self._has_unresolved_entry = False
         local.appended(local.keys.log + name, value, write.revisions[0])
         yield from local.wait_until(lambda: local.state.position >= write.revisions[0], deadline_us)

@@ -24,7 +24,7 @@ from shardraft.requests import Consistency
 from shardraft.requests.reservations import RESERVATION_MS_MAX
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US
-from shardraft_router.core.calls import AtomicCall, Call, ReadCall, ReadGroup
+from shardraft_router.core.calls import AtomicCall, Call, ReadCall, ReadGroup, detached
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.ordered_pages import ScanOptions
 from shardraft_router.core.scan_plans import plan_scan
@@ -172,7 +172,7 @@ class TransactionRun:
     def record_reads(self, workspace: Workspace, group: ReadGroup) -> None:
         """Add the result of a completed read to ``workspace``, or raise its error."""
         if group.error is not None:
-            raise group.error
+            raise detached(group.error)
         self._is_contended |= group.contended
         found = group.found()
         for key, revision in zip(group.keys, group.revisions(), strict=True):
@@ -201,11 +201,11 @@ class TransactionRun:
             pages.close()
 
     def _explained(self, error: ShardraftError) -> ShardraftError:
-        """Return ``error``, or a more helpful error if the hosts do not support ranges in transactions."""
+        """Return a copy of ``error``, or a more helpful error if the hosts do not support ranges in transactions."""
         core, is_refused = self._shared.core, isinstance(error, (InvalidArgument, Unimplemented))
         if is_refused and core.knows_level and not core.level_in_use(RANGES_LEVEL, self._clock()):
             return InvalidArgument(RANGES_NOT_IN_USE, applied=error.applied, shard=error.shard)
-        return error
+        return detached(error)
 
     def commit(self, guards_other_reads: bool = False) -> Steps:
         """Try to commit the attempt.
@@ -268,7 +268,7 @@ class TransactionRun:
                 return
             self._lost_key = operations[position][1] if position >= 0 else list(checks.values())[position].wanted.start
         elif call.error is not None:
-            raise self._explained(call.error) if scans else call.error
+            raise self._explained(call.error) if scans else detached(call.error)
         self.committed = call.error is None
 
     def _measure_attempt(self) -> None:
@@ -305,7 +305,7 @@ class TransactionRun:
             level = core.await_level(self.deadline_us)
             yield level
             if level.error is not None:
-                raise level.error
+                raise detached(level.error)
         epoch, needs_snapshot = self._shard_map.epoch, self._needs_snapshot(absent)
         if not needs_snapshot:
             yield from self._read_again(absent, at_one_moment=True)
@@ -317,7 +317,7 @@ class TransactionRun:
             if isinstance(call.error, TooLarge):
                 self._lost_key = absent[0]  # The reply is too large, so some of the keys now have values.
             elif call.error is not None:
-                raise call.error
+                raise detached(call.error)
             else:
                 self._compare(absent, call.revisions)
 
@@ -368,7 +368,7 @@ class TransactionRun:
             group.continues = True
             yield group
             if group.error is not None:
-                raise group.error
+                raise detached(group.error)
             if at_one_moment and group.is_torn:
                 self._lost_key = keys[0]
             self._compare(keys, group.revisions())
@@ -441,7 +441,7 @@ class TransactionRun:
             workspace = self._next_workspace = Workspace()
             workspace.snapshot = {key: (call.values[index], call.revisions[index]) for index, key in enumerate(keys)}
         elif not isinstance(call.error, TooLarge):
-            raise call.error
+            raise detached(call.error)
 
     def _fetch_range_snapshot(self) -> Steps:
         self._has_tried_snapshot = True

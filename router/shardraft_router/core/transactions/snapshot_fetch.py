@@ -9,7 +9,7 @@ from shardraft.errors import PermissionDenied, TooLarge
 from shardraft.requests import Consistency
 from shardraft.shards.keyspace import KeyRange
 from shardraft.types import Revision
-from shardraft_router.core.calls import Call, MapWait, ReadGroup
+from shardraft_router.core.calls import Call, MapWait, ReadGroup, detached
 from shardraft_router.core.scans import PageReader
 from shardraft_router.core.tasks import Steps
 from shardraft_router.core.transactions.range_snapshots import KnownRange, RangeSnapshot
@@ -36,7 +36,7 @@ def await_newer_map(core: SnapshotReader, epoch: int, deadline_us: int) -> Steps
     core.submit_routed(call)
     yield call
     if call.error is not None:
-        raise call.error
+        raise detached(call.error)
 
 
 class SnapshotFetch:
@@ -98,7 +98,7 @@ class SnapshotFetch:
         core.submit_routed(call)
         yield call
         if call.error is not None:
-            raise call.error
+            raise detached(call.error)
         if snapshot.is_divided(call):
             yield from await_newer_map(core, shard_map.epoch, self._deadline_us)
             yield from self._read(keys, keys_only, with_prefix_rows)
@@ -127,7 +127,7 @@ class SnapshotFetch:
                 group.continues = True
                 yield group
                 if group.error is not None:
-                    raise group.error
+                    raise detached(group.error)
                 found, revisions = group.found(), group.revisions()
                 seen.update({key: (found.get(key), revisions[index]) for index, key in enumerate(missing)})
                 missing = self._missing(seen, unneeded)

@@ -131,11 +131,11 @@ class Workspace:
         unread = [row for row in scan.rows if row[0] not in reads]
         if len(reads) + len(unread) > keys_max:
             scan.mark_too_large()
-            error = self._scan_error = TooLarge(
+            self._scan_error = TooLarge(
                 f"the scan from {scan.wanted.start!r} takes the transaction above the limit of {keys_max} keys: "
                 "pass a limit, or scan a smaller range"
             )
-            raise error
+            raise self._scan_error
         for key, value, revision in unread:
             reads[key] = value, revision
             self._listed.add(key)
@@ -161,6 +161,10 @@ class Workspace:
         for wanted in dict.fromkeys([scan.wanted for scan in self.scans if not scan.keys_only]):
             listed = {key for key in listed if not wanted.holds(key)}
         return listed
+
+    def forget_error(self) -> None:
+        """Drop the error of a scan at the end of the transaction, because its traceback refers to this workspace."""
+        self._scan_error = None
 
     def abandon(self, error: Exception) -> None:
         """Keep only what must be validated before the function's ``error`` is passed on."""

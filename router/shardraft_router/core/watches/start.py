@@ -12,7 +12,7 @@ from shardraft.requests import NO_KEYS
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, Revision
-from shardraft_router.core.calls import PageCall
+from shardraft_router.core.calls import PageCall, detached
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.freshness import Demand
 from shardraft_router.core.routing.replicas import Replicas
@@ -147,13 +147,13 @@ class Watches:
                     if token is not None:
                         decode_token(token, watcher.cluster_id, watcher.keys)
                 except ShardraftError as error:
-                    watcher.fail(error)
+                    watcher.fail(detached(error))
 
     def _resume(self, watcher: Watcher, token: str | bytes) -> None:
         try:
             self._start(watcher, decode_token(token, watcher.cluster_id, watcher.keys))
         except ShardraftError as error:
-            watcher.fail(error)
+            watcher.fail(detached(error))
 
     def _start(self, watcher: Watcher, position: WatchPosition) -> None:
         watcher.floor = position
