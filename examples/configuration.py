@@ -6,6 +6,8 @@
 Both use the cluster that SHARDRAFT_ENDPOINT names, or that of ``shardraft dev``. Start any number of services: each
 prints its settings whenever they change. Kill hosts or services at will. ``follow`` yields the current state and then
 each change, from whichever replica is up to date, so the service needs no code for failures.
+
+A service also starts without a quorum, if a learner or a surviving host is among its endpoints.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ import contextlib
 import json
 import sys
 
-from shardraft_router import Change, Delete, Put, Router, open_router
+from shardraft_router import Change, Delete, Put, Router, Stale, open_router
 
 PREFIX = b"{config}/"
 """The tag keeps all settings in one shard, so a batch can change several atomically and all changes are ordered."""
@@ -33,8 +35,8 @@ def apply(settings: dict[str, str], changes: list[Change]) -> None:
 
 async def serve(router: Router) -> None:
     settings: dict[str, str] = {}
-    # While the cluster is down the last settings stay in force, however long that takes.
-    async with router.follow(prefix=PREFIX, outage_seconds_max=None) as changes:
+    # With Stale(), the last known settings stay in force through any outage of the voters.
+    async with router.follow(prefix=PREFIX, policy=Stale()) as changes:
         apply(settings, changes.take())
         async for change in changes:
             apply(settings, [change, *changes.take()])

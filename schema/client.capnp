@@ -229,6 +229,9 @@ struct ChangesRequest {
   #
   # A host that offers standing polls also accepts a request without cursors that has `ended` or this field, and does not
   # reply to it. The subscription's standing poll, if there is one, then stays open for this many periods from now.
+  awaitsProof @11 :Bool;
+  # The poll stands while none of its shards has a proof or advances, and is answered when that changes. Its reports only
+  # show that the host is alive: they have no age and no positions.
 }
 
 struct TransferRequest {

@@ -14,7 +14,7 @@ from shardraft_router.core.watches.local_replica import REPLICA_BYTES_MAX
 from shardraft_router.scan import Scan, ScanItems
 from shardraft_router.transaction import Other, Result, Transaction, TransactionScan, foreign_bucket
 from shardraft_router.values import LINEARIZABLE, ReadPolicy
-from shardraft_router.watch import Watch
+from shardraft_router.watch import DEFAULT_OUTAGE, Watch
 from shardraft_router.wrong_client import async_only
 
 if TYPE_CHECKING:
@@ -259,12 +259,15 @@ class Bucket(Generic[Value]):
         prefix: str = "",
         start: str | None = None,
         end: str | None = None,
+        policy: ReadPolicy | None = None,
         timeout_seconds: Duration | None = None,
-        outage_seconds_max: Duration | None = 60,
+        outage_seconds_max: Duration | None = DEFAULT_OUTAGE,
     ) -> BucketWatch[Value]:
-        """Like ``watch``, but first yields the current keys as changes."""
+        """Like ``watch``, but first yields the current keys as changes. See ``Router.follow`` for ``policy``."""
         keys = self._encoding.selection(prefix, start, end, key)
-        raw = self._router.follow(**keys, timeout_seconds=timeout_seconds, outage_seconds_max=outage_seconds_max)
+        raw = self._router.follow(
+            **keys, policy=policy, timeout_seconds=timeout_seconds, outage_seconds_max=outage_seconds_max
+        )
         return BucketWatch(raw, self._encoding)
 
     def open_replica(

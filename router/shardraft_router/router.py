@@ -45,7 +45,7 @@ from shardraft_router.values import (
     consistency_of,
     operation_of,
 )
-from shardraft_router.watch import Watch, watched_keys
+from shardraft_router.watch import DEFAULT_OUTAGE, Watch, watched_keys
 
 if TYPE_CHECKING:  # Most programs use neither, and both are slow to import.
     from shardraft_router.admin import Admin
@@ -493,15 +493,19 @@ class Router:
         prefix: Key = b"",
         start: Key | None = None,
         end: Key | None = None,
+        policy: ReadPolicy | None = None,
         timeout_seconds: Duration | None = None,
-        outage_seconds_max: Duration | None = 60,
+        outage_seconds_max: Duration | None = DEFAULT_OUTAGE,
     ) -> Watch:
         """Like ``watch``, but first yields the current keys as changes, and never raises ``Compacted``.
 
         If the history was compacted, it lists the keys again and yields the differences, including deletions.
+
+        ``policy`` applies to the first listing only, and defaults to ``Bounded(0)``. With ``Stale()`` the watch also
+        starts without the voters, and ``outage_seconds_max`` defaults to None.
         """
         keys = watched_keys(self._driver, key, prefix, start, end)
-        return Watch(self._driver, keys, None, timeout_seconds, outage_seconds_max, follows=True)
+        return Watch(self._driver, keys, None, timeout_seconds, outage_seconds_max, follows=True, policy=policy)
 
     # --- reading from replicas
 

@@ -91,7 +91,7 @@ def get_command(
 ) -> int:
     """Print the value of KEY. The exit code is 1 if the key does not exist."""
     wanted = bytes_of(key, is_base64=is_base64)
-    policy = _policy_of(stale, max_age, at_least)
+    policy = policy_of(stale, max_age, at_least)
     with blocking_router(target_of(endpoints, timeout_seconds)) as router:
         reading = router.read(wanted, policy)
     if as_json:
@@ -113,7 +113,7 @@ def get_command(
     return _print_value(reading.value, path, is_base64=is_base64)
 
 
-def _policy_of(stale: bool, max_age: float | None, at_least: str | None) -> ReadPolicy:
+def policy_of(stale: bool, max_age: float | None, at_least: str | None) -> ReadPolicy:
     from shardraft_router import AtLeast, Bounded, Linearizable, Stale
 
     if stale + (max_age is not None) + (at_least is not None) > 1:
@@ -366,7 +366,7 @@ def scan_command(
         raise click.UsageError("--count counts all keys of the range, and takes no --limit")
     head = bytes_of(prefix or named_prefix, is_base64=is_base64)
     bounds = [None if each is None else bytes_of(each, is_base64=is_base64) for each in (start, end)]
-    policy = _policy_of(stale, max_age, at_least)
+    policy = policy_of(stale, max_age, at_least)
 
     async def count(router: Router) -> None:
         total = await router.count(prefix=head, start=bounds[0], end=bounds[1], policy=policy)
@@ -424,7 +424,7 @@ def ls_command(prefix: str, limit: int | None, is_base64: bool, as_json: bool, *
     head = bytes_of(prefix, is_base64=is_base64)
     separator = b"/" if options["separator"] is None else bytes_of(options["separator"], is_base64=is_base64)
     after = None if options["after"] is None else bytes_of(options["after"], is_base64=is_base64)
-    policy = _policy_of(options["stale"], options["max_age"], options["at_least"])
+    policy = policy_of(options["stale"], options["max_age"], options["at_least"])
     remaining = limit or sys.maxsize
     with blocking_router(target_of(options["endpoints"], options["timeout_seconds"])) as router:
         while remaining:

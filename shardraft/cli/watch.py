@@ -19,7 +19,7 @@ from shardraft.cli.common import (
     target_options,
     with_router,
 )
-from shardraft.cli.data import base64_option
+from shardraft.cli.data import at_least_option, base64_option, max_age_option, policy_of, stale_option
 from shardraft.cli.selecting import single_option
 from shardraft.errors import Unavailable
 from shardraft.reporting import shown
@@ -32,15 +32,16 @@ if TYPE_CHECKING:
 @click.argument("prefix", default="")
 @single_option("--key", metavar="KEY", help="Watch this one key instead of a prefix.")
 @click.option("--follow", is_flag=True, help="Print the current keys first, then each change.")
+@stale_option
+@max_age_option
+@at_least_option
 @click.option("--token", metavar="TOKEN", help="Resume an earlier watch of the same keys.")
 @click.option("--limit", type=click.IntRange(min=1), metavar="N", help="Stop after this many changes.")
 @click.option(
     "--outage",
     type=click.FloatRange(min=0),
-    default=60.0,
-    show_default=True,
     metavar="SECONDS",
-    help="Fail when no replica was up to date for this long; 0: never.",
+    help="Fail when no replica was up to date for this long; 0: never.  [default: 60, or 0 with --stale]",
 )
 @base64_option
 @json_flag("Print one exact record a line, with revision and token.")
@@ -49,9 +50,12 @@ def watch_command(
     prefix: str,
     key: str | None,
     follow: bool,
+    stale: bool,
+    max_age: float | None,
+    at_least: str | None,
     token: str | None,
     limit: int | None,
-    outage: float,
+    outage: float | None,
     is_base64: bool,
     as_json: bool,
     endpoints: tuple[str, ...],
@@ -60,17 +64,25 @@ def watch_command(
     """Print each change to the keys that begin with PREFIX: "put<tab>KEY<tab>VALUE" or "delete<tab>KEY".
 
     Runs until Ctrl-C or SIGTERM, and then prints the token that resumes it on standard error.
+
+    --stale, --max-age and --at-least apply to the keys that --follow prints first.
     """
     if key is not None and prefix:
         raise click.UsageError("give either a PREFIX or --key")
     if follow and token is not None:
         raise click.UsageError("--follow and --token exclude each other: a token resumes without a list")
+    has_policy = stale or max_age is not None or at_least is not None
+    if has_policy and not follow:
+        raise click.UsageError("--stale, --max-age and --at-least apply to the first listing of the keys: add --follow")
+    policy = policy_of(stale, max_age, at_least) if has_policy else None
+    if outage is None:
+        outage = 0 if stale else 60
     head = bytes_of(prefix, is_base64=is_base64)
     only = None if key is None else bytes_of(key, is_base64=is_base64)
 
     async def watch(router: Router) -> None:
         if follow:
-            changes = router.follow(prefix=head, key=only, outage_seconds_max=outage or None)
+            changes = router.follow(prefix=head, key=only, policy=policy, outage_seconds_max=outage or None)
         else:
             changes = router.watch(prefix=head, key=only, token=token, outage_seconds_max=outage or None)
         async with changes:

@@ -147,6 +147,11 @@ class ChangesRequest:
     A request without cursors only applies ``ended``, and extends the subscription's standing poll by this many periods
     from now. It gets no reply. Only a host that offers standing polls accepts it.
     """
+    awaits_proof: bool = False
+    """If true, the poll stands only while none of its shards has a proof or advances.
+
+    Its reports only show that the host is alive: they have no age and no positions. Hosts before 0.7.0 ignore this.
+    """
 
 
 @attrs.frozen(slots=True)

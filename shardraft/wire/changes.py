@@ -36,6 +36,8 @@ def encode_changes_request(request: ChangesRequest) -> bytes:
     if request.period_ms:
         changes.periodMs = request.period_ms
         changes.standPeriods = request.stand_periods
+    if request.awaits_proof:
+        changes.awaitsProof = True
     if request.bounds:
         changes.bounds = request.bounds
     if request.ended:
@@ -61,6 +63,7 @@ def decode_changes_request(request_id: int, message: Any) -> ChangesRequest:
         unpack_numbers(changes.ended),
         changes.periodMs,
         changes.standPeriods,
+        changes.awaitsProof,
     )
 
 

@@ -222,7 +222,7 @@ def test_watches_continue_at_their_learner_and_resume_from_before_two_splits(sce
         assert each.error is None
         assert sorted([(change.key, change.revision) for change in each.backlog]) == sorted(written)
     scene.run(seconds=2)
-    assert {source.link.tier for source in client.core.watches.poller._sources.values()} == {2}
+    assert {source.link.tier for source in client.core.watches.poller._sources.by_shard.values()} == {2}
     for shard in (1, 2):
         assert scene.host(scene.far).replicas[shard].history.pinned_above(scene.process(scene.far).clock.now_us())
 

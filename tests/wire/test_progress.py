@@ -1,5 +1,8 @@
 """The hand-written codec of progress reports agrees with the Cap'n Proto library."""
 
+from pathlib import Path
+
+import attrs
 import pytest
 
 from shardraft.errors import ProtocolError
@@ -7,7 +10,7 @@ from shardraft.requests import ChangesRequest, LockRequest, MapReply, PollProgre
 from shardraft.wire.client import decode_reply, decode_request, encode_reply, encode_request
 from shardraft.wire.progress import decode_progress
 from shardraft.wire.schema import load, pack_numbers
-from tests.wire.samples import SHARD_MAP
+from tests.wire.samples import FORMATS, SHARD_MAP
 
 REPORTS = [PollProgress(7, -9_000_000), PollProgress(1 << 40, 250, (3, 9), (40, 1 << 62), (41, 1 << 61))]
 
@@ -36,9 +39,16 @@ def test_columns_of_different_lengths_are_refused():
         decode_reply(by_library(REPORTS[1], bytes(32)))
 
 
+def test_a_poll_of_version_0_6_0_awaits_no_proof():
+    older = Path(__file__).with_name("golden") / "older" / "request_changes_0_6_0.bin"
+    assert decode_request(older.read_bytes()) == FORMATS["request_changes"].sample
+
+
 def test_the_offer_and_the_requests_survive_the_wire():
     offer = MapReply(1, SHARD_MAP, (), offers_standing=True)
     assert decode_reply(encode_reply(offer)).offers_standing
     poll = decode_request(encode_request(ChangesRequest(1, 1, [], 2, (ShardCursor(1, b"", 0),), 9, 1, 3, (), 320, 31)))
     assert (poll.period_ms, poll.stand_periods) == (320, 31)
+    assert not poll.awaits_proof
+    assert decode_request(encode_request(attrs.evolve(poll, awaits_proof=True))).awaits_proof
     assert decode_request(encode_request(LockRequest(1, 1, 1_000, b"p", b"", 0, True, 10))).stand_periods == 10

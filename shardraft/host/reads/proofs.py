@@ -35,6 +35,8 @@ of each child that wait at this host: beyond it, the child's oldest request is d
 """
 REPEAT_US: Final = 100_000
 """The shortest interval at which an unanswered proof request is retransmitted. The longest is four times as long."""
+_OUTAGE_US: Final = 5_000_000
+"""After this long without a reply, the longest interval applies unless a reader waits. Watches never stop asking."""
 TURN_ASKS_MAX: Final = 128
 """The most proof requests that a host sends in one turn. A watch of all shards needs their proofs at the same time."""
 _REPEATING_SHARDS: Final = 128
@@ -556,6 +558,8 @@ class Proofs:
         shard.sent_to = self._leader_host(replica)
         repeat_us = max(REPEAT_US * (1 + len(self._active) // _REPEATING_SHARDS), shard.round_trip_us * 5 // 4)
         shard.repeat_us = now_us + min(repeat_us, 4 * REPEAT_US)
+        if now_us - shard.unanswered_since_us >= _OUTAGE_US and not shard.readers:
+            shard.repeat_us = now_us + 4 * REPEAT_US - now_us % (4 * REPEAT_US)  # Aligned, so that shards share a turn.
         if not self._can_prove(replica):
             return
         if not isinstance(replica, Voter):

@@ -21,8 +21,8 @@ _RENEWAL_LEAD_SHARE: Final = 8
 """Proofs are requested this fraction of a poll period before the reports."""
 _MILLION: Final = 1_000_000
 
-GroupKey: TypeAlias = tuple[int, frozenset[ShardId]]
-"""The ``age_ms_max`` and the shards of a poll."""
+GroupKey: TypeAlias = tuple[int, frozenset[ShardId], bool]
+"""The ``age_ms_max``, the shards and the ``awaits_proof`` of a poll."""
 
 
 class Positions:
@@ -46,6 +46,9 @@ class PollGroup:
         self.key = key
         self.age_us_max = 1000 * key[0]
         self.shards = sorted(key[1])
+        self.awaits_proof = key[2]
+        self.youngest_us = 0
+        """With ``awaits_proof``, the age of the youngest shard; 0 if a shard has advanced or is not served."""
         self.size = 0
         self.age_us: int | None = None
         """The age of the oldest shard at ``Period.measured_us``. None if a shard has no proof within ``age_us_max``."""
@@ -117,7 +120,7 @@ class StandingPolls:
         if period is None or not period.polls:
             period = self._periods[1000 * period_ms] = Period(1000 * period_ms, now_us)
             self.deadline_us = min(self.deadline_us, period.renew_us)
-        key = request.age_ms_max, frozenset([cursor.shard for cursor in request.cursors])
+        key = request.age_ms_max, frozenset([cursor.shard for cursor in request.cursors]), request.awaits_proof
         group = period.groups.get(key)
         if group is None:
             group = period.groups[key] = PollGroup(key)
@@ -184,7 +187,10 @@ class StandingPolls:
         period.measured_us = now_us
         period.schedule(now_us)
         for group in period.groups.values():
-            self._measure(group, now_us)
+            if group.awaits_proof:
+                self._measure_youngest(group, now_us)
+            else:
+                self._measure(group, now_us)
         period.unreported = list(reversed(period.polls.values()))
 
     def _measure(self, group: PollGroup, now_us: int) -> None:
@@ -204,14 +210,40 @@ class StandingPolls:
                 group.advanced.add(replica)
         group.age_us = oldest_us
 
+    def _measure_youngest(self, group: PollGroup, now_us: int) -> None:
+        former = group.positions.applied_indexes
+        group.youngest_us, group.positions = 0, Positions()
+        youngest_us = NEVER_US
+        for shard in group.shards:
+            replica = self._serving(shard)
+            if replica is None:
+                return
+            group.positions.add(replica)
+            proved_us = self._proofs.age_us(replica, now_us)
+            if proved_us is not None:
+                youngest_us = min(youngest_us, proved_us)
+        if not former or former == group.positions.applied_indexes:
+            group.youngest_us = youngest_us
+
+    def _report_without_proof(self, poll: StandingPoll) -> bool:
+        # A new proof ends the wait even if it exceeds the bound, because an in-memory replica may still accept it.
+        if poll.group.youngest_us <= max(poll.group.age_us_max, poll.period.measured_us - poll.arrived_us):
+            return False
+        self._outbox.reply(poll.connection, PollProgress(poll.request_id))
+        return True
+
     def _report(self, poll: StandingPoll) -> bool:
         """Send a progress report. Returns False if the poll must be answered instead."""
         group, measured_us = poll.group, poll.period.measured_us
-        age_us = group.age_us
-        if age_us is None or not poll.is_parked or measured_us >= poll.over_us:
+        if not poll.is_parked or measured_us >= poll.over_us:
             return False
         if self._outbox.pacing.has_unsent(poll.connection):
             return False  # Reports must not pile up. After a reply, the client's next poll sets the pace.
+        if group.awaits_proof:
+            return self._report_without_proof(poll)
+        age_us = group.age_us
+        if age_us is None:
+            return False
         # Count less time than has passed since the poll arrived, because this host's clock may run fast.
         age_us -= (measured_us - poll.arrived_us - 1) * (_MILLION - self._rho_ppm) // _MILLION
         listed = group.advanced if poll.has_positions else group.positions

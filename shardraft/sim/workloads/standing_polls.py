@@ -65,7 +65,7 @@ class StandingPollChecks:
         subscription = host, event.connection, request.subscription
         if request.bounds:
             self._bounds[subscription] = list(request.bounds)
-        if request.period_ms and request.cursors:
+        if request.period_ms and request.cursors and not request.awaits_proof:  # Otherwise no report claims anything.
             arrived_us = self._world.processes[host].clock.world_us(event.now_us)
             poll = ObservedPoll(request, self._bounds.get(subscription, []), arrived_us)
             self._polls[host, event.connection, request.request_id] = poll

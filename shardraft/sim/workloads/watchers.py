@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 import attrs
 
 from shardraft.errors import Compacted
+from shardraft.requests import Consistency
 from shardraft.shards.keyspace import KeyRange, prefix_range, user_key
 from shardraft.sim.client import SimClient
 from shardraft.sim.failure import SimulationFailure
@@ -85,6 +86,7 @@ class Consumer:
         self._committed = workload.committed
         self._keys = random.choice(_WATCHED)
         self._follows = random.random() < 0.3
+        self._policy = Consistency.STALE if self._follows and workload.policy_random.random() < 0.5 else None
         self._began: WatchPosition | None = None
         self._seen: dict[bytes, tuple[Revision, bytes | None]] = {}
         """The last revision and value received for each key. Preserved when a watch is resumed from a token."""
@@ -99,11 +101,14 @@ class Consumer:
         self._token = token
         self._client = self._random.choice(self._workload.clients)
         self._world.agenda.after(0, self._client.pump)
-        return self._client.core.watches.open(self._keys, self._wake, token=token, follows=self._follows)
+        return self._client.core.watches.open(
+            self._keys, self._wake, token=token, follows=self._follows, policy=self._policy
+        )
 
     def _wake(self) -> None:
         if self._began is None and self._watcher.is_started:
             self._began = self._watcher.floor
+            self._workload.counts["stale_listings"] += self._policy is not None
         if not self._is_woken:
             self._is_woken = True
             stalls = self._world.workload.running and self._random.random() < 0.02
@@ -121,7 +126,11 @@ class Consumer:
                 watcher.close()
                 self._watcher = self._open(self._random.choice((change.token, watcher.token)))
                 return
-        if isinstance(watcher.error, Compacted) and not self._follows:
+        if self._policy is not None and watcher.is_started and watcher.error is None and self._restarts():
+            self._check_position()
+            watcher.close()
+            self._watcher = self._open(None)
+        elif isinstance(watcher.error, Compacted) and not self._follows:
             self._workload.counts["watches_compacted"] += 1
             self._watcher = self._open(None)
         elif watcher.error is not None:
@@ -131,6 +140,10 @@ class Consumer:
         elif watcher.is_started and self._random.random() < 0.2:
             self._check_position()
         self._client.pump()
+
+    def _restarts(self) -> bool:
+        """Returns whether to start over now. Only a listing during the faults is likely to be stale."""
+        return self._world.workload.running and self._workload.policy_random.random() < 0.1
 
     def _check(self, change: Change) -> None:
         key, revision, committed = change.key, change.revision, self._committed
@@ -188,6 +201,7 @@ class WatchWorkload:
     def __init__(self, world: World) -> None:
         self._world = world
         self._random = Random(f"watchers {world.options.seed}")
+        self.policy_random = Random(f"stale listings {world.options.seed}")
         self._consumers: list[Consumer] = []
         self._additions: list[AddCall] = []
         self.clients: list[SimClient] = []

@@ -298,6 +298,11 @@ class Links:
             self._schedule_release(now_us)
             self.reactivate(link.endpoint)
 
+    def stop_using(self, link: Link, now_us: int) -> None:
+        """Undo ``use`` at once."""
+        self._release(link, True, False, now_us)
+        self.changed = True
+
     def release_unused(self, next_reads: list[Link], now_us: int) -> int:
         """Release the links that are not used any more, and return when to call this again.
 

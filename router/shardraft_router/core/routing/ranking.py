@@ -27,6 +27,12 @@ A new connection costs a voter as much as many reads, especially with TLS, and a
 """
 LOST_LEARNER_US_MAX: Final = 600_000_000
 """For this long after losing its nearest learners, a router asks all voters for learners, with a backoff."""
+UNREPORTED_US_MAX: Final = 3_600_000_000
+UNREPORTED_LEARNERS_MAX: Final = 32
+"""A router with watches keeps this many learners in its order for this long after their last report.
+
+A learner that restarts is missing from the reports for a while. Its watchers must find it again without asking a voter.
+"""
 FIRST_PROBES_MAX: Final = 32
 """The most unmeasured learners that are probed in one burst. The allowance grows by ``LEARNERS_MIN`` per second."""
 PROBE_BACK_OFF_US_MAX: Final = 300_000_000
@@ -95,6 +101,10 @@ class Ranking:
         """The end of the last refresh period with reads, or the beginning of the survey."""
         self._standby_learners: list[Link] = []
         """Those of ``_nearest_learners`` that stay connected while they are unused."""
+        self.released: set[Link] = set()
+        """The exceptions among ``_standby_learners``: watches have left them for another learner."""
+        self._unreported: dict[Link, int] = {}
+        """The learners in ``_order`` that nobody reports any more, each with the time when that began."""
 
     @property
     def mostly_watches(self) -> bool:
@@ -102,14 +112,16 @@ class Ranking:
 
     def wanted(self) -> list[Link]:
         """Return the links to stay connected to, apart from those that reads have used recently."""
-        return [*self._standby_learners, *self.probes.running, *self._surveyed]
+        standby = [link for link in self._standby_learners if link not in self.released]
+        return [*standby, *self.probes.running, *self._surveyed]
 
     def report(self, reporter: Link, learners: tuple[LearnerAddress, ...], parts: int) -> None:
         has_departures = self.reports.add(reporter, learners)
         self.reports.add_parts(reporter, parts)
         if has_departures:
             self.reports.forget_departed([*self._order, *self.wanted()])
-            if self.is_surveyed:
+            # A restarted learner reports no children at first. Its returning watchers must not all dial the voters.
+            if self.is_surveyed and not (self.has_watches and reporter.tier):
                 self._wants_all_reports = True  # The learner that has left may be below another voter now.
 
     def count_reads(self, reads: int) -> None:
@@ -179,7 +191,9 @@ class Ranking:
 
     def _rank(self, now_us: int) -> None:
         replicas = dict.fromkeys([*self.reports.links(), *self._links.voter_links()])
-        order = self._order = [link for link in self._order if link in replicas]
+        if self.has_watches:
+            self._keep_unreported(replicas, now_us)
+        order = self._order = [link for link in self._order if link in replicas or link in self._unreported]
         ordered = set(order)
         for link in replicas:
             if link not in ordered:
@@ -200,10 +214,20 @@ class Ranking:
         if standby != self._standby_learners:
             self._links.changed = True
         self._nearest_learners, self._standby_learners = nearest, standby
+        self.released.intersection_update(standby)
         self.next_reads = (nearest or self.groups[0]) if is_reader and self.groups else []
         is_forgotten = now_us > self._learner_seen_us + LOST_LEARNER_US_MAX
         if is_forgotten or not self._has_lost_learners():
             self._learner_distance_us, self._learner_seen_us, self._lost_search_us = _nearest_of(nearest), now_us, 0
+
+    def _keep_unreported(self, reported: dict[Link, None], now_us: int) -> None:
+        hosts = {link.host for link in reported}  # A learner that is reported at another address has moved.
+        former, self._unreported = self._unreported, {}
+        for link in self._order:
+            if link.tier and link.host not in hosts and len(self._unreported) < UNREPORTED_LEARNERS_MAX:
+                since_us = former.get(link, now_us)
+                if now_us < since_us + UNREPORTED_US_MAX:
+                    self._unreported[link] = since_us
 
     def _has_lost_learners(self) -> bool:
         return _nearest_of(self._nearest_learners) > near_limit_us(self._learner_distance_us)

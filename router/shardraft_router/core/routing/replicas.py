@@ -27,6 +27,8 @@ If that many refuse, the cause is probably higher in the read tree.
 """
 CONNECT_WAIT_US: Final = 200_000
 """How long a read waits for a replica to connect before it tries the next best, in addition to four round trips."""
+PROOF_CONNECT_WAIT_US: Final = 2_000_000
+"""The same for a watch that seeks a proof at a learner. A whole fleet may be connecting, so haste only adds load."""
 LACKING_AVOID_US_MIN: Final = 100_000
 LACKING_AVOID_US_MAX: Final = 30_000_000
 """How long a replica is tried last because it does not serve a shard, as while it receives its first copy."""
@@ -56,6 +58,10 @@ class Search:
         self.avoided: dict[str, int] = {}
         """The endpoints that are tried last, and until when."""
         self.may_fall_back = True
+        self.seeks_proof = False
+        """Whether a watch searches because its replica has no freshness proof."""
+        self.is_brief = False
+        """Whether ``TRIES_PER_TIER`` applies to all equally near learners together."""
         self.is_waiting = False
         """Whether the last choice found no link only because a connection or a probe is in progress."""
 
@@ -110,6 +116,24 @@ class Replicas:
         if preferred is None:
             return self.ranking.wanted()
         return [*self.ranking.wanted(), preferred, *[self._links.at(each) for each in preferred.part_endpoints]]
+
+    def release(self, learner: Link, now_us: int) -> None:
+        """Disconnect from a learner that watches have left, unless reads need it."""
+        if self.ranking.mostly_watches:
+            self.ranking.released.add(learner)
+            self._links.stop_using(learner, now_us)
+
+    def restore_standby(self) -> None:
+        """Connect to the first learner again after ``release``, because watches keep trying to return to it."""
+        if self.ranking.released:
+            self.ranking.released.clear()
+            self._links.changed = True
+
+    def voters_of(self, search: Search) -> list[Link]:
+        return [link for link in self._links.voter_links() if self._may_hold(link, search)]
+
+    def failed_endpoints(self) -> set[str]:
+        return {link.endpoint for link in self._links.by_endpoint.values() if link.reason}
 
     def _is_preferred(self, link: Link) -> bool:
         """Returns whether ``link`` is the preferred replica. A preference for a part applies to its whole learner."""
@@ -246,7 +270,8 @@ class Replicas:
                 if link.up:
                     ready.append(link)
                 else:
-                    until_us = link.needed_us + CONNECT_WAIT_US + 4 * _known_us(link.distance.us)
+                    wait_us = PROOF_CONNECT_WAIT_US if search.seeks_proof and link.tier else CONNECT_WAIT_US
+                    until_us = link.needed_us + wait_us + 4 * _known_us(link.distance.us)
                     if now_us >= until_us:
                         continue
                     search.is_waiting = True
@@ -281,6 +306,8 @@ class Replicas:
             tiers = [
                 link.tier for link in group if link.tier and link.endpoint in tried and self._may_hold(link, search)
             ]
+            if search.is_brief and len(tiers) >= TRIES_PER_TIER:
+                return []
             group = [link for link in group if link.endpoint not in tried and tiers.count(link.tier) < TRIES_PER_TIER]
         lags = self._lags.get(search.shard) if self._lags and avoids else None
         if lags is not None:
@@ -316,10 +343,11 @@ class Replicas:
         if not search.may_fall_back:
             return None
         voters = self._links.voter_links()
-        holders = [link for link in voters if self._may_hold(link, search)]
+        holders = self.voters_of(search)
         has_holder = any(link.up for link in holders)
         for link in holders if has_holder else voters:
-            self._links.use(link, now_us, search.is_watch)
+            if link.reason or not (search.is_watch and link.endpoint in search.tried):
+                self._links.use(link, now_us, search.is_watch)
         others = [] if has_holder else [*voters, *self._links.seeds]
         preferred = self._preferred_holder(search.shard)
         if preferred is not None and preferred.tier:

@@ -6,7 +6,8 @@ never skip a change silently: if no replica has the next changes, it fails or li
 - ``cohorts``: watchers, their changes, and the groups in which they share polls. Start here.
 - ``positions``: a watcher's position, and its encoding as a token.
 - ``start``: opening a watch, and listing its keys.
-- ``polling``: sending polls, choosing replicas, and failing over.
+- ``polling``: sending polls, and handling their replies.
+- ``sources``: choosing the replica to poll, failing over, and waiting through an outage.
 - ``local_replica``: loading an in-memory replica, and keeping it up to date.
 - ``replica_store``: the published and staged data of an in-memory replica.
 """

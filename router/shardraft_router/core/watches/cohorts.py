@@ -182,7 +182,7 @@ class CohortCursor:
         self.answered_by = ""
         """The endpoint of the last reply."""
         self.is_standing = False
-        """Whether the poll in flight stands. The host ends such a poll as soon as it lacks a freshness proof."""
+        """Whether the poll in flight stands with freshness proofs. The host ends it as soon as it lacks one."""
         self.without_history: set[str] = set()
         """The endpoints that could not supply the changes that follow ``after``."""
         self.history_start = UNWATCHED

@@ -7,8 +7,8 @@ from typing import Final
 
 import attrs
 
-from shardraft.errors import Compacted, ShardraftError, TooLarge, Unavailable, Unimplemented
-from shardraft.requests import ChangesStatus, Consistency, PollProgress, ShardChanges
+from shardraft.errors import Compacted, ShardraftError, TooLarge, TooStale, Unavailable, Unimplemented
+from shardraft.requests import NO_KEYS, ChangesStatus, Consistency, PollProgress, ShardChanges
 from shardraft.requests.standing import STAND_MS
 from shardraft.shards.keyspace import prefix_range
 from shardraft.shards.shard_map import ShardMap
@@ -41,6 +41,8 @@ _STANDING_PERIODS_PER_AGE: Final = 3
 _PAGE_TIMEOUT_US: Final = 10_000_000
 _STALE_AFTER_US: Final = 500_000
 """How long an in-memory replica that accepts stale data tries to load current data, before it loads stale data."""
+_LEADER_WAIT_US: Final = 1_500_000
+"""How much longer a replica with an age bound waits for a leader. It covers an election and a learner's refusal."""
 _CURRENT: Final = Demand(age_us_max=0)
 _MILLION: Final = 1_000_000
 
@@ -63,13 +65,17 @@ def _ignore() -> None:
     pass
 
 
+def _lacks_leader(error: ShardraftError) -> bool:
+    """Returns whether a read of the current state failed for lack of a proof, and was not merely slow."""
+    return isinstance(error, (TooStale, Unavailable)) or isinstance(error.__cause__, (TooStale, Unavailable))
+
+
 class ReplicaPoller(Poller):
     """Chooses hosts and fails over as for watches, but passes whole pages to one replica."""
 
     def __init__(self, replica: LocalReplica, replicas: Replicas, exchange: Exchange, hold_us: int) -> None:
-        super().__init__(replicas, exchange, replica.history_lost)
+        super().__init__(replicas, exchange, replica.history_lost, hold_us)
         self._replica = replica
-        self._hold_us = hold_us
         wanted_us = min(replica.options.age_us_max // _STANDING_PERIODS_PER_AGE, exchange.limits.watch_hold_ms * 1000)
         self._period_us = standing_period_us(wanted_us)
         self._hurried_until_us = 0
@@ -83,7 +89,7 @@ class ReplicaPoller(Poller):
         """Stop standing for a while, because a causal read has missed. Other polls refresh positions sooner."""
         if self._period_us > self._hold_us:
             if now_us >= self._hurried_until_us:
-                self.moves += 1
+                self._sources.moves += 1
             self._hurried_until_us = now_us + 1000 * STAND_MS
 
     def _may_stand(self, link: Link, now_us: int) -> bool:
@@ -430,20 +436,28 @@ class LocalReplica:
     def _scan(self, shard: ReplicaShard) -> Steps:
         """Stage all keys of a shard and set its position, unless a page fails."""
         freshness: Freshness = _CURRENT
+        policy = self.options.policy
+        bound_us = policy.age_us_max if isinstance(policy, Demand) else None
         revisions: list[Revision] = []
         start: bytes | None = shard.span.start
         while start is not None and self._has(shard):
-            may_degrade = freshness is _CURRENT and self.options.policy is Consistency.STALE
+            may_degrade = freshness is _CURRENT and policy is Consistency.STALE
             deadline_us = self._tasks.now_us + min(self._timeout_us(), _STALE_AFTER_US if may_degrade else NEVER_US)
             page = PageCall(start, shard.span.end, self._core.limits.page_entries_max, False, freshness, deadline_us)
             page.within = span_of(self._shard_map, self._watcher.keys)[1]
             self._core.submit_page(page)
+            if bound_us and freshness is _CURRENT:
+                self._tasks.spawn(self._fail_without_leader(page))
             yield page
             if isinstance(page.error, FINAL_ERRORS):
                 self.close(page.error)
             elif page.error is not None:
-                self.load_error, freshness = page.error, Consistency.STALE
-                if not may_degrade:
+                self.load_error = page.error
+                if may_degrade:
+                    freshness = Consistency.STALE
+                elif bound_us and freshness is _CURRENT and _lacks_leader(page.error):
+                    freshness = Demand(bound_us)
+                else:
                     return
             elif page.revision is None:
                 self.close(Unimplemented("open_replica needs feature level 1: upgrade all hosts"))
@@ -456,6 +470,18 @@ class LocalReplica:
             shard.position, self._must_subscribe = min(revisions), True
             if min(revisions) == max(revisions) and page.applied_index == shard.staged_index:
                 self._publish(shard)
+
+    def _fail_without_leader(self, page: PageCall) -> Steps:
+        """Fail a late ``page`` if even an empty page gets no proof. A large page on a slow link keeps its timeout."""
+        yield self._tasks.sleep(_STALE_AFTER_US)
+        if page.done:
+            return
+        empty = PageCall(page.start, page.end, 1, False, _CURRENT, self._tasks.now_us + _LEADER_WAIT_US)
+        empty.within = NO_KEYS
+        self._core.submit_page(empty)
+        yield empty
+        if empty.error is not None and _lacks_leader(empty.error):
+            self._exchange.fail(page, empty.error)
 
     def _stage_page(self, shard: ReplicaShard, page: PageCall) -> None:
         slot_bytes = self._shard_map.partitioning.slot_bytes

@@ -1,4 +1,4 @@
-"""The long polls of a router: groups watchers into cohorts, chooses a replica per shard, and fails over."""
+"""The long polls of a router: groups watchers into cohorts, sends their polls, and handles the replies."""
 
 from __future__ import annotations
 
@@ -32,6 +32,7 @@ from shardraft_router.core.routing.links import Link
 from shardraft_router.core.routing.replicas import Replicas, Search
 from shardraft_router.core.watches.cohorts import Cohort, CohortCursor, Watcher
 from shardraft_router.core.watches.positions import UNWATCHED
+from shardraft_router.core.watches.sources import ChangeSources
 
 COHORT_WATCHERS_MAX: Final = 4096
 """The most watchers in one cohort, so that the cohort's key ranges fit in a request."""
@@ -54,8 +55,6 @@ A cohort is skipped if it has more than this many times as many watchers as all 
 """
 _SPARE_PERIODS: Final = 2
 """A standing poll is extended this many periods before it would end. If that is too late, a new poll follows."""
-AVOID_PERIODS: Final = 30
-"""The time, in poll periods, for which a replica that failed a shard's polls is tried last."""
 
 _TOO_OLD: Final = "no replica has the changes since this watch's position any more"
 _RECOVERED: Final = "the shard was recovered or restored since this watch's position, and what it saw may be lost"
@@ -66,6 +65,7 @@ class PollAttempt:
 
     __slots__ = (
         "_by_shard",
+        "awaits_proof",
         "cohort",
         "cursors",
         "is_ending",
@@ -86,6 +86,8 @@ class PollAttempt:
         self.cursors = cursors
         self.sent_us = self.timeout_from_us = 0
         self.is_standing = False
+        self.awaits_proof = False
+        """Whether the poll stands without proofs, so that its reports only show that the host is alive."""
         self.is_ending = False
         """Whether the router has asked the host to answer this standing poll now."""
         self.reported_us = 0
@@ -93,7 +95,7 @@ class PollAttempt:
         self.reports_left = 0
         """The number of progress reports after which the router extends the poll."""
         self.moves = 0
-        """The value of ``Poller.moves`` when the poll was last known to be at the right replica."""
+        """The value of ``ChangeSources.moves`` when the poll was last known to be at the right replica."""
         self._by_shard: dict[ShardId, CohortCursor] = {}
 
     def cursor_of(self, shard: ShardId) -> CohortCursor:
@@ -121,29 +123,19 @@ class PollAttempt:
         self.poller.lost(self, link, reason, now_us)
 
 
-class ChangeSource:
-    """The replica that all cohorts poll for one shard. It is used as long as it proves that it is up to date."""
-
-    def __init__(self, shard: ShardId) -> None:
-        self.link: Link | None = None
-        self.search = Search(shard, is_watch=True)
-        self.failures = 0
-        self.resume_us = 0
-        self.trusted_us = 0
-        """When the replica was chosen, or last replied with a freshness proof."""
-
-
 class Poller:
     """Polls for the watchers that have joined it.
 
     ``on_gap`` is called for a watcher whose next changes no replica has.
     """
 
-    def __init__(self, replicas: Replicas, exchange: Exchange, on_gap: Callable[[Watcher, Compacted], None]) -> None:
+    def __init__(
+        self, replicas: Replicas, exchange: Exchange, on_gap: Callable[[Watcher, Compacted], None], hold_us: int
+    ) -> None:
         self._replicas = replicas
         self._exchange = exchange
         self._on_gap = on_gap
-        self._hold_us = exchange.limits.watch_hold_ms * 1000
+        self._hold_us = hold_us
         self._period_us = standing_period_us(self._hold_us)
         """The poll period of standing polls; 0 if polls never stand."""
         self._cohorts: dict[Cohort, None] = {}
@@ -152,10 +144,9 @@ class Poller:
         self._joining: dict[Watcher, None] = {}
         self._expiring: dict[PollAttempt, Link] = {}
         """The standing polls that the next flush extends."""
-        self._sources: dict[ShardId, ChangeSource] = {}
+        self._sources = ChangeSources(replicas, exchange, hold_us)
         self._ended: dict[str, list[int]] = {}
         """For each endpoint, the subscriptions of dissolved cohorts, which the next poll to it cancels."""
-        self._shard_map: ShardMap | None = None
         self._holds = 0
         self._review_us = 0
         self._needs_review = False
@@ -163,8 +154,6 @@ class Poller:
         self._groups: list[list[Link]] = []
         self._preferred: Link | None = None
         """The ranking and the connected preferred replica at the last flush."""
-        self.moves = 0
-        """Counts the events after which a standing poll may have to end, such as a shard that leaves its replica."""
 
     @property
     def has_unsent(self) -> bool:
@@ -187,11 +176,12 @@ class Poller:
                 self._dissolve(cohort)
 
     def _form(self, watchers: Sequence[Watcher]) -> None:
-        assert self._shard_map is not None, "the shard map must be known before watchers start"
+        shard_map = self._sources.shard_map
+        assert shard_map is not None, "the shard map must be known before watchers start"
         for first in range(0, len(watchers), COHORT_WATCHERS_MAX):
             self._exchange.subscriptions += 1
             number = self._exchange.subscriptions
-            cohort = Cohort(number, watchers[first : first + COHORT_WATCHERS_MAX], self._shard_map)
+            cohort = Cohort(number, watchers[first : first + COHORT_WATCHERS_MAX], shard_map)
             self._cohorts[cohort] = self._unsent[cohort] = None
 
     def _dissolve(self, cohort: Cohort) -> list[Watcher]:
@@ -221,16 +211,16 @@ class Poller:
             self._form([watcher for cohort in merged for watcher in self._dissolve(cohort)])
 
     def _follow_map(self, shard_map: ShardMap) -> None:
-        former, self._shard_map, self._needs_review = self._shard_map, shard_map, True
+        former, self._sources.shard_map, self._needs_review = self._sources.shard_map, shard_map, True
         if former is not None and [s.key_range for s in former.shards] != [s.key_range for s in shard_map.shards]:
-            self._sources.clear()  # Replicas that refused the old ranges may accept the new ones.
+            self._sources.by_shard.clear()  # Replicas that refused the old ranges may accept the new ones.
             for cohort in list(self._cohorts):
                 self._form(self._dissolve(cohort))
 
     # --- sending
 
     def flush(self, shard_map: ShardMap, now_us: int) -> None:
-        if shard_map is not self._shard_map:
+        if shard_map is not self._sources.shard_map:
             self._follow_map(shard_map)
         self._follow_ranking()
         if self._expiring:
@@ -246,6 +236,8 @@ class Poller:
         if self._unsent:
             for cohort in list(self._unsent):
                 self._poll(cohort, now_us)
+        if self._sources.left:
+            self._sources.release_left(now_us)
         if self._joining:
             self._exchange.wake_at(now_us)
         elif self._needs_review or self._unsent:
@@ -305,10 +297,13 @@ class Poller:
         request_id = cohort.polls[link.endpoint] = exchange.take_request_id()
         is_to_be_merged = former is None and len(self._cohorts) > _FEW_COHORTS
         stands = not is_to_be_merged and self._may_stand(link, now_us)
-        stands = stands and all(cursor.is_current and cursor.answered_by == link.endpoint for cursor in cursors)
+        stands = stands and all(cursor.answered_by == link.endpoint for cursor in cursors)
+        is_current = all(cursor.is_current for cursor in cursors)
+        awaits_proof = stands and not is_current and all(self._is_settled(cursor) for cursor in cursors)
         for cursor in cursors:
-            cursor.request_id, cursor.is_standing = request_id, stands
-        self._needs_review |= not stands
+            cursor.request_id, cursor.is_standing = request_id, stands and is_current
+        self._needs_review |= not (stands and is_current)
+        stands = awaits_proof or (stands and is_current)
         request = ChangesRequest(
             request_id,
             cohort.number,
@@ -321,10 +316,11 @@ class Poller:
             tuple(self._ended.pop(link.endpoint, [])),
             self._period_us // 1000 if stands else 0,
             exchange.stand_periods(self._period_us // 1000) if stands else 0,
+            awaits_proof,
         )
         attempt = PollAttempt(self, request_id, cohort, cursors)
-        attempt.is_standing, attempt.reported_us, attempt.moves = stands, now_us, self.moves
-        attempt.reports_left = request.stand_periods - _SPARE_PERIODS
+        attempt.is_standing, attempt.reported_us, attempt.moves = stands, now_us, self._sources.moves
+        attempt.reports_left, attempt.awaits_proof = request.stand_periods - _SPARE_PERIODS, awaits_proof
         exchange.send(link, attempt, request, now_us)
         exchange.await_poll(attempt, now_us + (self._report_wait_us() if stands else request.hold_ms * 1000))
 
@@ -339,39 +335,20 @@ class Poller:
         limits = self._exchange.limits
         return max(self._hold_us, self._period_us - 1000 * min(limits.silence_ms_max, limits.unanswered_ms_max) // 8)
 
-    def _source(self, shard: ShardId) -> ChangeSource:
-        if shard not in self._sources:
-            self._sources[shard] = ChangeSource(shard)
-        return self._sources[shard]
+    def _is_settled(self, cursor: CohortCursor) -> bool:
+        return self._sources.of(cursor.shard).is_settled and not cursor.without_history
 
     def _link_for(self, cursor: CohortCursor, now_us: int) -> Link | None:
-        if cursor.without_history:
-            search = Search(cursor.shard, is_watch=True)
-            search.tried = cursor.without_history
-            link = self._choose(search, now_us)
-            if link is None and not search.is_waiting:
-                link = self._replicas.choose_any_learner(search, now_us)
-            if search.is_waiting:
-                cursor.give_up_us = max(cursor.give_up_us, now_us + self._hold_us)
-            return link
-        source = self._source(cursor.shard)
-        if source.link is not None and source.link.up:
-            source.link.used_us = now_us
-            return source.link
-        if now_us >= source.resume_us:
-            source.link, source.trusted_us = self._choose(source.search, now_us), now_us
-            if source.link is not None or source.search.is_waiting or not source.search.tried:
-                return source.link
-            source.search.tried.clear()  # Every replica has failed, so start again after a backoff.
-            source.failures += 1
-            source.resume_us = now_us + self._exchange.back_off_us(source.failures)
-        self._exchange.wake_at(source.resume_us)
-        return None
-
-    def _choose(self, search: Search, now_us: int) -> Link | None:
-        shard = None if self._shard_map is None else self._shard_map.shard_by_id(search.shard)
-        search.holders = () if shard is None else [member.host for member in shard.membership.members]
-        return self._replicas.choose(search, now_us)
+        if not cursor.without_history:
+            return self._sources.link_for(cursor.shard, now_us)
+        search = Search(cursor.shard, is_watch=True)
+        search.tried = cursor.without_history
+        link = self._sources.choose(search, now_us)
+        if link is None and not search.is_waiting:
+            link = self._replicas.choose_any_learner(search, now_us)
+        if search.is_waiting:
+            cursor.give_up_us = max(cursor.give_up_us, now_us + self._hold_us)
+        return link
 
     # --- replies and failures
 
@@ -381,13 +358,16 @@ class Poller:
         if attempt.cohort not in self._cohorts:
             self._end_standing(attempt, link)
         elif attempt.cursors[0].request_id == attempt.request_id:  # A later poll replaces all cursors together.
-            self._advance(attempt, progress, link, now_us)
+            if not attempt.awaits_proof:
+                self._advance(attempt, progress, link, now_us)
+            elif progress.shards:  # A host before 0.7.0 reports progress instead of answering, once it has proofs.
+                self._end_standing(attempt, link)
             attempt.reports_left -= 1
             if not attempt.reports_left:
                 self._expiring[attempt] = link
-            if attempt.moves != self.moves:
-                attempt.moves = self.moves
-                has_moved = any(self._source(cursor.shard).link is not link for cursor in attempt.cursors)
+            if attempt.moves != self._sources.moves:
+                attempt.moves = self._sources.moves
+                has_moved = any(self._sources.of(cursor.shard).link is not link for cursor in attempt.cursors)
                 if has_moved or not self._may_stand(link, now_us):
                     self._end_standing(attempt, link)
 
@@ -412,7 +392,7 @@ class Poller:
     def answered(self, attempt: PollAttempt, link: Link, reply: ChangesReply, now_us: int) -> None:
         cohort = attempt.cohort
         for cursor, page in zip(attempt.cursors, reply.shards, strict=True):
-            if not self._settle(attempt, cursor):
+            if not self._end_poll(attempt, cursor):
                 continue
             cursor.is_current = page.status is ChangesStatus.CURRENT and page.is_proved
             cursor.answered_by = link.endpoint
@@ -433,7 +413,7 @@ class Poller:
                 self._fail_over(cursor, link, f"{link.endpoint} does not serve its keys", now_us)
 
     def lost(self, attempt: PollAttempt, link: Link, error: ShardraftError, now_us: int) -> None:
-        if attempt.is_standing:
+        if attempt.is_standing and not attempt.awaits_proof:
             # No review has counted the periods of silence. The limit keeps a pause of this process from counting.
             silent_us = min(now_us - attempt.reported_us, self._hold_us + 1000 * self._exchange.limits.silence_ms_max)
             for cursor in attempt.cursors:
@@ -445,13 +425,13 @@ class Poller:
         if isinstance(error, PermissionDenied) and attempt.cohort in self._cohorts:
             self._isolate_denied(self._dissolve(attempt.cohort), error)
         for cursor in attempt.cursors:
-            if not self._settle(attempt, cursor):
+            if not self._end_poll(attempt, cursor):
                 continue
             attempt.cohort.polls.pop(link.endpoint, None)
             if not isinstance(error, Conflict):  # ``Conflict`` only means that the host needs the bounds again.
                 self._fail_over(cursor, link, str(error), now_us)
             if isinstance(error, Overloaded):
-                self._source(cursor.shard).resume_us = now_us + error.retry_after_ms * 1000
+                self._sources.of(cursor.shard).resume_us = now_us + error.retry_after_ms * 1000
 
     def _isolate_denied(self, watchers: list[Watcher], error: PermissionDenied) -> None:
         """Bisect a cohort to find the watcher whose keys the certificate does not permit, so that only that watcher
@@ -463,7 +443,7 @@ class Poller:
             self._form(watchers[::2])
             self._form(watchers[1::2])
 
-    def _settle(self, attempt: PollAttempt, cursor: CohortCursor) -> bool:
+    def _end_poll(self, attempt: PollAttempt, cursor: CohortCursor) -> bool:
         """End the poll of ``cursor`` and schedule its next one. Returns False if ``attempt`` has been superseded."""
         if cursor.request_id != attempt.request_id or attempt.cohort not in self._cohorts:
             return False
@@ -479,7 +459,7 @@ class Poller:
 
         A partitioned replica also reports no changes. Only a freshness proof distinguishes it from a healthy one.
         """
-        source = self._source(cursor.shard)
+        source = self._sources.of(cursor.shard)
         if page.is_proved:
             cursor.unproved_holds = 0
         if cursor.without_history:
@@ -489,23 +469,17 @@ class Poller:
             elif page.status is ChangesStatus.CURRENT and not page.is_proved:
                 cursor.without_history.add(link.endpoint)
         elif link is source.link and page.is_proved:
-            source.trusted_us, source.failures = now_us, 0
-            source.search.tried.clear()
-            source.search.avoided.pop(link.endpoint, None)
+            self._sources.proved(source, link, now_us)
         elif now_us - source.trusted_us >= self._hold_us // 2:
-            self._fail_over(cursor, link, f"{link.endpoint} cannot prove that it is up to date", now_us)
+            cursor.cause, cursor.is_current = f"{link.endpoint} cannot prove that it is up to date", False
+            self._sources.unproved(source, link, page.revision > cursor.after, now_us)
 
     def _fail_over(self, cursor: CohortCursor, link: Link, cause: str, now_us: int) -> None:
-        source = self._source(cursor.shard)
         cursor.cause, cursor.is_current = cause, False
         if cursor.without_history:
             cursor.without_history.add(link.endpoint)
-        elif link is source.link:
-            source.link = None
-            self.moves += 1
-            source.search.tried.add(link.endpoint)
-            if link.up:  # Each futile return to this replica would delay the changes.
-                source.search.avoided[link.endpoint] = now_us + AVOID_PERIODS * self._hold_us
+        else:
+            self._sources.leave(self._sources.of(cursor.shard), link, now_us)
 
     def _received(
         self, attempt: PollAttempt, cursor: CohortCursor, page: ShardChanges, link: Link, now_us: int
@@ -533,16 +507,8 @@ class Poller:
 
     def _review(self, now_us: int) -> None:
         self._holds += 1
-        self._needs_review = False
-        shards = {cursor.shard: None for cohort in self._cohorts for cursor in cohort.cursors}
-        self._sources = {shard: self._source(shard) for shard in shards}
-        for source in self._sources.values():
-            if source.link is not None and not source.search.tried:
-                best = self._choose(source.search, now_us)
-                if best is not None and best is not source.link:
-                    source.link = None
-                    self.moves += 1
-                self._needs_review |= source.link is None or source.search.is_waiting
+        shards = [cursor.shard for cohort in self._cohorts for cursor in cohort.cursors]
+        self._needs_review = self._sources.review(shards, now_us)
         if not self._holds % _MERGE_PERIODS:
             self._merge(COHORT_WATCHERS_MAX)
             # Rebuild cohorts that have lost members, or hosts would keep sending changes that only those members

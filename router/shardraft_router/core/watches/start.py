@@ -14,7 +14,7 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, Revision
 from shardraft_router.core.calls import PageCall, detached
 from shardraft_router.core.exchange import Exchange
-from shardraft_router.core.freshness import Demand
+from shardraft_router.core.freshness import Demand, Freshness
 from shardraft_router.core.routing.replicas import Replicas
 from shardraft_router.core.scans import PageReader, span_of
 from shardraft_router.core.tasks import CoreTasks, Steps
@@ -23,9 +23,10 @@ from shardraft_router.core.watches.polling import Poller
 from shardraft_router.core.watches.positions import UNWATCHED, WatchPosition, decode_token, position_of
 
 _CURRENT: Final = Demand(age_us_max=0)
-"""The read policy for listing a watch's keys: a maximum age of 0, which any replica can serve linearizably.
+"""The default policy for listing a watch's keys: a maximum age of 0, which any replica can serve linearizably.
 
 A listing is therefore never older than the changes that a watcher has seen, and need not be read from a leader.
+Only a first listing may use another policy. In a later one, a lagging replica would bring deleted keys back.
 """
 _TIMEOUT_US: Final = 10_000_000
 LISTING_PAGES_MAX: Final = 64
@@ -37,7 +38,8 @@ _RELIST_PERIODS: Final = 2
 class Listing:
     """A scan of a range of routing keys, shared by all ``watchers`` that start together."""
 
-    def __init__(self, span: KeyRange, within: KeyRange | None, timeout_us: int) -> None:
+    def __init__(self, span: KeyRange, within: KeyRange | None, timeout_us: int, policy: Freshness) -> None:
+        self.policy = policy
         self.span = span
         self.within = within
         self.timeout_us = timeout_us
@@ -65,11 +67,11 @@ class Watches:
         self._core = core
         self._tasks = tasks
         self._exchange = exchange
-        self._listings: dict[tuple[KeyRange, KeyRange | None, int], Listing] = {}
+        self._listings: dict[tuple[KeyRange, KeyRange | None, int, Freshness], Listing] = {}
         """Listings that have not sent a request yet, which new watchers can still join."""
         self.watchers: dict[Watcher, str | bytes | None] = {}
         """The open watchers, each with the token from which it resumed, if any."""
-        self.poller = Poller(replicas, exchange, self._lost_position)
+        self.poller = Poller(replicas, exchange, self._lost_position, exchange.limits.watch_hold_ms * 1000)
 
     def open(
         self,
@@ -81,12 +83,13 @@ class Watches:
         follows: bool = False,
         timeout_us: int = _TIMEOUT_US,
         outage_us_max: int = NEVER_US,
+        policy: Freshness | None = None,
     ) -> Watcher:
         """Start a watch of the user keys ``keys``: from ``token``, from revision ``after``, or else from now.
 
         ``after`` requires that all keys are in one shard. With ``follows``, the existing keys are delivered as the
-        first changes. ``timeout_us`` applies to each request that is needed to start. Raises ``InvalidArgument`` for an
-        empty range.
+        first changes, and ``policy`` applies to their listing. ``timeout_us`` applies to each request that is needed to
+        start. Raises ``InvalidArgument`` for an empty range.
         """
         if keys.is_empty():
             raise InvalidArgument("no key lies in the range that is to be watched")
@@ -94,7 +97,7 @@ class Watches:
             raise InvalidArgument(f"keys are at most {self._core.limits.key_bytes_max} bytes long")
         watcher = Watcher(self, keys, on_ready, follows, outage_us_max)
         self.watchers[watcher] = token
-        self._tasks.spawn(self._begin(watcher, token, after, timeout_us))
+        self._tasks.spawn(self._begin(watcher, token, after, timeout_us, _CURRENT if policy is None else policy))
         return watcher
 
     def join(self, watcher: Watcher) -> None:
@@ -115,7 +118,9 @@ class Watches:
         assert shard_map is not None, "the shard map must be known before a watch starts"
         return shard_map
 
-    def _begin(self, watcher: Watcher, token: str | bytes | None, after: Revision | None, timeout_us: int) -> Steps:
+    def _begin(
+        self, watcher: Watcher, token: str | bytes | None, after: Revision | None, timeout_us: int, policy: Freshness
+    ) -> Steps:
         if self._core.shard_map is None:
             known = self._core.await_map(self._tasks.now_us + timeout_us)
             yield known
@@ -129,7 +134,7 @@ class Watches:
         elif after is not None:
             self._start(watcher, position_of([(span, after)], UNWATCHED))
         else:
-            wanted = (span, NO_KEYS if watcher.known is None else within, timeout_us)
+            wanted = (span, NO_KEYS if watcher.known is None else within, timeout_us, policy)
             if wanted not in self._listings:
                 self._listings[wanted] = Listing(*wanted)
                 self._tasks.spawn(self._list_first(self._listings[wanted]))
@@ -165,7 +170,7 @@ class Watches:
     # --- listings
 
     def _list_first(self, listing: Listing) -> Steps:
-        del self._listings[listing.span, listing.within, listing.timeout_us]
+        del self._listings[listing.span, listing.within, listing.timeout_us, listing.policy]
         yield from self._list(listing)
         if listing.error is not None:
             for watcher in listing.watchers:
@@ -184,7 +189,7 @@ class Watches:
             wait_us = 1 + self._exchange.random.randrange(wait_us_max)
             yield self._tasks.sleep(wait_us)
             span, within = span_of(self._shard_map, watcher.keys)
-            listing = Listing(span, within, timeout_us)
+            listing = Listing(span, within, timeout_us, _CURRENT)
             listing.watchers.append(watcher)
             began_us = self._tasks.now_us
             yield from self._list(listing)
@@ -222,7 +227,7 @@ class Watches:
 
     def _page(self, listing: Listing, start: bytes, end: bytes) -> PageCall:
         deadline_us = self._tasks.now_us + listing.timeout_us
-        page = PageCall(start, end, self._core.limits.page_entries_max, False, _CURRENT, deadline_us)
+        page = PageCall(start, end, self._core.limits.page_entries_max, False, listing.policy, deadline_us)
         page.within = listing.within
         self._core.submit_page(page)
         return page

@@ -1,0 +1,215 @@
+"""Chooses the replica that a poller uses for each shard (docs/protocol/watches.md, "Without proofs").
+
+A replica without a freshness proof may be cut off alone, so the router searches for one that has a proof. If none has,
+the source is *settled*: it stays at its usual replica, and searches again only when that could have another result.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from shardraft.shards.shard_map import ShardMap
+from shardraft.types import ShardId
+from shardraft_router.core.exchange import Exchange
+from shardraft_router.core.routing.links import Link
+from shardraft_router.core.routing.replicas import Replicas, Search
+
+AVOID_PERIODS: Final = 30
+"""The time, in poll periods, for which a replica that failed a shard's polls is tried last."""
+CHECK_US_MAX: Final = 6_000_000
+"""The longest interval at which a settled source dials the unreachable voters, and looks for untried replicas."""
+VOTER_SEARCH_US_MAX: Final = 120_000_000
+"""The longest pause between two searches among the voters, while a majority of them is reachable."""
+FULL_SEARCH_US: Final = (40_000_000, 1_200_000_000)
+"""The first and the longest pause between two searches among all replicas.
+
+One new connection costs a learner as much as minutes of an idle watch.
+"""
+
+
+class ChangeSource:
+    """The replica that all cohorts poll for one shard."""
+
+    def __init__(self, shard: ShardId) -> None:
+        self.link: Link | None = None
+        self.learner: Link | None = None
+        """The last learner that was chosen."""
+        self.search = Search(shard, is_watch=True)
+        self.failures = 0
+        self.resume_us = 0
+        self.trusted_us = 0
+        """When the replica was chosen, or last replied with a freshness proof."""
+        self.unproved: set[str] = set()
+        """The endpoints that have replied without a proof since the last proof."""
+        self.is_settled = False
+        self.settled_us = 0
+        self.searched: set[str] = set()
+        """While the source is settled, the endpoints that its searches have tried."""
+        self.repeats = 0
+        """The exponent of the backoff between searches."""
+
+
+class ChangeSources:
+    """The sources of one poller, whose poll period is ``hold_us``."""
+
+    def __init__(self, replicas: Replicas, exchange: Exchange, hold_us: int) -> None:
+        self._replicas = replicas
+        self._exchange = exchange
+        self._hold_us = hold_us
+        self.shard_map: ShardMap | None = None
+        self.by_shard: dict[ShardId, ChangeSource] = {}
+        self.moves = 0
+        """Counts the events after which a standing poll may have to end, such as a shard that leaves its replica."""
+        self.left: dict[Link, None] = {}
+        """The learners without a proof that a source has left for another, until their connections are released."""
+        self._check_us = 0
+        self._jitter = 0.0
+        """The random factor of all pauses. Shards share it and ``_check_us``, so that they search together."""
+
+    def of(self, shard: ShardId) -> ChangeSource:
+        if shard not in self.by_shard:
+            self.by_shard[shard] = ChangeSource(shard)
+        return self.by_shard[shard]
+
+    def choose(self, search: Search, now_us: int) -> Link | None:
+        shard = None if self.shard_map is None else self.shard_map.shard_by_id(search.shard)
+        search.holders = () if shard is None else [member.host for member in shard.membership.members]
+        return self._replicas.choose(search, now_us)
+
+    def link_for(self, shard: ShardId, now_us: int) -> Link | None:
+        """Return the connected replica for ``shard``, or None if its polls must wait."""
+        source = self.of(shard)
+        if source.link is not None and source.link.up:
+            source.link.used_us = now_us
+            return source.link
+        if now_us >= source.resume_us:
+            link = self.choose(source.search, now_us)
+            source.link, source.trusted_us = link, now_us
+            if link is not None and link.tier:
+                self._record_learner(source, link)
+            if link is not None or source.search.is_waiting or not source.search.tried:
+                return link
+            if source.unproved and not source.is_settled:
+                self._settle(source, now_us)
+                return self.link_for(shard, now_us)
+            source.search.tried.clear()  # Every replica has failed, so start again after a backoff.
+            source.failures += 1
+            source.resume_us = now_us + self._exchange.back_off_us(source.failures)
+        self._exchange.wake_at(source.resume_us)
+        return None
+
+    def _record_learner(self, source: ChangeSource, link: Link) -> None:
+        former, source.learner = source.learner, link
+        self._replicas.ranking.released.discard(link)
+        # Other failures are retried many times a second, which must not take a new connection each time.
+        if former is not None and former is not link and former.endpoint in source.unproved and not source.failures:
+            self.left[former] = None
+
+    def release_left(self, now_us: int) -> None:
+        """Disconnect from the learners in ``left``. A fleet searches at the same time, and would fill every learner."""
+        used = {source.learner for source in self.by_shard.values()}
+        for link in list(self.left):
+            if link in used:
+                del self.left[link]
+            elif not link.pending:
+                del self.left[link]
+                self._replicas.release(link, now_us)
+
+    # --- outcomes of polls
+
+    def proved(self, source: ChangeSource, link: Link, now_us: int) -> None:
+        source.trusted_us, source.failures = now_us, 0
+        source.search.tried.clear()
+        source.search.avoided.pop(link.endpoint, None)
+        if source.unproved:
+            source.unproved.clear()
+            source.search.seeks_proof = source.search.is_brief = False
+            self._replicas.restore_standby()
+            source.is_settled, source.repeats = False, 0
+
+    def unproved(self, source: ChangeSource, link: Link, has_advanced: bool, now_us: int) -> None:
+        if link is not source.link:
+            return
+        if not source.unproved:
+            source.search.seeks_proof, source.search.is_brief = True, self._knows_voters(source)
+        source.unproved.add(link.endpoint)
+        source.failures = 0
+        if source.is_settled:
+            source.searched.add(link.endpoint)
+            source.search.tried.clear()
+            return
+        if has_advanced:
+            source.repeats = 0  # This replica may only lag, while the usual one receives nothing.
+        self.leave(source, link, now_us)
+
+    def leave(self, source: ChangeSource, link: Link, now_us: int) -> None:
+        if link is source.link:
+            source.link = None
+            self.moves += 1
+            source.search.tried.add(link.endpoint)
+            if link.up:  # Each futile return to this replica would delay the changes.
+                source.search.avoided[link.endpoint] = now_us + AVOID_PERIODS * self._hold_us
+
+    def _knows_voters(self, source: ChangeSource) -> bool:
+        """Returns whether the router has ever reached most voters. Behind a firewall, it depends on learners alone."""
+        voters = self._replicas.voters_of(source.search)
+        return 2 * len([link for link in voters if link.map_reply is not None]) > len(voters)
+
+    def _settle(self, source: ChangeSource, now_us: int) -> None:
+        source.is_settled, source.settled_us = True, now_us
+        source.searched, source.search.tried = source.search.tried, set()
+        source.search.is_brief = False
+        for endpoint in source.unproved:
+            source.search.avoided.pop(endpoint, None)
+        self._jitter = self._jitter or self._exchange.random.uniform(0.5, 1)
+        self._check_us = now_us + self._hold_us
+
+    # --- maintenance, at most once per poll period
+
+    def review(self, shards: list[ShardId], now_us: int) -> bool:
+        """Keep only the sources of ``shards``, and move them to better replicas. Returns whether a move is pending."""
+        self.by_shard = {shard: self.of(shard) for shard in shards}
+        settled = [source for source in self.by_shard.values() if source.is_settled]
+        if settled and now_us >= self._check_us:
+            settled_for_us = now_us - max([source.settled_us for source in settled])
+            self._check_us = now_us + int(self._jitter * min(settled_for_us, CHECK_US_MAX))
+            for source in settled:
+                self._search_if_promising(source, now_us)
+        is_moving = False
+        for source in self.by_shard.values():
+            if source.link is not None and not source.search.tried:
+                best = self.choose(source.search, now_us)
+                if best is not None and best is not source.link:
+                    source.link = None
+                    self.moves += 1
+                is_moving |= source.link is None or source.search.is_waiting
+        return is_moving
+
+    def _search_if_promising(self, source: ChangeSource, now_us: int) -> None:
+        """Resume the search of a settled source, if a replica has become reachable or the backoff has ended."""
+        link = source.link
+        if link is None:
+            return
+        source.searched -= self._replicas.failed_endpoints()
+        expired = self._expired(source, now_us)
+        search = Search(source.search.shard, is_watch=True)
+        search.tried = (source.searched - expired) | {link.endpoint}
+        search.is_brief = self._knows_voters(source) and expired is not source.searched
+        # Without an untried replica, this dials the voters. One that answers is tried only at the next check, which
+        # gives the usual replica time to get a proof.
+        if self.choose(search, now_us) is not None or search.is_waiting:
+            source.is_settled, source.repeats = False, source.repeats + 1 if expired else 0
+            source.search.tried, source.search.is_brief = search.tried, search.is_brief
+            self.leave(source, link, now_us)
+
+    def _expired(self, source: ChangeSource, now_us: int) -> set[str]:
+        """Return the endpoints in ``searched`` that are due to be tried again."""
+        waited_us, doublings = int((now_us - source.settled_us) / self._jitter), min(source.repeats, 16)
+        voters = self._replicas.voters_of(source.search)
+        reachable = {link.endpoint for link in voters if not link.reason}
+        if 2 * len(reachable) > len(voters):
+            # An election may end at any moment, and no learner has a proof before the voters do.
+            return reachable if waited_us >= min(2 * self._hold_us << doublings, VOTER_SEARCH_US_MAX) else set()
+        first_us, longest_us = FULL_SEARCH_US
+        pause_us = longest_us if self._knows_voters(source) else min(first_us << doublings, longest_us)
+        return source.searched if waited_us >= pause_us else set()
