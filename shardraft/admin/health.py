@@ -140,6 +140,12 @@ def health_of(
         findings += [*_stuck_split(view, state, contact), *_cancelled_splits(state), *_dominant_shard(state)]
     findings = _after_recovery(_by_machine(findings, view, contact), view, state)
     findings = [*joined_findings(findings, view), *expectation_findings(view)]
+    # The verdict must not depend on the client's endpoints.
+    optional = set(view.unlisted_learners).difference(view.expected_learners)
+    findings = [
+        attrs.evolve(each, severity="warning") if each.hosts and optional.issuperset(each.hosts) else each
+        for each in findings
+    ]
     # A conflict of founding ids causes unreachable hosts and missing replicas, so list it before those findings.
     findings.sort(key=lambda finding: (_WORST_FIRST.index(finding.severity), finding.code != _CONFLICT))
     worst: Severity = findings[0].severity if findings else "warning"

@@ -187,6 +187,8 @@ class ClusterView:
     """The learner ids that have answered at several advertised addresses."""
     timestamp_seconds: float | None = attrs.field(default=None, eq=False)
     """When the view was taken, by the client's wall clock."""
+    unlisted_learners: tuple[HostId, ...] = ()
+    """The learners that no process lists. They are in the view only because they are among the client's endpoints."""
 
     def unreachable_as_value(self) -> list[dict[str, str]]:
         """The unreachable processes as JSON."""

@@ -32,6 +32,20 @@ def test_the_view_has_the_learner_that_it_asks_without_the_voters(tmp_path):
     assert [each.host for each in view.unreachable] == [1]
 
 
+def test_a_cut_off_learner_among_the_endpoints_changes_the_verdict_only_if_it_is_expected(tmp_path):
+    limits = "[limits]\nparent_search_ms_max = 600_000"
+    with process_cluster(tmp_path, hosts=1, shards=1, learners={101: [1], 201: [101]}, limits=limits) as cluster:
+        cluster.processes[201].kill()
+        cluster.processes[101].kill()
+        cluster.start(201)
+        eventually(lambda: cluster.status(201) and not cluster.status(1).children)
+        with open_router([str(cluster.endpoints[each]) for each in (1, 201)]) as router:
+            health = router.admin.health()
+            assert (health.verdict, [each.code for each in health.findings]) == ("healthy", ["learner-stale"])
+            assert run(["expect", "201", "--endpoint", *cluster.voter_endpoints]) == 0
+            assert router.admin.health().verdict == "degraded"
+
+
 @pytest.fixture(scope="module")
 def restored(tmp_path_factory):
     """A restored host with the value "new", and two tiers of stranded learners with the value "old"."""

@@ -193,6 +193,7 @@ async def _collect_once(driver: Driver, deadline_us: int, *, prove_ages: bool, l
     view = view_of(replies, shard_map, unreachable)
     # An edge gets its address from the parent's report, which a learner without a parent lacks.
     reached = {call.reply.host: call.endpoint for call in calls if isinstance(call.reply, StatusReply)}
+    listed = {*learner_ids.values(), *(child.host for reply in replies for child in reply.children)}
     return attrs.evolve(
         view,
         edges=tuple(
@@ -202,6 +203,9 @@ async def _collect_once(driver: Driver, deadline_us: int, *, prove_ages: bool, l
         address_problem=problem,
         timestamp_seconds=time.time(),
         learner_addresses=driver.core.learners,
+        unlisted_learners=tuple(
+            each.host for each in replies if each.tier and not each.parts and each.host not in listed
+        ),
         id_conflicts=await _find_id_conflicts(driver, replies, deadline_us) if learners else (),
     )
 
