@@ -39,10 +39,12 @@ def unexpected_imports(program: str, libraries: set[str] = THIRD_PARTY) -> list[
     return sorted(found | (modules.keys() & UNUSED))
 
 
+@pytest.mark.slow
 def test_the_blocking_client() -> None:
     assert unexpected_imports("import shardraft_router.blocking") == []
 
 
+@pytest.mark.slow
 def test_the_async_client_is_found_to_import_more() -> None:
     found = unexpected_imports("from shardraft_router import open_router")
     assert {"anyio", "shardraft_router.runtime.async_driver"} <= set(found)
@@ -58,6 +60,7 @@ def test_policies_operations_and_codecs_are_exported_by_both_packages() -> None:
         assert getattr(shardraft, name) is getattr(shardraft_router, name)
 
 
+@pytest.mark.slow
 def test_the_data_commands() -> None:
     with testing.cluster(hosts=1, shards=1) as cluster:
         program = f"""

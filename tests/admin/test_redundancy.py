@@ -139,6 +139,7 @@ def voters_by_machine(admin, layout):
     return {"".join(sorted(layout[host - 1] for host in shard.voters)) for shard in shards}
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("selections", [["machine2"], [3, 6]])
 def test_the_shards_of_a_removed_machine_keep_two_voters_until_an_operator_accepts_a_majority(selections):
     world, admin = running_on("012012")
@@ -167,6 +168,7 @@ def test_a_cluster_that_was_founded_on_two_machines_heals_after_a_removal():
     assert voters_by_machine(admin, "0101") == {"011"}
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("is_dead", [False, True])
 def test_a_cluster_that_was_founded_on_two_machines_heals_after_it_has_replaced_one(is_dead):
     layout = "010122"
@@ -183,6 +185,7 @@ def test_a_cluster_that_was_founded_on_two_machines_heals_after_it_has_replaced_
     assert voters_by_machine(admin, layout) == {"022"}
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("removed", "healed"), [("machine2", {"001", "011"}), ("machine0", {"112", "122"})])
 def test_a_cluster_that_was_founded_on_one_machine_heals_after_it_has_had_three(removed, healed):
     layout = "0001122"

@@ -80,6 +80,7 @@ def findings_during_transactions(scenario, seconds):
     return codes, verdicts
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("hosts", [(1, 2, 3), (2, 3)])
 def test_syncs_of_two_seconds_raise_only_the_warning(hosts):
     scenario = Scenario()
@@ -91,6 +92,7 @@ def test_syncs_of_two_seconds_raise_only_the_warning(hosts):
     assert not scenario.findings("disk-slow")
 
 
+@pytest.mark.heavy
 def test_a_slow_disk_that_then_hangs_is_stalled():
     scenario = Scenario()
     set_sync_seconds(scenario, 2)
@@ -101,6 +103,7 @@ def test_a_slow_disk_that_then_hangs_is_stalled():
     assert [(each.severity, each.hosts) for each in scenario.findings("disk-stalled")] == [("degraded", (3,))]
 
 
+@pytest.mark.heavy
 def test_a_pause_of_all_disks_raises_no_warning():
     scenario = Scenario()
     set_sync_seconds(scenario, 2.5)

@@ -86,6 +86,7 @@ def test_a_bad_request_names_the_remedy_and_changes_nothing(monkeypatch):
     assert len(cluster.world.shard_map.shards) == 2
 
 
+@pytest.mark.heavy
 def test_split_and_reshape_are_refused_below_their_feature_level():
     cluster, admin = started()
     for host in (1, 2, 3):
@@ -128,6 +129,7 @@ def test_the_pending_split_of_another_shard_is_finished_first():
     assert [each.parent for each in cluster.world.shard_map.splits] == [2, 1]
 
 
+@pytest.mark.heavy
 def test_a_new_shard_that_does_not_start_is_reported():
     cluster, admin = started()
     cluster.world.silenced.add(2)

@@ -75,6 +75,7 @@ def test_the_next_scrub_finds_damage(archive, monkeypatch, suffix, offset):
     assert archive.accepts(archive.exported_us)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error_us", [2 * HOUR_US, -2 * HOUR_US, 400 * DAY_US, -20_000 * DAY_US])
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_clock_that_was_wrong_for_a_while_leaves_a_gap(archive, capsys, error_us, restarts):
@@ -130,6 +131,7 @@ def test_an_idle_archive_writes_a_file_a_minute_and_exports_only_what_is_stored(
     assert len(files.segment_paths(archive.path)) == count + 2
 
 
+@pytest.mark.slow
 def test_the_directory_remembers_its_retention_and_every_deletion_is_logged(archive):
     archive.once()
     archive.start()
@@ -162,6 +164,7 @@ def names_in(folder):
     return sorted(path.name for path in folder.iterdir())
 
 
+@pytest.mark.slow
 def test_a_copy_loses_the_merged_and_the_expired_files(archive, tmp_path):
     archive.clock_error_us = HOUR_US - 5 * SECOND_US
     archive.start(keep_us=8 * SECOND_US)
@@ -193,6 +196,7 @@ def test_a_damaged_or_emptied_directory_makes_nothing_obsolete(archive, tmp_path
     assert obsolete_in_copy(archive.path, names, archive.log.append) == []
 
 
+@pytest.mark.slow
 def test_the_retention_of_an_emptied_directory_spares_the_earlier_history_in_a_copy(archive, tmp_path):
     archive.once()
     upload(archive, bucket := tmp_path / "bucket")

@@ -157,6 +157,7 @@ def test_a_commit_follows_the_split_that_created_its_participant(archive):
     assert archive.state(2) == writes
 
 
+@pytest.mark.slow
 @both_partitionings
 def test_splits_keep_their_order_whatever_their_dates(archive, history, check):
     other = archive.key_in(3 - archive.shard_of(b"key"))
@@ -334,6 +335,7 @@ def test_check_compares_a_replay_with_the_next_base(archive, tmp_path, check, wr
     assert [problem in each for each in report["problems"]] == ([True] if problem else [])
 
 
+@pytest.mark.slow
 def test_history_shows_outcomes_and_at_includes_each_printed_change(archive, history):
     archive.uncertainty_us = 1500
     archive.write(1, b"key", with_ttl(500, b"7"), kinds=bytes([PUT_EXPIRING]))

@@ -43,6 +43,7 @@ def test_a_server_that_has_exited_is_not_reported_as_idle(monkeypatch):
         callers.cpu_meter([1])()
 
 
+@pytest.mark.slow
 def test_a_report_has_the_medians_and_ranges_as_json_markdown_and_a_plot(tmp_path, monkeypatch):
     monkeypatch.setattr("bench.capacity.report.describe_machine", lambda _: "Two cores.")
     report = Report("hosts", tmp_path)
@@ -60,6 +61,7 @@ def test_a_report_has_the_medians_and_ranges_as_json_markdown_and_a_plot(tmp_pat
     assert (tmp_path / "capacity.png").read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.slow
 def test_a_row_that_is_too_large_for_the_machine_is_skipped_and_reported_as_omitted(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("bench.capacity.report.describe_machine", lambda _: "Two cores.")
     monkeypatch.setattr("os.cpu_count", lambda: 2)

@@ -32,6 +32,7 @@ def test_events_are_summed_over_all_seeds_and_the_first_seed_is_repeated() -> No
     assert found.seconds > 0
 
 
+@pytest.mark.slow
 def test_a_nondeterministic_seed_is_counted_as_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
     runs = 0
 
@@ -71,6 +72,7 @@ def outcome_of(row: Row, cluster: Cluster) -> Outcome:
     return runner.outcomes[0]
 
 
+@pytest.mark.slow
 def test_a_simulator_row_runs_in_a_child_process_and_describes_its_workload() -> None:
     found = outcome_of(Row(key="simulator-idle", kind=Kind.SIMULATED_IDLE, seconds=0.01), Cluster(shards=2))
     assert found.measurement is not None, found.failure
@@ -80,6 +82,7 @@ def test_a_simulator_row_runs_in_a_child_process_and_describes_its_workload() ->
     assert (found.measurement.read_back, found.measurement.wrong) == (1, 0)
 
 
+@pytest.mark.slow
 def test_a_failed_simulation_fails_its_row_with_its_error_output() -> None:
     found = outcome_of(Row(key="simulator-idle", kind=Kind.SIMULATED_IDLE), Cluster(shards=-1))
     assert found.measurement is None

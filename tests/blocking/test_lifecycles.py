@@ -86,6 +86,7 @@ def test_a_dropped_lease_is_no_longer_renewed(router, caplog):
     assert len(router.contenders("dropped")) == 1, "it is left to expire"
 
 
+@pytest.mark.slow
 def test_locks_work_while_the_interpreter_exits(cluster, router):
     program = """
         import atexit, threading

@@ -37,6 +37,7 @@ def start(cluster):
         yield start
 
 
+@pytest.mark.slow
 def test_the_lock_command_waits_forwards_signals_and_returns_the_exit_code(router, start):
     with router.lock("job", ttl_seconds=600):
         process = start("job", "trap 'exit 7' TERM; (echo $SHARDRAFT_FENCING; exec sleep 600) & wait", "--ttl=600")
@@ -74,6 +75,7 @@ def test_a_signal_while_the_command_starts_is_forwarded(monkeypatch):
         assert group.wait(60) == 128 + signal.SIGTERM
 
 
+@pytest.mark.slow
 def test_the_command_dies_with_its_supervisor(start):
     process = start("killed", STUBBORN)
     assert process.stdout.readline() == "started\n"
@@ -95,6 +97,7 @@ def test_a_held_lock_or_bad_arguments_give_an_exit_code_and_a_message(cluster, r
     assert text in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_waiter_survives_reload_signals_and_its_command_still_receives_them(router, start):
     reloads = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
     with router.lock("standby", ttl_seconds=600):

@@ -184,6 +184,7 @@ while replica.get("fork/key") is None:
 """
 
 
+@pytest.mark.slow
 def test_a_forked_child_loads_its_own_replica(cluster):
     run_program(cluster, FORKING)
 

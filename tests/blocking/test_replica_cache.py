@@ -201,5 +201,6 @@ finally:
 """
 
 
+@pytest.mark.slow
 def test_a_child_that_is_forked_during_an_outage_serves_its_parents_state(cluster):
     run_program(cluster, FORKING.format(pid=cluster.pids[1]))

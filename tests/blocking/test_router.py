@@ -244,6 +244,7 @@ def test_a_slow_name_server_does_not_block_a_call_past_its_timeout(
         assert router.get(b"absent") is None, "by the second address"
 
 
+@pytest.mark.slow
 def test_forked_children_get_their_own_sessions_even_while_threads_use_the_router(cluster: BlockingCluster) -> None:
     program = """
         import multiprocessing, threading

@@ -124,6 +124,7 @@ def test_acquiring_a_held_lock_without_waiting_raises_lock_held(router: Router) 
         pass
 
 
+@pytest.mark.slow
 def test_a_forked_child_does_not_inherit_a_lease_but_can_use_a_causal_policy(cluster: BlockingCluster) -> None:
     program = """
         import os, sys

@@ -50,6 +50,7 @@ async def test_a_slow_first_connection_is_not_reported_as_a_stopped_cluster(auto
     assert capsys.readouterr().err == ""
 
 
+@pytest.mark.slow
 def test_a_command_reports_an_outage_long_before_its_deadline() -> None:
     command = [*SHARDRAFT, "get", "k", "--endpoint", "127.0.0.1:1", "--timeout", "60"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as ran:

@@ -101,6 +101,7 @@ def test_a_drained_sibling_beyond_the_count_gets_no_directory(run, backup):
     assert hosts_in("new").keys() == {2, 1002}
 
 
+@pytest.mark.slow
 def test_each_peer_of_a_restore_stands_for_a_machine(run, backup):
     command = "restore saved --processes 2 --peer 4=c:7400 --data-dir"
     assert "they overlap" in run(f"{command} all --peer 5=c:7401", 2)

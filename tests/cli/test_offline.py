@@ -108,6 +108,7 @@ def test_a_restore_warns_of_a_stale_backup(tmp_path, capsys, name):
     assert ("a stale backup" in capsys.readouterr().err) == ("stale" in name)
 
 
+@pytest.mark.slow
 def test_an_export_needs_little_memory(tmp_path):
     backup = write_backup(tmp_path / "backup", {b"%d" % number: Stored(1, b"x" * 20_000) for number in range(500)})
     arguments = ["export", str(tmp_path / "out"), "--from", str(backup.path)]

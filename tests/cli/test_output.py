@@ -34,6 +34,7 @@ def on_terminal(command):
     return output
 
 
+@pytest.mark.slow
 def test_a_terminal_gets_escapes_and_a_pipe_gets_the_bytes(cluster):
     program, target = [sys.executable, "-m", "shardraft"], ["--endpoint", cluster.endpoints[0]]
     assert run(["put", "controls", TEXT, *target]) == 0
@@ -43,6 +44,7 @@ def test_a_terminal_gets_escapes_and_a_pipe_gets_the_bytes(cluster):
     assert json.loads(escape_controls(json.dumps(TEXT, ensure_ascii=False))) == TEXT
 
 
+@pytest.mark.slow
 def test_an_export_to_a_terminal_is_not_mixed_with_a_progress_bar(cluster):
     target = ["--endpoint", cluster.endpoints[0]]
     assert run(["put", "on-screen", "value", *target]) == 0

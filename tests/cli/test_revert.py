@@ -229,6 +229,7 @@ def test_a_value_above_the_limit_of_the_cluster_fails_the_preview(previewed):
         previewed([(b"p/large", bytes((1 << 20) + 1), None)])
 
 
+@pytest.mark.slow
 def test_a_preview_and_du_keep_no_keys_in_memory(previewed):
     def keys():
         return (b"p/%0400d" % number for number in range(3_000))
@@ -276,6 +277,7 @@ def archive(tmp_path):
     return scripted.directory
 
 
+@pytest.mark.slow
 def test_an_archive_is_reverted_and_saved_at_any_time(archive, router, shardraft):
     for text, second, expected in (("2026-01-01T00:00:01Z", 1, SAVED), ("latest", 3, DAMAGED)):
         notes = shardraft("revert", "--prefix=p/", "--from", archive, "--at", text, "--yes").err

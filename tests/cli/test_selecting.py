@@ -34,6 +34,7 @@ def test_a_repeated_host_or_shard_is_refused(line, capsys):
     assert f"'{line.split()[-2]}': it takes one value" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_several_hosts_and_domains_are_handled_together(capsys):
     with cluster(shards=2) as hosts:
 

@@ -37,6 +37,7 @@ def test_the_trace_does_not_depend_on_pythonhashseed() -> None:
     assert trace_hash("1") == trace_hash("2")
 
 
+@pytest.mark.slow
 def test_a_run_prints_its_trace_hash_and_what_it_checked(capsys: Captured) -> None:
     assert main.run(SHORT) == 0
     said = capsys.readouterr().out
@@ -45,6 +46,7 @@ def test_a_run_prints_its_trace_hash_and_what_it_checked(capsys: Captured) -> No
     assert "operations_linearized " in said
 
 
+@pytest.mark.slow
 def test_several_seeds_are_one_line_each(capsys: Captured) -> None:
     assert main.run(["sim", "--seed", "3", "--seeds", "2", "--seconds", "1"]) == 0
     captured = capsys.readouterr()
@@ -81,6 +83,7 @@ def test_a_violation_can_be_shrunk(monkeypatch: pytest.MonkeyPatch, capsys: Capt
     assert "replay with: shardraft sim --only-faults 3" in said
 
 
+@pytest.mark.slow
 def test_only_faults_limits_the_injected_faults(capsys: Captured) -> None:
     assert main.run(["sim", "--seed", "3", "--seconds", "2", "--only-faults", "none", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["faults"] == 0

@@ -113,6 +113,7 @@ def test_the_deletions_of_a_transaction_are_undone(archive, router, undelete):
     assert dict(router.scan()) == {key: key for key in keys}
 
 
+@pytest.mark.slow
 def test_the_accident_stands_out_from_steady_and_from_scattered_deletions(archive, router, undelete):
     seconds = [*range(2, 20), *(10.5 + number / 100 for number in range(90)), *range(30, 30 + 5 * BURSTS_SHOWN_MAX, 5)]
     script(archive, {b"%03d" % number: {1: b"", second: None} for number, second in enumerate(seconds)})

@@ -81,6 +81,7 @@ def test_compiled_modules_omit_excluded_modules_and_init_files(tree: Path) -> No
     assert not any(path.endswith("__init__.py") for path in modules)
 
 
+@pytest.mark.slow
 def test_compiled_modules_have_no_async_code(tree: Path) -> None:
     """mypyc 2.4 compiles async functions, but a cancellation that should end at a task group propagates past it."""
     for path in compiled_modules(tree):
@@ -88,12 +89,14 @@ def test_compiled_modules_have_no_async_code(tree: Path) -> None:
         assert not any(isinstance(node, ast.AsyncFunctionDef | ast.Await) for node in nodes), path
 
 
+@pytest.mark.slow
 def test_no_slice_bound_has_side_effects(tree: Path) -> None:
     modules = compiled_modules(tree)
     assert [found for path in modules for found in bounds_with_effects((tree / path).read_text())] == []
     assert bounds_with_effects("view = view[write(view) :]") == ["view[write(view):]"]
 
 
+@pytest.mark.slow
 def test_no_attribute_is_declared_again(tree: Path) -> None:
     texts = [(tree / module).read_text() for module in compiled_modules(tree)]
     assert declared_again(texts) == []
@@ -117,6 +120,7 @@ def uncorrected_differences(text: str) -> list[str]:
     return found
 
 
+@pytest.mark.slow
 def test_no_host_or_client_depends_on_an_uncorrected_difference(tree: Path) -> None:
     modules = [path for path in compiled_modules(tree) if not path.startswith(NOT_COMPILED_IN_WHEELS)]
     assert [(path, found) for path in modules for found in uncorrected_differences((tree / path).read_text())] == []

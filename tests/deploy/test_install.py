@@ -136,6 +136,7 @@ def test_an_installation_starts_the_service_and_a_repeat_does_nothing(prod, mach
     assert (machine.commands, machine.permit) == ([], "found")
 
 
+@pytest.mark.slow
 def test_a_dry_run_prints_the_steps_and_changes_nothing(prod, machine):
     steps = machine.install(prod / HOST, found=True, dry_run=True, force=True)
     assert (machine.files(), machine.commands) == ({}, [])
@@ -157,6 +158,7 @@ def test_an_installation_continues_after_an_interruption_at_any_step(prod, machi
         assert (other.files(), other.units) == (machine.files(), machine.units)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [{"found": True}, {}])
 def test_a_replaced_disk_never_founds_and_rejoins_only_on_request(prod, machine, first):
     machine.install(prod / HOST, **first)
@@ -173,6 +175,7 @@ def test_a_replaced_disk_never_founds_and_rejoins_only_on_request(prod, machine,
     assert machine.permit == ""
 
 
+@pytest.mark.slow
 def test_a_permit_to_found_counts_as_used_even_if_no_run_saw_the_cluster(prod, machine):
     machine.install(prod / HOST, found=True)
     machine.lose_disk()
@@ -180,6 +183,7 @@ def test_a_permit_to_found_counts_as_used_even_if_no_run_saw_the_cluster(prod, m
     assert machine.permit == ""
 
 
+@pytest.mark.slow
 def test_a_forgotten_found_can_be_added(prod, machine):
     machine.install(prod / HOST)
     assert machine.permit == "join"
@@ -187,6 +191,7 @@ def test_a_forgotten_found_can_be_added(prod, machine):
     assert (machine.permit, machine.verbs) == ("found", ["restart"])
 
 
+@pytest.mark.slow
 def test_only_original_machines_accept_found(prod, machine):
     update_deployment(prod, Changes(hosts=["10.0.0.6"]))
     for address in ("10.0.0.4", "10.0.0.6"):
@@ -197,6 +202,7 @@ def test_only_original_machines_accept_found(prod, machine):
     assert machine.files() == {}
 
 
+@pytest.mark.slow
 def test_certificates_are_reloaded_and_options_need_a_restart(prod, machine):
     machine.install(prod / HOST)
     update_deployment(prod, renew_all=True)
@@ -212,6 +218,7 @@ def test_certificates_are_reloaded_and_options_need_a_restart(prod, machine):
     assert machine.verbs == ["restart"]
 
 
+@pytest.mark.slow
 def test_other_clusters_other_machines_and_older_copies_are_refused(prod, machine, tmp_path):
     with pytest.raises(Conflict, match=r"does not have the address 10\.0\.0\.3"):
         machine.install(prod / "10.0.0.3", force=False)
@@ -230,6 +237,7 @@ def test_other_clusters_other_machines_and_older_copies_are_refused(prod, machin
         machine.install(prod / HOST)
 
 
+@pytest.mark.slow
 def test_a_first_installation_does_not_spend_its_permit_on_foreign_data(prod, machine):
     machine.data_root.joinpath("1").mkdir(parents=True)
     machine.enter_cluster()
@@ -240,6 +248,7 @@ def test_a_first_installation_does_not_spend_its_permit_on_foreign_data(prod, ma
     assert machine.permit == "found"
 
 
+@pytest.mark.slow
 def test_a_running_service_is_restarted_if_its_directory_was_moved(prod, machine):
     machine.install(prod / HOST)
     (machine.data_root / "1").rename(machine.data_root / "1.old")
@@ -247,6 +256,7 @@ def test_a_running_service_is_restarted_if_its_directory_was_moved(prod, machine
     assert (machine.verbs, machine.permit) == (["restart"], "")
 
 
+@pytest.mark.slow
 def test_an_archiver_that_has_moved_is_stopped_and_loses_its_key(prod, machine):
     machine.install(prod / "10.0.0.2")
     update_deployment(prod, Changes(archiver=HOST))
@@ -285,6 +295,7 @@ def test_an_environment_file_from_windows_is_installed_as_plain_text(prod, machi
     assert (machine.config_dir / "host-1.env").read_bytes() == clean.encode()
 
 
+@pytest.mark.slow
 def test_a_newer_token_file_is_kept_and_an_older_one_replaced(prod, machine):
     def create(name, path, modified):
         assert run(["tokens", "create", name, "--file", str(path), "--grant", "read"]) == 0
@@ -302,6 +313,7 @@ def test_a_newer_token_file_is_kept_and_an_older_one_replaced(prod, machine):
     assert b"local" in target.read_bytes()
 
 
+@pytest.mark.slow
 def test_a_newer_revocation_list_is_kept_and_an_older_one_replaced(prod, machine):
     def revoke(serial):
         assert run(["certificates", "revoke", "--dir", str(prod / "ca"), "--serial", serial]) == 0
@@ -333,6 +345,7 @@ def test_without_systemd_only_advice_is_printed(prod, machine):
     assert (machine.files(), machine.commands) == ({}, [])
 
 
+@pytest.mark.slow
 def test_the_installed_units_are_the_examples(prod, tmp_path):
     for address, count in (("10.0.0.2", 2), ("10.0.0.4", 1)):
         machine = Machine(tmp_path / address)

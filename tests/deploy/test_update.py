@@ -50,12 +50,14 @@ def is_revoked(certificates, at):
     return bool(Credentials(at).revocations.why_revoked(Credentials(certificates).certificate.chain))
 
 
+@pytest.mark.slow
 def test_without_a_reason_nothing_changes(prod, original, capsys):
     assert run(["deploy", "update", str(prod)]) == 0
     assert "Nothing has changed" in capsys.readouterr().out
     assert contents(prod) == contents(original)
 
 
+@pytest.mark.slow
 def test_an_added_host_joins_and_no_other_machine_needs_an_install(prod, capsys):
     assert run(["deploy", "update", str(prod), "--host=10.0.0.6", "--client=shop=write:a,b=c:/", "--json"]) == 0
     printed = json.loads(capsys.readouterr().out)
@@ -67,6 +69,7 @@ def test_an_added_host_joins_and_no_other_machine_needs_an_install(prod, capsys)
     assert Credentials(prod / "shop").certificate.principal.prefix == b"a,b=c:/"
 
 
+@pytest.mark.slow
 def test_more_processes_change_the_hosts_and_later_learners_only(prod):
     assert listed(update_deployment(prod, Changes(processes=3))) == HOSTS
     variables = read_environment(prod / "10.0.0.2/host-2.env")
@@ -101,12 +104,14 @@ def test_only_certificates_that_expire_soon_are_renewed(prod):
     assert Credentials(prod / "10.0.0.2/host-2").warning() == Credentials(prod / "ops").warning() == ""
 
 
+@pytest.mark.slow
 def test_a_renewal_can_be_forced(prod):
     outcome = update_deployment(prod, renew=["10.0.0.1:7400"])
     assert (outcome.renewed, listed(outcome)) == (("host-1", "gateway-1"), ["10.0.0.1"])
     assert listed(update_deployment(prod, renew_all=True)) == MACHINES
 
 
+@pytest.mark.slow
 def test_a_revoked_certificate_is_replaced_and_the_list_reaches_every_directory(prod, original):
     assert run(["certificates", "revoke", f"--dir={prod}/ca", "ops"]) == 0
     outcome = update_deployment(prod)
@@ -114,6 +119,7 @@ def test_a_revoked_certificate_is_replaced_and_the_list_reaches_every_directory(
     assert all(is_revoked(original / "ops", at=key.parent) for key in prod.glob("10.*/*/tls.key"))
 
 
+@pytest.mark.slow
 def test_the_owner_of_a_revoked_certificate_is_installed_first(prod, capsys):
     assert run(["certificates", "revoke", f"--dir={prod}/ca", "host-2"]) == 0
     assert "run shardraft deploy update" in capsys.readouterr().out
@@ -121,6 +127,7 @@ def test_the_owner_of_a_revoked_certificate_is_installed_first(prod, capsys):
     assert "before its revocation:\n  sudo shardraft deploy install 10.0.0.2\n" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_the_operators_settings_are_kept(prod, encoding):
     path = prod / "10.0.0.1/host-1.env"
@@ -135,6 +142,7 @@ def test_the_operators_settings_are_kept(prod, encoding):
     assert (prod / "ops/endpoints").read_text() == "kv.example:7400\n"
 
 
+@pytest.mark.slow
 def test_a_conflicting_setting_is_kept_with_a_warning(prod):
     path = prod / "10.0.0.5/learner-102.env"
     path.write_text(path.read_text() + "SHARDRAFT_LEARNER_PARENT=mine.example:7400\n")
@@ -143,6 +151,7 @@ def test_a_conflicting_setting_is_kept_with_a_warning(prod):
     assert read_environment(path)["SHARDRAFT_LEARNER_PARENT"] == "mine.example:7400"
 
 
+@pytest.mark.slow
 def test_an_edited_number_of_processes_warns_because_certificates_are_missing(prod):
     path = prod / "10.0.0.1/host-1.env"
     path.write_text(path.read_text() + "SHARDRAFT_HOST_PROCESSES=4\n")
@@ -150,6 +159,7 @@ def test_an_edited_number_of_processes_warns_because_certificates_are_missing(pr
     assert update_deployment(prod, Changes(processes=4)).warnings == ()
 
 
+@pytest.mark.slow
 def test_the_token_file_is_copied_unless_it_is_damaged_or_older(prod):
     source, copy = prod / "tokens.json", prod / "10.0.0.1/tokens.json"
     assert run(["tokens", "create", "shop", f"--file={source}", "--grant=read"]) == 0
@@ -165,6 +175,7 @@ def test_the_token_file_is_copied_unless_it_is_damaged_or_older(prod):
         update_deployment(prod)
 
 
+@pytest.mark.slow
 def test_an_unchanged_token_file_keeps_its_time_after_the_directory_was_copied(prod, original):
     for path in prod.rglob("tokens.json"):
         os.utime(path, (4e9, 4e9))
@@ -172,6 +183,7 @@ def test_an_unchanged_token_file_keeps_its_time_after_the_directory_was_copied(p
     assert read_manifest(prod / "10.0.0.1").tokens_modified == read_manifest(original / "10.0.0.1").tokens_modified
 
 
+@pytest.mark.slow
 def test_a_name_that_the_operator_added_to_a_gateway_survives_renewals(prod, capsys):
     Authority(prod / "ca").issue("gateway-1", "write", serves=["10.0.0.1", "kv.example.org"])
     assert listed(update_deployment(prod)) == ["10.0.0.1"]
@@ -180,6 +192,7 @@ def test_a_name_that_the_operator_added_to_a_gateway_survives_renewals(prod, cap
     assert "not been founded yet, add --found" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_a_forgotten_founder_is_revoked_stays_a_peer_and_its_id_is_not_reused(prod, original):
     outcome = update_deployment(prod, Changes(hosts=["10.0.0.3"]), forget=["10.0.0.3"], force=True)
     assert outcome.revoked == ("gateway-3", "host-3")
@@ -189,6 +202,7 @@ def test_a_forgotten_founder_is_revoked_stays_a_peer_and_its_id_is_not_reused(pr
     assert (prod / "10.0.0.1/host-1.env").read_bytes() == (original / "10.0.0.1/host-1.env").read_bytes()
 
 
+@pytest.mark.slow
 def test_the_child_of_a_forgotten_learner_attaches_to_hosts(prod):
     outcome = update_deployment(prod, forget=["10.0.0.4"])
     assert outcome.revoked == ("archiver-101", "gateway-101", "learner-101")
@@ -197,12 +211,14 @@ def test_the_child_of_a_forgotten_learner_attaches_to_hosts(prod):
     assert not (prod / "10.0.0.4").exists()
 
 
+@pytest.mark.slow
 def test_a_moved_archiver_leaves_no_usable_key(prod, original):
     assert update_deployment(prod, Changes(archiver="10.0.0.5")).revoked == ("archiver-101",)
     assert [path.parent.name for path in (*prod.glob("*/archiver"), *prod.glob("*/backup.env"))] == ["10.0.0.5"] * 2
     assert is_revoked(original / "10.0.0.4/archiver", at=prod / "10.0.0.1/host-1")
 
 
+@pytest.mark.slow
 def test_an_id_is_not_reused_after_the_description_was_restored_from_a_copy(prod, original):
     update_deployment(prod, Changes(hosts=["10.0.0.6"]))
     shutil.copy(original / "cluster.json", prod)
@@ -234,6 +250,7 @@ def test_the_next_update_completes_an_interrupted_one_and_lists_its_machines(pro
     assert {read_environment(path)["SHARDRAFT_HOST_PROCESSES"] for path in prod.glob("*/host-*.env")} == {"2"}
 
 
+@pytest.mark.slow
 def test_a_deleted_directory_is_written_again(prod, original):
     shutil.rmtree(prod / "10.0.0.2")
     update_deployment(prod)

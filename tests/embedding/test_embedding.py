@@ -74,6 +74,7 @@ def test_conflicting_options_are_refused(store, address):
     assert store.put(b"still", b"open")
 
 
+@pytest.mark.slow
 def test_starting_a_host_on_the_files_of_another_account_is_logged(tmp_path, monkeypatch, caplog):
     owner = os.geteuid()
     with open_local(tmp_path / "store"):
@@ -108,6 +109,7 @@ def test_data_survives_a_killed_user_a_move_and_the_loss_of_its_port(tmp_path):
         reopened.get(b"k")
 
 
+@pytest.mark.slow
 def test_a_disk_failure_is_reported_and_not_restarted(tmp_path):
     with (
         open_local(tmp_path) as failing,
@@ -132,6 +134,7 @@ def test_a_disk_failure_is_reported_and_not_restarted(tmp_path):
     assert (tmp_path / "host.log").read_text().count(" starting ") == 1
 
 
+@pytest.mark.slow
 def test_a_failed_start_reports_the_reason(tmp_path, address):
     with pytest.raises(InvalidArgument, match="peers must name this host too"):
         open_host(tmp_path, id=2, listen=address, peers={1: address}).start()

@@ -117,6 +117,7 @@ def test_memory_is_bounded_while_many_callers_do_not_read_a_large_value(call, ga
         assert call("GET", "/v1/kv/floods/small").status == 200
 
 
+@pytest.mark.slow
 def test_memory_is_bounded_while_many_callers_pipeline_puts_behind_a_watch(call, gateway):
     put = head("PUT", "/v1/kv/floods/written", "Content-Length: 60000", "Cookie: " + "c" * 30_000) + bytes(60_000)
     data = repeated(put)

@@ -26,6 +26,7 @@ def test_a_key_is_put_read_and_deleted(call: Caller) -> None:
     assert call("GET", "/v1/kv/a/b").problem(404)["code"] == "not_found"
 
 
+@pytest.mark.slow
 def test_every_byte_value_in_a_key_round_trips(call: Caller) -> None:
     for byte in range(256):
         assert call("PUT", f"/v1/kv/byte%{byte:02X}", bytes([byte])).status == 200

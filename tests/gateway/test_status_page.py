@@ -47,6 +47,7 @@ def test_another_site_may_link_to_the_page_but_not_read_or_frame_it(call):
     call("GET", "/ui/", **link, host="other.example").problem(403)
 
 
+@pytest.mark.slow
 def test_the_overview_of_a_real_cluster(call):
     def is_complete():
         data = call("GET", "/ui/api/cluster").json

@@ -84,6 +84,7 @@ def test_a_follower_that_was_briefly_down_needs_no_snapshot() -> None:
     assert scenario.snapshots_installed == 0
 
 
+@pytest.mark.heavy
 def test_entries_are_retained_up_to_the_limit_and_the_dropped_follower_is_logged_once() -> None:
     scenario = LaggingFollower()
     scenario.slow.is_syncing = False
@@ -107,6 +108,7 @@ def test_no_entries_are_retained_for_a_follower_that_is_silent_for_too_long() ->
     assert scenario.snapshots_installed == 1
 
 
+@pytest.mark.heavy
 def test_retained_entries_never_exceed_the_log_limit_of_the_host() -> None:
     scenario = LaggingFollower(Limits(log_bytes_max=8_000, host_log_bytes_max=20_000, flush_age_ms_max=100))
     scenario.slow.is_syncing = False
@@ -131,8 +133,8 @@ def test_a_log_with_retained_entries_is_not_compacted_entry_by_entry() -> None:
     assert 1 <= len(compactions) <= 20
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("from_the_leader", [True, False])
-@pytest.mark.sweep
 def test_entries_are_retained_during_a_snapshot_transfer_and_until_the_target_catches_up(from_the_leader: bool) -> None:
     """``log_held_bytes_max``, the limit for a follower that only lags, does not apply during that time."""
     limits = Limits(

@@ -170,6 +170,7 @@ def test_a_transfer_resumes_after_the_link_to_the_source_recovers() -> None:
     assert scenario.senders() == [scenario.source.host.host]
 
 
+@pytest.mark.heavy
 def test_two_sources_never_send_to_one_target_at_the_same_time() -> None:
     """The source's replies are lost, so the leader takes over. It notifies the source, which stops sending."""
     scenario = Delegating(attrs.evolve(SLOW, snapshot_bytes_per_second_max=1_000))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import attrs
+import pytest
 
 from shardraft.host.turn import SnapshotImpossible
 from shardraft.learner.ready import Following
@@ -60,6 +61,7 @@ def test_the_leader_sends_the_snapshot_if_the_source_lacks_disk_space() -> None:
     assert failures(scenario.source) == [1]
 
 
+@pytest.mark.heavy
 def test_if_no_host_can_send_a_snapshot_the_follower_waits_and_the_leader_still_compacts() -> None:
     scenario = Delegating(AGAIN)
     for process in (scenario.source, scenario.leader):

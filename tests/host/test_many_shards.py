@@ -172,8 +172,8 @@ def test_the_heartbeat_interval_grows_with_the_groups_up_to_a_third_of_the_elect
     assert {voter.raft.heartbeat_us for voter in OneHost(192).replicas} == {75_000}
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("seconds", [0.05, 0.1, 0.25])
-@pytest.mark.sweep
 def test_a_short_pause_of_a_host_starts_no_election_while_its_many_groups_become_quiescent(seconds) -> None:
     cluster = Cluster(hosts=3, shards=432)
     cluster.run(1.5)

@@ -155,6 +155,7 @@ def test_with_leases_on_no_group_becomes_quiescent() -> None:
     assert cluster.sent[Heartbeat] > 0
 
 
+@pytest.mark.heavy
 def test_the_groups_of_a_silent_host_elect_new_leaders_and_its_return_causes_no_election() -> None:
     cluster = CountingCluster(shards=60)
     cluster.run(3)

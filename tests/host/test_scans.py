@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 import attrs
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -74,6 +75,7 @@ def test_a_scan_beyond_the_end_of_the_shard_reports_that_there_is_more() -> None
         assert scan_page(machine, request(b"\1\0", within), 100, 1 << 20) is None
 
 
+@pytest.mark.heavy
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(
     keys=st.sets(st.tuples(slots, st.sampled_from(WORDS)).map(b"".join), min_size=1),

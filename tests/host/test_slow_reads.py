@@ -61,6 +61,7 @@ def test_gets_and_scans_return_their_first_keys(at):
     assert reply().more
 
 
+@pytest.mark.heavy
 def test_many_single_gets_are_spread_over_turns():
     cluster = ColdCluster()
     replies = [cluster.read(key, settle=False) for key in cluster.rows[1]]

@@ -98,6 +98,7 @@ def test_a_learner_resumes_from_its_own_disk(cluster: Cluster) -> None:
     assert not [event for event in learner.log_events if "copy" in getattr(event, "what", "")]
 
 
+@pytest.mark.heavy
 def test_a_learner_that_fell_behind_the_log_gets_a_snapshot(cluster: Cluster) -> None:
     learner = cluster.add_learner(101, parent=1)
     cluster.run(1)
@@ -112,6 +113,7 @@ def test_a_learner_that_fell_behind_the_log_gets_a_snapshot(cluster: Cluster) ->
     assert [event for event in learner.log_events if getattr(event, "what", "").startswith("installed a copy")]
 
 
+@pytest.mark.heavy
 def test_a_follower_that_fell_behind_the_log_gets_a_snapshot(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD)
     follower = next(process for process in cluster.processes.values() if process is not leader)
@@ -165,6 +167,7 @@ def test_the_status_of_a_parent_reports_the_lag_of_its_children(cluster: Cluster
     assert [(child.host, child.tier, child.lag_entries) for child in status.children] == [(101, 1, 3)]
 
 
+@pytest.mark.heavy
 @pytest.mark.replaces_code
 def test_a_snapshot_that_the_store_rejects_changes_nothing_and_the_transfer_is_retried(cluster: Cluster) -> None:
     learner = cluster.add_learner(101, parent=1)

@@ -24,6 +24,7 @@ def test_the_text_of_an_error_gives_its_reason(name):
     assert reason_in(f"shard 3: {getattr(error_texts, name)}") is Reason[name]
 
 
+@pytest.mark.slow
 def test_only_the_wire_matches_error_texts():
     names = {name for name in vars(error_texts) if name.isupper()}
     comparing = {

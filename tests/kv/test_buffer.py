@@ -129,6 +129,7 @@ def shuffled(count: int) -> list[bytes]:
     return [b"%06d" % (number * 7919 % 1_000_003) for number in range(count)]
 
 
+@pytest.mark.heavy
 def test_a_full_layer_is_sorted_in_bounded_steps() -> None:
     layer = Layer()
     layer.install(dict.fromkeys(shuffled(100_000), ONE))

@@ -193,6 +193,7 @@ def test_python_and_c_decode_damaged_messages_identically(
 ROWS = st.lists(st.tuples(st.binary(min_size=1, max_size=3), st.binary(max_size=50)), max_size=10)
 
 
+@pytest.mark.heavy
 @given(ROWS, ROWS, st.integers(0, NUMBER_MAX - 20))
 def test_put_records_equals_putting_each_record_separately(
     before: list[tuple[bytes, bytes]], rows: list[tuple[bytes, bytes]], first: int

@@ -61,6 +61,7 @@ def test_each_row_is_in_the_first_leaf_whose_last_key_is_not_smaller(
             assert len(rows) == 1 or len(leaf) <= leaf_bytes_max
 
 
+@pytest.mark.heavy
 @given(st.lists(RUN, max_size=4), KEYS, KEYS, st.integers(1, 30), st.integers(1, 200), st.integers(0, 120))
 def test_a_merge_takes_a_duplicate_key_from_the_first_run(
     runs: list[Records], after: bytes, end: bytes, rows_max: int, bytes_max: int, leaf_bytes_max: int
@@ -81,6 +82,7 @@ def test_a_merge_takes_a_duplicate_key_from_the_first_run(
         assert octets.merge_leaves(leaves, PREFIX + after, last, rows_max, bytes_max) == expected
 
 
+@pytest.mark.heavy
 @given(RUN, st.data())
 def test_a_corrupt_leaf_is_rejected_or_read_within_its_bounds(records: Records, data: st.DataObject) -> None:
     leaves = leaves_of(plain, {b"key": b"record"} | records, 4_080)

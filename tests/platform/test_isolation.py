@@ -35,6 +35,7 @@ assert state() == before
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prepare", ["os.rmdir(os.getcwd())", "os.environ['PWD'] = '/'"])
 def test_importing_the_client_changes_and_prints_nothing(prepare, tmp_path):
     command = [sys.executable, "-c", IMPORT.format(prepare=prepare)]
@@ -52,6 +53,7 @@ for name in ("client", "common", "peer", "rescue", "stored"):
 """
 
 
+@pytest.mark.slow
 def test_a_daemon_may_close_all_descriptors_after_importing_the_client():
     done = subprocess.run([sys.executable, "-c", DAEMON], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")

@@ -21,6 +21,7 @@ def host(tmp_path):
     process.destroy()
 
 
+@pytest.mark.slow
 def test_a_host_notifies_its_manager_and_reloads_certificates_on_sighup(host, tmp_path, monkeypatch):
     pki = tmp_path / "pki"
     for words in (["init"], ["host", "1"], ["client", "ops", "--role=admin"]):
@@ -46,6 +47,7 @@ def test_a_host_notifies_its_manager_and_reloads_certificates_on_sighup(host, tm
         assert manager.recv(100) == b"STOPPING=1"
 
 
+@pytest.mark.slow
 def test_a_missing_manager_a_misspelt_variable_and_sighup_without_tls_are_only_logged(host, tmp_path, monkeypatch):
     monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "missing"))
     monkeypatch.setenv("SHARDRAFT_HOST_DOMIAN", "rack-1")

@@ -339,6 +339,7 @@ def test_a_dead_leader_is_replaced_although_leases_are_on() -> None:
         assert cluster.leaders() in ([2], [3])
 
 
+@pytest.mark.heavy
 def test_no_read_is_stale_under_leases_while_leaders_come_and_go() -> None:
     """A read answered from a lease sees everything committed anywhere before it arrived; the clocks drift apart."""
     answered = 0

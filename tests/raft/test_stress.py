@@ -37,6 +37,7 @@ def test_the_same_seed_makes_the_same_world() -> None:
     assert trace(4) != trace(5)
 
 
+@pytest.mark.heavy
 def test_the_random_worlds_cover_changes_transfers_and_deletions() -> None:
     """Guard against a stress test that passes only because it never reaches the difficult cases."""
     worlds = [World(seed) for seed in range(0, 120, 4)]

@@ -135,6 +135,7 @@ async def test_a_membership_change_is_sent_to_the_leader(server: FakeServer, rou
     assert asked(server, ChangeMembersRequest)[-1] == 2
 
 
+@pytest.mark.slow
 async def test_set_address_updates_every_host_and_returns_the_unreachable_ones(
     server: FakeServer, router: Router
 ) -> None:

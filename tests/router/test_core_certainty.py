@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import gc
 
+import pytest
+
 from shardraft.errors import DeadlineExceeded, NotLeader, SessionExpired, ShardraftError, Unavailable
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import ClientRequest, WriteRequest
@@ -159,6 +161,7 @@ def test_cancelling_an_unsent_put_many_drops_all_its_puts() -> None:
     assert seen.cluster.applied == {}
 
 
+@pytest.mark.heavy
 def test_cancelled_calls_do_not_pile_up_while_nothing_can_be_sent() -> None:
     seen = world(cancelled_calls_max=10)
     seen.cluster.lead(0)

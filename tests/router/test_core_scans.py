@@ -129,6 +129,7 @@ def test_a_scan_stops_at_its_limit(seen: World, limit: int, ordered: bool) -> No
         assert found == expected(KEYS)[:limit]
 
 
+@pytest.mark.heavy
 @settings(max_examples=120, deadline=None, derandomize=True)
 @given(
     keys=st.lists(st.binary(min_size=1, max_size=4), max_size=60, unique=True),

@@ -302,6 +302,7 @@ def test_the_core_loads_neither_an_event_loop_nor_a_codec() -> None:
     assert "shardraft_router.core.core" in loaded
 
 
+@pytest.mark.slow
 def test_an_asyncio_program_does_not_load_trio() -> None:
     code = """
 import asyncio

@@ -250,6 +250,7 @@ async def test_calls_that_follow_replies_from_several_shards_are_batched(router:
 # --- failures
 
 
+@pytest.mark.slow
 async def test_lost_replies_and_moving_leaders_are_survived_and_every_write_applies_once(
     router: Router, server: FakeServer
 ) -> None:

@@ -139,6 +139,7 @@ async def test_a_link_without_keepalives_reconnects(linked: Linked) -> None:
     await renewed.aclose()
 
 
+@pytest.mark.slow
 async def test_a_lasting_refusal_is_remembered_until_a_connection_succeeds(linked: Linked) -> None:
     refusals = linked.link._link_context.refusals
     async with await linked.listener.accept() as theirs:

@@ -23,6 +23,7 @@ def fill(cluster: Cluster, count: int, *, first: int = 0, via: HostId | None = N
         assert call.error is None
 
 
+@pytest.mark.heavy
 def test_a_full_session_table_evicts_an_idle_session_and_its_client_opens_a_new_one() -> None:
     """Short-lived clients each open a session, while one long-lived client stays idle."""
     limits = Limits(sessions_max=4, session_idle_ms_min=60_100)

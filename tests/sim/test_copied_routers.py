@@ -6,7 +6,7 @@ from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import Simulation
 
 
-@pytest.mark.sweep
+@pytest.mark.heavy
 @pytest.mark.parametrize("others", [(), ("crash leader",), ("cut client", "forget connections")])
 def test_copied_routers_lose_no_write(others: tuple[str, ...]) -> None:
     simulation = Simulation(

@@ -14,6 +14,7 @@ def test_an_intact_disk_keeps_its_entries():
     assert checked(1)["entries_protected"] > 0
 
 
+@pytest.mark.heavy
 def test_a_host_rejoins_at_feature_level_0():
     assert checked(19)["hosts_rejoined"] > 0
 

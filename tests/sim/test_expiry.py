@@ -136,6 +136,7 @@ def test_a_partitioned_holder_loses_the_lock_and_a_waiter_queues_again() -> None
     assert waiter.key != first_key
 
 
+@pytest.mark.heavy
 def test_lock_renewals_overtake_queued_writes() -> None:
     cluster = Cluster(shards=1, router=RouterLimits(batch_operations_max=1))  # So that the writes form a backlog.
     cluster.write(b"key", b"")

@@ -33,6 +33,7 @@ def test_overlapping_reservations_delay_a_change_only_until_the_recess(source):
     assert 1 < seconds < BLOCKING_US_MAX / 1e6
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("rival", ["insert", "expiry"])
 def test_a_short_wait_does_not_make_a_reader_visit_distant_shards_in_order(rival):
     Contest(2, shards=64, round_trip_ms=50, seconds_max=2).check("scanning_reader", [rival])
@@ -76,6 +77,7 @@ def test_every_pair_in_every_cluster(shards, round_trip_ms, tagged, in_order, so
     Contest(2, shards, round_trip_ms, tagged, in_order).check(source, [rival])
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("shards", [8, 64])
 def test_a_batch_without_rivals_takes_at_most_eight_round_trips(shards):
     contest, durations_ms = Contest(0, shards, round_trip_ms=50), []

@@ -70,6 +70,7 @@ def test_idle_groups_become_quiescent_while_their_preferred_leader_lacks_disk_sp
         assert is_quiescent == [True, True, True]
 
 
+@pytest.mark.heavy
 def test_the_log_alone_never_fills_a_disk() -> None:
     cluster = Cluster(config=SMALL)
     cluster.elect()

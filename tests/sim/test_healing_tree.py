@@ -118,6 +118,7 @@ def test_a_learner_does_not_switch_to_a_standby_parent_only_for_a_newer_proof() 
     assert scenario.parents() == {101: 1}
 
 
+@pytest.mark.heavy
 def test_a_learner_leaves_a_parent_whose_disk_hangs() -> None:
     scenario = Scenario(BRANCHES, RaftConfig(in_flight_messages_max=4)).begin()
     before = scenario.parents()
@@ -185,6 +186,7 @@ def test_a_host_with_two_names_gets_one_link() -> None:
     assert list(scenario.world.parents[101].edges) == links
 
 
+@pytest.mark.heavy
 def test_a_leader_sheds_its_children_except_those_without_another_parent() -> None:
     scenario = Scenario(dict.fromkeys(range(101, 107), (3, 1)) | {107: (3,)}, leader_children_max=0).begin()
     assert set(scenario.parents().values()) == {3}
@@ -209,6 +211,7 @@ def test_a_full_parent_refers_learners_to_its_children() -> None:
     assert len(scenario.host(1).tree.learner_addresses()) == 10
 
 
+@pytest.mark.heavy
 @pytest.mark.replaces_code
 @pytest.mark.parametrize(("learners", "referrals", "copies"), [(100, 2, 1), (5, 0, 5)])
 def test_new_learners_get_snapshots_from_each_other(learners: int, referrals: int, copies: int) -> None:

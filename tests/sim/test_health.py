@@ -51,6 +51,7 @@ def leave_host_3_behind(cluster):
     compact(cluster)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("lease_ms", [0, 400])
 def test_a_voter_is_not_ready_until_it_has_its_snapshot_even_across_an_election(lease_ms):
     cluster = Cluster(config=attrs.evolve(SLOW_SNAPSHOTS, raft=RaftConfig(lease_ms=lease_ms)))
@@ -69,6 +70,7 @@ def test_a_voter_is_not_ready_until_it_has_its_snapshot_even_across_an_election(
     cluster.run_until(lambda: health(cluster).verdict == "healthy")
 
 
+@pytest.mark.heavy
 def test_a_ready_voter_that_falls_behind_is_not_ready_during_its_snapshot():
     cluster = Cluster(config=SLOW_SNAPSHOTS)
     await_ready(cluster, 3)
@@ -134,6 +136,7 @@ def test_a_minority_of_hosts_becomes_ready_although_they_see_each_other():
         assert readiness(cluster, host).ready
 
 
+@pytest.mark.heavy
 def test_a_host_stays_ready_while_it_gains_and_loses_a_replica():
     cluster = Cluster(spares=1, config=SLOW_SNAPSHOTS)
     leave_host_3_behind(cluster)
@@ -179,6 +182,7 @@ def test_a_refusal_makes_a_process_unready_only_while_no_peer_accepts_it():
     cluster.run_until(lambda: readiness(cluster, 101).code == "refused")
 
 
+@pytest.mark.heavy
 def test_compaction_spares_the_position_of_a_watch_for_a_limited_time():
     cluster = Cluster()
     cluster.write(b"old", bytes(50_000))

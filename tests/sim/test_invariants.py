@@ -350,6 +350,8 @@ def test_contents_that_differ_at_the_end_are_noticed(cluster: Cluster) -> None:
 # Checks of the entire run.
 
 
+@pytest.mark.heavy
+@pytest.mark.replaces_code
 def test_a_cluster_that_does_not_recover_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     def heal_nothing(self: World) -> None:
         self.cut([(one, other) for one in self.processes for other in self.processes if one != other])
@@ -392,6 +394,7 @@ def test_a_linearizable_read_that_misses_an_earlier_commit_is_noticed(
         cluster.wait(stale)
 
 
+@pytest.mark.heavy
 def test_an_applied_write_that_was_reported_as_not_applied_is_noticed() -> None:
     simulation = Simulation(SimulationOptions(seed=1, seconds=2, faults=False))
     simulation.world.start()

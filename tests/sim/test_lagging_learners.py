@@ -221,6 +221,7 @@ def test_a_child_with_readers_leaves_a_paused_parent():
     assert cluster.host(103).replicas[1].last_applied == cluster.host(1).replicas[1].commit_index
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("shards", [1, 2])
 def test_a_learner_without_space_for_a_snapshot_says_why_and_resumes(shards):
     cluster = Cluster(shards=shards, learners=(1,), config=SMALL_LOGS)

@@ -26,6 +26,7 @@ def position_of(start: str, log_events: list[str], first: int = 0) -> int:
     return next(position for position, event in enumerate(log_events) if position >= first and event.startswith(start))
 
 
+@pytest.mark.heavy
 def test_a_silenced_leader_is_replaced_before_it_is_reconnected() -> None:
     log_events = log_events_of("silence leader")
     silenced = position_of("silence 1", log_events)
@@ -33,6 +34,7 @@ def test_a_silenced_leader_is_replaced_before_it_is_reconnected() -> None:
     assert elected < position_of("uncut 1>", log_events, silenced)
 
 
+@pytest.mark.heavy
 def test_restart_followers_restarts_the_preferred_leader_while_another_host_leads() -> None:
     log_events = log_events_of("restart followers")
     moved = next(
@@ -44,6 +46,7 @@ def test_restart_followers_restarts_the_preferred_leader_while_another_host_lead
     assert position_of(f"cut {leader} off", log_events, moved) < position_of("start 1", log_events, moved)
 
 
+@pytest.mark.heavy
 def test_keep_one_follower_cuts_the_next_leader_off_from_that_follower() -> None:
     log_events = log_events_of("keep one follower", hosts=5)
     kept = {event.split()[-1] for event in log_events if " keeps " in event}
@@ -52,6 +55,7 @@ def test_keep_one_follower_cuts_the_next_leader_off_from_that_follower() -> None
     assert {follower for _, _, _, follower in interrupted} <= kept
 
 
+@pytest.mark.heavy
 def test_a_leader_is_brought_back_while_its_successor_is_cut_off() -> None:
     log_events = log_events_of("bring back leader")
     gone = position_of("cut 1 off, until another leads", log_events)

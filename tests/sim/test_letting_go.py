@@ -71,6 +71,7 @@ def test_a_watcher_keeps_one_connection_and_a_second_watch_needs_no_other(learne
     assert (len(connections(cluster, client)), dials) == (1, {})
 
 
+@pytest.mark.heavy
 def test_a_router_lets_go_of_its_cover_after_its_last_watch():
     cluster = Cluster(hosts=6, shards=6)
     client = client_in(cluster)
@@ -83,6 +84,7 @@ def test_a_router_lets_go_of_its_cover_after_its_last_watch():
     assert len(connections(cluster, client)) == 1
 
 
+@pytest.mark.heavy
 def test_a_watcher_at_a_distant_learner_stops_probing_the_more_distant_voters():
     cluster = tree(1, regions=2)
     client = client_in(cluster, 1)

@@ -80,8 +80,8 @@ def test_a_learner_reconnects_when_only_its_messages_to_the_parent_are_lost() ->
     cluster.settle()
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("seed", "kinds"), [(2, LINKS[:2]), (30, LINKS[:1])])
-@pytest.mark.sweep
 def test_worlds_with_bad_links_recover(seed: int, kinds: tuple[str, ...]) -> None:
     report = Simulation(SimulationOptions(seed=seed, seconds=8.0, kinds=kinds)).run()
     assert report.acknowledged > 0

@@ -81,6 +81,7 @@ def test_passing_a_lock_on_takes_one_write_and_at_most_one_query_for_any_queue_l
     assert (cluster.now_ms - began_ms) / count < 10
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("is_old_host", [False, True])
 def test_a_try_lock_fails_only_because_of_a_claim_that_gets_the_lock(is_old_host):
     cluster, served, claims = started(), [], []
@@ -220,6 +221,7 @@ def grants_in_one_second(wait_us, routers):
     return len(served)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("routers", [1, 16])
 def test_a_lock_is_granted_about_as_often_if_its_waiters_give_up(routers):
     assert grants_in_one_second(100_000, routers) > 0.8 * grants_in_one_second(60_000_000, routers)
@@ -256,6 +258,7 @@ def test_a_release_waits_for_the_programs_writes_but_not_for_those_of_other_wait
     assert bool(cluster.host(1).voters[1].machine.get(client.core.shard_map.routing_key(holder.key))) == waits
 
 
+@pytest.mark.heavy
 def test_waiters_that_give_up_in_a_fast_queue_need_few_writes():
     cluster, served = started(), []
     cluster.process(1).disk.log_slowness = 15

@@ -44,6 +44,7 @@ def grants(cluster, clients, lock, wait_us):
     return len(served)
 
 
+@pytest.mark.heavy
 def test_a_lock_whose_waiters_give_up_passes_on_once_per_commit(cluster):
     assert grants(cluster, routers(cluster, 16), b"lock", 300_000) >= 1_000_000 / (SYNC_US + 2_700)
 

@@ -118,6 +118,7 @@ def half_copied():
     return scenario
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("seconds", [3, 60])
 def test_a_snapshot_resumes_after_a_break_although_another_parent_answers_first(seconds):
     scenario = half_copied()
@@ -137,6 +138,7 @@ def test_a_snapshot_resumes_after_a_break_although_another_parent_answers_first(
     scenario.run_until(is_done, seconds_max=30)
 
 
+@pytest.mark.heavy
 def test_a_snapshot_starts_again_if_its_sender_is_dead():
     scenario = half_copied()
     scenario.crash(1)

@@ -74,6 +74,7 @@ def test_one_seed_gives_one_trace() -> None:
 MISTYPED = SimulationOptions(seed=3, hosts=3, spares=2, seconds=5.0, kinds=("mistype place",))
 
 
+@pytest.mark.heavy
 def test_mistyped_addresses_are_rejected_without_harm() -> None:
     assert Simulation(MISTYPED).run().faults_by_kind["mistype place"] > 0
 

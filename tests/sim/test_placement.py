@@ -64,11 +64,13 @@ def test_the_planner_converges_to_a_balanced_placement(seed: int, hosts: int) ->
     simulate(SimulationOptions(seed=seed, hosts=hosts, spares=2, shards=3, learners=(1,), seconds=10.0, planner=True))
 
 
+@pytest.mark.heavy
 def test_the_planner_splits_shards_under_faults_and_converges() -> None:
     options = SimulationOptions(seed=24, spares=2, shards=1, learners=(1,), seconds=6.0, planner=True, splits=True)
     assert simulate(options).faults_by_kind["planned: split"] > 0
 
 
+@pytest.mark.heavy
 def test_other_shards_heal_when_the_first_has_lost_its_majority() -> None:
     world = grown(spares=2, shards=5)
     before = holders(world)
@@ -108,6 +110,7 @@ def test_a_pushed_map_creates_no_voter_and_a_foreign_map_is_refused() -> None:
     assert isinstance(ask(world, 4, PushMapRequest(0, attrs.evolve(world.shard_map, cluster_id=bytes(16)))), ErrorReply)
 
 
+@pytest.mark.heavy
 def test_an_idle_cluster_is_polled_for_host_reports_twice_a_minute() -> None:
     lines: list[str] = []
     options = SimulationOptions(seed=0, learners=(), planner=True, config=HostConfig(), shards=3)
@@ -119,6 +122,7 @@ def test_an_idle_cluster_is_polled_for_host_reports_twice_a_minute() -> None:
     assert sum("HostReportRequest" in line for line in lines) == 4 * options.hosts
 
 
+@pytest.mark.heavy
 def test_a_host_whose_disk_hangs_is_seldom_asked_to_lead() -> None:
     world = grown(spares=1, shards=8, dead_ms=600_000)
     world.processes[4].disk.hang(log=True, state=True)
@@ -134,6 +138,7 @@ def leaders(world):
     return {world.leader_of(shard.shard).node for shard in world.shard_map.shards}
 
 
+@pytest.mark.heavy
 def test_a_stopped_machine_is_remembered_across_restarts_and_replaced_only_after_a_drain():
     world = grown(spares=3, shards=2, domains="abcabc")
     before = holders(world)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from shardraft.types import HostId, ShardId, Term
 from tests.sim.cluster import Cluster
 
@@ -31,6 +33,7 @@ def settled_cluster() -> Cluster:
     return cluster
 
 
+@pytest.mark.heavy
 def test_a_host_that_dies_and_returns_costs_one_election_per_shard_that_it_led() -> None:
     cluster = settled_cluster()
     dead = cluster.elect()
@@ -50,6 +53,7 @@ def test_a_host_that_dies_and_returns_costs_one_election_per_shard_that_it_led()
     cluster.run_until(lambda: set(cluster.host(dead).leads()) == led and all_are_quiescent(cluster))
 
 
+@pytest.mark.heavy
 def test_a_partitioned_leader_of_quiescent_groups_is_replaced_and_becomes_a_follower() -> None:
     cluster = settled_cluster()
     cut = cluster.elect()

@@ -39,6 +39,7 @@ def test_saved_options_are_loaded_unchanged(tmp_path: Path, only: tuple[int, ...
     assert load(save(options, "two leaders\nand more", tmp_path)) == options
 
 
+@pytest.mark.heavy
 def test_a_soak_varies_its_options_and_a_seed_always_gives_the_same_options() -> None:
     worlds = [world_of(seed) for seed in range(60)]
     assert worlds == [world_of(seed) for seed in range(60)]
@@ -51,6 +52,7 @@ def test_a_soak_varies_its_options_and_a_seed_always_gives_the_same_options() ->
     assert any(world.planner and world.upgrades for world in worlds)
 
 
+@pytest.mark.heavy
 def test_the_replay_command_and_the_file_of_any_world_give_the_same_options(tmp_path: Path) -> None:
     for world in map(world_of, range(40)):
         # click caches the help option of a command, so without the settings later tests would find no -h.
@@ -69,6 +71,7 @@ def test_a_soak_counts_and_saves_failures(tmp_path: Path) -> None:
     assert load(path) == world_of(2)
 
 
+@pytest.mark.heavy
 def test_every_world_of_a_soak_can_be_constructed() -> None:
     for seed in range(40):
         assert Simulation(world_of(seed)).world.processes

@@ -31,6 +31,7 @@ def change_shard_2(hosts, **change):
     run(hosts)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("held_shard_2", [False, True])
 def test_a_host_rejoins_while_a_shard_that_the_map_assigns_to_other_hosts_is_down(held_shard_2):
     hosts = hosts_of(7, 2)  # Shard 1 is on hosts 1 to 3, and shard 2 on hosts 4 to 6.

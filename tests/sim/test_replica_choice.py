@@ -76,6 +76,7 @@ def test_the_own_learner_is_found_among_many_firewalled_branches():
         assert read(cluster, client, 5) == {107: 5}
 
 
+@pytest.mark.heavy
 def test_sixteen_learners_share_the_reads_of_one_router_or_of_many_with_one_endpoint():
     cluster = tree(12, 3, 1)
     busy = read(cluster, client_in(cluster), 800)
@@ -85,6 +86,7 @@ def test_sixteen_learners_share_the_reads_of_one_router_or_of_many_with_one_endp
         assert max(served.values()) <= 2 * served.total() / 16
 
 
+@pytest.mark.heavy
 def test_a_quiet_router_visits_every_learner_over_time():
     cluster = tree(6, 1)
     assert set(read(cluster, client_in(cluster), 80, pause=0.3)) == set(cluster.learners())
@@ -158,6 +160,7 @@ def test_a_router_with_a_preferred_learner_looks_for_an_alternative_only_later()
     assert read(cluster, client) == {102: 1}
 
 
+@pytest.mark.heavy
 def test_learners_join_a_random_world_with_regions():
     simulation = Simulation(SimulationOptions(seed=1, seconds=3, learners=(2, 1), regions=2, late_learners=2))
     simulation.run()

@@ -50,6 +50,7 @@ def cost_per_commit(cluster, function, contenders, times):
     return requests / len(done), (cluster.now_ms - began_ms) / len(done)
 
 
+@pytest.mark.heavy
 def test_work_per_commit_does_not_grow_with_the_number_of_routers(cluster):
     few, many = cost_per_commit(cluster, increment, 10, 2), cost_per_commit(cluster, increment, 100, 2)
     assert many[0] < 1.2 * few[0] < 8
@@ -57,6 +58,7 @@ def test_work_per_commit_does_not_grow_with_the_number_of_routers(cluster):
     assert cluster.read(KEY) == b"220"
 
 
+@pytest.mark.heavy
 def test_throughput_holds_when_the_queue_is_longer_than_the_timeout(cluster):
     _, commit_ms = cost_per_commit(cluster, increment, 10, 1)
     crowd = []

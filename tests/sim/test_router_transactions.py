@@ -96,6 +96,7 @@ def test_a_blocked_key_delays_no_other_key(cluster):
     assert all(isinstance(call.error, DeadlineExceeded) and KEY_HELD in str(call.error) for call in blocked)
 
 
+@pytest.mark.heavy
 def test_work_per_commit_does_not_grow_with_the_number_of_routers(cluster):
     accounts, random = [key_in(cluster, shard) for shard in (1, 2, 3)], Random(1)
     pairs = {}
@@ -109,6 +110,7 @@ def test_work_per_commit_does_not_grow_with_the_number_of_routers(cluster):
     assert sum(int(cluster.read(key)) for key in accounts) == 0
 
 
+@pytest.mark.heavy
 def test_large_transactions_finish_while_small_transactions_continue(cluster):
     size, workers = 60, 6
     accounts, random, pairs, done = [b"account/%d" % number for number in range(size)], Random(1), {}, []
@@ -156,6 +158,7 @@ def test_a_map_of_one_shard_does_not_rule_out_transactions_across_shards():
     assert log.last_index > last_index, "only a snapshot read, which takes holds, checks both keys at one moment"
 
 
+@pytest.mark.heavy
 def test_slow_commits_cause_no_extra_attempts():
     cluster, done = Cluster(shards=4), []
     cluster.settle()

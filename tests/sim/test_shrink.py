@@ -73,6 +73,7 @@ def test_shrinking_stops_at_the_limit_on_runs(plant: Plant, monkeypatch: pytest.
     assert {2, 4} <= set(shrunk.options.only_faults or ())
 
 
+@pytest.mark.heavy
 def test_selecting_all_faults_by_number_gives_the_same_trace() -> None:
     options = attrs.evolve(OPTIONS, seconds=3.0)
     assert simulate(attrs.evolve(options, only_faults=tuple(range(1, 200)))).trace_hash == simulate(options).trace_hash
@@ -90,6 +91,7 @@ def test_a_fault_is_unchanged_when_other_faults_are_omitted() -> None:
     assert told((1, 3)) == [everything[0], everything[2]]
 
 
+@pytest.mark.heavy
 def test_a_trace_listener_does_not_change_the_simulation() -> None:
     options = attrs.evolve(OPTIONS, seconds=2.0)
     lines: list[str] = []

@@ -26,7 +26,7 @@ def test_leaders_calls_and_leases_survive_slow_disks(hosts, tasks, seconds):
     all_disks_are_slow(1, seconds, hosts, tasks)
 
 
-@pytest.mark.sweep
+@pytest.mark.heavy
 @pytest.mark.parametrize("seconds", [2, 0.55])
 @pytest.mark.parametrize("hosts", [3, 5])
 def test_writes_resume_after_a_leaders_crash(hosts, seconds):
@@ -34,6 +34,7 @@ def test_writes_resume_after_a_leaders_crash(hosts, seconds):
         leader_crashes(seed, seconds, hosts)
 
 
+@pytest.mark.heavy
 @pytest.mark.replaces_code
 @pytest.mark.parametrize("sends_pings", [True, False])
 def test_a_transaction_across_shards_commits_and_repeats_no_step(monkeypatch, sends_pings):
@@ -117,6 +118,7 @@ def test_an_administrative_change_waits_for_the_disks_of_live_hosts():
     SimAdmin(cluster.world, ["node1:7000"]).run(reshape(True))
 
 
+@pytest.mark.heavy
 def test_a_stopping_host_hands_over_every_shard():
     cluster = SlowCluster(shards=6)
     cluster.set_syncs(2)
@@ -127,6 +129,7 @@ def test_a_stopping_host_hands_over_every_shard():
     assert {cluster.leader(shard) for shard in cluster.shards} == {2, 3}
 
 
+@pytest.mark.heavy
 def test_a_busy_shard_replaces_a_voter():
     cluster = SlowCluster(shards=1, spares=1)
     cluster.set_syncs(2)
@@ -160,6 +163,7 @@ def test_ttls_pause_while_the_disks_of_a_majority_hang(hung, crashed):
     majority_hangs(1, hung, crashed)
 
 
+@pytest.mark.heavy
 def test_ttls_run_on_slow_disks():
     cluster = SlowCluster(shards=1)
     cluster.set_syncs(2)

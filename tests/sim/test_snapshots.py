@@ -103,6 +103,7 @@ def test_a_follower_that_is_down_briefly_needs_no_snapshot() -> None:
     assert scenario.snapshots_installed == 0
 
 
+@pytest.mark.heavy
 def test_a_dead_follower_does_not_pin_the_log() -> None:
     scenario = Scenario(log_held_bytes_max=1 << 20, log_hold_ms_max=2_000)
     scenario.cluster.crash(scenario.cluster.followers()[0])
@@ -114,6 +115,7 @@ def test_a_dead_follower_does_not_pin_the_log() -> None:
     assert log.log_bytes <= 3_000
 
 
+@pytest.mark.heavy
 def test_the_leader_takes_over_when_the_follower_that_sends_a_snapshot_dies() -> None:
     scenario = Scenario(snapshot_bytes_per_second_max=5_000, snapshot_order_ms_max=1_000)
     behind, source = scenario.cluster.followers()

@@ -63,6 +63,7 @@ def test_learners_return_to_a_parent_that_was_slow_to_split(tier, restarts):
     assert restarts or parents(cluster) == before
 
 
+@pytest.mark.heavy
 def test_a_learner_takes_a_new_shard_from_another_host_once_it_has_left_the_parent():
     cluster = tree(spares=1)
     learner = cluster.learners()[0]

@@ -83,6 +83,7 @@ def test_recovery_uses_a_learner_that_has_the_split_when_the_host_does_not():
     assert scene.values() == (b"low", b"later")
 
 
+@pytest.mark.heavy
 def test_a_learner_that_was_down_deletes_a_shard_whose_split_is_undone():
     scene = RecoveryScene()
     scene.cluster.isolate(scene.c)
@@ -178,6 +179,7 @@ def test_a_disaster_in_the_middle_of_a_split(features, seed):
     assert report.checked["replicas_compared"] >= 3
 
 
+@pytest.mark.heavy
 def test_recovery_works_where_splits_are_allowed_but_their_feature_level_is_not_in_use():
     report = simulate(
         SimulationOptions(seed=103, seconds=3.0, splits=True, disaster=True, upgrades=True, upgrade_from=0)

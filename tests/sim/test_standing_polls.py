@@ -154,6 +154,7 @@ def test_the_poll_of_a_closed_watch_ends_at_its_next_report():
     assert (polls.count, polls.size_bytes) == (0, 0)
 
 
+@pytest.mark.heavy
 def test_an_idle_replica_stays_well_within_its_bound_beside_writes_to_other_keys():
     cluster = started(hosts=3, shards=4)
     client = cluster.client()
@@ -287,6 +288,7 @@ def test_a_lock_waiter_asks_every_ten_seconds_where_the_leader_offers_it(is_offe
     cluster.run_until(lambda: waiter.is_acquired, seconds_max=0.1)
 
 
+@pytest.mark.heavy
 def test_the_simulator_checks_progress_reports():
     options = SimulationOptions(seed=1, watchers=2, local_replicas=True, shards=2, learners=(1,), seconds=3)
     assert simulate(options).checked["progress_reports"] > 0

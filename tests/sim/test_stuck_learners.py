@@ -115,6 +115,7 @@ def resume_applying(cluster, node):
     cluster.host(node).flusher.buffer_bytes -= 1 << 30
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("stop", "start", "seconds"), [(pause, resume, 2), (stop_applying, resume_applying, STUCK_SECONDS + 3)]
 )

@@ -57,6 +57,7 @@ def test_a_throttled_host_spreads_its_leaderships_until_it_has_recovered():
     assert health(cluster).findings == ()
 
 
+@pytest.mark.heavy
 def test_nothing_moves_if_all_hosts_are_throttled_and_recover_together():
     cluster = started()
     before, throttlings = leaders(cluster), []
@@ -119,6 +120,7 @@ def test_a_voter_that_reports_no_timer_delay_gets_no_leadership(monkeypatch):
     assert [len(cluster.host(host).leads()) for host in (1, 2, 3)] == [0, 2, 4]
 
 
+@pytest.mark.heavy
 def test_many_leaderships_are_handed_over_in_steps():
     cluster = started(shards=3 * (HANDOVERS_MAX + 2))
     throttle(cluster, 1)

@@ -91,6 +91,7 @@ def test_transactions_resume_within_five_seconds(name, stays_open):
     scene.cluster.run_until(lambda: not scene.world.unfinished_transactions())
 
 
+@pytest.mark.heavy
 def test_a_detour_lasts_as_long_as_the_partition():
     scene = Scene(*TRIANGLE)
     scene.commit(1)

@@ -83,6 +83,7 @@ def test_a_leader_refuses_a_map_without_a_split_that_it_may_still_commit():
     assert voter.commit_index < unapplied_divisions(voter)[0].index
 
 
+@pytest.mark.heavy
 def test_a_host_that_accepted_the_map_before_it_got_the_split_keeps_the_keys():
     scene = PartialLossScene()
     late = scene.cluster.followers()[0]

@@ -49,6 +49,7 @@ def test_seeds_start_at_every_level_but_mostly_at_the_previous_one() -> None:
     assert [level for level, _ in levels.most_common(2)] == [FEATURE_LEVEL - 1, 0]
 
 
+@pytest.mark.heavy
 def test_no_upgrade_faults_are_injected_without_the_upgrades_option() -> None:
     report = simulate(SimulationOptions(seed=1, seconds=2.0))
     assert not {UPGRADED, DOWNGRADED, VERSION_REFUSED} & set(report.faults_by_kind)

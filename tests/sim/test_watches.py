@@ -93,6 +93,7 @@ def test_a_small_prefix_takes_one_request_for_all_shards_of_a_host() -> None:
     assert [len(each.parts) for each in scans] == [2]
 
 
+@pytest.mark.heavy
 def test_ten_thousand_watchers_share_a_few_polls_and_name_their_keys_once() -> None:
     cluster = Cluster(hosts=1, shards=4, learners=(1,))
     cluster.settle()

@@ -65,6 +65,7 @@ def test_a_merge_is_requested_once_the_skipped_rows_justify_the_size_of_the_runs
     assert requests == [True, True]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_repeated_reads_visit_as_many_rows_as_in_a_fresh_store(disk_world, monkeypatch, low_limits, layout):
     partitioning, level, prefix = LAYOUTS[layout]
@@ -82,6 +83,7 @@ def test_repeated_reads_visit_as_many_rows_as_in_a_fresh_store(disk_world, monke
         assert not host.store.state.runs_bytes(), name
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("layout", ["index", "tag", "range"])
 def test_a_queue_with_an_unfinished_job_keeps_its_cost(disk_world, monkeypatch, low_limits, layout):
     partitioning, level, prefix = LAYOUTS[layout]
@@ -198,7 +200,7 @@ def test_a_step_of_a_merge_passes_more_deletions_if_they_change_nothing(disk_wor
     assert not list(host.store.scan(1, b"", b""))
 
 
-@pytest.mark.sweep
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(6))
 def test_every_kind_of_read_agrees_with_a_model_while_dead_rows_are_removed(disk_world, monkeypatch, low_limits, seed):
     monkeypatch.setattr(dead_rows, "DEAD_ROW_BYTES", 1 << 20)

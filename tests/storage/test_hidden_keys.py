@@ -228,6 +228,7 @@ def rows_of(data: bytearray, page: int) -> list[int]:
     return [page + offset for (offset,) in struct.iter_unpack("<H", data[page + 16 : page + end])]
 
 
+@pytest.mark.heavy
 def test_each_flipped_bit_of_headers_offsets_and_page_numbers_is_noticed(disk_world: DiskWorld) -> None:
     store, data, root = rewritten(disk_world)
     state = disk_world.close(store) / "state"

@@ -91,6 +91,7 @@ def test_a_lookup_that_outlasts_a_bulk_read_leaves_readahead_off():
     assert settings[-1] is False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reverse", [False, True])
 @pytest.mark.parametrize(("partitioning", "step"), [(Partitioning.HASH, "IndexRead"), (Partitioning.RANGE, "seek")])
 def test_a_long_scan_reads_ahead_but_lists_beside_it_do_not(disk_world, monkeypatch, partitioning, step, reverse):

@@ -68,6 +68,7 @@ def backup(tmp_path: Path) -> Backup:
         return writer.finish()
 
 
+@pytest.mark.heavy
 def test_any_changed_byte_or_changed_length_of_a_backup_is_detected(backup: Backup) -> None:
     intact = backup.path.read_bytes()
     changed = [intact[:at] + bytes([intact[at] ^ 1]) + intact[at + 1 :] for at in range(len(intact))]

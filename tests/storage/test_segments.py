@@ -156,6 +156,7 @@ def open_segments(log: SegmentedLog) -> int:
     return len({os.readlink(link) for link in links if link.exists() and f"{log.path}/segment-" in os.readlink(link)})
 
 
+@pytest.mark.heavy
 def test_a_long_log_has_few_files_open(log: SegmentedLog) -> None:
     fill(log, 1, 1, 400)
     assert len(numbers(log)) > 2 * segments.READ_OPEN_MAX
@@ -209,6 +210,7 @@ def test_entries_of_a_cold_shard_are_moved_so_that_segments_can_be_deleted(log: 
     assert log.read_entries(2, 1, 11, 1 << 20) == [entry(2, index, 1, b"y").encoded for index in range(1, 11)]
 
 
+@pytest.mark.heavy
 def test_moving_entries_resumes_after_a_restart(log: SegmentedLog, tmp_path: Path) -> None:
     for index in range(1, 41):
         fill(log, 2, index, index, payload_bytes=10)
@@ -466,8 +468,8 @@ def check_reads(log: SegmentedLog, model: Model) -> None:
             assert found == [one.encoded for one in shard_model.entries]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(12))
-@pytest.mark.sweep
 def test_the_log_matches_its_model_after_any_crash(
     log: SegmentedLog, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

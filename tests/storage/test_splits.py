@@ -104,6 +104,7 @@ def test_the_halves_get_separate_expiry_indexes_at_their_feature_level(unsplit, 
     assert (unsplit.due(1, 99, 9), unsplit.due(3, 99, 9)) == (rows_of(LOW), rows_of(HIGH))
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("crashes", [False, True])
 def test_flushes_splits_and_crashes_while_expiry_rows_move_lose_and_repeat_no_row(unsplit, disk_world, crashes):
     store, many = split(unsplit), {b"%c%d" % (b"bgk"[number % 3], number): HIGH[b"f"] for number in range(MANY)}

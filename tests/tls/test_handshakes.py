@@ -147,6 +147,7 @@ def test_an_expiring_certificate_causes_a_warning_and_expiry_outdates_its_connec
     assert "has expired" in server.why_outdated()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("openssl"), reason="needs the openssl program")
 def test_a_shared_ca_grants_only_what_a_uri_names(tmp_path: Path) -> None:
     def make(name: str, issuer: str, extension: str, key: str = "ed25519") -> Path:

@@ -174,6 +174,7 @@ def test_a_mounted_gateway_serves_the_tunnel(cluster):
             assert router.get("mounted") == LARGE
 
 
+@pytest.mark.slow
 def test_with_tls_the_host_checks_the_caller_and_no_allow_list_is_needed():
     with (
         testing.cluster(hosts=1, shards=1, learners=(1,), tls=True) as cluster,

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from random import Random
 
+import pytest
+
 from shardraft.host.messages import PeerMessage, TransactionMessage
 from shardraft.raft.entry import EntryKind, encode_entry
 from shardraft.raft.messages import (
@@ -59,6 +61,7 @@ def test_both_codecs_produce_the_same_bytes_and_messages() -> None:
         assert decode_frequent(frame) == messages
 
 
+@pytest.mark.heavy
 def test_a_damaged_frame_is_decoded_like_the_general_codec_does_or_is_left_to_it() -> None:
     random, left = Random(2), 0
     for _ in range(2000):

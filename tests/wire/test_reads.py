@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from typing import Any
 
+import pytest
 from hypothesis import given
 
 from shardraft.errors import ProtocolError
@@ -87,6 +88,7 @@ def test_a_request_is_written_as_the_library_writes_it(request: ReadRequest) -> 
     assert decode_read_request(encode_request(request)) == request
 
 
+@pytest.mark.heavy
 @given(strategies.read_replies())
 def test_a_reply_is_written_as_the_library_writes_it(reply: ReadReply) -> None:
     assert encode_reply(reply) == reply_of(reply).to_bytes()
@@ -113,6 +115,7 @@ def test_a_message_of_several_segments_is_left_to_the_library() -> None:
     assert decode_request(frame) == REQUEST
 
 
+@pytest.mark.heavy
 def test_the_fast_decoder_agrees_with_the_library_on_flipped_bits() -> None:
     chance = random.Random(1)
     agreed = 0

@@ -34,6 +34,7 @@ def one_frame(encoded: bytes) -> bytes:
     return frame
 
 
+@pytest.mark.heavy
 @given(strategies.batches())
 def test_a_batch_round_trips(batch: Batch) -> None:
     codec = CapnpBatchCodec()
@@ -42,21 +43,25 @@ def test_a_batch_round_trips(batch: Batch) -> None:
     assert codec.encode_batch(codec.decode_batch(encoded)) == encoded
 
 
+@pytest.mark.heavy
 @given(strategies.requests)
 def test_a_request_round_trips(request: ClientRequest) -> None:
     assert decode_request(one_frame(encode_request(request))) == request
 
 
+@pytest.mark.heavy
 @given(strategies.replies)
 def test_a_reply_round_trips(reply: ClientReply) -> None:
     assert decode_reply(one_frame(encode_reply(reply))) == reply
 
 
+@pytest.mark.heavy
 @given(strategies.peer_messages)
 def test_messages_between_voter_hosts_round_trip_in_order(messages: tuple[PeerMessage, ...]) -> None:
     assert decode_peer_frame(one_frame(encode_peer_frame(messages))) == messages
 
 
+@pytest.mark.heavy
 @given(strategies.link_messages)
 def test_messages_of_the_read_tree_round_trip_in_order(messages: tuple[LinkMessage, ...]) -> None:
     assert decode_link_frame(one_frame(encode_link_frame(messages))) == messages
@@ -73,6 +78,7 @@ def test_a_machine_state_round_trips(state: MachineState) -> None:
     assert decode_machine_state(encode_machine_state(state)) == state
 
 
+@pytest.mark.heavy
 @given(strategies.shard_maps)
 def test_a_shard_map_round_trips(shard_map: ShardMap) -> None:
     assert decode_shard_map(encode_shard_map(shard_map)) == shard_map

@@ -145,6 +145,7 @@ def test_a_request_is_written_as_the_library_writes_it(request: WriteRequest) ->
     assert decode_write_request(encode_request(request)) == request
 
 
+@pytest.mark.heavy
 @given(strategies.write_replies)
 def test_a_reply_is_written_as_the_library_writes_it(reply: WriteReply) -> None:
     assert encode_reply(reply) == reply_of(reply)
@@ -152,6 +153,7 @@ def test_a_reply_is_written_as_the_library_writes_it(reply: WriteReply) -> None:
     assert decode_write_reply(encode_reply(reply)) == reply
 
 
+@pytest.mark.heavy
 @given(strategies.batches())
 def test_a_batch_is_written_as_the_library_writes_it(batch: Batch) -> None:
     encoded = CODEC.encode_batch(batch)
@@ -159,6 +161,7 @@ def test_a_batch_is_written_as_the_library_writes_it(batch: Batch) -> None:
     assert quick_batch(encoded) == slow_batch(encoded) == batch
 
 
+@pytest.mark.heavy
 @given(strategies.peer_messages)
 def test_a_frame_is_written_as_the_library_writes_it(messages: tuple[Any, ...]) -> None:
     by_library = LibraryWriter(load("peer").PeerFrame.new_message(SEGMENT_WORDS))
