@@ -187,8 +187,10 @@ async def _shard_map(driver: Driver, deadline_us: int) -> ShardMap:
     return core.shard_map
 
 
-async def delete_prefix(driver: Driver, prefix: bytes, timeout_seconds: Duration | None) -> int:
-    """See ``Router.delete_prefix``."""
+async def delete_prefix(
+    driver: Driver, prefix: bytes, timeout_seconds: Duration | None, on_count: Callable[[int], None] | None = None
+) -> int:
+    """See ``Router.delete_prefix``. ``on_count`` gets the number of deleted keys at intervals, and at the end."""
     check_scan(prefix, None, None, None)
     if not prefix:
         raise InvalidArgument("an empty prefix would delete every key")
@@ -196,6 +198,7 @@ async def delete_prefix(driver: Driver, prefix: bytes, timeout_seconds: Duration
         deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds)
         await driver.await_map(deadline_us)
         deletion = PrefixDeletion(driver.core, prefix)
+        deletion.on_count = on_count
         return await _run_deletion(driver, deletion, deletion.run(lambda: driver.begin(timeout_seconds)))
 
 

@@ -9,6 +9,7 @@ others are:
 
 - ``main``: the entry point, the list of commands, and error handling.
 - ``data``: ``get``, ``put``, ``add``, ``keep``, ``delete``, ``scan`` and ``ls``.
+- ``deleting``: ``delete --prefix``.
 - ``serve``: ``host`` and ``learner``.
 - ``gateway_processes``: the supervisor and the children of ``gateway --processes``.
 - ``import_export``: ``import`` and ``export``.

@@ -313,10 +313,9 @@ def _delete_prefix(prefix: bytes, target: Target, *, asks: bool, as_json: bool) 
     question = f"Delete every key that begins with {shown(prefix)} at {','.join(target.endpoints)}?"
     if asks and os.isatty(0) and not click.confirm(question, err=True):
         return _refuse("nothing was deleted")
-    with blocking_router(target) as router:
-        count = router.delete_prefix(prefix)
-    _print_written({"deleted": count}, f"deleted {count} key{'' if count == 1 else 's'}", None, as_json=as_json)
-    return 0
+    from shardraft.cli.deleting import delete_with_progress
+
+    return delete_with_progress(prefix, target, as_json=as_json)
 
 
 @click.command("scan")

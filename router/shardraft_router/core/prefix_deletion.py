@@ -34,6 +34,9 @@ class Deletion:
 
     def __init__(self, core: RouterCore) -> None:
         self.count = 0
+        self.on_count: Callable[[int], None] | None = None
+        self._count_before = 0
+        """The value of ``count`` before ``_deletes`` were sent."""
         self._core = core
         self._deletes: list[WriteCall] = []
 
@@ -46,18 +49,25 @@ class Deletion:
         step = self._core.limits.batch_operations_max
         for start in range(0, len(keys), step):
             part = keys[start : start + step]
+            self._count_before = self.count
             self._deletes = [self._core.write(DELETE, key, b"", ANY_REVISION, deadline_us) for key in part]
             for call in self._deletes:
                 yield call
                 if call.error is not None:
                     raise detached(call.error)
-                if call.revision:
-                    self.count += 1
+            self._count_deleted()
+
+    def _count_deleted(self) -> None:
+        deleted = [call for call in self._deletes if call.done and call.error is None and call.revision]
+        self.count = self._count_before + len(deleted)
+        if self.on_count is not None:
+            self.on_count(self.count)
 
     def close(self) -> None:
         """Cancel whatever is still in flight."""
         for call in self._deletes:
             self._core.cancel(call)
+        self._count_deleted()  # Other shards may have carried out their deletes although one failed.
 
 
 class PrefixDeletion(Deletion):

@@ -1,0 +1,66 @@
+"""``shardraft delete --prefix``: deletes keys, shows progress, and says how far it got after an error."""
+
+from __future__ import annotations
+
+import re
+import sys
+import time
+from collections.abc import Callable
+from typing import Final
+
+from shardraft.cli.common import Target, json_of, print_done, print_json, with_router
+from shardraft.cli.terminal import PROGRESS_LINE_SECONDS, spinner
+from shardraft.errors import ShardraftError
+from shardraft.reporting import EXIT_INTERRUPTED, counted, exit_code_of
+from shardraft_router import Router
+from shardraft_router.scan import delete_prefix
+
+_OUTCOME: Final = re.compile(r"; (it was not applied|its outcome is unknown)")
+"""An error's statement about a single delete, which would be misread as one about the whole command."""
+
+
+class Progress:
+    """Counts the confirmed deletes. Without a terminal, it prints a line at intervals."""
+
+    def __init__(self, show: Callable[[int, str], None], clock: Callable[[], float] = time.monotonic) -> None:
+        self.count = 0
+        self._show = show
+        self._clock = clock
+        self._started_at = self._printed_at = clock()
+
+    def update(self, count: int) -> None:
+        if count == self.count:
+            return
+        self.count, now = count, self._clock()
+        self._show(count, f"{count / max(now - self._started_at, 0.001):.0f} per second")
+        if not sys.stderr.isatty() and now - self._printed_at >= PROGRESS_LINE_SECONDS:
+            self._printed_at = now
+            print(f"deleted {counted(count, 'key')} so far", file=sys.stderr, flush=True)
+
+
+def delete_with_progress(prefix: bytes, target: Target, *, as_json: bool) -> int:
+    """Delete the keys with ``prefix``, print the outcome, and return the exit code."""
+
+    async def delete(router: Router) -> tuple[int, str]:
+        try:
+            await delete_prefix(router._driver, prefix, None, progress.update)
+        except ShardraftError as error:
+            if error.applied == "no":
+                raise  # No delete was sent, so the error's own statement holds for all keys.
+            return exit_code_of(error), _OUTCOME.sub("", " ".join(str(error).split()))
+        return 0, ""
+
+    with spinner("keys deleted") as show:
+        progress = Progress(show)
+        try:
+            code, cause = with_router(target, delete, is_administrative=False)
+        except KeyboardInterrupt:
+            code, cause = EXIT_INTERRUPTED, "interrupted"
+    deleted = f"deleted {progress.count} key{'' if progress.count == 1 else 's'}"
+    if not code:
+        print_done(json_of({"deleted": progress.count}) if as_json else deleted)
+        return 0
+    print(f"error: {cause}; {deleted}, and the others may remain: run the command again", file=sys.stderr)
+    if as_json:
+        print_json({"deleted": progress.count, "complete": False})
+    return code
