@@ -250,7 +250,7 @@ test-partitions: $(VENV)/developing
 ## hosts on small and failing disks; needs root, and skips what cannot be mounted
 test-mounts: $(VENV)/developing
 	command -v mkfs.ext4 || $(call APT_INSTALL,e2fsprogs)
-	$(BIN)/python -m pytest tests/mounts/low_disks.py tests/mounts/broken_disks.py
+	$(BIN)/python -m pytest tests/mounts/low_disks.py tests/mounts/full_disks.py tests/mounts/broken_disks.py
 
 ## schemathesis, an OpenAPI validator and the Node.js example against the HTTP gateway
 test-openapi: $(VENV)/developing

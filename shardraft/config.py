@@ -274,14 +274,15 @@ class Limits:
     """
     disk_free_bytes_min: int = 256 << 20
     """With less free disk space, a host behaves as if it had reached ``state_bytes_max``. Free pages inside the state
-    file count as free space, but half of this amount must be free on the file system.
+    file count as free space, but up to half of this amount must be free on the file system. The space for merging
+    recent writes counts as used. A learner pauses at half of this amount.
     """
     disk_regained_bytes: int = 64 << 20
     """How much more than ``disk_free_bytes_min`` must be free before a host is no longer considered low on disk
     space.
     """
     delete_free_bytes_min: int = 64 << 20
-    """With less free disk space, deletes are refused too."""
+    """With less free disk space, deletes are refused too. A follower pauses at three quarters of this."""
     write_buffer_bytes_max: int = 48 << 20
     """Memory per host for applied writes that are not flushed yet. At this size a flush begins, and at twice this size
     the host stops applying entries until the flush completes.

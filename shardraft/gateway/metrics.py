@@ -77,6 +77,9 @@ COUNTERS: Final = {
 """The help text of each named counter in a status reply (``host.counters``)."""
 STORAGE_GAUGES: Final = {
     "state_used_bytes": "Pages of the state file that hold data. They count towards the quota.",
+    "disk_data_bytes": "The size of the state, plus the space that merging its recent writes needs.",
+    "disk_limit_bytes": "The value of disk_data_bytes at which the process is low on disk space.",
+    "disk_size_bytes": "The size of the file system, divided by --processes.",
     "state_free_bytes": "Free pages inside the state file, which new data reuses.",
     "state_quota_bytes": "The value of state_bytes_max that is in effect.",
     "last_scrub_timestamp_seconds": "When this process last completed its daily corruption check.",

@@ -47,6 +47,7 @@ Persistence:
 - ``compaction``: when logs are compacted, and for which replicas entries are retained.
 - ``sync_times``: the duration of recent syncs, which tells a slow disk from a stalled one.
 - ``memory``: the budgets that the caches and histories of all replicas share.
+- ``free_space``: how much disk space each kind of write may use.
 - ``disk_space``: leadership transfers and refused writes on low disk space.
 
 Requests:

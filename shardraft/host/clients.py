@@ -182,12 +182,10 @@ class Clients:
             return
         if self._overload.is_overloaded and voter.raft.leading and self._refuse_surplus(connection, request, now_us):
             return
-        if self._disk_space.is_low:
-            # Refuse writes before the disk is full, because a failed log write would end the process.
-            error = self._disk_space.refusal(voter, request)
-            if error is not None:
-                self._pending.refuse(connection, request, error)
-                return
+        # Refuse writes before the disk is full, because a failed log write would end the process.
+        if (error := self._disk_space.refusal(voter, request)) is not None:
+            self._pending.refuse(connection, request, error)
+            return
         if (error := self._reservations.write_refusal(connection, request, now_us)) is not None:
             self._pending.refuse(connection, request, error)
             return

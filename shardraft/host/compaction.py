@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from shardraft.host.context import HostContext
+from shardraft.host.free_space import FreeSpace
 from shardraft.host.memory import even_share
 from shardraft.host.replica import Replica
 from shardraft.host.turn import DiskUsage, SnapshotLogEvent
@@ -91,8 +92,7 @@ class Compaction:
     def space_measured(self, usage: DiskUsage) -> bool:
         """Derive the limit for all logs from the disk usage. Returns whether it is below ``host_log_bytes_max``."""
         limits = self._limits
-        for_files = usage.disk_bytes + usage.log_bytes - limits.disk_free_bytes_min - limits.disk_regained_bytes
-        bytes_max = max(for_files // _DISK_BYTES_OF_LOG, limits.host_log_bytes_min)
+        bytes_max = max(FreeSpace(usage, limits).for_logs() // _DISK_BYTES_OF_LOG, limits.host_log_bytes_min)
         self._logs_bytes_max = min(bytes_max, limits.host_log_bytes_max)
         return bytes_max < limits.host_log_bytes_max
 

@@ -1,9 +1,12 @@
 """What a host does on low disk space: it gives up its leaderships, and as a last resort refuses writes.
 
 A full disk ends the process, and a leader that refuses writes makes its shard unavailable although another host could
-accept them. So leaders transfer to hosts with enough space (``raft.transfer``). If there is none, puts are refused,
-while deletes may still use a reserve. Independently, logs are compacted sooner as free space shrinks
-(``host.compaction``). A learner pauses its replication instead of refusing writes.
+accept them. So leaders transfer to hosts with enough space (``raft.transfer``). Once those are no majority, puts are
+refused, while deletes may still use a reserve. A follower or a learner pauses its replication before its disk is full.
+``free_space`` has the thresholds.
+
+Writes can arrive faster than the disk is measured. So the host also limits its unflushed entries to what would fit.
+The driver must measure after each flush, before it reports that flush.
 """
 
 from __future__ import annotations
@@ -12,8 +15,13 @@ from typing import Final
 
 from shardraft.errors import Overloaded, ShardraftError
 from shardraft.host.context import HostContext
+from shardraft.host.free_space import BUFFERS_PER_ROOM, FreeSpace, in_whole_mib
+from shardraft.host.replica import Replica
 from shardraft.host.turn import DiskSpaceLogEvent, DiskUsage
 from shardraft.host.voter import Voter
+from shardraft.kv.commands import PUT, PUT_EXPIRING, Batch
+from shardraft.raft.entry import EntryKind
+from shardraft.raft.messages import AppendEntries
 from shardraft.requests import DiskStatus, Refused, WriteRequest
 from shardraft.requests.admin import AT_QUOTA
 
@@ -28,28 +36,13 @@ LEARNER_RESERVE_BYTES: Final = 128 << 20
 
 Half of the reserve is for the entries that it has already received, and half for its last flush and merge.
 """
-_BUFFERS_PER_ROOM: Final = 64
-"""A learner's write buffer is at most this fraction of its unused quota. A flush can have twice that size, and a merge
-rewrites eight flushes into half-empty pages before it frees them.
-"""
+FLUSH_RETRY_MS: Final = 50
+"""The retry delay for a write that must only wait for a flush."""
+_UNLIMITED_BYTES: Final = 1 << 60
 
 
 class DiskSpaceMonitor:
-    """Decides whether this host is low on disk space, and notifies its voters."""
-
-    __slots__ = (
-        "_deletes_fit",
-        "_disk_is_low",
-        "_host",
-        "_learner",
-        "_limits",
-        "_outbox",
-        "_reserve_bytes",
-        "_state_is_full",
-        "_touch",
-        "_voters",
-        "usage",
-    )
+    """Decides which writes this host has disk space for, and notifies its voters and its flusher."""
 
     def __init__(self, context: HostContext) -> None:
         self.usage: DiskUsage | None = None
@@ -58,13 +51,22 @@ class DiskSpaceMonitor:
         self._learner = context.tree.learner
         self._limits = context.config.limits
         self._voters = context.voters
+        self._replicas = context.replicas
+        self._flusher = context.flusher
         self._outbox = context.outbox
         self._touch = context.touch
         reserve_bytes = min(LEARNER_RESERVE_BYTES, self._limits.state_bytes_max // 2)
         self._reserve_bytes = 0 if self._learner is None else reserve_bytes
+        self._space = FreeSpace(DiskUsage(_UNLIMITED_BYTES), self._limits)
         self._disk_is_low = False
         self._state_is_full = False
         self._deletes_fit = True
+        self._entries_fit = True
+        self._unflushed_bytes = 0
+        """An upper bound of the size of the unflushed entries. It is counted anew before it delays a write."""
+        self._unflushed_bytes_max = _UNLIMITED_BYTES
+        self._unflushed_put_bytes_max = _UNLIMITED_BYTES
+        self._recount_at_bytes = _UNLIMITED_BYTES
 
     @property
     def is_low(self) -> bool:
@@ -72,35 +74,45 @@ class DiskSpaceMonitor:
         return self._disk_is_low or self._state_is_full
 
     def spare_bytes(self) -> int:
-        """The free disk space above the reserve ``disk_free_bytes_min``. Before the first measurement, this is 1."""
-        return 1 if self.usage is None else self.usage.disk_bytes - self._limits.disk_free_bytes_min
+        """The disk space for the snapshot files of a backup. Before the first measurement, this is 1."""
+        return 1 if self.usage is None else self._space.for_snapshot_files()
 
-    def learner_buffer_bytes_max(self, usage: DiskUsage) -> int:
-        """Return the size of write buffer that keeps a learner within its quota, or 0 if it must apply nothing.
-
-        A paused learner applies the entries that it has for as long as they fit, because a recovery waits for them.
-        """
-        room_bytes = self._limits.state_bytes_max - usage.state_bytes
-        return 0 if room_bytes < self._reserve_bytes // 2 else room_bytes // _BUFFERS_PER_ROOM
+    # Measurements.
 
     def measured(self, usage: DiskUsage, now_us: int) -> None:
-        """Update ``is_low`` from a new measurement, with hysteresis, and notify the voters of a change."""
-        limits = self._limits
+        """Update ``is_low`` and the limits on writes from a new measurement, and notify the replicas of a change."""
+        limits, space = self._limits, FreeSpace(usage, self._limits)
         was_low = self.is_low
-        self.usage = usage
-        regained_bytes = limits.disk_regained_bytes if self._disk_is_low else 0
-        disk_bytes_min = limits.disk_free_bytes_min + regained_bytes
-        is_outside_low = usage.disk_bytes < limits.disk_free_bytes_min // 2 + regained_bytes
-        self._disk_is_low = is_outside_low or usage.disk_bytes + usage.unused_bytes < disk_bytes_min
-        self._deletes_fit = usage.disk_bytes >= limits.delete_free_bytes_min
+        self.usage, self._space = usage, space
+        self._limit_flushes(usage)
+        cannot_flush = self._flusher.lacks_space
+        self._disk_is_low = cannot_flush or space.for_puts(self._learner is not None, self._disk_is_low) < 0
+        self._deletes_fit = not cannot_flush and space.for_deletes() >= 0
+        self._entries_fit = not cannot_flush and space.for_following() >= 0
         state_bytes_max = limits.state_bytes_max - self._reserve_bytes
         if self._state_is_full:
             state_bytes_max -= min(limits.disk_regained_bytes, state_bytes_max // _STATE_SHARE_REGAINED)
         self._state_is_full = usage.state_bytes >= state_bytes_max
+        self._unflushed_bytes_max = space.unflushed_bytes_max()
+        self._unflushed_put_bytes_max = space.unflushed_put_bytes_max()
+        self.count_unflushed()
+        self._flusher.space_changed(self.is_low)
         for voter in self._voters.values():
             self.notify(voter, now_us)
+            if voter.applied_behind:
+                self._touch(voter)  # The write buffer may have a higher limit now.
+        if self._learner is not None:
+            self._learner.set_pause_reason(self.reason(), now_us)
         if self.is_low is not was_low:
             self._outbox.log_events.append(DiskSpaceLogEvent(self.is_low, self._free_bytes(usage), self.reason()))
+
+    def _limit_flushes(self, usage: DiskUsage) -> None:
+        bytes_max = self._space.buffer_bytes_max()
+        if self._learner is not None:
+            # A paused learner applies the entries that it has while they fit, because a recovery waits for them.
+            room_bytes = self._limits.state_bytes_max - usage.state_bytes
+            bytes_max = 0 if room_bytes < self._reserve_bytes // 2 else min(bytes_max, room_bytes // BUFFERS_PER_ROOM)
+        self._flusher.limit_flushes(bytes_max, self._space.flush_bytes_max())
 
     def notify(self, voter: Voter, now_us: int) -> None:
         """Notify ``voter`` if its view of whether the host is low on disk space is outdated."""
@@ -108,18 +120,85 @@ class DiskSpaceMonitor:
             voter.raft.space_changed(self.is_low, now_us)
             self._touch(voter)
 
-    def refusal(self, voter: Voter, request: WriteRequest) -> ShardraftError | None:
-        """Return the error for a write while the host is low on disk space, or None to let ``voter`` handle it.
+    def count_unflushed(self) -> None:
+        """Count the unflushed entries, and request a flush at half of their limit. Call this after each flush."""
+        flush_at_bytes = (self._unflushed_bytes_max if self._disk_is_low else self._unflushed_put_bytes_max) // 2
+        # With plenty of space the sizes of the whole logs suffice, and they take no pass over the entries.
+        size_bytes = sum([replica.log.log_bytes for replica in self._replicas.values()])
+        if self._disk_is_low or 2 * size_bytes > flush_at_bytes:
+            size_bytes = sum([_unflushed_bytes_of(replica) for replica in self._replicas.values()])
+        if size_bytes > flush_at_bytes:
+            self._flusher.want()
+        self._unflushed_bytes = size_bytes
+        limits = (flush_at_bytes, self._unflushed_put_bytes_max, self._unflushed_bytes_max, _UNLIMITED_BYTES)
+        self._recount_at_bytes = min([limit for limit in limits if limit >= size_bytes])
 
-        A follower redirects the write anyway. A leader that is about to transfer its leadership does not refuse it
-        either, since the next leader takes over the writes. Deletes pass while the reserve lasts.
-        """
+    def _must_flush_first(self, bytes_max: int) -> bool:
+        if self._unflushed_bytes > self._recount_at_bytes:
+            self.count_unflushed()
+        if self._unflushed_bytes <= bytes_max:
+            return False
+        self._flusher.want()
+        return True
+
+    # Admission.
+
+    def refusal(self, voter: Voter, request: WriteRequest) -> ShardraftError | None:
+        """Return the error for a write that lacks disk space, or count the write and return None."""
+        error = self._refusal(voter, False)
+        if error is not None and voter.only_deletes(request):
+            error = self._refusal(voter, True)
+        if error is None:
+            self._unflushed_bytes += len(request.payload)
+        return error
+
+    def refuses_part(self, voter: Voter, part: Batch) -> bool:
+        """Like ``refusal``, for a shard's part of a transaction before it takes a hold. Later steps always pass."""
+        if self._refusal(voter, PUT not in part.kinds and PUT_EXPIRING not in part.kinds) is not None:
+            return True
+        self._unflushed_bytes += sum([len(key) for key in part.keys]) + sum([len(value) for value in part.values])
+        return False
+
+    def _refusal(self, voter: Voter, only_deletes: bool) -> ShardraftError | None:
+        """A follower redirects a write anyway. A leader that is about to hand over keeps its shard available."""
         leading = voter.raft.leading
-        if leading is None or leading.transfer.will_transfer or (self._deletes_fit and voter.only_deletes(request)):
+        if leading is None:
             return None
-        what = "deletes only" if self._deletes_fit else "no writes"
-        text = f"host {self._host} takes {what}, and no other host has more disk space: {self.reason()}"
-        return Overloaded(text, retry_after_ms=RETRY_MS, shard=voter.shard)
+        is_leaving = self.is_low and leading.transfer.will_transfer
+        text, retry_ms = "", RETRY_MS
+        if self.is_low and not is_leaving and not (only_deletes and self._deletes_fit):
+            what = "deletes only" if self._deletes_fit else "no writes"
+            text = f"takes {what}, and no other host has more disk space: {self.reason()}"
+        elif not only_deletes and leading.transfer.quorum_lacks_space:
+            # The followers would fill their disks and pause, and then not even a delete could commit.
+            hosts = ", ".join([f"host {voter.host_of(each.replica)}" for each in leading.followers if each.lacks_space])
+            text = (
+                f"takes deletes only, because it needs voters that are low on disk space or at their quota ({hosts}): "
+                "delete keys, or see `shardraft health` for the space to add"
+            )
+        elif not self._entries_fit or self._must_flush_first(
+            self._unflushed_bytes_max if only_deletes or is_leaving else self._unflushed_put_bytes_max
+        ):
+            text, retry_ms = "has too little disk space for more writes until it has flushed", FLUSH_RETRY_MS
+        return Overloaded(f"host {self._host} {text}", retry_after_ms=retry_ms, shard=voter.shard) if text else None
+
+    def accepts_entries(self, voter: Voter, message: AppendEntries) -> bool:
+        """Returns whether a follower has disk space for ``message``, and counts its entries if so.
+
+        Otherwise the message is dropped. The leader sends the entries again once the follower answers a probe.
+        """
+        # If nothing can be flushed, the unflushed entries may need this message in order to commit.
+        if not self._entries_fit or (self._must_flush_first(self._unflushed_bytes_max) and not self._flusher.idle):
+            if message.prev_log_index > voter.log.last_index:
+                return False
+            for entry in message.entries:
+                if entry.kind in (EntryKind.BATCH, EntryKind.TRANSACTION):
+                    return False
+        for entry in message.entries:
+            self._unflushed_bytes += len(entry.encoded)
+        return True
+
+    # Status.
 
     def reason(self) -> str:
         """Describe why the host is low on disk space. Empty if it is not."""
@@ -127,13 +206,14 @@ class DiskSpaceMonitor:
         if usage is None or not self.is_low:
             return ""
         if not self._disk_is_low:
-            held, quota = _mib(usage.state_bytes), _mib(limits.state_bytes_max)
+            held, quota = in_whole_mib(usage.state_bytes), in_whole_mib(limits.state_bytes_max)
             if self._reserve_bytes:
-                usable = _mib(limits.state_bytes_max - self._reserve_bytes)
+                usable = in_whole_mib(limits.state_bytes_max - self._reserve_bytes)
                 return f"its state holds {held}, and a learner pauses at {usable} of a quota of {quota} {AT_QUOTA}"
             return f"its state holds {held} of {quota} {AT_QUOTA}"
-        unused = f" and {_mib(usage.unused_bytes)} in the state's file" if usage.unused_bytes >> 20 else ""
-        return f"its disk has {_mib(usage.disk_bytes)} left{unused}, and {_mib(limits.disk_free_bytes_min)} are needed"
+        unflushed_bytes = max(self._unflushed_bytes, self._flusher.buffer_bytes) >> 20 << 20
+        shortage = self._space.shortage(self._learner is not None, unflushed_bytes)
+        return shortage if self._entries_fit or not self._voters else f"it has paused replication, as {shortage}"
 
     def status(self) -> DiskStatus:
         """Return the free space, and which writes this host refuses in shards that no other host can lead."""
@@ -148,8 +228,10 @@ class DiskSpaceMonitor:
 
     def _free_bytes(self, usage: DiskUsage) -> int:
         room_bytes = self._limits.state_bytes_max - self._reserve_bytes - usage.state_bytes
-        return min(usage.disk_bytes + usage.unused_bytes, max(0, room_bytes))
+        return max(0, min(self._space.free_bytes, room_bytes))
 
 
-def _mib(size: int) -> str:
-    return f"{size >> 20:,} MiB"
+def _unflushed_bytes_of(replica: Replica) -> int:
+    log = replica.log
+    first_index = max(log.first_index, replica.machine.flushed_index + 1)
+    return log.bytes_between(first_index, log.last_index + 1) if first_index <= log.last_index else 0

@@ -28,6 +28,8 @@ EARLY_FLUSH_PAUSES: Final = 4
 
 It also waits for at least ``EARLY_FLUSH_PAUSE_US_MIN``.
 """
+_BUFFERS_WITHOUT_SPACE: Final = 3
+"""How many write buffers a host fills if it cannot flush. A crash can leave a little over two in the log."""
 _IMAGE_BYTES: Final = 64 << 10
 """The fixed cost of flushing one image, as an equivalent number of buffered bytes."""
 _SAMPLED_BYTES: Final = 4096
@@ -63,7 +65,9 @@ class Flusher:
 
     def __init__(self, limits: Limits) -> None:
         self.buffer_bytes_max = self._usual_buffer_bytes_max = limits.write_buffer_bytes_max
-        """The size at which a flush begins. A learner lowers it as it nears its quota."""
+        """The size at which a flush begins. It falls as the disk fills up, or as a learner nears its quota."""
+        self._fitting_bytes = 1 << 60
+        """The largest buffer that the disk has room for."""
         self._apply_bytes_max = APPLY_BYTES_MAX
         self._age_us_max = self._usual_age_us_max = 1000 * limits.flush_age_ms_max
         self._dirty: dict[ShardId, Replica] = {}
@@ -94,7 +98,17 @@ class Flusher:
     @property
     def stalled(self) -> bool:
         """Whether the write buffers are so large that no entry may be applied until a flush completes."""
-        return self.buffer_bytes >= 2 * self.buffer_bytes_max
+        if self.buffer_bytes < 2 * self.buffer_bytes_max:
+            return False
+        if self.lacks_space and self.buffer_bytes_max > 0:
+            # No flush will complete, and reads wait for the committed entries.
+            return self.buffer_bytes >= _BUFFERS_WITHOUT_SPACE * self._usual_buffer_bytes_max
+        return True
+
+    @property
+    def lacks_space(self) -> bool:
+        """Whether the next flush must wait for disk space."""
+        return self.buffer_bytes > self._fitting_bytes and self._waiting is None and self._submitted is None
 
     def must_postpone(self, replica: Replica) -> bool:
         """Returns whether ``replica`` must wait for the next turn, because others have used up this one.
@@ -114,7 +128,7 @@ class Flusher:
     def deadline_us(self) -> int | None:
         if self._waiting is not None and self._waiting.uncaptured:
             return 0
-        if not self._dirty or self._waiting is not None or self._submitted is not None:
+        if not self._dirty or self._waiting is not None or self._submitted is not None or self.lacks_space:
             return None
         due_us = self._oldest_us + self._age_us_max
         return min(due_us, self._early_allowed_us) if self._is_wanted_by_reads() else due_us
@@ -140,8 +154,9 @@ class Flusher:
         """Limit the flush delay to two seconds on low disk space, because deletes free space only once flushed."""
         self._age_us_max = min(self._usual_age_us_max, 2_000_000) if is_low else self._usual_age_us_max
 
-    def limit_flushes(self, bytes_max: int) -> None:
-        """Keep each flush near ``bytes_max``, or apply no entries if that is 0."""
+    def limit_flushes(self, bytes_max: int, fitting_bytes: int) -> None:
+        """Keep each flush near ``bytes_max``, or apply no entries if that is 0. Begin none above ``fitting_bytes``."""
+        self._fitting_bytes = fitting_bytes
         self.buffer_bytes_max = min(self._usual_buffer_bytes_max, bytes_max)
         self._apply_bytes_max = min(APPLY_BYTES_MAX, bytes_max)
 
@@ -155,7 +170,7 @@ class Flusher:
         self.applied_shards.clear()
         if self._submitted is not None:
             return None
-        if self._waiting is None and self._due(now_us):
+        if self._waiting is None and self._due(now_us) and not self.lacks_space:
             self._begin(now_us)
         flush = self._waiting
         if flush is None or not self._capture(flush):

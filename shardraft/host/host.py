@@ -59,7 +59,7 @@ from shardraft.kv.expiries import NEVER_MS
 from shardraft.kv.time_slice import TimeSlice
 from shardraft.learner.learner import Learner
 from shardraft.levels import FEATURE_LEVEL
-from shardraft.raft.messages import RequestPreVote, ShardMessage
+from shardraft.raft.messages import AppendEntries, RequestPreVote, ShardMessage
 from shardraft.raft.ready import HardState, LogSummary, Role
 from shardraft.requests.archive import ArchivedRequest, EntriesRequest
 from shardraft.requests.locks import ClaimClientsRequest, LockRequest
@@ -320,7 +320,7 @@ class Host:
             voter.check_hash(message, host)
         elif isinstance(message, RemovalNotice):
             self.lifecycle.removal_notified(voter, host, now_us)
-        else:
+        elif not isinstance(message, AppendEntries) or self.disk_space.accepts_entries(voter, message):
             if type(message) is RequestPreVote:
                 self.lifecycle.vote_requested(voter, host, message.from_replica)
             voter.raft.step(message, now_us)
@@ -389,6 +389,7 @@ class Host:
 
     def _state_flushed(self, event: events.StateFlushed) -> None:
         self.flusher.flushed(event.number, event.now_us)
+        self.disk_space.count_unflushed()
         self.outbox.counters.flushes += 1
         self.compaction.review(event.now_us)
         for voter in self.voters.values():
@@ -424,10 +425,6 @@ class Host:
 
     def _disk_space(self, event: events.DiskSpace) -> None:
         self.disk_space.measured(event.usage, event.now_us)
-        self.flusher.space_changed(self.disk_space.is_low)
-        if self.tree.learner is not None:
-            self.flusher.limit_flushes(self.disk_space.learner_buffer_bytes_max(event.usage))
-            self.tree.learner.set_pause_reason(self.disk_space.reason(), event.now_us)
         if self.compaction.space_measured(event.usage):
             self.compaction.review(event.now_us)
 

@@ -52,6 +52,16 @@ class DiskUsage:
     """The size of the stored state."""
     log_bytes: int = 0
     """The size of the log's files."""
+    merge_bytes: int = 0
+    """The further space that the state needs while its runs are merged, one at a time."""
+    must_merge_first: bool = False
+    """Whether a flush would have to begin with a merge that may not fit."""
+    size_bytes: int = 0
+    """The size of the file system, or 0 if it is unknown."""
+    processes: int = 1
+    """The number of processes of this command, which may all write to this disk."""
+    siblings_bytes: int = 0
+    """The sum of ``unused_bytes - merge_bytes`` over the other processes on this disk."""
 
 
 @attrs.frozen(slots=True)

@@ -253,6 +253,8 @@ class Follower(RoleState):
         # Committed entries match the leader's log (section 5.4), so acknowledge them even if this message ends earlier.
         match_index = max(last_new_index, raft.commit_index)
         raft.acknowledge(message.from_replica, match_index)
+        if raft.lacks_space:  # Only this reply can say so, and a busy leader sends no heartbeats.
+            raft.send_after_term_persist(HeartbeatReply(raft.shard, raft.term, raft.replica, raft.leader, 0, True))
         if not raft.caught_up_term and match_index >= message.leader_commit:
             raft.record_caught_up(message.leader_commit)
 

@@ -11,7 +11,7 @@ from shardraft.raft.contact import Contact, QuiescentGroup
 from shardraft.raft.entry import Entry, EntryKind, encode_entry
 from shardraft.raft.membership import quorum_index
 from shardraft.raft.messages import AppendEntries, AppendEntriesReply, CommitAdvance, Heartbeat, HeartbeatReply
-from shardraft.raft.progress import Progress
+from shardraft.raft.progress import Progress, ProgressState
 from shardraft.raft.read_index import LeaderLease, ReadIndex
 from shardraft.raft.ready import ReadState, Role
 from shardraft.raft.reconfiguration import Reconfiguration
@@ -583,6 +583,8 @@ class Leader(RoleState):
         low, last_index = progress.next_index, self.raft.log.last_index
         if low > last_index or progress.window_full:
             return (), 0
+        if progress.lacks_space and progress.state is ProgressState.PROBE:
+            return (), 0  # The follower may drop entries, and a probe is repeated with each heartbeat.
         known = batches.get(low)
         if known is None:
             config = self.raft.config
@@ -654,6 +656,10 @@ class Leader(RoleState):
                 self._count_rounds()
             if self.change_in_progress:
                 self._advance(progress)
+        elif message.lacks_space and not progress.lacks_space:
+            # The follower reports this without a round. Rounds follow, and correct the report if it is outdated.
+            progress.lacks_space = True
+            self.quiescence.end()
         if progress.heartbeat_answered(raft.log.last_index, raft.heartbeat_us, raft.now_us):
             raft.has_ready = True
 

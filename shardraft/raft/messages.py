@@ -132,7 +132,7 @@ class HeartbeatReply(ShardMessage):
     round: int
     """The acknowledged round, which also confirms all earlier rounds.
 
-    0 in a reply to a heartbeat of an earlier term.
+    0 in a reply to a heartbeat of an earlier term, and in one that only reports ``lacks_space``.
     """
     lacks_space: bool = False
     """Whether the sender's host is low on disk space.

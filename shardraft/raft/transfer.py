@@ -264,11 +264,29 @@ class LeadershipTransfer:
         followers' reports are needed.
         """
         leader, raft = self._leader, self._leader.raft
-        if raft.lacks_space or raft.preferred_target != NO_REPLICA:
+        if raft.lacks_space or raft.preferred_target != NO_REPLICA or self._follower_lacks_space():
             return True
         if raft.timer_delay_ms == UNKNOWN_DELAY:
             return False
         return leader.round == 0 or any(each.is_slow or each.lacks_space for each in leader.followers)
+
+    def _follower_lacks_space(self) -> bool:
+        lacks_space = False
+        for each in self._leader.followers:
+            lacks_space = lacks_space or each.lacks_space
+        return lacks_space
+
+    @property
+    def quorum_lacks_space(self) -> bool:
+        """Whether entries can commit only with a follower whose host is low on disk space."""
+        if not self._follower_lacks_space():
+            return False
+        leader, raft = self._leader, self._leader.raft
+        since_us = raft.now_us - raft.election_timeout_us_max
+        voters = [each for each in leader.followers if each.replica in raft.membership.voters]
+        active = [each for each in voters if leader.quiescence.active_us(each) >= since_us]
+        with_space = len([each for each in active if not each.lacks_space])
+        return with_space < len(active) and with_space < len(raft.membership.voters) // 2
 
     @property
     def will_transfer(self) -> bool:

@@ -150,9 +150,9 @@ class Driver:
             self._turns.run_while_busy()
 
     async def flush(self) -> None:
-        """Take turns until all applied state is flushed."""
+        """Take turns until all applied state is flushed, unless the disk has no room for it."""
         flushing = self._host.flusher
-        while not flushing.idle:
+        while not flushing.idle and not flushing.lacks_space:
             flushing.want()
             self._turns.begin([])
             await self._take_turn()

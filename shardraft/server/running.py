@@ -124,8 +124,7 @@ class Running:
             self._parent_links.dial,
         )
         self._driver.on_fence = self._connections.fence
-        if options.parents:  # A learner could pass its quota between two polls.
-            self._driver.on_state_written = self._poll_disk
+        self._driver.on_state_written = self._poll_disk  # Flushes could fill the disk between two polls.
         self._host.clients.busiest = self._connections.clients.busiest
         self._listener = self._make_listener()
         self._storms = StormDetector()
@@ -208,6 +207,11 @@ class Running:
     async def serve(self, listeners: list[trio.SocketListener]) -> None:
         """Serve until ``request_stop``. Then transfer leaderships, finish requests, close connections and flush."""
         tune_collector()
+        options = self._options
+        if options.processes > 1:
+            root = options.data_dir.parent if options.process_index else options.data_dir
+            self._store.share_disk(root, options.processes)
+        self._poll_disk()  # The first turn may already flush.
         self._host.throttling.start(cpu_usage, now_us())
         self._record_clocks()
         async with trio.open_nursery() as background:
@@ -412,4 +416,5 @@ class Running:
         if usage != self._disk_usage:
             self._inbox.put(DiskSpace(now_us(), usage))
             self._disk_usage = usage
+            self._store.request_merge_if_scarce(usage)
         return True

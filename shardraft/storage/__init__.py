@@ -24,6 +24,7 @@ the error is a ``SnapshotFailed``, which affects only one snapshot.
 - ``restore``: creating data directories from a backup.
 - ``restore_placement``: spreads restored voters over failure domains.
 - ``siblings``: the ids, ports and directories of the processes of one machine.
+- ``shared_space``: lets those processes count each other's free pages.
 - ``shrink``: rewriting the state of a stopped host without its deleted keys.
 - ``replay``: applying the committed log entries of a stopped host.
 - ``limits_file``: the file ``limits.json``.

@@ -56,6 +56,8 @@ def shrink_state(directory: Path) -> ShrinkResult:
             before = old.stat()
             unapplied = _apply_log(store, read_limits(paths.path) if store.level >= STORED_LIMITS_LEVEL else None)
             _check_merge_space(store)
+            while _missing_bytes(store, 2 * store.state.runs_bytes()) > 0:
+                store.state.merge_oldest(1)
             with store.state.readahead.bulk_read():
                 store.state.purge()
                 _check_space(store.state, paths.free_bytes())
@@ -97,14 +99,17 @@ def _check_merge_space(store: DiskStore, log_bytes: int = 0) -> None:
 
     Both steps grow the old file, and a failure does not return that space. A host cannot start on a full disk.
     """
-    # Until a merge ends its rows are stored twice, at worst in half-full pages.
-    needed_bytes = log_bytes + 2 * store.state.runs_bytes() - store.state.unused_bytes()
-    free_bytes = DataDirectory(store.pinned_path).free_bytes()
-    if needed_bytes > free_bytes:
+    needed_bytes = log_bytes + store.state.merge_bytes()
+    if (missing_bytes := _missing_bytes(store, needed_bytes)) > 0:
         raise StorageError(
-            f"merging the recent writes needs up to {in_mib(needed_bytes)} and the disk has {in_mib(free_bytes)}: "
+            f"merging the recent writes needs up to {in_mib(needed_bytes)}, and {in_mib(missing_bytes)} are missing: "
             "free some disk space, or replace this host by a new one"
         )
+
+
+def _missing_bytes(store: DiskStore, needed_bytes: int) -> int:
+    usage = store.disk_usage()
+    return needed_bytes - usage.disk_bytes - usage.unused_bytes
 
 
 def _check_space(state: Environment, free_bytes: int) -> None:

@@ -9,6 +9,7 @@ import secrets
 import shutil
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import accumulate
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +18,7 @@ import lmdb
 
 from shardraft.config import Limits
 from shardraft.errors import SnapshotFailed, StorageError
+from shardraft.host.free_space import FreeSpace
 from shardraft.host.ports import Convert, Recovered, RecoveredShard, Tombstone
 from shardraft.host.turn import DiskUsage, LogBatch, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry
@@ -27,6 +29,7 @@ from shardraft.raft.ready import HardState, LogSummary
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft.storage.directory import LOCK_NAME, DataDirectory, OpenDirectory, explain_removal
+from shardraft.storage.environment import NO_DATA_LOST
 from shardraft.storage.identity import (
     begin_incarnation,
     check_directory,
@@ -40,22 +43,23 @@ from shardraft.storage.log.migration import migrate_log
 from shardraft.storage.maintenance import Maintenance
 from shardraft.storage.map_size import map_bytes_for
 from shardraft.storage.ownership import inherit_owner
+from shardraft.storage.shared_space import SharedSpace
 from shardraft.storage.snapshots.incoming import IncomingSnapshots
 from shardraft.storage.snapshots.outgoing import OutgoingSnapshots
 from shardraft.storage.state.pages import OnChecked
+from shardraft.storage.state.runs import RUNS_MAX
 from shardraft.storage.state.writing import SMALL_FLUSH_RECORDS_MAX, StateEnvironment
 from shardraft.types import NO_REPLICA, HostId, Identity, Index, ReplicaId, ShardId, Term
 
-SMALL_DISK_BYTES: Final = 1 << 30
-"""The disk size below which the free space that snapshots and merges must leave is capped at a quarter of the disk.
+START_FREE_BYTES_MIN: Final = 4 << 20
+"""The free disk space that a process needs in order to start, to vote and to serve reads."""
+SPLIT_GROWTH_MAX: Final = 16
+"""The allowance for page splits in a merge, as a multiple of the size of the runs.
 
-Leaving all of ``disk_free_bytes_min`` free might give them no space at all.
+A snapshot or ``shrink`` leaves full pages, which a single small row splits. That at most doubles the state.
 """
-MERGE_FREE_BYTES_MIN: Final = 32 << 20
-"""The free disk space, beyond ``delete_free_bytes_min``, that is needed to merge runs in order to reclaim space.
-
-The margin is necessary because merging consumes disk space before it frees any.
-"""
+SCARCE_MERGE_RATIO: Final = 4
+"""While disk space is scarce, a flush merges this many times as many records as it writes, so the runs dwindle."""
 QUOTA_MARGIN_BYTES: Final = 4 << 20
 """The room below a learner's quota that a step of background work needs, in addition to that for a merge."""
 
@@ -148,6 +152,7 @@ def _open(
             starting = read_identity_file(paths.starting)
             check_holders(paths, (current,) if starting is None else (current, starting), (log, state))
             return DiskStore(directory, opened, current, log, state, limits)
+        _check_space_to_start(paths, state, limits)
         identity = begin_incarnation(paths, current, (log, state), boot_nonce)
         paths.creating.unlink(missing_ok=True)
         return DiskStore(directory, opened, identity, log, state, limits)
@@ -155,6 +160,17 @@ def _open(
         log.close()
         state.close()
         raise
+
+
+def _check_space_to_start(paths: DataDirectory, state: StateEnvironment, limits: Limits) -> None:
+    if (free_bytes := paths.free_bytes()) >= START_FREE_BYTES_MIN:
+        return
+    # The log is not read yet, so assume that none of it is flushed, up to what a crash usually leaves.
+    log_bytes = min(sum(path.stat().st_size for path in paths.log.iterdir()), 2 * limits.write_buffer_bytes_max)
+    unused_bytes = state.unused_bytes()
+    usage = DiskUsage(free_bytes, unused_bytes, state.used_bytes() - unused_bytes, log_bytes, state.merge_bytes())
+    shortage = FreeSpace(usage, limits).shortage(False, log_bytes)
+    raise StorageError(f"the disk under {paths.path} is full, {NO_DATA_LOST}; {shortage}, and start the host again")
 
 
 def _is_large(batch: StateBatch) -> bool:
@@ -199,10 +215,7 @@ class DiskStore:
         chunk_bytes, frame_bytes_max = limits.snapshot_chunk_bytes, limits.frame_bytes_max
         self._outgoing = OutgoingSnapshots(snapshots, state, self.space_for_snapshots, chunk_bytes, frame_bytes_max)
         self._limits = limits
-        self._disk_free_bytes_min = limits.disk_free_bytes_min
-        """The disk space that snapshots and idle merges must leave free for the log and the state."""
-        if (disk_bytes := shutil.disk_usage(paths.path).total) < SMALL_DISK_BYTES:
-            self._disk_free_bytes_min = min(limits.disk_free_bytes_min, disk_bytes // 4)
+        self._shared: SharedSpace | None = None
         self._incoming = IncomingSnapshots(
             snapshots, state, self.space_for_snapshots, self.space_for_state, chunk_bytes, frame_bytes_max
         )
@@ -299,34 +312,76 @@ class DiskStore:
         self._log.commit(batches)
 
     def commit_state(self, batch: StateBatch) -> None:
-        self._state.commit(batch)
+        while len(self._state.run_sizes) == RUNS_MAX and (runs := self._fitting_runs()):
+            self._state.merge_oldest(runs)
+        records = self._state.commit(batch)
+        if self._is_scarce(self._own_usage()):
+            budget = SCARCE_MERGE_RATIO * records
+            while budget > 0 and (runs := self._fitting_runs()):
+                budget -= self._state.merge_oldest(runs)
+        else:
+            self._state.merge_after_flush(records)
         if _is_large(batch):
             self._maintenance.postpone_merge()
         self._build_index()  # A build that ran out of disk space resumes here, if the host never becomes idle.
-        if self._is_low_on_space() and _mostly_deletes(batch):
+        is_near_quota = self._limits.state_bytes_max - self._state_bytes() < self._limits.disk_regained_bytes
+        if is_near_quota and _mostly_deletes(batch):
             # A deletion frees no space until its run is merged, and a host that keeps receiving deletes never becomes
             # idle. So merge immediately.
-            reserve_bytes = self._limits.delete_free_bytes_min + MERGE_FREE_BYTES_MIN
-            while self._paths.free_bytes() >= reserve_bytes and self._state.merge_when_idle():
-                pass
+            while runs := self._fitting_runs():
+                self._state.merge_oldest(runs)
+        self._publish_space()
 
-    def _is_low_on_space(self) -> bool:
-        limits, state_bytes = self._limits, self._state_bytes()
-        left_bytes = min(self._paths.free_bytes() - limits.disk_free_bytes_min, limits.state_bytes_max - state_bytes)
-        return left_bytes < limits.disk_regained_bytes
+    def _is_scarce(self, usage: DiskUsage) -> bool:
+        """Returns whether merging all runs at once, after another flush, could make the host low on disk space.
+
+        Runs are then merged without delay, and only as far as they fit.
+        """
+        space, runs_bytes = FreeSpace(usage, self._limits), sum(self._state.run_sizes)
+        buffer_bytes = min(space.buffer_bytes_max(), self._limits.write_buffer_bytes_max)
+        growth_bytes = runs_bytes + min(usage.state_bytes, SPLIT_GROWTH_MAX * runs_bytes) + 4 * buffer_bytes
+        return space.for_puts(was_low=True) < usage.processes * growth_bytes
+
+    def _fitting_runs(self) -> int:
+        """Return how many of the oldest runs to merge together, or 0 if no step of a merge fits.
+
+        Only a single run may use the reserve: the fewer runs a merge has, the less it grows the file for good.
+        """
+        usage, sizes = self._own_usage(), self._state.run_sizes
+        room_bytes = FreeSpace(usage, self._limits).for_state_file()
+        if not sizes or room_bytes < 0:
+            return 0
+        if not self._state.merging_runs and 2 * sizes[0] > room_bytes + usage.unused_bytes:
+            return 0
+        spare_bytes = max(0, room_bytes - self._limits.disk_free_bytes_min // usage.processes) + usage.unused_bytes
+        return max(1, sum(2 * total <= spare_bytes for total in accumulate(sizes)))
+
+    def request_merge_if_scarce(self, usage: DiskUsage) -> None:
+        """Have ``sweep`` called if the runs should be merged now. Call this when the disk usage has changed."""
+        if usage.merge_bytes and self._is_scarce(usage):
+            self._state.merge_demand.on_request()
 
     def sweep(self) -> bool:
-        """Do one step of deleting rows that no shard owns, of building the key index, or of a merge for reads.
+        """Do one step of deleting rows that no shard owns, of building the key index, or of an urgent merge.
 
         Returns whether more work may remain. Call on the state thread.
         """
-        return self._state.sweep() or self._build_index() or self._state.sweep_index() or self._merge_for_reads()
+        self._publish_space()
+        if self._paths.free_bytes() < START_FREE_BYTES_MIN + self._limits.delete_free_bytes_min // 4:
+            return False  # Even deleting rows copies pages.
+        return self._state.sweep() or self._build_index() or self._state.sweep_index() or self._merge_if_urgent()
 
     def on_merge_request(self, callback: Callable[[], object]) -> None:
         """Set the function that a read calls, on its own thread, when it has requested a merge from ``sweep``."""
         self._state.merge_demand.on_request = callback
 
-    def _merge_for_reads(self) -> bool:
+    def _merge_if_urgent(self) -> bool:
+        """Do one step of a merge if disk space is scarce, or if reads have requested one."""
+        if self._is_scarce(self._own_usage()):
+            runs = self._fitting_runs() if self._state.merging_runs or self._has_quota() else 0
+            if runs:
+                self._state.merge_oldest(runs)
+            return runs > 0
         if not (self._state.is_merge_requested and self._has_space_to_merge()):
             return False
         self._state.merge_for_reads()
@@ -339,10 +394,11 @@ class DiskStore:
 
     def _has_space_to_merge(self) -> bool:
         # A merge in progress continues at the quota, because only its end frees the runs.
-        return self._has_disk_space() and (self._state.is_merging or self._has_quota())
+        return self._has_disk_space() and (self._state.merging_runs > 0 or self._has_quota())
 
     def _has_disk_space(self) -> bool:
-        return self.free_bytes() >= self._disk_free_bytes_min + 2 * self._state.runs_bytes()
+        """Returns whether work that can wait has room, even if it merges all runs at once."""
+        return self._room_in_state(self._own_usage()) > sum(self._state.run_sizes)
 
     def _has_quota(self) -> bool:
         if not self.is_quota_strict:
@@ -360,9 +416,6 @@ class DiskStore:
         """Do one step of idle work: ``sweep``, or merge runs.
 
         Returns whether more work remains. Call on the state thread.
-
-        Merging is skipped unless the free space exceeds the reserve (``_disk_free_bytes_min``) by twice
-        the size of the runs: until a merge ends its rows are stored twice, at worst in half-full pages.
         """
         return self.sweep() or (self._has_space_to_merge() and self._state.merge_when_idle())
 
@@ -425,47 +478,54 @@ class DiskStore:
         if not (data_file := self._state.path / DATA_NAME).exists():
             raise StorageError(explain_removal(data_file))
 
-    def free_bytes(self) -> int:
-        """Return how many more bytes can be written, at least, before the disk or the LMDB map is full.
-
-        The call takes a few microseconds.
-        """
-        return min(self._paths.free_bytes(), self._state.free_bytes())
-
     def space_for_snapshots(self) -> int:
-        """Return the disk space available for snapshot files: the free space minus the reserve for the log and state.
+        """Return the disk space for snapshot files. Raises ``SnapshotFailed`` if it cannot be determined."""
+        return FreeSpace(self._usage_for_snapshots(), self._limits).for_snapshot_files()
 
-        Raises ``SnapshotFailed`` if the free space cannot be determined.
-        """
-        return max(0, self._disk_bytes() - self._disk_free_bytes_min)
+    def space_for_state(self) -> int:
+        """Return how many bytes of a snapshot fit into the state. Raises ``SnapshotFailed`` if that is unknown."""
+        return self._room_in_state(self._usage_for_snapshots())
 
-    def _disk_bytes(self) -> int:
+    def _room_in_state(self, usage: DiskUsage) -> int:
+        within_map = attrs.evolve(usage, disk_bytes=min(usage.disk_bytes, self._state.free_bytes()))
+        return FreeSpace(within_map, self._limits).for_received_snapshots()
+
+    def _usage_for_snapshots(self) -> DiskUsage:
         try:
-            return self._paths.free_bytes()
+            return self._own_usage()
         except OSError as error:
             raise SnapshotFailed(f"{self.directory} does not say how much is free ({error}): check the disk") from error
 
-    def space_for_state(self) -> int:
-        """Return how many bytes of a snapshot can be written into the state without using the disk space that
-        ``disk_free_bytes_min`` reserves. Free pages inside the state file count as available.
+    def share_disk(self, root: Path, processes: int) -> None:
+        """Share the free space with the other ``processes`` of the command whose data directory is ``root``."""
+        self._shared = SharedSpace(root, self._paths, processes)
 
-        Those pages may be too fragmented for large values, so the result is 0 unless the file system itself has half of
-        ``disk_free_bytes_min`` free. Raises ``SnapshotFailed`` if the free space cannot be determined.
-        """
-        free_bytes = self._disk_bytes()
-        if free_bytes < self._disk_free_bytes_min // 2:
-            return 0
-        above_reserve = min(free_bytes, self._state.free_bytes()) - self._disk_free_bytes_min
-        return max(0, above_reserve + self._state.unused_bytes())
+    def _publish_space(self) -> None:
+        if self._shared is not None:
+            self._shared.publish(self._state.unused_bytes() - self._state.merge_bytes())
+
+    def _own_usage(self) -> DiskUsage:
+        unused_bytes = self._state.unused_bytes()
+        return DiskUsage(
+            self._paths.free_bytes(),
+            unused_bytes,
+            self._state.used_bytes() - unused_bytes,
+            self._log.held_bytes,
+            self._state.merge_bytes(),
+            size_bytes=shutil.disk_usage(self._paths.path).total,
+            processes=1 if self._shared is None else self._shared.processes,
+        )
 
     def disk_usage(self) -> DiskUsage:
-        """Return the free space on the disk and in the state file, and the sizes of the state and the log.
-
-        The call takes a few microseconds.
-        """
-        unused_bytes = self._state.unused_bytes()
-        state_bytes = self._state.used_bytes() - unused_bytes
-        return DiskUsage(self._paths.free_bytes(), unused_bytes, state_bytes, self._log.held_bytes)
+        """Measure the disk and the store's files, which takes some tens of microseconds."""
+        usage, sizes = self._own_usage(), self._state.run_sizes
+        room_bytes = FreeSpace(usage, self._limits).for_state_file() + usage.unused_bytes
+        merged_bytes = sum(sizes[: max(1, self._state.merging_runs)])
+        return attrs.evolve(
+            usage,
+            must_merge_first=len(sizes) == RUNS_MAX and 2 * merged_bytes > room_bytes,
+            siblings_bytes=0 if self._shared is None else self._shared.siblings_bytes(),
+        )
 
     def gauges(self, usage: DiskUsage) -> dict[str, int]:
         """Return the metrics of the state, given a recent ``disk_usage``. Those that are unknown are left out."""
@@ -473,6 +533,7 @@ class DiskStore:
             "state_used_bytes": usage.state_bytes,
             "state_free_bytes": usage.unused_bytes,
             "state_quota_bytes": self._limits.state_bytes_max,
+            **FreeSpace(usage, self._limits).gauges(is_learner=self.is_quota_strict),
         }
         if (scrubbed_at := self._state.scrubbing.completed_at) is not None:
             gauges["last_scrub_timestamp_seconds"] = int(scrubbed_at)

@@ -85,7 +85,7 @@ def test_if_all_hosts_are_low_on_disk_space_puts_are_refused_and_deletes_use_a_r
     cluster.settle()
     error = refusal(cluster, leader, 2)
     assert isinstance(error, Overloaded)
-    reason = "its disk has 100 MiB left, and 256 MiB are needed"
+    reason = "its disk has 100 MiB left, and 256 MiB are needed: add 220 MiB"
     assert str(error) == f"host {leader.host.host} takes deletes only, and no other host has more disk space: {reason}"
     assert isinstance(cluster.reply_to(leader, 3), WriteReply)
     assert status(cluster, leader) == DiskStatus(100 * MIB, Refused.PUTS, reason)
@@ -126,7 +126,7 @@ def test_unused_space_in_the_state_file_covers_at_most_half_of_the_required_free
     host, needed = cluster.leader_of(SHARD).host, Limits().disk_free_bytes_min
     host.step(DiskSpace(cluster.now_us, DiskUsage(needed // 2, unused_bytes=needed // 2)))
     assert not host.disk_space.is_low
-    host.step(DiskSpace(cluster.now_us, DiskUsage(needed // 2 - 1, unused_bytes=1 << 40)))
+    host.step(DiskSpace(cluster.now_us, DiskUsage(needed // 2 - 1, unused_bytes=needed, state_bytes=1 << 60)))
     assert host.disk_space.is_low
 
 
@@ -169,3 +169,38 @@ def test_the_log_limit_shrinks_when_disk_space_is_low(cluster: Cluster) -> None:
         assert compaction.space_measured(usage) is (usage is not PLENTY)
         compaction.share_space(logs)
         assert compaction.log_bytes_max == each
+
+
+def test_a_burst_between_two_measurements_is_limited_to_what_fits() -> None:
+    limits = Limits(disk_free_bytes_min=200_000, disk_regained_bytes=50_000, delete_free_bytes_min=50_000)
+    cluster = Cluster(shards=1, config=HostConfig(limits=limits))
+    cluster.run(3)
+    leader = cluster.leader_of(SHARD)
+    measure(cluster, DiskUsage(450_000))
+
+    def send(number: int) -> None:
+        batch = put_batch(number, {key_of(cluster, b"%d" % number): bytes(10_000)})
+        cluster.send_request(leader, write_request(number, SHARD, batch))
+
+    for number in range(1, 51):
+        send(number)
+    cluster.run(0.2)
+    assert sum(isinstance(reply, WriteReply) for reply in leader.replies) == 5
+    assert "until it has flushed" in str(refusal(cluster, leader, 6))
+    for _ in range(2):  # The first retry may have to request the flush.
+        leader.replies.clear()
+        send(6)
+        cluster.run(0.2)
+    assert isinstance(cluster.reply_to(leader, 6), WriteReply)
+
+
+def test_a_flush_waits_for_disk_space(cluster: Cluster) -> None:
+    leader = cluster.leader_of(SHARD)
+    put(cluster, leader, 1, b"k")
+    cluster.settle()
+    measure(cluster, DiskUsage(31 * MIB))
+    cluster.run(5)
+    assert not leader.host.flusher.idle
+    measure(cluster, DiskUsage(33 * MIB))
+    cluster.run(0.2)
+    assert leader.host.flusher.idle

@@ -17,6 +17,7 @@ from shardraft.host.control.backups import (
     SPOOLING_BYTES_MAX,
 )
 from shardraft.host.events import ConnectionClosed, DiskSpace, HostsFenced, RequestReceived
+from shardraft.host.free_space import FreeSpace
 from shardraft.host.turn import DiskUsage
 from shardraft.requests import ClientRequest, ErrorReply
 from shardraft.requests.recovery import (
@@ -96,7 +97,7 @@ def test_small_snapshots_are_spooled_several_at_once(at_once) -> None:
 
 def test_a_pin_stays_while_it_is_kept_alive_and_disk_space_lasts(cluster: Cluster) -> None:
     host, store = cluster.processes[1].host, cluster.processes[1].store
-    reserve = host.config.limits.disk_free_bytes_min
+    reserve = host.config.limits.disk_free_bytes_min // 2
     host.step(DiskSpace(cluster.now_us, DiskUsage(reserve + 1000, state_bytes=1000)))
     send_request(cluster, PinRequest(1, ((1, 2),)))
     for _ in range(3):
@@ -115,7 +116,8 @@ def test_a_pin_that_waits_for_its_client_is_dropped_if_it_inflates_the_state_fil
     host, store = cluster.processes[1].host, cluster.processes[1].store
 
     def is_pinned_at(unused_bytes):
-        usage = DiskUsage(host.config.limits.disk_free_bytes_min + state_bytes, unused_bytes, state_bytes)
+        reserve = FreeSpace(DiskUsage(0, unused_bytes, state_bytes), host.config.limits).outside_bytes_min
+        usage = DiskUsage(reserve + state_bytes, unused_bytes, state_bytes)
         host.step(DiskSpace(cluster.now_us, usage))
         cluster.run(0.1)
         return bool(store._pinned)

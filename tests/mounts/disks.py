@@ -46,6 +46,11 @@ class Disk:
     def free_space(self) -> None:
         self._ballast.unlink()
 
+    def grow(self, megabytes: int) -> None:
+        """Enlarge a tmpfs, as an operator enlarges a volume."""
+        status = os.statvfs(self.path)
+        system("mount", "-o", f"remount,size={status.f_blocks * status.f_frsize + (megabytes << 20)}", self.path)
+
 
 class BlockDisk(Disk):
     """An ext4 file system whose blocks are stored in ``image``, a file on a backing disk."""

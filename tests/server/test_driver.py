@@ -46,7 +46,7 @@ def start_driver(tmp_path: Path):
 
 async def test_a_snapshot_without_disk_space_or_a_rejected_chunk_is_not_fatal(tmp_path: Path) -> None:
     driver, host, store, failures, log_events = start_driver(tmp_path)
-    store._disk_free_bytes_min = 1 << 60
+    store._limits = store._limits.replace(disk_free_bytes_min=1 << 60)
     done: list[bool] = []
 
     def job() -> Callable[[], None]:

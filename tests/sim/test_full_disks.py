@@ -8,6 +8,7 @@ import pytest
 from shardraft.config import HostConfig, Limits, RaftConfig
 from shardraft.errors import DeadlineExceeded, Overloaded
 from shardraft.host.events import DiskSpace
+from shardraft.host.turn import DiskUsage
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft.types import HostId
@@ -98,6 +99,48 @@ def test_deletes_free_disk_space_when_all_hosts_are_low_on_it() -> None:
     cluster.wait(*deletes)
     assert [call.error for call in deletes] == [None] * len(keys)
     cluster.write(b"more", b"." * 1_000)
+
+
+def test_a_follower_with_a_smaller_disk_pauses_and_catches_up_once_space_is_added() -> None:
+    cluster = Cluster(config=SMALL)
+    cluster.elect()
+    limit_free_space(cluster, 3, 40_000)
+    for number in range(200):
+        cluster.write(b"key-%d" % number, b"." * 300)
+    cluster.run(seconds=3)
+    assert "has paused replication" in cluster.host(3).disk_space.reason()
+    assert not cluster.process(3).disk.store.is_full
+    cluster.world.free_disk_space(cluster.process(3))
+    cluster.run_until(lambda: len({cluster.host(host).voters[1].machine.last_applied for host in (1, 2, 3)}) == 1)
+
+
+def test_a_busy_leader_with_a_larger_disk_refuses_puts_while_its_followers_can_still_delete() -> None:
+    cluster = Cluster(config=SMALL)
+    cluster.elect()
+    cluster.run(seconds=1)
+    for host in {1, 2, 3} - {cluster.leader(1)}:
+        limit_free_space(cluster, host, 60_000)
+    for number in range(300):
+        cluster.wait(call := cluster.put(b"key-%d" % number, b"." * 300, timeout_seconds=4))
+        if call.error is not None:
+            break
+    assert "takes deletes only, because it needs voters that are low on disk space" in str(call.error)
+    for each in range(number):
+        cluster.wait(call := cluster.delete(b"key-%d" % each))
+        assert call.error is None
+    cluster.write(b"more", b"value")
+
+
+def test_hosts_without_space_for_any_write_elect_a_leader_and_serve_reads() -> None:
+    cluster = Cluster(config=SMALL)
+    cluster.elect()
+    cluster.write(b"key", b"value")
+    cluster.run(seconds=0.1)
+    for host in (1, 2, 3):
+        cluster.process(host).take(DiskSpace, DiskUsage(2_000))
+    cluster.run(seconds=1)
+    cluster.crash(cluster.leader(1))
+    assert cluster.read(b"key") == b"value"
 
 
 @pytest.mark.heavy

@@ -20,7 +20,7 @@ from tests.sim.test_replica_choice import client_in, read, tree
 
 PLENTY = DiskUsage(1 << 40)
 AT_QUOTA = DiskUsage(1 << 40, 0, Limits().state_bytes_max)
-LOW_DISK = DiskUsage(Limits().disk_free_bytes_min - 1)
+LOW_DISK = DiskUsage(Limits().disk_free_bytes_min // 2 - 1)
 SMALL_LOGS = HostConfig(limits=Limits(log_bytes_max=20_000, feed_bytes_in_flight_max=8000, feed_message_bytes_max=4000))
 
 

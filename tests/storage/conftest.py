@@ -66,7 +66,7 @@ class DiskWorld:
 
     def fill_disk(self, store: DiskStore, *, is_full: bool) -> None:
         """Simulate a full disk by making the reserve larger than any free space."""
-        store._disk_free_bytes_min = 1 << 60 if is_full else 1
+        store._limits = store._limits.replace(disk_free_bytes_min=1 << 60 if is_full else 256 << 20)
 
     def next_directory(self) -> Path:
         self._made += 1

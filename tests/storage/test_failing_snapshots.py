@@ -122,7 +122,7 @@ def test_installing_a_refused_snapshot_reports_its_first_bad_chunk(used: Path, d
         store.install_snapshot(1, index, term)
 
 
-@pytest.mark.parametrize(("disk_mib", "space_mib"), [(128, 96), (1020, 765), (2048, 1792)])
+@pytest.mark.parametrize(("disk_mib", "space_mib"), [(128, 96), (400, 300), (2048, 1920)])
 def test_the_reserve_on_a_small_disk_leaves_space_for_snapshots(disk_world, monkeypatch, disk_mib, space_mib):
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(total=disk_mib << 20))
     monkeypatch.setattr("shardraft.storage.directory.DataDirectory.free_bytes", lambda _: disk_mib << 20)

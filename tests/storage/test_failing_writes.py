@@ -100,11 +100,11 @@ def test_nothing_is_written_before_the_log_was_recovered(used: Path, disk_world:
 
 def test_free_space_is_limited_by_the_disk_and_by_the_lmdb_map(used: Path) -> None:
     default_map = open_store(used, cluster_id=CLUSTER, host=HOST)
-    assert 0 < default_map.free_bytes() <= 2 * Limits().state_bytes_max
+    assert 0 < default_map.space_for_state() <= 2 * Limits().state_bytes_max
     default_map.close()
 
-    small_map = open_store(used, cluster_id=CLUSTER, host=HOST, map_bytes=8 * MIB)
-    assert 6 * MIB < small_map.free_bytes() < 8 * MIB
+    small_map = open_store(used, cluster_id=CLUSTER, host=HOST, map_bytes=200 * MIB)
+    assert 6 * MIB < small_map.space_for_state() < 8 * MIB
     small_map.close()
 
 

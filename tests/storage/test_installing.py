@@ -134,13 +134,13 @@ def test_a_snapshot_needs_only_its_own_size_in_free_space(disk_world: DiskWorld,
     """Later snapshots fit too, because they reuse the space of the state that the previous one replaced."""
     table = {b"%03d" % number: Stored(1, os.urandom(20_000)) for number in range(200)}
     source, target = store_with(disk_world, table, 9), store_with(disk_world, dict(table), 3, level=1)
-    target._disk_free_bytes_min = 200_000
-    disks[target.directory] = used_bytes(target.directory) + target._disk_free_bytes_min + 5_000_000
+    target._limits = target._limits.replace(disk_free_bytes_min=200_000, delete_free_bytes_min=50_000)
+    disks[target.directory] = used_bytes(target.directory) + 5_200_000
     for index in (9, 10, 11):
         flush(source, state_at(1, index), {b"000": Stored(index, b"")}, number=index)
         assert target.install_snapshot(1, *send_snapshot(source, 1, target, index, level=1)).last_applied == index
         assert target.get(1, b"000") == Stored(index, b"")
-        assert target._paths.free_bytes() >= target._disk_free_bytes_min // 2
+        assert target._paths.free_bytes() >= 100_000
 
 
 def test_a_snapshot_that_does_not_fit_is_refused_at_its_first_chunks(
@@ -148,14 +148,15 @@ def test_a_snapshot_that_does_not_fit_is_refused_at_its_first_chunks(
 ) -> None:
     table = {b"%03d" % number: Stored(1, os.urandom(20_000)) for number in range(200)}
     source, target = store_with(disk_world, table, 9), store_with(disk_world, OLD, 3, level)
-    disks[target.directory] = used_bytes(target.directory) + target._disk_free_bytes_min + 1_000_000
+    reserve_bytes = (192 if level else 128) << 20
+    disks[target.directory] = used_bytes(target.directory) + reserve_bytes + 1_000_000
     source.spool_snapshot(1, 1, level)
     staged = 0
     with pytest.raises(SnapshotFailed, match=r"a snapshot of shard 1 takes .* MiB more, and the disk has"):  # noqa: PT012
         for staged in range(100):
             target.stage_chunk(1, staged, source.read_chunk(1, staged))
     assert staged <= (0 if level else 12), "a manifest of level 0 does not say how large the copy is"
-    assert target._paths.free_bytes() > target._disk_free_bytes_min
+    assert target._paths.free_bytes() > reserve_bytes
     flush(target, state_at(1, 4), {b"000": Stored(3, b"goes on")}, number=3)
     assert dict(scanned(target, 1)) == OLD | {b"000": Stored(3, b"goes on")}
 

@@ -49,6 +49,8 @@ class IndexedHost(WalkedHost):
 
     def work(self):
         for _ in range(self.random.choice((1, 3, 12))):
+            if len(self.store.state.run_sizes) == 2:
+                self.store.state.merge_oldest(1)  # As on a nearly full disk.
             self.store.merge_when_idle()
 
     def sweep(self):
@@ -178,7 +180,7 @@ def test_a_build_waits_for_disk_space(disk_world):
 
 @pytest.mark.parametrize("is_merging", [False, True])
 def test_a_learner_builds_nothing_at_its_quota(disk_world, monkeypatch, is_merging):
-    monkeypatch.setattr(writing.StateEnvironment, "is_merging", is_merging)
+    monkeypatch.setattr(writing.StateEnvironment, "merging_runs", int(is_merging))
     host = IndexedHost(disk_world, level=KEY_INDEX_LEVEL - 1)
     host.fill(10)
     store, limits = host.store, host.store._limits

@@ -273,19 +273,6 @@ def test_merged_rows_do_not_depend_on_the_batch_size(
     assert len(found) > len(table), "deletions are among them"
 
 
-def test_idle_merging_is_skipped_when_disk_space_is_low(store: DiskStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    random, table = Random(8), {}
-    for index in range(1, 4):
-        flush_at_random(store, table, random, index, 30)
-    enough = store._disk_free_bytes_min + 2 * store._state.runs_bytes()
-    assert store._state.runs_bytes() >= 3 * 4096
-    monkeypatch.setattr(store, "free_bytes", lambda: enough - 1)
-    assert not store.merge_when_idle()
-    assert len(store._state._runs) == 3
-    monkeypatch.setattr(store, "free_bytes", lambda: enough)
-    assert store.merge_when_idle()
-
-
 def test_a_learner_begins_a_merge_only_if_that_fits_in_its_quota(store: DiskStore) -> None:
     random, table = Random(8), {}
     for index in range(1, 4):

@@ -119,6 +119,7 @@ def test_a_copy_that_cannot_fit_is_refused(tmp_path, monkeypatch):
     monkeypatch.setattr(DataDirectory, "free_bytes", lambda self: LIVE_BYTES)
     with pytest.raises(StorageError, match="for its copy: free some disk space"):
         shrink_state(tmp_path)
+    monkeypatch.undo()
     assert contents(tmp_path) == ITEMS
 
 

@@ -10,7 +10,7 @@ from shardraft.host.transactions.context import TransactionContext
 from shardraft.host.transactions.coordinator import Coordinator, refusal_error
 from shardraft.host.transactions.held_keys import key_held_error
 from shardraft.host.transactions.messages import DelaySplits, Item, Receipt, TryPrepare, Vote
-from shardraft.host.transactions.participant import Participant, lacks_disk_space
+from shardraft.host.transactions.participant import Participant
 from shardraft.host.transactions.proposals import Proposals
 from shardraft.host.transactions.snapshot_reads import SnapshotReads
 from shardraft.host.transactions.wait_queue import Waiter, WaitQueue
@@ -122,7 +122,7 @@ class TransactionLeader:
         assert shard_map is not None, "a voter host must have a shard map"
         if shard_map.shard_of(min(batch.keys)).shard != shard:
             self._fail(client, Status.WRONG_SHARD)
-        elif lacks_disk_space(self._context, self.voter, batch):
+        elif self._context.disk.refuses_part(self.voter, batch):
             self._fail(client, Status.NO_DISK_SPACE)
         else:
             step = Begin(batch, [shard_map.shard_of(key).shard for key in batch.keys], is_read)

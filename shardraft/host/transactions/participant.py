@@ -10,9 +10,7 @@ from shardraft.host.transactions.proposals import Proposals
 from shardraft.host.transactions.snapshot_reads import SnapshotReads
 from shardraft.host.transactions.wait_queue import Waiter, WaitQueue
 from shardraft.host.voter import Voter
-from shardraft.kv.commands import PUT, PUT_EXPIRING, Batch
 from shardraft.kv.transactions.steps import LOST_RESULT, Apply, OpenList, Prepare, Status, StepResult, TransactionId
-from shardraft.requests import Refused
 from shardraft.types import ShardId
 
 INQUIRY_US: Final = 250_000
@@ -20,17 +18,6 @@ INQUIRY_US: Final = 250_000
 
 It asks only about holds and stored results (*receipts*) that are at least this old.
 """
-
-
-def lacks_disk_space(context: TransactionContext, voter: Voter, part: Batch) -> bool:
-    """Returns whether ``part`` must be refused for low disk space, by the same rule as a plain write.
-
-    This is checked only before a hold is taken. Later steps are never refused.
-    """
-    leading = voter.raft.leading
-    if not context.disk.is_low or leading is None or leading.transfer.will_transfer:
-        return False
-    return context.disk.status().refused is Refused.WRITES or PUT in part.kinds or PUT_EXPIRING in part.kinds
 
 
 class Participant:
@@ -67,7 +54,7 @@ class Participant:
         elif transaction in self._machine.transactions.holds or transaction in self._machine.transactions.receipts:
             # A forced recovery may have lost the ``Commit``. Any refusal would then abort a partly applied transaction.
             self.vote(step, StepResult(Status.OK))
-        elif lacks_disk_space(self._context, self._voter, step.batch):
+        elif self._context.disk.refuses_part(self._voter, step.batch):
             self.vote(step, StepResult(Status.NO_DISK_SPACE))
         elif self._context.reservations.blocks_part(step.batch, self._machine.key_range, now_us):
             # Waiting would keep the holds in earlier shards, which the reservation's holder may need.

@@ -13,7 +13,7 @@ from shardraft.storage.layout import INDEX_END, RUNS_KEY, Digests, RunSum, encod
 from shardraft.storage.state.digests import DigestedTree
 from shardraft.storage.state.indexing import Indexer
 from shardraft.storage.state.lookups import absent_keys
-from shardraft.storage.state.runs import RUN_NAMES, BufferTransaction, Row, RunNumbers, check_run, next_rows
+from shardraft.storage.state.runs import RUN_NAMES, RUNS_MAX, BufferTransaction, Row, RunNumbers, check_run, next_rows
 
 _BLOCKS_PER_ROW: Final = 8
 """A flush counts this many merged blocks of the key index as one merged row.
@@ -96,10 +96,10 @@ class Merger:
         filled_by = time.monotonic() - age_seconds_min
         return self.check_next_run(run for run in self.runs if self._filled_at.get(run, filled_by) <= filled_by)
 
-    def start(self) -> None:
-        """Start a merge of all visible runs, unless a merge is in progress."""
+    def start(self, runs_max: int = RUNS_MAX) -> None:
+        """Start a merge of the oldest ``runs_max`` visible runs, unless a merge is in progress."""
         if not self.runs:
-            self.runs, self._merged_to, self._blocks_merged_to = tuple(self._digests.runs), INDEX_END, b""
+            self.runs, self._merged_to, self._blocks_merged_to = tuple(self._digests.runs)[-runs_max:], INDEX_END, b""
 
     def merge(self, batches: int, rows_max: int, bytes_max: int, *, is_indexing: bool) -> int:
         """Merge batches of rows, each within the limits, in one transaction. Returns the number of rows.

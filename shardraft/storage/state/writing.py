@@ -227,12 +227,10 @@ class StateEnvironment(StateReader):
 
     # Writing
 
-    def commit(self, batch: StateBatch) -> None:
-        """Flush the changes of all shards in ``batch`` atomically, then do part of the pending background work.
+    def commit(self, batch: StateBatch) -> int:
+        """Flush the changes of all shards in ``batch`` atomically, and delete some rows that no shard owns.
 
-        That work is merging runs into the main tree, and deleting rows that no shard owns. A flush merges 25 % more
-        records than it writes. So merging keeps up with flushing, and no flush takes so long that applying entries has
-        to wait for it. Raises ``StorageError``.
+        Returns the number of records. Raises ``StorageError``.
         """
         self._pace.begin_flush()
         images = sorted(batch.images, key=_shard_of)
@@ -253,12 +251,24 @@ class StateEnvironment(StateReader):
                     self._key_tree.put(transaction, index_rows)
         for image in images:
             self._update_range(image.state)
+        self.sweep()
+        self._measure_rows()
+        return records
+
+    def merge_after_flush(self, records: int) -> None:
+        """Merge 25 % more than the ``records`` of a flush, if a merge is due.
+
+        So merging keeps up with flushing, and no flush takes so long that applying entries has to wait for it.
+        """
         budget = records + records // 4
         while budget > 0 and self._start_merge_if_due():
             self._pace.begin_transaction()
             budget -= self._check_or_merge(MERGED_UNDER_PRESSURE if self._pace.is_saturated else 1)
-        self.sweep()
-        self._measure_rows()
+
+    def merge_oldest(self, runs_max: int) -> int:
+        """Do one step of the current merge, or of a new one of up to ``runs_max`` runs. Returns the rows merged."""
+        self._merger.start(runs_max)
+        return self._check_or_merge(1)
 
     def _measure_rows(self) -> None:
         with self.reading(META) as transaction:
@@ -476,6 +486,14 @@ class StateEnvironment(StateReader):
         """Return the disk space used by all visible runs."""
         return self._bytes_of(self._runs)
 
+    def merge_bytes(self) -> int:
+        """Return the further space that merging the runs one at a time needs. Any thread may call this.
+
+        A run's rows may take twice its size in half-full pages, and it is freed only after all of them are merged.
+        """
+        sizes = self.run_sizes
+        return sum(sizes) + max(sizes, default=0)
+
     def _bytes_of(self, runs: RunNumbers) -> int:
         with self.reading(META) as transaction:
             each = [transaction.stat(self._run_databases[run]) for run in runs]
@@ -488,8 +506,9 @@ class StateEnvironment(StateReader):
         return bool(self._merging)
 
     @property
-    def is_merging(self) -> bool:
-        return bool(self._merging)
+    def merging_runs(self) -> int:
+        """The number of runs in the merge that is in progress."""
+        return len(self._merging)
 
     @property
     def _merging(self) -> RunNumbers:
@@ -510,7 +529,9 @@ class StateEnvironment(StateReader):
         self._runs: RunNumbers = tuple(self._digests.runs)
         """The visible runs, newest first."""
         self._runs_to_read = tuple([self._run_databases[run] for run in self._runs])
-        self.merge_demand.runs_bytes = self.runs_bytes()
+        self.run_sizes: tuple[int, ...] = tuple([self._bytes_of((run,)) for run in reversed(self._runs)])
+        """The disk space of each visible run, oldest first. Any thread may read it."""
+        self.merge_demand.runs_bytes = sum(self.run_sizes)
 
     def save_shard_map(self, shard_map: ShardMap, host: HostId) -> None:
         """Persist the shard map, and create empty states for its shards that belong on ``host`` and do not exist."""

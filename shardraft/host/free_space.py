@@ -1,0 +1,175 @@
+"""The one calculation of free disk space, which the host and its store share (docs/storage.md, "Free space").
+
+As a disk fills up, each kind of write stops at its own threshold, so that the writes that free space stop last:
+
+| default | what stops below it |
+|---|---|
+| 256 MiB | puts, and leading shards that another host can lead |
+| 192 MiB | receiving snapshots |
+| 128 MiB | a learner's replication, and writing snapshots and backups |
+| 64 MiB | deletes |
+| 48 MiB | a follower's replication |
+| 32 MiB | flushes and merges |
+
+The rest is for votes and empty entries, without which a shard could serve no linearizable read.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from shardraft.config import Limits
+from shardraft.host.turn import DiskUsage
+
+SMALL_DISK_BYTES: Final = 1 << 30
+"""On a smaller disk, snapshots leave at most a quarter of the disk free. Otherwise they might get no space at all."""
+ENTRY_GROWTH: Final = 4
+"""The disk space that an unflushed entry may need, as a multiple of its size.
+
+It is stored in the log, in a run, and in half-full pages of the main tree.
+"""
+BUFFERS_PER_ROOM: Final = 64
+"""The write buffer is at most this fraction of the room for the state, because each small row may split a page."""
+_BUFFERS_PER_SPARE_ROOM: Final = 8
+"""The same fraction for the room that would remain if all pages were split."""
+_BUFFERS_PER_DELETE_RESERVE: Final = 256
+"""The write buffer is at least this fraction of ``delete_free_bytes_min``."""
+_SMALL_FLUSH_BYTES: Final = 1 << 20
+"""A flush of this size needs no more room than a step of a merge."""
+
+
+class FreeSpace:
+    """The room for each kind of write, in bytes. A negative room is the space that must be added to the disk."""
+
+    def __init__(self, usage: DiskUsage, limits: Limits) -> None:
+        self.usage = usage
+        self._limits = limits
+        self._inside_bytes = usage.unused_bytes - usage.merge_bytes
+        self.free_bytes = usage.disk_bytes + self._inside_bytes + usage.siblings_bytes
+        """The free space on the file system and inside the state files, once the runs are merged."""
+        self._outside_bytes = usage.disk_bytes + usage.processes * min(0, self._inside_bytes)
+        """The free space on the file system alone, once the runs are merged."""
+
+    @property
+    def outside_bytes_min(self) -> int:
+        """The part of the reserve that must be free on the file system.
+
+        The log cannot use free pages, and they may be too fragmented for large values. A state file never shrinks, so
+        this part falls as the file empties. Otherwise deleting keys could not end the shortage.
+        """
+        usage, limits = self.usage, self._limits
+        most_bytes = limits.disk_free_bytes_min // 2
+        least_bytes = min(most_bytes, limits.delete_free_bytes_min * 5 // 4)
+        free_pages_bytes = usage.unused_bytes + max(0, usage.siblings_bytes)
+        file_bytes = max(1, usage.state_bytes + free_pages_bytes)
+        return most_bytes - (most_bytes - least_bytes) * (free_pages_bytes >> 20 << 20) // file_bytes
+
+    def reserve_bytes(self, is_learner: bool) -> int:
+        """Return the free space below which a process is low on disk space.
+
+        A learner stops later than the hosts, so that on a disk of the same size it still receives their deletes.
+        """
+        return self._limits.disk_free_bytes_min // (2 if is_learner else 1)
+
+    def for_puts(self, is_learner: bool = False, was_low: bool = False) -> int:
+        """Return the room until the process is low on disk space. If it ``was_low``, it must first regain a margin."""
+        margin_bytes = self._limits.disk_regained_bytes if was_low else 0
+        outside_bytes_min = max(self.outside_bytes_min, self._limits.delete_free_bytes_min)
+        return min(
+            self.free_bytes - self.reserve_bytes(is_learner) - margin_bytes,
+            self._outside_bytes - outside_bytes_min - margin_bytes // 8,
+        )
+
+    def for_deletes(self) -> int:
+        return self._outside_bytes - self._limits.delete_free_bytes_min
+
+    def for_following(self) -> int:
+        """Return the room for a leader's entries. A follower thus stores what an equally full leader accepts."""
+        return self.for_deletes() + self._limits.delete_free_bytes_min // 4
+
+    def for_logs(self) -> int:
+        """Return the size that the log's files may have without making the host low on disk space."""
+        limits, usage = self._limits, self.usage
+        spare_bytes = self._outside_bytes - limits.disk_free_bytes_min - limits.disk_regained_bytes
+        return usage.log_bytes + spare_bytes // (usage.processes if spare_bytes > 0 else 1)
+
+    def for_state_file(self) -> int:
+        """Return by how much flushes and merges may grow the state file."""
+        return (self.usage.disk_bytes - self._limits.delete_free_bytes_min // 2) // self.usage.processes
+
+    def for_snapshot_files(self) -> int:
+        return max(0, self._outside_bytes - self._snapshot_reserve(self.outside_bytes_min))
+
+    def for_received_snapshots(self) -> int:
+        """Return the room in the state for snapshots. A replica that missed the deletes needs one to free its space."""
+        if not self.for_snapshot_files():
+            return 0
+        reserve_bytes = self._snapshot_reserve(self._limits.disk_free_bytes_min * 3 // 4)
+        return max(0, self.usage.disk_bytes + self._inside_bytes - reserve_bytes)
+
+    def _snapshot_reserve(self, reserve_bytes: int) -> int:
+        size_bytes = self.usage.size_bytes
+        return min(reserve_bytes, size_bytes // 4) if 0 < size_bytes < SMALL_DISK_BYTES else reserve_bytes
+
+    # What a process may accept before it measures again.
+
+    def unflushed_bytes_max(self) -> int:
+        """Return the total size of the unflushed entries that the disk can take."""
+        room_bytes = self.for_deletes() + self._limits.delete_free_bytes_min // 2
+        return max(0, room_bytes) // (ENTRY_GROWTH * self.usage.processes)
+
+    def unflushed_put_bytes_max(self) -> int:
+        """Like ``unflushed_bytes_max``, but leaves room for deletes.
+
+        It reaches a little into the reserve. Otherwise puts would become ever slower instead of being refused.
+        """
+        room_bytes = min(self.for_puts() + self._limits.disk_regained_bytes, self.for_deletes() // 2)
+        return max(0, room_bytes) // (ENTRY_GROWTH * self.usage.processes)
+
+    def buffer_bytes_max(self) -> int:
+        """Return the size of write buffer whose flush and merge leave room for deletes."""
+        usage = self.usage
+        room_bytes = self.for_deletes() // usage.processes + max(0, self._inside_bytes)
+        size_bytes = max(room_bytes // BUFFERS_PER_ROOM, (room_bytes - usage.state_bytes) // _BUFFERS_PER_SPARE_ROOM)
+        # A buffer can reach twice its limit, and must still fit after the flush before it.
+        size_bytes = min(size_bytes, self.for_state_file() // _BUFFERS_PER_SPARE_ROOM)
+        return max(size_bytes, 1 + self._limits.delete_free_bytes_min // _BUFFERS_PER_DELETE_RESERVE)
+
+    def flush_bytes_max(self) -> int:
+        """Return the largest write buffer that fits, even in half-full pages. Negative if no flush may begin."""
+        room_bytes = self.for_state_file()
+        if room_bytes < 0 or self.usage.must_merge_first:
+            return -1
+        return max(_SMALL_FLUSH_BYTES, (room_bytes + min(room_bytes, self.usage.unused_bytes)) // 2)
+
+    # What operators see.
+
+    def shortage(self, is_learner: bool, unflushed_bytes: int) -> str:
+        """Describe the lack of space, with the amount that ends it."""
+        usage = self.usage
+        text = f"its disk has {in_whole_mib(usage.disk_bytes)} left"
+        if usage.unused_bytes >> 20:
+            text += f" and {in_whole_mib(usage.unused_bytes)} in the state's file"
+        pending_bytes = (ENTRY_GROWTH - 1) * unflushed_bytes
+        needed_bytes = self.reserve_bytes(is_learner) + usage.merge_bytes + pending_bytes
+        missing_bytes = usage.processes * pending_bytes + max(1, -self.for_puts(is_learner, True))
+        return f"{text}, and {in_whole_mib(needed_bytes)} are needed: add {-(-missing_bytes >> 20):,} MiB"
+
+    def gauges(self, is_learner: bool) -> dict[str, int]:
+        """Return the process's data, the size of it at which the disk is low, and its share of the disk."""
+        usage = self.usage
+        data_bytes = usage.state_bytes + usage.merge_bytes
+        room_bytes = 0
+        if self.for_puts(is_learner) >= 0:
+            # The log gives up its space before puts are refused.
+            log_bytes = max(0, usage.log_bytes - self._limits.host_log_bytes_min)
+            room_bytes = (self.free_bytes - self.reserve_bytes(is_learner)) // usage.processes + log_bytes
+        return {
+            "disk_data_bytes": data_bytes,
+            "disk_limit_bytes": data_bytes + room_bytes,
+            "disk_size_bytes": usage.size_bytes // usage.processes,
+        }
+
+
+def in_whole_mib(size_bytes: int) -> str:
+    return f"{size_bytes >> 20:,} MiB"
