@@ -162,9 +162,8 @@ class Group:
         """When the host's oldest log write in flight started, if it is late; otherwise ``NEVER_US``."""
         self.lacks_space = False
         """Whether the host is low on disk space. If so, this replica leads only while no other voter can."""
-        self.is_throttled = False
-        """Whether the host gets too little CPU time, or still admits its clients after a restart."""
-        self.has_slow_disk = False
+        self.is_throttled = self.has_slow_disk = False
+        """The two causes of ``is_slow``. A host that still admits its clients after a restart counts as throttled."""
         self.timer_delay_ms = UNKNOWN_DELAY
         """The host sets this. ``HeartbeatReply`` documents it."""
         self.feeds = False
