@@ -53,6 +53,8 @@ class History:
                     return
                 if any(each.start_us < since_us for each in chains):
                     self.gaps.append(Gap(since_us - 1, next_us))
+                elif (base_us := self._first_broken_base_us()) < min(next_us, until_us):
+                    self.gaps.append(Gap(max(since_us - 1, base_us), next_us))
                 since_us = next_us
             elif self.timeline.verify(chain, last_us := min(until_us, _last_date(chains, chain, since_us))):
                 span = self._span_in(self.timeline.backups[chain.path].shard_map)
@@ -65,6 +67,11 @@ class History:
 
     def _chains(self) -> list[Chain]:
         return [chain for chain in self.timeline.chains if chain.start_us <= chain.reach_us]
+
+    def _first_broken_base_us(self) -> int:
+        """Return the date of the oldest base that no shard's log continues, or ``INTEGER_MAX``."""
+        broken = [each for each in self.timeline.chains if each.rejected is not None and each.reach_us < each.start_us]
+        return min((each.start_us for each in broken), default=INTEGER_MAX)
 
     def _span_in(self, shard_map: ShardMap) -> KeyRange:
         """Return the routing keys that the keys can have."""

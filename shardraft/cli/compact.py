@@ -1,8 +1,9 @@
-"""``shardraft compact``, also available as ``shardraft snapshot``: flush state and compact logs now."""
+"""``shardraft compact``, and its former name ``snapshot``: flush state and compact logs now."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import sys
+from typing import TYPE_CHECKING, Any
 
 import attrs
 import click
@@ -32,16 +33,18 @@ class _Replica:
 @json_option
 @target_options
 def compact_command(shard: ShardId | None, as_json: bool, endpoints: tuple[str, ...], timeout_seconds: float) -> int:
-    """Flush state to disk and compact the logs, on every host. "snapshot" is another name for this command.
+    """Flush state to disk and compact the logs, on every host. This saves no copy of the data.
 
     \b
     shardraft compact
     shardraft compact --shard 3
 
-    Hosts compact automatically. Run this to free disk space now or to shorten the next restart. Entries that a
-    connected follower, a learner, an open watch or a running archiver still needs are kept; older watch tokens stop
-    working. If a host is unreachable, the others are compacted and the exit code is 3. For a backup, see shardraft
-    backup.
+    Hosts compact automatically. Run this to free disk space now or to shorten the next restart. If a host is
+    unreachable, the others are compacted and the exit code is 3. To save the data, use shardraft backup.
+
+    It discards history: you can no longer undo a mistake from the logs, and older watch tokens stop working. So after
+    a mistake, first copy the logs with shardraft archive DIR --once --base BACKUP. Entries that a connected follower,
+    a learner, an open watch or a running archiver still needs are kept.
     """
     report = Report(as_json=as_json)
 
@@ -51,6 +54,11 @@ def compact_command(shard: ShardId | None, as_json: bool, endpoints: tuple[str, 
         async def one(replica: _Replica) -> None:
             await _compact(router, replica, report)
 
+        if replicas:
+            _warn(
+                "compacting discards the history that an undo needs, unless an archiver has copied it; "
+                "take a new backup with shardraft backup FILE"
+            )
         await for_each(replicas, one)
         return report.end()
 
@@ -101,4 +109,18 @@ async def _compact(router: Router, replica: _Replica, report: Report) -> None:
     )
 
 
-snapshot_command = compact_command
+def _warn(text: str) -> None:
+    print(f"warning: {text}", file=sys.stderr)
+
+
+@click.command(
+    "snapshot", hidden=True, params=list(compact_command.params), context_settings={"allow_extra_args": True}
+)
+@click.pass_context
+def snapshot_command(context: click.Context, /, **options: Any) -> int:
+    """A former name of shardraft compact. It saves nothing: for that, use shardraft backup."""
+    advice = "snapshot is a former name of compact, and saves nothing; to save the data, run shardraft backup FILE"
+    if context.args:  # Other stores have the command "snapshot save FILE".
+        raise click.UsageError(advice)
+    _warn(advice)
+    return int(context.invoke(compact_command, **options))

@@ -55,8 +55,7 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "split": ("split", "Split a shard in two."),
         "reshape": ("split", "Show, allow or forbid shard splits."),
         "transfer": ("transfer", "Transfer a shard's leadership to another host."),
-        "compact": ("compact", "Flush state and compact logs now."),
-        "snapshot": ("compact", "Another name for compact."),
+        "compact": ("compact", "Discard old log entries now, to free disk space."),
         "member": ("member", "Add, remove or replace hosts."),
         "level": ("level", "Hold the feature level during an upgrade."),
     },
@@ -92,13 +91,16 @@ SYNONYMS: Final = {
     "list": "scan",
     "keys": "scan",
     "start": "dev",
+    "save": "backup",
 }
 """Maps command names of other tools to the equivalent shardraft command.
 
 These names are not accepted, but the error message suggests the equivalent.
 """
 
-COMMANDS: Final = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
+LISTED: Final = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
+COMMANDS: Final = {**LISTED, "snapshot": ("compact", "A former name of compact.")}
+"""Includes the names that scripts may still use, but that neither the help nor a suggestion shows."""
 
 POSIX_MODULES: Final = (
     "dev",
@@ -143,7 +145,7 @@ class LazyGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if args and args[0] not in COMMANDS and not args[0].startswith("-"):
             known = SYNONYMS.get(args[0].lower())
-            near = [known] if known else difflib.get_close_matches(args[0], COMMANDS, n=1)
+            near = [known] if known else difflib.get_close_matches(args[0], LISTED, n=1)
             ctx.fail(f"no such command: {args[0]}" + (f"; did you mean {near[0]}?" if near else ""))
         name, command, rest = super().resolve_command(ctx, args)
         if isinstance(command, click.Group) and not rest and not ctx.resilient_parsing:

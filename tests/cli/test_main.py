@@ -42,7 +42,7 @@ def test_every_command_has_help(name: str, capsys: Captured) -> None:
     assert f"Usage: shardraft {name}" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("name", main.COMMANDS)
+@pytest.mark.parametrize("name", main.LISTED)
 def test_every_command_is_listed_with_a_summary(name: str, capsys: Captured) -> None:
     main.run(["--help"])
     line = next(line for line in capsys.readouterr().out.splitlines() if line.strip().startswith(f"{name} "))

@@ -70,7 +70,7 @@ def test_the_snapshot_command_flushes_every_replica_and_compacts_its_log(cluster
     lines = out(cluster.shardraft("snapshot", "--shard", "2")).splitlines()
     assert sorted(line.partition(":")[0] for line in lines) == [f"shard 2 on host {host}" for host in (1, 2, 3)]
     assert all("flushed through index" in line for line in lines)
-    assert "no host holds shard 99" in refused(cluster.shardraft("snapshot", "--shard", "99"), 2)
+    assert "no host holds shard 99" in refused(cluster.shardraft("compact", "--shard", "99"), 2)
     assert out(cluster.shardraft("get", "snapshot/a")) == "x" * 10_000 + "\n"
 
 

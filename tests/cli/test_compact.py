@@ -1,0 +1,34 @@
+"""``compact`` and its former name say that they discard history, and an undo then reports the loss."""
+
+import pytest
+
+from shardraft.cli.main import run
+from tests.cli.test_revert import hosts, router, shardraft  # noqa: F401
+
+# ruff: noqa: F811
+
+pytestmark = pytest.mark.slow
+
+
+def test_snapshot_is_hidden_and_refuses_to_save_a_file(shardraft, capsys):
+    run(["--help"])
+    run(["snapshots"])
+    output, errors = capsys.readouterr()
+    assert "snapshot" not in output + errors.replace("snapshots", "")
+    assert "shardraft backup" in shardraft("snapshot", "save", "file", code=2).err
+
+
+def test_an_undo_fails_if_every_log_was_compacted_and_its_advice_restores_the_backup(router, shardraft):
+    router.put(b"p/saved", b"1")
+    shardraft("backup", "night")
+    router.put_many({b"p/%d" % number: b"" for number in range(50)})
+    router.delete_prefix(b"p/")
+    warnings = shardraft("snapshot").err
+    assert "saves nothing" in warnings
+    assert "history that an undo needs" in warnings
+    shardraft("archive", "rescue", "--once", "--base=night", code=1)
+    undelete = "revert", "--prefix=p/", "--from=rescue", "--undelete", "--since=1h"
+    shardraft(*undelete, "--dry-run", code=1)
+    assert "revert from a backup" in shardraft(*undelete, "--yes", code=1).err
+    shardraft("revert", "--prefix=p/", "--from=night", "--only-missing", "--yes")
+    assert router.get(b"p/saved") == b"1"
