@@ -60,6 +60,7 @@ def check_maintenance(state: ClusterState, hosts: Sequence[HostId]) -> None:
 def drain_warnings(state: ClusterState, hosts: Sequence[HostId]) -> list[str]:
     """Return a warning if the hosts that can take over from ``hosts`` would put a majority in one domain or machine."""
     domains, draft, changes = Domains(state), Draft(state), []
+    staying = {*draft.staying} - {*hosts}
     usable = [host for host, each in state.hosts.items() if each.answers and not (each.drain or each.away_ms)]
     for shard in shards_on(state, *hosts):
         voters = {*shard.voters} - {*hosts}
@@ -70,7 +71,13 @@ def drain_warnings(state: ClusterState, hosts: Sequence[HostId]) -> list[str]:
         if VOTERS < len(voters) < len(shard.voters) and len(voters) > voters_for(len(voters)):
             voters.remove(min([(domains.shared_pairs(without(voters, host)), host) for host in voters])[1])
         changes.append((shard, voters))
-    return _majority_warnings(domains, changes)
+    warnings = _majority_warnings(domains, changes)
+    if reduced := [shard.shard for shard, _ in changes if len(shard.voters) > max(VOTERS, len(staying))]:
+        warnings.append(
+            f"warning: too few hosts remain, so {named('shard', reduced)} will have fewer voters; to keep their "
+            "number, start another host first, or use shardraft member add afterwards"
+        )
+    return warnings
 
 
 def member_warnings(state: ClusterState, add: HostId, remove: HostId, shards: Sequence[ShardId]) -> list[str]:

@@ -11,7 +11,8 @@ from shardraft.admin.view import ClusterView, ShardView
 from shardraft.placement.domains import MACHINES_MIN
 from shardraft.placement.draft import VOTERS
 from shardraft.requests.admin import named
-from shardraft.shards.machines import Machine, machine_count, machines_max
+from shardraft.shards.founding import FOUNDING_VOTERS
+from shardraft.shards.machines import Machine, losses_survived, machine_count, machines_max
 from shardraft.shards.marks import MarkKind
 from shardraft.types import NO_HOST, HostId, ShardId
 
@@ -31,6 +32,20 @@ def intended_voters(view: ClusterView) -> int:
     marks = () if view.shard_map is None else view.shard_map.marks
     drained = {mark.host for mark in marks if mark.kind is MarkKind.DRAIN}
     return VOTERS if len(hosts - drained) > 1 or len(hosts | drained) >= VOTERS else 1
+
+
+def machine_losses_survived(view: ClusterView) -> int | None:
+    """Return how many more machines can be lost now, whichever they are. None means that a shard has no leader."""
+    if not view.all_led:
+        return None
+    names = {host: machine.name for host, machine in view.machines.items()}
+    answering = {reply.host for reply in view.hosts}
+    losses = []
+    for shard in view.shards:
+        for voters in (shard.voters, shard.voters_outgoing or shard.voters):
+            working = [names.get(host, "") for host in voters if host in answering and host not in shard.missing]
+            losses.append(losses_survived(working, len(voters)))
+    return min(losses)
 
 
 def shortages(view: ClusterView, without: HostId = NO_HOST) -> Iterator[tuple[list[ShardId], str]]:
@@ -130,6 +145,12 @@ def removal_warnings(
                 f"; until then, the older planner of {named('host', outdated)} may put a majority on one machine, "
                 "which shardraft plan --off prevents"
             )
+    held = [each for each in view.shards if host in each.voters and shard in (None, each.shard)]
+    if reduced := [each.shard for each in held if len(each.voters) == max(FOUNDING_VOTERS)]:
+        yield (
+            f"warning: without host {host}, {named('shard', reduced)} will have 4 voters, which survive only one loss; "
+            "to keep 5, use shardraft member replace, or shardraft member add afterwards"
+        )
     for shards, shortage in shortages(view, host):
         if affected := [each for each in shards if shard in (None, each)]:
             yield (

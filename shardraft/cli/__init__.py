@@ -15,6 +15,7 @@ others are:
 - ``import_export``: ``import`` and ``export``.
 - ``common``: shared parameter types and options, opening a router, and printing results.
 - ``http_access``: the options for access tokens and HTTPS.
+- ``voters``: the option for the number of voters.
 - ``paths``: parameter types that expand ``~``.
 - ``selecting``: options and arguments that select hosts, shards or keys, or that grant access.
 - ``operating``: progress reports and concurrency for the commands that change a cluster.

@@ -14,12 +14,15 @@ from shardraft.cli.common import Decorated, json_flag, json_of, print_done
 from shardraft.cli.deploy_install import install_command
 from shardraft.cli.paths import UserPath
 from shardraft.cli.selecting import single_option
+from shardraft.cli.voters import voters_option
 from shardraft.deploy.changes import Changes
 from shardraft.deploy.description import AUTHORITY, DAYS_MAX, OPERATOR, SHARDS_MAX, Client, Description, Machine
 from shardraft.deploy.directory import Outcome, init_deployment, update_deployment
 from shardraft.deploy.manifest import TOKENS
 from shardraft.deploy.rendering import parents_of
 from shardraft.local.sizes import PROCESSES_MAX
+from shardraft.reporting import counted
+from shardraft.shards.founding import FOUNDING_VOTERS
 from shardraft.storage.siblings import PORT_MAX
 
 _MACHINES = "ADDRESS[:PORT][@ZONE],..."
@@ -155,6 +158,7 @@ deploy_command.add_command(install_command)
     metavar="N",
     help="The initial number of shards.  [default: one for each host process, and at least 8]",
 )
+@voters_option
 @single_option(
     "--http-port",
     remedy="all gateways use the same port",
@@ -165,7 +169,13 @@ deploy_command.add_command(install_command)
 @click.option("--cluster", "name", metavar="NAME", help="The cluster's name.  [default: the name of DIR]")
 @json_flag("Print the machines, their ports and their commands as JSON.")
 def init_command(
-    directory: Path, shards: int | None, http_port: int | None, name: str | None, as_json: bool, **changes: Any
+    directory: Path,
+    shards: int | None,
+    voters: int,
+    http_port: int | None,
+    name: str | None,
+    as_json: bool,
+    **changes: Any,
 ) -> None:
     """Write a CA, and a directory for each machine and client.
 
@@ -178,7 +188,9 @@ def init_command(
     """
     if not changes["hosts"]:
         raise click.UsageError("give the hosts, as in --host 10.0.0.1,10.0.0.2,10.0.0.3")
-    outcome = init_deployment(directory, Changes(**changes), name=name, shards=shards, http_port=http_port)
+    outcome = init_deployment(
+        directory, Changes(**changes), name=name, shards=shards, http_port=http_port, voters=voters
+    )
     _report(directory, outcome, is_founding=True, as_json=as_json)
 
 
@@ -252,12 +264,17 @@ def _outcome_value(directory: Path, outcome: Outcome, is_founding: bool) -> dict
         for client in outcome.clients
     ]
     notes = {"renewed": outcome.renewed, "revoked": outcome.revoked, "warnings": outcome.warnings}
-    return {"cluster": description.name, "machines": machines, "clients": clients, **notes}
+    losses = {"machine_losses_survived": description.machine_losses_survived()} if is_founding else {}
+    return {"cluster": description.name, "machines": machines, "clients": clients, **notes, **losses}
 
 
 def _init_lines(directory: Path, outcome: Outcome) -> Iterator[str]:
     description = outcome.description
     yield f"Wrote the cluster {description.name}, with {description.shards} shards, to {directory}."
+    if losses := description.machine_losses_survived():
+        yield f"Each shard has {description.voters} voters, and the cluster can lose {counted(losses, 'machine')}."
+    if description.voters < max(FOUNDING_VOTERS) <= len(description.hosts):
+        yield "To survive the loss of two, run init with --voters 5 and a new directory, before any install."
     yield f"Keep {directory / AUTHORITY} secret and off the machines, and back up {directory}."
     yield from _directory_lines(directory, outcome, is_founding=True)
     yield "\nCheck the cluster:"

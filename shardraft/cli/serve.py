@@ -17,8 +17,10 @@ from shardraft.cli.environment import ARGUMENTS, EnvironmentCommand
 from shardraft.cli.http_access import http_access_options
 from shardraft.cli.paths import UserPath
 from shardraft.cli.selecting import single_option
+from shardraft.cli.voters import voters_option
 from shardraft.errors import InvalidArgument
 from shardraft.local.sizes import PROCESSES_MAX, check_host_count
+from shardraft.shards.founding import FOUNDING_VOTERS
 from shardraft.shards.labels import LEADER_PRIORITY_DEFAULT, LEADER_PRIORITY_MAX
 from shardraft.shards.shard_map import Partitioning
 from shardraft.shards.splits import SHARDS_MAX
@@ -248,6 +250,7 @@ def serve_options(command: Decorated) -> Decorated:
     show_default=True,
     help="The initial number of shards; the same on each host, and unchanged after splits.",
 )
+@voters_option
 @click.option(
     "--partitioning",
     type=click.Choice(["hash", "range"]),
@@ -298,11 +301,24 @@ def host_command(
     # Only founding restricts the number of hosts. A restore accepts any number.
     if not options["no_bootstrap"] and not _is_restored(options["data_dir"]):
         check_host_count(len(ids))
+    if options["voters"] > max(len(ids), min(FOUNDING_VOTERS)) and not options["no_bootstrap"]:
+        _refuse_too_few_founders(options["data_dir"], options["voters"], len(ids))
     if host not in ids:
         raise click.UsageError(f"--peer must name this host too: --peer {host}={options['advertise'] or listen}")
     return _serve(
         host=host, listen=listen, peers=tuple(sorted(peers)), partitioning=Partitioning[partitioning.upper()], **options
     )
+
+
+def _refuse_too_few_founders(data_dir: Path, voters: int, founders: int) -> None:
+    """Raise ``click.UsageError`` on a first start. A host of an existing cluster only warns, and keeps running."""
+    from shardraft.server.boot import is_first_start
+
+    if is_first_start(data_dir):
+        raise click.UsageError(
+            f"--voters {voters} needs {voters} founders, and --peer names {founders}: name more, or leave out --voters "
+            "and add voters later with shardraft member add"
+        )
 
 
 def _part(text: str) -> tuple[int, int]:

@@ -10,11 +10,12 @@ from typing import Any
 import click
 
 from shardraft.admin.health import conflict_findings, describe_disk_status, domain_warnings
+from shardraft.admin.redundancy import machine_losses_survived
 from shardraft.admin.view import ClusterView, ShardView, change_of, level_in_words
 from shardraft.cli.common import json_option, print_json, target_of, target_options, with_router
 from shardraft.cli.outages import why_unavailable
 from shardraft.cli.tree import tree_as_value
-from shardraft.reporting import EXIT_UNAVAILABLE, size_in_words
+from shardraft.reporting import EXIT_UNAVAILABLE, counted, size_in_words
 from shardraft.requests import StatusReply
 from shardraft.shards.lineage import NUMBERS_GAP
 from shardraft.types import NO_HOST
@@ -103,6 +104,7 @@ def as_value(view: ClusterView) -> dict[str, Any]:
             {"id": learner.host, "tier": learner.tier, "parent": learner.parent, "lag_entries": learner.lag_entries}
             for learner in view.learners
         ],
+        "machine_losses_survived": machine_losses_survived(view),
         "unreachable": view.unreachable_as_value(),
     }
 
@@ -148,7 +150,7 @@ def _print_tables(view: ClusterView) -> None:
     console = SafeConsole()
     print_table(console, ("host", "leads", "version", "build", "ready", "up", "free"), _host_rows(view))
     level = level_in_words(view.level) if view.hosts else "the feature level is unknown"
-    console.print(f"{level}\n", highlight=False, soft_wrap=True)
+    console.print(f"{level}\n{_losses_in_words(view)}\n", highlight=False, soft_wrap=True)
     for host in view.hosts:
         if host.room.reason:
             console.print(f"{describe_disk_status(host)}\n", highlight=False, markup=False, soft_wrap=True)
@@ -173,6 +175,15 @@ def _print_tables(view: ClusterView) -> None:
     for each in view.unreachable:
         # Bypass rich's markup, which would mistake an IPv6 address in brackets for a tag.
         console.print(Text.assemble(("unreachable", "red"), f" {each}"))
+
+
+def _losses_in_words(view: ClusterView) -> str:
+    losses = machine_losses_survived(view)
+    if losses is None:
+        return "the number of machines that can be lost is unknown, because a shard has no reachable leader"
+    if not losses:
+        return "no machine can be lost safely now: one loss can stop a shard"
+    return f"any {counted(losses, 'machine')} can be lost now, and all shards stay available"
 
 
 def _tls_of(replies: Sequence[StatusReply]) -> list[dict[str, int]]:

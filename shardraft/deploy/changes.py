@@ -9,7 +9,15 @@ from typing import Final
 import attrs
 
 from shardraft.deploy.addresses import directory_name, parse_address
-from shardraft.deploy.description import HTTP_PORT_DEFAULT, OPERATOR, SHARDS_MAX, Client, Description, Machine
+from shardraft.deploy.description import (
+    HTTP_PORT_DEFAULT,
+    OPERATOR,
+    SHARDS_MAX,
+    VOTERS_DEFAULT,
+    Client,
+    Description,
+    Machine,
+)
 from shardraft.errors import InvalidArgument
 from shardraft.local.sizes import VOTERS
 from shardraft.shards.parts import ID_STEP
@@ -39,7 +47,9 @@ class Changes:
     certificate_days: int | None = None
 
 
-def new_description(name: str, changes: Changes, shards: int | None, http_port: int | None) -> Description:
+def new_description(
+    name: str, changes: Changes, shards: int | None, http_port: int | None, voters: int = VOTERS_DEFAULT
+) -> Description:
     """Describe a new cluster. Raises ``InvalidArgument``."""
     if not changes.hosts:
         raise InvalidArgument("a cluster needs at least one host")
@@ -53,6 +63,7 @@ def new_description(name: str, changes: Changes, shards: int | None, http_port: 
         name=name,
         id=secrets.token_hex(8),
         shards=shards,
+        voters=voters,
         peers=tuple(host.peer for host in hosts[:founders]),
         http_port=HTTP_PORT_DEFAULT if http_port is None else http_port,
         machines=tuple(hosts),

@@ -18,6 +18,8 @@ from shardraft.deploy.documents import encode_document, read_document
 from shardraft.deploy.manifest import TOKENS
 from shardraft.errors import InvalidArgument
 from shardraft.local.sizes import PROCESSES_MAX, VOTERS
+from shardraft.shards.founding import FOUNDING_VOTERS
+from shardraft.shards.machines import losses_survived
 from shardraft.shards.parts import ID_STEP
 from shardraft.storage.siblings import PORT_MAX
 from shardraft.tls.roles import CLUSTER_NAME, Principal
@@ -29,6 +31,7 @@ AUTHORITY: Final = "ca"
 """The directory of the CA, as ``shardraft certificates --dir`` takes it."""
 OPERATOR: Final = "ops"
 HTTP_PORT_DEFAULT: Final = 7480
+VOTERS_DEFAULT: Final = FOUNDING_VOTERS[0]
 SHARDS_MAX: Final = 1024
 DAYS_MAX: Final = 36_500
 
@@ -131,6 +134,8 @@ class Description:
     """A random value that distinguishes deployments with the same name."""
     shards: int
     """The number of shards at the founding."""
+    voters: int = VOTERS_DEFAULT
+    """The number of voters per shard at the founding."""
     peers: tuple[str, ...]
     """The founders, as in ``--peer``. The cluster's id is derived from them, so a removed founder stays listed."""
     http_port: int = HTTP_PORT_DEFAULT
@@ -190,10 +195,29 @@ class Description:
             return [f"with {count}, the cluster survives no machine's loss: use at least three"]
         if len({host.domain for host in hosts}) < 3:
             return ["the hosts are in fewer than three zones, so the cluster survives a machine's loss, not a zone's"]
+        placed = self._voter_machines()
+        if len(placed) == self.voters and not losses_survived([host.domain for host in placed], len(placed)):
+            return ["one zone has most of a shard's voters, so the cluster does not survive its loss: spread the hosts"]
         return []
 
+    def machine_losses_survived(self) -> int:
+        """Return how many host machines can be lost at once, whichever they are, with all shards still available."""
+        placed = self._voter_machines()
+        return losses_survived([host.address for host in placed], len(placed))
+
+    def _voter_machines(self) -> list[Machine]:
+        """Return the machine of each voter of a shard. The planner separates zones first, and then machines."""
+        free = [host for host in self.hosts for _ in range(host.processes)]
+        placed: list[Machine] = []
+        while free and len(placed) < self.voters:
+            best = min(free, key=lambda host: (sum(each.domain == host.domain for each in placed), placed.count(host)))
+            free.remove(best)
+            placed.append(best)
+        return placed
+
     def encode(self) -> bytes:
-        return encode_document(self, FORMAT)
+        # Version 0.6.0 refuses a file with a field that it does not know.
+        return encode_document(self, FORMAT, omitted=["voters"] if self.voters == VOTERS_DEFAULT else [])
 
     def _check_names(self) -> None:
         addresses = ["127.0.0.1" if each.address == "localhost" else each.address for each in self.machines]
@@ -212,6 +236,10 @@ class Description:
     def _check_peers(self) -> None:
         if len(self.peers) not in VOTERS or len(set(self.peers)) < len(self.peers):
             raise InvalidArgument('"peers" must list the 1, 3 or 5 founders')
+        if self.voters not in FOUNDING_VOTERS:
+            raise InvalidArgument(f"the number of voters must be 3 or 5, not {self.voters}")
+        if self.voters > max(VOTERS_DEFAULT, len(self.peers)):
+            raise InvalidArgument(f"{self.voters} voters need at least {self.voters} host machines at the founding")
         hosts, retired = {host.peer for host in self.hosts}, set(map(str, self.retired_ids))
         for peer in self.peers:
             if peer not in hosts and peer.partition("=")[0] not in retired:

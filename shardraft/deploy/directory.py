@@ -14,7 +14,15 @@ import attrs
 
 from shardraft.deploy import issuing
 from shardraft.deploy.changes import Changes, find_directory, new_description, with_changes, without
-from shardraft.deploy.description import AUTHORITY, DESCRIPTION, Client, Description, Machine, read_description
+from shardraft.deploy.description import (
+    AUTHORITY,
+    DESCRIPTION,
+    VOTERS_DEFAULT,
+    Client,
+    Description,
+    Machine,
+    read_description,
+)
 from shardraft.deploy.files import write_file
 from shardraft.deploy.manifest import GATEWAY
 from shardraft.deploy.rendering import holder_names
@@ -53,6 +61,7 @@ def init_deployment(
     name: str | None = None,
     shards: int | None = None,
     http_port: int | None = None,
+    voters: int = VOTERS_DEFAULT,
 ) -> Outcome:
     """Describe a new cluster in ``directory``, and write all its files. The default ``name`` is the directory's.
 
@@ -63,7 +72,7 @@ def init_deployment(
         name = directory.resolve().name
         if not re.fullmatch(CLUSTER_NAME, name):
             raise InvalidArgument(f"the directory's name {name!r} is not valid for a cluster: give one with --cluster")
-    description = new_description(name, changes, shards, http_port)
+    description = new_description(name, changes, shards, http_port, voters)
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     with _locked(directory):
         if (directory / DESCRIPTION).exists():

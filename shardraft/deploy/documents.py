@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any, Final, TypeVar, cast, get_args, get_origin, get_type_hints
 
@@ -15,8 +16,9 @@ Document = TypeVar("Document")
 _KINDS: Final = {str: "a string", int: "a whole number", float: "a number", bool: "true or false"}
 
 
-def encode_document(document: attrs.AttrsInstance, version: int) -> bytes:
-    return (json.dumps({"format": version, **attrs.asdict(document)}, indent=2) + "\n").encode()
+def encode_document(document: attrs.AttrsInstance, version: int, omitted: Collection[str] = ()) -> bytes:
+    fields = {name: value for name, value in attrs.asdict(document).items() if name not in omitted}
+    return (json.dumps({"format": version, **fields}, indent=2) + "\n").encode()
 
 
 def read_document(path: Path, kind: type[Document], version: int) -> Document:

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 import attrs
 
 from shardraft.deploy.addresses import ip_address_of
-from shardraft.deploy.description import Client, Description, Machine
+from shardraft.deploy.description import VOTERS_DEFAULT, Client, Description, Machine
 from shardraft.deploy.manifest import ARCHIVER, CONFIG_DIR, GATEWAY, TOKENS, Manifest
 from shardraft.storage.siblings import process_ids
 from shardraft.types import NO_HOST, Endpoint, HostId, is_loopback
@@ -74,7 +74,10 @@ def _membership_options(description: Description, machine: Machine) -> dict[str,
     if description.is_founder(machine):
         # With the deployment's id in its token, a host refuses data that another cluster has left on its disk.
         token = f"{description.name}-{description.id}"
-        return {"PEER": ",".join(description.peers), "SHARDS": str(description.shards), "CLUSTER": token, **common}
+        founding = {"PEER": ",".join(description.peers), "SHARDS": str(description.shards), "CLUSTER": token}
+        # Version 0.6.0 does not know this variable, and an unchanged file needs no install.
+        voters = "" if description.voters == VOTERS_DEFAULT else str(description.voters)
+        return {**founding, "VOTERS": voters, **common}
     others = [host for host in description.oldest_hosts if host.id != machine.id]
     return {"JOIN": _endpoint_list(others or [machine]), **common}
 

@@ -25,6 +25,7 @@ from shardraft.platform.standard_error import drain_log
 from shardraft.reporting import CANNOT_LISTEN
 from shardraft.server.boot import (
     is_first_start,
+    is_voters_option_ignored,
     open_joining_store,
     open_learner_store,
     open_voter_store,
@@ -178,6 +179,13 @@ class ServerProcess:
         pinned = self._cleanup.enter_context(PinnedDirectory(store.pinned_path))
         self._options = attrs.evolve(self._options, data_dir=pinned.path)
         write_limits(store.pinned_path, self._options.config.limits)
+        if is_voters_option_ignored(self._options, recovered.shard_map):
+            self._telemetry.warn(
+                "voters-ignored",
+                reason=f"--voters {self._options.voters} applies only when a cluster is founded",
+                remedy="run shardraft member add --host ID until shardraft status shows five voters for each shard; "
+                "remove --voters unless the cluster was founded with it",
+            )
         if reason := why_plain():
             self._telemetry.log("plain-python-build", reason=reason, remedy=FAST_BUILD_REMEDY)
         running = self._running = Running(

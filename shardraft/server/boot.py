@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import Final
 
 import attrs
 
@@ -20,6 +19,7 @@ from shardraft.server.clock_record import announce_start
 from shardraft.server.options import ServerOptions
 from shardraft.server.peer_book import PeerBook
 from shardraft.server.permits import consume_permit
+from shardraft.shards.founding import FOUNDING_VOTERS
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.storage.directory import DataDirectory
 from shardraft.storage.identity import check_directory, create_data_directory, discard_unused, has_identity
@@ -28,20 +28,14 @@ from shardraft.storage.state.pages import OnChecked
 from shardraft.storage.store import DiskStore, open_store
 from shardraft.types import HostId
 
-VOTERS: Final = 3
-"""Number of voters per shard in a new cluster, unless it has fewer hosts."""
-LEGACY_VOTERS: Final = 5
-"""Number of voters per shard in clusters that an earlier version created.
 
-With more than three hosts this gives another initial shard map than ``VOTERS``, so the cluster ids differ too.
-"""
-
-
-def cluster_id_of(options: ServerOptions, voters_max: int = VOTERS) -> bytes:
+def cluster_id_of(options: ServerOptions, voters: int | None = None) -> bytes:
     """Return the 16-byte cluster id that ``options`` imply. All hosts of a cluster compute the same id.
 
     Endpoints are not part of the id, because hosts may move. The token distinguishes two clusters on one network.
+    ``voters`` overrides the option. It is part of the id, because founders with different maps must never meet.
     """
+    voters_max = voters or options.voters
     hosts = ",".join(str(host) for host, _ in sorted(options.peers))
     text = f"{options.cluster_token}|{hosts}|{options.shards}|{options.partitioning.name}"
     if len(options.peers) > voters_max:
@@ -52,8 +46,21 @@ def cluster_id_of(options: ServerOptions, voters_max: int = VOTERS) -> bytes:
 def shard_map_of(options: ServerOptions, cluster_id: bytes) -> ShardMap:
     """Return the initial shard map. Each host computes the same map from the same options."""
     hosts = tuple(HostAddress(host, str(endpoint)) for host, endpoint in sorted(options.peers))
-    voters_max = VOTERS if cluster_id == cluster_id_of(options) else LEGACY_VOTERS
+    voters_max = _founding_voters(options, cluster_id) or max(FOUNDING_VOTERS)
     return ShardMap.bootstrap(cluster_id, hosts, options.shards, options.partitioning, voters_max=voters_max)
+
+
+def _founding_voters(options: ServerOptions, cluster_id: bytes) -> int | None:
+    """Return the lowest ``--voters`` with which ``options`` give ``cluster_id``, or None if there is none."""
+    return next((voters for voters in FOUNDING_VOTERS if cluster_id == cluster_id_of(options, voters)), None)
+
+
+def is_voters_option_ignored(options: ServerOptions, shard_map: ShardMap | None) -> bool:
+    """Returns whether ``--voters`` asks for more voters than the cluster has, or was founded with."""
+    if shard_map is None or options.voters == min(FOUNDING_VOTERS):
+        return False
+    founding = _founding_voters(options, shard_map.cluster_id) or options.voters
+    return min(founding, *(len(shard.membership.voters) for shard in shard_map.shards)) < options.voters
 
 
 def open_voter_store(options: ServerOptions, on_checked: OnChecked = None) -> tuple[DiskStore, Recovered]:
@@ -181,12 +188,20 @@ def _stored_cluster_id(options: ServerOptions) -> bytes:
     """
     directory = DataDirectory(options.data_dir)
     cluster_id = check_directory(directory, None, None).cluster_id
-    if directory.restored.exists() or cluster_id in (cluster_id_of(options), cluster_id_of(options, LEGACY_VOTERS)):
+    if directory.restored.exists() or cluster_id == cluster_id_of(options):
         return cluster_id
     record = read_record(options.data_dir)
+    voters = _founding_voters(options, cluster_id)
+    if voters is not None and (record is None or record.founding_id):
+        return cluster_id  # The option applies only at the founding. Early versions founded with five voters.
     if record is not None and record.directory.generation:
         # A host that has rejoined may have adopted the id of a restored cluster, which the options do not imply.
         return cluster_id
+    if voters is not None:
+        raise StorageError(
+            f"{directory.path} was created with --voters {voters}, and has no data yet: give that again, or empty the "
+            f"directory if the other founders have --voters {options.voters}"
+        )
     raise StorageError(
         f"{directory.path} belongs to another cluster than these options describe: it was made with other --peer ids, "
         "--shards, --partitioning or --cluster; give those again (addresses may change), or another --data-dir"

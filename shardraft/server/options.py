@@ -8,6 +8,7 @@ from pathlib import Path
 import attrs
 
 from shardraft.config import HostConfig
+from shardraft.placement.draft import VOTERS
 from shardraft.server.http_access import HttpAccess
 from shardraft.shards.labels import LEADER_PRIORITY_DEFAULT
 from shardraft.shards.shard_map import Partitioning
@@ -28,8 +29,8 @@ class LocalSockets:
 class ServerOptions:
     """The options for ``shardraft.server.app.run``.
 
-    Exactly one of ``peers``, ``join`` and ``parents`` is given. ``shards``, ``partitioning`` and ``cluster_token`` are
-    used to create a cluster and derive its id, and must be equal on all its hosts.
+    Exactly one of ``peers``, ``join`` and ``parents`` is given. ``shards``, ``voters``, ``partitioning`` and
+    ``cluster_token`` are used to create a cluster and derive its id, and must be equal on all its hosts.
     """
 
     data_dir: Path
@@ -44,6 +45,8 @@ class ServerOptions:
     parents: tuple[Endpoint, ...] = ()
     """The parents that a learner may attach to, in order of preference."""
     shards: int = 8
+    voters: int = VOTERS
+    """The number of voters per shard at the founding, unless there are fewer founders."""
     partitioning: Partitioning = Partitioning.HASH
     cluster_token: str = "shardraft"
     http: Endpoint | None = None

@@ -18,6 +18,8 @@ FRESH: Final = b"\x01"
 UPGRADED: Final = b"\x02"
 RESTORED: Final = b"\x03"
 
+FOUNDING_VOTERS: Final = (3, 5)
+"""The values of ``--voters``. The first is the default."""
 FOUNDERS_MAX: Final = 256
 """The most founding hosts whose data directory ids a hello lists.
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 import attrs
@@ -128,3 +128,12 @@ def _commands(endpoints: Mapping[HostId, str], domains: Mapping[HostId, str]) ->
 
 def _is_ip(address: str) -> bool:
     return address.startswith("[") or address.replace(".", "").isdecimal()
+
+
+def losses_survived(working: Iterable[str], voters: int) -> int:
+    """Return how many machines a shard with this many ``voters`` can lose, whichever they are, and keep its quorum.
+
+    ``working`` names the machine of each working voter.
+    """
+    counts = sorted(Counter(working).values(), reverse=True)
+    return len([lost for lost in range(1, len(counts)) if 2 * sum(counts[lost:]) > voters])

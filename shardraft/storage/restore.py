@@ -145,7 +145,12 @@ class Restore:
 
     @property
     def _placement(self) -> Placement:
-        return spread(self._consecutive_placement, locations_of(self.placed_hosts, self.backup.shard_map))
+        """The hosts of each shard. If there are enough, it keeps its number of voters, and gets at least three."""
+        ids, sized = [each.host for each in self.placed_hosts], []
+        for voters, shard in zip(self._consecutive_placement, self.backup.shard_map.shards, strict=True):
+            wanted, first = max(3, len(shard.membership.voters)), ids.index(voters[0])
+            sized.append(tuple((ids + ids)[first : first + wanted]) if wanted <= len(ids) else voters)
+        return spread(tuple(sized), locations_of(self.placed_hosts, self.backup.shard_map))
 
     @property
     def shard_map(self) -> ShardMap:

@@ -119,7 +119,8 @@ def check_cluster(theirs: bytes, ours: bytes, *, is_dialing: bool = False) -> No
         dialing, answering = (ours, theirs) if is_dialing else (theirs, ours)
         text = (
             f"the connecting side is part of cluster {dialing.hex()}, but the answering side says that "
-            f"{THIS_IS_CLUSTER} {answering.hex()}: a wrong address?"
+            f"{THIS_IS_CLUSTER} {answering.hex()}: a wrong address? "
+            "Founders also need the same --peer ids, --shards, --voters, --partitioning and --cluster"
         )
         raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
 

@@ -172,3 +172,33 @@ def test_a_directory_in_use_is_refused(capsys):
     assert init(HOSTS) == 1
     assert "deploy update" in capsys.readouterr().err
     assert read_description(PROD) == first
+
+
+def hosts_in(zones):
+    return "--host=" + ",".join(f"10.0.0.{number}@{zone}" for number, zone in enumerate(zones, 1))
+
+
+def test_five_machines_have_three_voters_and_the_files_of_earlier_versions(capsys):
+    assert init(hosts_in("abcde")) == 0
+    output = capsys.readouterr().out
+    assert "can lose 1 machine." in output
+    assert "--voters 5" in output
+    assert "voters" not in json.loads((PROD / "cluster.json").read_text())
+    assert "VOTERS" not in options_of("10.0.0.1")
+
+
+@pytest.mark.parametrize(
+    ("zones", "processes", "losses", "warns"), [("aabbc", 2, 2, False), ("aaabc", 1, 2, True), ("aaabc", 2, 1, False)]
+)
+def test_five_voters_reach_the_founders_and_survive_an_update(capsys, zones, processes, losses, warns):
+    assert init(hosts_in(zones), "--voters=5", f"--processes={processes}", "--json") == 0
+    printed = json.loads(capsys.readouterr().out)
+    assert (printed["machine_losses_survived"], bool(printed["warnings"])) == (losses, warns)
+    assert run(["deploy", "update", "prod", "--host=10.0.0.6"]) == 0
+    assert [options_of(f"10.0.0.{number}").get("VOTERS") for number in range(1, 7)] == [*"55555", None]
+
+
+@pytest.mark.parametrize(("zones", "voters"), [("abcd", 5), ("abcde", 4)])
+def test_an_impossible_number_of_voters_is_refused(zones, voters):
+    assert init(hosts_in(zones), f"--voters={voters}") == 2
+    assert not PROD.exists()

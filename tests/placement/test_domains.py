@@ -150,3 +150,8 @@ def test_the_cost_of_a_plan_grows_about_linearly(domains, situation):
         return sum(entry.callcount for entry in profile.getstats())
 
     assert calls(48) < 6 * calls(12)
+
+
+def test_a_drain_warns_if_too_few_hosts_remain_for_five_voters():
+    assert "will have fewer voters" in drain_warnings(cluster(5, "12345"), [5])[-1]
+    assert drain_warnings(cluster(6, "12345"), [5]) == []

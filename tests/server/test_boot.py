@@ -9,10 +9,19 @@ import attrs
 import pytest
 
 from shardraft.errors import StorageError
-from shardraft.server.boot import cluster_id_of, open_joining_store, open_voter_store, shard_map_of
+from shardraft.host.identity.record import IdentityRecord
+from shardraft.server.boot import (
+    cluster_id_of,
+    is_voters_option_ignored,
+    open_joining_store,
+    open_voter_store,
+    shard_map_of,
+)
 from shardraft.server.options import ServerOptions
+from shardraft.shards.founding import FRESH
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.storage.identity import create_data_directory
+from shardraft.storage.identity_record import write_record
 from shardraft.types import Endpoint, Member
 
 PEERS = tuple((host, Endpoint("10.0.0.1", 7000 + host)) for host in (1, 2, 3))
@@ -44,6 +53,21 @@ def test_five_founders_start_with_three_voters_unless_an_older_version_created_t
     new, old = (attrs.evolve(founder(tmp_path / name), peers=peers) for name in ("new", "old"))
     create_data_directory(old.data_dir, hashlib.blake2b(b"shardraft|1,2,3,4,5|2|HASH", digest_size=16).digest(), 1)
     assert [len(stored_map(each).shards[0].membership.voters) for each in (new, old)] == [3, 5]
+
+
+@pytest.mark.parametrize(("first", "later"), [(3, 5), (5, 3)])
+def test_the_number_of_voters_applies_only_at_the_founding(tmp_path, first, later):
+    peers = tuple((host, Endpoint("10.0.0.1", 7000 + host)) for host in range(1, 6))
+    founding, changed = (attrs.evolve(founder(tmp_path), peers=peers, voters=voters) for voters in (first, later))
+    shard_map = stored_map(founding)
+    assert {len(shard.membership.voters) for shard in shard_map.shards} == {first}
+    assert cluster_id_of(founding) != cluster_id_of(changed)
+    write_record(founding.data_dir, IdentityRecord())
+    with pytest.raises(StorageError, match=f"created with --voters {first}"):
+        stored_map(changed)
+    write_record(founding.data_dir, IdentityRecord(founding_id=FRESH * 16))
+    assert stored_map(changed) == shard_map
+    assert [is_voters_option_ignored(each, shard_map) for each in (founding, changed)] == [False, later == 5]
 
 
 def test_added_hosts_survive_a_restart_with_the_original_peer_list(tmp_path: Path) -> None:

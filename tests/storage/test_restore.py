@@ -27,6 +27,7 @@ from shardraft.storage.restore import TICKET_SECONDS_MAX, Restore, finish
 from shardraft.storage.shrink import shrink_state
 from shardraft.storage.state.writing import SMALL_FLUSH_RECORDS_MAX
 from shardraft.storage.store import DiskStore, open_store
+from shardraft.types import Membership
 
 HOSTS = (HostAddress(1, "127.0.0.1:1"),)
 MAP = ShardMap.bootstrap(b"c" * 16, HOSTS, 1)
@@ -257,3 +258,16 @@ def test_a_restored_cluster_knows_the_failure_domains_before_their_hosts_start(b
     hosts = on_machines("abc")
     restored = Restore.generate(with_nine_shards(backup, hosts, "xy"), hosts, NOW_US).shard_map
     assert [restored.domain_of(each.host) for each in hosts] == ["x", "y", "c"]
+
+
+@pytest.mark.parametrize(("hosts", "expected"), [(6, [5, 3, 4, 3]), (3, [3, 3, 3, 3]), (1, [1, 1, 1, 1])])
+def test_each_shard_keeps_its_number_of_voters_if_there_are_enough_hosts(backup, hosts, expected):
+    addresses = tuple(HostAddress(host, f"m{host}:1") for host in range(1, 7))
+    old = ShardMap.bootstrap(MAP.cluster_id, addresses[:5], 4)
+    shards = tuple(
+        attrs.evolve(shard, membership=Membership.of({host: host for host in range(1, count + 1)}))
+        for shard, count in zip(old.shards, (5, 3, 4, 1), strict=True)
+    )
+    saved = attrs.evolve(backup, shard_map=attrs.evolve(old, shards=shards))
+    restored = Restore.generate(saved, addresses[:hosts], NOW_US).shard_map
+    assert [len({each.host for each in shard.membership.members}) for shard in restored.shards] == expected
