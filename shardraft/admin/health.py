@@ -57,7 +57,6 @@ _REMEDIES: Final = {
     "addresses-unreachable": "check again from the cluster's own network; the other hosts cannot be judged from here",
     "no-quorum": "bring these hosts back; if their data is lost for good, run `shardraft recover`",
     "no-leader": "wait for the election; if none succeeds, check the network between the hosts, and their disks",
-    "replicas-missing": "bring the host back, or replace it with `shardraft member replace`",
     "replicas-behind": "wait; if the lag in `shardraft status` does not shrink, check that host's network and disk",
     "link-failed": "check the address in `shardraft hosts`, the certificates, and the network between the hosts",
     "low-redundancy": "start hosts with `shardraft host --join` until three are in use; see `shardraft plan`",
@@ -65,7 +64,7 @@ _REMEDIES: Final = {
     "transactions-stuck": "repair the shard that they wait for, or the network between the leaders; they then finish",
     "range-unreachable": "run `shardraft recover` and follow its advice; `--repair` loses nothing",
     "split-stuck": "restore the quorum of that shard; the split then finishes by itself",
-    "split-cancelled": "remove the cause; an automatic split is tried again by itself (see `shardraft plan`)",
+    "split-cancelled": "remove the cause, and repeat `shardraft split`; an automatic split is tried again by itself",
     "shard-dominant": "allow splits with `shardraft reshape --on`; first read its --help if you have routers of 0.1.0",
     "outdated-backup": "upgrade the program that makes backups, and take a new one",
     "disk-space": DISK_REMEDY,
@@ -74,13 +73,16 @@ _REMEDIES: Final = {
     "domain-majority": "run hosts in at least three failure domains; `shardraft plan` shows pending moves",
     "readiness-unknown": "upgrade it; until then use `shardraft health --can-stop` instead of its /readyz",
     "would-lose-quorum": "wait until the other voters are running and have caught up",
-    "too-few-voters": "add voters with `shardraft member add`, or accept the outage",
+    "too-few-voters": (
+        "accept the outage, or start new hosts with --join and run `shardraft member add --host NEW` for each"
+    ),
     "unknown-host": "look the id up with `shardraft status`",
     "unknown-domain": "look the domain or machine up with `shardraft hosts`",
     CATCHING_UP: "wait until it is ready before you stop another host",
+    "joining": "start the hosts that are down, and wait; if all are running, its log says what it waits for",
     _CONFLICT: "decide which cluster to keep; see docs/disks.md",
-    DISK_STALLED: "check that machine's disk; if it stays stalled, replace the host or learner",
-    DIVERGED: "keep its data directory for diagnosis, and replace it with a new host or learner",
+    DISK_STALLED: "check that machine's disk; if it stays stalled, {replacement}",
+    DIVERGED: "stop it, and copy its data directory for diagnosis; then {replacement}",
     REFUSED: "correct its id, addresses, version or certificate; if it was removed from the cluster, stop it",
 }
 
@@ -214,6 +216,10 @@ def _finding(
     return Finding(severity, code, reason, remedy, tuple(hosts), tuple(shards))
 
 
+def _replacement(host: HostId) -> str:
+    return f"start a new host with --join and run `shardraft member replace --host {host} --by NEW`"
+
+
 def _grouped(pairs: Iterable[tuple[Iterable[HostId], ShardView]]) -> list[tuple[tuple[HostId, ...], list[ShardId]]]:
     """Group shards by the hosts at fault, so that a thousand shards do not produce a thousand findings."""
     groups: dict[tuple[HostId, ...], list[ShardId]] = {}
@@ -266,7 +272,8 @@ def _replicas(view: ClusterView, contact: Contact) -> Iterator[Finding]:
         yield finding if lost.issuperset(ids) else attrs.evolve(finding, remedy=_STALLED_REMEDY)
     for hosts, ids in _grouped(([host], shard) for shard in led for host in contact.failed(shard)):
         reason = f"host {hosts[0]} provides no working replica of {named('shard', ids)}"
-        yield _finding("degraded", "replicas-missing", reason, hosts, ids)
+        remedy = f"bring the host back, or {_replacement(hosts[0])}"
+        yield Finding("degraded", "replicas-missing", reason, remedy, hosts, tuple(ids))
     yield from _behind(view, led)
 
 
@@ -435,10 +442,10 @@ def _of_process(reply: StatusReply) -> Iterator[Finding]:
         reason = f"{name} runs version {reply.version}, which does not report readiness"
         yield _finding("warning", "readiness-unknown", reason, hosts)
         if any(shard.following == "diverged" for shard in reply.shards):
-            yield _finding("degraded", DIVERGED, f"{name} has diverged from the cluster", hosts)
+            yield _unready(reply, DIVERGED, f"{name} has diverged from the cluster")
     elif not readiness.ready and not (readiness.code == CATCHING_UP and is_paused(reply)):
         # Waiting does not help a paused learner, which has a finding of its own.
-        yield _finding("degraded", readiness.code, f"{name} is not ready: {readiness.reason}", hosts)
+        yield _unready(reply, readiness.code, f"{name} is not ready: {readiness.reason}")
     if reply.room.reason and not is_paused(reply):
         finding = _finding(
             "degraded" if reply.room.refused else "warning", "disk-space", describe_disk_status(reply), hosts
@@ -454,6 +461,12 @@ def _of_process(reply: StatusReply) -> Iterator[Finding]:
     elif dict(reply.counters).get("certificate_warning"):
         reason = f"the certificate of {name} expires soon or failed to reload; its log says why"
         yield _finding("warning", "certificate", reason, hosts)
+
+
+def _unready(reply: StatusReply, code: str, reason: str) -> Finding:
+    finding = _finding("degraded", code, reason, [reply.host])
+    replacement = "start it on an empty data directory" if reply.tier else _replacement(reply.host)
+    return attrs.evolve(finding, remedy=finding.remedy.format(replacement=replacement))
 
 
 def _certificates(view: ClusterView, caller: CallerCertificate | None) -> Iterator[Finding]:

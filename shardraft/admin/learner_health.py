@@ -20,6 +20,7 @@ LEARNER_AGE_SECONDS_MAX: Final = 30
 _STALE_REMEDY: Final = (
     "find the slow or broken link with `shardraft tree`; if the learner's core is busy, divide it with --processes"
 )
+_ORPHAN_REMEDY: Final = "start one of its parents, or correct its --parent; its log says why it cannot connect"
 _DOWN_REMEDY: Final = "start it, or check the address that it advertises"
 _PART_REMEDY: Final = "start that part, or find in the learner's log why it keeps exiting"
 _SILENT_PART_REMEDY: Final = "restart the learner if that part hangs; otherwise open its port like those of the others"
@@ -47,7 +48,8 @@ def learner_findings(view: ClusterView) -> Iterator[LearnerFinding]:
         if learner.host in pause_reasons:
             yield _paused(learner.host, pause_reasons[learner.host])
         elif staleness := _staleness(learner):
-            yield LearnerFinding(learner.host, "learner-stale", f"learner {learner.host} {staleness}", _STALE_REMEDY)
+            remedy = _ORPHAN_REMEDY if learner.parent == NO_HOST else _STALE_REMEDY
+            yield LearnerFinding(learner.host, "learner-stale", f"learner {learner.host} {staleness}", remedy)
     yield from _unreachable(view)
     for reports in _parents_reports(view).values():
         # A learner that advertises no address is never asked for its status, so it is not listed as unreachable.

@@ -24,7 +24,7 @@ DISK_LEFT_BYTES_MIN: Final = 1 << 30
 LEARNER_RESERVE_BYTES: Final = 128 << 20
 """Equals the constant of that name in ``host.disk_space``, which this package must not import."""
 
-DISK_REMEDY: Final = "delete keys, or add disk space"
+DISK_REMEDY: Final = "delete keys, remove other files from that disk, or add disk space"
 _QUOTA_REMEDY: Final = "delete keys, or raise state_bytes_max under [limits] and restart the process"
 _SESSIONS_REMEDY: Final = (
     "make short-lived programs close their routers, and wait five minutes for the abandoned sessions; "
@@ -42,7 +42,8 @@ class _Resource:
     """The gauge with the amount in use."""
     setting: str
     """The setting with the limit, and the gauge with its effective value."""
-    is_refusing: Callable[[Mapping[str, int]], bool]
+    refusing: str
+    """The gauge that is 1 after a recent refusal. One sample of the use would miss bursts."""
     format_amount: Callable[[int], str] = "{:,}".format
     noun: str
     refused: str
@@ -55,9 +56,7 @@ _RESOURCES: Final = (
         full_code="connections-full",
         used="connections",
         setting="connections_max",
-        is_refusing=lambda gauges: (
-            gauges["connections"] >= gauges["connections_max"] and bool(gauges.get("connections_refused_total"))
-        ),
+        refusing="connections_refusing",
         noun="connections",
         refused="new clients",
         remedy="find the programs with many connections in `shardraft clients`, and close their routers; "
@@ -68,7 +67,7 @@ _RESOURCES: Final = (
         full_code="watches-full",
         used="watch_bytes",
         setting="watch_bytes_max",
-        is_refusing=lambda gauges: bool(gauges.get("watches_refusing")),
+        refusing="watches_refusing",
         format_amount=size_in_words,
         noun="for watches",
         refused="new watches",
@@ -80,7 +79,7 @@ _RESOURCES: Final = (
         full_code="requests-full",
         used="requests_waiting",
         setting="requests_in_flight_max",
-        is_refusing=lambda gauges: bool(gauges.get("requests_refusing")),
+        refusing="requests_refusing",
         noun="places for unanswered requests",
         refused="further requests",
         remedy="find the busiest programs in `shardraft clients`, and reduce their concurrent calls; "
@@ -102,6 +101,13 @@ def limit_findings(view: ClusterView) -> Iterator[Finding]:
             yield from _disk(reply, gauges)
 
 
+def gateway_findings(noun: str, setting: str, used: int, limit: int) -> Iterator[Finding]:
+    """Yield the warning for a resource of a gateway. It stays a warning, because the cluster itself is unaffected."""
+    if _is_near(used, limit):
+        reason = f"this gateway uses {used:,} of its {limit:,} {noun} ({setting}); at the limit, it answers 503"
+        yield Finding("warning", "gateway-limit", reason, f"close unused {noun}, or run more gateway processes")
+
+
 def _is_near(used: int, limit: int) -> bool:
     return 100 * used >= WARNING_PERCENT * limit
 
@@ -112,14 +118,12 @@ def _name_of(reply: StatusReply) -> str:
 
 def _of_resource(reply: StatusReply, gauges: Mapping[str, int], resource: _Resource) -> Iterator[Finding]:
     used, limit = gauges[resource.used], gauges[resource.setting]
-    if not _is_near(used, limit):
-        return
     amounts = f"{resource.format_amount(used)} of its {resource.format_amount(limit)}"
     use = f"{_name_of(reply)} uses {amounts} {resource.noun} ({resource.setting})"
-    if resource.is_refusing(gauges):
-        reason = f"{use}, and refuses {resource.refused}"
+    if gauges.get(resource.refusing):
+        reason = f"{use}, and has just refused {resource.refused}"
         yield Finding("degraded", resource.full_code, reason, resource.remedy, (reply.host,))
-    else:
+    elif _is_near(used, limit):
         reason = f"{use}; at the limit, it refuses {resource.refused}"
         yield Finding("warning", resource.low_code, reason, resource.remedy, (reply.host,))
 
@@ -130,7 +134,8 @@ def _quota(reply: StatusReply, gauges: Mapping[str, int]) -> Iterator[Finding]:
         return
     limit = quota - min(LEARNER_RESERVE_BYTES, quota // 2) if reply.tier else quota
     if _is_near(used, limit):
-        reason = _describe_storage(reply, used, limit, "its quota (state_bytes_max)")
+        amounts = f"{size_in_words(used)} of the {size_in_words(limit)}"
+        reason = f"{_name_of(reply)} uses {amounts} that its quota allows (state_bytes_max); {_consequence(reply)}"
         yield Finding("warning", "quota-low", reason, _QUOTA_REMEDY, (reply.host,))
 
 
@@ -142,12 +147,15 @@ def _disk(reply: StatusReply, gauges: Mapping[str, int]) -> Iterator[Finding]:
     if _is_near(size - left, size) and (100 * used >= DISK_SHARE_PERCENT_MIN * size or left < DISK_LEFT_BYTES_MIN):
         # Deleting all keys would not help if other files fill the disk.
         remedy = "remove other files from that disk, or add disk space" if _is_near(size - limit, size) else DISK_REMEDY
-        yield Finding("warning", "disk-low", _describe_storage(reply, used, limit, "its disk"), remedy, (reply.host,))
+        reason = (
+            f"{_name_of(reply)} has {size_in_words(max(0, left))} left of {size_in_words(size)} of disk space, "
+            f"and its data takes {size_in_words(used)}; {_consequence(reply)}"
+        )
+        yield Finding("warning", "disk-low", reason, remedy, (reply.host,))
 
 
-def _describe_storage(reply: StatusReply, used: int, limit: int, source: str) -> str:
-    use = f"{_name_of(reply)} uses {size_in_words(used)} of the {size_in_words(limit)} that {source} allows"
-    return f"{use}; at the limit, it {'pauses replication' if reply.tier else 'refuses puts'}"
+def _consequence(reply: StatusReply) -> str:
+    return f"at the limit, it {'pauses replication' if reply.tier else 'refuses puts'}"
 
 
 def _sessions(view: ClusterView) -> Iterator[Finding]:

@@ -11,6 +11,8 @@ from typing import Final
 import anyio
 from anyio.lowlevel import RunVar
 
+from shardraft.admin.findings import Finding
+from shardraft.admin.limit_health import gateway_findings
 from shardraft.errors import InvalidArgument, PermissionDenied, ShardraftError, Unavailable
 from shardraft.gateway import exchange
 from shardraft.gateway.access_tokens import AccessToken
@@ -126,12 +128,20 @@ class Gateway:
                 survey,
                 self.policy.credentials,
                 siblings=self.siblings,
-                access_findings=self.policy.findings,
+                access_findings=self._findings,
                 access_gauges=self.policy.gauges,
             )
             self._backends.set(backend)
             self._is_stopping = False
         return backend
+
+    def _findings(self) -> list[Finding]:
+        tunnels = 0 if self.tunnel is None else self.tunnel.connections
+        return [
+            *self.policy.findings(),
+            *gateway_findings("streams", "streams_max", self.usage.streams, self.limits.streams_max),
+            *gateway_findings("tunnel connections", "tunnels_max", tunnels, self.limits.tunnels_max),
+        ]
 
     def end_streams(self) -> None:
         """End all watches and refuse new ones, so that a server that is shutting down does not wait for them."""

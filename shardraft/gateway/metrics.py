@@ -49,6 +49,7 @@ COUNTERS: Final = {
     "connections_max": "The limit on inbound connections.",
     "reserved_connections": "Connections that were admitted beyond the limit, from a reserve.",
     "connections_refused_total": "Connections refused at the limit.",
+    "connections_refusing": "1 for 10 s after a connection was refused at connections_max.",
     "connections_abandoned_total": "Connections that their clients closed before the handshake began.",
     "handshakes_waiting": "Accepted connections whose handshakes wait for their share of time.",
     "connection_storm": "1 while more clients connect than the process can admit at once, and for 10 s afterwards.",
@@ -72,7 +73,7 @@ COUNTERS: Final = {
     "transactions_conflicted_total": "Cross-shard transactions coordinated here in which a condition failed.",
     "transactions_aborted_total": "Cross-shard transactions that this host aborted for the client to retry.",
     "log_lines_dropped_total": "Lines that the process dropped because its standard error was stalled or failed.",
-    "outdated_backup": "1 for a day after an older version took a backup, which may contain partial transactions.",
+    "outdated_backup": "1 for up to a day while the last backup is by an older version, and may split transactions.",
 }
 """The help text of each named counter in a status reply (``host.counters``)."""
 STORAGE_GAUGES: Final = {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import Final
 
 from shardraft.errors import ErrorCode, ProtocolError
@@ -17,6 +18,8 @@ GATEWAY_CONNECTIONS_MAX: Final = 4
 """The reserve of the process's own gateway. It needs one connection, but earlier ones may still be closing."""
 CANDIDATES_MIN: Final = 4
 """The candidates needed for each handshake of a batch, because reading a hello takes up to this many passes."""
+REFUSING_SECONDS: Final = 10
+"""After a refusal, the gauge ``connections_refusing`` is 1 for this long."""
 
 
 def handshakes_per_pass(candidates_max: int) -> int:
@@ -55,6 +58,7 @@ class ConnectionPools:
         self._host_clients: set[Connection] = set()
         """The connections that are in the hosts' reserve although the limit was not reached."""
         self._refused = 0
+        self._refusing_until = 0.0
 
     def gauges(self) -> dict[str, int]:
         """Return the named counters for status replies."""
@@ -63,6 +67,7 @@ class ConnectionPools:
             "connections_max": self._general_max,
             "reserved_connections": sum(map(len, self._reserves.values())) - len(self._host_clients),
             "connections_refused_total": self._refused,
+            "connections_refusing": int(time.monotonic() < self._refusing_until),
         }
 
     def add(self, connection: Connection) -> None:
@@ -127,6 +132,7 @@ class ConnectionPools:
     def count_refusal(self) -> ProtocolError:
         """Count a connection that is refused at the limit, and return its error."""
         self._refused += 1
+        self._refusing_until = time.monotonic() + REFUSING_SECONDS
         return self._limit_error()
 
     def _limit_error(self) -> ProtocolError:

@@ -48,7 +48,7 @@ def findings_with(tier=0, **gauges):
 @pytest.mark.parametrize(
     ("name", "used", "limit", "refusing"),
     [
-        ("connections", "connections", "connections_max", "connections_refused_total"),
+        ("connections", "connections", "connections_max", "connections_refusing"),
         ("watches", "watch_bytes", "watch_bytes_max", "watches_refusing"),
         ("requests", "requests_waiting", "requests_in_flight_max", "requests_refusing"),
     ],
@@ -59,9 +59,9 @@ def test_a_resource_is_a_warning_from_80_percent_until_something_is_refused(tier
         assert all("of its 500" in each.reason and limit in each.reason for each in findings)
         return [(each.severity, each.code) for each in findings]
 
-    assert found(399, 0) == found(399, 1) == []
+    assert found(399, 0) == []
     assert found(400, 0) == found(500, 0) == [("warning", f"{name}-low")]
-    assert found(500, 1) == [("degraded", f"{name}-full")]
+    assert found(0, 1) == found(500, 1) == [("degraded", f"{name}-full")]
     assert findings_with(tier, **{used: 500}) == [], "an earlier version reports no limit"
 
 

@@ -20,6 +20,7 @@ from shardraft.shards.keyspace import slot_of
 from shardraft.shards.marks import MarkKind
 from shardraft.shards.splits import SHARDS_MAX
 from shardraft.sim.operators.procedures import SimAdmin
+from tests.drills.drill import cleared, drill, reported
 from tests.sim.cluster import Cluster
 
 ENDPOINTS = [f"node{host}:7000" for host in (1, 2, 3)]
@@ -179,6 +180,7 @@ def test_a_member_change_includes_a_shard_that_is_created_meanwhile():
     assert [(each.shard, each.voters) for each in results] == [(1, (1, 2, 3, 4)), (2, (1, 2, 3, 4))]
 
 
+@drill("split-cancelled")
 def test_a_split_is_retried_until_the_timeout_while_transactions_are_open():
     cluster, admin = started(shards=2)
     client, leader = cluster.client(), cluster.host(cluster.leader(1)).voters[1]
@@ -191,11 +193,14 @@ def test_a_split_is_retried_until_the_timeout_while_transactions_are_open():
     cluster.world.silenced.add(2)
     with pytest.raises(Conflict, match="open transactions"):
         admin.run(split(1, key_in(300)))
-    assert "cancelled, because it has open transactions" in findings(admin)["split-cancelled"].reason
+    remedy = "remove the cause, and repeat `shardraft split`"
+    finding = reported(lambda: findings(admin).values(), "split-cancelled", remedy=remedy, wait=cluster.run_until)
+    assert "cancelled, because it has open transactions" in finding.reason
 
     def heal_after_a_cancellation(event):
         if "trying again" in event.message:
             cluster.heal()
 
     assert admin.run(split(1, key_in(300), heal_after_a_cancellation)).slot == 300
+    cleared(lambda: findings(admin).values(), "split-cancelled", wait=cluster.run_until)
     assert cluster.read(key_in(400)) == cluster.read(key_in(600)) == b"new"

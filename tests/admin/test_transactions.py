@@ -1,5 +1,6 @@
 """Backup, health and recovery on simulated hosts that run cross-shard transactions."""
 
+from functools import partial
 from itertools import count
 
 import pytest
@@ -20,6 +21,7 @@ from shardraft.requests.recovery import PAUSE_MS_MAX, FetchRequest, PauseRequest
 from shardraft.sim.operators.procedures import SimAdmin
 from shardraft.sim.scenarios.disaster import Aftermath
 from shardraft.sim.snapshots import StagedSnapshot
+from tests.drills.drill import cleared, drill, reported
 from tests.sim.cluster import Cluster
 
 
@@ -221,6 +223,7 @@ def with_one_shard_at_risk(shard):
     return scenario
 
 
+@drill("transactions-stuck")
 def test_health_and_metrics_name_the_shard_that_a_stuck_transaction_waits_for():
     scenario = with_one_shard_at_risk(1)
     call, table = scenario.start(), scenario.cluster.host(1).replicas[2].machine.transactions
@@ -229,7 +232,8 @@ def test_health_and_metrics_name_the_shard_that_a_stuck_transaction_waits_for():
     scenario.cluster.run(seconds=STUCK_US / 1e6 - 1)
     assert not scenario.findings("transactions-stuck")
     scenario.cluster.run(seconds=2.5)
-    (finding,) = scenario.findings("transactions-stuck")
+    findings, wait = partial(scenario.findings, "transactions-stuck"), scenario.cluster.run_until
+    finding = reported(findings, "transactions-stuck", remedy="repair the shard that they wait for", wait=wait)
     assert finding.shards == (1,)
     assert finding.reason.endswith("keys in shard 2 for up to 6 s, waiting for shard 1, which has no leader")
     samples = [each for family in _of_processes(scenario.view().hosts, 0) for each in family.samples]
@@ -240,7 +244,8 @@ def test_health_and_metrics_name_the_shard_that_a_stuck_transaction_waits_for():
     scenario.cluster.wait(call)
     assert call.error is None
     scenario.cluster.run(seconds=1)  # Let the operator reconnect to the restarted host.
-    assert not scenario.findings("transactions-stuck")
+    cleared(findings, "transactions-stuck", wait=wait)
+    assert [scenario.cluster.read(key) for key in scenario.keys] == [b"1", b"1"]
 
 
 @pytest.mark.replaces_code

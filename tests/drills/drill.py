@@ -66,7 +66,7 @@ def reported(findings, code, *, remedy, wait=_wait):
     def matches(each):
         return each.code == code and remedy in each.remedy
 
-    latest = _await_findings(findings, lambda found: any(map(matches, found)), wait)
+    latest = await_findings(findings, lambda found: any(map(matches, found)), wait)
     _steps[code] = "reported"
     return next(filter(matches, latest))
 
@@ -74,13 +74,14 @@ def reported(findings, code, *, remedy, wait=_wait):
 def cleared(findings, *codes, wait=_wait):
     """Wait until ``findings()`` has none of ``codes``. An unavailable cluster does not count: it may hide them."""
     assert set(codes) <= set(_steps), f"not all of {codes} were reported"
-    _await_findings(
+    await_findings(
         findings, lambda found: not any(each.code in codes or each.severity == "unavailable" for each in found), wait
     )
     _steps.update(dict.fromkeys(codes, "cleared"))
 
 
-def _await_findings(findings, is_wanted, wait):
+def await_findings(findings, is_wanted, wait=_wait):
+    """Wait until ``is_wanted(findings())``, and return those findings."""
     latest = []
 
     def check():

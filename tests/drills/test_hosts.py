@@ -1,18 +1,160 @@
-"""Drills for hosts that are down, lost or too few."""
+"""Drills for hosts that are down, behind, emptied or unreachable."""
+
+import re
 
 import pytest
 
-from tests.drills.drill import cleared, drill, printed_findings, reported
-from tests.process.cluster import process_cluster
+from shardraft_router.runtime.dialing import Destinations
+from tests.drills.drill import commands_in, drill
 
 pytestmark = pytest.mark.slow
 
 
-@drill("host-unreachable")
-def test_a_stopped_host_is_started(tmp_path):
-    with process_cluster(tmp_path, shards=1) as cluster:
-        findings = printed_findings(*cluster.voter_endpoints)
-        cluster.processes[3].kill()
-        reported(findings, "host-unreachable", remedy="start it")
-        cluster.start(3)
-        cleared(findings, "host-unreachable")
+def replace_host_3(site, finding):
+    site.join(4)
+    site.run(*commands_in(finding.remedy.replace("NEW", "4"))[0])
+
+
+def diverge(site, process):
+    """Give one process a lower limit on sessions, so that it refuses a write that the others apply."""
+    site.configure(hash_check_entries=1, sessions_max=1, flush_age_ms_max=100)
+    site.restart(process)
+    site.wait(lambda: site.status(process).readiness.ready)
+    site.configure(hash_check_entries=1)
+    with site.router() as router:
+        router.put(b"key", b"")
+        site.write()
+        router.put(b"key", b"", ttl_seconds=1)  # An expiry makes the replicas compare their revisions.
+        site.wait(lambda: router.get(b"key") is None)
+
+
+@drill("host-unreachable", "replicas-missing", "would-lose-quorum")
+def test_a_stopped_host_is_started(site):
+    site.found()
+    site.kill(3)
+    site.reported("host-unreachable", "start it")
+    site.reported("replicas-missing", "bring the host back")
+    site.reported("would-lose-quorum", "wait until the other voters are running", can_stop=2)
+    site.write()
+    site.start(3)
+    site.cleared("host-unreachable", "replicas-missing")
+    site.cleared("would-lose-quorum", can_stop=2)
+    site.kill(2)
+    site.check_writes()
+
+
+@pytest.mark.nightly
+@drill("host-unreachable", "replicas-missing")
+def test_a_lost_host_is_replaced(site):
+    site.found(shards=2)
+    site.erase(3)
+    site.reported("host-unreachable", "shardraft member")
+    replace_host_3(site, site.reported("replicas-missing", "start a new host with --join"))
+    site.cleared("host-unreachable", "replicas-missing")
+
+
+@pytest.mark.nightly
+@drill("diverged")
+def test_a_diverged_host_is_replaced(site):
+    site.configure(hash_check_entries=1)
+    site.found()
+    diverge(site, 3)
+    finding = site.reported("diverged", "stop it")
+    site.processes[3].stop()
+    replace_host_3(site, finding)
+    site.cleared("diverged")
+
+
+@pytest.mark.nightly
+@drill("no-quorum", "cluster-unreachable")
+def test_a_stopped_majority_is_started(site):
+    site.found()
+    site.kill(2, 3)
+    site.reported("no-quorum", "bring these hosts back")
+    site.kill(1)
+    site.reported("cluster-unreachable", "that the hosts are running")
+    site.start(1, 2, 3)
+    site.cleared("no-quorum", "cluster-unreachable")
+
+
+@pytest.mark.nightly
+@drill("no-quorum", "low-redundancy")
+def test_a_lost_majority_is_recovered_and_grows_again(site):
+    site.found()
+    site.run("transfer", "--shard=1", "--to=1")  # The survivor has all writes, so the recovery must discard none.
+    site.erase(2, 3)
+    (command,) = commands_in(site.reported("no-quorum", "run `shardraft recover`").remedy)
+    site.run(*command, *re.search(r"add: (.+)", site.output(*command)[1])[1].split())
+    site.cleared("no-quorum")
+    for host in (4, 5):
+        site.reported("low-redundancy", "`shardraft host --join` until three are in use")
+        site.join(host)
+    site.cleared("low-redundancy")
+
+
+@pytest.mark.nightly
+@drill("replicas-behind", "catching-up")
+def test_a_host_that_needs_a_snapshot_is_awaited(site):
+    site.configure(snapshot_bytes_per_second_max=100_000, snapshot_chunk_bytes=20_000, log_hold_ms_max=1)
+    site.found()
+    site.kill(3)
+    site.write(100, 10_000)
+    site.wait(lambda: site.output("compact")[1].count("-> 0 B") == 2)
+    site.start(3)
+    site.reported("replicas-behind", "wait")
+    site.reported("catching-up", "wait until it is ready")
+    site.cleared("replicas-behind", "catching-up")
+
+
+@pytest.mark.nightly
+@drill("addresses-unreachable")
+def test_the_check_is_repeated_from_the_network_of_the_cluster(site, monkeypatch):
+    site.found(shards=3)
+    destination_of = Destinations.of
+
+    def only_host_3(self, endpoint):
+        if endpoint != site.endpoints[2]:
+            raise OSError("no route to host")
+        return destination_of(self, endpoint)
+
+    with monkeypatch.context() as firewall:
+        firewall.setattr(Destinations, "of", only_host_3)
+        site.reported("addresses-unreachable", "check again from the cluster's own network")
+    site.cleared("addresses-unreachable")
+
+
+@pytest.mark.nightly
+@drill("joining")
+def test_an_emptied_host_rejoins_once_the_others_run(site):
+    site.found("--rejoin-if-empty")
+    site.erase(3)
+    site.kill(2)
+    site.start(3)
+    site.reported("joining", "start the hosts that are down")
+    site.start(2)
+    site.cleared("joining")
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("kept", ["old", "new"])
+@drill("founding-conflict")
+def test_one_of_two_clusters_is_kept(site, kept):
+    """The steps are those of docs/disks.md."""
+    site.found()
+    site.run("transfer", "--shard=1", "--to=3")
+    site.kill(3)
+    site.erase(1, 2)
+    old_writes, site.acknowledged = site.acknowledged, {}
+    site.start(1, 2)
+    site.write(prefix=b"new/")
+    site.start(3)
+    site.endpoints = site.endpoints[2:] if kept == "old" else site.endpoints[:2]
+    site.reported("founding-conflict", "decide which cluster to keep; see docs/disks.md")
+    if kept == "old":
+        site.acknowledged = old_writes
+        site.kill(1, 2)
+        site.run("recover", "--lost=1,2")
+    else:
+        site.erase(3)
+        site.start(3)
+    site.cleared("founding-conflict")

@@ -53,7 +53,7 @@ def test_each_role_has_its_own_reserve(pools):
     assert admitted(pools, Hello(role=Role.LEARNER, host=9)) == 4
     assert admitted(pools, Hello(role=Role.CLIENT, host=2)) == 4
     expected = {"connections": 3, "connections_max": 3, "reserved_connections": 12, "connections_refused_total": 5}
-    assert pools.gauges() == expected
+    assert pools.gauges() == expected | {"connections_refusing": 1}
 
 
 def test_the_planner_takes_no_connection_from_programs():

@@ -1,6 +1,5 @@
 """Data directories in which hosts of 0.2.0 accepted a map without one of their splits."""
 
-import json
 import subprocess
 import sys
 from pathlib import Path
@@ -13,6 +12,7 @@ from shardraft.requests import AddressReply
 from shardraft.requests.placement import PushMapRequest
 from shardraft.shards.lineage import SMALL_GAP
 from shardraft_router import Bounded, open_router
+from tests.drills.drill import cleared, drill, printed_findings, reported
 from tests.process.cluster import ProcessCluster
 from tests.upgrade.released import LEVELS
 
@@ -27,6 +27,7 @@ def shardraft(cluster: ProcessCluster, *arguments: str) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("commit", [commit for commit, level in LEVELS.items() if level == 2])
+@drill("range-unreachable")
 def test_the_hosts_start_and_a_repair_brings_the_keys_back(tmp_path: Path, released: Path) -> None:
     cluster = ProcessCluster(tmp_path, hosts=3, shards=1, learners={LEARNER: (1,)})
 
@@ -64,10 +65,11 @@ def test_the_hosts_start_and_a_repair_brings_the_keys_back(tmp_path: Path, relea
         trio.run(drop_the_split)
         restart(*cluster.processes)
         cluster.leader_of(2)
-        health = json.loads(shardraft(cluster, "health", "--json"))
-        assert (health["verdict"], health["findings"][0]["code"]) == ("unavailable", "range-unreachable")
+        findings = printed_findings(cluster.endpoints[1])
+        assert reported(findings, "range-unreachable", remedy="`--repair` loses nothing").severity == "unavailable"
         assert "shard 2: would be added" in shardraft(cluster, "recover")
         assert "shard 2: added" in shardraft(cluster, "recover", "--repair")
+        cleared(findings, "range-unreachable")
         for _ in range(2):
             trio.run(check_keys)
             assert len(cluster.wait_until_ready().shards) == 2

@@ -109,6 +109,7 @@ class Backups:
         if request.completed_backup_us:
             gauges = self._outbox.counters.storage_gauges
             gauges["last_backup_timestamp_seconds"] = request.completed_backup_us // 1_000_000
+            self._outbox.counters.outdated_backup_us = None  # The newest backup has only whole transactions again.
         self._pauses_us[connection] = now_us + 1000 * request.duration_ms
         self._apply_pauses()
         if connection in self.fetches:
