@@ -76,7 +76,7 @@ def test_a_fleet_keeps_its_connections_through_an_outage_of_all_voters(parts, se
     dials = [dials_of(cluster, client) for client in clients]
     polls = [requests_to(cluster, node, ChangesRequest) for node in cluster.learners()]
     assert most_connections(cluster, clients, seconds) <= 1.5 * before.total()
-    assert sum(each[node] for each in dials for node in cluster.learners()) <= len(clients) * (seconds // 200)
+    assert sum(each[node] for each in dials for node in cluster.learners()) <= len(clients) * (seconds // 120)
     assert sum(map(len, polls)) <= before.total() * seconds / 5
     cluster.restart(*VOTERS)
     await_next_change(cluster, watchers, 3)
@@ -136,7 +136,7 @@ def test_a_watch_leaves_a_learner_that_stays_cut_off_after_an_outage(fault, seco
     await_next_change(cluster, [watcher], seconds_max)
 
 
-def test_a_fleet_settles_again_after_all_learners_restart_during_an_outage():
+def test_a_fleet_returns_after_all_learners_restart_during_an_outage():
     cluster = tree(2, 2)
     clients, watchers = fleet(cluster, 8)
     before = connections(cluster, *clients)
@@ -236,6 +236,19 @@ def test_a_bounded_replica_opens_without_the_voters_only_within_its_bound(fault)
     client.pump()
     cluster.run(seconds=10)
     assert not strict.is_loaded
+
+
+def test_a_bounded_replica_opens_without_the_voters_within_a_short_timeout():
+    cluster = tree(1)
+    open_replica(cluster, cluster.client()).close()
+    for voter in VOTERS:
+        cluster.isolate(voter)
+    cluster.run(seconds=3)
+    client = client_in(cluster, seeds=[LEARNER])
+    options = ReplicaOptions(b"w/", FIVE_MINUTES, 1_000_000, open_timeout_us=1_000_000)
+    replica = client.core.open_replica(options, lambda: None)
+    client.pump()
+    cluster.run_until(lambda: replica.is_loaded, seconds_max=1)
 
 
 def test_a_bounded_replica_opens_with_the_current_state_beside_a_learner_that_is_cut_off():

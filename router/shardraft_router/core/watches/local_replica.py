@@ -438,6 +438,7 @@ class LocalReplica:
         freshness: Freshness = _CURRENT
         policy = self.options.policy
         bound_us = policy.age_us_max if isinstance(policy, Demand) else None
+        is_hurried = self._timeout_us() < _LEADER_WAIT_US  # A page may then time out before any host has refused it.
         revisions: list[Revision] = []
         start: bytes | None = shard.span.start
         while start is not None and self._has(shard):
@@ -455,7 +456,7 @@ class LocalReplica:
                 self.load_error = page.error
                 if may_degrade:
                     freshness = Consistency.STALE
-                elif bound_us and freshness is _CURRENT and _lacks_leader(page.error):
+                elif bound_us and freshness is _CURRENT and (is_hurried or _lacks_leader(page.error)):
                     freshness = Demand(bound_us)
                 else:
                     return

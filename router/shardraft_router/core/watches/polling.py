@@ -299,7 +299,7 @@ class Poller:
         stands = not is_to_be_merged and self._may_stand(link, now_us)
         stands = stands and all(cursor.answered_by == link.endpoint for cursor in cursors)
         is_current = all(cursor.is_current for cursor in cursors)
-        awaits_proof = stands and not is_current and all(self._is_settled(cursor) for cursor in cursors)
+        awaits_proof = stands and not is_current and all(self._is_resting(cursor) for cursor in cursors)
         for cursor in cursors:
             cursor.request_id, cursor.is_standing = request_id, stands and is_current
         self._needs_review |= not (stands and is_current)
@@ -335,8 +335,8 @@ class Poller:
         limits = self._exchange.limits
         return max(self._hold_us, self._period_us - 1000 * min(limits.silence_ms_max, limits.unanswered_ms_max) // 8)
 
-    def _is_settled(self, cursor: CohortCursor) -> bool:
-        return self._sources.of(cursor.shard).is_settled and not cursor.without_history
+    def _is_resting(self, cursor: CohortCursor) -> bool:
+        return self._sources.of(cursor.shard).is_resting and not cursor.without_history
 
     def _link_for(self, cursor: CohortCursor, now_us: int) -> Link | None:
         if not cursor.without_history:

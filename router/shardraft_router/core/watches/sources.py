@@ -1,7 +1,7 @@
 """Chooses the replica that a poller uses for each shard (docs/protocol/watches.md, "Without proofs").
 
 A replica without a freshness proof may be cut off alone, so the router searches for one that has a proof. If none has,
-the source is *settled*: it stays at its usual replica, and searches again only when that could have another result.
+the source is *resting*: it stays at its usual replica, and searches again only when that could have another result.
 """
 
 from __future__ import annotations
@@ -17,10 +17,14 @@ from shardraft_router.core.routing.replicas import Replicas, Search
 AVOID_PERIODS: Final = 30
 """The time, in poll periods, for which a replica that failed a shard's polls is tried last."""
 CHECK_US_MAX: Final = 6_000_000
-"""The longest interval at which a settled source dials the unreachable voters, and looks for untried replicas."""
+"""The longest interval at which a resting source dials the unreachable voters, and looks for untried replicas."""
 VOTER_SEARCH_US_MAX: Final = 120_000_000
 """The longest pause between two searches among the voters, while a majority of them is reachable."""
-FULL_SEARCH_US: Final = (40_000_000, 1_200_000_000)
+FIREWALLED_SEARCH_US_MIN: Final = 40_000_000
+"""Replaces ``FULL_SEARCH_US_MIN`` in a router that would not notice the return of the voters."""
+_JITTER_MIN: Final = 0.5
+FULL_SEARCH_US_MIN: Final = 300_000_000
+FULL_SEARCH_US_MAX: Final = 1_800_000_000
 """The first and the longest pause between two searches among all replicas.
 
 One new connection costs a learner as much as minutes of an idle watch.
@@ -41,10 +45,10 @@ class ChangeSource:
         """When the replica was chosen, or last replied with a freshness proof."""
         self.unproved: set[str] = set()
         """The endpoints that have replied without a proof since the last proof."""
-        self.is_settled = False
-        self.settled_us = 0
+        self.is_resting = False
+        self.resting_since_us = 0
         self.searched: set[str] = set()
-        """While the source is settled, the endpoints that its searches have tried."""
+        """While the source is resting, the endpoints that its searches have tried."""
         self.repeats = 0
         """The exponent of the backoff between searches."""
 
@@ -89,8 +93,8 @@ class ChangeSources:
                 self._record_learner(source, link)
             if link is not None or source.search.is_waiting or not source.search.tried:
                 return link
-            if source.unproved and not source.is_settled:
-                self._settle(source, now_us)
+            if source.unproved and not source.is_resting:
+                self._rest(source, now_us)
                 return self.link_for(shard, now_us)
             source.search.tried.clear()  # Every replica has failed, so start again after a backoff.
             source.failures += 1
@@ -125,7 +129,7 @@ class ChangeSources:
             source.unproved.clear()
             source.search.seeks_proof = source.search.is_brief = False
             self._replicas.restore_standby()
-            source.is_settled, source.repeats = False, 0
+            source.is_resting, source.repeats = False, 0
 
     def unproved(self, source: ChangeSource, link: Link, has_advanced: bool, now_us: int) -> None:
         if link is not source.link:
@@ -134,7 +138,7 @@ class ChangeSources:
             source.search.seeks_proof, source.search.is_brief = True, self._knows_voters(source)
         source.unproved.add(link.endpoint)
         source.failures = 0
-        if source.is_settled:
+        if source.is_resting:
             source.searched.add(link.endpoint)
             source.search.tried.clear()
             return
@@ -155,13 +159,13 @@ class ChangeSources:
         voters = self._replicas.voters_of(source.search)
         return 2 * len([link for link in voters if link.map_reply is not None]) > len(voters)
 
-    def _settle(self, source: ChangeSource, now_us: int) -> None:
-        source.is_settled, source.settled_us = True, now_us
+    def _rest(self, source: ChangeSource, now_us: int) -> None:
+        source.is_resting, source.resting_since_us = True, now_us
         source.searched, source.search.tried = source.search.tried, set()
         source.search.is_brief = False
         for endpoint in source.unproved:
             source.search.avoided.pop(endpoint, None)
-        self._jitter = self._jitter or self._exchange.random.uniform(0.5, 1)
+        self._jitter = self._jitter or self._exchange.random.uniform(_JITTER_MIN, 1)
         self._check_us = now_us + self._hold_us
 
     # --- maintenance, at most once per poll period
@@ -169,11 +173,11 @@ class ChangeSources:
     def review(self, shards: list[ShardId], now_us: int) -> bool:
         """Keep only the sources of ``shards``, and move them to better replicas. Returns whether a move is pending."""
         self.by_shard = {shard: self.of(shard) for shard in shards}
-        settled = [source for source in self.by_shard.values() if source.is_settled]
-        if settled and now_us >= self._check_us:
-            settled_for_us = now_us - max([source.settled_us for source in settled])
-            self._check_us = now_us + int(self._jitter * min(settled_for_us, CHECK_US_MAX))
-            for source in settled:
+        resting = [source for source in self.by_shard.values() if source.is_resting]
+        if resting and now_us >= self._check_us:
+            resting_for_us = now_us - max([source.resting_since_us for source in resting])
+            self._check_us = now_us + int(self._jitter * min(resting_for_us, CHECK_US_MAX))
+            for source in resting:
                 self._search_if_promising(source, now_us)
         is_moving = False
         for source in self.by_shard.values():
@@ -186,30 +190,31 @@ class ChangeSources:
         return is_moving
 
     def _search_if_promising(self, source: ChangeSource, now_us: int) -> None:
-        """Resume the search of a settled source, if a replica has become reachable or the backoff has ended."""
+        """Resume the search of a resting source, if a replica has become reachable or the backoff has ended."""
         link = source.link
         if link is None:
             return
         source.searched -= self._replicas.failed_endpoints()
-        expired = self._expired(source, now_us)
+        expired, is_full = self._expired(source, now_us)
         search = Search(source.search.shard, is_watch=True)
         search.tried = (source.searched - expired) | {link.endpoint}
-        search.is_brief = self._knows_voters(source) and expired is not source.searched
+        search.is_brief = self._knows_voters(source) and not is_full
         # Without an untried replica, this dials the voters. One that answers is tried only at the next check, which
         # gives the usual replica time to get a proof.
         if self.choose(search, now_us) is not None or search.is_waiting:
-            source.is_settled, source.repeats = False, source.repeats + 1 if expired else 0
+            source.is_resting, source.repeats = False, source.repeats + 1 if expired else 0
             source.search.tried, source.search.is_brief = search.tried, search.is_brief
             self.leave(source, link, now_us)
 
-    def _expired(self, source: ChangeSource, now_us: int) -> set[str]:
-        """Return the endpoints in ``searched`` that are due to be tried again."""
-        waited_us, doublings = int((now_us - source.settled_us) / self._jitter), min(source.repeats, 16)
+    def _expired(self, source: ChangeSource, now_us: int) -> tuple[set[str], bool]:
+        """Return the endpoints in ``searched`` that are due to be tried again, and whether a full search is due."""
+        waited_us, doublings = int((now_us - source.resting_since_us) / self._jitter), min(source.repeats, 16)
         voters = self._replicas.voters_of(source.search)
         reachable = {link.endpoint for link in voters if not link.reason}
         if 2 * len(reachable) > len(voters):
             # An election may end at any moment, and no learner has a proof before the voters do.
-            return reachable if waited_us >= min(2 * self._hold_us << doublings, VOTER_SEARCH_US_MAX) else set()
-        first_us, longest_us = FULL_SEARCH_US
-        pause_us = longest_us if self._knows_voters(source) else min(first_us << doublings, longest_us)
-        return source.searched if waited_us >= pause_us else set()
+            is_due = waited_us >= min(2 * self._hold_us << doublings, VOTER_SEARCH_US_MAX)
+            return reachable if is_due else set(), False
+        first_us = FULL_SEARCH_US_MIN if self._knows_voters(source) else FIREWALLED_SEARCH_US_MIN
+        is_due = waited_us >= min(first_us << doublings, FULL_SEARCH_US_MAX)
+        return source.searched if is_due else set(), is_due
