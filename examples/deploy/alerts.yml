@@ -75,13 +75,28 @@ groups:
           summary: "Process {{ $labels.host }} refuses writes for lack of disk space."
           description: "Free disk space, delete keys, or add a host."
 
+      # A disk that is 80 % full counts only if the store takes a quarter of it, or less than 1 GiB is left.
+      - alert: ShardraftDiskNearLimit
+        expr: >-
+          shardraft_disk_limit_bytes - shardraft_disk_data_bytes <= 0.2 * shardraft_disk_size_bytes
+          and (shardraft_disk_data_bytes >= 0.25 * shardraft_disk_size_bytes
+          or shardraft_disk_limit_bytes - shardraft_disk_data_bytes < 2^30)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Process {{ $labels.host }} has {{ $value | humanize1024 }}B of disk space left."
+          description: "At the limit a host refuses puts, and a learner pauses. Delete keys or other files, or add space."
+
+      # A learner pauses 128 MiB below its quota, or at half of a smaller one.
       - alert: ShardraftStateNearQuota
-        expr: shardraft_state_used_bytes / shardraft_state_quota_bytes > 0.8
+        expr: >-
+          shardraft_state_used_bytes / (shardraft_state_quota_bytes
+          - (shardraft_tree_tier > bool 0) * clamp_max(shardraft_state_quota_bytes / 2, 2^27)) >= 0.8
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "Process {{ $labels.host }} uses {{ $value | humanizePercentage }} of its storage quota."
-          description: "At the quota it refuses puts. Delete keys, add a host, or raise state_bytes_max."
+          description: "At the quota a host refuses puts, and a learner pauses. Delete keys, or raise state_bytes_max."
 
       - alert: ShardraftStateMostlyFree
         expr: shardraft_state_free_bytes > 2^30 and shardraft_state_free_bytes > 3 * shardraft_state_used_bytes
