@@ -209,7 +209,8 @@ class Running:
         tune_collector()
         options = self._options
         if options.processes > 1:
-            root = options.data_dir.parent if options.process_index else options.data_dir
+            # The path is pinned, so its textual parent is not the directory above it.
+            root = options.data_dir / ".." if options.process_index else options.data_dir
             self._store.share_disk(root, options.processes)
         self._poll_disk()  # The first turn may already flush.
         self._host.throttling.start(cpu_usage, now_us())

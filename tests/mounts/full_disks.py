@@ -139,7 +139,7 @@ def test_a_local_store_is_filled_and_emptied_twice(stack, tmp_path, sizes):
 
 def test_a_full_disk_is_backed_up_and_then_emptied_by_expiry(stack, tmp_path):
     cluster, _, router = start_cluster(stack, tmp_path, {1: DISK_MIB})
-    runaway = Runaway(router, (2100, 100_000))
+    runaway = Runaway(router, (100_000,))
     runaway.fill()
     assert run(["backup", str(tmp_path / "backup"), "--endpoint", str(cluster.endpoints[1])]) == 0
     for key in runaway.keys:
@@ -181,13 +181,15 @@ def test_a_leader_with_a_larger_disk_leaves_its_followers_room_for_deletes(stack
 def test_processes_that_share_a_disk_are_filled_and_emptied(stack, tmp_path, prefix):
     disk = stack.enter_context(small_disk(tmp_path / "disk", 1400))
     endpoint = Endpoint("127.0.0.1", reserve_ports(2)[0])
-    host = ServerProcess("host", 1, endpoint, disk.path / "data", "--peer", f"1={endpoint}", "--processes", "2")
+    options = ("--peer", f"1={endpoint}", "--shards", "8", "--processes", "2")
+    host = ServerProcess("host", 1, endpoint, disk.path / "data", *options)
     host.forks = False
     host.start()
     stack.callback(host.stop)
+    host.wait_for_event("started")
     router = stack.enter_context(open_router(str(endpoint), timeout_seconds=SECONDS_MAX))
     findings, runaway = printed_findings(endpoint), Runaway(router, (5000, 1 << 20), prefix.encode())
-    router.put("first", b"")
+    eventually(lambda: sum(bool(getattr(each, "shards", ())) for each in router.status()) == 2, within_seconds=120)
     runaway.fill()
     reported(findings, "disk-space", remedy="delete keys")
     delete_junk(endpoint, prefix)

@@ -49,8 +49,8 @@ class Deletion:
         step = self._core.limits.batch_operations_max
         for start in range(0, len(keys), step):
             part = keys[start : start + step]
-            self._count_before = self.count
             self._deletes = [self._core.write(DELETE, key, b"", ANY_REVISION, deadline_us) for key in part]
+            self._count_before = self.count
             for call in self._deletes:
                 yield call
                 if call.error is not None:
