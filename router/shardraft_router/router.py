@@ -594,8 +594,13 @@ class Router:
         election = encode_key(election, "election")
         return self.lock(election, name=name, ttl_seconds=ttl_seconds, timeout_seconds=timeout_seconds)
 
-    async def contenders(self, lock: Key, *, timeout_seconds: Duration | None = None) -> list[Contender]:
-        """List the holder of a lock or leader of an election, then the waiters in order. Empty if it is free."""
+    async def contenders(
+        self, lock: Key, *, client_names: bool = True, timeout_seconds: Duration | None = None
+    ) -> list[Contender]:
+        """List the holder of a lock or leader of an election, then the waiters in order. Empty if it is free.
+
+        ``client_names=False`` leaves each ``client_name`` empty, which saves a round trip.
+        """
         lock = encode_key(lock, "lock")
         dispatcher = self._dispatcher
         deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_for_slot(timeout_seconds)
@@ -603,6 +608,8 @@ class Router:
         await dispatcher.wait(call)
         if call.error is not None:
             raise detached(call.error)
+        if not client_names:
+            return call.contenders
         return await with_client_names(self._driver, call.contenders, deadline_us)
 
     def register(

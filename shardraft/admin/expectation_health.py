@@ -28,10 +28,11 @@ def expectation_findings(view: ClusterView) -> Iterator[Finding]:
         reason = f"expected {named('learner', missing)} {'is' if len(missing) == 1 else 'are'} not in the read tree"
         ids = listed(missing, " ") if len(missing) <= NAMED_MAX else "ID..."
         remedy = (
-            "start each one, or check its log and its parents; after a restore, empty its data directory; "
+            "start each one, or check its log and its parents; "
+            "after a restore, save any newer data as docs/learners.md describes, then empty its data directory; "
             f"if none is needed any more, run `shardraft expect {ids} --undo`"
         )
-        is_uncertain = any(not each.is_learner for each in view.unreachable)
+        is_uncertain = any(each.host in shard.voting for each in view.unreachable for shard in view.shards)
         if is_uncertain:
             reason += " of the reachable hosts"
         yield Finding("warning" if is_uncertain else "degraded", "learner-missing", reason, remedy, tuple(missing))

@@ -15,6 +15,7 @@ from shardraft.cli.away import duration
 from shardraft.cli.common import json_of, json_option, print_done, target_of, target_options, with_router
 from shardraft.errors import Conflict, Unavailable
 from shardraft.placement.steps import in_words
+from shardraft.requests.admin import named
 
 if TYPE_CHECKING:
     from shardraft_router import Router
@@ -62,6 +63,8 @@ def expect_command(
         learners = [each for each in subjects if isinstance(each, int)]
         if current:
             learners += _current_learners(await _fetch_view(router))
+        if undo and learners and (unknown := set(learners).difference((await _fetch_view(router)).expected_learners)):
+            print(f"warning: the list does not contain {named('learner', unknown)}", file=sys.stderr)
         if learners:
             await router.admin.expect_learners(learners, undo=undo)
         if _ARCHIVE in subjects:

@@ -96,7 +96,8 @@ def lock_command(
 
         with open_router(target_of(endpoints, timeout_seconds).endpoints, timeout_seconds=timeout_seconds) as router:
             if wait != 0 and os.isatty(2) and (queue := router.contenders(lock)):
-                print(f"waiting for {shown(lock)}, held by {shown(queue[0].name) or 'another client'}", file=sys.stderr)
+                current = shown(queue[0].name or queue[0].client_name.encode()) or "another client"
+                print(f"waiting for {shown(lock)}, held by {current}", file=sys.stderr)
             with router.lock(lock, name=holder_name, ttl_seconds=ttl, wait_seconds=wait) as lease:
                 return _supervise(command, lease, shown(lock), ttl / 5 if grace is None else grace)
 

@@ -32,9 +32,10 @@ def locks_command(prefix: str, limit: int, as_json: bool, **target: Any) -> int:
     """List the held locks and elections whose names begin with PREFIX.
 
     The holder is the name that the program gave to its claim. The client is the router that last wrote or renewed the
-    claim, by default HOSTNAME:PID. After a change of the shard's leader, it is "?" until the next renewal.
+    claim, by default HOSTNAME:PID. After a change of the shard's leader, it may be unknown or outdated until the next
+    renewal. For a lock that was taken over HTTP, it is the gateway, and not the program.
 
-    To free a stuck lock, stop that client. If you cannot, pass the last column to `shardraft delete`. The next waiter
+    To free a stuck lock, stop the program. If you cannot, pass the last column to `shardraft delete`. The next waiter
     then begins at once, but the former holder notices only at its next renewal.
 
     With range partitioning, this reads all keys that begin with PREFIX.

@@ -64,7 +64,7 @@ async def release_lock(request: HttpRequest) -> HttpResponse:
 
 
 async def get_lock(request: HttpRequest) -> HttpResponse:
-    queue = await request.router.contenders(request.key, timeout_seconds=request.timeout_seconds)
+    queue = await request.router.contenders(request.key, client_names=False, timeout_seconds=request.timeout_seconds)
     if not queue:
         raise Problem(404, "not_found", "nobody holds this lock")
     return json_response(

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final
 
-from shardraft.kv.commands import DELETE, KEEP, PUT, PUT_EXPIRING, Batch, BatchResult, Outcome
+from shardraft.kv.commands import CHECK_RANGE, DELETE, KEEP, PUT, PUT_EXPIRING, Batch, BatchResult, Outcome
 from shardraft.shards.keyspace import LOCKS
 
 NAMED_CLAIMS_MAX: Final = 32_768
@@ -17,6 +17,8 @@ _SMALL_WORK_BYTES: Final = 4096
 """The fixed cost of a request covers this much work, so an ordinary get or put needs no accounting."""
 _WRITE_BYTES: Final = 4096
 """The cost of one operation of a batch, as an equivalent number of bytes copied."""
+_RANGE_BYTES: Final = 32 << 10
+"""The further cost of checking or reading a range in a transaction. Its rows count in the scan that preceded it."""
 
 
 class ClientAccount:
@@ -45,6 +47,10 @@ class ClientAccounts:
             self.accounts[connection].work_bytes += work_bytes
         return work_bytes
 
+    def charge_batch(self, connection: int, batch: Batch) -> None:
+        """Record the work for the operations of a write, a transaction or a snapshot read."""
+        self.charge(connection, _WRITE_BYTES * len(batch.kinds) + _RANGE_BYTES * batch.kinds.count(CHECK_RANGE))
+
     def count_polls(self, connection: int, change: int) -> None:
         if connection in self.accounts:
             self.accounts[connection].polls += change
@@ -54,7 +60,7 @@ class ClientAccounts:
         kinds = batch.kinds
         if len(kinds) == 1 and kinds[0] == PUT:
             return
-        self.charge(connection, _WRITE_BYTES * len(kinds))
+        self.charge_batch(connection, batch)
         if PUT_EXPIRING not in kinds and KEEP not in kinds and DELETE not in kinds:
             return
         if len(result.outcomes) != len(kinds) or LOCKS not in b"".join(batch.keys):

@@ -379,6 +379,7 @@ class Voter(Replica):
             return
         if self.raft.leading is not None:
             self.load.record_transaction(batch.keys, self.machine.key_range)
+            self._pending.clients.charge_batch(pending.connection, batch)
         self.deferred.append((pending, None))
 
     def confirm(self, number: int) -> None:

@@ -41,6 +41,7 @@ def test_only_a_declared_learner_is_missed():
     assert (page["missing_learners"], page["departed_learners"], severities(view)) == ([101], [102], ["degraded"])
     assert OF_EXPECTATIONS["learners_missing"][1](view) == 1
     assert severities(attrs.evolve(view, unreachable=(Unreachable(3, "h:3", "down"),))) == ["warning"]
+    assert severities(attrs.evolve(view, unreachable=(Unreachable(4, "spare:4", "down"),))) == ["degraded"]
     assert not severities(view_with(attrs.evolve(LEARNER, value=0), former_learners=(101, 102)))
 
 

@@ -15,7 +15,7 @@ from shardraft.cli.shards import load_between
 from shardraft.requests.clients import NAME_CHARACTERS_MAX
 from shardraft.requests.locks import REQUESTED_CLAIMS_MAX, ClaimClientsRequest
 from shardraft.types import Endpoint
-from shardraft_router.blocking import InvalidArgument, LockHeld, Stale, open_router
+from shardraft_router.blocking import InvalidArgument, LockHeld, Put, Stale, open_router
 from tests.eventually import eventually
 from tests.process.wire_client import ask
 
@@ -65,6 +65,16 @@ def test_clients_are_listed_with_their_cost_and_polls(hosts):
         eventually(lambda: listed()["[b]web"]["polls"] == 0)
 
 
+def test_the_keys_of_a_transaction_count_in_the_cost(hosts):
+    def is_charged():
+        router.batch([Put(bytes([number]) + b"/key", b"") for number in range(256)])
+        (own,) = (each for each in router.admin.clients()[0].connections if each.client_name == "batches")
+        return own.cost_per_second > 2 * own.requests_per_second
+
+    with connect(hosts, "batches") as router:
+        eventually(is_charged)
+
+
 def test_reads_are_counted_and_unknown_for_earlier_versions(hosts):
     with connect(hosts) as router:
         router.count(prefix="absent")
@@ -87,6 +97,7 @@ def test_the_client_that_last_renewed_a_claim_is_named(hosts):
         assert [(each.name, each.client_name) for each in other.contenders("named")] == [(b"", own)]
         other.keep(lease.key, 600)
         assert worker.contenders("named")[0].client_name == "other"
+        assert worker.contenders("named", client_names=False)[0].client_name == ""
 
 
 def test_a_long_queue_is_named_in_several_requests(hosts):

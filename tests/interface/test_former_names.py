@@ -66,7 +66,7 @@ def test_results_that_0_2_0_pickled_can_be_loaded(build):
     change, token, contender, compacted, learner, error = pickle.loads(pickled)
     assert (type(change), change.key, change.value, change.token) == (shardraft_router.Change, b"k", b"v", token)
     assert contender == shardraft_router.Contender(b"worker", 7, b"claim")
-    assert "worker" in repr(contender)
+    assert pickle.loads(pickle.dumps(contender)).client_name == ""
     assert compacted == shardraft_router.CompactReply(1, 2, 3, 4, 5, 6)
     assert learner == shardraft_router.LearnerAddress(101, "learner:7400", 1, 1)
     assert type(error) is shardraft_router.SnapshotRefused

@@ -289,6 +289,8 @@ class Coordinator:
     def answer(self, client: Pending, result: BatchResult) -> None:
         pending = self._context.pending
         if result.outcomes:
+            if client.batch is not None:
+                pending.clients.record_write(client.connection, client.batch, result)
             pending.answer(client, WriteReply(client.request.request_id, result, self._machine.last_applied))
         else:
             error = Unavailable(f"{OUTCOME_LOST}: check its keys", applied="unknown", shard=self._shard)

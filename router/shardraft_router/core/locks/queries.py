@@ -27,9 +27,14 @@ class Contender:
     key: bytes
     client_name: str = attrs.field(default="", eq=False)
 
-    def __repr__(self) -> str:
-        client_name = getattr(self, "client_name", "")  # A pickle of version 0.6.0 or earlier lacks this field.
-        return f"Contender(name={self.name!r}, fencing={self.fencing!r}, key={self.key!r}, client_name={client_name!r})"
+
+def _unpickle_contender(contender: object, state: dict[str, object]) -> None:
+    """Pickles of version 0.6.0 and earlier lack ``client_name``."""
+    for name, value in {"client_name": "", **state}.items():
+        object.__setattr__(contender, name, value)
+
+
+setattr(Contender, "__setstate__", _unpickle_contender)  # noqa: B010 (The compiled build replaces it with its own.)
 
 
 class LockQuery:
