@@ -211,19 +211,17 @@ class DiskWatch:
     def _review_speed(self, now_us: int) -> None:
         self._review_us = now_us + self._slow_us
         was_slow = self._is_slow
-        self._is_slow = self._sync_times.exceed(self._slow_us, now_us)
-        if not was_slow and not self._is_slow:
+        seems_slow = self._sync_times.exceed(self._slow_us, now_us)
+        # A change wakes all groups, so a single slow sync causes only a probe.
+        self._is_slow = seems_slow and (was_slow or self._sync_times.agree_on(self._slow_us))
+        if not was_slow and not seems_slow:
             return
         voters = [voter for voter in self._voters.values() if not voter.stopped]
         for voter in voters:
             if voter.raft.has_slow_disk is not self._is_slow:
                 voter.raft.disk_speed_changed(self._is_slow, now_us)
                 self._touch(voter)
-        if (
-            self._is_slow
-            and self._commits.oldest_begun_us is None
-            and self._sync_times.idle_us(now_us) >= DISK_PROBE_US
-        ):
+        if seems_slow and self._commits.oldest_begun_us is None and self._sync_times.idle_us(now_us) >= DISK_PROBE_US:
             self._probe(voters, now_us)
 
     def _probe(self, voters: list[Voter], now_us: int) -> None:

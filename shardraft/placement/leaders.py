@@ -67,7 +67,7 @@ def _fitness_of_targets(draft: Draft) -> dict[HostId, Fitness]:
     are_all_throttled = all(each.is_throttled for each in hosts.values())
     return {
         host: fitness_of(
-            is_full=not draft.has_space(host),
+            is_full=draft.is_low_on_space(host),
             is_leaving=host not in draft.available,
             is_slow=each.has_slow_disk or (each.is_throttled and not are_all_throttled),
         )
@@ -91,6 +91,8 @@ class LeaderPlanner:
         fitness = _fitness_of_targets(draft)
         self._fit = {host for host in fitness if fitness[host] is Fitness.FIT}
         self._slow = {host for host in fitness if fitness[host] is Fitness.SLOW}
+        self._fit_with_margin = {host for host in self._fit if draft.has_space(host)}
+        """The targets of transfers that can wait. Without a margin, a nearly full host would gain and lose leaders."""
         self._leads = Counter(shard.heir or shard.leader for shard in draft.state.shards)
         self._open: dict[HostId, list[ShardState]] = {host: [] for host in draft.state.hosts}
         """For each host, the shards that it leads and that can still be transferred in this plan."""
@@ -131,12 +133,16 @@ class LeaderPlanner:
 
     def _relieve(self, host: HostId, why: str) -> None:
         for shard in list(self._open[host]):
-            targets = self._successors(shard, self._fit) or self._successors(shard, self._slow)
+            targets = (
+                self._successors(shard, self._fit_with_margin)
+                or self._successors(shard, self._fit)
+                or self._successors(shard, self._slow)
+            )
             if targets and self._transfers < TRANSFERS_MAX:
                 self._lead(shard, min(targets, key=self._leads.__getitem__), f"host {host} is {why}")
 
     def _follow_priorities(self) -> None:
-        highest = max(map(self._priority, self._fit), default=0)
+        highest = max(map(self._priority, self._fit_with_margin), default=0)
         for host, shards in self._open.items():
             for shard in list(shards) if self._priority(host) < highest else ():
                 target = min(self._targets(shard), key=self._leads.__getitem__, default=host)
@@ -240,7 +246,7 @@ class LeaderPlanner:
         """
         if self._draft.state.hosts[shard.leader].has_slow_disk:
             return []
-        successors = self._successors(shard, self._fit)
+        successors = self._successors(shard, self._fit_with_margin)
         return [host for host in successors if self._priority(host) >= self._priority(shard.leader)]
 
     def _priority(self, host: HostId) -> int:

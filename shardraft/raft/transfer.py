@@ -268,7 +268,7 @@ class LeadershipTransfer:
             return True
         if raft.timer_delay_ms == UNKNOWN_DELAY:
             return False
-        return leader.round == 0 or any(each.is_slow or each.lacks_space for each in leader.followers)
+        return leader.round == 0 or any(each.is_slow for each in leader.followers)
 
     def _follower_lacks_space(self) -> bool:
         lacks_space = False

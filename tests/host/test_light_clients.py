@@ -10,9 +10,11 @@ from shardraft.host.reads.light_clients import (
     HALF_LIFE_US,
     LIGHT_READS_MAX,
     SHARE_DIVISOR,
+    SHORT_SCAN_BYTES_MAX,
     SHORT_SCAN_ROWS_MAX,
     LightClients,
 )
+from shardraft.host.reads.queue import EXAMINED_READS_MAX
 from shardraft.requests import Consistency, OrderedScanRequest, ReadRequest, ScanPart, ScanRequest
 from tests.host.cluster import CLIENT
 from tests.host.test_overload import KEY, Rig
@@ -74,3 +76,29 @@ def test_a_client_becomes_light_again():
         clients.decay(periods * HALF_LIFE_US)
     clients.charge(*waiting(COUNT, 100), 1_000, False)
     assert clients.choose(reads, []) == reads
+
+
+def test_short_reads_keep_their_turn_beside_long_calls_however_many_they_are():
+    clients, lists = after_heavy_work(), waiting(LIST, HEAVY)
+    assert clients.choose(lists, waiting(attrs.evolve(COUNT, continues=True), HEAVY)) == lists
+
+
+@pytest.mark.parametrize("cost_bytes", [SHORT_SCAN_BYTES_MAX, SHORT_SCAN_BYTES_MAX + 1])
+def test_counts_of_a_small_range_do_not_wait_for_the_share_of_long_calls(cost_bytes):
+    clients, (long, earlier, later) = after_heavy_work(), waiting(COUNT, 100, 101, 101)
+    earlier.answered = True
+    clients.charge(long, 1 << 20, True)
+    clients.charge(earlier, cost_bytes, True)
+    chosen = clients.choose([later], waiting(attrs.evolve(COUNT, continues=True), 100))
+    assert chosen == ([later] if cost_bytes == SHORT_SCAN_BYTES_MAX else [])
+
+
+def test_a_light_read_is_found_behind_more_reads_than_a_turn_examines():
+    rig = Rig()
+    rig.overload.marking_connections.add(HEAVY)
+    rig.overload.record_late(rig.cluster.now_us)
+    for number in range(1_000, 1_000 + 2 * EXAMINED_READS_MAX):
+        rig.process.host.step(RequestReceived(rig.cluster.now_us, HEAVY, attrs.evolve(GET, request_id=number)))
+    read = rig.send(GET)
+    rig.turns(3)
+    assert rig.outcomes([read]) == ["served"]

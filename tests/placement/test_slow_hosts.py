@@ -37,3 +37,10 @@ CASES = {
 def test_rule(name):
     state, expected = CASES[name]
     assert actions(state) == expected
+
+
+def test_hosts_without_room_for_more_replicas_still_relieve_a_host_in_maintenance():
+    nearly_full = {"disk_bytes": 1_000 << 20, "free_bytes": 150 << 20}
+    assert actions(cluster(3, "123", {1: {"away_ms": 1}, 2: nearly_full, 3: nearly_full})) == [
+        "shard 1: let host 2 lead"
+    ]

@@ -93,10 +93,12 @@ def test_full_hosts_hand_over_to_a_slow_disk_which_leads_until_it_hangs():
         limit_free_space(cluster, host, 100 << 20)
     cluster.run_until(lambda: leaders(cluster) == {1}, seconds_max=20)
     terms = cluster.terms()
-    cluster.keep_calling(1, timeout_us=60_000_000)
-    cluster.run(seconds=25)
-    assert cluster.terms() == terms
+    for _ in range(5):  # Two full voters allow no puts.
+        delete = cluster.delete(cluster.key_in(1))
+        cluster.run(seconds=5)
+        assert (delete.done, delete.error, cluster.terms()) == (True, None, terms)
     cluster.set_syncs(1_000, 1)
+    cluster.delete(cluster.key_in(1))
     cluster.run_until(lambda: not cluster.host(1).leads(), seconds_max=LAST_RESORT_TIMEOUTS + 3)
 
 

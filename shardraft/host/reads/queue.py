@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 from collections import deque
+from itertools import islice
 from typing import Final, TypeAlias
 
 from shardraft.host.overload import overloaded_error, wait_us_max
 from shardraft.host.pending import Pending, PendingRequests, continues
-from shardraft.host.reads.light_clients import LightClients
+from shardraft.host.reads.light_clients import LIGHT_READS_MAX, LightClients
 from shardraft.host.reads.paced import Reader
 
 KEPT_READS: Final = 2
 """A read is served, however long it has waited, unless this many wait behind it. Otherwise the host could fall idle."""
+EXAMINED_READS_MAX: Final = 512
+"""A turn looks for light clients among this many of each queue's newest reads, so its cost is bounded in a flood."""
 
 QueuedRead: TypeAlias = tuple[Pending, Reader]
+
+
+def _newest(queue: deque[QueuedRead]) -> list[Pending]:
+    return [pending for pending, _ in islice(reversed(queue), EXAMINED_READS_MAX) if not pending.answered][::-1]
 
 
 class ReadQueue:
@@ -71,8 +78,7 @@ class ReadQueue:
         self._clients = clients
         clients.decay(now_us)
         if clients.credit_bytes > 0:
-            new = [pending for pending, _ in self._reads] + [pending for pending, _ in self._unmarked]
-            self._light = clients.choose(new, [pending for pending, _ in self._continuing])
+            self._light = clients.choose(_newest(self._reads) + _newest(self._unmarked), _newest(self._continuing))
 
     def charge(self, pending: Pending, cost_bytes: int) -> None:
         """Record the cost of the last read that ``take`` returned."""
@@ -82,9 +88,10 @@ class ReadQueue:
     def _remove(self, pending: Pending) -> QueuedRead:
         self.count -= 1
         for queue in [self._reads, self._continuing, self._unmarked]:
-            for position, read in enumerate(queue):
+            # The reads that have gone first in this turn may have been added again.
+            for position, read in enumerate(islice(reversed(queue), EXAMINED_READS_MAX + LIGHT_READS_MAX)):
                 if read[0] is pending:
-                    del queue[position]
+                    del queue[-1 - position]
                     return read
         raise AssertionError("no other read is taken or refused before those that go first")
 
