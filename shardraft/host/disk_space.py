@@ -145,21 +145,23 @@ class DiskSpaceMonitor:
 
     def refusal(self, voter: Voter, request: WriteRequest) -> ShardraftError | None:
         """Return the error for a write that lacks disk space, or count the write and return None."""
-        error = self._refusal(voter, False)
+        error = self._refusal(voter, False, self._unflushed_put_bytes_max)
         if error is not None and voter.only_deletes(request):
-            error = self._refusal(voter, True)
+            error = self._refusal(voter, True, 0)
         if error is None:
             self._unflushed_bytes += len(request.payload)
         return error
 
     def refuses_part(self, voter: Voter, part: Batch) -> bool:
         """Like ``refusal``, for a shard's part of a transaction before it takes a hold. Later steps always pass."""
-        if self._refusal(voter, PUT not in part.kinds and PUT_EXPIRING not in part.kinds) is not None:
+        # A refusal aborts the whole transaction, so plain puts wait for a flush first.
+        put_bytes_max = self._unflushed_put_bytes_max * 3 // 2
+        if self._refusal(voter, PUT not in part.kinds and PUT_EXPIRING not in part.kinds, put_bytes_max) is not None:
             return True
         self._unflushed_bytes += sum([len(key) for key in part.keys]) + sum([len(value) for value in part.values])
         return False
 
-    def _refusal(self, voter: Voter, only_deletes: bool) -> ShardraftError | None:
+    def _refusal(self, voter: Voter, only_deletes: bool, put_bytes_max: int) -> ShardraftError | None:
         """A follower redirects a write anyway. A leader that is about to hand over keeps its shard available."""
         leading = voter.raft.leading
         if leading is None:
@@ -176,8 +178,11 @@ class DiskSpaceMonitor:
                 f"takes deletes only, because it needs voters that are low on disk space or at their quota ({hosts}): "
                 "delete keys, or see `shardraft health` for the space to add"
             )
+            # A follower may have regained space between its last report and the start of quiescence.
+            leading.wake()
+            self._touch(voter)
         elif not self._entries_fit or self._must_flush_first(
-            self._unflushed_bytes_max if only_deletes or is_leaving else self._unflushed_put_bytes_max
+            self._unflushed_bytes_max if only_deletes or is_leaving else put_bytes_max
         ):
             text, retry_ms = "has too little disk space for more writes until it has flushed", FLUSH_RETRY_MS
         return Overloaded(f"host {self._host} {text}", retry_after_ms=retry_ms, shard=voter.shard) if text else None
@@ -213,7 +218,10 @@ class DiskSpaceMonitor:
             return f"its state holds {held} of {quota} {AT_QUOTA}"
         unflushed_bytes = max(self._unflushed_bytes, self._flusher.buffer_bytes) >> 20 << 20
         shortage = self._space.shortage(self._learner is not None, unflushed_bytes)
-        return shortage if self._entries_fit or not self._voters else f"it has paused replication, as {shortage}"
+        if self._learner is None and (self._entries_fit or not self._voters):
+            return shortage
+        shortage += ", plus room for any writes that it has missed"
+        return shortage if self._learner is not None else f"it has paused replication, as {shortage}"
 
     def status(self) -> DiskStatus:
         """Return the free space, and which writes this host refuses in shards that no other host can lead."""

@@ -204,3 +204,19 @@ def test_a_flush_waits_for_disk_space(cluster: Cluster) -> None:
     measure(cluster, DiskUsage(33 * MIB))
     cluster.run(0.2)
     assert leader.host.flusher.idle
+
+
+def test_a_refusal_makes_a_quiescent_leader_ask_whether_its_followers_are_still_low(cluster: Cluster) -> None:
+    leader = cluster.leader_of(SHARD)
+    cluster.run(30)
+    leading = leader.host.voters[SHARD].raft.leading
+    assert leading.quiescence.is_quiescent
+    for follower in leading.followers:
+        follower.lacks_space = True  # As if its host regained space just after its last heartbeat reply.
+    put(cluster, leader, 1, b"k")
+    cluster.run(1)
+    assert "needs voters that are low on disk space" in str(refusal(cluster, leader, 1))
+    leader.replies.clear()
+    put(cluster, leader, 1, b"k")
+    cluster.settle()
+    assert isinstance(cluster.reply_to(leader, 1), WriteReply)
