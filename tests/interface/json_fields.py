@@ -12,7 +12,9 @@ from unittest import mock
 from shardraft.cli import main
 from shardraft.deploy.system import System
 
+_CLAIM = "{{job}}.locks/" + "0" * 32
 COMMANDS = (
+    f"put {_CLAIM} me --ttl 600", "locks", f"delete {_CLAIM}", "expect 999", "expect 999 --undo",
     "put k v --token", "get k", "scan k", "watch k --follow --limit 1", "delete k --token", "status", "health", "tree",
     "hosts", "shards", "clients", "plan", "level --release", "transfer --shard 1 --to 2", "away 3 --for 1s",
     "away 3 --undo", "drain 3 --undo", "snapshot", "compact", "put d/k v", "backup {folder}/backup",
