@@ -52,6 +52,7 @@ _STALLED_REMEDY: Final = "start the hosts that are down; for those that are runn
 _TOGETHER_REMEDY: Final = "stop fewer hosts at a time; `shardraft shards` shows the voters of each shard"
 _QUOTA_REMEDY: Final = "delete keys, raise state_bytes_max under [limits] and restart the process, or add a host"
 _NO_DELETES_REMEDY: Final = "add the disk space that the reason names, or replace the host"
+_SPACE_FIRST_REMEDY: Final = "first make space on that host; `shardraft health` says how much it needs"
 _REMEDIES: Final = {
     "cluster-unreachable": "check the endpoints and certificates, and that the hosts are running",
     "addresses-unreachable": "check again from the cluster's own network; the other hosts cannot be judged from here",
@@ -91,7 +92,7 @@ _REMEDIES: Final = {
 class StopCheck:
     """Whether every shard of ``hosts`` keeps a working quorum without all of them.
 
-    If not, ``findings`` says why. It also has a warning if other hosts would stop with the same service.
+    If not, ``findings`` says why. It may also have warnings, for example if other hosts stop with the same service.
     """
 
     host: HostId
@@ -124,7 +125,7 @@ def health_of(
 
     Stuck splits and shards that should be split are reported only if ``state`` is given; see ``needs_planner_state``.
     """
-    stop = None if can_stop is None else _with_sibling_warning(view, check_stop(view, can_stop))
+    stop = None if can_stop is None else _with_warnings(view, check_stop(view, can_stop))
     if not view.hosts or not view.shards:
         warnings = [*stranded_findings(view), *_certificates(view, caller)]
         return Health("unavailable", (_cluster_unreachable(view), *warnings), stop)
@@ -140,7 +141,7 @@ def health_of(
     findings += [*_stuck_transactions(view, contact), *limit_findings(view), *slowness_findings(view.processes)]
     if state is not None and not view.address_problem:
         findings += [*_stuck_split(view, state, contact), *_cancelled_splits(state), *_dominant_shard(state)]
-    findings = _after_recovery(_by_machine(findings, view, contact), view, state)
+    findings = _after_recovery(_by_machine(_with_space_first(findings, view), view, contact), view, state)
     findings = [*joined_findings(findings, view), *expectation_findings(view)]
     # The verdict must not depend on the client's endpoints.
     optional = set(view.unlisted_learners).difference(view.expected_learners)
@@ -361,6 +362,16 @@ def _with_domain(finding: Finding, view: ClusterView, domains: dict[HostId, str]
     return attrs.evolve(finding, reason=reason, domain=domains.get(host, ""))
 
 
+def _with_space_first(findings: list[Finding], view: ClusterView) -> list[Finding]:
+    """Replace the advice to wait for a host that has no space to catch up."""
+    full = {(reply.host,) for reply in view.hosts if reply.room.refused is Refused.WRITES}
+    waits = (_REMEDIES["replicas-behind"], _REMEDIES[CATCHING_UP])
+    return [
+        attrs.evolve(each, remedy=_SPACE_FIRST_REMEDY) if each.hosts in full and each.remedy in waits else each
+        for each in findings
+    ]
+
+
 def _after_recovery(findings: list[Finding], view: ClusterView, state: ClusterState | None) -> list[Finding]:
     """Return ``findings`` with remedies that allow for fenced hosts, and with a finding for keys without a shard."""
     fenced = FencedHosts(view)
@@ -476,14 +487,29 @@ def _certificates(view: ClusterView, caller: CallerCertificate | None) -> Iterat
         yield _finding("warning", "revocation-list-outdated", reason, hosts)
 
 
-def _with_sibling_warning(view: ClusterView, stop: StopCheck) -> StopCheck:
-    """Add a warning if the check omits hosts that stop with the same ``--processes`` command. It keeps its verdict."""
+def _with_warnings(view: ClusterView, stop: StopCheck) -> StopCheck:
+    """Add the warnings, which leave the verdict as it is."""
+    return attrs.evolve(stop, findings=(*stop.findings, *_refused_puts(view, stop), *_unchecked_siblings(view, stop)))
+
+
+def _refused_puts(view: ClusterView, stop: StopCheck) -> Iterator[Finding]:
+    """Yield a warning if the remaining quorum would depend on hosts that are low on disk space."""
+    low = {reply.host for reply in view.hosts if reply.room.refused}
+    accepting = [shard for shard in view.shards if shard.is_quorum(set(shard.in_sync) - low)]
+    refusing = [shard for shard in accepting if not shard.is_quorum(set(shard.in_sync) - low - set(stop.hosts))]
+    for hosts, ids in _grouped((shard.voting & low, shard) for shard in refusing if stop.safe):
+        reason = f"{named('shard', ids)} would refuse puts, for lack of space on {named('host', hosts)}"
+        yield Finding("warning", "disk-space", reason, _SPACE_FIRST_REMEDY, hosts, tuple(ids))
+
+
+def _unchecked_siblings(view: ClusterView, stop: StopCheck) -> Iterator[Finding]:
+    """Yield a warning if the check omits hosts that stop with the same ``--processes`` command."""
     machines = view.machines
     checked = [host for host in stop.hosts if host in machines]
     siblings = {each for host in checked for each in machines[host].hosts if each % ID_STEP == host % ID_STEP}
     omitted = siblings.difference(checked)
     if not omitted:
-        return stop
+        return
     reason = f"stopping the service also stops {named('host', omitted)}, which this check does not cover"
     if obstacle := next(_obstacles(view, siblings), None):
         reason += f"; it is not safe to stop the service ({obstacle.reason})"
@@ -491,8 +517,7 @@ def _with_sibling_warning(view: ClusterView, stop: StopCheck) -> StopCheck:
     remedy = f"check the whole machine with `shardraft health --can-stop {','.join(names)}`"
     if not all(siblings.issuperset(machines[host].hosts) for host in checked):
         remedy += f", or only the service with `shardraft health --can-stop {','.join(map(str, sorted(siblings)))}`"
-    warning = Finding("warning", "siblings-unchecked", reason, remedy, tuple(sorted(omitted)))
-    return attrs.evolve(stop, findings=(*stop.findings, warning))
+    yield Finding("warning", "siblings-unchecked", reason, remedy, tuple(sorted(omitted)))
 
 
 def _obstacles(view: ClusterView, stopping: set[HostId]) -> Iterator[Finding]:
@@ -515,13 +540,20 @@ def _obstacles(view: ClusterView, stopping: set[HostId]) -> Iterator[Finding]:
         finding = _finding("unavailable", "too-few-voters", reason, sorted(stopping), small)
         yield finding if len(stopping) == 1 else attrs.evolve(finding, remedy=_TOGETHER_REMEDY)
     excluded = {*stopping, *(reply.host for reply in view.hosts if reply.readiness.ready is False)}
+    full = {reply.host for reply in view.hosts if reply.room.refused is Refused.WRITES}
+    if full >= stopping:  # Such hosts store no entries, and must stay stoppable for their repair.
+        full = set()
     at_risk = []
     for shard in shards:
-        remaining = set(shard.in_sync) - excluded
+        remaining = set(shard.in_sync) - excluded - full
         if shard.leader != NO_HOST and shard.shard not in small and not shard.is_quorum(remaining):
             at_risk.append((shard.voting - remaining - stopping, shard))
     for hosts, ids in _grouped(at_risk):
         verb = "is" if len(hosts) == 1 else "are"
-        reason = f"{named('shard', ids)} would have no quorum: {named('host', hosts)} {verb} down, behind or not ready"
-        unjudged = sorted(contact.unjudged.intersection(hosts))
-        yield _unjudged(unjudged, ids) if unjudged else _finding("unavailable", "would-lose-quorum", reason, hosts, ids)
+        problem = "out of disk space" if full.issuperset(hosts) else "down, behind or not ready"
+        reason = f"{named('shard', ids)} would have no quorum: {named('host', hosts)} {verb} {problem}"
+        finding = _finding("unavailable", "would-lose-quorum", reason, hosts, ids)
+        if unjudged := sorted(contact.unjudged.intersection(hosts)):
+            yield _unjudged(unjudged, ids)
+        else:
+            yield finding if full.isdisjoint(hosts) else attrs.evolve(finding, remedy=_SPACE_FIRST_REMEDY)

@@ -231,3 +231,24 @@ def test_several_hosts_or_a_domain_are_checked_together():
         (False, (3, 9), ["unknown-host"]),
         (False, (), ["unknown-domain"]),
     ]
+
+
+def with_refusals(replies, *levels):
+    rooms = [DiskStatus(0, Refused(level), "full" if level else "") for level in levels]
+    return view_of([attrs.evolve(reply, room=room) for reply, room in zip(replies, rooms, strict=True)])
+
+
+@pytest.mark.parametrize(("levels", "expected"), [((0, 0, 2), [3]), ((1, 1, 2), [3]), ((2, 2, 2), [1, 2, 3])])
+def test_a_host_cannot_stop_if_the_quorum_would_need_a_fuller_one(levels, expected):
+    assert stoppable(with_refusals(cluster(), *levels)) == expected
+
+
+def test_a_stop_that_would_make_a_shard_refuse_puts_has_a_warning():
+    checks = [health_of(with_refusals(cluster(), 0, 0, Refused.PUTS), host).can_stop for host in (1, 3)]
+    assert [(each.safe, [found.hosts for found in each.findings]) for each in checks] == [(True, [(3,)]), (True, [])]
+
+
+def test_nobody_is_told_to_wait_for_a_host_without_space():
+    health = health_of(with_refusals(cluster(match_index=0), 0, 0, Refused.WRITES), can_stop=1)
+    advice = {each.code: each.remedy.split()[0] for each in (*health.findings, *health.can_stop.findings)}
+    assert advice == {"replicas-behind": "first", "disk-space": "add", "would-lose-quorum": "first"}

@@ -1,14 +1,13 @@
 """Declares a test as the drill of a finding of ``health``. The test may be in any file below ``tests``.
 
-A drill provokes the finding, carries out the printed remedy, and checks that no acknowledged write is lost::
+A drill provokes the finding, carries out the printed remedy, and checks that no acknowledged write is lost.
+With the decorator ``@drill("host-unreachable")``, its steps could be::
 
-    @drill("host-unreachable")
-    def test_a_stopped_host_is_started(cluster):
-        findings = printed_findings(*cluster.voter_endpoints)
-        cluster.processes[3].kill()
-        reported(findings, "host-unreachable", remedy="start it")
-        cluster.start(3)
-        cleared(findings, "host-unreachable")
+    findings = printed_findings(*cluster.voter_endpoints)
+    cluster.processes[3].kill()
+    reported(findings, "host-unreachable", remedy="start it")
+    cluster.start(3)
+    cleared(findings, "host-unreachable")
 """
 
 from __future__ import annotations
