@@ -312,6 +312,9 @@ class Lease:
         with driver.cancel_scope(shield=True):
             while not claim.is_released and await driver.wait_until(self._changed, deadline_us):
                 pass
+        if claim.awaits_earlier_writes() and not claim.is_released:
+            message = "the lock %r stays held until this router's earlier writes have ended, or until it expires"
+            driver.log(logging.WARNING, message, self._lock)
 
     def _release_soon(self) -> None:
         """Schedule the release from a context that must not use the core: another event loop, or a finalizer."""

@@ -673,7 +673,8 @@ class Router:
         self._knows_limits = self._core.shard_map is not None
         usual = self._core.limits.value_bytes_max
         if not self._knows_limits and any(isinstance(value, bytes) and len(value) > usual for value in values):
-            await self._driver.await_map(deadline_us)
+            with self._driver.waiting_write(deadline_us):
+                await self._driver.await_map(deadline_us)
 
 
 def _status_of(call: HostCall) -> StatusReply | HostUnreachable:

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from random import Random
-from types import SimpleNamespace
 
 import attrs
 
@@ -35,6 +34,7 @@ from shardraft.kv.records import encode_record
 from shardraft.kv.scan import RowIterator
 from shardraft.kv.state_machine import MachineState, ShardStateMachine
 from shardraft.kv.time_slice import UNLIMITED, TimeSlice
+from shardraft.kv.transactions.table import Hold
 from shardraft.levels import FEATURE_LEVEL
 from shardraft.requests import (
     ClientReply,
@@ -118,7 +118,7 @@ def learner_at(host: HostId) -> str:
 
 def key_held(shard: ShardId = 1) -> Overloaded:
     """Return a host's error for a key that an unfinished transaction holds."""
-    return key_held_error(shard, SimpleNamespace(transaction=(shard, 1)))
+    return key_held_error(shard, Hold((shard, 1), {}, 1, 0))
 
 
 class FakeCluster:

@@ -6,6 +6,7 @@ from shardraft.errors import LeaseLost, WrongShard
 from shardraft.host.overload import overloaded_error
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft_router.core import RouterLimits
+from shardraft_router.core.earlier_writes import CompoundWrite
 from tests.router.cluster import FakeCluster, World, key_held, writes
 
 KEY = b"{job}/late"
@@ -134,8 +135,44 @@ def test_a_missing_key_proves_a_broken_lock_only_during_the_lease(world, release
     claim = acquire(world, ttl_ms=1000)
     world.delete(claim.key)
     world.settle()
-    refuse(world, b"late", key_held())
-    world.put(KEY, seconds=release_seconds)
+    world.holding = True
     claim.release()
+    world.pass_time(release_seconds)
+    world.holding = False
     world.pass_time(3)
     assert (claim.is_released, isinstance(claim.error, LeaseLost)) == (True, is_lost)
+
+
+@pytest.mark.parametrize("is_broken", [False, True])
+def test_a_release_that_waits_for_a_write_reports_a_broken_lock_meanwhile(world, is_broken):
+    claim = acquire(world)
+    world.delete(claim.key if is_broken else b"other")
+    world.settle()
+    refuse(world, b"late", key_held())
+    world.put(KEY)
+    claim.release()
+    world.pass_time(0.5)
+    assert (claim.awaits_earlier_writes(), isinstance(claim.error, LeaseLost)) == (True, is_broken)
+
+
+@pytest.mark.parametrize(("write", "waits"), [("put", True), ("other shard", False)])
+def test_a_write_from_before_the_acquisition_delays_the_release_only_in_the_same_shard(world, write, waits):
+    refuse(world, b"late", key_held())
+    WRITES[write](world)
+    claim = acquire(world)
+    claim.release()
+    world.pass_time(0.5)
+    assert claim.is_released is not waits
+
+
+def test_a_failed_compound_write_does_not_make_the_release_wait_for_later_writes(world):
+    claim, write = acquire(world), CompoundWrite(world.core.unqueued_writes)
+    write.begin()
+    claim.release()
+    refuse(world, b"late", key_held())
+    later = world.put(KEY)
+    world.pass_time(0.1)
+    write.has_failed = True
+    write.end()
+    world.pass_time(0.1)
+    assert (claim.is_released, later.done) == (True, False)

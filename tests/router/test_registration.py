@@ -71,7 +71,7 @@ async def test_an_update_leaves_the_value_of_another_client_alone():
 
 
 @pytest.mark.parametrize("then", ["renewal", "update", "close"])
-async def test_an_update_with_an_unknown_outcome_is_recognized(then):
+async def test_an_update_with_an_unknown_outcome_is_recognized(then, caplog):
     async with registered() as (server, router, registration):
         async with anyio.create_task_group() as tasks:
             await start_update(tasks, server, registration)
@@ -82,6 +82,7 @@ async def test_an_update_with_an_unknown_outcome_is_recognized(then):
         elif then == "update":
             await registration.update(b"busy")
         assert registration.is_registered
+    assert "cannot renew" not in caplog.text
     assert server.cluster.stored(b"service") is None
 
 

@@ -133,3 +133,15 @@ async def test_an_idle_router_closes_without_sleeping(monkeypatch):
                 await router.put("key", b"")
             monkeypatch.delattr(Driver, "sleep")
         assert not server.cluster.batches[-1].keys
+
+
+async def test_a_release_that_earlier_writes_delay_logs_the_cause(monkeypatch, caplog):
+    monkeypatch.setattr(Driver, "limits", RouterLimits(release_ms_max=20))
+    async with serving(hosts=1, shards=1) as server, open_router(server.endpoints) as router:
+        async with anyio.create_task_group() as tasks:
+            async with router.lock("job", ttl_seconds=600):
+                server.hold()
+                tasks.start_soon(router.put, "key", b"")
+                await server.seen(WriteRequest, 2)
+            server.release()
+        assert "stays held until this router's earlier writes have ended" in caplog.text

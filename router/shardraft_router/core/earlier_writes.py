@@ -11,6 +11,8 @@ from typing import Protocol
 from shardraft.types import NEVER_US
 from shardraft_router.core.calls import AtomicCall, Call, UrgentWrite, WriteGroup
 from shardraft_router.core.counters import SumWrite
+from shardraft_router.core.tasks import CoreTask
+from shardraft_router.core.writes import WriteLane
 
 
 class WriteQueues(Protocol):
@@ -50,17 +52,20 @@ class CompoundWrite(Call):
 
 
 class SlotWait(Call):
-    """Represents a write that waits for a call slot. The call that follows is recognized by its equal deadline."""
+    """Represents a write that waits for a call slot or the cluster's limits. Its call will have the same deadline."""
 
     __slots__ = ()
 
 
 class EarlierWrites:
-    """The program's writes, to any shard, that were unfinished or in a live batch when this object was created."""
+    """The program's writes, to any shard, that were unfinished or in a live batch when this object was created.
 
-    def __init__(self, queues: WriteQueues) -> None:
+    It omits the ``unrelated`` ones.
+    """
+
+    def __init__(self, queues: WriteQueues, unrelated: set[Call] | None = None) -> None:
         self._queues = queues
-        self._unfinished = self._search()
+        self._unfinished = [call for call in self._search() if unrelated is None or call not in unrelated]
         self._calls = set(self._unfinished)
         self._slot_deadlines_us: set[int] = set()
         self._has_failed_compound = False
@@ -85,7 +90,9 @@ class EarlierWrites:
     def _add_successors(self) -> None:
         """Add the calls that have followed a wait for a slot, or that a failed compound write may have left behind."""
         for call in self._search():
-            is_successor = self._has_failed_compound or call.deadline_us in self._slot_deadlines_us
+            # A failed write cancels its calls, except that a state machine's task still appends its command.
+            is_left_behind = self._has_failed_compound and (call.done or isinstance(call.group, CoreTask))
+            is_successor = is_left_behind or call.deadline_us in self._slot_deadlines_us
             if is_successor and not isinstance(call, (SlotWait, CompoundWrite)):
                 self._unfinished.append(call)
                 self._calls.add(call)
@@ -94,6 +101,17 @@ class EarlierWrites:
 
     def _search(self) -> list[Call]:
         return [call for part in self._queues.queued_writes() for call in _program_calls(part)]
+
+
+def writes_outside(lane: WriteLane, queues: WriteQueues) -> set[Call]:
+    """Return the program's writes that have no part in ``lane``, and do not wait for a slot."""
+    outside = {call for part in queues.queued_writes() for call in _program_calls(part) if type(call) is not SlotWait}
+    if outside:
+        inside: list[Call] = []
+        lane.collect_calls(inside)
+        for part in inside:
+            outside.difference_update(_program_calls(part))
+    return outside
 
 
 def _program_calls(part: Call) -> Sequence[Call]:

@@ -12,8 +12,8 @@ import os
 import socket
 import warnings
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol
 
@@ -264,10 +264,17 @@ class Driver(ABC):
 
     async def wait_to_write(self, timeout_seconds: Duration | None) -> int:
         """Like ``wait_for_slot``, for a write, which the release of a lock must not overtake."""
-        wait = SlotWait(self.begin(timeout_seconds))
+        deadline_us = self.begin(timeout_seconds)
+        with self.waiting_write(deadline_us):
+            return await self._wait_for_slot(deadline_us)
+
+    @contextmanager
+    def waiting_write(self, deadline_us: int) -> Iterator[None]:
+        """Count a write as begun while it waits. The caller must submit it before its next await."""
+        wait = SlotWait(deadline_us)
         self.core.unqueued_writes[wait] = None
         try:
-            return await self._wait_for_slot(wait.deadline_us)
+            yield
         finally:
             wait.done = True
             del self.core.unqueued_writes[wait]

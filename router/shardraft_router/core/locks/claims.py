@@ -19,7 +19,7 @@ from shardraft.types import NEVER_US, HostId, Revision
 from shardraft_router.core.arguments import Given
 from shardraft_router.core.batches import Session, SessionSource
 from shardraft_router.core.calls import AtomicCall, Call, PageCall, ReadCall, UrgentWrite, WriteCall
-from shardraft_router.core.earlier_writes import EarlierWrites, WriteQueues
+from shardraft_router.core.earlier_writes import EarlierWrites, WriteQueues, writes_outside
 from shardraft_router.core.exchange import (
     FINAL_ERRORS,
     Exchange,
@@ -44,6 +44,10 @@ _NOT_INDEXED: Final[tuple[type[ShardraftError], ...]] = (Overloaded, *FINAL_ERRO
 """Errors of a lock query after which the claim falls back to scanning the lock's queue itself."""
 _FIRST_POLL_US: Final = 1_000
 """How soon a release checks again whether the earlier writes have ended."""
+_POLLS_PER_WAIT: Final = 4
+"""A later interval is the wait so far divided by this, which bounds the delay that polling adds."""
+_SLOW_RELEASE_US: Final = 100_000
+"""A release that has waited this long checks whether the lock was broken, while its caller can still be told."""
 _MILLION: Final = 1_000_000
 
 
@@ -212,8 +216,11 @@ class Locks:
         query.timeout_from_us += 1000 * hold_ms
         return query
 
+    def lane_of(self, key: bytes) -> WriteLane:
+        return self.core.write_lane(self._shard_map.routing_key(key))
+
     def leader_of(self, key: bytes) -> HostId:
-        return self.core.write_lane(self._shard_map.routing_key(key)).route.leader
+        return self.lane_of(key).route.leader
 
     def _read_pages(self, prefix: bytes, call: QueueCall) -> Steps:
         shard_map, entries_max = self._shard_map, self.exchange.limits.page_entries_max
@@ -282,7 +289,7 @@ class Locks:
 
     def _may_apply_late(self, ended: EarlierWrites, key: bytes) -> bool:
         """Return whether the shard of ``key`` may still apply one of the ``ended`` writes, which got no result."""
-        lane = self.core.write_lane(self._shard_map.routing_key(key))
+        lane = self.lane_of(key)
         session = lane.session
         if lane.inherited or session.unresolved_batches:
             return True
@@ -330,8 +337,8 @@ class Locks:
         return True
 
     def _next_poll(self, began_us: int) -> Call:
-        """Return the timer for the next check of a wait. The interval doubles, up to ``back_off_ms_max``."""
-        interval_us = _FIRST_POLL_US + self.tasks.now_us - began_us
+        """Return the timer for the next check of a wait. The interval grows, up to ``back_off_ms_max``."""
+        interval_us = max(_FIRST_POLL_US, (self.tasks.now_us - began_us) // _POLLS_PER_WAIT)
         return self.tasks.sleep(min(interval_us, 1000 * self.exchange.limits.back_off_ms_max))
 
     def close(self) -> None:
@@ -370,6 +377,7 @@ class Claim:
         self.is_acquired = False
         self.is_ended = False
         self.is_releasing = False
+        self._is_outlasting = False
         self.is_released = False
         self.is_withdrawing = False
         """Whether a conditional delete of ``key`` is in flight."""
@@ -384,6 +392,8 @@ class Claim:
         self._early_query: LockQuery | None = None
         self._held_query: LockQuery | None = None
         """The latest query that the leader holds until this claim is first."""
+        self._unrelated_writes: set[Call] = set()
+        """The writes that began before the acquisition and are in other lanes. The release does not wait for them."""
         self._locks = locks
         self._tasks = locks.tasks
         self._name = name
@@ -439,9 +449,15 @@ class Claim:
             self.is_releasing = True
             self._end()
             if self.is_acquired:
-                self._tasks.spawn(self._unlock(EarlierWrites(self._locks.core)))
+                self._is_outlasting = True
+                self._tasks.spawn(self._unlock(EarlierWrites(self._locks.core, self._unrelated_writes)))
+                self._unrelated_writes.clear()
             else:
                 self._tasks.spawn(self._leave_queue())
+
+    def awaits_earlier_writes(self) -> bool:
+        """Return whether the release has begun, but cannot delete the key yet."""
+        return self._is_outlasting
 
     def stop_waiting(self) -> None:
         """Release a waiting claim before the router closes.
@@ -604,6 +620,7 @@ class Claim:
                 yield from self._withdraw(reply)
         elif self._tasks.now_us < self.until_us:
             self.is_acquired = True
+            self._unrelated_writes = writes_outside(self._locks.lane_of(self.key), self._locks.core)
             self._on_change()
         else:
             yield from self._back_off_or_fail(
@@ -672,6 +689,8 @@ class Claim:
             if now_us >= sent_us + every_us:
                 sent_us = now_us
                 tasks.spawn(self._keep(fencing))  # Do not wait for the previous renewal, which may be stuck.
+            if self._unrelated_writes:  # A lock that is held for long must not keep their values alive.
+                self._unrelated_writes = {call for call in self._unrelated_writes if not call.done}
             ends_us = self.until_us if now_us < self.until_us else NEVER_US
             self._renewal_sleep = tasks.sleep(min(sent_us + every_us, ends_us, now_us + _SLEEP_US_MAX) - now_us)
             yield self._renewal_sleep
@@ -724,13 +743,32 @@ class Claim:
     def _unlock(self, earlier: EarlierWrites) -> Steps:
         """Delete the holder's key after the ``earlier`` writes. If they take too long, the key expires by its TTL."""
         locks, tasks = self._locks, self._tasks
-        if (yield from locks.outlast(earlier, self.key, max(self.until_us, tasks.now_us + self._timeout_us))):
+        waiting = tasks.sleep(_SLOW_RELEASE_US)
+        tasks.spawn(self._check_key_after(waiting))
+        may_delete = yield from locks.outlast(earlier, self.key, max(self.until_us, tasks.now_us + self._timeout_us))
+        self._is_outlasting = False
+        tasks.wake(waiting)
+        if may_delete:
             delete = locks.write(DELETE, self.key, b"", ANY_REVISION, tasks.now_us + self._timeout_us)
             yield delete
-            # After the end of the lease, a missing key proves nothing: it may have expired during this release.
-            if delete.error is None and not delete.revision and tasks.now_us < self.until_us and self.error is None:
-                self.error = self.loss("its key was deleted")
+            if delete.error is None and not delete.revision:
+                self._release_found_no_key()
         self._released()
+
+    def _check_key_after(self, timer: Call) -> Steps:
+        yield timer
+        if not self.awaits_earlier_writes():
+            return
+        read = self._locks.core.read(self.key, Consistency.LINEARIZABLE, self._tasks.now_us + self._timeout_us)
+        yield read
+        # Once the wait is over, the read may have seen the release's own delete.
+        if self.awaits_earlier_writes() and read.error is None and not read.revisions[0]:
+            self._release_found_no_key()
+
+    def _release_found_no_key(self) -> None:
+        # After the end of the lease, a missing key proves nothing: it may have expired during this release.
+        if self._tasks.now_us < self.until_us and self.error is None:
+            self.error = self.loss("its key was deleted")
 
     def _leave_queue(self) -> Steps:
         if self.key and not self.is_withdrawn and self._may_have_key():

@@ -104,9 +104,7 @@ class KeyRenewal:
                 yield self._sleep
                 continue
             self._sent_us = tasks.now_us
-            if self.revision:
-                yield from self._keep()
-            if not self.revision and self._unresolved and (yield from self._find_own_write()):
+            if self.revision or (self._unresolved and (yield from self._find_own_write())):
                 yield from self._keep()
             if not (self.revision or self.is_stopped or self.is_writing):
                 yield from self._write_again()
@@ -121,6 +119,8 @@ class KeyRenewal:
             self._renewed(self._sent_us)
         elif not isinstance(keep.error, Conflict):
             self._report(str(keep.error))
+        elif self._unresolved and (yield from self._find_own_write()):
+            yield from self._keep()  # An update with an unknown outcome has caused the conflict.
         elif keep.condition == self.revision and not self.is_writing:  # Otherwise an update may explain the conflict.
             self.revision, self.until_us = ABSENT, 0
             self._report("it expired, or another client deleted or replaced it")
