@@ -36,6 +36,10 @@ def _kinds(_context: click.Context, _option: click.Parameter, text: str | None) 
     return None if text is None else tuple(name.strip() for name in text.split(","))
 
 
+def _modes(context: click.Context, option: click.Parameter, text: str | None) -> tuple[str, ...] | None:
+    return () if text == "none" else _kinds(context, option, text)
+
+
 @click.command("sim")
 @click.option(
     "--seed",
@@ -87,6 +91,12 @@ def _kinds(_context: click.Context, _option: click.Parameter, text: str | None) 
     callback=_kinds,
     metavar="NAME,NAME,...",
     help='Only faults of these kinds, named as in the report: "crash leader,slow disk". Default: the seed chooses.',
+)
+@click.option(
+    "--modes",
+    callback=_modes,
+    metavar="NAME,NAME,...|none",
+    help='Force these rare modes, such as "overload,low space". Default: the seed chooses, or none with --kinds.',
 )
 @click.option("--watchers", type=click.IntRange(0, 64), default=0, help="Clients that watch and follow keys.")
 @click.option(

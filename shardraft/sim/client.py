@@ -6,11 +6,12 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
 from random import Random
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeVar
 
 import attrs
 
 from shardraft.requests import ChangesRequest, ClientReply, ClientRequest, LockRequest, MapReply, MapRequest
+from shardraft.sim.checks.deadlines import Deadlines
 from shardraft.sim.clock import Agenda, DriftingClock
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.network import Network, Node, Stream, StreamEnd
@@ -28,6 +29,8 @@ _WAKES_US: Final = 3_000
 """The maximum delay before a woken task runs. Other tasks may run in between."""
 _TIMEOUT_US: Final = 400_000
 """The upper limit of the random time for which a task waits for a call slot before it gives up."""
+
+_CallT = TypeVar("_CallT", bound=Call)
 
 
 class Crowd:
@@ -142,6 +145,8 @@ class SimClient:
         self.cores = [core]
         """``core``, followed by cores that get the same inputs, and whose requests are not sent."""
         self.clock = clock
+        self.deadlines = Deadlines(agenda, clock)
+        """Sees the calls that tasks wait for. A workload must pass each of its other calls to ``track``."""
         self._agenda = agenda
         self._random = random
         self._network = network
@@ -168,6 +173,12 @@ class SimClient:
         self.hosts_dropped = 0
         """How many times the core has dropped its connection to a host."""
 
+    def track(self, call: _CallT) -> _CallT:
+        """Require that ``call`` ends by its deadline, and return it."""
+        if not self._is_dead:
+            self.deadlines.record(call)
+        return call
+
     def drive(self, cores: list[RouterCore]) -> None:
         """Replace ``cores``. They must all be in the same state."""
         self.core, self.cores = cores[0], cores
@@ -192,6 +203,7 @@ class SimClient:
     def kill(self) -> None:
         """End like a killed process: what it has sent still arrives, and nothing is cleaned up."""
         self._is_dead = True
+        self.deadlines.forget()
         self._streams.clear()
         self._network.node_died(self.node)
 
@@ -201,6 +213,7 @@ class SimClient:
             return
         core = self.core
         now_us = self.clock.now_us()
+        self.deadlines.record_tasks(core.tasks)
         core.flush(now_us)
         output = core.take()
         for other in self.cores[1:]:
@@ -263,7 +276,7 @@ class SimClient:
             return  # The endpoint is not wanted any more, or another attempt connected first.
         process = self._directory.process_at(endpoint)
         now_us = self.clock.now_us()
-        is_listening = process.is_up and endpoint not in self._directory.vacated
+        is_listening = process.is_up and not process.refuses_clients and endpoint not in self._directory.vacated
         if not is_listening or not self._network.reaches_both_ways(self.node, process.node):
             for core in self.cores:
                 core.host_disconnected(endpoint, now_us, "connection refused")
@@ -337,6 +350,13 @@ class SimClient:
             for core in self.cores:
                 core.received(endpoint, reply, now_us)
         self.pump()
+
+    def reset_connection(self, endpoint: str) -> None:
+        """Break the connection to ``endpoint``, if there is one. Requests on their way may still arrive."""
+        stream = self._streams.get(endpoint)
+        if stream is not None:
+            stream.close(0)
+            self._closed(endpoint)
 
     def _closed(self, endpoint: str) -> None:
         if self._streams.get(endpoint) is None:

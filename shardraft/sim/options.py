@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from random import Random
+from typing import Final
 
 import attrs
 
@@ -11,6 +12,14 @@ from shardraft.errors import InvalidArgument
 from shardraft.levels import FEATURE_LEVEL
 from shardraft.sim.workloads.keys import WorkloadOptions
 from shardraft_router.core import RouterLimits
+
+OVERLOAD: Final = "overload"
+LOW_SPACE: Final = "low space"
+THROTTLING: Final = "throttling"
+FULL_SESSIONS: Final = "full sessions"
+REFUSED_CONNECTIONS: Final = "refused connections"
+MODES: Final = (OVERLOAD, LOW_SPACE, THROTTLING, FULL_SESSIONS, REFUSED_CONNECTIONS)
+"""The names of the rare modes (``sim.faults.modes``)."""
 
 
 @attrs.frozen(slots=True, kw_only=True)
@@ -51,6 +60,8 @@ class SimulationOptions:
     """The numbers of the seed's faults to inject; None injects all of them."""
     kinds: tuple[str, ...] | None = None
     """The kinds of faults to inject, by the names that reports use; None lets the seed choose."""
+    modes: tuple[str, ...] | None = None
+    """The rare modes to force, of ``MODES``. With None, see ``chosen_modes``."""
     config: HostConfig | None = None
     """The hosts' configuration. None lets the seed choose limits so small that compactions and snapshot transfers
     happen within seconds.
@@ -87,6 +98,20 @@ class SimulationOptions:
             raise InvalidArgument("--addresses cannot be combined with --disaster: each has its own ending")
         if self.upgrade_from is not None and not (self.upgrades and 0 <= self.upgrade_from <= FEATURE_LEVEL):
             raise InvalidArgument(f"--upgrade-from needs --upgrades, and a feature level from 0 to {FEATURE_LEVEL}")
+        for mode in self.modes or ():
+            if mode not in MODES:
+                raise InvalidArgument(f'there is no mode "{mode}"; --modes takes "none", or some of {", ".join(MODES)}')
+
+    @property
+    def chosen_modes(self) -> tuple[str, ...]:
+        """The rare modes of this world. Half of the seeds choose some, unless the options dictate the faults."""
+        if self.modes is not None:
+            return tuple([mode for mode in MODES if mode in self.modes])
+        random = Random(f"modes {self.seed}")
+        if not self.faults or self.kinds is not None or self.only_faults == () or random.random() < 0.5:
+            return ()
+        # Overload is the most frequent, because it changes how a router sends every kind of call.
+        return tuple([mode for mode in MODES if random.random() < (0.7 if mode == OVERLOAD else 0.35)])
 
     @property
     def initial_level(self) -> int:
@@ -118,6 +143,8 @@ class SimulationOptions:
             command += f" --upgrade-from {self.upgrade_from}"
         if self.kinds is not None:
             command += f' --kinds "{",".join(self.kinds)}"'
+        if self.modes is not None:
+            command += f' --modes "{",".join(self.modes) or "none"}"'
         if self.only_faults is not None:
             command += f" --only-faults {','.join(map(str, self.only_faults)) or 'none'}"
         return command
@@ -256,6 +283,18 @@ def lower_limits(config: HostConfig, seed: int) -> HostConfig:
         read_keys_max=pick((1, 3, 4096)),
     )
     return attrs.evolve(config, limits=limits)
+
+
+def limit_sessions(config: HostConfig, options: SimulationOptions) -> HostConfig:
+    """Return ``config`` with session tables that are quick to fill, but have room for the world's own clients."""
+    features = sum([int(getattr(options, name)) for name in feature_flags()])
+    sessions_max = 30 + 20 * features + 40 * options.locks
+    return attrs.evolve(config, limits=config.limits.replace(sessions_max=sessions_max))
+
+
+def burst(workload: WorkloadOptions) -> WorkloadOptions:
+    """Return ``workload`` with few clients of many tasks, so that different kinds of calls meet in a router's queue."""
+    return attrs.evolve(workload, clients=2, tasks=8, think_ms=300, hot=0.3, burst_ms=150)
 
 
 def crowd(workload: WorkloadOptions, seed: int) -> WorkloadOptions:

@@ -28,7 +28,7 @@ from shardraft.host.events import (
 from shardraft.host.host import Host
 from shardraft.host.messages import LevelNotice, PeerMessage
 from shardraft.host.ports import Codec
-from shardraft.host.throttling.detector import CpuUsage
+from shardraft.host.throttling.detector import LATE_US, SAMPLE_INTERVAL_US, SLOW_WINDOWS_MIN, WINDOW_SAMPLES, CpuUsage
 from shardraft.host.turn import LevelTurn, Turn
 from shardraft.levels import FEATURE_LEVEL
 from shardraft.shards.parts import holds_shard
@@ -138,6 +138,10 @@ class Process:
         self.turns = 0
         self.step_us = 0
         """The time for each step of a turn (``sim.turn_cost``). Unless it is 0, the host can detect overload."""
+        self.step_request: Callable[[Host, RequestReceived], None] | None = None
+        """Replaces ``Host.step`` for clients' requests, while the host is made to look overloaded."""
+        self.refuses_clients = False
+        """Whether new connections of clients are refused."""
         self.streams: dict[int, tuple[Stream, int]] = {}
         """The open connections by number, as (stream, this process's end of the stream)."""
         self._agenda = agenda
@@ -205,10 +209,28 @@ class Process:
 
     def detect_throttling(self) -> None:
         """Start the host's detection, now and after each restart. Its timer would change the runs of other worlds."""
-        if not self._detects_throttling and self.host is not None:
+        if not self._detects_throttling:
+            self.restart_detection()
+        self._detects_throttling = True
+
+    def restart_detection(self) -> None:
+        """Make the host forget its timer delays. Its next measurement then finds that it is not throttled."""
+        if self.host is not None:
             self.host.throttling.start(self._cpu_usage, self.clock.now_us())
             self.take(Tick)
-        self._detects_throttling = True
+
+    def feign_throttling(self) -> None:
+        """Give the host a past of late timers, because a real detection takes longer than most runs.
+
+        The host takes the last sample itself in its next turn, so that it acts at the true time.
+        """
+        if self.host is None or self.host.throttling.declines_leadership:
+            return
+        monitor, samples, delay_us = self.host.throttling, SLOW_WINDOWS_MIN * WINDOW_SAMPLES, 4 * LATE_US
+        monitor.start(self._cpu_usage, self.clock.now_us() - samples * (2 * SAMPLE_INTERVAL_US + delay_us))
+        for _ in range(samples):
+            monitor.turn(monitor.deadline_us + delay_us)
+        self.take(Tick)
 
     def _cpu_usage(self) -> CpuUsage:
         return CpuUsage(self.turns * _TURN_CPU_US, self.disk.store.reading_us // _PAGE_READ_US)
@@ -314,6 +336,8 @@ class Process:
                 world.process_stepped(self, event)
                 if type(event) is LogCommitted:
                     self._finish_turns(host, event.numbers, now_us)
+                elif self.step_request is not None and type(event) is RequestReceived:
+                    self.step_request(host, event)
                 else:
                     host.step(event)
                 if self.crash_point is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
@@ -130,6 +131,7 @@ class Simulation:
             world.watchers.require_changes()
         if self.options.probes:
             self.probes.require_readiness()
+        world.await_calls()
         compared = self._check_final_state()
         self._check_archive()
         if addresses is not None:
@@ -144,7 +146,8 @@ class Simulation:
                 self.world.workload.check_call_slots(client)
             except SimulationFailure as failure:
                 raise self.world.failure(failure.reason) from failure
-            if client.hosts_dropped and not self.faults.count and not self._may_drop_healthy_host(client):
+            had_faults = self.faults.count or self.world.modes
+            if client.hosts_dropped and not had_faults and not self._may_drop_healthy_host(client):
                 raise self.world.failure(f"client {client.node} gave up a host that answers it")
 
     def _may_drop_healthy_host(self, client: SimClient) -> bool:
@@ -299,10 +302,12 @@ class Simulation:
             raise world.failure(str(error)) from error
 
     def check_refusals(self) -> None:
-        """Check that no write was applied after a client was informed that it was certainly not applied."""
+        """Check that no write was applied twice, or although its client was told that it was certainly not applied."""
         world = self.world
         for shard in world.shard_map.shards:
-            for value in world.invariants.oracle(shard.shard).values():
+            for value, count in Counter(world.invariants.oracle(shard.shard).values()).items():
+                if count > 1 and value in world.workload.values:
+                    raise world.failure(f"the write of {value[:16]!r} was applied twice")
                 if value in world.workload.refused_values:
                     raise world.failure(f"a client was told that {value[:16]!r} was certainly not applied, and it was")
 
@@ -322,6 +327,7 @@ class Simulation:
         checked.update(self.probes.counts)
         for workload in self._workloads:
             checked |= workload.counts
+        checked["deadlines"] = sum([client.deadlines.count for client in world.clients])
         checked["replicas_compared"] = compared
         checked["restore_points"] = self._restore_points
         checked["operations_linearized"] = len(world.workload.history.operations)
@@ -385,6 +391,8 @@ def shrink(options: SimulationOptions, tried: Callable[[int, int], None] | None 
     if failure is None:
         return None
     faults_drawn = search.faults_drawn
+    if options.chosen_modes:
+        options = attrs.evolve(options, modes=options.chosen_modes)  # Without any fault, the seed would choose none.
     # The run is identical up to the failure, so it can end there. Only a failure in the final checks needs the full
     # duration.
     seconds = min(options.seconds, math.ceil(failure.time_us / 1e6))

@@ -50,8 +50,11 @@ from shardraft.sim.operators.operator import Operator
 from shardraft.sim.operators.placement import SimPlacement
 from shardraft.sim.operators.splits import Splitter
 from shardraft.sim.options import (
+    FULL_SESSIONS,
     SimulationOptions,
+    burst,
     crowd,
+    limit_sessions,
     lower_limits,
     lower_split_limits,
     open_flow_control,
@@ -91,6 +94,8 @@ class World:
 
     def __init__(self, options: SimulationOptions, listener: Listener | None = None) -> None:
         self.options = options
+        self.modes = options.chosen_modes
+        """The rare modes. In a world that has any, the workloads also make rarer combinations of calls."""
         self.random = Random(options.seed)
         self.agenda = Agenda()
         self.trace = Trace(listener)
@@ -141,6 +146,8 @@ class World:
         if options.upgrades:
             self._set_up_upgrades()
         workload = options.workload or vary_workload(self.random)
+        if self.modes and options.workload is None:
+            workload = burst(workload)
         if options.crowded:
             workload = crowd(workload, options.seed)
         if options.transactions and options.workload is None:
@@ -166,6 +173,8 @@ class World:
         config = options.config or vary_config(self.random)
         if options.crowded:
             config = lower_limits(config, options.seed)
+        if FULL_SESSIONS in self.modes:
+            config = limit_sessions(config, options)
         if options.slowness:
             config = open_flow_control(config)
         if options.splits and options.planner and options.config is None:
@@ -318,6 +327,15 @@ class World:
             raise self.failure(failure.reason) from failure
         except Exception as error:
             raise self.failure(f"{type(error).__name__}: {error}") from error
+
+    def await_calls(self) -> None:
+        """Run until the calls in flight have ended, so that the end of the run cannot hide a lost call."""
+        for client in list(self.clients):
+            for call in client.deadlines.unfinished():
+                while call in client.deadlines.unfinished():
+                    self.run(0.1)
+        if not self.workload.is_idle:
+            raise self.failure("a call has ended, but its caller was never told")
 
     def failure(self, reason: str) -> SimulationFailure:
         """Return a ``SimulationFailure`` with the current time, the replay command and the most recent events."""

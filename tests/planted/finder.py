@@ -27,7 +27,18 @@ SEEDS_MAX = 500
 REASON_CHARS_MAX = 110
 """Number of characters of the simulator's failure message that the report shows."""
 
-WORLD = ("hosts", "spares", "shards", "learners", "seconds", "kinds", "only_faults", "upgrade_from", *feature_flags())
+WORLD = (
+    "hosts",
+    "spares",
+    "shards",
+    "learners",
+    "seconds",
+    "kinds",
+    "modes",
+    "only_faults",
+    "upgrade_from",
+    *feature_flags(),
+)
 """The simulation options that a patch's ``World`` line may set."""
 
 CAUGHT_FILE = DIRECTORY / "caught.json"

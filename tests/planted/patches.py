@@ -75,7 +75,8 @@ class PlantedBug:
     def options(self, seed: int) -> SimulationOptions:
         """Return the simulation options for ``seed``. Raises ``PatchRefused`` if ``world`` has an unknown option."""
         words = shlex.split(self.world)
-        given: dict[str, object] = {}
+        # A world has no rare modes unless it names them, so that a new mode does not outdate every recorded seed.
+        given: dict[str, object] = {"modes": ()}
         for option, value in zip(words[::2], words[1::2], strict=True):
             name = option.removeprefix("--")
             if name in ("hosts", "spares", "readers", "watchers", "shards", "parts", "upgrade-from"):
@@ -88,7 +89,9 @@ class PlantedBug:
                 given[name] = tuple(int(count) for count in value.split(",") if count != "0")
             elif name == "only-faults" and value == "none":
                 given["only_faults"] = ()
-            elif name == "kinds":
+            elif name == "modes" and value == "by-seed":
+                given[name] = None
+            elif name in ("kinds", "modes"):
                 given[name] = tuple(value.split(","))
             else:
                 raise PatchRefused(f"{self.name}: there is no option {option}")

@@ -30,8 +30,8 @@ def run(scenario: str, world: dict[str, Any]) -> str | None:
             files = [runpy.run_path(str(path))["SCENARIOS"] for path in SCENARIO_FILES]
             next(scenarios for scenarios in files if scenario in scenarios)[scenario](world["seed"])
             return None
-        kinds = world["kinds"] and tuple(world["kinds"])
-        simulate(SimulationOptions(**{**world, "learners": tuple(world["learners"]), "kinds": kinds}))
+        given = {name: tuple(each) if isinstance(each, list) else each for name, each in world.items()}
+        simulate(SimulationOptions(**given))
     except SimulationFailure as failure:
         return failure.reason
     return None

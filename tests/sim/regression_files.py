@@ -23,6 +23,6 @@ def save(options: SimulationOptions, reason: str, directory: Path = DIRECTORY) -
 
 def load(path: Path) -> SimulationOptions:
     """Return the simulation options that a regression file contains."""
-    content = json.loads(path.read_text())
+    content = {"modes": [], **json.loads(path.read_text())}
     given = {name: content[name] for name in attrs.fields_dict(SimulationOptions) if name in content}
     return SimulationOptions(**{name: tuple(each) if isinstance(each, list) else each for name, each in given.items()})

@@ -16,6 +16,7 @@ Start reading at ``invariants``, then ``oracle``.
 - ``transactions``: atomicity and isolation of transactions across shards, also in backups.
 - ``serializable``: the strict serializability checker.
 - ``archive``: restore points and key histories, replayed from the committed logs.
+- ``deadlines``: that every call of a router ends by its deadline.
 - ``scans``: the order and completeness of scans and counts.
 - ``locks``: key expiry, mutual exclusion and fencing numbers.
 - ``placement``: the planner's decisions, and the final placement.

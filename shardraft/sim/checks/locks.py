@@ -8,10 +8,11 @@ from collections.abc import Callable
 from shardraft.config import RaftConfig
 from shardraft.errors import LockHeld
 from shardraft.raft.clock import pause_us_min
+from shardraft.sim.checks.deadlines import GRACE_US, overdue
 from shardraft.sim.checks.oracle import ShardOracle
 from shardraft.sim.clock import Agenda, DriftingClock
 from shardraft.sim.failure import SimulationFailure
-from shardraft.types import Revision
+from shardraft.types import NEVER_US, Revision
 from shardraft_router.core.locks.claims import Claim
 
 
@@ -75,6 +76,24 @@ class LockChecks:
                 self.check_lease(claim, clock)
 
     # Locks.
+
+    def record_claim(self, claim: Claim, clock: DriftingClock, deadline_us: int) -> None:
+        """Require that ``claim`` has acquired its lock or failed by ``deadline_us``."""
+        self.claims.append(claim)
+        if deadline_us < NEVER_US:
+            self._agenda.at(clock.world_us(deadline_us) + GRACE_US, self._check_decided, claim)
+
+    def record_release(self, claim: Claim, clock: DriftingClock, deadline_us: int) -> None:
+        """Require that the release of ``claim`` has ended by ``deadline_us``."""
+        self._agenda.at(clock.world_us(deadline_us) + GRACE_US, self._check_released, claim)
+
+    def _check_decided(self, claim: Claim) -> None:
+        if not claim.is_acquired and not claim.is_ended:
+            raise overdue(f"lock {claim.lock!r}: a claim")
+
+    def _check_released(self, claim: Claim) -> None:
+        if not claim.is_released:
+            raise overdue(f"lock {claim.lock!r}: a release")
 
     def check_lease(self, claim: Claim, clock: DriftingClock) -> None:
         """Check that the unexpired lease of a holder or waiter ends before its key can expire."""

@@ -360,6 +360,10 @@ class ShardOracle:
         versions = self._versions[key][1] if key in self._versions else []
         return [(revision, value) for revision, value in versions if value is not None]
 
+    def session_ids(self) -> list[bytes]:
+        """The ids of the open sessions."""
+        return list(self._sessions)
+
     def values(self) -> Iterator[bytes]:
         """Every value that was ever written."""
         return (value for value in self._written.values() if value is not None)

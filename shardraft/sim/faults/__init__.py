@@ -7,6 +7,8 @@ command line.
 Start reading at ``schedule``.
 
 - ``schedule``: chooses and injects faults; also contains crashes, pauses and network partitions.
+- ``modes``: the rare modes of hosts and routers, which are forced alongside the scheduled faults.
+- ``sessions``: full session tables and expired sessions, for one of those modes.
 - ``crash_points``: the points in a turn or a disk job at which a process can crash.
 - ``disks``: slow, hung, full, corrupt, wiped and outdated disks.
 - ``leaders``: crashes and partitions that target leaders and their successors.

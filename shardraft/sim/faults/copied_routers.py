@@ -76,7 +76,7 @@ class CopiedRouter:
         copy = self._world.add_client(core.limits, self._completed)
         self._world.record(f"client {copy.node} resumes as a copy of {self._original.node}; its sign: {sign}")
         core.sessions.entropy = Random(self._random.getrandbits(64)).randbytes
-        copy.clock = self._original.clock
+        copy.clock = copy.deadlines.clock = self._original.clock
         copy.drive([core])
         if sign == "wall clock":
             core.suspect_connections(copy.clock.now_us())
@@ -88,5 +88,6 @@ class CopiedRouter:
             client.kill()
             return
         value, deadline_us = b"copied-%d-%d" % (client.node, remaining), client.clock.now_us() + _TIMEOUT_US
-        self._puts[client.core.write(PUT, _KEY, value, ANY_REVISION, deadline_us)] = client, remaining - 1
+        call = client.track(client.core.write(PUT, _KEY, value, ANY_REVISION, deadline_us))
+        self._puts[call] = client, remaining - 1
         client.pump()

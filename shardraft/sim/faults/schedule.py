@@ -19,6 +19,7 @@ from shardraft.sim.faults.hosts import HostFaults
 from shardraft.sim.faults.leaders import LeaderFaults
 from shardraft.sim.faults.links import LinkFaults
 from shardraft.sim.faults.members import MemberFaults
+from shardraft.sim.faults.modes import RareModes
 from shardraft.sim.faults.moves import MoveFaults
 from shardraft.sim.faults.overload import OverloadFaults
 from shardraft.sim.faults.parents import ParentFaults
@@ -81,6 +82,7 @@ class Faults:
         self.moves = MoveFaults(self)
         self._overload = OverloadFaults(self)
         self.throttling = ThrottlingFaults(self)
+        self._modes = RareModes(world)
         self._kinds = self._choose_kinds()
 
     def _choose_kinds(self) -> list[Fault]:
@@ -160,11 +162,13 @@ class Faults:
     def start(self) -> None:
         """Start injecting faults at random intervals."""
         self.is_running = True
+        self._modes.start()
         self._schedule()
 
     def stop(self) -> None:
         """Stop injecting faults, and cancel the actions scheduled with ``later``. Active faults last until healing."""
         self.is_running = False
+        self._modes.stop()
         self.throttling.stop()
 
     def _schedule(self) -> None:

@@ -36,7 +36,7 @@ class Operator:
         self._leader_of = leader_of
         self._next_request_id = 1
         self._mistyped: dict[int, str] = {}
-        self._forwarded: dict[int, Callable[[ClientReply], None]] = {}
+        self._forwarded: dict[int, Callable[[ClientReply], object]] = {}
 
     def change_members(self, shard: ShardId, *, add: HostId = NO_HOST, remove: HostId = NO_HOST) -> int | None:
         """Request a membership change. Returns the request id, or None if the shard has no leader."""
@@ -79,7 +79,7 @@ class Operator:
         self.send(process, lambda number: AddressRequest(number, host, text))
         return True
 
-    def forward(self, process: Process, request: Any, answered: Callable[[ClientReply], None]) -> None:
+    def forward(self, process: Process, request: Any, answered: Callable[[ClientReply], object]) -> None:
         """Deliver a request to ``process`` on behalf of another component, and pass the reply to ``answered``."""
         self._forwarded[self.send(process, lambda number: attrs.evolve(request, request_id=number))] = answered
 

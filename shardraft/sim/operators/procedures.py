@@ -56,7 +56,7 @@ def _resume(procedure: Procedure[object], value: object, error: ShardraftError |
 
 
 def _send(client: SimClient, effect: Send) -> HostCall:
-    call = client.core.call_host(effect.endpoint, effect.with_id, effect.deadline_us, effect.changes)
+    call = client.track(client.core.call_host(effect.endpoint, effect.with_id, effect.deadline_us, effect.changes))
     call.timeout_us = _TIMEOUT_US if effect.deadline_us == NEVER_US else 0
     return call
 

@@ -150,6 +150,7 @@ class Disaster:
                 for former, index in kept.items():
                     self._check_kept(replica, former, index)
                 compared += 1
+        world.await_calls()
         world.invariants, world.shard_map = self._before, self._former_map
         return compared
 
@@ -352,7 +353,7 @@ class Disaster:
         world, key = self._world, self._key_in(shard, b"probe")
         endpoints = tuple([world.processes[host].endpoint for host in self._hosts])
         client = world.add_client(RouterLimits(), endpoints=endpoints)
-        call = client.core.write(PUT, key, b"", ANY_REVISION, client.clock.now_us() + _TIMEOUT_US)
+        call = client.track(client.core.write(PUT, key, b"", ANY_REVISION, client.clock.now_us() + _TIMEOUT_US))
         call.waiter = None
         client.pump()
         self._wait(lambda: call.done and call.error is None, f"shard {shard} takes no write")

@@ -63,7 +63,8 @@ class ReadTree:
     def _read(self, client: SimClient) -> None:
         if self._world.agenda.now_us < self._end_us:
             key = self._random.choice((*HOT_KEYS, *COLD_KEYS))
-            self._keys[client.core.read(key, Consistency.STALE, client.clock.now_us() + _TIMEOUT_US)] = key
+            call = client.core.read(key, Consistency.STALE, client.clock.now_us() + _TIMEOUT_US)
+            self._keys[client.track(call)] = key
             client.pump()
             self._world.agenda.after(_READ_INTERVAL_US, self._read, client)
 

@@ -49,6 +49,8 @@ class WorkloadOptions:
     hurry: float = 0.1
     """Fraction of operations whose timeout is at most ``hurry_ms``."""
     hurry_ms: int = 400
+    burst_ms: int = 0
+    """If not 0, pauses end at multiples of this time, and a third of the writes are atomic batches."""
     call_slots: int = 0
     """Number of a client's tasks that may have a call in flight at the same time. 0 means no limit."""
     bytes_per_second: int = 0
@@ -126,7 +128,8 @@ class Workload:
         """Values of writes that were reported as definitely not applied. Never iterated, so the set's order is
         irrelevant.
         """
-        self._written = 0
+        self.values: set[bytes] = set()
+        """The values of all writes. Never iterated."""
         self._seen: dict[bytes, int] = {}
         """The revision of each key that any client saw last. A conditional put uses it as its expected revision."""
         self._in_flight: dict[Started, None] = {}
@@ -135,7 +138,7 @@ class Workload:
             *[self._begin_delete] * 2,
             *[self._begin_conditional_put] * 4,
             self._begin_put_many,
-            self._begin_atomic,
+            *[self._begin_atomic] * (8 if options.burst_ms else 1),
         )
 
     def start(self, client: SimClient) -> None:
@@ -155,7 +158,10 @@ class Workload:
             crowd.enter(partial(self._begin, task), partial(self._pause, task))
 
     def _pause(self, task: Task) -> None:
-        self._agenda.after(self._random.randrange(0, self._options.think_ms * 1000), task.resume)
+        pause_us = self._random.randrange(0, self._options.think_ms * 1000)
+        if self._options.burst_ms:
+            pause_us += -(self._agenda.now_us + pause_us) % (1000 * self._options.burst_ms)
+        self._agenda.after(pause_us, task.resume)
 
     def _release_slot(self, task: Task) -> None:
         if task.client.crowd is not None:
@@ -169,11 +175,14 @@ class Workload:
             self._random.choice(self._writes)(task) if self._random.random() >= task.reads else self._begin_get(task)
         )
         assert started.call is not None
-        started.call.waiter = started
+        task.client.track(started.call).waiter = started
         self._in_flight[started] = None
         if self._random.random() < 0.01:
             self._agenda.after(self._random.randrange(1, 40_000), self._cancel, started)
-        task.client.pump()
+        if self._options.burst_ms:
+            self._agenda.after(1, task.client.pump)  # The calls of a burst share a flush.
+        else:
+            task.client.pump()
 
     # Starting operations.
 
@@ -232,8 +241,9 @@ class Workload:
         return self._random.choice(keys)
 
     def _value(self) -> bytes:
-        self._written += 1
-        return b"%d-" % self._written + b"." * self._random.choice(_VALUE_BYTES)
+        value = b"%d-" % (len(self.values) + 1) + b"." * self._random.choice(_VALUE_BYTES)
+        self.values.add(value)
+        return value
 
     def _deadline_us(self, task: Task) -> int:
         timeout_us = 10_000_000
@@ -359,6 +369,11 @@ class Workload:
         """Raise ``SimulationFailure`` if ``client`` has leaked a call slot."""
         if client.crowd is not None:
             client.crowd.check(sum([started.task.client is client for started in self._in_flight]))
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether every call was reported as completed, or was cancelled."""
+        return not self._in_flight
 
     def finish(self) -> list[Operation]:
         """Stop the workload and return the complete history.

@@ -126,7 +126,7 @@ class ReplicaWorkload:
         for number in random.sample(range(10), 5):
             kind = random.choice((PUT, PUT, DELETE))
             writes.append((kind, b"flags/{%d}%d" % (tag, number), value if kind == PUT else b"", ANY_REVISION))
-        client.core.write_atomic(writes, client.clock.now_us() + 1_000_000)
+        client.track(client.core.write_atomic(writes, client.clock.now_us() + 1_000_000))
         client.pump()
 
     def _check(self, user: ReplicaUser) -> None:

@@ -34,6 +34,10 @@ _VISITS: Final = b"visits"
 _CONTENDERS: Final = 3
 _TTLS_MS: Final = (300, 900, 1_500, 2_500)
 _TIMEOUT_US: Final = 3_000_000
+_GIVE_UP_US_MAX: Final = 2 * _TIMEOUT_US
+"""After its wait, a claim may still finish its request in flight, and then withdraw."""
+_RELEASE_US_MAX: Final = _TIMEOUT_US + 300_000
+"""A release polls for earlier writes, so it may notice its timeout one ``back_off_ms_max`` late."""
 _VISIT_TIMEOUTS_US: Final = (300, 3_000, 300_000, _TIMEOUT_US)
 _CHECK_US: Final = 20_000
 _BUSY_LOCK: Final = b"{busy}"
@@ -84,6 +88,8 @@ class LockWorkload:
         self._add_client([self._keep_alive] * 3)
         self._add_client([self._visit])
         self._burst_clients = [self._add_client([self._burst]) for _ in range(_BURST_CLIENTS)]
+        if self._world.modes:
+            self._add_client([self._hold_plain_key])
         self._check()
 
     def _add_client(self, programs: list[Callable[[SimClient], Steps]]) -> SimClient:
@@ -127,9 +133,8 @@ class LockWorkload:
         give_up_us = clock.now_us() + pick((0, 1_000_000, NEVER_US, NEVER_US))
         unserved: list[Claim] = []
         changed = partial(self._claim_changed, client, unserved)
-        claim = client.core.locks.claim(_LOCK, b"", pick(_TTLS_MS), _TIMEOUT_US, give_up_us, changed)
+        claim = self._claim(client, _LOCK, pick(_TTLS_MS), give_up_us, changed)
         unserved.append(claim)
-        self.checks.claims.append(claim)
         while not claim.is_acquired and not claim.is_ended and clock.now_us() < cancel_us:
             if claim.fencing and not claim.is_withdrawing and clock.now_us() < claim.until_us:
                 self.checks.check_lease(claim, clock)
@@ -138,10 +143,33 @@ class LockWorkload:
         done_us = clock.now_us() + pick((1, 1, 1, 200_000, 1_500_000))
         while claim.holds(clock.now_us()) and clock.now_us() < done_us:
             yield from self._write_as_holder(client, claim)
+        if self._world.modes and claim.holds(clock.now_us()) and self._random.random() < 0.5:
+            self._leave_puts_running(client, claim)
         if self._random.random() < 0.1:
             claim.detach()
         else:
-            claim.release()
+            self._release(client, claim)
+
+    def _leave_puts_running(self, client: SimClient, claim: Claim) -> None:
+        """Begin puts that the release must not overtake. Several may need more batches than can be in flight."""
+        value, deadline_us = b"%d" % claim.fencing, client.clock.now_us() + _TIMEOUT_US
+        for _ in range(self._random.choice((1, 1, 7))):
+            client.track(client.core.write(PUT, _PLAIN, value, ANY_REVISION, deadline_us))
+
+    def _hold_plain_key(self, client: SimClient) -> Steps:
+        """Hold the holders' key in a transaction across shards, so that their puts must wait. It changes nothing."""
+        keys = [_PLAIN, b"beside-%d" % self._random.randrange(8)]
+        checks = [(KEEP, key, b"", ANY_REVISION) for key in keys]
+        yield client.core.write_atomic(checks, client.clock.now_us() + _TIMEOUT_US)
+
+    def _claim(self, client: SimClient, lock: bytes, ttl_ms: int, until_us: int, changed: Callable[[], None]) -> Claim:
+        claim = client.core.locks.claim(lock, b"", ttl_ms, _TIMEOUT_US, until_us, changed)
+        self.checks.record_claim(claim, client.clock, until_us + _GIVE_UP_US_MAX)
+        return claim
+
+    def _release(self, client: SimClient, claim: Claim) -> None:
+        claim.release()
+        self.checks.record_release(claim, client.clock, client.clock.now_us() + _RELEASE_US_MAX)
 
     def _claim_changed(self, client: SimClient, unserved: list[Claim]) -> None:
         if unserved and unserved[0].is_acquired:
@@ -159,9 +187,8 @@ class LockWorkload:
         """Start a claim that is released as soon as it acquires the lock or fails."""
         unserved: list[Claim] = []
         changed = partial(self._release_at_once, client, unserved)
-        claim = client.core.locks.claim(_BUSY_LOCK, b"", 2_500, _TIMEOUT_US, client.clock.now_us() + wait_us, changed)
+        claim = self._claim(client, _BUSY_LOCK, 2_500, client.clock.now_us() + wait_us, changed)
         unserved.append(claim)
-        self.checks.claims.append(claim)
         return claim
 
     def _release_at_once(self, client: SimClient, unserved: list[Claim]) -> None:
@@ -169,7 +196,7 @@ class LockWorkload:
             claim = unserved.pop()
             if claim.is_acquired:
                 self.checks.check_acquired(claim, client.clock)
-            claim.release()
+            self._release(client, claim)
 
     def _write_as_holder(self, client: SimClient, claim: Claim) -> Steps:
         value, deadline_us = b"%d" % claim.fencing, client.clock.now_us() + _TIMEOUT_US
@@ -207,7 +234,9 @@ class LockWorkload:
         value = b"visit at %d" % self._world.agenda.now_us
         deadline_us = client.clock.now_us() + self._random.choice(_VISIT_TIMEOUTS_US)
         yield client.core.write(PUT, _VISITS, value, ANY_REVISION, deadline_us)
-        client.core.close_sessions(client.clock.now_us(), despite_writes=True)
+        for calls in client.core.close_sessions(client.clock.now_us(), despite_writes=True):
+            for call in calls:
+                client.track(call)
 
     # Faults.
 

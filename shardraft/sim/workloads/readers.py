@@ -144,7 +144,7 @@ class ReplicaReaders:
             keys = [*HOT_KEYS, *[b"absent %d" % number for number in range(100 * learner.parts)]]
             key = next(key for key in keys if learner.follows(world.shard_map, world.shard_map.locate(key)[0].shard))
             for _ in range(_ATTEMPTS_AFTER_HEALING):
-                call = client.core.read(key, Demand(0), client.clock.now_us() + timeout_us)
+                call = client.track(client.core.read(key, Demand(0), client.clock.now_us() + timeout_us))
                 client.pump()
                 world.run(1.5 if world.options.regions else 0.2)
                 if call.served_by == learner.endpoint:
@@ -216,7 +216,7 @@ class _ReplicaReader:
         deadline_us = self.client.clock.now_us() + random.choice((30_000, 300_000, 1_200_000))
         if random.random() < 0.2:
             key = b"reader-%d" % random.randrange(8)
-            call = core.write(PUT, key, b"read me", ANY_REVISION, deadline_us)
+            call = self.client.track(core.write(PUT, key, b"read me", ANY_REVISION, deadline_us))
             call.waiter = partial(self._written, call, key)
         elif random.random() < 0.1:
             self._begin_scan(deadline_us)
@@ -251,11 +251,11 @@ class _ReplicaReader:
         policy, floors = self._policy()
         if self._random.random() < 0.1:
             page = PageCall(routing, routing + b"\0", 1, False, policy, deadline_us)
-            core.submit_page(page)
+            core.submit_page(self.client.track(page))
             # The observer checks the page's age when the reply leaves the host.
             page.waiter = lambda: self._check_error(page.error)
             return
-        call = core.read(key, policy, deadline_us)
+        call = self.client.track(core.read(key, policy, deadline_us))
         called = world.workload.history.next_position()
         call.waiter = partial(self._answered, call, key, floors.get(owner.shard, 0), called, world.agenda.now_us)
 
@@ -306,7 +306,7 @@ class _ReplicaReader:
             while not scan.finished:
                 call = scan.step(scanning.deadline_us)
                 if call is not None:
-                    call.waiter = scanning
+                    self.client.track(call).waiter = scanning
                     return
                 scanning.rows += scan.take_rows()
         except ShardraftError as error:

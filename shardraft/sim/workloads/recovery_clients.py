@@ -47,6 +47,11 @@ class _Write:
     """Whether the put was sent after the majority was lost, in which case no recovery may drop it."""
 
 
+def _is_too_old(watcher: Watcher) -> bool:
+    """Return whether the watch has failed because it fell behind the logs, and not because of a recovery."""
+    return isinstance(watcher.error, Compacted) and "recovered" not in str(watcher.error)
+
+
 class RecoveryClients:
     """A writer for one key per shard, and the readers, watchers and lock contenders that the options enable."""
 
@@ -59,7 +64,7 @@ class RecoveryClients:
         self._names: list[str] = []
         self._successes: Counter[str] = Counter()
         self._writes: dict[bytes, list[_Write]] = {}
-        self._watches: list[tuple[bytes, Watcher]] = []
+        self._watches: list[tuple[bytes, Watcher, SimClient]] = []
         self._refused: dict[bytes, None] = {}
         self._holder: tuple[Claim, SimClient] | None = None
 
@@ -71,9 +76,9 @@ class RecoveryClients:
             if options.readers:
                 self._spawn(f"the reader of {key!r}", partial(self._read, key))
             for follows in (False, True) if options.watchers else ():
-                watches = self._add_client().core.watches
-                watcher = watches.open(KeyRange(key, key + b"\0"), lambda: None, token=None, follows=follows)
-                self._watches.append((key, watcher))
+                client, check = self._add_client(), partial(self._check_gap, len(self._watches))
+                watcher = client.core.watches.open(KeyRange(key, key + b"\0"), check, token=None, follows=follows)
+                self._watches.append((key, watcher, client))
         for number in range(2 if options.locks else 0):
             self._spawn(f"lock contender {number}", self._lock)
         for client in self.clients:
@@ -146,7 +151,7 @@ class RecoveryClients:
 
     def await_progress(self, wait: Callable[[Callable[[], bool], str], None]) -> None:
         """Wait until every watch has started, and every other client has succeeded a few more times."""
-        wait(lambda: all(watcher.is_started for _, watcher in self._watches), "a watch does not start")
+        wait(lambda: all(watcher.is_started for _, watcher, _ in self._watches), "a watch does not start")
         self._successes.clear()
         for name in self._names:
             wait(partial(self._has_progressed, name), f"{name} makes no progress")
@@ -158,7 +163,7 @@ class RecoveryClients:
         """Stop the clients and check their results.
 
         Only ``recovered`` shards may have rejected causal tokens. Plain watches on those shards must have ended with
-        ``Compacted``. Another plain watch may end so only if it has fallen behind the logs, which can be tiny here.
+        ``Compacted``. Another plain watch may end so only if it has fallen behind the logs (``_check_gap``).
         """
         world = self._world
         self._is_running = False
@@ -166,10 +171,10 @@ class RecoveryClients:
         keys = [key for key in self._writes if world.shard_map.locate(key)[0].shard in recovered]
         if any(key not in keys for key in self._refused):
             raise world.failure("recovery: a shard that kept its majority refused a token")
-        for key, watcher in self._watches:
+        for key, watcher, _ in self._watches:
             must_end = key in keys and watcher.known is None
             wait(partial(self._is_complete, key, watcher), f"the watcher of {key!r} does not catch up")
-            may_end = must_end or (watcher.known is None and self._is_behind_every_history(key, watcher))
+            may_end = must_end or (watcher.known is None and _is_too_old(watcher))
             has_ended_rightly = may_end and isinstance(watcher.error, Compacted)
             if not has_ended_rightly and (must_end or watcher.error is not None):
                 raise world.failure(f"recovery: the error of the watcher of {key!r} is {watcher.error!r}")
@@ -177,13 +182,25 @@ class RecoveryClients:
             if seen != sorted(set(seen)) and not (key in keys and watcher.known is not None):
                 raise world.failure(f"recovery: the watcher of {key!r} saw changes twice or out of order")
 
-    def _is_behind_every_history(self, key: bytes, watcher: Watcher) -> bool:
-        """Return whether the watch ended for a reason other than a recovery, before the oldest change of any voter."""
-        shard = self._world.shard_map.locate(key)[0].shard
-        seen = max([change.revision for change in watcher.backlog], default=0)
-        hosts = [process.host for process in self._world.voters() if process.host is not None]
-        firsts = [host.replicas[shard].history.first_revision() for host in hosts if shard in host.replicas]
-        return "recovered" not in str(watcher.error) and all(seen < first for first in firsts)
+    def _check_gap(self, number: int) -> None:
+        """If watch ``number`` has just failed as too old, check that no voter in its reach has its next changes.
+
+        Later this could not be judged, because tiny logs soon move past any position.
+        """
+        world, (key, watcher, client) = self._world, self._watches[number]
+        if not _is_too_old(watcher):
+            return
+        shard, routing = world.shard_map.locate(key)
+        position = watcher.floor.lowest(KeyRange(routing, routing + b"\0"))
+        for process in world.voters():
+            replica = None if process.host is None else process.host.replicas.get(shard.shard)
+            if replica is None or not world.network.reaches_both_ways(client.node, process.node):
+                continue
+            if replica.history.first_revision() <= position < replica.machine.revision:
+                raise SimulationFailure(
+                    f"recovery: the watch of {key!r} failed as compacted, "
+                    f"but host {process.node} has the changes after revision {position}"
+                )
 
     def _is_complete(self, key: bytes, watcher: Watcher) -> bool:
         last = self._writes[key][-1].revision

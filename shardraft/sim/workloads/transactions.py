@@ -7,6 +7,7 @@ from typing import Final
 
 from shardraft.errors import ShardraftError
 from shardraft.shards.keyspace import KeyRange
+from shardraft.sim.checks.deadlines import GRACE_US, overdue
 from shardraft.sim.client import SimClient
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.calls import Call
@@ -32,11 +33,15 @@ class SimTransaction:
         tasks = self._core.tasks
         try:
             for call in self._attempts(function):
+                due_us = max(tasks.now_us, self.run.deadline_us)
                 if isinstance(call, Pause):
                     self._sleep = tasks.sleep(call.deadline_us - tasks.now_us)
                     yield self._sleep
                 else:
                     yield call
+                # Only the function's own work, which is a timer, may take time after the deadline.
+                if type(call) is not Call and tasks.now_us > due_us + GRACE_US:
+                    raise overdue("a transaction")
         except ShardraftError as error:
             self.error = error
         self.run.leave_queues()
