@@ -18,7 +18,8 @@ LOW_SPACE: Final = "low space"
 THROTTLING: Final = "throttling"
 FULL_SESSIONS: Final = "full sessions"
 REFUSED_CONNECTIONS: Final = "refused connections"
-MODES: Final = (OVERLOAD, LOW_SPACE, THROTTLING, FULL_SESSIONS, REFUSED_CONNECTIONS)
+SMALL_WINDOWS: Final = "small windows"
+MODES: Final = (OVERLOAD, LOW_SPACE, THROTTLING, FULL_SESSIONS, REFUSED_CONNECTIONS, SMALL_WINDOWS)
 """The names of the rare modes (``sim.faults.modes``)."""
 
 

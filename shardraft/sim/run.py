@@ -32,6 +32,7 @@ from shardraft.sim.workloads.contention import ContentionWorkload
 from shardraft.sim.workloads.cross_shard import CrossShardWorkload
 from shardraft.sim.workloads.keys import COLD_KEYS, HOT_KEYS, TAGGED_KEYS
 from shardraft.sim.workloads.local_replicas import ReplicaWorkload
+from shardraft.sim.workloads.programs import Programs
 from shardraft.sim.workloads.state_machines import MachineWorkload
 from shardraft.sim.world import World
 from shardraft.types import ShardId
@@ -93,6 +94,8 @@ class Simulation:
         world.start()
         for workload in self._workloads:
             workload.start()
+        if world.modes:
+            Programs(world).start()
         if self.options.probes:
             self.probes.tick()
         if addresses is not None:

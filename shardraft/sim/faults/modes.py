@@ -16,8 +16,9 @@ from shardraft.host.host import Host
 from shardraft.host.overload import LONG_TURN_US_MIN, WAIT_US_MAX
 from shardraft.host.turn import DiskUsage
 from shardraft.requests import OrderedScanRequest, ReadRequest, ScanRequest, WriteRequest
+from shardraft.requests.pacing import PACED_BYTES_MIN, ReplyWindow
 from shardraft.sim.faults.sessions import SessionTables
-from shardraft.sim.options import FULL_SESSIONS, LOW_SPACE, OVERLOAD, REFUSED_CONNECTIONS, THROTTLING
+from shardraft.sim.options import FULL_SESSIONS, LOW_SPACE, OVERLOAD, REFUSED_CONNECTIONS, SMALL_WINDOWS, THROTTLING
 from shardraft.sim.process import Process
 from shardraft.sim.world import World
 
@@ -45,6 +46,7 @@ class RareModes:
             THROTTLING: self._throttle,
             FULL_SESSIONS: self._fill_sessions,
             REFUSED_CONNECTIONS: self._refuse_connections,
+            SMALL_WINDOWS: self._shrink_windows,
         }
 
     def start(self) -> None:
@@ -131,6 +133,21 @@ class RareModes:
         self._reset_connections(random, processes)
         return [partial(_set_refusing, process, False) for process in processes]
 
+    def _shrink_windows(self, random: Random) -> list[End]:
+        """Make one large message fill a connection's window, as on a slow link. Routers enlarge theirs again."""
+        for client in self._world.clients:
+            shard_map = client.core.shard_map
+            for shard in () if shard_map is None else shard_map.shards:
+                for link in client.core.write_lane(shard.key_range.start).route.connected_links():
+                    link.window.size_bytes = PACED_BYTES_MIN
+        processes = self._some_processes(random)
+        for process in processes:
+            for connection in process.streams:
+                assert process.host is not None
+                window = process.host.outbox.pacing.windows[connection] = ReplyWindow(PACED_BYTES_MIN)
+                window.unsent_bytes = random.choice((0, 0, 0, PACED_BYTES_MIN))
+        return [partial(_remove_windows, process) for process in processes]
+
     def _reset_connections(self, random: Random, processes: list[Process]) -> None:
         for client in self._world.clients:
             if self._is_running and random.random() < 0.5:
@@ -140,6 +157,12 @@ class RareModes:
 
 def _report_space(process: Process) -> None:
     process.take(DiskSpace, process.disk.store.disk_usage())
+
+
+def _remove_windows(process: Process) -> None:
+    if process.host is not None:
+        process.host.outbox.pacing.windows.clear()
+        process.take(Tick)
 
 
 def _set_refusing(process: Process, refuses: bool) -> None:

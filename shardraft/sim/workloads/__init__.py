@@ -9,6 +9,7 @@ Like all of ``sim``, a workload never uses the real clock or unseeded randomness
 - ``locks``: locks, expiring keys and sessions (``--locks``).
 - ``standing_polls``: checks progress reports, and mixes in routers and hosts without standing polls.
 - ``watchers``: watches and follows (``--watchers``).
+- ``programs``: short-lived programs with the remaining kinds of calls, in worlds with a rare mode.
 - ``readers``: reads, scans and counts at every replica under every read policy (``--readers``).
 - ``local_replicas``: routers that read from replicas in their own memory (``--local-replicas``).
 - ``state_machines``: routers that share a ``router.machine`` (``--machines``).

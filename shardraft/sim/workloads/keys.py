@@ -241,7 +241,11 @@ class Workload:
         return self._random.choice(keys)
 
     def _value(self) -> bytes:
-        value = b"%d-" % (len(self.values) + 1) + b"." * self._random.choice(_VALUE_BYTES)
+        return self.new_value(self._random.choice(_VALUE_BYTES))
+
+    def new_value(self, padding_bytes: int) -> bytes:
+        """Return a unique value, which the final checks allow to be written at most once."""
+        value = b"%d-" % (len(self.values) + 1) + b"." * padding_bytes
         self.values.add(value)
         return value
 

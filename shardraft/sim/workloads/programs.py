@@ -1,0 +1,194 @@
+"""Short-lived programs, which make the calls that no other workload does, and close their routers in the middle.
+
+They run in every world with a rare mode, one program at a time.
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Final
+
+import attrs
+
+from shardraft.errors import ShardraftError
+from shardraft.kv.commands import ANY_REVISION, DELETE, PUT_EXPIRING, with_ttl
+from shardraft.requests import Consistency
+from shardraft.shards.keyspace import prefix_range
+from shardraft.sim.client import SimClient
+from shardraft.sim.failure import SimulationFailure
+from shardraft.sim.options import vary_router
+from shardraft.sim.world import World
+from shardraft.types import Revision
+from shardraft_router.core.calls import HostCall
+from shardraft_router.core.locks.renewals import KeyRenewal
+from shardraft_router.core.ordered_pages import ScanOptions
+from shardraft_router.core.scan_plans import plan_scan
+from shardraft_router.core.tasks import Steps
+
+_PREFIX: Final = b"program/"
+_KEYS: Final = tuple([_PREFIX + b"%d" % number for number in range(6)])
+_COUNTER: Final = b"program-counter"
+_LOCK: Final = b"{program}"
+_VALUE_BYTES: Final = (0, 0, 1_100)
+"""Two of the large values make a request or a reply count against its connection's window."""
+_TASKS: Final = 3
+_LIFE_US: Final = (50_000, 5_000_000)
+_THINK_US_MAX: Final = 500_000
+_TIMEOUTS_US: Final = (5_000, 300_000, 3_000_000, 3_000_000)
+_CLOSING_US_MAX: Final = 20_000
+_TTL_MS: Final = 600
+
+
+class Programs:
+    """Starts one program after another, and checks their results."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._random = Random(f"programs {world.options.seed}")
+        self._acknowledged = dict.fromkeys(_KEYS, 0)
+        """The highest revision of each key that a put has returned."""
+        self._total_min = 0
+        self._total_max = 0
+
+    def start(self) -> None:
+        world, random = self._world, self._random
+        if not world.workload.running:
+            return
+        limits = attrs.evolve(
+            vary_router(random, world.config),
+            rho_ppm=max(1, world.config.raft.rho_ppm),
+            cancelled_calls_max=1,
+            read_keys_max=random.choice((2, 4096)),
+            page_entries_max=random.choice((1, 1024)),
+        )
+        client = world.add_client(limits)
+        for _ in range(_TASKS):
+            client.core.tasks.spawn(self._work(client))
+        client.pump()
+        world.agenda.after(random.randrange(*_LIFE_US), self._end_sessions, client)
+
+    def _work(self, client: SimClient) -> Steps:
+        operations = (self._put_many, self._put_many, self._get_many, self._scan, self._add, self._lock, self._register)
+        while self._world.workload.running:
+            yield from self._random.choice(operations)(client, self._random.choice(_TIMEOUTS_US))
+            yield client.core.tasks.sleep(self._random.randrange(1, _THINK_US_MAX))
+
+    # Closing, in the order of a real driver.
+
+    def _end_sessions(self, client: SimClient) -> None:
+        client.core.pause_writes()
+        sessions = client.core.close_sessions(client.clock.now_us(), despite_writes=True, is_closing=True)
+        client.pump()
+        self._world.agenda.after(self._random.randrange(_CLOSING_US_MAX), self._close, client, sessions)
+
+    def _close(self, client: SimClient, sessions: list[list[HostCall]]) -> None:
+        for calls in sessions:
+            client.core.follow_redirect(calls)
+        client.pump()
+        client.core.close()
+        for call in client.deadlines.unfinished():
+            raise SimulationFailure(f"a call ({type(call).__name__}) has outlived its router")
+        client.kill()
+        self.start()
+
+    # The operations.
+
+    def _put_many(self, client: SimClient, timeout_us: int) -> Steps:
+        workload, size = self._world.workload, self._random.choice(_VALUE_BYTES)
+        keys = self._random.sample(_KEYS, 4)
+        values = [workload.new_value(size) for _ in keys]
+        call = client.core.put_many(keys, values, client.clock.now_us() + timeout_us)
+        yield call
+        for key, value, outcome in zip(keys, values, call.outcomes, strict=True):
+            if isinstance(outcome, int):
+                self._world.result_checks.check_write_result(key, outcome, value)
+                self._acknowledged[key] = max(outcome, self._acknowledged[key])
+            elif outcome is None or outcome.applied == "no":
+                workload.refused_values.add(value)
+
+    def _get_many(self, client: SimClient, timeout_us: int) -> Steps:
+        floors = dict(self._acknowledged)
+        call = client.core.read_many(_KEYS, Consistency.LINEARIZABLE, client.clock.now_us() + timeout_us)
+        yield call
+        if call.error is None:
+            revisions = dict(zip(_KEYS, call.revisions(), strict=True))
+            self._check_rows([(key, value, revisions[key]) for key, value in call.found().items()], floors)
+
+    def _scan(self, client: SimClient, timeout_us: int) -> Steps:
+        floors, shard_map = dict(self._acknowledged), client.core.shard_map
+        if shard_map is None:
+            return
+        cursor = plan_scan(client.core, shard_map, prefix_range(_PREFIX), ScanOptions(Consistency.LINEARIZABLE))
+        rows: list[tuple[bytes, bytes, Revision]] = []
+        try:
+            while not cursor.finished:
+                if (call := cursor.step(client.clock.now_us() + timeout_us)) is not None:
+                    yield call
+                else:
+                    rows += [(key, value, revision) for key, value, revision, _ in cursor.take_rows()]
+        except ShardraftError:
+            cursor.close()
+            return
+        self._check_rows(rows, floors)
+
+    def _check_rows(self, rows: list[tuple[bytes, bytes, Revision]], floors: dict[bytes, Revision]) -> None:
+        """Check that ``rows`` are committed, in order, and no older than the puts that returned before the read."""
+        revisions = {key: revision for key, _, revision in rows}
+        if [row[0] for row in rows] != sorted(revisions):
+            raise SimulationFailure("a read of many keys returned one twice, or out of order")
+        for key, value, revision in rows:
+            self._world.result_checks.check_write_result(key, revision, value)
+        for key, floor in floors.items():
+            if revisions.get(key, 0) < floor:
+                raise SimulationFailure(f"a read of many keys missed revision {floor} of {key!r}")
+
+    def _add(self, client: SimClient, timeout_us: int) -> Steps:
+        """Add twice, and cancel the first addition, which may share a write with the second."""
+        core, floor, deadline_us = client.core, self._total_min, client.clock.now_us() + timeout_us
+        cancelled, call = [client.track(core.additions.add(_COUNTER, 1, 0, deadline_us)) for _ in range(2)]
+        self._total_max += 2
+        yield core.tasks.sleep(self._random.randrange(1, 5_000))
+        self._total_max -= int(core.cancel(cancelled) == "no")
+        yield call
+        if call.error is not None:
+            self._total_max -= int(call.error.applied == "no")
+        elif floor < call.total <= self._total_max:
+            self._total_min = max(self._total_min, call.total)
+        else:
+            raise SimulationFailure(f"an addition returned {call.total}, not {floor + 1} to {self._total_max}")
+
+    def _lock(self, client: SimClient, timeout_us: int) -> Steps:
+        """Take a lock, and require that its queue names the holder."""
+        core, clock = client.core, client.clock
+        changed = core.tasks.sleep(timeout_us)
+        claim = core.locks.claim(_LOCK, b"", _TTL_MS, timeout_us, changed.deadline_us, lambda: core.tasks.wake(changed))
+        yield changed
+        if claim.is_acquired:
+            queue = core.locks.queue(_LOCK, clock.now_us() + timeout_us, self._random.choice((0, claim.fencing)), True)
+            yield queue
+            first = [each.fencing for each in queue.contenders[:1]]
+            if queue.error is None and claim.holds(clock.now_us()) and first != [claim.fencing]:
+                raise SimulationFailure(f"lock {_LOCK!r}: {claim.fencing} holds it, but its queue begins with {first}")
+        claim.release()
+
+    def _register(self, client: SimClient, timeout_us: int) -> Steps:
+        """Keep a key alive, which may be deleted meanwhile. The renewal must end once it is stopped."""
+        core, sent_us = client.core, client.clock.now_us()
+        key = b"program-service-%d" % self._random.getrandbits(48)
+        put = core.write(PUT_EXPIRING, key, with_ttl(_TTL_MS, key), ANY_REVISION, sent_us + timeout_us)
+        yield put
+        if put.error is not None:
+            return
+        renewal = KeyRenewal(core.locks, key, key, _TTL_MS, put.revision, sent_us, lambda _: None)
+        if self._random.random() < 0.5:
+            yield core.write(DELETE, key, b"", ANY_REVISION, client.clock.now_us() + timeout_us)
+        yield core.tasks.sleep(self._random.randrange(1, 1000 * _TTL_MS))
+        renewal.stop()
+        core.tasks.spawn(_require_end(client, renewal))
+
+
+def _require_end(client: SimClient, renewal: KeyRenewal) -> Steps:
+    # A stopped renewal makes at most three more calls, each with a timeout below the TTL.
+    yield client.core.tasks.sleep(3_000 * _TTL_MS)
+    if not renewal.is_finished:
+        raise SimulationFailure(f"the renewal of {renewal.key!r} does not end")
