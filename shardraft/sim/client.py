@@ -124,8 +124,8 @@ def _without_offer(reply: ClientReply) -> ClientReply:
 class SimClient:
     """Drives one ``RouterCore`` with the driver loop that ``shardraft_router.core`` describes.
 
-    ``on_completed`` is called with each completed call. ``on_input`` is called just before the core receives a reply or
-    a new connection.
+    ``on_completed`` is called with each completed call. ``on_input`` is called just before the core receives a reply, a
+    new connection, or the refusal of one by a running host.
     """
 
     def __init__(
@@ -278,6 +278,8 @@ class SimClient:
         now_us = self.clock.now_us()
         is_listening = process.is_up and not process.refuses_clients and endpoint not in self._directory.vacated
         if not is_listening or not self._network.reaches_both_ways(self.node, process.node):
+            if process.refuses_clients:
+                self._on_input(self.node, f"{endpoint} refuses the connection")
             for core in self.cores:
                 core.host_disconnected(endpoint, now_us, "connection refused")
             self._agenda.after(self._random.randrange(*_RETRY_US), self._try_again, endpoint)

@@ -19,7 +19,8 @@ THROTTLING: Final = "throttling"
 FULL_SESSIONS: Final = "full sessions"
 REFUSED_CONNECTIONS: Final = "refused connections"
 SMALL_WINDOWS: Final = "small windows"
-MODES: Final = (OVERLOAD, LOW_SPACE, THROTTLING, FULL_SESSIONS, REFUSED_CONNECTIONS, SMALL_WINDOWS)
+OLD_HOSTS: Final = "old hosts"
+MODES: Final = (OVERLOAD, LOW_SPACE, THROTTLING, FULL_SESSIONS, REFUSED_CONNECTIONS, SMALL_WINDOWS, OLD_HOSTS)
 """The names of the rare modes (``sim.faults.modes``)."""
 
 

@@ -87,7 +87,7 @@ def test_a_violation_can_be_shrunk(monkeypatch: pytest.MonkeyPatch, capsys: Capt
 def test_only_faults_limits_the_injected_faults(capsys: Captured) -> None:
     assert main.run(["sim", "--seed", "3", "--seconds", "2", "--only-faults", "none", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["faults"] == 0
-    assert main.run(["sim", "--seed", "3", "--seconds", "2", "--only-faults", "2,1", "--json"]) == 0
+    assert main.run(["sim", "--seed", "3", "--seconds", "2", "--only-faults", "2,1", "--modes", "none", "--json"]) == 0
     assert 0 < json.loads(capsys.readouterr().out)["faults"] <= 2
 
 

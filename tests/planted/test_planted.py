@@ -176,6 +176,7 @@ KNOWN = {
         "lock-lease-from-a-repeated-sending",
         "former-holder-writes-late",
         "release-overtakes-a-write",
+        "release-overtakes-a-queued-write",
         "try-gives-up-at-the-front",
         "release-wakes-nobody",
         "session-freed-too-early",
@@ -251,6 +252,7 @@ KNOWN = {
         "finished-part-reuses-revisions",
     ),
     "clients": (
+        "backoff-loses-a-write",
         "copied-routers-share-ids",
         "write-on-an-unconfirmed-connection",
         "granted-place-not-kept",

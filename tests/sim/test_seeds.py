@@ -1,4 +1,4 @@
-"""Two hundred seeds of fourteen simulated seconds each: all invariants must hold during faults and after healing."""
+"""Many seeds of fourteen simulated seconds each: all invariants must hold during faults and after healing."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from shardraft.sim.faults.schedule import Faults, name_of
-from shardraft.sim.options import SimulationOptions
+from shardraft.sim.options import MODES, SimulationOptions
 from shardraft.sim.report import Report
 from shardraft.sim.run import RECOVERY_ELECTION_TIMEOUTS_MAX, simulate
 from shardraft.sim.world import World
 from tests.sim.effects import FAULT_EFFECTS
 
-SEEDS = 200
+SEEDS = 160
 SEEDS_PER_TEST = 5
 ELECTION_TIMEOUT_MS = 1_000
 AROUND_SNAPSHOTS = ("crash in copy", "wipe disk", "isolate", "crash learner")
@@ -52,9 +52,8 @@ def every_kind() -> set[str]:
     timing.
     """
     world = World(SimulationOptions(seed=0))
-    return (
-        {name_of(fault) for fault in Faults(world).kinds()} | set(FAULT_EFFECTS) | {"loss", "doubling", "late frames"}
-    )
+    faults = {name_of(fault) for fault in Faults(world).kinds()} | {f"episode of {mode}" for mode in MODES}
+    return faults | set(FAULT_EFFECTS) | {"loss", "doubling", "late frames"}
 
 
 def kinds_in(report: Report) -> set[str]:

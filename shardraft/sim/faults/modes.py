@@ -15,10 +15,18 @@ from shardraft.host.events import DiskSpace, RequestReceived, Tick
 from shardraft.host.host import Host
 from shardraft.host.overload import LONG_TURN_US_MIN, WAIT_US_MAX
 from shardraft.host.turn import DiskUsage
-from shardraft.requests import OrderedScanRequest, ReadRequest, ScanRequest, WriteRequest
+from shardraft.requests import LockRequest, OrderedScanRequest, ReadRequest, ScanRequest, WriteRequest
 from shardraft.requests.pacing import PACED_BYTES_MIN, ReplyWindow
 from shardraft.sim.faults.sessions import SessionTables
-from shardraft.sim.options import FULL_SESSIONS, LOW_SPACE, OVERLOAD, REFUSED_CONNECTIONS, SMALL_WINDOWS, THROTTLING
+from shardraft.sim.options import (
+    FULL_SESSIONS,
+    LOW_SPACE,
+    OLD_HOSTS,
+    OVERLOAD,
+    REFUSED_CONNECTIONS,
+    SMALL_WINDOWS,
+    THROTTLING,
+)
 from shardraft.sim.process import Process
 from shardraft.sim.world import World
 
@@ -47,6 +55,7 @@ class RareModes:
             FULL_SESSIONS: self._fill_sessions,
             REFUSED_CONNECTIONS: self._refuse_connections,
             SMALL_WINDOWS: self._shrink_windows,
+            OLD_HOSTS: self._forget_requests,
         }
 
     def start(self) -> None:
@@ -120,8 +129,8 @@ class RareModes:
         return [process.restart_detection for process in throttled]
 
     def _fill_sessions(self, random: Random) -> list[End]:
-        self._sessions.expire_some(random)
         self._sessions.fill()
+        self._world.agenda.after(_EPISODE_US[0], self._sessions.expire_some, random)
         # A router needs a new session only after one of its connections has broken.
         self._world.agenda.after(_EPISODE_US[0], self._reset_connections, random, self._world.voters())
         return [self._sessions.free]
@@ -147,6 +156,12 @@ class RareModes:
                 window = process.host.outbox.pacing.windows[connection] = ReplyWindow(PACED_BYTES_MIN)
                 window.unsent_bytes = random.choice((0, 0, 0, PACED_BYTES_MIN))
         return [partial(_remove_windows, process) for process in processes]
+
+    def _forget_requests(self, random: Random) -> list[End]:
+        processes = self._some_processes(random)
+        for process in processes:
+            process.unknown_requests = (LockRequest, OrderedScanRequest)
+        return [partial(setattr, process, "unknown_requests", ()) for process in processes]
 
     def _reset_connections(self, random: Random, processes: list[Process]) -> None:
         for client in self._world.clients:

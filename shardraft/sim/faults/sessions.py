@@ -40,15 +40,17 @@ class SessionTables:
         self._is_filling = False
 
     def expire_some(self, random: Random) -> None:
-        """End some idle sessions without their routers' knowledge, as an eviction does."""
+        """End some sessions without their routers' knowledge, as an eviction does."""
         world = self._world
         for client in world.clients:
             shard_map = client.core.shard_map
             if shard_map is not None and len(client.cores) == 1 and random.random() < 0.5:
                 shard = random.choice(shard_map.shards)
-                session = client.core.write_lane(shard.key_range.start).session
+                lane = client.core.write_lane(shard.key_range.start)
+                session = lane.session
+                safe = [each for each in lane.unsettled.values() if each.session is session and not each.opens_session]
                 # A real eviction comes minutes after the last request that could open the session again.
-                if session.may_close and not session.has_unknown_attempt:
+                if session.opened and not session.may_reopen and len(safe) == sum(session.outstanding.values()):
                     self._close(shard.shard, session.session)
 
     def _keep_adjusting(self) -> None:

@@ -36,8 +36,8 @@ _TTLS_MS: Final = (300, 900, 1_500, 2_500)
 _TIMEOUT_US: Final = 3_000_000
 _GIVE_UP_US_MAX: Final = 2 * _TIMEOUT_US
 """After its wait, a claim may still finish its request in flight, and then withdraw."""
-_RELEASE_US_MAX: Final = _TIMEOUT_US + 300_000
-"""A release polls for earlier writes, so it may notice its timeout one ``back_off_ms_max`` late."""
+_RELEASE_US_MAX: Final = 2 * _TIMEOUT_US + 300_000
+"""A release has one timeout for earlier writes, which it may notice ``back_off_ms_max`` late, and one to delete."""
 _VISIT_TIMEOUTS_US: Final = (300, 3_000, 300_000, _TIMEOUT_US)
 _CHECK_US: Final = 20_000
 _BUSY_LOCK: Final = b"{busy}"

@@ -72,6 +72,8 @@ class Programs:
         while self._world.workload.running:
             yield from self._random.choice(operations)(client, self._random.choice(_TIMEOUTS_US))
             yield client.core.tasks.sleep(self._random.randrange(1, _THINK_US_MAX))
+            if self._random.random() < 0.1:
+                client.core.suspect_connections(client.clock.now_us())
 
     # Closing, in the order of a real driver.
 

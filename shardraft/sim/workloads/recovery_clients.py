@@ -196,7 +196,7 @@ class RecoveryClients:
             replica = None if process.host is None else process.host.replicas.get(shard.shard)
             if replica is None or not world.network.reaches_both_ways(client.node, process.node):
                 continue
-            if replica.history.first_revision() <= position < replica.machine.revision:
+            if replica.history.first_revision() <= position <= replica.machine.revision:
                 raise SimulationFailure(
                     f"recovery: the watch of {key!r} failed as compacted, "
                     f"but host {process.node} has the changes after revision {position}"
