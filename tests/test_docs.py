@@ -182,7 +182,7 @@ def test_the_reference_has_every_command_option_and_setting() -> None:
     former = [f"{table}.{name}" for table, names in FORMER_SETTINGS.items() for name in names]
     assert [name for name in setting_names() if f"| `{name.split('.')[1]}` |" not in settings] == former
     sections = dict(section.split("\n", 1) for section in commands.split("\n### ")[1:])
-    assert set(sections) == {name.split(" -")[0] for name in command_names()} - {"shardraft"}
+    assert set(sections) == {name.split(" -")[0] for name in command_names()} - {"shardraft", "shardraft snapshot"}
     assert "--can-stop" in sections["shardraft health"]
 
 

@@ -90,6 +90,10 @@ def dead_machine_remedy(view: ClusterView, hosts: Sequence[HostId]) -> str:
     # A removal needs a quorum.
     is_stopped = any(shard.voting & {*hosts} and not shard.is_quorum(shard.voting - down) for shard in view.shards)
     command = "see `shardraft recover`" if is_stopped else f"run `shardraft member remove --host {ids}`"
+    # After a removal, the planner would not give a shard more than three voters.
+    if not is_stopped and any(shard.voting & {*hosts} and len(shard.voters) > VOTERS for shard in view.shards):
+        drain = f"shardraft drain {' '.join(map(str, hosts))}"
+        command = f"add another machine, run `{drain}` to keep the number of voters, and then {command}"
     remedy = f"start its hosts or correct the error shown; if it is gone for good, {command}"
     shortage = machine_shortage(view, hosts)
     return f"{remedy}; after that, {shortage}" if shortage else remedy

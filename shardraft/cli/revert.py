@@ -120,7 +120,8 @@ def revert_command(source: Path | None, only_missing: bool, dry_run: bool, as_js
             _report(revert, past, as_json=as_json)
             if past.has_gaps:
                 raise click.ClickException(
-                    "the archive has a gap, so deleted keys may remain: revert from a backup too"
+                    "the archive has a gap, so keys may still be missing: "
+                    "revert from a backup too, with --from FILE --only-missing"
                 )
             return 0
     except BrokenPipeError:

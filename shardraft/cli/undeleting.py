@@ -67,7 +67,8 @@ class Undeletion:
     def load_into(self, revert: Revert) -> None:
         now_us = dates.wall_us()
         if not revert.load(self._deletions.items(now_us), now_us / 1e6):
-            _say(f"warning: no such key was deleted {self._period_in_words}")
+            caveat = ", except perhaps in a gap" if self.has_gaps else ""
+            _say(f"warning: no such key was deleted {self._period_in_words}{caveat}")
 
     def describe(self, revert: Revert) -> None:
         """Print when the keys that ``revert`` would create were deleted, and what the archive lacks."""

@@ -199,8 +199,8 @@ def _stored_cluster_id(options: ServerOptions) -> bytes:
         return cluster_id
     if voters is not None:
         raise StorageError(
-            f"{directory.path} was created with --voters {voters}, and has no data yet: give that again, or empty the "
-            f"directory if the other founders have --voters {options.voters}"
+            f"{directory.path} was created with --voters {voters}, and has no data yet: empty the directory if the "
+            f"other founders have --voters {options.voters}, and otherwise give --voters {voters} again"
         )
     raise StorageError(
         f"{directory.path} belongs to another cluster than these options describe: it was made with other --peer ids, "

@@ -1,10 +1,11 @@
 """A cluster with five voters survives two losses, and keeps its voters (docs/shards.md, "Five voters")."""
 
+import re
 import shutil
 
 import pytest
 
-from shardraft.admin.redundancy import removal_warnings
+from shardraft.admin.redundancy import dead_machine_remedy, removal_warnings
 from shardraft_router.blocking import open_router
 from tests.eventually import eventually
 from tests.process.cluster import ProcessCluster, free_endpoint
@@ -44,7 +45,8 @@ def await_status(cluster, voters, losses):
     eventually(lambda: cluster.view().all_led and matches(), within_seconds=60)
 
 
-def test_five_voters_outlast_a_split_a_lost_disk_and_a_replacement(cluster):
+@pytest.mark.parametrize("follows_remedy", [False, True])
+def test_five_voters_outlast_a_split_a_lost_disk_and_a_replacement(cluster, follows_remedy):
     start(cluster, cluster.hosts, "--voters=5")
     await_status(cluster, [5, 5], 2)
     with open_router([str(cluster.endpoints[1])], timeout_seconds=60) as router:
@@ -63,7 +65,9 @@ def test_five_voters_outlast_a_split_a_lost_disk_and_a_replacement(cluster):
         cluster.processes[6] = ServerProcess("host", 6, address, cluster.directory / "6")
         start(cluster, [6], f"--join={cluster.endpoints[1]}")
         eventually(lambda: 6 in [each.host for each in router.admin.view().hosts])
-        command(cluster, "member", "replace", "--host=5", "--by=6")
+        remedy = re.findall("`shardraft (.*?)`", dead_machine_remedy(router.admin.view(), [5]))
+        for line in remedy if follows_remedy else ["member replace --host 5 --by 6"]:
+            command(cluster, *line.split())
         await_status(cluster, [5, 5, 5], 2)
         assert dict(router.scan()) == ITEMS
 
