@@ -228,10 +228,12 @@ class WatchWorkload:
         client = random.choice(self.clients)
         deadline_us = client.clock.now_us() + random.choice((30_000, 3_000_000))
         if random.random() < 0.5:
-            self._additions += [client.core.additions.add(_COUNTER, 1, 0, deadline_us) for _ in range(2)]
+            self._additions += [client.track(client.core.additions.add(_COUNTER, 1, 0, deadline_us)) for _ in range(2)]
         else:
             keys = [b"watched-%d" % number for number in random.sample(range(20), 7)]
-            client.core.put_many(keys, [b"at %d" % world.agenda.now_us] * 7, deadline_us, random.choice((0, 300)))
+            client.track(
+                client.core.put_many(keys, [b"at %d" % world.agenda.now_us] * 7, deadline_us, random.choice((0, 300)))
+            )
         client.pump()
         world.agenda.after(random.randrange(250_000), self._write)
 
