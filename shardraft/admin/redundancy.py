@@ -39,11 +39,13 @@ def machine_losses_survived(view: ClusterView) -> int | None:
     if not view.all_led:
         return None
     names = {host: machine.name for host, machine in view.machines.items()}
-    answering = {reply.host for reply in view.hosts}
+    # A quorum that needs a host without disk space accepts no puts.
+    usable = {reply.host for reply in view.hosts if not reply.room.refused}
     losses = []
     for shard in view.shards:
+        able = usable - {*shard.missing, *shard.stalled}
         for voters in (shard.voters, shard.voters_outgoing or shard.voters):
-            working = [names.get(host, "") for host in voters if host in answering and host not in shard.missing]
+            working = [names.get(host, "") for host in voters if host in able]
             losses.append(losses_survived(working, len(voters)))
     return min(losses)
 

@@ -150,9 +150,7 @@ def restore_command(
     _fill(restore, directories, limits, partial(inherit_owner, existing, data_dir.resolve()))
     if not is_for_dev:
         _report_owner(given)
-    if crowded := crowded_shards(restore.shard_map):
-        warning = f"one machine holds a majority of the voters of {named('shard', crowded)}"
-        print(f"warning: {warning}; run shardraft health once the cluster has started", file=sys.stderr)
+    _warn_of_placement(restore)
     if as_json:
         value = {"cluster": restore.cluster_id.hex(), "ticket": restore.ticket, "start": restore.start}
         print_done(json_of({**value, "hosts": [{"id": n, "data_dir": str(at)} for n, at in directories.items()]}))
@@ -258,6 +256,15 @@ def _fill(restore: Restore, directories: dict[HostId, Path], limits: Limits, set
         raise
     for directory in directories.values():
         finish(directory)
+
+
+def _warn_of_placement(restore: Restore) -> None:
+    if crowded := crowded_shards(restore.shard_map):
+        warning = f"one machine holds a majority of the voters of {named('shard', crowded)}"
+        print(f"warning: {warning}; run shardraft health once the cluster has started", file=sys.stderr)
+    if len(restore.hosts) > 1 and (reduced := restore.reduced_shards()):
+        warning = f"there are too few hosts for the former number of voters of {named('shard', reduced)}"
+        print(f"warning: {warning}; to return to it, add hosts and run shardraft member add", file=sys.stderr)
 
 
 def _report_owner(data_dir: Path) -> None:

@@ -33,7 +33,7 @@ from shardraft.storage.identity_record import RECORD_NAME, write_record
 from shardraft.storage.restore_placement import Placement, locations_of, spread
 from shardraft.storage.siblings import own_files
 from shardraft.storage.store import DiskStore, open_store
-from shardraft.types import NO_HOST, HostId, Index, Membership
+from shardraft.types import NO_HOST, HostId, Index, Membership, ShardId
 
 TICKET_SECONDS_MAX: Final = 24 * 3600
 """How long a restore ticket is valid. The first host's restore prints the ticket for the other hosts.
@@ -165,6 +165,11 @@ class Restore:
         # A machine that never starts after the restore cannot report its failure domain.
         labeled = [each for each in locations_of(self.hosts, old) if each.domain != each.machine]
         return new.with_labels(tuple(HostLabel(each.host, 1, each.domain) for each in labeled))
+
+    def reduced_shards(self) -> list[ShardId]:
+        """Return the shards that had over three voters, and get fewer than they had. The planner will not add those."""
+        pairs = zip(self._placement, self.backup.shard_map.shards, strict=True)
+        return [shard.shard for voters, shard in pairs if len(shard.membership.voters) > max(3, len(voters))]
 
     def bytes_on(self, host: HostId) -> int:
         """Return the total size of the snapshots that ``host`` restores."""

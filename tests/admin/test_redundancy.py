@@ -6,12 +6,13 @@ import pytest
 from shardraft.admin.health import health_of
 from shardraft.admin.members import MemberChange, change_hosts, remove_hosts
 from shardraft.admin.operations import host_reports
-from shardraft.admin.redundancy import removal_warnings
+from shardraft.admin.redundancy import machine_losses_survived, removal_warnings
 from shardraft.admin.view import Unreachable, view_of
 from shardraft.config import HostConfig, PlannerConfig
 from shardraft.gateway.ui.overview import overview_of
 from shardraft.gateway.ui.rates import Rates
 from shardraft.placement.state import state_of
+from shardraft.requests import DiskStatus, Refused
 from shardraft.shards.labels import HostLabel
 from shardraft.shards.marks import DRAIN_LOST, DRAIN_REMOVED, Mark, MarkKind
 from shardraft.shards.shard_map import HostAddress, ShardMap
@@ -201,3 +202,17 @@ def test_founders_that_share_a_machine_are_separated():
     world, admin = running_on("0012")
     world.run(2)
     assert voters_by_machine(admin, "0012") == {"012"}
+
+
+@pytest.mark.parametrize(
+    ("machines", "down", "losses"),
+    [("abc", (), 1), ("aab", (), 0), ("abcde", (), 2), ("aabcd", (), 1), ("abcde", (5,), 1)],
+)
+def test_the_losses_that_a_cluster_survives_count_machines(machines, down, losses):
+    assert machine_losses_survived(view_on(machines, voters=len(machines), down=down)) == losses
+
+
+def test_a_full_host_counts_as_a_loss():
+    view = view_on("abc")
+    full = attrs.evolve(view.hosts[-1], room=DiskStatus(0, Refused.PUTS, "full"))
+    assert machine_losses_survived(view_of([*view.hosts[:-1], full], view.shard_map)) == 0

@@ -269,5 +269,7 @@ def test_each_shard_keeps_its_number_of_voters_if_there_are_enough_hosts(backup,
         for shard, count in zip(old.shards, (5, 3, 4, 1), strict=True)
     )
     saved = attrs.evolve(backup, shard_map=attrs.evolve(old, shards=shards))
-    restored = Restore.generate(saved, addresses[:hosts], NOW_US).shard_map
+    restore = Restore.generate(saved, addresses[:hosts], NOW_US)
+    assert restore.reduced_shards() == ([] if hosts == 6 else [1, 3])
+    restored = restore.shard_map
     assert [len({each.host for each in shard.membership.members}) for shard in restored.shards] == expected
