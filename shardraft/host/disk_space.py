@@ -62,6 +62,8 @@ class DiskSpaceMonitor:
         self._state_is_full = False
         self._deletes_fit = True
         self._entries_fit = True
+        self.misses_entries = False
+        """Whether this host has paused replication, and has dropped entries since."""
         self._unflushed_bytes = 0
         """An upper bound of the size of the unflushed entries. It is counted anew before it delays a write."""
         self._unflushed_bytes_max = _UNLIMITED_BYTES
@@ -89,6 +91,7 @@ class DiskSpaceMonitor:
         self._disk_is_low = cannot_flush or space.for_puts(self._learner is not None, self._disk_is_low) < 0
         self._deletes_fit = not cannot_flush and space.for_deletes() >= 0
         self._entries_fit = not cannot_flush and space.for_following() >= 0
+        self.misses_entries = self.misses_entries and not self._entries_fit
         state_bytes_max = limits.state_bytes_max - self._reserve_bytes
         if self._state_is_full:
             state_bytes_max -= min(limits.disk_regained_bytes, state_bytes_max // _STATE_SHARE_REGAINED)
@@ -194,11 +197,10 @@ class DiskSpaceMonitor:
         """
         # If nothing can be flushed, the unflushed entries may need this message in order to commit.
         if not self._entries_fit or (self._must_flush_first(self._unflushed_bytes_max) and not self._flusher.idle):
-            if message.prev_log_index > voter.log.last_index:
+            with_data = [each for each in message.entries if each.kind in (EntryKind.BATCH, EntryKind.TRANSACTION)]
+            if with_data or message.prev_log_index > voter.log.last_index:
+                self.misses_entries = not self._entries_fit
                 return False
-            for entry in message.entries:
-                if entry.kind in (EntryKind.BATCH, EntryKind.TRANSACTION):
-                    return False
         for entry in message.entries:
             self._unflushed_bytes += len(entry.encoded)
         return True

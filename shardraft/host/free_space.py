@@ -150,10 +150,11 @@ class FreeSpace:
         text = f"its disk has {in_whole_mib(usage.disk_bytes)} left"
         if usage.unused_bytes >> 20:
             text += f" and {in_whole_mib(usage.unused_bytes)} in the state's file"
-        pending_bytes = (ENTRY_GROWTH - 1) * unflushed_bytes
-        needed_bytes = self.reserve_bytes(is_learner) + usage.merge_bytes + pending_bytes
-        missing_bytes = usage.processes * pending_bytes + max(1, -self.for_puts(is_learner, True))
-        return f"{text}, and {in_whole_mib(needed_bytes)} are needed: add {-(-missing_bytes >> 20):,} MiB"
+            if self.free_bytes >= self.reserve_bytes(is_learner) + self._limits.disk_regained_bytes:
+                text += " (which the log and large values may be unable to use; `shardraft shrink` returns them)"
+        pending_bytes = usage.processes * (ENTRY_GROWTH - 1) * unflushed_bytes
+        missing_mib = -(-(pending_bytes + max(1, -self.for_puts(is_learner, True))) >> 20)
+        return f"{text}, and {(usage.disk_bytes >> 20) + missing_mib:,} MiB are needed: add {missing_mib:,} MiB"
 
     def gauges(self, is_learner: bool) -> dict[str, int]:
         """Return the process's data, the size of it at which the disk is low, and its share of the disk."""

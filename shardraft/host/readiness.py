@@ -49,6 +49,7 @@ class ReadinessCheck:
         """The connected voter hosts. ``AddressBook`` updates this set in place."""
         self._proofs = context.proofs
         self._commits = context.commits
+        self._disk_space = context.disk_space
         self._sync_times = context.sync_times
         self._recovered = {shard: voter.raft.replica for shard, voter in context.voters.items()}
         """By shard, the replica id that this host had at startup."""
@@ -93,6 +94,8 @@ class ReadinessCheck:
             if self.has_had_all_shards():
                 return _READY
             return Readiness(False, CATCHING_UP, "this learner has not caught up with the leader of every shard yet")
+        if self._disk_space.misses_entries:
+            return Readiness(False, CATCHING_UP, self._disk_space.reason())
         waiting = [voter for voter in self._voters.values() if self._is_awaited(voter, now_us)]
         behind = [voter.shard for voter in waiting if voter.raft.leader]
         if behind:

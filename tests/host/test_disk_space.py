@@ -85,7 +85,7 @@ def test_if_all_hosts_are_low_on_disk_space_puts_are_refused_and_deletes_use_a_r
     cluster.settle()
     error = refusal(cluster, leader, 2)
     assert isinstance(error, Overloaded)
-    reason = "its disk has 100 MiB left, and 256 MiB are needed: add 220 MiB"
+    reason = "its disk has 100 MiB left, and 320 MiB are needed: add 220 MiB"
     assert str(error) == f"host {leader.host.host} takes deletes only, and no other host has more disk space: {reason}"
     assert isinstance(cluster.reply_to(leader, 3), WriteReply)
     assert status(cluster, leader) == DiskStatus(100 * MIB, Refused.PUTS, reason)

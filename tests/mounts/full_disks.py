@@ -154,6 +154,7 @@ def test_a_host_and_a_learner_with_smaller_disks_pause_until_space_is_added(stac
     findings, runaway = printed_findings(*cluster.voter_endpoints), Runaway(router, (5000, 1 << 20))
     runaway.write_until(lambda: dict(cluster.status(1).counters)["state_used_bytes"] > 1 << 30 and paused(cluster))
     runaway.write()
+    assert not cluster.status(3).readiness.ready
     assert reported(findings, "disk-space", remedy="add the disk space that the reason names").hosts == (3,)
     assert reported(findings, "disk-space", remedy="free disk space on that machine").hosts == (101,)
     for host in (3, 101):

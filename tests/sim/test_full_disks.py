@@ -108,10 +108,13 @@ def test_a_follower_with_a_smaller_disk_pauses_and_catches_up_once_space_is_adde
     for number in range(200):
         cluster.write(b"key-%d" % number, b"." * 300)
     cluster.run(seconds=3)
-    assert "has paused replication" in cluster.host(3).disk_space.reason()
+    readiness = cluster.host(3).readiness.status(int(1000 * cluster.now_ms))
+    assert not readiness.ready
+    assert "has paused replication" in readiness.reason
     assert not cluster.process(3).disk.store.is_full
     cluster.world.free_disk_space(cluster.process(3))
     cluster.run_until(lambda: len({cluster.host(host).voters[1].machine.last_applied for host in (1, 2, 3)}) == 1)
+    assert not cluster.host(3).disk_space.misses_entries
 
 
 def test_a_busy_leader_with_a_larger_disk_refuses_puts_while_its_followers_can_still_delete() -> None:

@@ -135,13 +135,14 @@ def test_reads_of_live_keys_request_nothing(disk_world, low_limits):
     assert not host.store.state.is_merge_requested
 
 
-def test_a_requested_merge_waits_for_disk_space(disk_world, low_limits):
+def test_a_requested_merge_waits_for_disk_space(disk_world, low_limits, monkeypatch):
     host = UsedHost(disk_world, shards=1)
     host.churn([b"jobs/%d" % number for number in range(DEAD)])
     host.flush()
     host.check()
     for is_full in (True, False):
-        disk_world.fill_disk(host.store, is_full=is_full)
+        free_bytes = 30 << 20 if is_full else 1 << 40
+        monkeypatch.setattr("shardraft.storage.directory.DataDirectory.free_bytes", lambda _, size=free_bytes: size)
         host.serve_requests()
         assert bool(host.store.state.runs_bytes()) is is_full
 
