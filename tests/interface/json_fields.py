@@ -12,7 +12,7 @@ from unittest import mock
 from shardraft.cli import main
 from shardraft.deploy.system import System
 
-_CLAIM = "{{job}}.locks/" + "0" * 32
+_CLAIM = ".locks/{{job}}/" + "0" * 32
 COMMANDS = (
     f"put {_CLAIM} me --ttl 600", "locks", f"delete {_CLAIM}", "expect 999", "expect 999 --undo",
     "put k v --token", "get k", "scan k", "watch k --follow --limit 1", "delete k --token", "status", "health", "tree",
