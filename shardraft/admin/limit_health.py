@@ -59,7 +59,7 @@ _RESOURCES: Final = (
         refusing="connections_refusing",
         noun="connections",
         refused="new clients",
-        remedy="find the programs with many connections in `shardraft clients`, and close their routers; "
+        remedy="find the programs that recur in `shardraft clients --limit 200`, and close their routers; "
         "or raise connections_max under [limits] and the limit on open files, and restart the process",
     ),
     _Resource(
@@ -148,8 +148,8 @@ def _disk(reply: StatusReply, gauges: Mapping[str, int]) -> Iterator[Finding]:
         # Deleting all keys would not help if other files fill the disk.
         remedy = "remove other files from that disk, or add disk space" if _is_near(size - limit, size) else DISK_REMEDY
         reason = (
-            f"{_name_of(reply)} has {size_in_words(max(0, left))} left of {size_in_words(size)} of disk space, "
-            f"and its data takes {size_in_words(used)}; {_consequence(reply)}"
+            f"{_name_of(reply)} has {size_in_words(max(0, left))} left above its disk reserve, "
+            f"and its data takes {size_in_words(used)} of {size_in_words(size)}; {_consequence(reply)}"
         )
         yield Finding("warning", "disk-low", reason, remedy, (reply.host,))
 
