@@ -6,8 +6,8 @@ import pytest
 from shardraft.types import Endpoint
 from shardraft_router import blocking, open_router
 from shardraft_router.core import RouterCore
-from shardraft_router.runtime import hello_wait
-from shardraft_router.runtime.dialing import BALANCED_SEEDS_MAX, Destination, Destinations
+from shardraft_router.runtime import dialing, hello_wait
+from shardraft_router.runtime.dialing import BALANCED_SEEDS_MAX, SPARES_MAX, Destination, Destinations
 from tests.router.cluster import FakeCluster, at
 from tests.router.server import FakeServer, serving
 
@@ -80,6 +80,7 @@ async def test_a_spare_connection_passes_a_hung_host_behind_a_load_balancer(monk
             await stream.receive()
 
     monkeypatch.setattr(hello_wait, "CONNECT_SECONDS_MAX", 0.05)
+    monkeypatch.setattr(dialing, "SPARES_MAX", 1000)  # On a busy machine, a spare may time out before it is served.
     monkeypatch.setattr(hello_wait, "HELLO_SECONDS_MAX", 3600)
     monkeypatch.setattr(FakeServer, "_serve", hang_twice)
     async with serving(hosts=1, shards=1) as server:
@@ -98,11 +99,25 @@ def test_only_a_silent_seed_that_may_be_a_load_balancer_gets_spare_connections()
         return hello_wait.HelloWait(Destinations(seeds, None, shard_map=lambda: FakeCluster().shard_map).of(endpoint))
 
     seeds = [f"balancer{number}:7000" for number in range(BALANCED_SEEDS_MAX)]
-    assert not wait_for(at(1), [at(1)]).wants_spare
-    assert not wait_for("learner:7000", seeds).wants_spare
-    assert not wait_for(seeds[0], [*seeds, at(1)]).wants_spare
+    assert not wait_for(at(1), [at(1)]).take_spare()
+    assert not wait_for("learner:7000", seeds).take_spare()
+    assert not wait_for(seeds[0], [*seeds, at(1)]).take_spare()
     wait = wait_for(seeds[0], seeds)
-    assert wait.wants_spare
+    assert wait.take_spare()
     wait.bytes_received()
-    assert not wait.wants_spare
-    assert not hello_wait.HelloWait(Destination(ADDRESS, ADDRESS, None, None), is_spare=True).extend(0)
+    assert not wait.take_spare()
+
+
+def test_further_attempts_in_a_storm_open_no_further_spare_connections():
+    destinations = Destinations([at(1)], None)
+    for _ in range(2):
+        assert sum(hello_wait.HelloWait(destinations.of(at(1))).take_spare() for _ in range(20)) == SPARES_MAX
+        destinations.connected(at(1))
+
+
+def test_a_spare_connection_is_awaited_only_once_its_handshake_has_begun(monkeypatch):
+    monkeypatch.setattr(hello_wait, "unsent_bytes", lambda _: 0)
+    wait = hello_wait.HelloWait(Destination(ADDRESS, ADDRESS, None, None), is_spare=True)
+    assert not wait.extend(0)
+    wait.bytes_received()
+    assert wait.extend(0)

@@ -275,7 +275,7 @@ class PolledConnection:
         for tcp, greeting in overdue:
             if greeting.unsent or not greeting.wait.extend(tcp.fileno()):
                 self._abandon(tcp, TimeoutError(no_answer()))
-            elif greeting.wait.wants_spare:
+            elif greeting.wait.take_spare():
                 self._begin_greeting(greeting.address, is_spare=True)
         while self._addresses and now >= self._next_address_us:
             if self._begin_greeting(self._addresses.pop(0), is_spare=False):

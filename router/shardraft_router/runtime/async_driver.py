@@ -525,7 +525,7 @@ class AsyncConnection:
                 return await stream.receive()
             if not wait.extend(stream.extra(SocketAttribute.raw_socket).fileno()):
                 raise TimeoutError
-            if wait.wants_spare:
+            if wait.take_spare():
                 dial_spare()
             self._owner.call_soon(self._report_slow_hello)  # This task may have no Ctrl-C protection.
 

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 BALANCED_SEEDS_MAX: Final = 2
 """A router with more seeds opens no spare connections. Its other seeds already lead past a hung host."""
+SPARES_MAX: Final = 3
+"""The most spare connections to an endpoint until it is connected. A steady flow of them would keep a storm going."""
 
 
 class TunnelSession:
@@ -71,6 +73,13 @@ class LocalHost(Protocol):
         """Start the host again if no process supervises it. This may block briefly."""
 
 
+@attrs.define
+class SpareBudget:
+    """The number of spare connections that may still be opened to one endpoint; see ``HelloWait``."""
+
+    left: int = 0
+
+
 @attrs.frozen(slots=True)
 class Destination:
     """The target of one attempt to connect."""
@@ -83,8 +92,8 @@ class Destination:
     credentials: Credentials | None
     connected: socket.socket | None = None
     """A socket that is already connected to the host. The caller uses it instead of ``address``, and must close it."""
-    may_be_balancer: bool = False
-    """Whether ``address`` may be a TCP load balancer, so that a second connection may reach another host."""
+    spares: SpareBudget = attrs.field(factory=SpareBudget)
+    """Empty unless ``address`` may be a TCP load balancer, so that a second connection may reach another host."""
 
     def begin_session(self) -> Session | None:
         """Create the TLS or tunnel session; None for a direct connection without TLS. Raises ``OSError``."""
@@ -130,6 +139,7 @@ class Destinations:
         """The host or learner that last answered a discovery connection to each URL."""
         self._host_urls: set[TunnelUrl] = set()
         """The URLs that name a host's own port. They remain here after the host has left the cluster."""
+        self._spares: dict[str, SpareBudget] = {}
         self.local = local
         self.seeds = tuple(each for each in endpoints if HOST_PLACEHOLDER not in each)
         self._credentials = credentials
@@ -155,9 +165,10 @@ class Destinations:
         url = self._url_for(endpoint)
         if url is not None:
             return Destination(url.proxy_for(member), member, url, self._credentials)
-        is_unknown_seed = endpoint in self.seeds and not self._hosts_at(endpoint)
-        may_be_balancer = is_unknown_seed and len(self.seeds) <= BALANCED_SEEDS_MAX
-        return Destination(member, member, None, self._credentials, may_be_balancer=may_be_balancer)
+        if endpoint not in self.seeds or self._hosts_at(endpoint) or len(self.seeds) > BALANCED_SEEDS_MAX:
+            return Destination(member, member, None, self._credentials)
+        spares = self._spares.setdefault(endpoint, SpareBudget(SPARES_MAX))
+        return Destination(member, member, None, self._credentials, spares=spares)
 
     def _url_for(self, endpoint: str) -> TunnelUrl | None:
         url = None if endpoint in self.seeds else self._template or self._current
@@ -198,3 +209,4 @@ class Destinations:
         The core tries all URLs again when it has lost the connections to all hosts.
         """
         self._current = self._urls.get(endpoint, self._current)
+        self._spares.pop(endpoint, None)

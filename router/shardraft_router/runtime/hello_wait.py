@@ -22,7 +22,7 @@ class HelloWait:
     """The timeout of one attempt to connect. At ``deadline_us``, the driver reports a failure and calls ``extend``.
 
     Behind a load balancer, a hung host looks like a slow one. So after each extension, the driver opens a *spare*
-    connection if ``wants_spare``. The first connection keeps its place in the host's queue; a spare is not extended.
+    connection if ``take_spare`` allows it. The first connection stays open, and a spare only if its host answers.
     """
 
     def __init__(self, destination: Destination, *, is_spare: bool = False) -> None:
@@ -30,14 +30,22 @@ class HelloWait:
         self.deadline_us = began_us + round(CONNECT_SECONDS_MAX * 1e6)
         self.is_extended = False
         self.is_spare = is_spare
-        self.wants_spare = destination.may_be_balancer
+        self._spares = destination.spares
+        self._is_silent = True
         # If a URL may lead to any host, the next connection may reach one that answers.
-        may_extend = destination.member is not None and not is_spare
-        self._end_us = began_us + (round(HELLO_SECONDS_MAX * 1e6) if may_extend else 0)
+        self._end_us = began_us + (0 if destination.member is None else round(HELLO_SECONDS_MAX * 1e6))
 
     def bytes_received(self) -> None:
         """Record that the host has begun its handshake. It is not hung, so a spare would only add to its load."""
-        self.wants_spare = False
+        self._is_silent = False
+        self._spares.left = 0
+
+    def take_spare(self) -> bool:
+        """Return whether to open a spare connection now, and count it."""
+        if not self._spares.left:
+            return False
+        self._spares.left -= 1
+        return True
 
     @property
     def seconds_left(self) -> float:
@@ -49,7 +57,7 @@ class HelloWait:
         The machine of a slow host has acknowledged all bytes that were sent on the connected socket ``descriptor``.
         """
         now = now_us()
-        if now >= self._end_us or unsent_bytes(descriptor):
+        if now >= self._end_us or (self.is_spare and self._is_silent) or unsent_bytes(descriptor):
             return False
         self.deadline_us, self.is_extended = min(now + round(CONNECT_SECONDS_MAX * 1e6), self._end_us), True
         return True
