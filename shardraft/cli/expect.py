@@ -36,7 +36,7 @@ def _subject(text: str) -> int | str:
 @click.command("expect")
 @click.argument("subjects", type=_subject, nargs=-1, metavar="[ID|archive]...")
 @click.option("--current", is_flag=True, help="Declare all learners that are in the read tree now.")
-@click.option("--within", type=duration, metavar="TIME", help="The lag that the archive may have.  [default: 5m]")
+@click.option("--within", type=duration, metavar="TIME", help="The lag that the archive may have; at first 5m.")
 @click.option("--undo", is_flag=True, help="Stop expecting these learners, or an archive.")
 @json_option
 @target_options
@@ -68,7 +68,8 @@ def expect_command(
         if learners:
             await router.admin.expect_learners(learners, undo=undo)
         if _ARCHIVE in subjects:
-            await router.admin.expect_archive(0 if undo else within or _WITHIN_SECONDS)
+            seconds = 0 if undo else within or declared_lag_seconds(await _fetch_view(router)) or _WITHIN_SECONDS
+            await router.admin.expect_archive(seconds)
         return await _fetch_view(router)
 
     view = with_router(target_of(**target), declare, awaits="host")

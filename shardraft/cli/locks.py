@@ -47,6 +47,8 @@ def locks_command(prefix: str, limit: int, as_json: bool, **target: Any) -> int:
         print_json({"locks": [_as_value(lock) for lock in locks], "is_complete": is_complete})
     elif locks:
         print_rows(_COLUMNS, [_cells_of(lock) for lock in locks])
+        if not all(lock.holder.client_name for lock in locks):
+            print("?: a new leader learns the client at the claim's next renewal; hosts up to 0.6.0 never do")
     else:
         print("no locks found")
     if not is_complete:

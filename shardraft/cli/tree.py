@@ -122,7 +122,7 @@ def _as_text(view: ClusterView) -> str:
 
 def _absences(view: ClusterView) -> Iterator[str]:
     if view.processes and view.missing_learners:
-        yield f"missing {named('learner', view.missing_learners)}: see `shardraft expect`"
+        yield f"missing {named('learner', view.missing_learners)}: see `shardraft health`"
     if view.departed_learners:
         yield f"departed {named('learner', view.departed_learners)}"
     if problem := archive_problem(view):

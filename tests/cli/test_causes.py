@@ -135,3 +135,16 @@ def test_json_has_the_revision_and_the_ttl_and_can_be_imported(hosts, tmp_path):
         printed(hosts, "import", tmp_path / "saved")
         assert router.get("ttl/a") == b"abcd"
         assert router.read("ttl/b").ttl_seconds
+
+
+def test_a_new_router_finds_the_clients_at_leaders_that_have_moved():
+    def are_all_named():
+        for lease in leases:
+            router.keep(lease.key, 600)
+        return [each["client_name"] for each in json.loads(printed(hosts, "locks", "--json"))["locks"]] == ["w"] * 16
+
+    with testing.cluster(shards=3) as hosts, connect(hosts, "w") as router:
+        leases = [router.lock(f"{{{number}}}/job", ttl_seconds=600).acquire() for number in range(16)]
+        for shard in (1, 2, 3):
+            router.admin.transfer(shard, shard % 3 + 1)
+        eventually(are_all_named)

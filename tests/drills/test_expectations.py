@@ -85,5 +85,6 @@ def test_a_single_run_reports_to_a_cluster_that_expects_an_archive(tmp_path):
     with testing.cluster(hosts=1, shards=1) as hosts:
         target = ["--endpoint", hosts.endpoint, "--timeout=60"]
         assert run("expect", "archive", "--within=1d", *target)["archive"]["lag_seconds"] is None
+        assert run("expect", "archive", *target)["archive"]["within_seconds"] == 86_400
         run("archive", tmp_path, "--once", *target)
         assert run("expect", *target)["archive"]["lag_seconds"] is not None
