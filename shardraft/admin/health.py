@@ -127,8 +127,11 @@ def health_of(
     """
     stop = None if can_stop is None else _with_warnings(view, check_stop(view, can_stop))
     if not view.hosts or not view.shards:
-        warnings = [*stranded_findings(view), *_certificates(view, caller)]
-        return Health("unavailable", (_cluster_unreachable(view), *warnings), stop)
+        # The learners still serve reads, so their limits matter. Their lost parents follow from the outage.
+        others = [each for each in _of_learners(view) if each.code == "disk-space"]
+        others += [*limit_findings(view), *stranded_findings(view), *_certificates(view, caller)]
+        others.sort(key=lambda finding: _WORST_FIRST.index(finding.severity))
+        return Health("unavailable", (_cluster_unreachable(view), *others), stop)
     contact = contact_of(view)
     if view.address_problem:
         # The cluster may well be healthy, so do not report a lost quorum and advise a forced recovery.
@@ -137,7 +140,12 @@ def health_of(
         findings = [*_leaderless(view.shards, contact), *_unreachable(view, contact), *_replicas(view, contact)]
         findings += [*_of_learners(view), *stranded_findings(view), *_failed_links(view), *_few_voters(view)]
     findings += [finding for reply in view.processes for finding in _of_process(reply)]
-    findings += [*conflict_findings(view), *domain_warnings(view), *_certificates(view, caller)]
+    findings += [
+        *_refusing_shards(view),
+        *conflict_findings(view),
+        *domain_warnings(view),
+        *_certificates(view, caller),
+    ]
     findings += [*_stuck_transactions(view, contact), *limit_findings(view), *slowness_findings(view.processes)]
     if state is not None and not view.address_problem:
         findings += [*_stuck_split(view, state, contact), *_cancelled_splits(state), *_dominant_shard(state)]
@@ -206,7 +214,7 @@ def describe_disk_status(reply: StatusReply) -> str:
     """Describe why a process is out of space, and which writes it refuses as a result."""
     disk = reply.room
     problem = "has reached its storage quota" if disk.is_at_quota else "is low on disk space"
-    refused = f"; it refuses {disk.refused.name.lower()} where no other host can lead" if disk.refused else ""
+    refused = f"; it refuses {disk.refused.name.lower()} where no majority has space" if disk.refused else ""
     return f"{'learner' if reply.tier else 'host'} {reply.host} {problem}: {disk.reason}{refused}"
 
 
@@ -360,6 +368,18 @@ def _with_domain(finding: Finding, view: ClusterView, domains: dict[HostId, str]
     label = view.shard_map.label_of(host).domain if view.shard_map else ""
     reason = f"{finding.reason}; its failure domain is {label!r}" if label else finding.reason
     return attrs.evolve(finding, reason=reason, domain=domains.get(host, ""))
+
+
+def _refusing_shards(view: ClusterView) -> Iterator[Finding]:
+    """Yield the shards whose running voters form a quorum only with hosts that lack space."""
+    shards = [shard for shard in view.shards if shard.voters and shard.is_quorum(shard.voting - set(shard.missing))]
+    for refused, what in ((Refused.WRITES, "all writes"), (Refused.PUTS, "puts")):
+        low = {reply.host for reply in view.hosts if reply.room.refused >= refused}
+        refusing = {each.shard for each in shards if not each.is_quorum(each.voting - set(each.missing) - low)}
+        for hosts, ids in _grouped((each.voting & low, each) for each in shards if each.shard in refusing):
+            reason = f"{what} are refused in {named('shard', ids)}, for lack of space on {named('host', hosts)}"
+            yield Finding("degraded", "disk-space", reason, _STALLED_REMEDY, hosts, tuple(ids))
+        shards = [each for each in shards if each.shard not in refusing]
 
 
 def _with_space_first(findings: list[Finding], view: ClusterView) -> list[Finding]:

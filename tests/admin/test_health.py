@@ -252,3 +252,18 @@ def test_nobody_is_told_to_wait_for_a_host_without_space():
     health = health_of(with_refusals(cluster(match_index=0), 0, 0, Refused.WRITES), can_stop=1)
     advice = {each.code: each.remedy.split()[0] for each in (*health.findings, *health.can_stop.findings)}
     assert advice == {"replicas-behind": "first", "disk-space": "add", "would-lose-quorum": "first"}
+
+
+@pytest.mark.parametrize(
+    ("levels", "expected"),
+    [((0, 0, 2), []), ((0, 1, 2), ["puts"]), ((0, 1), ["puts"]), ((0, 2, 2), ["all writes"]), ((1,), [])],
+)
+def test_the_shards_without_a_majority_that_has_space_are_named(levels, expected):
+    findings = health_of(with_refusals(cluster()[: len(levels)], *levels)).findings
+    reasons = [each.reason for each in findings if each.code == "disk-space" and each.shards == (1,)]
+    assert [reason.partition(" are refused")[0] for reason in reasons] == expected
+
+
+def test_the_limits_of_a_learner_are_reported_without_the_voters():
+    learner = attrs.evolve(process(101), tier=1, counters=(("connections", 9), ("connections_max", 10)))
+    assert verdict_and_codes(view_of([learner])) == ["unavailable", "cluster-unreachable", "connections-low"]

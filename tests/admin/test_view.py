@@ -221,7 +221,7 @@ def test_the_status_shows_free_disk_space_and_refused_writes() -> None:
     assert shown == [(None, None, None), (7 << 30, None, None), (100 << 20, "puts", reason)]
     assert (
         describe_disk_status(low)
-        == f"host 3 is low on disk space: {reason}; it refuses puts where no other host can lead"
+        == f"host 3 is low on disk space: {reason}; it refuses puts where no majority has space"
     )
 
 
