@@ -13,7 +13,6 @@ import pytest
 
 from compiling.client import make_wheel
 from compiling.metadata import source_version
-from hatch_build import wheel_version
 from shardraft.testing import cluster
 from tests.rules import ROOT
 
@@ -75,6 +74,9 @@ def test_the_console_script_is_the_commands_entry_point(installed: Path) -> None
 
 def test_a_compiled_wheel_has_a_version_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SHARDRAFT_REQUIRE_COMPILED", "1")
+    monkeypatch.setattr(sys, "path", list(sys.path))  # The import puts the sources before a compiled build.
+    from hatch_build import wheel_version
+
     assert wheel_version().startswith(f"{VERSION}.compiled")
 
 

@@ -91,7 +91,7 @@ def test_a_bad_request_names_the_remedy_and_changes_nothing(monkeypatch):
 def test_split_and_reshape_are_refused_below_their_feature_level():
     cluster, admin = started()
     for host in (1, 2, 3):
-        cluster.host(host).levels.in_use = cluster.host(host).levels.hold = 1
+        cluster.host(host).levels.in_use = cluster.host(host).levels._hold = 1
     for procedure in (split(1), reshape(True)):
         with pytest.raises(Conflict, match=r"need feature level 2.*shardraft level --release"):
             admin.run(procedure)
