@@ -294,8 +294,10 @@ def limit_sessions(config: HostConfig, options: SimulationOptions) -> HostConfig
     return attrs.evolve(config, limits=config.limits.replace(sessions_max=sessions_max))
 
 
-def burst(workload: WorkloadOptions) -> WorkloadOptions:
-    """Return ``workload`` with few clients of many tasks, so that different kinds of calls meet in a router's queue."""
+def burst(workload: WorkloadOptions, seed: int) -> WorkloadOptions:
+    """For most seeds, give ``workload`` few clients of many tasks, so that different kinds of calls meet in a queue."""
+    if Random(f"bursts {seed}").random() < 0.35:
+        return workload
     return attrs.evolve(workload, clients=2, tasks=8, think_ms=300, hot=0.3, burst_ms=150)
 
 

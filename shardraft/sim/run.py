@@ -149,8 +149,7 @@ class Simulation:
                 self.world.workload.check_call_slots(client)
             except SimulationFailure as failure:
                 raise self.world.failure(failure.reason) from failure
-            had_faults = self.faults.count or self.world.modes
-            if client.hosts_dropped and not had_faults and not self._may_drop_healthy_host(client):
+            if client.hosts_dropped and not self.faults.count and not self._may_drop_healthy_host(client):
                 raise self.world.failure(f"client {client.node} gave up a host that answers it")
 
     def _may_drop_healthy_host(self, client: SimClient) -> bool:

@@ -147,7 +147,7 @@ class World:
             self._set_up_upgrades()
         workload = options.workload or vary_workload(self.random)
         if self.modes and options.workload is None:
-            workload = burst(workload)
+            workload = burst(workload, options.seed)
         if options.crowded:
             workload = crowd(workload, options.seed)
         if options.transactions and options.workload is None:

@@ -33,6 +33,7 @@ from shardraft.sim.world import World
 _FIRST_US_MAX: Final = 3_000_000
 _EPISODE_US: Final = (100_000, 1_500_000)
 _BETWEEN_US: Final = (200_000, 6_000_000)
+_SLOW_READ_US: Final = 7_000
 _REFUSED_SHARES: Final = (0.05, 0.1, 0.3, 0.9)
 """A low share of refusals keeps the routers' backoffs active, and still lets the workloads progress."""
 
@@ -97,7 +98,14 @@ class RareModes:
         step = partial(self._step_overloaded, Random(random.getrandbits(64)), random.choice(_REFUSED_SHARES))
         for process in processes:
             process.step_request = step
-        return [partial(setattr, process, "step_request", None) for process in processes]
+        ends: list[End] = [partial(setattr, process, "step_request", None) for process in processes]
+        # Slow reads of the state let admitted reads queue up, so that the host also reorders and drops those.
+        for process in processes if random.random() < 0.3 else ():
+            if process.host is not None:
+                process.host.flusher.want()
+                process.disk.store.read_us = _SLOW_READ_US
+                ends.append(partial(setattr, process.disk.store, "read_us", 0))
+        return ends
 
     def _step_overloaded(self, random: Random, share: float, host: Host, event: RequestReceived) -> None:
         """Make ``share`` of the requests look as if they had waited too long for a busy main loop."""
@@ -113,8 +121,9 @@ class RareModes:
         pending.turn_us, overload.long_turn_us = turn_us, long_turn_us
 
     def _lower_space(self, random: Random) -> list[End]:
-        processes, reserve_bytes = self._some_processes(random), self._world.config.limits.delete_free_bytes_min
-        usage = DiskUsage(random.choice((reserve_bytes, reserve_bytes // 2)))
+        processes, limits = self._some_processes(random), self._world.config.limits
+        below_reserve = [limits.delete_free_bytes_min // divisor for divisor in (1, 2, 4)]
+        usage = DiskUsage(random.choice([limits.disk_free_bytes_min + 1, *below_reserve]))
         for process in processes:
             process.take(DiskSpace, usage)
         return [partial(_report_space, process) for process in processes]

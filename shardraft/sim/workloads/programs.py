@@ -14,6 +14,7 @@ from shardraft.errors import ShardraftError
 from shardraft.kv.commands import ANY_REVISION, DELETE, PUT_EXPIRING, with_ttl
 from shardraft.requests import Consistency
 from shardraft.shards.keyspace import prefix_range
+from shardraft.sim.checks.deadlines import GRACE_US
 from shardraft.sim.client import SimClient
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.options import vary_router
@@ -75,7 +76,7 @@ class Programs:
             if self._random.random() < 0.1:
                 client.core.suspect_connections(client.clock.now_us())
 
-    # Closing, in the order of a real driver.
+    # Closing, as a real driver does once its brief wait for unfinished writes is over.
 
     def _end_sessions(self, client: SimClient) -> None:
         client.core.pause_writes()
@@ -160,7 +161,7 @@ class Programs:
             raise SimulationFailure(f"an addition returned {call.total}, not {floor + 1} to {self._total_max}")
 
     def _lock(self, client: SimClient, timeout_us: int) -> Steps:
-        """Take a lock, and require that its queue names the holder."""
+        """Take a lock, and require that its queue names the holder. Sometimes break it before the release."""
         core, clock = client.core, client.clock
         changed = core.tasks.sleep(timeout_us)
         claim = core.locks.claim(_LOCK, b"", _TTL_MS, timeout_us, changed.deadline_us, lambda: core.tasks.wake(changed))
@@ -171,10 +172,12 @@ class Programs:
             first = [each.fencing for each in queue.contenders[:1]]
             if queue.error is None and claim.holds(clock.now_us()) and first != [claim.fencing]:
                 raise SimulationFailure(f"lock {_LOCK!r}: {claim.fencing} holds it, but its queue begins with {first}")
+            if self._random.random() < 0.3:
+                yield core.write(DELETE, claim.key, b"", ANY_REVISION, clock.now_us() + timeout_us)
         claim.release()
 
     def _register(self, client: SimClient, timeout_us: int) -> Steps:
-        """Keep a key alive, which may be deleted meanwhile. The renewal must end once it is stopped."""
+        """Keep a key alive, which may be updated or deleted meanwhile. The renewal must end once it is stopped."""
         core, sent_us = client.core, client.clock.now_us()
         key = b"program-service-%d" % self._random.getrandbits(48)
         put = core.write(PUT_EXPIRING, key, with_ttl(_TTL_MS, key), ANY_REVISION, sent_us + timeout_us)
@@ -183,14 +186,27 @@ class Programs:
             return
         renewal = KeyRenewal(core.locks, key, key, _TTL_MS, put.revision, sent_us, lambda _: None)
         if self._random.random() < 0.5:
+            yield from _update(client, renewal, self._random.choice((1_000, timeout_us)))
+        if self._random.random() < 0.5:
             yield core.write(DELETE, key, b"", ANY_REVISION, client.clock.now_us() + timeout_us)
         yield core.tasks.sleep(self._random.randrange(1, 1000 * _TTL_MS))
         renewal.stop()
         core.tasks.spawn(_require_end(client, renewal))
 
 
+def _update(client: SimClient, renewal: KeyRenewal, timeout_us: int) -> Steps:
+    value, sent_us = b"updated", client.clock.now_us()
+    renewal.begin_put()
+    put = client.core.write(PUT_EXPIRING, renewal.key, with_ttl(_TTL_MS, value), renewal.revision, sent_us + timeout_us)
+    yield put
+    if put.error is None:
+        renewal.put_succeeded(value, put.revision, sent_us)
+    else:
+        renewal.put_failed(value, put.error.applied)
+
+
 def _require_end(client: SimClient, renewal: KeyRenewal) -> Steps:
-    # A stopped renewal makes at most three more calls, each with a timeout below the TTL.
-    yield client.core.tasks.sleep(3_000 * _TTL_MS)
+    # A stopped renewal makes at most four more calls, each with the TTL as its timeout.
+    yield client.core.tasks.sleep(4_000 * _TTL_MS + GRACE_US)
     if not renewal.is_finished:
         raise SimulationFailure(f"the renewal of {renewal.key!r} does not end")
