@@ -36,6 +36,7 @@ _OPENERS = {
     "Bucket": lambda router: router.bucket("bucket/"),
     "Lease": lambda router: router.lock("own", ttl_seconds=600),
     "Machine": lambda router: router.machine("own", Tally),
+    "Registration": lambda router: router.register("registered", b"", ttl_seconds=600),
     "Replica": lambda router: router.open_replica("k"),
     "BucketReplica": lambda router: router.bucket("bucket/").open_replica(),
     # These watches have a change ready, so that they never wait.

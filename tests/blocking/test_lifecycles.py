@@ -147,8 +147,8 @@ def test_a_registration_is_renewed_and_restored_but_yields_to_another_writer(clu
 
 def test_a_registration_recognizes_its_own_write_after_a_lost_reply(router):
     def lose_reply():
-        renewal._revision, renewal._may_have_written, renewal._sent_us = 0, True, 0
-        driver.core.locks.exchange.complete(renewal._sleep)
+        renewal.revision, renewal._sent_us = 0, 0
+        renewal.put_failed(b"me", "unknown")
 
     with router.register("unsure", b"me", ttl_seconds=LONG) as registration:
         driver, renewal = driver_of(router), registration._find()[1]._renewal

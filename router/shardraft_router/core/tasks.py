@@ -103,4 +103,11 @@ class CoreTasks:
             if not call.done:
                 call.group = task
                 return
+        # A compiled generator keeps its variables after its end, and the calls among them refer to the task.
+        task.steps = _no_steps()
         self.count -= 1
+
+
+def _no_steps() -> Steps:
+    calls: list[Call] = []
+    yield from calls
