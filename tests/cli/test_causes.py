@@ -17,6 +17,7 @@ from shardraft.requests.locks import REQUESTED_CLAIMS_MAX, ClaimClientsRequest
 from shardraft.types import Endpoint
 from shardraft_router.blocking import InvalidArgument, LockHeld, Put, Stale, open_router
 from tests.eventually import eventually
+from tests.process.cluster import process_cluster
 from tests.process.wire_client import ask
 
 pytestmark = pytest.mark.slow
@@ -148,3 +149,12 @@ def test_a_new_router_finds_the_clients_at_leaders_that_have_moved():
         for shard in (1, 2, 3):
             router.admin.transfer(shard, shard % 3 + 1)
         eventually(are_all_named)
+
+
+def test_a_learner_lists_its_clients_without_the_voters(tmp_path):
+    with process_cluster(tmp_path, hosts=1, shards=1, learners={101: [1]}) as cluster:
+        cluster.processes[1].kill()
+        with open_router(str(cluster.endpoints[101]), timeout_seconds=60, client_name="edge") as router:
+            learner, voter = router.admin.clients()
+        assert "edge" in [each.client_name for each in learner.connections]
+        assert voter.endpoint == str(cluster.endpoints[1])

@@ -87,7 +87,7 @@ async def request_statuses(
 async def _call_with_seeds(
     driver: Driver, endpoints: Collection[str], make_request: RequestFactory, deadline_us: int
 ) -> list[HostCall]:
-    """Request the status at ``endpoints``, and from the other learners among the router's seeds.
+    """Request the status or the clients at ``endpoints``, and from the other learners among the router's seeds.
 
     No process lists a learner without a parent, so the router knows it only as a seed.
     All requests start together, because silent voters use up the time until the deadline.
@@ -96,8 +96,8 @@ async def _call_with_seeds(
     seed_calls = [core.call_host(seed, make_request, deadline_us) for seed in core.seeds if seed not in endpoints]
     try:
         calls = await call_hosts(driver, endpoints, make_request, deadline_us)
-        replies = [call.reply for call in calls if isinstance(call.reply, StatusReply)]
-        has_voter = any(not reply.tier for reply in replies)
+        replies = [call.reply for call in calls if isinstance(call.reply, StatusReply | ClientsReply)]
+        has_voter = any(not _is_learner(driver, reply) for reply in replies)
         # An obsolete seed must not delay every view of a working cluster.
         awaited = [call for call in seed_calls if not (has_voter and driver.is_unreachable(call.endpoint))]
         await driver.wait_for_hosts(awaited)
@@ -106,10 +106,18 @@ async def _call_with_seeds(
             core.cancel(call)
     answered = {reply.host for reply in replies}
     for call in seed_calls:
-        if isinstance(call.reply, StatusReply) and call.reply.tier and call.reply.host not in answered:
-            answered.add(call.reply.host)
+        found = call.reply
+        if isinstance(found, StatusReply | ClientsReply) and _is_learner(driver, found) and found.host not in answered:
+            answered.add(found.host)
             calls.append(call)
     return calls
+
+
+def _is_learner(driver: Driver, reply: StatusReply | ClientsReply) -> bool:
+    if isinstance(reply, StatusReply):
+        return reply.tier > 0
+    shard_map = driver.core.shard_map
+    return shard_map is not None and shard_map.host_by_id(reply.host) is None
 
 
 def _missing_parts(calls: list[HostCall]) -> dict[str, HostId]:
@@ -128,7 +136,7 @@ async def collect_clients(driver: Driver, limit: int, deadline_us: int) -> tuple
     await driver.await_map(deadline_us)
     await discover(driver, (now_us() + deadline_us) // 2)
     endpoints = dict.fromkeys([*driver.core.voters, *(each.endpoint for each in driver.core.learners)])
-    calls = await call_hosts(driver, endpoints, partial(ClientsRequest, limit=limit), deadline_us)
+    calls = await _call_with_seeds(driver, endpoints, partial(ClientsRequest, limit=limit), deadline_us)
     replies = [call.reply for call in calls if isinstance(call.reply, ClientsReply)]
     failures = [HostUnreachable(call.endpoint, call.error) for call in calls if call.error is not None]
     if not replies:
