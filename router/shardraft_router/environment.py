@@ -12,12 +12,11 @@ from typing import Final, Protocol
 import attrs
 
 from shardraft.errors import InvalidArgument
-from shardraft.requests.clients import NAME_CHARACTERS_MAX, printable_name
 from shardraft.tls.credentials import Credentials
 from shardraft.tunnel.headers import GivenHeaders, find_headers
 from shardraft_router import endpoints as lookup
 from shardraft_router.arguments import path_of
-from shardraft_router.core.arguments import Duration, iterator_of, plain, text_of
+from shardraft_router.core.arguments import Duration, iterator_of, plain
 from shardraft_router.endpoints import Certificates, find_credentials, find_endpoints
 from shardraft_router.runtime.driver import Settings
 
@@ -55,10 +54,6 @@ def initial_settings(
         certificates = path_of(certificates, "certificates")
     if tunnel_headers is not None and not isinstance(tunnel_headers, Mapping):
         tunnel_headers = path_of(tunnel_headers, "tunnel_headers, unless it is a mapping,")
-    if client_name is not None:
-        client_name = text_of(client_name, "client_name")
-        if not client_name or client_name != printable_name(client_name):
-            raise InvalidArgument(f"client_name must have 1 to {NAME_CHARACTERS_MAX} printable characters")
     credentials = find_credentials(certificates)
     found = _initial_endpoints(endpoints, credentials)
     headers = find_headers(tunnel_headers)

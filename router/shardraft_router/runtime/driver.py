@@ -22,14 +22,14 @@ import attrs
 from shardraft.errors import Applied, DeadlineExceeded, InvalidArgument, ProtocolError, Unavailable
 from shardraft.platform.names import describe_slow_lookup
 from shardraft.requests import ClientReply
-from shardraft.requests.clients import printable_name
+from shardraft.requests.clients import NAME_CHARACTERS_MAX, printable_name
 from shardraft.requests.error_texts import ANOTHER_CLUSTER
 from shardraft.tls.credentials import Credentials
 from shardraft.tunnel.headers import TunnelHeaders
 from shardraft.wire.client import CapnpBatchCodec, encode_requests
 from shardraft.wire.hello import Hello, Purpose, Role, decode_hello_reply, encode_hello
 from shardraft_router.core import NEVER_US, Call, HostCall, Output, RouterCore, RouterLimits
-from shardraft_router.core.arguments import Duration, plain, seconds_of
+from shardraft_router.core.arguments import Duration, plain, seconds_of, text_of
 from shardraft_router.core.calls import detached
 from shardraft_router.core.earlier_writes import CompoundWrite, EarlierWrites, SlotWait
 from shardraft_router.core.locks.renewals import KeyRenewal
@@ -78,6 +78,15 @@ def _timeout_of(given: Duration) -> float:
     return seconds_of(given, "timeout_seconds")
 
 
+def _client_name_of(given: str | None) -> str | None:
+    if given is None:
+        return None
+    name = text_of(given, "client_name")
+    if not name or name != printable_name(name):
+        raise InvalidArgument(f"client_name must have 1 to {NAME_CHARACTERS_MAX} printable characters")
+    return name
+
+
 @attrs.frozen(slots=True)
 class Settings:
     """The arguments with which a router was opened."""
@@ -90,7 +99,7 @@ class Settings:
     credentials: Credentials | None = None
     local: LocalHost | None = None
     headers: TunnelHeaders | None = None
-    client_name: str | None = None
+    client_name: str | None = attrs.field(default=None, converter=_client_name_of)
 
     def __attrs_post_init__(self) -> None:
         most, longest = self.in_flight_max, self.limits.timeout_ms_max / 1000
