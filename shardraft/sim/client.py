@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from functools import partial
 from random import Random
@@ -172,6 +172,8 @@ class SimClient:
         self._is_dead = False
         self.hosts_dropped = 0
         """How many times the core has dropped its connection to a host."""
+        self.dials: Counter[Node] = Counter()
+        """The attempts to connect to each node."""
 
     def track(self, call: _CallT) -> _CallT:
         """Require that ``call`` ends by its deadline, and return it."""
@@ -266,6 +268,7 @@ class SimClient:
 
     def _connect(self, endpoint: str) -> None:
         node = self._directory.process_at(endpoint).node
+        self.dials[node] += 1
         delay_us = self._network.delay_us((self.node, node)) + self._network.delay_us((node, self.node))
         if not self._network.reaches_both_ways(self.node, node):
             delay_us = self._network.detection_us()

@@ -16,16 +16,10 @@ from tests.sim.test_replica_choice import VOTERS, client_in, connections, read, 
 RELEASE_SECONDS = 2 * UNUSED_US_MAX / 1e6 + 1
 
 
-def dials_of(cluster, client):
+def dials_of(client):
     """Return a counter of the attempts that ``client`` makes from now on to connect to each node."""
-    dials, connect = Counter(), client._connect
-
-    def counted(endpoint):
-        dials[cluster.world.process_at(endpoint).node] += 1
-        connect(endpoint)
-
-    client._connect = counted
-    return dials
+    client.dials.clear()
+    return client.dials
 
 
 def put(cluster, client):
@@ -65,7 +59,7 @@ def test_a_watcher_keeps_one_connection_and_a_second_watch_needs_no_other(learne
     client = client_in(cluster)
     watch(client)
     cluster.run(seconds=2 * RELEASE_SECONDS)
-    dials = dials_of(cluster, client)
+    dials = dials_of(client)
     watch(client)
     cluster.run(seconds=30)
     assert (len(connections(cluster, client)), dials) == (1, {})
@@ -90,7 +84,7 @@ def test_a_watcher_at_a_distant_learner_stops_probing_the_more_distant_voters():
     client = client_in(cluster, 1)
     watch(client)
     cluster.run(seconds=30)
-    dials = dials_of(cluster, client)
+    dials = dials_of(client)
     cluster.run(seconds=60)
     assert not dials
 
@@ -115,7 +109,7 @@ def test_a_watcher_backs_off_from_a_dead_voter_that_it_does_not_need():
     (dead,) = connections(cluster, client)
     cluster.crash(dead)
     cluster.run(seconds=10)
-    dials = dials_of(cluster, client)
+    dials = dials_of(client)
     cluster.run(seconds=60)
     assert 1 <= dials[dead] <= 5
 
@@ -128,7 +122,7 @@ def test_a_writer_keeps_only_the_new_leader_after_a_failover_and_finds_the_forme
     cluster.crash(former)
     put(cluster, client)
     cluster.run(seconds=2)
-    dials = dials_of(cluster, client)
+    dials = dials_of(client)
     cluster.run(seconds=RELEASE_SECONDS)
     assert (connections(cluster, client), dials) == ({cluster.leader()}, {})
     cluster.restart(former)
@@ -142,7 +136,7 @@ def test_a_router_with_rare_reads_does_not_dial_for_each(policy):
     cluster = tree()
     client = client_in(cluster, seeds=[min(VOTERS - {cluster.leader()})])
     read(cluster, client, 2, policy, pause=RELEASE_SECONDS)
-    dials = dials_of(cluster, client)
+    dials = dials_of(client)
     read(cluster, client, 3, policy, pause=RELEASE_SECONDS)
     assert not dials
 
@@ -153,7 +147,7 @@ def test_an_idle_router_backs_off_from_a_dead_cluster_but_a_call_does_not_wait_f
     put(cluster, client)
     cluster.crash(*VOTERS)
     cluster.run(seconds=ISOLATED_BACK_OFF_US[0] / 1e6 + 1)
-    dials = dials_of(cluster, client)
+    dials = dials_of(client)
     cluster.run(seconds=60)
     assert 2 <= dials[1] <= 8
     for host in VOTERS:

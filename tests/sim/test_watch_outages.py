@@ -73,7 +73,7 @@ def test_a_fleet_keeps_its_connections_through_an_outage_of_all_voters(parts, se
     cluster.crash(*VOTERS)
     assert most_connections(cluster, clients, 20) <= 1.5 * before.total()
     assert connections(cluster, *clients) == before
-    dials = [dials_of(cluster, client) for client in clients]
+    dials = [dials_of(client) for client in clients]
     polls = [requests_to(cluster, node, ChangesRequest) for node in cluster.learners()]
     assert most_connections(cluster, clients, seconds) <= 1.5 * before.total()
     assert sum(each[node] for each in dials for node in cluster.learners()) <= len(clients) * (seconds // 120)
@@ -84,12 +84,13 @@ def test_a_fleet_keeps_its_connections_through_an_outage_of_all_voters(parts, se
     assert connections(cluster, *clients) == before
 
 
+@pytest.mark.replaces_code
 def test_slow_connections_do_not_make_a_watcher_dial_more_learners():
     cluster = tree(2, 2)
     (client,), _ = fleet(cluster, 1)
     connect = client._connect
     client._connect = lambda endpoint: cluster.world.agenda.after(1_500_000, connect, endpoint)
-    dials = dials_of(cluster, client)
+    dials = dials_of(client)
     cluster.crash(*VOTERS)
     assert most_connections(cluster, [client], 30) == 1
     assert sum(dials[learner] for learner in cluster.learners()) == 2
@@ -179,7 +180,7 @@ def test_a_watch_leaves_a_learner_that_hangs_during_an_outage():
     cluster.run_until(lambda: cluster.host(other).polls.count == 1, seconds_max=3)
 
 
-@pytest.mark.parametrize("is_earlier_version", [False, True])
+@pytest.mark.parametrize("is_earlier_version", [False, pytest.param(True, marks=pytest.mark.replaces_code)])
 def test_an_outage_counts_toward_the_limit_of_a_watch_until_a_proof_arrives(is_earlier_version):
     cluster = tree(1)
     client = cluster.client()
@@ -212,7 +213,7 @@ def test_watchers_return_to_their_learners_after_a_rolling_restart_without_diali
         cluster.crash(learner)
         cluster.run(seconds=10)
         cluster.restart(learner)
-    dials = [dials_of(cluster, client) for client in clients]
+    dials = [dials_of(client) for client in clients]
     cluster.run(seconds=60)
     assert connections(cluster, *clients) == before
     assert not any(each[voter] for each in dials for voter in VOTERS)
