@@ -14,6 +14,7 @@ from shardraft.sim.faults.throttling import Throttle
 from shardraft.sim.world import World
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.calls import Call
+from shardraft_router.core.overload import PAUSE_US_MAX
 
 FAILOVER_SYNCS_MAX: Final = 15
 """After a leader's crash, writes resume within this many sync times (docs/slowness.md)."""
@@ -72,7 +73,8 @@ class SlowEnding:
         self._limit_turns(max(world.config.limits.turn_events_max, replies))
         Overloading(world).start(self._random, lambda: self.calls == calls_before)
         world.run_until(world.agenda.now_us + _FILLING_US)
-        self._require_calls("overload", 0)
+        # A router that backs off may get only one shard's calls through per pause.
+        self._require_calls("overload", 0, PAUSE_US_MAX * (len(world.shard_map.shards) - 1))
         world.run_until(world.agenda.now_us + _FILLING_US)  # The flood's last calls end.
         self._limit_turns(world.config.limits.turn_events_max)
 
@@ -88,10 +90,10 @@ class SlowEnding:
             world.run_until(world.agenda.now_us + _STEP_US)
         return world.options.hosts >= 3 and not world.options.spares and not world.absent and world.has_settled()
 
-    def _require_calls(self, after: str, syncs: int) -> None:
+    def _require_calls(self, after: str, syncs: int, backoff_us: int = 0) -> None:
         """Require that a put and a get complete in every shard."""
         world, client = self._world, self._client
-        bound_us = self._recovery_us + syncs * self._sync_us
+        bound_us = self._recovery_us + syncs * self._sync_us + backoff_us
         end_us, deadline_us = world.agenda.now_us + bound_us, client.clock.now_us() + bound_us
         calls: list[Call] = []
         for shard in world.shard_map.shards:
