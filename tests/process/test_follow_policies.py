@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from shardraft.testing import cluster
-from shardraft_router.blocking import DeadlineExceeded, Stale, TooStale, Unavailable, open_router
+from shardraft_router.blocking import Stale, TooStale, Unavailable, open_router
 from shardraft_router.watch import _DefaultOutage
 from tests.process.test_watching_examples import SECONDS_MAX, next_line, running
 
@@ -38,7 +38,7 @@ def test_routers_and_buckets_start_from_a_stale_listing_only_on_request(hosts):
             assert [change.value for change in changes.take()] == [b"8"]
         with router.bucket("{config}/").follow(policy=Stale()) as changes:
             assert [(change.key, change.value) for change in changes.take()] == [("workers", 8)]
-        with pytest.raises((DeadlineExceeded, TooStale)), router.follow(timeout_seconds=0.2):
+        with pytest.raises(TooStale, match="pass policy=Stale"), router.follow(timeout_seconds=2):
             pass
         with pytest.raises(TypeError, match="Stale"):
             router.follow(policy="stale")
