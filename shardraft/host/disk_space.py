@@ -15,15 +15,17 @@ from typing import Final
 
 from shardraft.errors import Overloaded, ShardraftError
 from shardraft.host.context import HostContext
-from shardraft.host.free_space import BUFFERS_PER_ROOM, FreeSpace, in_whole_mib
+from shardraft.host.free_space import BUFFERS_PER_ROOM, ENTRY_GROWTH, FreeSpace, in_whole_mib
 from shardraft.host.replica import Replica
 from shardraft.host.turn import DiskSpaceLogEvent, DiskUsage
 from shardraft.host.voter import Voter
 from shardraft.kv.commands import PUT, PUT_EXPIRING, Batch
+from shardraft.kv.transactions.steps import Status
 from shardraft.raft.entry import EntryKind
 from shardraft.raft.messages import AppendEntries
 from shardraft.requests import DiskStatus, Refused, WriteRequest
 from shardraft.requests.admin import AT_QUOTA
+from shardraft.types import ShardId
 
 RETRY_MS: Final = 1000
 """The retry delay that a client is given when its write is refused for lack of disk space."""
@@ -38,6 +40,8 @@ Half of the reserve is for the entries that it has already received, and half fo
 """
 FLUSH_RETRY_MS: Final = 50
 """The retry delay for a write that must only wait for a flush."""
+COMMIT_US_MAX: Final = 5_000_000
+"""If a commit waits this long for followers that are low on disk space, the leader assumes that they have paused."""
 _UNLIMITED_BYTES: Final = 1 << 60
 
 
@@ -49,6 +53,7 @@ class DiskSpaceMonitor:
         """The latest measurement, or None before the first."""
         self._host = context.host
         self._learner = context.tree.learner
+        self._feed = context.tree.feed
         self._limits = context.config.limits
         self._voters = context.voters
         self._replicas = context.replicas
@@ -62,8 +67,8 @@ class DiskSpaceMonitor:
         self._state_is_full = False
         self._deletes_fit = True
         self._entries_fit = True
-        self.misses_entries = False
-        """Whether this host has paused replication, and has dropped entries since."""
+        self._missed: frozenset[ShardId] = frozenset()
+        """The shards whose entries this host has dropped since it paused replication."""
         self._unflushed_bytes = 0
         """An upper bound of the size of the unflushed entries. It is counted anew before it delays a write."""
         self._unflushed_bytes_max = _UNLIMITED_BYTES
@@ -74,6 +79,14 @@ class DiskSpaceMonitor:
     def is_low(self) -> bool:
         """Whether the disk is nearly full or the state is at its limit, so that other hosts should lead if they can."""
         return self._disk_is_low or self._state_is_full
+
+    @property
+    def misses_entries(self) -> bool:
+        return len(self._missed) > 0
+
+    def _set_missed(self, shards: list[ShardId]) -> None:
+        self._missed = frozenset(shards)
+        self._feed.withhold(self._missed)  # Learners must find a parent that advances.
 
     def spare_bytes(self) -> int:
         """The disk space for the snapshot files of a backup. Before the first measurement, this is 1."""
@@ -91,7 +104,8 @@ class DiskSpaceMonitor:
         self._disk_is_low = cannot_flush or space.for_puts(self._learner is not None, self._disk_is_low) < 0
         self._deletes_fit = not cannot_flush and space.for_deletes() >= 0
         self._entries_fit = not cannot_flush and space.for_following() >= 0
-        self.misses_entries = self.misses_entries and not self._entries_fit
+        if self._missed:
+            self._set_missed([shard for shard in self._voters if shard in self._missed and not self._entries_fit])
         state_bytes_max = limits.state_bytes_max - self._reserve_bytes
         if self._state_is_full:
             state_bytes_max -= min(limits.disk_regained_bytes, state_bytes_max // _STATE_SHARE_REGAINED)
@@ -155,16 +169,18 @@ class DiskSpaceMonitor:
             self._unflushed_bytes += len(request.payload)
         return error
 
-    def refuses_part(self, voter: Voter, part: Batch) -> bool:
+    def part_refusal(self, voter: Voter, part: Batch) -> Status | None:
         """Like ``refusal``, for a shard's part of a transaction before it takes a hold. Later steps always pass."""
         # A refusal aborts the whole transaction, so plain puts wait for a flush first.
         put_bytes_max = self._unflushed_put_bytes_max * 3 // 2
-        if self._refusal(voter, PUT not in part.kinds and PUT_EXPIRING not in part.kinds, put_bytes_max) is not None:
-            return True
+        error = self._refusal(voter, PUT not in part.kinds and PUT_EXPIRING not in part.kinds, put_bytes_max)
+        if error is not None:
+            # Routers retry ``FULL`` soon, which suits a wait for a flush.
+            return Status.FULL if error.retry_after_ms == FLUSH_RETRY_MS else Status.NO_DISK_SPACE
         self._unflushed_bytes += sum([len(key) for key in part.keys]) + sum([len(value) for value in part.values])
-        return False
+        return None
 
-    def _refusal(self, voter: Voter, only_deletes: bool, put_bytes_max: int) -> ShardraftError | None:
+    def _refusal(self, voter: Voter, only_deletes: bool, put_bytes_max: int) -> Overloaded | None:
         """A follower redirects a write anyway. A leader that is about to hand over keeps its shard available."""
         leading = voter.raft.leading
         if leading is None:
@@ -174,6 +190,11 @@ class DiskSpaceMonitor:
         if self.is_low and not is_leaving and not (only_deletes and self._deletes_fit):
             what = "deletes only" if self._deletes_fit else "no writes"
             text = f"takes {what}, and no other host has more disk space: {self.reason()}"
+        elif leading.commit_timer.waited_us > COMMIT_US_MAX and leading.transfer.quorum_lacks_space:
+            text = (
+                "takes no writes, because voters that are low on disk space have stopped storing them: "
+                "see `shardraft health` for the space to add"
+            )
         elif not only_deletes and leading.transfer.quorum_lacks_space:
             # The followers would fill their disks and pause, and then not even a delete could commit.
             hosts = ", ".join([f"host {voter.host_of(each.replica)}" for each in leading.followers if each.lacks_space])
@@ -197,13 +218,28 @@ class DiskSpaceMonitor:
         """
         # If nothing can be flushed, the unflushed entries may need this message in order to commit.
         if not self._entries_fit or (self._must_flush_first(self._unflushed_bytes_max) and not self._flusher.idle):
-            with_data = [each for each in message.entries if each.kind in (EntryKind.BATCH, EntryKind.TRANSACTION)]
-            if with_data or message.prev_log_index > voter.log.last_index:
-                self.misses_entries = not self._entries_fit
+            if not self._is_needed_for_reads(voter, message):
+                if not self._entries_fit and voter.shard not in self._missed:
+                    self._set_missed([*sorted(self._missed), voter.shard])
                 return False
         for entry in message.entries:
             self._unflushed_bytes += len(entry.encoded)
         return True
+
+    def _is_needed_for_reads(self, voter: Voter, message: AppendEntries) -> bool:
+        """Returns whether ``message`` takes little space, and may help a new leader to commit an entry of its term."""
+        with_data = [each for each in message.entries if each.kind in (EntryKind.BATCH, EntryKind.TRANSACTION)]
+        last_index = voter.log.last_index
+        if message.prev_log_index > last_index:
+            # A rejection makes the leader send the missing entries again, which helps only with those it inherited.
+            return not with_data and message.prev_log_term < message.term and message.leader_commit <= last_index
+        if not with_data:
+            return True
+        first = message.entries[0]
+        size_bytes = self._unflushed_bytes + sum([len(entry.encoded) for entry in message.entries])
+        usage = self._space.usage
+        is_small = ENTRY_GROWTH * usage.processes * size_bytes <= usage.disk_bytes
+        return is_small and first.term < message.term and first.index > message.leader_commit
 
     # Status.
 

@@ -62,7 +62,11 @@ class FreeSpace:
         least_bytes = min(most_bytes, limits.delete_free_bytes_min * 5 // 4)
         free_pages_bytes = usage.unused_bytes + max(0, usage.siblings_bytes)
         file_bytes = max(1, usage.state_bytes + free_pages_bytes)
-        return most_bytes - (most_bytes - least_bytes) * (free_pages_bytes >> 20 << 20) // file_bytes
+        needed_bytes = most_bytes - (most_bytes - least_bytes) * (free_pages_bytes >> 20 << 20) // file_bytes
+        if not usage.emptied_at_bytes:
+            return needed_bytes
+        lowered_bytes = usage.emptied_at_bytes - limits.disk_regained_bytes // 4
+        return min(needed_bytes, max(lowered_bytes, limits.delete_free_bytes_min * 9 // 8))
 
     def reserve_bytes(self, is_learner: bool) -> int:
         """Return the free space below which a process is low on disk space.
@@ -170,6 +174,29 @@ class FreeSpace:
             "disk_limit_bytes": data_bytes + room_bytes,
             "disk_size_bytes": usage.size_bytes // usage.processes,
         }
+
+
+class Emptying:
+    """Lets puts resume after deletes, although the state file has grown into the space that must stay free outside it.
+
+    That growth shows that the earlier free pages were too scattered. Newly freed ones deserve a try, in which the file
+    may grow only a little further.
+    """
+
+    def __init__(self) -> None:
+        self.emptied_at_bytes = 0
+        self._state_bytes_max = 0
+        """The largest size of the state during the present shortage."""
+
+    def measured(self, usage: DiskUsage, limits: Limits) -> None:
+        if usage.disk_bytes >= limits.disk_free_bytes_min:
+            self.emptied_at_bytes = 0
+        if usage.disk_bytes >= FreeSpace(usage, limits).outside_bytes_min + limits.disk_regained_bytes // 8:
+            self._state_bytes_max = 0
+        elif usage.state_bytes + limits.disk_regained_bytes // usage.processes <= self._state_bytes_max:
+            self.emptied_at_bytes, self._state_bytes_max = usage.disk_bytes, 0
+        else:
+            self._state_bytes_max = max(self._state_bytes_max, usage.state_bytes)
 
 
 def in_whole_mib(size_bytes: int) -> str:

@@ -62,6 +62,8 @@ class DiskUsage:
     """The number of processes of this command, which may all write to this disk."""
     siblings_bytes: int = 0
     """The sum of ``unused_bytes - merge_bytes`` over the other processes on this disk."""
+    emptied_at_bytes: int = 0
+    """``disk_bytes`` when deleted keys last ended a shortage outside the state file, or 0 (``free_space.Emptying``)."""
 
 
 @attrs.frozen(slots=True)

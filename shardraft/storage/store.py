@@ -18,7 +18,7 @@ import lmdb
 
 from shardraft.config import Limits
 from shardraft.errors import SnapshotFailed, StorageError
-from shardraft.host.free_space import FreeSpace
+from shardraft.host.free_space import Emptying, FreeSpace
 from shardraft.host.ports import Convert, Recovered, RecoveredShard, Tombstone
 from shardraft.host.turn import DiskUsage, LogBatch, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry
@@ -216,6 +216,7 @@ class DiskStore:
         self._outgoing = OutgoingSnapshots(snapshots, state, self.space_for_snapshots, chunk_bytes, frame_bytes_max)
         self._limits = limits
         self._shared: SharedSpace | None = None
+        self._emptying = Emptying()
         self._incoming = IncomingSnapshots(
             snapshots, state, self.space_for_snapshots, self.space_for_state, chunk_bytes, frame_bytes_max
         )
@@ -514,11 +515,13 @@ class DiskStore:
             self._state.merge_bytes(),
             size_bytes=shutil.disk_usage(self._paths.path).total,
             processes=1 if self._shared is None else self._shared.processes,
+            emptied_at_bytes=self._emptying.emptied_at_bytes,
         )
 
     def disk_usage(self) -> DiskUsage:
         """Measure the disk and the store's files, which takes some tens of microseconds."""
         usage, sizes = self._own_usage(), self._state.run_sizes
+        self._emptying.measured(usage, self._limits)
         room_bytes = FreeSpace(usage, self._limits).for_state_file() + usage.unused_bytes
         merged_bytes = sum(sizes[: max(1, self._state.merging_runs)])
         return attrs.evolve(

@@ -104,6 +104,9 @@ def test_a_voter_without_disk_space_for_a_learners_snapshot_keeps_running(tmp_pa
             cluster.start(1)
             eventually(lambda: cluster.view().all_led and cluster.view().shards)
             call(cluster, write)
+            log = cluster.processes[1].data_dir / "log"
+            eventually(lambda: sum(map(size_of, log.glob("segment-*"))) < 12_000_000)
+            disk.fill(leave_megabytes=45)
             cluster.start(101)
             cluster.processes[1].wait_for_event("copy-impossible", reason="free some disk space")
             call(cluster, lambda router: router.get(b"key-1"))

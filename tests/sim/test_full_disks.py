@@ -146,6 +146,31 @@ def test_hosts_without_space_for_any_write_elect_a_leader_and_serve_reads() -> N
     assert cluster.read(b"key") == b"value"
 
 
+def test_a_learner_leaves_a_parent_that_has_paused() -> None:
+    cluster = Cluster(learners=(1,), config=SMALL)
+    cluster.write(b"key", b"value")
+    cluster.run(seconds=2)
+    cluster.process(cluster.host(101).tree.learner.parent).take(DiskSpace, DiskUsage(3_000))
+    cluster.run(seconds=1)
+    revision = cluster.write(b"key", b"later")
+    cluster.run_until(lambda: cluster.host(101).replicas[1].machine.revision == revision, seconds_max=3)
+
+
+def test_a_leader_whose_followers_have_paused_refuses_deletes_and_serves_reads_after_a_restart() -> None:
+    cluster = Cluster(config=SMALL)
+    cluster.write(b"key", b"value")
+    cluster.run(seconds=1)
+    leader, followers = cluster.leader(), cluster.followers()
+    for host in followers:
+        cluster.process(host).take(DiskSpace, DiskUsage(3_000))
+    cluster.wait(cluster.delete(b"first", timeout_seconds=6))
+    cluster.wait(call := cluster.delete(b"second", timeout_seconds=2.5))
+    assert ("takes no writes" in str(call.error), call.error.applied) == (True, "no")
+    cluster.crash(leader, followers[0])  # The other follower lacks the first delete, so it cannot win.
+    cluster.restart(leader)
+    assert cluster.read(b"key") == b"value"
+
+
 @pytest.mark.heavy
 def test_invariants_hold_when_disks_fill_up() -> None:
     for seed in (8, 12):

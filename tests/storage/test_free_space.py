@@ -4,7 +4,9 @@ from random import Random
 
 import pytest
 
+from shardraft.config import Limits
 from shardraft.errors import StorageError
+from shardraft.host.free_space import FreeSpace
 from shardraft.kv.commands import Stored
 from shardraft.storage.directory import DataDirectory
 from shardraft.storage.state import writing
@@ -110,6 +112,20 @@ def test_a_full_directory_says_how_much_space_it_needs_to_start(disk, disk_world
     store = disk_world.open(directory)
     store.recover()
     assert dict(scanned(store, 1)) == disk.table
+
+
+def test_deleting_a_small_part_lets_puts_resume_in_a_file_that_has_grown_beside_scattered_pages(disk, monkeypatch):
+    def room_for_puts(free_mib, unused_mib):
+        disk.leave(free_mib * MIB)
+        monkeypatch.setattr(disk.store.state, "unused_bytes", lambda: unused_mib * MIB)
+        disk.store.disk_usage()
+        return FreeSpace(disk.store.disk_usage(), Limits()).for_puts(was_low=True)
+
+    monkeypatch.setattr(disk.store.state, "used_bytes", lambda: 50_000 * MIB)
+    assert room_for_puts(115, 5000) < 0
+    assert room_for_puts(115, 5063) < 0
+    assert room_for_puts(115, 5064) > 0
+    assert room_for_puts(98, 5064) < 0, "the file has grown again, so the new pages are scattered too"
 
 
 def test_a_process_counts_the_unmerged_runs_and_the_free_pages_of_its_siblings(disk, disk_world):

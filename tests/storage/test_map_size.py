@@ -72,7 +72,7 @@ def test_a_snapshot_fails_before_writes_beside_it_fill_the_map(disk_world, monke
 def test_a_snapshot_stops_pausing_once_the_state_file_has_grown(disk_world, monkeypatch, excess_bytes, is_paced):
     store, pauses = used_store(disk_world), []
     store.pin_snapshots({1: 1})
-    file_bytes = PACED_GROWTH_MAX * store.state.used_bytes() + excess_bytes
+    file_bytes = int(PACED_GROWTH_MAX * store.state.used_bytes()) + excess_bytes
     monkeypatch.setattr(store.state, "used_bytes", lambda: file_bytes)
     monkeypatch.setattr(store._outgoing._pace, "yield_to_loop", lambda: pauses.append(1))
     store.spool_snapshot(1, 1)

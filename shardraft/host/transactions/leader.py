@@ -122,8 +122,8 @@ class TransactionLeader:
         assert shard_map is not None, "a voter host must have a shard map"
         if shard_map.shard_of(min(batch.keys)).shard != shard:
             self._fail(client, Status.WRONG_SHARD)
-        elif self._context.disk.refuses_part(self.voter, batch):
-            self._fail(client, Status.NO_DISK_SPACE)
+        elif (no_space := self._context.disk.part_refusal(self.voter, batch)) is not None:
+            self._fail(client, no_space)
         else:
             step = Begin(batch, [shard_map.shard_of(key).shard for key in batch.keys], is_read)
             error = self.coordinator.silent_participant_error(step, now_us)

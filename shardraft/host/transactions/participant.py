@@ -54,8 +54,8 @@ class Participant:
         elif transaction in self._machine.transactions.holds or transaction in self._machine.transactions.receipts:
             # A forced recovery may have lost the ``Commit``. Any refusal would then abort a partly applied transaction.
             self.vote(step, StepResult(Status.OK))
-        elif self._context.disk.refuses_part(self._voter, step.batch):
-            self.vote(step, StepResult(Status.NO_DISK_SPACE))
+        elif (no_space := self._context.disk.part_refusal(self._voter, step.batch)) is not None:
+            self.vote(step, StepResult(no_space))
         elif self._context.reservations.blocks_part(step.batch, self._machine.key_range, now_us):
             # Waiting would keep the holds in earlier shards, which the reservation's holder may need.
             self.vote(step, StepResult(Status.KEY_HELD))
