@@ -27,6 +27,7 @@ from shardraft.host.events import (
     ShardMapPersisted,
     SnapshotInstalled,
 )
+from shardraft.host.host import Host
 from shardraft.host.messages import LevelNotice, PeerMessage, TransactionMessage
 from shardraft.host.turn import Turn
 from shardraft.raft.messages import ShardMessage
@@ -108,6 +109,7 @@ class World:
         upgrades and so on.
         """
         self.on_elected: Callable[[Process], None] = lambda process: None
+        self.on_peer_frame: Callable[[Host, PeerFrameReceived], None] | None = None
         self.step_filters: list[StepFilter] = []
         self.silenced: set[ShardId] = set()
         """Shards whose Raft messages are all lost."""
@@ -598,6 +600,8 @@ class World:
                 self.standing_polls.requested(process.node, event)
         elif kind is PeerFrameReceived:
             self.invariants.pre_votes.record_frame(process.host, event)
+            if self.on_peer_frame is not None:
+                self.on_peer_frame(process.host, event)
         elif kind is SnapshotInstalled:
             replica = process.host.replicas.get(event.shard)
             self.snapshots_installed += int(replica is None or not replica.is_being_filled)

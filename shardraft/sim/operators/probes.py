@@ -9,12 +9,14 @@ from functools import partial
 from random import Random
 from typing import Final
 
+from shardraft.host.events import PeerFrameReceived
 from shardraft.host.host import Host
+from shardraft.raft.messages import AppendEntries
 from shardraft.requests import ClientReply, CompactRequest, StatusReply, StatusRequest
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.process import Process
 from shardraft.sim.world import World
-from shardraft.types import HostId, Index, ShardId
+from shardraft.types import HostId, Index, ShardId, Term
 
 _INTERVAL_US_MAX: Final = 100_000
 _COMPACTION_CHANCE: Final = 0.05
@@ -38,6 +40,16 @@ class Probes:
         """
         self.counts: Counter[str] = Counter()
         self.is_running = True
+        self._lowest_commits: dict[tuple[Host, ShardId, Term], Index] = {}
+        """The lowest commit index that each running ``Host`` has received from the leader of each term."""
+        if world.options.probes:
+            world.on_peer_frame = self._record_frame
+
+    def _record_frame(self, host: Host, event: PeerFrameReceived) -> None:
+        for each in event.messages:
+            if isinstance(each, AppendEntries):
+                key, index = (host, each.shard, each.term), each.leader_commit
+                self._lowest_commits[key] = min(index, self._lowest_commits.get(key, index))
 
     def tick(self) -> None:
         """Probe every voter host, occasionally compact all logs, and schedule the next probe."""
@@ -74,9 +86,12 @@ class Probes:
                 raise SimulationFailure(f"host {reply.host} reports ready although shard {status.shard} has diverged")
             if not status.leader or status.applied_index >= index:
                 continue
+            term = self._world.invariants.committed_term(status.shard, index)
+            if status.applied_index >= self._lowest_commits.get((host, status.shard, term), index):
+                continue  # Unlike TCP, the simulated network can deliver a frame that was sent before the host started.
             # Excuse a host that caught up with the leader of an earlier term: it cannot know that this leader had just
             # been deposed.
-            if not 0 < voter.raft.caught_up_term < self._world.invariants.committed_term(status.shard, index):
+            if not 0 < voter.raft.caught_up_term < term:
                 raise SimulationFailure(
                     f"host {reply.host} reports ready at index {status.applied_index} of shard {status.shard}, "
                     f"but {index} was committed before it started"
