@@ -134,6 +134,8 @@ struct HelloReply {
   # The replying host's identity; present if the Hello had one.
   isStranded @12 :Bool;
   # Whether the sender is a stranded learner. A new client prefers the cluster of any other endpoint.
+  isCutOff @13 :Bool;
+  # Whether the sender is a learner that knows no path to a voter host. It may not have noticed a restore yet.
 }
 
 enum ErrorCode {

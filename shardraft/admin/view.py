@@ -188,7 +188,9 @@ class ClusterView:
     timestamp_seconds: float | None = attrs.field(default=None, eq=False)
     """When the view was taken, by the client's wall clock."""
     unlisted_learners: tuple[HostId, ...] = ()
-    """The learners that no process lists. They are in the view only because they are among the client's endpoints."""
+    """The learners that only the client's endpoints reveal: those that no process lists, and their descendants."""
+    is_refused_after_restore: bool = False
+    """Whether a restored cluster refuses the client at some address of the client's own cluster."""
 
     def unreachable_as_value(self) -> list[dict[str, str]]:
         """The unreachable processes as JSON."""

@@ -7,6 +7,7 @@ import gc
 import importlib
 import os
 import sys
+import warnings
 from collections.abc import Sequence
 from io import TextIOWrapper
 from typing import Final, NoReturn
@@ -217,6 +218,8 @@ def main() -> NoReturn:
         if isinstance(stream, TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")  # Escape characters that the terminal's encoding lacks.
     sys.stdout, sys.stderr = escape_if_terminal(sys.stdout), escape_if_terminal(sys.stderr)
+    # The router's warnings are for the user, who has no use for a source line.
+    warnings.formatwarning = lambda message, category, filename, lineno, line=None: f"warning: {message}\n"
     code = run()
     if code == EXIT_INTERRUPTED:
         # After Ctrl-C inside ``exec`` of a string, as in many imports, ``python -m`` dies of SIGINT although the

@@ -170,7 +170,7 @@ def _print_tables(view: ClusterView) -> None:
         learners = []
         for learner in view.learners:
             lag = "unknown" if learner.lag_entries is None else f"{learner.lag_entries:,}"
-            learners.append((str(learner.host), str(learner.tier), str(learner.parent), lag))
+            learners.append((str(learner.host), str(learner.tier), str(learner.parent or "none"), lag))
         print_table(console, ("learner", "tier", "parent", "entries behind"), learners)
     for each in view.unreachable:
         # Bypass rich's markup, which would mistake an IPv6 address in brackets for a tag.

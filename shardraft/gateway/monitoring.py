@@ -16,7 +16,6 @@ from shardraft.gateway.exchange import TEXT, Backend, HttpRequest, HttpResponse,
 from shardraft.gateway.metrics import PROMETHEUS, render
 from shardraft.requests import StatusReply
 from shardraft.requests.admin import STRANDED_REMEDY
-from shardraft.requests.error_texts import is_from_restored_cluster
 from shardraft.types import NO_HOST, Upstream
 
 PROBE_SECONDS_MAX: Final = 2.0
@@ -73,7 +72,7 @@ def _is_on_former_cluster(view: ClusterView) -> bool:
     states = {reply.upstream for reply in view.processes}
     if view.hosts or Upstream.CONNECTED in states:
         return False
-    return Upstream.STRANDED in states or any(is_from_restored_cluster(each.reason) for each in view.unreachable)
+    return Upstream.STRANDED in states or view.is_refused_after_restore
 
 
 def _name(reply: StatusReply) -> str:

@@ -24,6 +24,8 @@ class UpstreamState:
         """When a learner without a parent counts as cut off. An ordinary failover ends sooner."""
         self._searched_us = NEVER_US if has_restarted else 0
         """When a restarted learner will have tried all candidates; 0 once it has had a path."""
+        self.was_stranded = False
+        """Whether the learner has been stranded since it last had a path. The restored hosts may only be restarting."""
         self._has_stranded_parent = False
         """Stays set without a parent, since a learner behind a firewall has no other evidence."""
 
@@ -33,6 +35,7 @@ class UpstreamState:
         self._cut_off_us = NEVER_US if parents else min(self._cut_off_us, now_us + self._grace_us)
         if any(each < Upstream.CUT_OFF for each in parents):
             self.value, self._has_stranded_parent, self._searched_us = Upstream.CONNECTED, False, 0
+            self.was_stranded = False
             self.refusing.clear()
             return NEVER_US
         if parents:
@@ -43,6 +46,7 @@ class UpstreamState:
         if may_wait and not parents and now_us < self._cut_off_us:
             return self._cut_off_us
         self.value = Upstream.STRANDED if is_stranded else Upstream.CUT_OFF
+        self.was_stranded |= is_stranded
         return NEVER_US
 
     def is_undecided(self, now_us: int) -> bool:

@@ -1,8 +1,8 @@
 """Error texts that the receiver recognizes, because the error code alone does not identify the cause.
 
 They are part of the wire format: released hosts send them and released routers match them, so they must not be
-reworded. ``tests/interface/pinned/error_texts.txt`` pins them. Only this module and ``wire.errors`` match them;
-all other code acts on the results, such as the ``Reason``.
+reworded. ``tests/interface/pinned/error_texts.txt`` pins them. Only ``wire.errors`` matches them; all other code
+acts on the ``Reason`` that it derives.
 """
 
 from __future__ import annotations
@@ -89,8 +89,3 @@ def has_reason(error: ShardraftError | None, reason: Reason) -> bool:
 def is_cluster_mismatch(error: ShardraftError) -> bool:
     """Returns whether a connection failed because its two sides belong to different clusters."""
     return has_reason(error, Reason.CLUSTER_MISMATCH) or has_reason(error, Reason.OTHER_CLUSTER_ID)
-
-
-def is_from_restored_cluster(text: str) -> bool:
-    """Returns whether ``text`` has the refusal that a restored cluster sends to a member or client of another."""
-    return RESTORED_FROM_BACKUP in text

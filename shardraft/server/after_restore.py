@@ -8,8 +8,9 @@ from shardraft.errors import ErrorCode, ProtocolError, Unavailable
 from shardraft.host.host import Host
 from shardraft.requests import ErrorReply
 from shardraft.requests.admin import STRANDED, STRANDED_REMEDY
-from shardraft.requests.error_texts import LEARNER_STRANDED, RESTORED_FROM_BACKUP, THIS_IS_CLUSTER
+from shardraft.requests.error_texts import ANOTHER_CLUSTER, LEARNER_STRANDED, RESTORED_FROM_BACKUP, THIS_IS_CLUSTER
 from shardraft.server.telemetry import Telemetry
+from shardraft.shards.founding import may_match
 from shardraft.storage.log.clock import now_us
 from shardraft.transport.connection import Connection
 from shardraft.types import Identity, Upstream
@@ -19,7 +20,8 @@ from shardraft.wire.hello import Hello, Role
 _REMEDIES: Final = {
     Role.CLIENT: "open a new client (restart the program) with this cluster's endpoints, and read cached data again",
     Role.PEER: "stop the host, and start it on a directory that shardraft restore made with this cluster's --ticket",
-    Role.LEARNER: "stop the learner, and start it on an empty data directory",
+    Role.LEARNER: "save any newer data with `shardraft backup FILE --stale --endpoint LEARNER`, "
+    "stop the learner, and start it on an empty data directory",
 }
 
 
@@ -58,11 +60,18 @@ class AfterRestore:
                 f"unless the address is wrong, {_REMEDIES[hello.role]}",
             )
 
+    def check_client(self, hello: Hello, founding_id: bytes) -> None:
+        """Name the cause to a router that has chosen another cluster, but does not know that cluster's id yet."""
+        if self.is_stranded and not may_match(founding_id, hello.founding_id):
+            raise ProtocolError(ErrorCode.PERMISSION_DENIED, f"it is a stranded learner of {ANOTHER_CLUSTER}")
+
     def _check_empty_learner(self) -> None:
         """Keep an empty learner from adopting the former cluster's id. Every version retries after this refusal."""
         learner, name = self._host.tree.learner, f"learner {self._identity.host}"
-        if self.is_stranded:
-            text = f"{name} {STRANDED}; an empty learner waits until {name} is emptied too, or its cluster returns"
+        if learner is not None and learner.upstream.was_stranded:
+            text = (
+                f"a restore has stranded {name}; an empty learner waits until it is emptied too, or its cluster returns"
+            )
             raise ProtocolError(ErrorCode.UNAVAILABLE, text)
         if learner is not None and learner.upstream.is_undecided(now_us()):
             text = f"{name} has just restarted and is searching for its cluster; an empty learner waits for the result"

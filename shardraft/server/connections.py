@@ -45,7 +45,7 @@ from shardraft.transport.flow import nothing
 from shardraft.transport.handshake import check_cluster
 from shardraft.transport.log_events import Record, RequestDenied
 from shardraft.transport.pools import is_host_client
-from shardraft.types import Endpoint, HostId, Identity
+from shardraft.types import Endpoint, HostId, Identity, Upstream
 from shardraft.wire.client import encode_reply
 from shardraft.wire.hello import Hello, HelloReply, Role
 from shardraft.wire.peer import KEEPALIVE_FRAME, encode_link_frame
@@ -112,6 +112,7 @@ class Connections:
             check_cluster(hello.cluster_id, self._identity.cluster_id)
         self._check_endpoint(hello)
         if hello.role is Role.CLIENT:
+            self.after_restore.check_client(hello, self._guard.record.founding_id)
             self._guard.admit_client(hello.founding_id)
         else:
             self._check_level(hello.host, hello.feature_level)
@@ -136,6 +137,7 @@ class Connections:
             founding_id=self._guard.record.founding_id,
             identity=self._present(hello) if hello.role is not Role.CLIENT else None,
             is_stranded=self.after_restore.is_stranded,
+            is_cut_off=self._host.tier > 0 and self._host.tree.upstream is not Upstream.CONNECTED,
         )
 
     def _is_restored(self) -> bool:

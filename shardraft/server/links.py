@@ -18,7 +18,7 @@ from shardraft.host.events import ConnectionClosed, ParentConnected, ParentResol
 from shardraft.host.silence import Silence
 from shardraft.levels import KEEPALIVE_LEVEL
 from shardraft.requests.admin import PeerStatus
-from shardraft.requests.error_texts import Reason, is_from_restored_cluster
+from shardraft.requests.error_texts import Reason
 from shardraft.server.connections import Connections
 from shardraft.server.inbox import Inbox
 from shardraft.server.intake import LinkIntake
@@ -36,7 +36,7 @@ from shardraft.transport.log_events import ConnectFailed, ConnectionRefused, Rec
 from shardraft.transport.sockets import find_addresses
 from shardraft.tunnel.urls import TunnelUrl
 from shardraft.types import NO_HOST, Endpoint, HostId
-from shardraft.wire.errors import reason_in
+from shardraft.wire.errors import is_from_restored_cluster, reason_in
 from shardraft.wire.hello import Hello, HelloReply
 from shardraft.wire.peer import KEEPALIVE_FRAME, encode_peer_frame
 

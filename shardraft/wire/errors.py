@@ -129,6 +129,11 @@ def reason_in(text: str) -> Reason:
     return Reason.OTHER
 
 
+def is_from_restored_cluster(text: str) -> bool:
+    """Returns whether ``text`` has the refusal that a restored cluster sends to a member or client of another."""
+    return error_texts.RESTORED_FROM_BACKUP in text
+
+
 def shows_running_server(text: str) -> bool:
     """Returns whether a connection failed in TLS or HTTP, which shows that a server has responded."""
     return any(part in text for part in ("certificate", "answered HTTP 4", "HTTPS to"))

@@ -95,6 +95,7 @@ class HelloReply:
     founding_id: bytes = b""
     identity: PeerIdentity | None = None
     is_stranded: bool = False
+    is_cut_off: bool = False
 
 
 def choose_version(hello: Hello) -> int:
@@ -175,6 +176,7 @@ def encode_hello_reply(reply: HelloReply) -> bytes:
     message.host = reply.host
     message.tier = reply.tier
     message.isStranded = reply.is_stranded
+    message.isCutOff = reply.is_cut_off
     message.incarnation = reply.incarnation
     message.bootNonce = reply.boot_nonce
     message.featureLevel = reply.feature_level
@@ -199,6 +201,7 @@ def decode_hello_reply(frame: bytes) -> HelloReply:
             host=message.host,
             tier=message.tier,
             is_stranded=message.isStranded,
+            is_cut_off=message.isCutOff,
             incarnation=message.incarnation,
             boot_nonce=message.bootNonce,
             feature_level=message.featureLevel,

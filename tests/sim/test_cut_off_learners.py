@@ -100,6 +100,7 @@ def test_a_branch_is_only_cut_off_once_the_restored_cluster_has_stopped():
     scenario.run(seconds=2)
     refuse(scenario, 101)
     refuse(scenario, 101, is_restored=False)
+    assert scenario.host(103).tree.learner.upstream.was_stranded, "an empty child must continue to wait"
     assert states(scenario) == [Upstream.CUT_OFF] * 3
 
 

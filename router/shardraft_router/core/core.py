@@ -582,6 +582,10 @@ class RouterCore:
             if attempt.sent_us >= since_us and attempt.timeout_from_us < until_us:
                 attempt.timeout_from_us = until_us
 
+    def wake_at(self, time_us: int) -> None:
+        """Bring ``next_deadline_us`` forward to ``time_us``, for a timer of the driver. Repeat it before each flush."""
+        self._exchange.wake_at(time_us)
+
     def tick(self, now_us: int) -> None:
         """Process expired deadlines and timers, and check for silent hosts.
 

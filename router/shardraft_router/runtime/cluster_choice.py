@@ -5,32 +5,39 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from shardraft.errors import ErrorCode
+from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.requests.admin import STRANDED
-from shardraft.requests.error_texts import is_from_restored_cluster
+from shardraft.requests.error_texts import ANOTHER_CLUSTER
+from shardraft.wire.errors import is_from_restored_cluster
 from shardraft.wire.hello import HelloRefused, HelloReply
 from shardraft_router.core import RouterCore
 from shardraft_router.runtime.dispatcher import now_us
 
-OVERLOADED_WAIT_US_MAX: Final = 10_000_000
-"""How long a new router prefers an overloaded seed to a stranded learner. All programs may restart at once."""
+STRANDED_WAIT_US_MAX: Final = 5_000_000
+"""How long a new router prefers a slow or overloaded seed to a stranded learner. All programs may restart at once."""
+CUT_OFF_WAIT_US_MAX: Final = 300_000
+"""The same for a cut-off learner, which may not have noticed a restore yet. Programs wait for this in an outage too."""
 WARNING_INTERVAL_US: Final = 600_000_000
 """The shortest time between two warnings with the same cause."""
 
 
 class ClusterChoice:
-    """Hides a new router's connections to stranded learners from the core, until the other seeds have answered."""
+    """Hides a new router's connections to cut-off learners from the core, until the other seeds have answered."""
 
-    def __init__(self, core: RouterCore, warn: Callable[[str], None]) -> None:
+    def __init__(self, core: RouterCore, warn: Callable[[str], None], timeout_seconds: float) -> None:
+        self._wait_us_max = round(timeout_seconds * 1e6) // 2
+        """Leaves the first call enough time to read from the learner."""
+        self._first_deferred_us = 0
+        self._deadline_us = 0
         self._core = core
         self._warn = warn
         self._deferred: dict[str, HelloReply] = {}
-        """The hello replies of the stranded learners whose connections the core does not know yet."""
-        self._held: set[str] = set()
+        """The hello replies of the cut-off learners whose connections the core does not know yet."""
+        self.held: set[str] = set()
         """The endpoints in ``_deferred`` whose connections are ready to send."""
         self._awaited = set(core.seeds)
         """The seeds that have neither answered nor failed."""
-        self._overloaded_until_us: dict[str, int] = {}
+        self._overloaded: set[str] = set()
         self._next_warning_us: dict[str, int] = {}
 
     @property
@@ -41,26 +48,34 @@ class ClusterChoice:
         """Bind the router to the cluster of ``reply``, or defer that. Raises ``ProtocolError`` for another cluster."""
         self._awaited.discard(endpoint)
         self._forget(endpoint)
-        if reply.is_stranded and self._is_open:
+        if (reply.is_stranded or reply.is_cut_off) and self._is_open:
+            self._first_deferred_us = self._first_deferred_us or now_us()
+            wait_us = min(STRANDED_WAIT_US_MAX if reply.is_stranded else CUT_OFF_WAIT_US_MAX, self._wait_us_max)
+            self._deadline_us = max(self._deadline_us, self._first_deferred_us + wait_us)
             self._deferred[endpoint] = reply
             return
-        self._core.check_founding(endpoint, reply.founding_id)
+        try:
+            self._core.check_founding(endpoint, reply.founding_id)
+        except ProtocolError as error:
+            if reply.is_stranded:  # The usual advice, to check the address, would mislead.
+                raise ProtocolError(error.code, f"it is a stranded learner of {ANOTHER_CLUSTER}") from None
+            raise
         if reply.is_stranded:
             self.warn_of_stranded(endpoint)
 
     def holds(self, endpoint: str) -> bool:
         """Record that the connection to ``endpoint`` is ready, and return whether it must wait for ``next_due``."""
         if endpoint in self._deferred:
-            self._held.add(endpoint)
-        return endpoint in self._held
+            self.held.add(endpoint)
+        return endpoint in self.held
 
     def _forget(self, endpoint: str) -> None:
         self._deferred.pop(endpoint, None)
-        self._held.discard(endpoint)
+        self.held.discard(endpoint)
 
     def refused(self, endpoint: str, refusal: HelloRefused) -> None:
         if refusal.code is ErrorCode.OVERLOADED and endpoint in self._awaited:
-            self._overloaded_until_us.setdefault(endpoint, now_us() + OVERLOADED_WAIT_US_MAX)
+            self._overloaded.add(endpoint)
         elif is_from_restored_cluster(refusal.text):
             # The outage of this endpoint was logged when the former host stopped, and is not logged again.
             self._warn_rarely("refused", f"{endpoint} refuses this router: {refusal.text}")
@@ -68,14 +83,18 @@ class ClusterChoice:
     def closed(self, endpoint: str) -> None:
         """Record that a connection, or an attempt to connect, has ended."""
         self._forget(endpoint)
-        if now_us() >= self._overloaded_until_us.get(endpoint, 0):
+        if endpoint not in self._overloaded:
             self._awaited.discard(endpoint)
 
     def next_due(self) -> tuple[str, HelloReply] | None:
         """Return a deferred reply that must now be passed to ``accepted`` again, with its endpoint."""
-        if not self._held or self._is_open:
+        if not self.held:
             return None
-        endpoint = min(self._held)
+        if self._is_open and now_us() < self._deadline_us:
+            self._core.wake_at(self._deadline_us)
+            return None
+        self._awaited.clear()
+        endpoint = min(self.held, key=lambda each: self._deferred[each].is_stranded)
         return endpoint, self._deferred[endpoint]
 
     def warn_of_stranded(self, endpoint: str) -> None:

@@ -22,6 +22,7 @@ from shardraft.requests.placement import HostReport, HostReportRequest
 from shardraft.shards.parts import part_endpoints, part_ids
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, HostId, is_endpoint
+from shardraft.wire.errors import is_from_restored_cluster
 from shardraft_router.core import RequestFactory
 from shardraft_router.core.calls import HostCall, detached
 from shardraft_router.runtime.dispatcher import now_us
@@ -36,6 +37,9 @@ PROVE_AGES_MS: Final = 2_000
 NEW_SHARD_WAIT_US_MAX: Final = 2_000_000
 """The longest that ``collect_view`` waits for the child shard of a split, or for the end of an election."""
 _NEW_SHARD_POLL_SECONDS: Final = 0.1
+SEED_WAIT_US_MAX: Final = 1_000_000
+"""How long a view with voters waits for an unlisted seed. A cut-off learner spends half of this waiting for proofs."""
+_SEED_POLL_SECONDS: Final = 0.005
 
 
 async def call_hosts(
@@ -77,11 +81,19 @@ async def request_statuses(
         # The shard map arrived late, so only the seed endpoints were queried. Query again, or the other hosts would
         # look dead.
         return await request_statuses(driver, deadline_us, prove_ages=prove_ages, learners=learners)
-    if learners and now_us() < deadline_us:
-        # The voters list only the parts that they feed.
-        unlisted = [endpoint for endpoint in _missing_parts(calls) if endpoint not in endpoints]
-        calls += await call_hosts(driver, unlisted, make_request, deadline_us)
+    while learners and now_us() < deadline_us and (unasked := _unasked_learners(calls)):
+        calls += await call_hosts(driver, unasked, make_request, deadline_us)
     return maps, calls
+
+
+def _unasked_learners(calls: list[HostCall]) -> list[str]:
+    """Return the endpoints of the parts and children that only the replies reveal, because no voter feeds them."""
+    replies = [call.reply for call in calls if isinstance(call.reply, StatusReply)]
+    answered, asked = {reply.host for reply in replies}, {call.endpoint for call in calls}
+    children = [
+        each.endpoint for reply in replies if reply.tier for each in reply.children if each.host not in answered
+    ]
+    return sorted({*_missing_parts(calls), *filter(is_endpoint, children)} - asked)
 
 
 async def _call_with_seeds(
@@ -97,10 +109,13 @@ async def _call_with_seeds(
     try:
         calls = await call_hosts(driver, endpoints, make_request, deadline_us)
         replies = [call.reply for call in calls if isinstance(call.reply, StatusReply | ClientsReply)]
-        has_voter = any(not _is_learner(driver, reply) for reply in replies)
-        # An obsolete seed must not delay every view of a working cluster.
-        awaited = [call for call in seed_calls if not (has_voter and driver.is_unreachable(call.endpoint))]
-        await driver.wait_for_hosts(awaited)
+        if all(_is_learner(driver, reply) for reply in replies):
+            await driver.wait_for_hosts(seed_calls)
+        # A dead seed must not delay every view of a working cluster.
+        awaited = [call for call in seed_calls if not driver.is_unreachable(call.endpoint)]
+        until_us = min(now_us() + SEED_WAIT_US_MAX, (now_us() + deadline_us) // 2)
+        while now_us() < until_us and not all(call.done for call in awaited):
+            await driver.sleep(_SEED_POLL_SECONDS)
     finally:
         for call in seed_calls:
             core.cancel(call)
@@ -202,6 +217,7 @@ async def _collect_once(driver: Driver, deadline_us: int, *, prove_ages: bool, l
     # An edge gets its address from the parent's report, which a learner without a parent lacks.
     reached = {call.reply.host: call.endpoint for call in calls if isinstance(call.reply, StatusReply)}
     listed = {*learner_ids.values(), *(child.host for reply in replies for child in reply.children)}
+    roots = [each for each in replies if each.tier and not each.parts and each.host not in listed]
     return attrs.evolve(
         view,
         edges=tuple(
@@ -209,11 +225,10 @@ async def _collect_once(driver: Driver, deadline_us: int, *, prove_ages: bool, l
             for edge in view.edges
         ),
         address_problem=problem,
+        is_refused_after_restore=any(map(is_from_restored_cluster, reasons.values())),
         timestamp_seconds=time.time(),
         learner_addresses=driver.core.learners,
-        unlisted_learners=tuple(
-            each.host for each in replies if each.tier and not each.parts and each.host not in listed
-        ),
+        unlisted_learners=tuple(host for root in roots for host in (root.host, *root.descendants)),
         id_conflicts=await _find_id_conflicts(driver, replies, deadline_us) if learners else (),
     )
 

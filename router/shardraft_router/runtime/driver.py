@@ -23,7 +23,6 @@ from shardraft.errors import Applied, DeadlineExceeded, InvalidArgument, Protoco
 from shardraft.platform.names import describe_slow_lookup
 from shardraft.requests import ClientReply
 from shardraft.requests.clients import NAME_CHARACTERS_MAX, printable_name
-from shardraft.requests.error_texts import ANOTHER_CLUSTER
 from shardraft.tls.credentials import Credentials
 from shardraft.tunnel.headers import TunnelHeaders
 from shardraft.wire.client import CapnpBatchCodec, encode_requests
@@ -190,7 +189,7 @@ class Driver(ABC):
             in_flight_max=settings.in_flight_max,
             flush=flush,
         )
-        self._choice = ClusterChoice(core, self.warn)
+        self._choice = ClusterChoice(core, self.warn, settings.timeout_seconds)
         core.on_stranded = self._choice.warn_of_stranded
         self._waiting = waiting
         self._endpoints = settings.endpoints
@@ -521,6 +520,9 @@ class Driver(ABC):
 
     def _pump(self, now: int) -> None:
         if self.dispatcher.fault is None:  # A task that was already scheduled must not send from a broken core.
+            if self._choice.held:
+                self._use_deferred()
+                now = now_us()  # The core may have seen a later time meanwhile.
             self.dispatcher.check_clocks(now)
             self.core.flush(now)
             self._carry_out(self.core.take(), now)
@@ -644,20 +646,21 @@ class Driver(ABC):
         """Handle a connection that has completed its hello exchange."""
         if self._connections.get(connection.endpoint) is not connection:
             return  # The connection was closed after the hello reply arrived, but before its task ran.
-        if not self._choice.holds(connection.endpoint):
+        if self._choice.holds(connection.endpoint):
+            self.pump()
+        else:
             self._use(connection, host, tier)
-        self._use_deferred()
 
     def _use_deferred(self) -> None:
-        """Once the router has chosen its cluster, use or drop the waiting connections to stranded learners."""
+        """Once the router has chosen its cluster, use or drop the waiting connections to cut-off learners."""
         while (due := self._choice.next_due()) is not None:
             endpoint, reply = due
             connection = self._connections[endpoint]
             try:
                 self._choice.accepted(endpoint, reply)
-            except ProtocolError:
+            except ProtocolError as error:
                 connection.drop()
-                self.disconnected(connection, f"it is a stranded learner of {ANOTHER_CLUSTER}")
+                self.disconnected(connection, str(error))
             else:
                 self._use(connection, reply.host, reply.tier)
 
@@ -697,7 +700,6 @@ class Driver(ABC):
         """Handle a lost connection, or a failed attempt to connect."""
         self.record_failure(connection, reason)
         self._choice.closed(connection.endpoint)
-        self._use_deferred()
         self.pump()
 
     def record_failure(self, connection: Connection, reason: str) -> None:
