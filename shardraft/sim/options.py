@@ -290,7 +290,8 @@ def lower_limits(config: HostConfig, seed: int) -> HostConfig:
 def limit_sessions(config: HostConfig, options: SimulationOptions) -> HostConfig:
     """Return ``config`` with session tables that are quick to fill, but have room for the world's own clients."""
     features = sum([int(getattr(options, name)) for name in feature_flags()])
-    sessions_max = 30 + 20 * features + 40 * options.locks
+    # Broken connections leave sessions open, and no run lasts until those expire.
+    sessions_max = int((30 + 20 * features + 40 * options.locks) * max(1.0, options.seconds / 20))
     return attrs.evolve(config, limits=config.limits.replace(sessions_max=sessions_max))
 
 

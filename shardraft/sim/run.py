@@ -20,7 +20,7 @@ from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.faults.schedule import Faults
 from shardraft.sim.network import REGION_ROUND_TRIPS_US
 from shardraft.sim.operators.probes import Probes
-from shardraft.sim.options import SimulationOptions
+from shardraft.sim.options import FULL_SESSIONS, SimulationOptions
 from shardraft.sim.report import Report
 from shardraft.sim.scenarios.addresses import AddressChanges
 from shardraft.sim.scenarios.disaster import Disaster
@@ -398,6 +398,8 @@ def shrink(options: SimulationOptions, tried: Callable[[int, int], None] | None 
     # The run is identical up to the failure, so it can end there. Only a failure in the final checks needs the full
     # duration.
     seconds = min(options.seconds, math.ceil(failure.time_us / 1e6))
+    if FULL_SESSIONS in options.chosen_modes:
+        seconds = options.seconds  # The size of the session tables depends on it.
     search.smallest = (
         attrs.evolve(options, seconds=float(seconds), only_faults=tuple(range(1, faults_drawn + 1))),
         failure,
