@@ -108,6 +108,10 @@ def test_the_page_shows_host_and_learner_failures(browser, tmp_path):
         expect(page.locator(f'.edge.healthy[data-child="201"]:not([data-parent="{parent}"])').first).to_be_visible()
         expect(page.locator(f'.node.healthy[data-node="{parent}"]')).to_have_count(0)
         expect(page.locator("#departed")).to_contain_text(f"learner {parent}")
+        assert cluster.shardraft("expect", str(parent)).returncode == 0
+        expect(page.locator("#departed")).to_have_text(f"Expected, but missing: learner {parent}.")
+        expect(verdict).to_have_text("Degraded")
+        assert cluster.shardraft("expect", str(parent), "--undo").returncode == 0
 
         os.kill(pids[3], signal.SIGKILL)
         expect(page.locator('[data-host="3"] .missing')).to_have_count(8)
@@ -215,6 +219,7 @@ def test_keys_and_locks_work_by_keyboard_under_a_sub_path(browser, cluster):
         with router.lock(MARKUP, name=b"<b>worker</b>") as lease:
             page.get_by_role("link", name="Locks").press("Enter")
             expect(page.locator("#lock-list td")).to_contain_text([MARKUP, "<b>worker</b>", str(lease.fencing)])
+            expect(page.locator("#lock-list")).to_contain_text(f"{socket.gethostname()}:{os.getpid()}")
             expect(page.locator("main :is(img, script, b)")).to_have_count(0)
             audit(page, "locks")
         expect(page.locator("#lock-list")).to_have_text("No locks found.")
