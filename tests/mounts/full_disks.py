@@ -50,9 +50,9 @@ class Runaway:
             keys = self._random.sample(self.keys, count)
         else:
             keys = [b"%s%032x" % (self._prefix, self._random.getrandbits(128)) for _ in range(count)]
-            self.keys += keys
         ttl_seconds = None if self._batches % 3 else DAY_SECONDS
         self._router.put_many(dict.fromkeys(keys, os.urandom(size)), ttl_seconds=ttl_seconds, timeout_seconds=15)
+        self.keys += keys
         key = b"kept/%d" % self._batches
         self._router.put(key, key, timeout_seconds=15)
         self.kept[key] = key
@@ -142,7 +142,9 @@ def test_a_full_disk_is_backed_up_and_then_emptied_by_expiry(stack, tmp_path):
     runaway = Runaway(router, (100_000,))
     runaway.fill()
     assert run(["backup", str(tmp_path / "backup"), "--endpoint", str(cluster.endpoints[1])]) == 0
-    for key in runaway.keys:
+    stored = [key for key, _ in router.scan(prefix="junk/", keys_only=True)]
+    assert set(stored) >= set(runaway.keys)
+    for key in stored:  # These include a part of the refused batch.
         router.keep(key, ttl_seconds=1)
     eventually(lambda: not list(router.scan(prefix="junk/", keys_only=True, limit=1)), within_seconds=SECONDS_MAX)
     runaway.check_recovered()
