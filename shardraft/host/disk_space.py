@@ -217,11 +217,13 @@ class DiskSpaceMonitor:
         Otherwise the message is dropped. The leader sends the entries again once the follower answers a probe.
         """
         # If nothing can be flushed, the unflushed entries may need this message in order to commit.
-        if not self._entries_fit or (self._must_flush_first(self._unflushed_bytes_max) and not self._flusher.idle):
-            if not self._is_needed_for_reads(voter, message):
-                if not self._entries_fit and voter.shard not in self._missed:
-                    self._set_missed([*sorted(self._missed), voter.shard])
-                return False
+        lacks_space = not self._entries_fit or (
+            self._must_flush_first(self._unflushed_bytes_max) and not self._flusher.idle
+        )
+        if lacks_space and not self._is_needed_for_reads(voter, message):
+            if not self._entries_fit and voter.shard not in self._missed:
+                self._set_missed([*sorted(self._missed), voter.shard])
+            return False
         for entry in message.entries:
             self._unflushed_bytes += len(entry.encoded)
         return True

@@ -53,6 +53,7 @@ from shardraft.sim.operators.splits import Splitter
 from shardraft.sim.options import (
     FULL_SESSIONS,
     SimulationOptions,
+    WorkloadOptions,
     burst,
     crowd,
     limit_sessions,
@@ -147,14 +148,7 @@ class World:
         self.levels: LevelLinks | None = None
         if options.upgrades:
             self._set_up_upgrades()
-        workload = options.workload or vary_workload(self.random)
-        if self.modes and options.workload is None:
-            workload = burst(workload, options.seed)
-        if options.crowded:
-            workload = crowd(workload, options.seed)
-        if options.transactions and options.workload is None:
-            # Slow the basic workload down, so that the run spends its time on transactions.
-            workload = attrs.evolve(workload, think_ms=5 * workload.think_ms)
+        workload = self._make_workload_options()
         self.result_checks = ResultChecks(self.invariants)
         self.workload = Workload(self.agenda, self.random, workload, self.result_checks, self.config.limits)
         self.watchers = WatchWorkload(self) if options.watchers else None
@@ -169,6 +163,18 @@ class World:
                 self.network.bandwidths[client.node] = workload.bytes_per_second
 
     # Construction.
+
+    def _make_workload_options(self) -> WorkloadOptions:
+        options = self.options
+        workload = options.workload or vary_workload(self.random)
+        if self.modes and options.workload is None:
+            workload = burst(workload, options.seed)
+        if options.crowded:
+            workload = crowd(workload, options.seed)
+        if options.transactions and options.workload is None:
+            # Slow the basic workload down, so that the run spends its time on transactions.
+            workload = attrs.evolve(workload, think_ms=5 * workload.think_ms)
+        return workload
 
     def _make_config(self) -> HostConfig:
         options = self.options

@@ -13,7 +13,7 @@ LAST_WINS = """
     --http-certificates --if-revision --interval --kinds --late-learners --leader-priority --learners --limit --listen
     --log-format --log-level --max-age --only-faults --outage --partitioning --port --quoting --readers --ready-file
     --regions --saved-lists --seconds --seed --seeds --shards --socket --spares --ticket --timeout --tls --token --ttl
-    --ttl-field --value-field --values --via --via-headers-file --voters --wait --watchers --within
+    --ttl-field --value-field --values --via --via-headers-file --voters --wait --watchers --within --modes
     --keep --child --http-processes --https-certificate --https-key --parts --process-index --processes --upgrade-from
 """
 """Settings, which a script may override by appending another value."""
