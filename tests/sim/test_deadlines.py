@@ -34,7 +34,7 @@ def test_a_call_is_recorded_in_a_task_that_another_task_has_spawned(world):
         yield lost_call(client)
 
     def parent():
-        yield client.core.write(PUT, b"key", b"", ANY_REVISION, client.clock.now_us() + 1_000_000)
+        yield client.core.tasks.timer(client.clock.now_us() + 1_000)
         client.core.tasks.spawn(child())
 
     client.core.tasks.spawn(parent())
