@@ -15,6 +15,7 @@ from shardraft.errors import InvalidArgument
 from shardraft.kv.commands import TTL_MS_MAX
 
 INTEGER_MAX: Final = 2**63 - 1
+ACQUISITION_ID_BYTES_MAX: Final = 128
 _STRAY_PERCENT: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _SHOWN_BYTES_MAX: Final = 60
 
@@ -132,6 +133,18 @@ CAN_STOP: Final = Parameter(
 )
 WAIT: Final = Parameter("wait", _seconds(0, 86_400), "Seconds to wait in line; by default not at all.")
 HOLDER: Final = Parameter("holder", _BYTES, "What others are told of who holds the lock.")
+_ACQUISITION_ID: Final = Syntax(
+    f"a random text of 1 to {ACQUISITION_ID_BYTES_MAX} bytes",
+    b".{1,%d}" % ACQUISITION_ID_BYTES_MAX,
+    bytes,
+    {"type": "string", "minLength": 1, "maxLength": ACQUISITION_ID_BYTES_MAX},
+)
+ACQUISITION_ID: Final = Parameter(
+    "id",
+    _ACQUISITION_ID,
+    "A random text, such as a UUID, that names one acquisition and never a worker. "
+    "A repeated request with the same id gets the same place in the queue, or the same fencing number.",
+)
 LOCK: Final = Parameter("lock", _NAME, "Only while this lock is held under `fencing`.")
 FENCING: Final = Parameter(
     "fencing", _integer(1, INTEGER_MAX), "The fencing number that was returned when the lock was acquired."

@@ -139,7 +139,7 @@ ROUTES: Final = (
     HttpRoute("GET", "/v1/watch", Access.READ, Touches.PREFIX, watches.watch_prefix,
               "Watch a prefix", "Events", (p.PREFIX, p.TOKEN, p.LAST_EVENT, p.HEARTBEAT, p.TIMEOUT), is_stream=True),
     HttpRoute("POST", "/v1/locks/{name}", Access.WRITE, Touches.LOCK, locks.acquire_lock,
-              "Take a lock", "Lease", (p.LOCK_TTL, p.WAIT, p.HOLDER, p.TIMEOUT), is_stream=True),
+              "Take a lock", "Lease", (p.LOCK_TTL, p.WAIT, p.HOLDER, p.ACQUISITION_ID, p.TIMEOUT), is_stream=True),
     HttpRoute("PUT", "/v1/locks/{name}", Access.WRITE, Touches.LOCK, locks.renew_lock,
               "Renew a lock", "Lease", (p.OWN_FENCING, p.NEW_TTL, p.TIMEOUT), is_essential=True),
     HttpRoute("DELETE", "/v1/locks/{name}", Access.WRITE, Touches.LOCK, locks.release_lock,
