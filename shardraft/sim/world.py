@@ -53,7 +53,6 @@ from shardraft.sim.operators.splits import Splitter
 from shardraft.sim.options import (
     FULL_SESSIONS,
     SimulationOptions,
-    WorkloadOptions,
     burst,
     crowd,
     limit_sessions,
@@ -69,7 +68,7 @@ from shardraft.sim.process import Process
 from shardraft.sim.report import FULL, REFUSED, SENT_BY_FOLLOWER, STOPPED, TORN
 from shardraft.sim.store import SimStore
 from shardraft.sim.trace import Listener, Trace, VoterStatuses, show
-from shardraft.sim.workloads.keys import Workload
+from shardraft.sim.workloads.keys import Workload, WorkloadOptions
 from shardraft.sim.workloads.locks import LockWorkload
 from shardraft.sim.workloads.readers import ReplicaReaders
 from shardraft.sim.workloads.standing_polls import StandingPollChecks
