@@ -25,6 +25,7 @@ To install a machine's directory, start with ``install``:
 Writing and installing share these modules:
 
 - ``manifest``: the layout of a machine's directory, and the file that describes it.
+- ``locations``: the directories for the data and the archive.
 - ``environment_file``: reads and edits environment files.
 - ``documents``: the JSON encoding of the manifest and the description.
 - ``files``: atomic writes.

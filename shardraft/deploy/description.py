@@ -15,6 +15,7 @@ import attrs
 
 from shardraft.deploy.addresses import PORT_DEFAULT, canonical_address, directory_name
 from shardraft.deploy.documents import encode_document, read_document
+from shardraft.deploy.locations import check_locations
 from shardraft.deploy.manifest import TOKENS
 from shardraft.errors import InvalidArgument
 from shardraft.local.sizes import PROCESSES_MAX, VOTERS
@@ -144,6 +145,10 @@ class Description:
     archiver: str = ""
     """The address of the machine that runs the archiver, or "" for none."""
     archive_keep: str = "7d"
+    data_dir: str = ""
+    """The directory in which each machine has a subdirectory for its data, or "" for the default."""
+    archive_dir: str = ""
+    """The directory of the archive, or "" for the default."""
     machines: tuple[Machine, ...]
     """In the order in which they were added."""
     clients: tuple[Client, ...] = ()
@@ -160,6 +165,7 @@ class Description:
             raise InvalidArgument(f"{self.archive_keep!r} is not a duration for the archive, such as 36h or 7d")
         if not self.hosts:
             raise InvalidArgument("a cluster needs at least one host")
+        check_locations(self.data_dir, self.archive_dir)
         self._check_names()
         self._check_peers()
         for machine in self.machines:
@@ -217,7 +223,9 @@ class Description:
 
     def encode(self) -> bytes:
         # Version 0.6.0 refuses a file with a field that it does not know.
-        return encode_document(self, FORMAT, omitted=["voters"] if self.voters == VOTERS_DEFAULT else [])
+        defaults = {"voters": VOTERS_DEFAULT, "data_dir": "", "archive_dir": ""}
+        omitted = [name for name, default in defaults.items() if getattr(self, name) == default]
+        return encode_document(self, FORMAT, omitted)
 
     def _check_names(self) -> None:
         addresses = ["127.0.0.1" if each.address == "localhost" else each.address for each in self.machines]

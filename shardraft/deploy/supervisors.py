@@ -6,8 +6,8 @@ import shlex
 from pathlib import Path
 
 from shardraft.deploy.environment_file import read_environment
+from shardraft.deploy.locations import DATA_ROOT
 from shardraft.deploy.manifest import ARCHIVER_ENVIRONMENT, CONFIG_DIR, Manifest
-from shardraft.deploy.system import DATA_ROOT
 from shardraft.storage.directory import PERMIT_NAME
 
 _IMAGE_USER = 10001

@@ -14,13 +14,12 @@ from typing import Final
 
 import attrs
 
+from shardraft.deploy.locations import DATA_ROOT
 from shardraft.deploy.manifest import CONFIG_DIR
 from shardraft.deploy.program import check_executable, check_visible
 from shardraft.errors import Conflict, PermissionDenied
 
 USER: Final = "shardraft"
-DATA_ROOT: Final = Path("/var/lib/shardraft")
-"""The units keep the data of a host or learner in the subdirectory that is named after its id."""
 LOG_LINES: Final = 12
 """The number of log lines that explain a failure."""
 _NOBODY: Final = 65_534
