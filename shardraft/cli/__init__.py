@@ -16,6 +16,7 @@ others are:
 - ``common``: shared parameter types and options, opening a router, and printing results.
 - ``http_access``: the options for access tokens and HTTPS.
 - ``voters``: the option for the number of voters.
+- ``durations``: parameter types for times such as ``5m``.
 - ``paths``: parameter types that expand ``~``.
 - ``selecting``: options and arguments that select hosts, shards or keys, or that grant access.
 - ``operating``: progress reports and concurrency for the commands that change a cluster.

@@ -16,9 +16,9 @@ import click
 from shardraft.archiving.archiver import ArchiverOptions
 from shardraft.archiving.obsolete import obsolete_in_copy
 from shardraft.archiving.running import ArchiveRun, open_archiver
-from shardraft.cli.away import duration
 from shardraft.cli.backup import checked_backup
 from shardraft.cli.common import administrative_router, json_of, json_option, print_done, target_of, target_options
+from shardraft.cli.durations import duration
 from shardraft.cli.interrupts import clean_up_on_signals
 from shardraft.cli.paths import UserPath
 from shardraft.cli.replaying import check_archive

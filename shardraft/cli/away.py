@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import re
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -15,6 +14,7 @@ from shardraft.cli.common import (
     target_of,
     target_options,
 )
+from shardraft.cli.durations import duration
 from shardraft.cli.operating import operate
 from shardraft.cli.selecting import host_or_domain
 from shardraft.placement.state import state_of
@@ -22,18 +22,6 @@ from shardraft.placement.steps import in_words
 
 if TYPE_CHECKING:
     from shardraft_router import Router
-
-_UNIT_SECONDS: Final = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
-_PART_OF_TIME: Final = r"([0-9]+(?:\.[0-9]+)?) ?(min|[smhd]) ?"
-
-
-def duration(text: str) -> float:
-    """Parse a duration with units, such as ``1h30m``, and return it in seconds."""
-    parts = re.findall(_PART_OF_TIME, text) if re.fullmatch(f"(?:{_PART_OF_TIME})+", text) else []
-    seconds = sum(float(number) * _UNIT_SECONDS[unit] for number, unit in parts)
-    if seconds < 1:
-        raise click.BadParameter(f"{text!r} is not a duration of at least one second, such as 90s, 30m, 1h30m or 2d")
-    return seconds
 
 
 @click.command("away")

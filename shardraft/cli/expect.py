@@ -11,8 +11,8 @@ import click
 from shardraft.admin.expectation_health import archive_lag_seconds, archive_problem, declared_lag_seconds
 from shardraft.admin.learner_parts import learner_of, parts_of
 from shardraft.admin.view import ClusterView
-from shardraft.cli.away import duration
 from shardraft.cli.common import json_of, json_option, print_done, target_of, target_options, with_router
+from shardraft.cli.durations import duration
 from shardraft.errors import Conflict, Unavailable
 from shardraft.placement.steps import in_words
 from shardraft.requests.admin import named

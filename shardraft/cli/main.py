@@ -99,6 +99,9 @@ SYNONYMS: Final = {
 These names are not accepted, but the error message suggests the equivalent.
 """
 
+OPTION_HINTS: Final = {("get", "--prefix"): "scan --prefix"}
+"""Maps a command and an option that it has in other tools to the equivalent shardraft command."""
+
 LISTED: Final = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
 COMMANDS: Final = {**LISTED, "snapshot": ("compact", "A former name of compact.")}
 """Includes the names that scripts may still use, but that neither the help nor a suggestion shows."""
@@ -232,9 +235,12 @@ def main() -> NoReturn:
 def _usage_line(error: click.ClickException) -> str:
     message = error.format_message().rstrip(".")
     context = error.ctx if isinstance(error, click.UsageError) else None
-    if isinstance(error, click.NoSuchOption) and context is not None and not error.option_name.startswith("--"):
+    if isinstance(error, click.NoSuchOption) and context is not None:
         takes_arguments = any(isinstance(each, click.Argument) for each in context.command.params)
-        message += "; put -- before an argument that begins with a dash" if takes_arguments else ""
+        if hint := OPTION_HINTS.get((context.command.name or "", error.option_name)):
+            message = f"no such option: {error.option_name}; did you mean shardraft {hint}?"
+        elif takes_arguments and not error.option_name.startswith("--"):
+            message += "; put -- before an argument that begins with a dash"
     return f"{message} (see {context.command_path} --help)" if context is not None else message
 
 

@@ -28,7 +28,18 @@ class SectionGroup(click.Group):
         return list(self.commands)
 
 
-@click.group("member", cls=SectionGroup)
+class _MemberGroup(SectionGroup):
+    """Points users of ``etcdctl member list`` to the equivalent command."""
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        if args and args[0] in ("list", "ls"):
+            ctx.fail(f"no such command: {args[0]}; did you mean shardraft hosts?")
+        return super().resolve_command(ctx, args)
+
+
+@click.group("member", cls=_MemberGroup)
 def member_command() -> None:
     """Add, remove or replace hosts while the cluster runs, shard by shard.
 

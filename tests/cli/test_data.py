@@ -34,6 +34,7 @@ def test_keep_sets_the_ttl_of_an_existing_key(cluster, shardraft):
     assert "no such key" in shardraft("keep", "given-a-ttl", "1000", code=1)
     shardraft("put", "given-a-ttl", "value")
     assert shardraft("keep", "given-a-ttl", "1000") == "expires in 1000 s\n"
+    assert shardraft("keep", "given-a-ttl", "1h30m") == "expires in 5400 s\n"
     with open_router(cluster.endpoints) as router:
         assert router.read("given-a-ttl").ttl_seconds > 0
         router.delete("given-a-ttl")
