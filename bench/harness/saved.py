@@ -7,7 +7,7 @@ import shlex
 import sys
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from statistics import median
+from statistics import median, quantiles
 from typing import Any, Final
 
 import attrs
@@ -17,6 +17,8 @@ from bench.harness.machine import describe_machine
 from bench.harness.spread import markdown_table
 
 DEFAULT_OUT: Final = Path(__file__).resolve().parents[1] / "out"
+QUARTILE_ROUNDS_MIN: Final = 5
+"""From this many rounds on, the quartiles judge a ratio. The extremes would make more rounds less conclusive."""
 
 
 @attrs.frozen(kw_only=True)
@@ -46,9 +48,14 @@ class Figure:
         return cls.of((own / other for own, other in zip(ours, theirs, strict=True)), ".2f", is_ratio=True)
 
     @property
-    def is_tie(self) -> bool:
+    def is_inconclusive(self) -> bool:
         """Whether this is a ratio whose rounds disagree about the winner. A small but steady loss is a loss."""
-        return self.is_ratio and self.lowest is not None and self.highest is not None and self.lowest < 1 < self.highest
+        if not self.is_ratio or self.lowest is None or self.highest is None:
+            return False
+        if len(self.rounds) < QUARTILE_ROUNDS_MIN:
+            return self.lowest < 1 < self.highest
+        lower, _, upper = quantiles(self.rounds, n=4, method="inclusive")
+        return lower < 1 < upper
 
     def __str__(self) -> str:
         words = [f"{self.median:{self.style}}"]
@@ -56,7 +63,7 @@ class Figure:
             words.append(f"({self.lowest:{self.style}} to {self.highest:{self.style}})")
         if self.unit:
             words.append(self.unit)
-        return " ".join(words) + (", a tie" if self.is_tie else "")
+        return " ".join(words) + (", inconclusive" if self.is_inconclusive else "")
 
 
 Cell = str | Figure

@@ -46,15 +46,17 @@ def test_the_committed_page_shows_exactly_the_saved_results():
         ([80, 85, 91], "0.85 (0.80 to 0.91)"),
         ([101, 102, 103], "1.02 (1.01 to 1.03)"),
         ([86, 86, 100], "0.86 (0.86 to 1.00)"),
-        ([90, 200, 300], "2.00 (0.90 to 3.00), a tie"),
+        ([90, 200, 300], "2.00 (0.90 to 3.00), inconclusive"),
+        ([55, 70, 78, 85, 212], "0.78 (0.55 to 2.12)"),
+        ([55, 90, 98, 110, 212], "0.98 (0.55 to 2.12), inconclusive"),
         ([99], "0.99"),
     ],
 )
-def test_a_ratio_is_a_tie_only_if_its_rounds_lie_on_both_sides_of_1(ours, text):
+def test_a_ratio_is_inconclusive_only_if_its_rounds_or_quartiles_lie_on_both_sides_of_1(ours, text):
     assert str(Figure.ratio(ours, [100] * len(ours))) == text
 
 
-def test_a_figure_that_is_no_ratio_is_never_a_tie():
+def test_a_figure_that_is_no_ratio_is_never_inconclusive():
     assert str(Figure.of([0.5, 2, 3], ".1f", "s")) == "2.0 (0.5 to 3.0) s"
 
 
