@@ -34,6 +34,10 @@ def _items(context: click.Context, option: click.Parameter, values: tuple[str, .
     return [item.strip() for value in values for item in value.split(",")]
 
 
+def _remote_path(text: str) -> str:
+    return text.rstrip("/") or text
+
+
 def _parents(context: click.Context, option: click.Parameter, values: tuple[str, ...]) -> list[tuple[str, str]]:
     pairs = []
     for value in values:
@@ -117,6 +121,21 @@ _CHANGE_OPTIONS = (
     ),
     click.option(
         "--keep", "archive_keep", metavar="DURATION", help="How far back the archive must reach. It starts at 7d."
+    ),
+    single_option(
+        "--data-dir",
+        remedy="all machines use the same directory",
+        type=_remote_path,
+        metavar="PATH",
+        help="The directory on each machine that holds its data, in a subdirectory named after its id. "
+        "It starts at /var/lib/shardraft. Data that exists is not moved.",
+    ),
+    single_option(
+        "--archive-dir",
+        remedy="a cluster has one archive",
+        type=_remote_path,
+        metavar="PATH",
+        help="The directory of the archive on the archiver's machine. It starts at /var/lib/shardraft-archive.",
     ),
     click.option(
         "--days",

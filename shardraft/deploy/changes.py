@@ -45,6 +45,9 @@ class Changes:
     archiver: str | None = None
     archive_keep: str | None = None
     certificate_days: int | None = None
+    data_dir: str | None = None
+    """The directory in which each machine has a subdirectory for its data."""
+    archive_dir: str | None = None
 
 
 def new_description(
@@ -77,11 +80,11 @@ def with_changes(description: Description, changes: Changes, used_ids: Collectio
     if changes.learner_processes is not None and not changes.learners:
         raise InvalidArgument("a learner's number of processes is fixed when it is added, and no learner is added")
     archiver = description.archiver if changes.archiver is None else parse_address(changes.archiver).host
-    if changes.archive_keep is not None and not archiver:
+    if (changes.archive_keep is not None or changes.archive_dir) and not archiver:
         raise InvalidArgument("the cluster has no archiver to keep an archive: name its machine with --archiver")
     machines = _with_processes(description.machines, changes.processes)
     machines += _added_machines(description, changes, used_ids)
-    names = ("access_tokens", "archive_keep", "certificate_days")
+    names = ("access_tokens", "archive_keep", "certificate_days", "data_dir", "archive_dir")
     return attrs.evolve(
         description,
         machines=_with_parents(machines, changes.parents),

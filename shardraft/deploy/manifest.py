@@ -17,6 +17,7 @@ from typing import Final
 import attrs
 
 from shardraft.deploy.documents import encode_document, read_document
+from shardraft.deploy.locations import check_locations
 from shardraft.errors import InvalidArgument
 
 FORMAT: Final = 1
@@ -55,10 +56,15 @@ class Manifest:
     """The endpoints of the oldest hosts, from which a command discovers the cluster."""
     revision: int
     """Increases with each change of the directory."""
+    data_dir: str = ""
+    """As in the description."""
+    archive_dir: str = ""
+    """As in the description, on the archiver's machine."""
     tokens_modified: float = 0
     """The Unix time of the last change to the token file, or 0 without one. A copy may lose the file's own time."""
 
     def __attrs_post_init__(self) -> None:
+        check_locations(self.data_dir, self.archive_dir)
         # The role becomes part of paths and unit names.
         if self.role not in ("host", "learner"):
             raise InvalidArgument(f'"role" must be host or learner, not {self.role!r}')
@@ -75,7 +81,8 @@ class Manifest:
         return f"{self.name}.env"
 
     def encode(self) -> bytes:
-        return encode_document(self, FORMAT)
+        # Version 0.6.0 refuses a file with a field that it does not know.
+        return encode_document(self, FORMAT, [name for name in ("data_dir", "archive_dir") if not getattr(self, name)])
 
 
 def read_manifest(directory: Path) -> Manifest:

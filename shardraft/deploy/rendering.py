@@ -123,4 +123,6 @@ def manifest_of(description: Description, machine: Machine) -> Manifest:
         services=(machine.role, "archive") if description.archiver == machine.address else (machine.role,),
         endpoints=tuple(str(host.endpoint) for host in description.oldest_hosts),
         revision=machine.revision,
+        data_dir=description.data_dir,
+        archive_dir=description.archive_dir if description.archiver == machine.address else "",
     )

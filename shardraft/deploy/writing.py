@@ -16,6 +16,7 @@ from shardraft.deploy import issuing, rendering
 from shardraft.deploy.description import Client, Description, Machine
 from shardraft.deploy.environment_file import assignment, read_environment, read_lines, variables_of, with_variables
 from shardraft.deploy.files import PRIVATE, TEMPORARY_PREFIX, write_file
+from shardraft.deploy.locations import variable_warnings
 from shardraft.deploy.manifest import ARCHIVER, ARCHIVER_ENVIRONMENT, MANIFEST, TOKENS, read_manifest
 from shardraft.deploy.rendering import Holder
 from shardraft.errors import InvalidArgument
@@ -55,6 +56,10 @@ class Writer:
             self._write_certificates(holder, directory / name, is_forced=machine.directory in self._renew)
         variables = rendering.service_variables(self._description, machine)
         self._write_environment(Path(machine.directory, manifest.environment_file), variables)
+        path = directory / manifest.environment_file
+        self.warnings += [
+            f"{path}: {each}" for each in variable_warnings(read_environment(path), machine.role, machine.id)
+        ]
         if ARCHIVER in holders:
             variables = rendering.archiver_variables(self._description)
             self._write_environment(Path(machine.directory, ARCHIVER_ENVIRONMENT), variables)
