@@ -9,12 +9,16 @@ To write them, start with ``directory``:
 - ``rendering``: the variables, certificates and manifest that follow from a description.
 - ``writing``: writes them, and keeps the operator's edits.
 - ``issuing``: issues, renews and revokes the certificates.
+- ``rotation``: the three steps that replace the CA.
+- ``rebuilding``: derives a lost deployment directory from its machines' files.
 
 To install a machine's directory, start with ``install``:
 
 - ``install``: the steps of ``deploy install``.
 - ``install_record``: what earlier runs did.
-- ``installed_files``: which files replace the installed ones.
+- ``installed_files``: reads, checks and copies the files.
+- ``installed_credentials``: installs the certificates, and refuses a second copy of the deployment.
+- ``installed_tokens``: installs the token file without its revoked access tokens.
 - ``services``: restarts the services, and waits for them.
 - ``waits``: decides whether a machine can stop, or has caught up.
 - ``system``: the user and systemd.
@@ -26,6 +30,8 @@ Writing and installing share these modules:
 
 - ``manifest``: the layout of a machine's directory, and the file that describes it.
 - ``locations``: the directories for the data and the archive.
+- ``history``: the changes of a machine's directory, and the revoked access tokens.
+- ``revocation_lists``: compares and combines revocation lists.
 - ``environment_file``: reads and edits environment files.
 - ``documents``: the JSON encoding of the manifest and the description.
 - ``files``: atomic writes.

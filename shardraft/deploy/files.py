@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import stat
 import tempfile
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -36,3 +38,14 @@ def write_file(path: Path, data: bytes, mode: int = PUBLIC) -> bool:
         Path(temporary).unlink(missing_ok=True)
     sync_directory(path.parent)
     return True
+
+
+@contextmanager
+def locked_directory(directory: Path) -> Iterator[None]:
+    """Exclude other commands that change ``directory``. ``shardraft tokens`` takes the same lock."""
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)

@@ -23,6 +23,7 @@ from shardraft.deploy import installed_files as installed
 from shardraft.deploy.environment_file import read_environment
 from shardraft.deploy.files import PRIVATE, write_file
 from shardraft.deploy.install_record import InstallRecord, read_install_record
+from shardraft.deploy.installed_credentials import CredentialUpdate, is_credential
 from shardraft.deploy.manifest import ARCHIVER, ARCHIVER_ENVIRONMENT, read_manifest
 from shardraft.deploy.services import Services
 from shardraft.deploy.supervisors import advice_without_systemd
@@ -96,11 +97,18 @@ class Installation:
     def _install(self) -> str:
         record = read_install_record(self._system.config_dir, self.manifest, allow_older=self._options.force)
         self._record = record or self._new_record()
+        credentials = CredentialUpdate(
+            self._directory, self._files, self._system.config_dir, self.manifest, force=self._options.force
+        )
         if self._system.account() is None:
             self._command(*_ADD_USER, USER)
         self._make_directory(self._system.config_dir)
         self._update_record(revision=self.manifest.revision)
-        has_new_certificates = self._copy_files()
+        for parent in sorted({parent for name in self._files for parent in name.parents[:-1]}):
+            self._make_directory(self._system.config_dir / parent)
+        # Credentials carry the revocations. So they are installed before any wait, and are never rolled back.
+        has_new_certificates = credentials.apply(self._step, self._account.group)
+        has_new_certificates |= self._copy_files()
         self._prepare_data_directory()
         self._grant_permit()
         self._write_units()
@@ -164,20 +172,12 @@ class Installation:
             self._step(f"create {path} (root:{USER}, mode {installed.DIRECTORY_MODE:o})", make)
 
     def _copy_files(self) -> bool:
-        """Copy the files that differ. Returns whether a certificate, key or revocation list is among them."""
-        config_dir, group, has_new_certificates = self._system.config_dir, self._account.group, False
-        for parent in sorted({parent for name in self._files for parent in name.parents[:-1]}):
-            self._make_directory(config_dir / parent)
+        """Copy the files that differ, except the credentials. Returns whether a certificate or key is among them."""
+        group, has_new_certificates = self._account.group, False
         for name, data in self._files.items():
-            path = config_dir / name
-            if installed.is_newer(path, data, self.manifest):
-                self._step(
-                    f"warning: keep {path}, which is newer than {self._directory / name}; to replace it, delete it",
-                    partial(installed.set_access, path, installed.FILE_MODE, group),
-                )
-            elif not installed.is_current(path, data, self.manifest, group):
-                text = f"write {path} (root:{USER}, mode {installed.FILE_MODE:o})"
-                self._step(text, partial(installed.copy_file, path, data, self.manifest, group))
+            path = self._system.config_dir / name
+            if not is_credential(name, self.manifest) and not installed.is_current(path, data, group):
+                self._step(installed.writing(path), partial(installed.copy_file, path, data, group))
                 has_new_certificates |= name.suffix in (".crt", ".key", ".crl")
         return has_new_certificates
 

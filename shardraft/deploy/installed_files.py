@@ -1,4 +1,4 @@
-"""Decides which files of a machine's directory replace the installed ones, and copies them.
+"""Reads and checks the files of a machine's directory, and copies them.
 
 Root owns the copies, and only the service's group can read them. So a compromised service cannot change its settings.
 """
@@ -7,24 +7,36 @@ from __future__ import annotations
 
 import os
 import stat
-from contextlib import suppress
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
+
+import attrs
 
 from shardraft.deploy.environment_file import read_lines
 from shardraft.deploy.files import TEMPORARY_PREFIX, write_file
 from shardraft.deploy.install_record import RECORD
 from shardraft.deploy.manifest import ARCHIVER, ARCHIVER_ENVIRONMENT, GATEWAY, MANIFEST, TOKENS, Manifest
+from shardraft.deploy.system import USER
 from shardraft.errors import InvalidArgument
 from shardraft.gateway.access_tokens import decode_tokens
 from shardraft.storage.siblings import process_ids
 from shardraft.tls.credentials import CERTIFICATE, Credentials, sibling_certificate
-from shardraft.tls.crl_format import decode_lists
 
 FILE_MODE: Final = 0o640
 DIRECTORY_MODE: Final = 0o750 | stat.S_ISGID
 """With the set-group-ID bit, a new file has the service's group before it gets its final name."""
-_REVOCATION_LIST: Final = "ca.crl"
+TOKEN_RECORD: Final = "installed-tokens.json"
+_RECORDS: Final = (RECORD, TOKEN_RECORD)
+"""The files that belong to a machine, and that no directory replaces."""
+
+
+@attrs.frozen(slots=True)
+class Step:
+    """A line for the operator, and the action that it announces, if any."""
+
+    text: str
+    action: Callable[[], object] = lambda: None
 
 
 def read_files(directory: Path, manifest: Manifest) -> dict[Path, bytes]:
@@ -33,7 +45,9 @@ def read_files(directory: Path, manifest: Manifest) -> dict[Path, bytes]:
     required += [TOKENS] if manifest.tokens_modified else []
     files = {}
     for parent, _, names in os.walk(directory, onerror=_raise):
-        for path in (Path(parent, name) for name in names if name != RECORD and not name.startswith(TEMPORARY_PREFIX)):
+        for path in (Path(parent, name) for name in names):
+            if path.name in _RECORDS or path.name.startswith(TEMPORARY_PREFIX):
+                continue
             if path.name == "ca.key":
                 raise InvalidArgument(f"{path} is the key of a CA, which must not be on a machine: delete this copy")
             # systemd would misread an environment file that an editor on Windows has saved.
@@ -68,11 +82,9 @@ def needs_restart(name: Path, manifest: Manifest) -> bool:
     return name.parts[0] not in (manifest.name, GATEWAY, TOKENS, MANIFEST, ARCHIVER, ARCHIVER_ENVIRONMENT)
 
 
-def is_current(path: Path, data: bytes, manifest: Manifest, group: int) -> bool:
+def is_current(path: Path, data: bytes, group: int) -> bool:
     """Returns whether the installed file is as ``copy_file`` would leave it."""
-    if not path.is_file() or not has_access(path, FILE_MODE, group) or path.read_bytes() != data:
-        return False
-    return path.name != TOKENS or path.stat().st_mtime_ns <= _nanoseconds(manifest.tokens_modified)
+    return path.is_file() and has_access(path, FILE_MODE, group) and path.read_bytes() == data
 
 
 def has_access(path: Path, mode: int, group: int) -> bool:
@@ -85,42 +97,11 @@ def set_access(path: Path, mode: int, group: int) -> None:
     path.chmod(mode)
 
 
-def is_newer(installed: Path, data: bytes, manifest: Manifest) -> bool:
-    """Returns whether ``installed`` is a newer token file or revocation list than ``data``.
-
-    An older one would revive the access tokens or certificates that were revoked since.
-    """
-    if installed.name not in (TOKENS, _REVOCATION_LIST) or not installed.exists() or installed.read_bytes() == data:
-        return False
-    if installed.name == TOKENS:
-        return installed.stat().st_mtime_ns > _nanoseconds(manifest.tokens_modified)
-    try:
-        held = _list_versions(installed.read_bytes())
-    except InvalidArgument:
-        return False  # A damaged list revokes nothing, and prevents a start.
-    return any(held.get(issuer, version) > version for issuer, version in _list_versions(data).items())
+def writing(path: Path) -> str:
+    """Return the text of the step that copies a file to ``path``."""
+    return f"write {path} (root:{USER}, mode {FILE_MODE:o})"
 
 
-def _list_versions(data: bytes) -> dict[bytes, tuple[int, float, int]]:
-    """Return a key for the list of each CA in ``data``, by which newer lists sort later."""
-    from cryptography import x509
-
-    versions = {}
-    for each in decode_lists(data):
-        number = 0
-        with suppress(x509.ExtensionNotFound):
-            number = each.extensions.get_extension_for_class(x509.CRLNumber).value.crl_number
-        versions[each.issuer.public_bytes()] = (number, each.last_update_utc.timestamp(), len(each))
-    return versions
-
-
-def copy_file(path: Path, data: bytes, manifest: Manifest, group: int) -> None:
+def copy_file(path: Path, data: bytes, group: int) -> None:
     write_file(path, data, FILE_MODE)
     set_access(path, FILE_MODE, group)
-    if path.name == TOKENS:
-        # From here on, a later time means that somebody has changed the installed file.
-        os.utime(path, ns=(_nanoseconds(manifest.tokens_modified),) * 2)
-
-
-def _nanoseconds(seconds: float) -> int:
-    return round(seconds * 1e6) * 1000
