@@ -21,6 +21,7 @@ from shardraft_router.core.calls import detached
 from shardraft_router.core.keys import Key
 from shardraft_router.core.limits import ttl_ms_of
 from shardraft_router.core.locks.claims import Claim
+from shardraft_router.core.locks.repeatable import RepeatableClaim
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.process_exit import unless_finalizing
 from shardraft_router.runtime.waiting import Signal
@@ -267,7 +268,7 @@ class Lease:
             raise detached(call.error)
         return call.contenders[0].key if call.contenders and call.contenders[0].fencing == fencing else None
 
-    async def _acquire(self) -> Claim:
+    async def _acquire(self, acquisition_id: bytes | None = None) -> Claim:
         if self._claim is not None:
             raise RuntimeError("a Lease is entered once; call router.lock again for another")
         driver, now = self._driver, now_us()
@@ -276,9 +277,13 @@ class Lease:
             raise driver.dispatcher.closed_error()
         let_releases_pass()
         observer = _ClaimObserver(self, driver.signal())
-        claim = self._claim = observer.claim = driver.core.locks.claim(
-            self._lock, self._name, self._ttl_ms, timeout_us, now + self._wait_us, observer.changed
-        )
+        locks = driver.core.locks
+        arguments = self._lock, self._name, self._ttl_ms, timeout_us, now + self._wait_us, observer.changed
+        if acquisition_id is None:
+            claim = locks.claim(*arguments)
+        else:
+            claim = locks.start(RepeatableClaim(locks, *arguments, acquisition_id))
+        self._claim = observer.claim = claim
         driver.dispatcher.flush_soon()
         try:
             while not claim.is_acquired:
@@ -329,6 +334,16 @@ class Lease:
             message = "the lease of the lock %r was garbage-collected without release(); the lock will expire"
             self._driver.log(logging.WARNING, message, self._lock)
             self._claim.detach()
+
+
+async def acquire_repeatably(lease: Lease, acquisition_id: bytes) -> int:
+    """Like ``Lease.acquire_detached``, but calls with the same id share one claim. Returns the fencing number.
+
+    Raises ``LeaseLost`` if the claim vanishes meanwhile. The holder's renewals must observe ``renewal_marker_of``.
+    """
+    claim = await lease._acquire(acquisition_id)
+    claim.detach()
+    return claim.fencing
 
 
 class _ClaimObserver:

@@ -11,9 +11,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from shardraft.errors import Conflict, InvalidArgument, LockHeld
+from shardraft.errors import Conflict, InvalidArgument, LeaseLost, LockHeld
 from shardraft.gateway.exchange import HttpRequest, HttpResponse, Problem, json_response, text_field
 from shardraft_router import Delete, Keep, Put
+from shardraft_router.core.locks.repeatable import renewal_marker_of
+from shardraft_router.lock import Lease, acquire_repeatably
 
 _RENEW_AFTER_TTL_SHARE: Final = 0.01
 """The fraction of its TTL that acquiring a lock may take before the gateway renews the lock for the caller.
@@ -30,6 +32,8 @@ async def acquire_lock(request: HttpRequest) -> HttpResponse:
     lease = router.lock(
         request.key, name=arguments.get("holder", b""), ttl_seconds=ttl, wait_seconds=wait, timeout_seconds=timeout
     )
+    if "id" in arguments:
+        return json_response({"fencing": await _acquire_with_id(lease, arguments["id"]), "ttl_seconds": ttl})
     started = time.monotonic()
     try:
         key, fencing = await lease.acquire_detached()
@@ -41,14 +45,28 @@ async def acquire_lock(request: HttpRequest) -> HttpResponse:
     return json_response({"fencing": fencing, "ttl_seconds": ttl})
 
 
+async def _acquire_with_id(lease: Lease, acquisition_id: bytes) -> int:
+    try:
+        return await acquire_repeatably(lease, acquisition_id)
+    except LockHeld as error:
+        raise Problem(409, "lock_held", str(error)) from None
+    except LeaseLost as error:
+        raise Problem(409, "lease_lost", f"{error}; acquire the lock with a new id") from None
+
+
 async def renew_lock(request: HttpRequest) -> HttpResponse:
     key = await _key_of_holder(request, request.key)
     return await _renew(request, key, request.arguments["fencing"], request.arguments["ttl"])
 
 
 async def _renew(request: HttpRequest, key: bytes, fencing: int, ttl: float) -> HttpResponse:
+    router, timeout = request.router, request.timeout_seconds
     try:
-        await request.router.keep(key, ttl, if_revision=fencing, timeout_seconds=request.timeout_seconds)
+        if (marker := renewal_marker_of(key)) is None:
+            await router.keep(key, ttl, if_revision=fencing, timeout_seconds=timeout)
+        else:  # An abandoned attempt may be about to set a shorter TTL.
+            keep = Keep(key, if_revision=fencing, ttl_seconds=ttl)
+            await router.batch([keep, Delete(marker)], timeout_seconds=timeout)
     except Conflict:
         raise Problem(409, "lease_lost", _NOT_HELD) from None
     return json_response({"fencing": fencing, "ttl_seconds": ttl})

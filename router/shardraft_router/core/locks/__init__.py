@@ -5,5 +5,6 @@ expired.
 
 - ``claims``: acquiring, renewing and releasing a lock. Start here.
 - ``queries``: how a claim finds its position in the lock's queue.
+- ``repeatable``: acquisitions that their caller can repeat, because it names them with an id.
 - ``renewals``: keeping a registered key alive.
 """

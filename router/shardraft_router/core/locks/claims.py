@@ -106,13 +106,16 @@ class Locks:
 
         ``timeout_us`` applies to each request.
         """
-        limits = self.exchange.limits
         if not isinstance(name, bytes):
             raise not_bytes("name", name)
-        check_value(name, limits)
-        if ttl_ms < limits.lock_ttl_ms_min:
+        return self.start(Claim(self, self.tagged(lock), name, ttl_ms, timeout_us, give_up_us, on_change))
+
+    def start(self, claim: Claim) -> Claim:
+        """Check the limits of a new ``claim``, and let it join its lock's queue."""
+        limits = self.exchange.limits
+        check_value(claim._name, limits)
+        if claim._ttl_ms < limits.lock_ttl_ms_min:
             raise InvalidArgument(f"the ttl_seconds of a lock must be at least {limits.lock_ttl_ms_min / 1000:g}")
-        claim = Claim(self, self.tagged(lock), name, ttl_ms, timeout_us, give_up_us, on_change)
         self.claims[claim] = None
         self.tasks.spawn(claim.acquire())
         return claim
@@ -251,7 +254,10 @@ class Locks:
 
     def fresh_key(self, lock: bytes) -> bytes:
         """Return a new, globally unique key for a claim on ``lock``."""
-        return self._prefix(lock) + self._sessions.entropy(CLAIM_ID_BYTES // 2).hex().encode()
+        return self.claim_key(lock, self._sessions.entropy(CLAIM_ID_BYTES // 2).hex().encode())
+
+    def claim_key(self, lock: bytes, claim_id: bytes) -> bytes:
+        return self._prefix(lock) + claim_id
 
     def write(self, kind: int, key: bytes, value: bytes, condition: int, deadline_us: int) -> WriteCall:
         """Write a claim's key ahead of all queued writes, because a renewal behind a bulk load would arrive too
@@ -641,7 +647,8 @@ class Claim:
         ahead, revision = reply.holder, reply.holder_revision
         if not holder_stays:
             ahead, revision = reply.previous, reply.previous_revision
-        writes = [(KEEP, self.key[:-CLAIM_ID_BYTES] + ahead, b"", revision), (DELETE, self.key, b"", ANY_REVISION)]
+        delete = (DELETE, self.key, b"", self._withdrawal_condition())
+        writes = [(KEEP, self.key[:-CLAIM_ID_BYTES] + ahead, b"", revision), delete]
         call = self._locks.core.write_atomic(writes, self._tasks.now_us + self._timeout_us)
         self.is_withdrawing = True
         call.is_withdrawal = True
@@ -654,6 +661,9 @@ class Claim:
             holder = describe_holder(reply)
             text = f"the lock {self.lock.decode(errors='backslashreplace')} is held by {holder}"
             self._fail(LockHeld(text, found_revision=reply.holder_revision))
+
+    def _withdrawal_condition(self) -> int:
+        return ANY_REVISION  # No other claim ever has this key.
 
     def _sleep_until(self, until_us: int) -> Call:
         """Return a timer for ``until_us`` that ``_wake`` can end early."""
