@@ -19,6 +19,7 @@ values implicitly, and never retries a write in a way that could apply it twice.
 - ``scan``: scans, and deleting a prefix.
 - ``children``: one level of keys, like a directory.
 - ``watch``: streams of changes.
+- ``paged_listing``: the keys of a watch, a few pages at a time, for the HTTP gateway.
 - ``transaction``: transactions and their retry loop.
 - ``lock``: locks and elections.
 - ``held_locks``: lists the locks, for the command and the status page.

@@ -18,6 +18,8 @@ Start with ``routes``, then read ``app``.
 - ``limits``: the limits, and the usage that counts against them.
 - ``listings``: the queue of list requests.
 - ``keys``, ``batches``, ``locks``, ``watches``, ``monitoring``: the route handlers.
+- ``following``: the listings of a watch with ``follow=true``.
+- ``streaming``: the start of an event stream, and its wait for memory.
 - ``events``: server-sent events, and their cache.
 - ``json_fields``: keys and values as JSON text.
 - ``ranges``: byte ranges of a value.

@@ -21,20 +21,26 @@ def encode_event(kind: str, token: str | None, data: object) -> bytes:
 
 
 def _frame(kind: str, token: str | None, data: str) -> bytes:
+    # The id comes last. Some clients store an id as soon as they read it, and would skip an event that is cut after it.
     identity = "" if token is None else f"id: {token}\n"
-    return f"event: {kind}\n{identity}data: {data}\n\n".encode()
+    return f"event: {kind}\ndata: {data}\n{identity}\n".encode()
+
+
+def encode_key_event(key: bytes, value: bytes | None, revision: int, event_id: str) -> bytes:
+    """Return a ``put`` event, or a ``delete`` event if ``value`` is None."""
+    member = "" if value is None else f", {text_member('value', value)}"
+    fields = f'{{{text_member("key", key)}{member}, "revision": {revision}}}'
+    return _frame("delete" if value is None else "put", event_id, fields)
 
 
 class ChangeEvent:
-    """The encoded event of a change, and the token in it."""
+    """The encoded event of a change, and the change's token, which is the event's id unless another is given."""
 
     __slots__ = ("data", "memory_bytes", "token")
 
-    def __init__(self, change: Change) -> None:
+    def __init__(self, change: Change, event_id: str | None = None) -> None:
         self.token = change.token
-        value = "" if change.value is None else f", {text_member('value', change.value)}"
-        fields = f'{{{text_member("key", change.key)}{value}, "revision": {change.revision}}}'
-        self.data = _frame("delete" if change.value is None else "put", self.token, fields)
+        self.data = encode_key_event(change.key, change.value, change.revision, event_id or self.token)
         # The cache's key retains the watch's position, which is about as large as the token.
         self.memory_bytes = len(self.data) + len(change.key) + 2 * len(self.token) + _ENTRY_OVERHEAD_BYTES
 

@@ -114,6 +114,12 @@ TOKEN: Final = Parameter("token", _OPAQUE, "Resume after the event with this id.
 LAST_EVENT: Final = Parameter(
     "Last-Event-ID", _OPAQUE, "The same as `token`, and takes precedence over it.", is_header=True
 )
+FOLLOW: Final = Parameter(
+    "follow", _FLAG, "Send the current keys first, and again whenever the watch cannot resume from its position."
+)
+LISTING_POLICY: Final = attrs.evolve(
+    POLICY, description="With `follow`, `stale` lets the caller's first listing start without a majority."
+)
 HEARTBEAT: Final = Parameter(
     "heartbeat", _one_of("id", "event"), "What an idle watch sends: only an id (the default), or a `heartbeat` event."
 )

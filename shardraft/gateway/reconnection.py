@@ -21,5 +21,5 @@ def for_event_source(refusal: HttpResponse, method: str, path: bytes, headers: M
     # Repeat the id: a client may forget its position when a new stream begins with an event that has none.
     last_id = headers.get(b"last-event-id", b"")
     id_line = b"id: %s\n" % last_id if re.fullmatch(rb"[!-~]+", last_id) else b""
-    event = b"event: error\n%sretry: %d\ndata: %s\n\n" % (id_line, retry_ms, refusal.body.rstrip())
+    event = b"event: error\nretry: %d\ndata: %s\n%s\n" % (retry_ms, refusal.body.rstrip(), id_line)
     return HttpResponse(200, EVENTS, event, [(b"connection", b"close")])

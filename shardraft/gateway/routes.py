@@ -110,6 +110,7 @@ async def index(request: HttpRequest) -> HttpResponse:
 
 _FRESHNESS: Final = (p.POLICY, p.MAX_AGE, p.AT_LEAST, p.TIMEOUT)
 _CONDITIONS: Final = (p.IF_REVISION, p.IF_ABSENT, p.IF_MATCH, p.IF_NONE_MATCH, p.LOCK, p.FENCING, p.TIMEOUT)
+_WATCHING: Final = (p.FOLLOW, p.LISTING_POLICY, p.TOKEN, p.LAST_EVENT, p.HEARTBEAT, p.TIMEOUT)
 
 # fmt: off
 ROUTES: Final = (
@@ -135,9 +136,9 @@ ROUTES: Final = (
     HttpRoute("POST", "/v1/batch", Access.WRITE, Touches.BODY, batches.write_batch,
               "Apply conditional writes atomically", "Revisions", (p.LOCK, p.FENCING, p.TIMEOUT), takes_value=True),
     HttpRoute("GET", "/v1/watch/{key}", Access.READ, Touches.KEY, watches.watch_key,
-              "Watch a key", "Events", (p.KEY, p.TOKEN, p.LAST_EVENT, p.HEARTBEAT, p.TIMEOUT), is_stream=True),
+              "Watch a key", "Events", (p.KEY, *_WATCHING), is_stream=True),
     HttpRoute("GET", "/v1/watch", Access.READ, Touches.PREFIX, watches.watch_prefix,
-              "Watch a prefix", "Events", (p.PREFIX, p.TOKEN, p.LAST_EVENT, p.HEARTBEAT, p.TIMEOUT), is_stream=True),
+              "Watch a prefix", "Events", (p.PREFIX, *_WATCHING), is_stream=True),
     HttpRoute("POST", "/v1/locks/{name}", Access.WRITE, Touches.LOCK, locks.acquire_lock,
               "Take a lock", "Lease", (p.LOCK_TTL, p.WAIT, p.HOLDER, p.ACQUISITION_ID, p.TIMEOUT), is_stream=True),
     HttpRoute("PUT", "/v1/locks/{name}", Access.WRITE, Touches.LOCK, locks.renew_lock,

@@ -39,7 +39,7 @@ def count_encodings(cohort: Cohort) -> int:
             change = watcher.pop()
             events.add(event := cache.event_of(change))
             data = json.dumps({"key": "k", "value": "v", "revision": change.revision})
-            assert event.data.decode() == f"event: put\nid: {change.token}\ndata: {data}\n\n"
+            assert event.data.decode() == f"event: put\ndata: {data}\nid: {change.token}\n\n"
     return len(events)
 
 

@@ -23,6 +23,7 @@ _WATCH_TOKEN: Final = b"w"
 _CHECKSUM: Final = struct.Struct("<I")
 _SCOPE: Final = struct.Struct("<8sI")
 _STEP: Final = struct.Struct("<QH")
+_OTHER_KEYS: Final = "the token is from a watch of other keys: resume with the same prefix, key or range"
 _CLUSTER_ID_BYTES: Final = 16
 """The length of a cluster id. A watch's ``cluster_id`` has the founding id appended once that is known."""
 
@@ -114,10 +115,19 @@ def decode_token(token: str | bytes, cluster_id: bytes, keys: KeyRange) -> Watch
     if not cluster_id.startswith(cluster) or digests_differ(founding, digest_of(cluster_id[_CLUSTER_ID_BYTES:])):
         raise InvalidArgument("the token is from another cluster, or from before this one was restored")
     if digest != _digest(keys):
-        raise InvalidArgument("the token is from a watch of other keys: resume with the same prefix, key or range")
+        raise InvalidArgument(_OTHER_KEYS)
     if b"" not in steps:
         raise Compacted("the token is from the middle of a list of keys, where nothing can resume: follow them again")
     return _of_steps(steps)
+
+
+def check_token_keys(token: str | bytes, keys: KeyRange) -> None:
+    """Raise ``InvalidArgument`` unless ``token`` is from a watch of ``keys``, in any cluster."""
+    body = unseal(_WATCH_TOKEN, token, "the token of a watch")
+    if len(body) < _SCOPE.size:
+        raise InvalidArgument("this is not the token of a watch")
+    if _SCOPE.unpack_from(body)[1] != _digest(keys):
+        raise InvalidArgument(_OTHER_KEYS)
 
 
 def _digest(keys: KeyRange) -> int:

@@ -1,0 +1,271 @@
+"""Watches with ``follow=true``: listings, the ids that start one, and the limits that they keep."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from contextlib import ExitStack
+from http.client import HTTPResponse
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from shardraft import testing
+from shardraft.gateway import Gateway, GatewayLimits, events
+from shardraft.gateway.following import FIRST_LISTING, LATER_LISTING
+from shardraft.testing import BlockingCluster
+from shardraft_router.blocking import open_router
+from shardraft_router.paged_listing import PAGES_AT_ONCE_MAX, PagedListing
+from tests.dev_cluster import SHARDRAFT, dev_cluster
+from tests.eventually import eventually
+from tests.gateway.access import add_token, bearer, revoke
+from tests.gateway.calling import Caller, head, served
+from tests.gateway.test_streams import next_event
+
+MIB = 1 << 20
+
+
+def following(prefix: str) -> str:
+    return f"/v1/watch?prefix={prefix}&follow=true"
+
+
+def fill(cluster: BlockingCluster, items: dict[str, str]) -> dict[str, str]:
+    with open_router(cluster.endpoints, timeout_seconds=60) as router:
+        router.put_many({key: value.encode() for key, value in items.items()})
+    return items
+
+
+def read_listing(stream: HTTPResponse, expected_id: str = FIRST_LISTING) -> tuple[dict[str, str], str]:
+    """Return the keys and values of the next listing, and the id of its end."""
+    event = next_event(stream)
+    if event["event"] == "ready":  # The gateway learns only from its first poll that a position is lost.
+        event = next_event(stream)
+    assert (event["event"], event["id"]) == ("reset", expected_id), event
+    copy: dict[str, str] = {}
+    while (event := next_event(stream))["event"] != "listed":
+        assert (event["event"], event["id"], event["key"] in copy) == ("put", expected_id, False)
+        copy[event["key"]] = event["value"]
+    return copy, event["id"]
+
+
+def listing_of(call: Caller, path: str, expected_id: str = FIRST_LISTING, **headers: str) -> tuple[dict[str, str], str]:
+    with call.open("GET", path, **headers) as stream:
+        return read_listing(stream, expected_id)
+
+
+def test_the_keys_precede_the_changes_and_the_end_of_the_listing_resumes(
+    cluster: BlockingCluster, call: Caller
+) -> None:
+    items = fill(cluster, {f"first/{number}": str(number) for number in range(10)})
+    with call.open("GET", following("first/")) as stream:
+        copy, position = read_listing(stream)
+        call("DELETE", "/v1/kv/first/0")
+        assert (copy, next_event(stream)["event"]) == (items, "delete")
+    with call.open("GET", following("first/"), last_event_id=position) as stream:
+        assert [next_event(stream)["event"] for _ in range(2)] == ["ready", "delete"]
+    assert listing_of(call, "/v1/watch/first/1?follow")[0] == {"first/1": "1"}
+    assert listing_of(call, following("first/nothing"))[0] == {}
+    assert call("HEAD", following("first/")).status == 200
+
+
+def test_the_id_is_the_last_line_of_every_event(call: Caller) -> None:
+    call("PUT", "/v1/kv/last-line", b"1")
+    with call.open("GET", "/v1/watch/last-line?follow") as stream:
+        seen = [next_event(stream) for _ in range(3)]
+        call("DELETE", "/v1/kv/last-line")
+        seen.append(next_event(stream))
+    assert [list(event)[:3] for event in seen] == [["event", "data", "id"]] * 4
+
+
+@pytest.mark.parametrize("event_id", [FIRST_LISTING, LATER_LISTING])
+def test_an_id_from_the_middle_of_a_listing_starts_a_new_one(call: Caller, event_id: str) -> None:
+    call("PUT", "/v1/kv/middle/a", b"1")
+    assert listing_of(call, following("middle/"), event_id, last_event_id=event_id)[0] == {"middle/a": "1"}
+
+
+def test_a_token_from_the_middle_of_a_routers_listing_counts_as_compacted(
+    cluster: BlockingCluster, call: Caller
+) -> None:
+    items = fill(cluster, {"midway/a": "1", "midway/b": "2"})
+    with open_router(cluster.endpoints, timeout_seconds=60) as router, router.follow(prefix="midway/") as changes:
+        token = changes.take()[0].token
+    assert listing_of(call, following("midway/"), LATER_LISTING, last_event_id=token)[0] == items
+    with call.open("GET", f"/v1/watch?prefix=midway/&token={token}") as stream:
+        assert (stream.status, next_event(stream)["code"]) == (200, "compacted")
+
+
+def test_a_mistaken_request_gets_400_and_no_listing(call: Caller) -> None:
+    position = listing_of(call, following("mistaken/"))[1]
+    for path, said in (
+        (following("other/") + f"&token={position}", "other keys"),
+        (following("mistaken/") + f"&token={position[:-3]}", "not the token"),
+        (following("k" * 481), "at most 480"),
+        ("/v1/watch?prefix=mistaken/&policy=stale", "follow=true"),
+    ):
+        assert said in call("GET", path).problem(400)["detail"]
+
+
+def test_a_follower_needs_the_grant_and_ends_with_its_access_token(cluster: BlockingCluster, tmp_path: Path) -> None:
+    file = tmp_path / "tokens.json"
+    headers = bearer(add_token(file, "reader", "read:granted/"))
+    fill(cluster, {"granted/a": "1", "granted-not": "2"})
+    with served(Gateway(cluster.endpoints, tokens=file)) as call:
+        call("GET", following("granted/")).problem(401)
+        call("GET", following("granted"), **headers).problem(403)
+        with call.open("GET", following("granted/"), **headers) as stream:
+            assert read_listing(stream)[0] == {"granted/a": "1"}
+            revoke(file, "reader")
+            assert stream.read() == b""
+
+
+def test_followers_share_the_event_of_a_change(call: Caller, monkeypatch: pytest.MonkeyPatch) -> None:
+    encoded, encode = [], events.encode_key_event
+    monkeypatch.setattr(events, "encode_key_event", lambda *fields: encoded.append(fields) or encode(*fields))
+    with ExitStack() as stack:
+        streams = [stack.enter_context(call.open("GET", following("shared/"))) for _ in range(4)]
+        assert [read_listing(stream)[0] for stream in streams] == [{}] * 4
+
+        def is_encoded_once() -> bool:
+            encoded.clear()
+            revision = call("PUT", "/v1/kv/shared/a", b"1").json["revision"]
+            assert [next_event(stream)["revision"] for stream in streams] == [revision] * 4
+            return len(encoded) == 1
+
+        eventually(is_encoded_once)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("head_bytes_max", [32 << 10, 512])
+def test_writes_during_a_listing_are_neither_repeated_nor_skipped(
+    cluster: BlockingCluster, monkeypatch: pytest.MonkeyPatch, head_bytes_max: int
+) -> None:
+    """With the small limit, the position after the listing is too long for a request's header."""
+    prefix = f"busy{head_bytes_max}/".ljust(150, "-")
+    keys = list(fill(cluster, {f"{prefix}{number}": "0" for number in range(5000)}))
+    read, rounds = PagedListing.read, []
+
+    async def write_and_read(listing: PagedListing) -> Any:
+        rounds.append(str(len(rounds) + 1))
+        await gateway.router.put_many(dict.fromkeys(keys[::50], rounds[-1].encode()))
+        return await read(listing)
+
+    monkeypatch.setattr(PagedListing, "read", write_and_read)
+    gateway = Gateway(cluster.endpoints, limits=GatewayLimits(head_bytes_max=head_bytes_max))
+    with served(gateway) as call, call.open("GET", following(prefix)) as stream:
+        copy, position = read_listing(stream)
+        ids, expected = [position], dict.fromkeys(keys, "0") | dict.fromkeys(keys[::50], rounds[-1])
+        while copy != expected:
+            event = next_event(stream)
+            assert int(event["value"]) == int(copy[event["key"]]) + 1
+            copy[event["key"]] = event["value"]
+            ids.append(event["id"])
+    assert len(ids) > 1
+    assert (position == LATER_LISTING) == (head_bytes_max == 512)
+    assert max(map(len, ids)) <= head_bytes_max * 3 // 4
+
+
+@pytest.mark.slow
+def test_stalled_followers_stay_within_the_limits_and_delay_no_small_listing(cluster: BlockingCluster) -> None:
+    items = fill(cluster, {f"large/{number}": "x" * 500_000 for number in range(40)})
+    small = fill(cluster, {"small/a": "1"})
+    gateway = Gateway(cluster.endpoints, limits=GatewayLimits(held_bytes_max=5 * MIB, listings_max=1))
+    request = head("GET", following("large/") + "&timeout=60")
+    with served(gateway) as call, call.connect(request) as stalled:
+        eventually(lambda: gateway.usage.held_bytes > 0)
+        with call.connect(request) as waiting, HTTPResponse(waiting) as stream:
+            assert listing_of(call, following("small/") + "&timeout=60")[0] == small
+            assert gateway.usage.held_bytes <= 5 * MIB
+            stalled.close()
+            stream.begin()
+            assert read_listing(stream)[0] == items
+        eventually(lambda: gateway.usage.held_bytes == 0)
+
+
+@pytest.mark.slow
+def test_a_page_above_the_memory_limit_is_still_sent(cluster: BlockingCluster) -> None:
+    items = fill(cluster, {f"above/{number}": "x" * 30_000 for number in range(10)})
+    with served(Gateway(cluster.endpoints, limits=GatewayLimits(held_bytes_max=40_000))) as call:
+        assert listing_of(call, following("above/"))[0] == items
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("partitioning", ["hash", "range"])
+def test_a_listing_covers_many_shards(partitioning: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    advance, widths = PagedListing.advance, []
+    monkeypatch.setattr(
+        PagedListing, "advance", lambda listing, size: widths.append(len(listing._last_read)) or advance(listing, size)
+    )
+    with testing.cluster(hosts=1, shards=20, partitioning=partitioning) as own, served(Gateway(own.endpoints)) as call:
+        items = fill(own, {f"{letter}/{number}": "1" for letter in "0Amz" for number in range(30)})
+        assert listing_of(call, following(""))[0] == items
+        assert max(widths) == PAGES_AT_ONCE_MAX
+        assert listing_of(call, following("m/"))[0] == {key: "1" for key in items if key.startswith("m/")}
+
+
+@pytest.mark.slow
+def test_a_compacted_id_starts_a_new_listing() -> None:
+    with testing.cluster(hosts=1, shards=1) as own:
+        fill(own, {"config/gone": "1"})
+        with served(Gateway(own.endpoints)) as call:
+            position = listing_of(call, following("config/"))[1]
+        own.restart(1)  # The host forgets the watch, for which it would keep the history.
+        with open_router(own.endpoints, timeout_seconds=60) as router:
+            router.delete("config/gone")
+            router.put("config/new", b"2")
+            router.admin.compact(router.admin.view().shards[0].shard, 1)
+        with served(Gateway(own.endpoints)) as call:
+            with call.open("GET", f"/v1/watch?prefix=config/&token={position}") as stream:
+                assert (next_event(stream)["event"], next_event(stream)["code"]) == ("ready", "compacted")
+            copy, _ = listing_of(call, following("config/"), LATER_LISTING, last_event_id=position)
+            assert copy == {"config/new": "2"}
+
+
+@pytest.mark.slow
+def test_a_recovery_starts_a_new_listing_in_an_open_stream_and_for_an_earlier_id() -> None:
+    with testing.cluster(hosts=3, shards=1) as own, served(Gateway(own.endpoints, timeout_seconds=60)) as call:
+        with call.open("GET", following("config/")) as stream:
+            position = read_listing(stream)[1]
+            own.kill(2)
+            own.kill(3)
+            subprocess.run([*SHARDRAFT, "recover", "--lost", "2,3", "--endpoint", own.endpoint_of(1)], check=True)
+            assert read_listing(stream, LATER_LISTING)[0] == {}
+            call("PUT", "/v1/kv/config/after", b"1")
+            assert next_event(stream)["key"] == "config/after"
+        assert listing_of(call, following("config/"), LATER_LISTING, last_event_id=position)[0] == {"config/after": "1"}
+
+
+@pytest.mark.slow
+def test_an_id_from_before_a_restore_starts_a_new_listing(tmp_path: Path) -> None:
+    backup, restored = tmp_path / "backup", tmp_path / "restored"
+    with testing.cluster(hosts=1, shards=1) as own, served(Gateway(own.endpoints)) as call:
+        saved = fill(own, {"config/saved": "1"})
+        subprocess.run([*SHARDRAFT, "backup", backup, "--endpoint", own.endpoint], check=True)
+        fill(own, {"config/lost": "2"})
+        position = listing_of(call, following("config/"))[1]
+    subprocess.run([*SHARDRAFT, "restore", backup, "--data-dir", restored], check=True)
+    with dev_cluster(tmp_path, "--data-dir", str(restored)) as running, served(Gateway(running.endpoints)) as call:
+        assert listing_of(call, following("config/"), LATER_LISTING, last_event_id=position)[0] == saved
+
+
+@pytest.mark.slow
+def test_only_a_first_listing_may_be_stale_during_an_outage() -> None:
+    with testing.cluster(hosts=1, shards=2, learners=1) as own:
+        items = fill(own, {"config/a": "1", "config/b": "2"})
+        learner, path = own.endpoint_of(max(own.pids)), following("config/") + "&policy=stale"
+        with served(Gateway(learner, near=learner)) as call:
+            assert listing_of(call, following("config/"))[0] == items
+        own.kill(1)
+        with served(Gateway(learner, near=learner, limits=GatewayLimits(listings_max=1))) as call:
+            call("GET", following("config/") + "&timeout=0.2").problem(503)
+            refusal = call("GET", path + "&timeout=0.2", last_event_id=LATER_LISTING).body.decode().splitlines()
+            assert (refusal[0], refusal[-2]) == ("event: error", f"id: {LATER_LISTING}")
+            assert json.loads(refusal[2].removeprefix("data: "))["status"] == 503
+            # A caller that waits for a current listing must not occupy the only slot.
+            with call.connect(head("GET", following("config/") + "&timeout=60")):
+                assert listing_of(call, path, last_event_id=FIRST_LISTING)[0] == items
+            with call.open("GET", path) as stream:
+                assert read_listing(stream)[0] == items
+                own.restart(1)
+                fill(own, {"config/a": "3"})
+                assert next_event(stream)["value"] == "3"
