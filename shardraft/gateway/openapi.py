@@ -17,8 +17,9 @@ Json: TypeAlias = dict[str, Any]
 
 _TEXT: Final = {"type": "string"}
 _BINARY: Final = {"type": "string", "format": "binary"}
+# Without a format, generators choose 32 bits.
 _INTEGER: Final = {"type": "integer", "format": "int64"}
-_NUMBER: Final = {"type": "number"}
+_NUMBER: Final = {"type": "number", "format": "double"}
 _BOOLEAN: Final = {"type": "boolean"}
 _IN_PATH: Final = {
     "key": {"type": "string", "minLength": 1},
@@ -27,7 +28,13 @@ _IN_PATH: Final = {
 
 
 def _object(required: Json, **optional: Json) -> Json:
-    return {"type": "object", "required": list(required), "properties": required | optional}
+    # Some generated clients refuse unknown fields unless the schema allows them, and a later version may add fields.
+    properties = required | optional
+    return {"type": "object", "required": list(required), "properties": properties, "additionalProperties": True}
+
+
+def _one_of(*words: str) -> Json:
+    return {"type": "string", "enum": list(words)}
 
 
 def _list(items: Json) -> Json:
@@ -45,7 +52,7 @@ def _named(name: str) -> Json:
 _UNREACHABLE: Final = _list(_object({"endpoint": _TEXT, "reason": _TEXT}))
 SCHEMAS: Final[dict[str, Json]] = {
     "Problem": _object(
-        {"title": _TEXT, "status": _INTEGER, "code": _TEXT, "detail": _TEXT, "applied": {"enum": ["no", "unknown"]}},
+        {"title": _TEXT, "status": _INTEGER, "code": _TEXT, "detail": _TEXT, "applied": _one_of("no", "unknown")},
         found_revision=_INTEGER,
         key=_TEXT,
         key_base64=_TEXT,
@@ -76,7 +83,7 @@ SCHEMAS: Final[dict[str, Json]] = {
     "Tree": _object({"nodes": _list(_named("Node")), "parts": _list(_named("Part")), "unreachable": _UNREACHABLE}),
     "Finding": _object(
         {
-            "severity": {"enum": ["unavailable", "degraded", "warning"]},
+            "severity": _one_of("unavailable", "degraded", "warning"),
             "code": _TEXT,
             "reason": _TEXT,
             "remedy": _TEXT,
@@ -87,7 +94,7 @@ SCHEMAS: Final[dict[str, Json]] = {
     ),
     "Health": _object(
         {
-            "verdict": {"enum": ["healthy", "degraded", "unavailable"]},
+            "verdict": _one_of("healthy", "degraded", "unavailable"),
             "findings": _list(_named("Finding")),
             "can_stop": _or_null(
                 _object(
@@ -122,6 +129,8 @@ _HEADERS: Final = {
     "Shardraft-Tier": (_INTEGER, "The tier that answered; 0 is a voter."),
     "Shardraft-Age": (_NUMBER, "An upper bound on the data's age, in seconds; absent if unknown."),
     "Shardraft-Token": (_TEXT, "A read with this as `at_least` sees the write, at any tier."),
+    "Content-Range": (_TEXT, "The first and last byte of the part, and the length of the value."),
+    "Retry-After": (_INTEGER, "The seconds to wait before the next attempt."),
 }
 _REVISION: Final = ("ETag", "Shardraft-Revision")
 _PROVENANCE: Final = ("Shardraft-Index", "Shardraft-Tier", "Shardraft-Age")
@@ -147,12 +156,17 @@ RESPONSES: Final = {
     ),
     "Kept": _response("The key has the new TTL.", _object({"ttl_seconds": _NUMBER})),
     "Total": _response(
-        "The number right after the addition.", _object({"value": {"type": "integer"}}), "Shardraft-Token"
+        "The number right after the addition. A counter that has outgrown 64 bits is returned in full.",
+        _object({"value": _INTEGER}),
+        "Shardraft-Token",
     ),
     "Events": _response(
-        "`ready`, then `put` and `delete` with an Item, or `error` with a Problem. With `Last-Event-ID` or "
-        "`Accept: text/event-stream`, such an `error` event replaces the status 503.",
-        {},
+        "`ready`, then `put` and `delete` with an Item, or `error` with a Problem. "
+        "If the changes after the token are no longer kept, that Problem has the code `compacted`. "
+        "With `follow`, a listing replaces that error, and `ready` if there is no token: "
+        "`reset`, a `put` for each key, and `listed`. "
+        "With `Last-Event-ID` or `Accept: text/event-stream`, an `error` event replaces the status 503.",
+        _TEXT,
         media_type=EVENTS,
     ),
     "Lease": _response("The lock is held for the TTL, counted from when the request was sent.", _named("Lease")),
@@ -161,16 +175,18 @@ RESPONSES: Final = {
     "Status": _response("The leaders, and the status of each process.", _named("Status")),
     "Health": _response("The verdict, also when it is a bad one.", _named("Health")),
     "Text": _response("Lines of text.", _TEXT, media_type="text/plain"),
-    "Document": _response("A description of this interface.", {"type": "object"}),
+    "Document": _response("A description of this interface.", {"type": "object", "additionalProperties": True}),
 }
+_PART_OF_VALUE: Final = _response(
+    "The part of the value that `Range` selects.", _BINARY, *_REVISION, *_PROVENANCE, "Content-Range", media_type=OCTETS
+)
 _PROBLEMS: Final = {
     400: "The request is malformed, or has an unsupported header.",
     401: "The access token is missing, unknown, revoked or expired.",
     403: "The caller lacks the right, or the request comes from a foreign web page or names a forbidden host.",
-    404: "There is no such key.",
+    404: "There is no such key, or nobody holds the lock.",
     408: "The request did not arrive in time.",
     409: "Somebody else holds the lock, or the lease is lost.",
-    410: "The changes after this token are no longer kept.",
     412: "The condition does not hold.",
     413: "The value or batch is too large.",
     415: "The body is a form, is encoded, or is not expected.",
@@ -191,9 +207,7 @@ def document_of(routes: Sequence[HttpRoute], root: str, public_paths: Sequence[s
     paths: dict[str, Json] = {}
     for route in routes:
         paths.setdefault(route.path, {})[route.method.lower()] = _operation(route, route.path in public_paths)
-    problems = {
-        f"Problem{status}": _response(text, _named("Problem"), media_type=PROBLEM) for status, text in _PROBLEMS.items()
-    }
+    problems = {f"Problem{status}": _problem_response(status) for status in _PROBLEMS}
     return {
         "openapi": "3.1.0",
         "info": {"title": "shardraft", "version": __version__, "summary": "A replicated, sharded key-value store."},
@@ -201,6 +215,11 @@ def document_of(routes: Sequence[HttpRoute], root: str, public_paths: Sequence[s
         "paths": paths,
         "components": {"schemas": SCHEMAS, "responses": RESPONSES | problems, "securitySchemes": _SECURITY_SCHEMES},
     }
+
+
+def _problem_response(status: int) -> Json:
+    headers = ["Retry-After"] if status == 503 else []
+    return _response(_PROBLEMS[status], _named("Problem"), *headers, media_type=PROBLEM)
 
 
 def _operation(route: HttpRoute, is_public: bool) -> Json:
@@ -218,7 +237,7 @@ def _operation(route: HttpRoute, is_public: bool) -> Json:
     ]
     responses = {"200": {"$ref": f"#/components/responses/{route.response}"}}
     if route.response == "Value":
-        responses["206"] = RESPONSES["Value"] | {"description": "The part of the value that `Range` selects."}
+        responses["206"] = _PART_OF_VALUE
         responses["304"] = {"description": "The key is still at that revision."}
     responses |= {str(status): {"$ref": f"#/components/responses/Problem{status}"} for status in _refusals(route)}
     # The empty alternative stands for a client certificate, or a gateway that requires no authentication.
@@ -246,12 +265,11 @@ def _refusals(route: HttpRoute) -> list[int]:
     names = {each.name for each in route.parameters}
     is_write = route.method != "GET"
     possible = {
-        404: "{" in route.path,
+        404: route.response in ("Value", "Kept", "Holder"),
         409: bool(names & {"wait", "fencing"}),
-        410: "token" in names,
         412: bool(names & {"If-Match", "lock"}),
         413: is_write,
-        415: is_write,
+        415: route.access.value != "probe",
         416: "Range" in names,
         501: bool(names),
         504: is_write,

@@ -60,7 +60,7 @@ def _integer(least: int, most: int) -> Syntax:
 
 
 def _seconds(least: float, most: int) -> Syntax:
-    schema = {"type": "number", "minimum": least, "maximum": most}
+    schema = {"type": "number", "format": "double", "minimum": least, "maximum": most}
     return Syntax(
         f"a number of seconds from {least:g} to {most}", rb"-?(\d+(\.\d*)?|\.\d+)([eE][-+]?\d+)?", float, schema
     )
