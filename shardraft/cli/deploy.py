@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from shlex import quote
 from typing import Any
@@ -17,9 +17,10 @@ from shardraft.cli.selecting import single_option
 from shardraft.cli.voters import voters_option
 from shardraft.deploy.changes import Changes
 from shardraft.deploy.description import AUTHORITY, DAYS_MAX, OPERATOR, SHARDS_MAX, Client, Description, Machine
-from shardraft.deploy.directory import Outcome, init_deployment, update_deployment
+from shardraft.deploy.directory import Outcome, init_deployment, rebuild_deployment, update_deployment
 from shardraft.deploy.manifest import TOKENS
 from shardraft.deploy.rendering import parents_of
+from shardraft.deploy.rotation import FINISH, START, STEPS, SWITCH
 from shardraft.local.sizes import PROCESSES_MAX
 from shardraft.reporting import counted
 from shardraft.shards.founding import FOUNDING_VOTERS
@@ -210,7 +211,7 @@ def init_command(
     outcome = init_deployment(
         directory, Changes(**changes), name=name, shards=shards, http_port=http_port, voters=voters
     )
-    _report(directory, outcome, is_founding=True, as_json=as_json)
+    _report(directory, outcome, _init_lines, as_json=as_json, is_founding=True)
 
 
 @deploy_command.command("update")
@@ -231,10 +232,28 @@ def init_command(
     help="Revoke the certificates of these machines or clients, and delete their directories. "
     "A host must have left the cluster, by drain and member remove.",
 )
-@click.option("--force", is_flag=True, help="With --forget, do not ask the cluster whether a host has left it.")
+@single_option(
+    "--rotate-ca",
+    remedy="install each step before the next",
+    type=click.Choice(STEPS),
+    help="Replace the CA in three steps: trust a new CA, issue all certificates from it, and remove the former CA. "
+    "Install each step on all machines and clients before the next.",
+)
+@click.option(
+    "--force",
+    is_flag=True,
+    help="With --forget, do not ask the cluster whether a host has left it. "
+    "With --rotate-ca, do not ask the machines whether they have the previous step.",
+)
 @json_flag("Print the changed machines and clients as JSON.")
 def update_command(
-    directory: Path, renew: list[str], forget: list[str], force: bool, as_json: bool, **changes: Any
+    directory: Path,
+    renew: list[str],
+    forget: list[str],
+    rotate_ca: str | None,
+    force: bool,
+    as_json: bool,
+    **changes: Any,
 ) -> None:
     """Add machines and clients, and renew certificates.
 
@@ -244,23 +263,54 @@ def update_command(
     shardraft deploy update prod --processes 8
 
     Every run renews the certificates that expire soon or are revoked, and keeps your changes to the environment files.
-    It changes only DIR, and lists the machines that need shardraft deploy install.
+    It changes only DIR, and lists the machines that need shardraft deploy install. Adding a machine or a client again,
+    with the same settings, changes nothing.
     """
-    if force and not forget:
-        raise click.UsageError("--force applies only to --forget")
+    if force and not (forget or rotate_ca):
+        raise click.UsageError("--force applies only to --forget and --rotate-ca")
     named = [name for name in renew if name != "all"]
     outcome = update_deployment(
-        directory, Changes(**changes), renew=named, renew_all="all" in renew, forget=forget, force=force
+        directory,
+        Changes(**changes),
+        renew=named,
+        renew_all="all" in renew,
+        forget=forget,
+        rotate_ca=rotate_ca or "",
+        force=force,
     )
-    _report(directory, outcome, is_founding=False, as_json=as_json)
+    _report(directory, outcome, _update_lines, as_json=as_json)
 
 
-def _report(directory: Path, outcome: Outcome, *, is_founding: bool, as_json: bool) -> None:
+@deploy_command.command("rebuild")
+@_directory_argument
+@click.argument(
+    "copies", nargs=-1, required=True, type=UserPath(exists=True, file_okay=False, path_type=Path), metavar="COPY..."
+)
+@json_flag("Print the machines and their commands as JSON.")
+def rebuild_command(directory: Path, copies: tuple[Path, ...], as_json: bool) -> None:
+    """Write a lost deployment directory again, from its machines' files.
+
+    \b
+    shardraft deploy rebuild prod copies/*
+
+    Each COPY is a copy of /etc/shardraft; give one from every machine. DIR must be new or empty. It gets a new CA,
+    which replaces the lost one as after update --rotate-ca start. Add the clients again with update --client.
+    """
+    _report(directory, rebuild_deployment(directory, copies), _rebuild_lines, as_json=as_json)
+
+
+def _report(
+    directory: Path,
+    outcome: Outcome,
+    lines: Callable[[Path, Outcome], Iterator[str]],
+    *,
+    as_json: bool,
+    is_founding: bool = False,
+) -> None:
     if as_json:
         print_done(json_of(_outcome_value(directory, outcome, is_founding)))
     else:
-        lines = _init_lines(directory, outcome) if is_founding else _update_lines(directory, outcome)
-        print_done("\n".join(lines))
+        print_done("\n".join(lines(directory, outcome)))
     for warning in outcome.warnings:
         print(f"warning: {warning}", file=sys.stderr)
 
@@ -283,8 +333,9 @@ def _outcome_value(directory: Path, outcome: Outcome, is_founding: bool) -> dict
         for client in outcome.clients
     ]
     notes = {"renewed": outcome.renewed, "revoked": outcome.revoked, "warnings": outcome.warnings}
+    steps = {"expect_commands": _expect_commands(directory, outcome), "rotation_step": outcome.rotation_step or None}
     losses = {"machine_losses_survived": description.machine_losses_survived()} if is_founding else {}
-    return {"cluster": description.name, "machines": machines, "clients": clients, **notes, **losses}
+    return {"cluster": description.name, "machines": machines, "clients": clients, **notes, **steps, **losses}
 
 
 def _init_lines(directory: Path, outcome: Outcome) -> Iterator[str]:
@@ -298,6 +349,7 @@ def _init_lines(directory: Path, outcome: Outcome) -> Iterator[str]:
     yield from _directory_lines(directory, outcome, is_founding=True)
     yield "\nCheck the cluster:"
     yield f"  SHARDRAFT_CERTIFICATES={quote(str(directory / OPERATOR))} shardraft health"
+    yield from _expect_lines(directory, outcome)
     if description.access_tokens:
         yield "\nTo create an access token, run this, and then shardraft deploy update:"
         yield f"  shardraft tokens create NAME --file {quote(str(directory / TOKENS))} --grant read"
@@ -310,6 +362,36 @@ def _update_lines(directory: Path, outcome: Outcome) -> Iterator[str]:
         if names:
             yield f"{verb} the certificates {', '.join(names)}."
     yield from _directory_lines(directory, outcome, is_founding=False)
+    yield from _expect_lines(directory, outcome)
+    yield from _rotation_lines(directory, outcome)
+
+
+def _rebuild_lines(directory: Path, outcome: Outcome) -> Iterator[str]:
+    machines = counted(len(outcome.description.machines), "machine")
+    yield f"Rebuilt the cluster {outcome.description.name}, with {machines}, in {directory}."
+    yield f"Keep {directory / AUTHORITY} secret and off the machines, and back up {directory}."
+    yield from _directory_lines(directory, outcome, is_founding=False)
+    yield "\nAfter the installs, add each other client again, and give it its new directory:"
+    yield f"  shardraft deploy update {quote(str(directory))} --client NAME=ROLE"
+    yield from _rotation_lines(directory, outcome)
+
+
+def _rotation_lines(directory: Path, outcome: Outcome) -> Iterator[str]:
+    if step := {START: SWITCH, SWITCH: FINISH}.get(outcome.rotation_step):
+        yield "\nThe CA is being replaced. Once every machine and every client has its current directory, run:"
+        yield f"  shardraft deploy update {quote(str(directory))} --rotate-ca {step}"
+
+
+def _expect_lines(directory: Path, outcome: Outcome) -> Iterator[str]:
+    if commands := _expect_commands(directory, outcome):
+        yield "\nAfter the installs, tell the cluster which learners and archive shardraft health must expect:"
+        yield from (f"  {command}" for command in commands)
+
+
+def _expect_commands(directory: Path, outcome: Outcome) -> list[str]:
+    admins = [client.name for client in outcome.description.clients if client.role == "admin" and not client.prefix]
+    variable = f"SHARDRAFT_CERTIFICATES={quote(str(directory / admins[0]))} " if admins else ""
+    return [f"{variable}shardraft expect {arguments}" for arguments in outcome.expect_arguments]
 
 
 def _directory_lines(directory: Path, outcome: Outcome, *, is_founding: bool) -> Iterator[str]:
@@ -321,7 +403,7 @@ def _directory_lines(directory: Path, outcome: Outcome, *, is_founding: bool) ->
         order = ", in this order, so that a replaced certificate arrives before its revocation" if is_mixed else ""
         yield f"\nCopy each directory to its machine, and run there{order}:"
         yield from (f"  {_install_line(description, machine, is_founding)}" for machine in outcome.machines)
-    if not is_founding and any(map(description.is_founder, outcome.machines)):
+    if not (is_founding or outcome.rotation_step) and any(map(description.is_founder, outcome.machines)):
         yield "If the cluster has not been founded yet, add --found on the machines for which init printed it."
     if outcome.clients:
         yield "\nGive each client its directory, as SHARDRAFT_CERTIFICATES:"

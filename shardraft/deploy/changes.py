@@ -20,6 +20,7 @@ from shardraft.deploy.description import (
 )
 from shardraft.errors import InvalidArgument
 from shardraft.local.sizes import VOTERS
+from shardraft.reporting import counted
 from shardraft.shards.parts import ID_STEP
 
 _FIRST_IDS: Final = {"host": 1, "learner": 101}
@@ -154,12 +155,31 @@ def _added_machines(description: Description, changes: Changes, used_ids: Collec
     added = []
     for role, texts, count in (("host", changes.hosts, processes), ("learner", changes.learners, parts)):
         for text in texts:
+            if _is_described(description, text, role, changes.learner_processes):
+                continue
             number = next((each for each in range(_FIRST_IDS[role], ID_STEP) if each not in used), None)
             if number is None:
                 raise InvalidArgument(f"no id is left for the {role} {text}: ids are below {ID_STEP}, and never reused")
             used.add(number)
             added.append(_machine_of(text, role, number, count))
     return added
+
+
+def _is_described(description: Description, text: str, role: str, parts: int | None) -> bool:
+    """Returns whether the machine was added before. Raises ``InvalidArgument`` if it has other settings."""
+    wanted = _machine_of(text, role, 1, 1)
+    known = next((each for each in description.machines if each.address == wanted.address), None)
+    if known is None:
+        return False
+    has_parts = role == "host" or parts in (None, known.processes)
+    if (known.role, known.port, known.zone) != (role, wanted.port, wanted.zone) or not has_parts:
+        zone = f"the zone {known.zone}" if known.zone else "no zone"
+        raise InvalidArgument(
+            f"the address {known.address} is repeated with other settings: it is {known.role} {known.id}, with the "
+            f"port {known.port}, {zone} and {counted(known.processes, 'process', 'processes')}. "
+            "Give the same settings, or forget the machine first"
+        )
+    return True
 
 
 def _with_parents(machines: Sequence[Machine], pairs: Sequence[tuple[str, str]]) -> tuple[Machine, ...]:

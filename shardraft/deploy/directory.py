@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import fcntl
-import os
 import re
+import stat
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from shlex import quote
 from typing import Final
 
 import attrs
@@ -23,13 +23,16 @@ from shardraft.deploy.description import (
     Machine,
     read_description,
 )
-from shardraft.deploy.files import write_file
+from shardraft.deploy.files import locked_directory, write_file
 from shardraft.deploy.manifest import GATEWAY
+from shardraft.deploy.rebuilding import InstalledCopy, describe, rebuilding_warnings, restore_files
 from shardraft.deploy.rendering import holder_names
+from shardraft.deploy.rotation import START, STEPS, SWITCH, Rotation
 from shardraft.deploy.writing import Writer, delete_directory
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable
 from shardraft.shards.parts import ID_STEP
 from shardraft.tls.authority import CA_KEY, Authority
+from shardraft.tls.credentials import CERTIFICATE
 from shardraft.tls.roles import CLUSTER_NAME
 from shardraft_router.blocking import open_router
 
@@ -52,6 +55,10 @@ class Outcome:
     """The names of the certificates that were replaced."""
     revoked: tuple[str, ...]
     warnings: tuple[str, ...]
+    expect_arguments: tuple[str, ...] = ()
+    """The arguments of each ``shardraft expect`` that tells the cluster about added or forgotten services."""
+    rotation_step: str = ""
+    """The last step of the CA's rotation, or "" if none is in progress."""
 
 
 def init_deployment(
@@ -73,14 +80,36 @@ def init_deployment(
         if not re.fullmatch(CLUSTER_NAME, name):
             raise InvalidArgument(f"the directory's name {name!r} is not valid for a cluster: give one with --cluster")
     description = new_description(name, changes, shards, http_port, voters)
+    with _new_directory(directory, description):
+        outcome = _write(directory, description)
+    return attrs.evolve(outcome, expect_arguments=_expect_arguments(None, description))
+
+
+def rebuild_deployment(directory: Path, copies: Sequence[Path]) -> Outcome:
+    """Write a lost deployment again, from ``copies`` of /etc/shardraft of all its machines.
+
+    The result has a new CA, and is at the step "start" of a rotation. Its only client is the operator.
+    Raises ``InvalidArgument`` for unusable copies, and ``Conflict`` unless the directory is new or empty.
+    """
+    installed = [InstalledCopy(path) for path in copies]
+    description = describe(installed)
+    with _new_directory(directory, description):
+        restore_files(directory, description, installed)
+        outcome = _write(directory, description)
+    return attrs.evolve(outcome, warnings=(*outcome.warnings, *rebuilding_warnings(description, installed)))
+
+
+@contextmanager
+def _new_directory(directory: Path, description: Description) -> Iterator[None]:
+    """Create and lock a directory with only a CA. Raises ``Conflict`` if it is not empty."""
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with _locked(directory):
+    with locked_directory(directory):
         if (directory / DESCRIPTION).exists():
             raise Conflict(f"{directory} already describes a cluster: change it with shardraft deploy update")
         if any(directory.iterdir()):
             raise Conflict(f"{directory} is not empty: choose a new directory")
-        days = max(_CA_DAYS_MIN, description.certificate_days)
-        return _write(directory, description, Authority.create(directory / AUTHORITY, description.name, days))
+        Authority.create(directory / AUTHORITY, description.name, _authority_days(description))
+        yield
 
 
 def update_deployment(
@@ -90,6 +119,7 @@ def update_deployment(
     renew: Sequence[str] = (),
     renew_all: bool = False,
     forget: Sequence[str] = (),
+    rotate_ca: str = "",
     force: bool = False,
     timeout_seconds: float = 10,
 ) -> Outcome:
@@ -97,12 +127,15 @@ def update_deployment(
 
     ``renew`` and ``forget`` name machines by address, and clients. Forgetting revokes their certificates and deletes
     their directories. A host must have left the cluster, which is asked unless ``force`` is set.
+    ``rotate_ca`` is "start", "switch" or "finish". Unless ``force`` is set, all machines must have the step before.
 
-    Raises ``InvalidArgument`` for invalid changes, ``Conflict`` for a host that is still a member, and ``Unavailable``
-    if the cluster does not answer. In these cases nothing is written.
+    Raises ``InvalidArgument`` for invalid changes, ``Conflict`` for a host that is still a member or a step out of
+    order, and ``Unavailable`` if the cluster does not answer. In these cases nothing is written.
     """
+    if rotate_ca and rotate_ca not in STEPS:
+        raise InvalidArgument(f"the step of a rotation must be start, switch or finish, not {rotate_ca!r}")
     read_description(directory)  # This names the cause if there is no directory to lock.
-    with _locked(directory):
+    with locked_directory(directory):
         before = read_description(directory)
         authority = _authority_of(directory, before)
         kept = without(before, forget)
@@ -111,17 +144,31 @@ def update_deployment(
         removed = [host for host in before.hosts if host.id in kept.retired_ids]
         if removed and not force:
             _check_removed(directory, kept, removed, timeout_seconds)
+        rotation = Rotation(authority.folder)
+        if rotate_ca == START and (renewing or after != before):
+            raise InvalidArgument("no machine trusts the new CA yet, so start its rotation without other changes")
+        rotation.check(rotate_ca, kept, timeout_seconds, force=force)
+        if rotate_ca:
+            rotation.advance(rotate_ca, _authority_days(after))
         # These steps precede the new description, so that the same command repeats them after an interruption.
         revoked = sorted(holder_names(before) - (holder_names(kept) & holder_names(after)))
-        issuing.revoke(authority, revoked)
+        issuing.revoke(Authority(authority.folder), revoked)
         for name in _directories_of(before) - _directories_of(kept):
             delete_directory(directory, name)
-        outcome = _write(directory, after, authority, renewing)
-    lost = ["the archiver's machine was forgotten: name another"] if before.archiver and not after.archiver else []
-    return attrs.evolve(outcome, revoked=tuple(revoked), warnings=(*outcome.warnings, *lost))
+        outcome = _write(directory, after, renewing)
+    warnings = list(outcome.warnings)
+    if before.archiver and not after.archiver:
+        warnings.append("the archiver's machine was forgotten: name another")
+    if revoked and not rotation.can_revoke:
+        warnings.append("the former CA's key is lost, so its certificates stay valid until --rotate-ca finish")
+    expect_arguments = _expect_arguments(before, after)
+    return attrs.evolve(outcome, revoked=tuple(revoked), warnings=tuple(warnings), expect_arguments=expect_arguments)
 
 
-def _write(directory: Path, description: Description, authority: Authority, renew: set[str] | None = None) -> Outcome:
+def _write(directory: Path, description: Description, renew: set[str] | None = None) -> Outcome:
+    authority, rotation = Authority(directory / AUTHORITY), Rotation(directory / AUTHORITY)
+    issuing.combine_lists(authority)
+    rotation.share_revocations()
     # The ids are stored before any file uses them. The digests are stored last, so that the update after an
     # interruption still lists every changed directory.
     write_file(directory / DESCRIPTION, description.encode())
@@ -137,8 +184,39 @@ def _write(directory: Path, description: Description, authority: Authority, rene
         clients=tuple(new for old, new in clients if old.digest != new.digest),
         renewed=tuple(writer.renewed),
         revoked=(),
-        warnings=(*written.warnings(), *writer.warnings),
+        warnings=(*written.warnings(), *writer.warnings, *_authority_warnings(written, authority, rotation)),
+        rotation_step=rotation.step,
     )
+
+
+def _authority_warnings(description: Description, authority: Authority, rotation: Rotation) -> Iterator[str]:
+    if warning := issuing.authority_warning(authority):
+        yield warning
+    for key in rotation.keys:
+        # Git and zip archives do not keep a file's mode.
+        if key.stat().st_mode & (stat.S_IRGRP | stat.S_IROTH):
+            yield f"other users can read {key}, which can sign any certificate: run chmod 600 {quote(str(key))}"
+    if rotation.step == SWITCH:
+        for path in sorted(authority.folder.glob(f"[!.]*/{CERTIFICATE}")):
+            if path.parent.name not in holder_names(description) and authority.current_serial(path.parent.name) is None:
+                yield f"{path} is from the former CA, and not in the description: issue it again before the last step"
+
+
+def _authority_days(description: Description) -> int:
+    return max(_CA_DAYS_MIN, description.certificate_days)
+
+
+def _expect_arguments(before: Description | None, after: Description) -> tuple[str, ...]:
+    """Return the arguments of the ``shardraft expect`` commands that follow a change of the description."""
+
+    def services(description: Description) -> list[str]:
+        learners = [str(machine.id) for machine in description.machines if machine.role == "learner"]
+        return [*learners, *(["archive"] if description.archiver else [])]
+
+    former, current = services(before) if before else [], services(after)
+    added = " ".join(each for each in current if each not in former)
+    removed = " ".join(each for each in former if each not in current)
+    return tuple(filter(None, [added, removed and f"{removed} --undo"]))
 
 
 def _authority_of(directory: Path, description: Description) -> Authority:
@@ -173,14 +251,3 @@ def _check_removed(directory: Path, kept: Description, hosts: Sequence[Machine],
                 f"{host.address} is still a member of the cluster: first run shardraft drain machine:{host.id} "
                 f"and shardraft member remove --host machine:{host.id}"
             )
-
-
-@contextmanager
-def _locked(directory: Path) -> Iterator[None]:
-    """Exclude other commands, which could give out the same id. ``shardraft tokens`` takes the same lock."""
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
-        yield
-    finally:
-        os.close(descriptor)

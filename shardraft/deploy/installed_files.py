@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -44,16 +44,13 @@ def read_files(directory: Path, manifest: Manifest) -> dict[Path, bytes]:
     required = [manifest.environment_file, *([ARCHIVER_ENVIRONMENT] if "archive" in manifest.services else [])]
     required += [TOKENS] if manifest.tokens_modified else []
     files = {}
-    for parent, _, names in os.walk(directory, onerror=_raise):
-        for path in (Path(parent, name) for name in names):
-            if path.name in _RECORDS or path.name.startswith(TEMPORARY_PREFIX):
-                continue
-            if path.name == "ca.key":
-                raise InvalidArgument(f"{path} is the key of a CA, which must not be on a machine: delete this copy")
-            # systemd would misread an environment file that an editor on Windows has saved.
-            is_text = path.name in required and path.suffix == ".env"
-            data = "\n".join([*read_lines(path), ""]).encode() if is_text else path.read_bytes()
-            files[path.relative_to(directory)] = data
+    for relative in directory_files(directory):
+        path = directory / relative
+        if path.name == "ca.key":
+            raise InvalidArgument(f"{path} is the key of a CA, which must not be on a machine: delete this copy")
+        # systemd would misread an environment file that an editor on Windows has saved.
+        is_text = path.name in required and path.suffix == ".env"
+        files[relative] = "\n".join([*read_lines(path), ""]).encode() if is_text else path.read_bytes()
     for name in required:
         if Path(name) not in files:
             raise InvalidArgument(f"{directory} has no {name}: copy the whole directory to this machine")
@@ -61,6 +58,14 @@ def read_files(directory: Path, manifest: Manifest) -> dict[Path, bytes]:
         decode_tokens(files[Path(TOKENS)], directory / TOKENS)
     _check_certificates(directory, manifest)
     return dict(sorted(files.items()))
+
+
+def directory_files(directory: Path) -> Iterator[Path]:
+    """Yield the relative path of each file, except a machine's records and the remains of interrupted writes."""
+    for parent, _, names in os.walk(directory, onerror=_raise):
+        for name in names:
+            if name not in _RECORDS and not name.startswith(TEMPORARY_PREFIX):
+                yield Path(parent, name).relative_to(directory)
 
 
 def _raise(error: OSError) -> None:

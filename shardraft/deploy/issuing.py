@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shutil
+import time
 from collections.abc import Collection
 from pathlib import Path
 
@@ -11,17 +12,23 @@ from cryptography import x509
 
 from shardraft.deploy.files import PRIVATE, PUBLIC, write_file
 from shardraft.deploy.rendering import Holder
+from shardraft.deploy.revocation_lists import lists_in
 from shardraft.errors import InvalidArgument
 from shardraft.tls.authority import Authority
+from shardraft.tls.chain import authorities_in
 from shardraft.tls.credentials import CERTIFICATE, KEY, TRUSTED, Credentials, sibling_certificate, sibling_certificates
 from shardraft.tls.revocation import REVOKED
 from shardraft.tls.roles import Principal
 
 
-def is_current(authority: Authority, holder: Holder) -> bool:
-    """Returns whether the holder's certificates are complete, match it, are not revoked and do not expire soon."""
+def is_current(authority: Authority, holder: Holder, *, keeps_former: bool = False) -> bool:
+    """Returns whether the holder's certificates are complete, match it, are not revoked and do not expire soon.
+
+    With ``keeps_former``, those of another CA are current until they expire, because not everyone trusts this CA yet.
+    """
     folder = authority.folder / holder.name
-    if authority.current_serial(holder.name) is None or not _served_names(folder).issuperset(holder.serves):
+    is_own = authority.current_serial(holder.name) is not None
+    if not (is_own or keeps_former) or not _served_names(folder).issuperset(holder.serves):
         return False
     hosts = {CERTIFICATE: holder.host} | {sibling_certificate(each): each for each in holder.siblings}
     # ``Credentials`` would wait for a missing file, as during a renewal.
@@ -36,21 +43,25 @@ def is_current(authority: Authority, holder: Holder) -> bool:
         if certificate.principal != Principal(authority.cluster, holder.role, host, holder.prefix):
             return False
         # Only the certificate's own dates count, because a renewal does not extend the CA.
-        if certificate.chain[0].date_warning() or credentials.revocations.why_revoked(certificate.chain):
+        is_due = certificate.chain[0].date_warning() if is_own else certificate.ends < time.time()
+        if is_due or credentials.revocations.why_revoked(certificate.chain):
             return False
     return True
 
 
 def _served_names(folder: Path) -> set[str]:
-    certificate = x509.load_pem_x509_certificate((folder / CERTIFICATE).read_bytes())
-    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    """Return the DNS names and addresses of the certificate in ``folder``. A missing or damaged one has none."""
+    try:
+        certificate = x509.load_pem_x509_certificate((folder / CERTIFICATE).read_bytes())
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except (FileNotFoundError, ValueError, x509.ExtensionNotFound):
+        return set()
     return {str(name.value) for name in names if isinstance(name, x509.DNSName | x509.IPAddress)}
 
 
 def issue(authority: Authority, holder: Holder, days: int) -> None:
     """Issue the holder's certificates. They keep the names that the operator has added, such as a load balancer's."""
-    is_renewal = authority.current_serial(holder.name) is not None
-    added = _served_names(authority.folder / holder.name).difference(holder.serves) if is_renewal else ()
+    added = _served_names(authority.folder / holder.name).difference(holder.serves)
     authority.issue(
         holder.name,
         holder.role,
@@ -73,7 +84,29 @@ def copy_certificates(authority: Authority, holder: Holder, target: Path) -> str
     for sibling, path in sibling_certificates(target).items():
         if sibling not in holder.siblings:
             path.unlink()
-    return Credentials(target).warning()
+    credentials = Credentials(target)
+    # ``authority_warning`` reports the CA's expiry once, and with the remedy.
+    is_authority_due = any(member.date_warning() for member in credentials.certificate.chain[1:])
+    return "" if is_authority_due else credentials.warning()
+
+
+def authority_warning(authority: Authority) -> str:
+    """Return a warning if the CA has expired or expires soon, or else ""."""
+    for member in authorities_in(authority.folder / TRUSTED):
+        if int(member.serial, 16) == authority.certificate.serial_number and (problem := member.date_warning()):
+            remedy = "replace it, beginning with shardraft deploy update --rotate-ca start"
+            return f"the CA in {authority.folder} {problem.removesuffix(': renew it')}: {remedy}"
+    return ""
+
+
+def combine_lists(authority: Authority) -> None:
+    """Sign one list with all revocations, if the operator has added a machine's installed list to the CA's file."""
+    path = authority.folder / REVOKED
+    data = path.read_bytes() if path.exists() else b""
+    own = [crl for crl in lists_in(data) if crl.issuer == authority.certificate.subject]
+    copies = (each.with_name(REVOKED) for each in authority.folder.glob(f"[!.]*/{CERTIFICATE}"))
+    if len(own) > 1 or (own and not all(each.exists() and each.read_bytes() == data for each in copies)):
+        authority.revoke([])
 
 
 def revoke(authority: Authority, names: Collection[str]) -> None:

@@ -16,9 +16,11 @@ from shardraft.deploy import issuing, rendering
 from shardraft.deploy.description import Client, Description, Machine
 from shardraft.deploy.environment_file import assignment, read_environment, read_lines, variables_of, with_variables
 from shardraft.deploy.files import PRIVATE, TEMPORARY_PREFIX, write_file
+from shardraft.deploy.history import HISTORY, History, read_history
 from shardraft.deploy.locations import variable_warnings
 from shardraft.deploy.manifest import ARCHIVER, ARCHIVER_ENVIRONMENT, MANIFEST, TOKENS, read_manifest
 from shardraft.deploy.rendering import Holder
+from shardraft.deploy.rotation import START, Rotation
 from shardraft.errors import InvalidArgument
 from shardraft.gateway.access_tokens import decode_tokens, encode_tokens, read_token_file
 from shardraft.tls.authority import Authority
@@ -38,6 +40,8 @@ class Writer:
         self._authority = authority
         self._renew = renew
         """The directories whose certificates are replaced even if they are current."""
+        self._keeps_former = Rotation(authority.folder).step == START
+        self._revoked_tokens: tuple[str, ...] = ()
         self.renewed: list[str] = []
         self.warnings: list[str] = []
 
@@ -45,6 +49,7 @@ class Writer:
         """Write all directories, and return the description with their new digests and revisions."""
         if self._description.access_tokens and not (self._root / TOKENS).exists():
             write_file(self._root / TOKENS, encode_tokens([]), PRIVATE)
+        self._revoked_tokens = self._find_revoked_tokens()
         machines = tuple(map(self._write_machine, self._description.machines))
         clients = tuple(map(self._write_client, self._description.clients))
         return attrs.evolve(self._description, machines=machines, clients=clients)
@@ -66,25 +71,65 @@ class Writer:
         elif (directory / ARCHIVER).exists():
             (directory / ARCHIVER_ENVIRONMENT).unlink(missing_ok=True)
             shutil.rmtree(directory / ARCHIVER)
+        # The history comes first, so that an interruption forgets no revoked token.
+        history = attrs.evolve(self._read_history(machine), revoked_tokens=self._revoked_tokens)
+        self._write_history(machine, history)
         tokens_modified = self._write_tokens(directory / TOKENS) if self._description.access_tokens else 0
-        digest = _digest_of(directory, attrs.evolve(manifest, revision=0).encode())
+        bare_manifest = attrs.evolve(manifest, revision=0).encode()
+        if (digest := _digest_of(directory, bare_manifest)) != machine.digest:
+            self._write_history(machine, attrs.evolve(history, changes=(*history.changes, digest)))
+            digest = _digest_of(directory, bare_manifest)
         revision = machine.revision + (digest != machine.digest)
         manifest = attrs.evolve(manifest, revision=revision, tokens_modified=tokens_modified)
         write_file(directory / MANIFEST, manifest.encode())
         return attrs.evolve(machine, revision=revision, digest=digest)
 
+    def _history_paths(self, machine: Machine) -> tuple[Path, Path]:
+        """Return the path of a machine's history, and that of a copy which outlives a deleted directory."""
+        return self._root / machine.directory / HISTORY, self._root / GENERATED / machine.directory / HISTORY.name
+
+    def _read_history(self, machine: Machine) -> History:
+        path, copy = self._history_paths(machine)
+        return read_history(path if path.exists() else copy)
+
+    def _write_history(self, machine: Machine, history: History) -> None:
+        # An unchanged directory of version 0.6.0 gets no file, because that would call for an install.
+        if history != History():
+            for path in self._history_paths(machine):
+                write_file(path, history.encode())
+
+    def _find_revoked_tokens(self) -> tuple[str, ...]:
+        """Return the hashes of all tokens that have left the token file, and remove those that have returned."""
+        source, machines = self._root / TOKENS, self._description.machines
+        revoked = {each for machine in machines for each in self._read_history(machine).revoked_tokens}
+        if not self._description.access_tokens:
+            return tuple(sorted(revoked))
+        tokens = decode_tokens(read_token_file(source), source)  # A damaged file would make gateways refuse all tokens.
+        for copy in (self._root / machine.directory / TOKENS for machine in machines):
+            with suppress(InvalidArgument):  # The copy is missing or damaged.
+                if not _is_edited(copy, source):
+                    distributed = decode_tokens(read_token_file(copy), copy)
+                    revoked |= {token.sha256 for token in distributed} - {token.sha256 for token in tokens}
+        if returned := [token for token in tokens if token.sha256 in revoked]:
+            write_file(source, encode_tokens([token for token in tokens if token not in returned]), PRIVATE)
+            names = ", ".join(token.name for token in returned)
+            self.warnings.append(f"{source} had access tokens that were revoked before, and they were removed: {names}")
+        return tuple(sorted(revoked))
+
     def _write_client(self, client: Client) -> Client:
         directory = self._root / client.name
         self._write_certificates(rendering.client_holder(client), directory, is_forced=client.name in self._renew)
         path, generated = directory / ENDPOINTS_FILE, self._root / GENERATED / client.name / ENDPOINTS_FILE
-        data = "".join(f"{host.endpoint}\n" for host in self._description.hosts).encode()
+        # With the learners, a client can start while no host is reachable.
+        machines = sorted(self._description.machines, key=lambda machine: machine.role != "host")
+        data = "".join(f"{machine.endpoint}\n" for machine in machines).encode()
         if not path.exists() or not generated.exists() or path.read_bytes() == generated.read_bytes():
             write_file(path, data)
         write_file(generated, data)
         return attrs.evolve(client, digest=_digest_of(directory))
 
     def _write_certificates(self, holder: Holder, target: Path, *, is_forced: bool) -> None:
-        if is_forced or not issuing.is_current(self._authority, holder):
+        if is_forced or not issuing.is_current(self._authority, holder, keeps_former=self._keeps_former):
             if target.exists():
                 self.renewed.append(holder.name)
             issuing.issue(self._authority, holder, self._description.certificate_days)
@@ -116,8 +161,7 @@ class Writer:
         """Copy the token file into a machine's directory, and return the time of its last change."""
         source = self._root / TOKENS
         data, modified_ns = read_token_file(source), source.stat().st_mtime_ns
-        decode_tokens(data, source)  # A gateway would refuse every access token because of a damaged file.
-        if copy.exists() and copy.stat().st_mtime_ns > modified_ns and copy.read_bytes() != data:
+        if _is_edited(copy, source):
             self.warnings.append(f"{copy} is newer than {source}, and was kept: make changes only in {source}")
         elif not copy.exists() or copy.read_bytes() != data:
             write_file(copy, data, PRIVATE)
@@ -134,6 +178,12 @@ def delete_directory(root: Path, name: str) -> None:
     for path in (root / name, root / GENERATED / name):
         if path.exists():
             shutil.rmtree(path)
+
+
+def _is_edited(copy: Path, source: Path) -> bool:
+    """Returns whether a machine's copy of the token file was changed after the deployment's file."""
+    is_newer = copy.exists() and copy.stat().st_mtime_ns > source.stat().st_mtime_ns
+    return is_newer and copy.read_bytes() != source.read_bytes()
 
 
 def _joined(lines: list[str]) -> bytes:

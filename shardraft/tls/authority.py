@@ -56,6 +56,11 @@ class Authority:
         self._key, self._name, self._certificate = key, own[0].subject, own[0]
         self.cluster = str(clusters[0].value)
 
+    @property
+    def certificate(self) -> x509.Certificate:
+        """The CA's own certificate."""
+        return self._certificate
+
     @classmethod
     def create(
         cls,

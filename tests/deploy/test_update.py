@@ -65,7 +65,9 @@ def test_an_added_host_joins_and_no_other_machine_needs_an_install(prod, capsys)
     assert [each["name"] for each in printed["clients"]] == ["ops", "shop"]
     assert "SHARDRAFT_HOST_JOIN" in read_environment(prod / "10.0.0.6/host-4.env")
     assert not read_manifest(prod / "10.0.0.6").is_founder
-    assert (prod / "ops/endpoints").read_text().split() == [f"{each}:7400" for each in [*HOSTS, "10.0.0.6"]]
+    assert (prod / "ops/endpoints").read_text().split() == [
+        f"{each}:7400" for each in [*HOSTS, "10.0.0.6", *MACHINES[3:]]
+    ]
     assert Credentials(prod / "shop").certificate.principal.prefix == b"a,b=c:/"
 
 

@@ -1,0 +1,162 @@
+"""Derives a lost deployment directory from copies of what its machines have installed.
+
+The CA's key is on no machine. So the result has a new CA, and is at the first step of a rotation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import attrs
+from cryptography import x509
+from cryptography.x509.oid import NameOID
+
+from shardraft.deploy import rendering
+from shardraft.deploy.addresses import PORT_DEFAULT, parse_address
+from shardraft.deploy.description import AUTHORITY, OPERATOR, SHARDS_MAX, VOTERS_DEFAULT, Client, Description, Machine
+from shardraft.deploy.environment_file import read_environment
+from shardraft.deploy.files import PRIVATE, write_file
+from shardraft.deploy.installed_files import directory_files
+from shardraft.deploy.manifest import ARCHIVER_ENVIRONMENT, TOKENS, Manifest, read_manifest
+from shardraft.deploy.revocation_lists import merge_lists
+from shardraft.deploy.rotation import Rotation
+from shardraft.errors import InvalidArgument
+from shardraft.gateway.access_tokens import AccessToken, decode_tokens, encode_tokens, read_token_file
+from shardraft.tls.credentials import CERTIFICATE, TRUSTED
+from shardraft.tls.revocation import REVOKED
+
+
+class InstalledCopy:
+    """A copy of one machine's /etc/shardraft. Raises ``InvalidArgument`` or ``OSError`` if it is incomplete."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.manifest: Manifest = read_manifest(path)
+        self.files = {name: (path / name).read_bytes() for name in directory_files(path)}
+        self._variables = read_environment(path / self.manifest.environment_file)
+        self.trusted = self._certificates(TRUSTED)
+        certificate = self._certificates(CERTIFICATE)[0]
+        self.certificate_days = max(1, (certificate.not_valid_after_utc - certificate.not_valid_before_utc).days)
+        self.tokens: list[AccessToken] | None = None
+        if self.manifest.tokens_modified:
+            self.tokens = decode_tokens(read_token_file(path / TOKENS), path / TOKENS)
+
+    def option(self, name: str) -> str:
+        return self._variables.get(f"SHARDRAFT_{self.manifest.role.upper()}_{name}", "")
+
+    def number(self, name: str, default: int) -> int:
+        return int(self.option(name)) if self.option(name).isdecimal() else default
+
+    def machine(self) -> Machine:
+        manifest, domain = self.manifest, self.option("DOMAIN")
+        return Machine(
+            address=manifest.address,
+            port=manifest.port,
+            role=manifest.role,
+            id=manifest.id,
+            processes=manifest.processes,
+            zone="" if domain.startswith("machine-") else domain,
+            revision=manifest.revision,
+        )
+
+    def _certificates(self, name: str) -> list[x509.Certificate]:
+        path = self.path / self.manifest.name / name
+        try:
+            return x509.load_pem_x509_certificates(path.read_bytes())
+        except ValueError:
+            raise InvalidArgument(f"{path} is not a certificate in PEM: copy it from the machine again") from None
+
+
+def describe(copies: Sequence[InstalledCopy]) -> Description:
+    """Return the description from which these machines were installed. It has no client but the operator."""
+    copies = sorted(copies, key=lambda copy: copy.manifest.id)
+    if not any(copy.manifest.role == "host" for copy in copies):
+        raise InvalidArgument("no directory is that of a host: give a copy of /etc/shardraft from every machine")
+    first = copies[0].manifest
+    for copy in copies:
+        if copy.manifest.cluster_id != first.cluster_id:
+            raise InvalidArgument(f"{copies[0].path} and {copy.path} belong to different clusters")
+    # Only founders have the options of the founding. Once all have left, no file depends on those options.
+    founder = next((copy for copy in copies if copy.manifest.is_founder), copies[0])
+    unknown_peers = [f"{number}=unknown:{PORT_DEFAULT}" for number in range(1, first.founders + 1)]
+    peers = founder.option("PEER").split(",") if founder.manifest.is_founder else unknown_peers
+    machines = tuple(copy.machine() for copy in copies)
+    description = Description(
+        name=first.cluster,
+        id=first.cluster_id,
+        shards=founder.number("SHARDS", SHARDS_MAX),
+        voters=founder.number("VOTERS", VOTERS_DEFAULT),
+        peers=tuple(peers),
+        http_port=first.http_port,
+        certificate_days=founder.certificate_days,
+        access_tokens=any(copy.tokens is not None for copy in copies),
+        data_dir=first.data_dir,
+        machines=machines,
+        clients=(Client(OPERATOR, "admin"),),
+        retired_ids=_missing_ids(machines, first.founders),
+    )
+    for copy in copies:
+        if "archive" in copy.manifest.services:
+            keep = read_environment(copy.path / ARCHIVER_ENVIRONMENT).get("ARCHIVE_KEEP", description.archive_keep)
+            description = attrs.evolve(
+                description, archiver=copy.manifest.address, archive_keep=keep, archive_dir=copy.manifest.archive_dir
+            )
+    placed = (_with_parents(description, machine, copy) for machine, copy in zip(machines, copies, strict=True))
+    return attrs.evolve(description, machines=tuple(placed))
+
+
+def _missing_ids(machines: Sequence[Machine], founders: int) -> tuple[int, ...]:
+    """Return the ids that were given out before those of ``machines``, and that no machine has now."""
+    hosts = range(1, max(founders, *(each.id for each in machines if each.role == "host")) + 1)
+    learners = range(101, max((each.id for each in machines if each.role == "learner"), default=0))
+    return tuple(sorted({*hosts, *learners} - {each.id for each in machines}))
+
+
+def _with_parents(description: Description, machine: Machine, copy: InstalledCopy) -> Machine:
+    """Give a learner its installed parents, unless those are the default or include an unknown machine."""
+    if machine.role == "host":
+        return machine
+    parents = [parse_address(each).host for each in copy.option("PARENT").split(",") if each]
+    is_default = parents == [each.address for each in rendering.parents_of(description, machine)]
+    is_known = {each.address for each in description.machines}.issuperset(parents)
+    return machine if is_default or not is_known else attrs.evolve(machine, parents=tuple(parents))
+
+
+def restore_files(directory: Path, description: Description, copies: Sequence[InstalledCopy]) -> None:
+    """Write the machines' files into ``directory``, whose CA is new, and start to replace the machines' CA."""
+    folder, lists = directory / AUTHORITY, b""
+    trusted = list(dict.fromkeys(each for copy in copies for each in copy.trusted))
+    for copy in copies:
+        machine = description.machine(copy.manifest.address)
+        holders = rendering.machine_holders(description, machine)
+        for name, data in copy.files.items():
+            write_file(directory / machine.directory / name, data, PRIVATE)
+            if holder := holders.get(str(name.parent)):
+                write_file(folder / holder.name / name.name, data, PRIVATE)
+                lists = merge_lists(lists, data, trusted).data if name.name == REVOKED else lists
+    if lists:
+        write_file(folder / REVOKED, lists)
+    if description.access_tokens:
+        write_file(directory / TOKENS, encode_tokens(_common_tokens(copies)), PRIVATE)
+    Rotation(folder).start_without_key(trusted, [each for each in trusted if _cluster_of(each) == description.name])
+
+
+def _cluster_of(authority: x509.Certificate) -> str:
+    units = authority.subject.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME)
+    return str(units[0].value) if units else ""
+
+
+def _common_tokens(copies: Sequence[InstalledCopy]) -> list[AccessToken]:
+    """Return the access tokens that every machine has. Any other may have been revoked on the machine that lacks it."""
+    files = [copy.tokens for copy in copies if copy.tokens is not None]
+    return [token for token in files[0] if all(token in others for others in files)] if files else []
+
+
+def rebuilding_warnings(description: Description, copies: Sequence[InstalledCopy]) -> Iterator[str]:
+    known = {str(machine.endpoint) for machine in description.machines}
+    for endpoint in sorted({each for copy in copies for each in copy.manifest.endpoints} - known):
+        yield f"no copy is from the host {endpoint}: if it still runs, rebuild again with its copy, before any install"
+    common = _common_tokens(copies)
+    for name in sorted({token.name for copy in copies for token in copy.tokens or () if token not in common}):
+        yield f"the access token {name} differs between the machines, and was left out: create it again if you need it"
