@@ -1,0 +1,84 @@
+"""``shardraft deploy adopt`` and ``shardraft deploy move``."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import click
+
+from shardraft.cli.common import json_flag, json_of, print_done
+from shardraft.cli.paths import UserPath
+from shardraft.deploy.adoption import adopt_deployment
+from shardraft.deploy.description import AUTHORITY
+from shardraft.deploy.directory import Outcome
+from shardraft.deploy.moving import move_machine
+
+_directory_argument = click.argument("directory", type=UserPath(file_okay=False, path_type=Path), metavar="DIR")
+_json_flag = json_flag("Print the changed machines and clients as JSON.")
+
+
+@click.command("adopt")
+@_directory_argument
+@click.argument("authority", type=UserPath(exists=True, file_okay=False, path_type=Path), metavar="CA_DIR")
+@click.argument(
+    "files", nargs=-1, required=True, type=UserPath(exists=True, dir_okay=False, path_type=Path), metavar="ENV_FILE..."
+)
+@_json_flag
+def adopt_command(directory: Path, authority: Path, files: tuple[Path, ...], as_json: bool) -> None:
+    """Write a deployment for a cluster that was set up by hand.
+
+    \b
+    shardraft deploy adopt prod deploy-pki host-1.env host-2.env host-3.env
+
+    CA_DIR is the directory of shardraft certificates init. Give the environment file of every host and learner.
+    DIR must be new or empty. The command contacts no machine.
+    """
+    outcome = adopt_deployment(directory, authority, files)
+    summary = (
+        f"Wrote the cluster {outcome.description.name} to {directory}.\n"
+        f"From now on, use only the CA in {directory / AUTHORITY}. Keep it secret, and back up {directory}."
+    )
+    _report(directory, outcome, summary, as_json=as_json)
+
+
+@click.command("move")
+@_directory_argument
+@click.argument("old", metavar="ADDRESS")
+@click.argument("new", metavar="NEW_ADDRESS[:PORT]")
+@_json_flag
+def move_command(directory: Path, old: str, new: str, as_json: bool) -> None:
+    """Change the address of a machine.
+
+    \b
+    shardraft deploy move prod 10.0.0.3 10.0.0.13
+
+    The machine keeps its id, its data and your settings, and by default its port.
+    The command changes only DIR, and lists the machines that need shardraft deploy install.
+    """
+    outcome = move_machine(directory, old, new)
+    _report(directory, outcome, f"The machine has the address {new} in {directory}.", as_json=as_json)
+
+
+def _report(directory: Path, outcome: Outcome, summary: str, *, as_json: bool) -> None:
+    machines = [
+        {"address": each.address, "role": each.role, "id": each.id, "directory": str(directory / each.directory)}
+        for each in outcome.machines
+    ]
+    clients = [
+        {"name": each.name, "role": each.role, "directory": str(directory / each.name)} for each in outcome.clients
+    ]
+    if as_json:
+        name = outcome.description.name
+        print_done(json_of({"cluster": name, "machines": machines, "clients": clients, "warnings": outcome.warnings}))
+    else:
+        lines = [summary]
+        if machines:
+            lines.append("\nInstall these directories on their machines, in this order and without --found:")
+            lines += [f"  {each['directory']}  {each['role']} {each['id']}" for each in machines]
+        if clients:
+            lines.append("\nGive each client its directory, as SHARDRAFT_CERTIFICATES:")
+            lines += [f"  {each['directory']}" for each in clients]
+        print_done("\n".join(lines))
+    for warning in outcome.warnings:
+        print(f"warning: {warning}", file=sys.stderr)

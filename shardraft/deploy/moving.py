@@ -1,0 +1,83 @@
+"""``shardraft deploy move``: gives a machine of a deployment another address. It keeps its id, data and settings."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import attrs
+
+from shardraft.deploy import issuing
+from shardraft.deploy.addresses import parse_address
+from shardraft.deploy.description import AUTHORITY, DESCRIPTION, Description, Machine, read_description
+from shardraft.deploy.directory import Outcome, update_deployment
+from shardraft.deploy.files import locked_directory, write_file
+from shardraft.deploy.manifest import GATEWAY
+from shardraft.deploy.rendering import machine_holders
+from shardraft.deploy.writing import GENERATED
+from shardraft.errors import Conflict
+from shardraft.tls.authority import Authority
+
+
+def move_machine(directory: Path, old: str, new: str) -> Outcome:
+    """Change the address ``old`` to ``new``, and update all directories. The outcome lists that machine first.
+
+    The machine keeps its port unless ``new`` has one. A repeated call completes an interrupted one.
+    Raises ``InvalidArgument`` or ``Conflict`` if the machine cannot have that address, and then writes nothing.
+    """
+    read_description(directory)  # This names the cause if there is no directory to lock.
+    source, target = parse_address(old), parse_address(new)
+    with locked_directory(directory):
+        before = read_description(directory)
+        authority = Authority(directory / AUTHORITY)
+        addresses = {each.address for each in before.machines}
+        is_repeated = source.host not in addresses and target.host in addresses
+        if not is_repeated:
+            machine = before.machine(source.host)
+            has_port = new.count(":") == 1 or "]:" in new
+            moved = attrs.evolve(machine, address=target.host, port=target.port if has_port else machine.port)
+            after = _with_machine(before, machine, moved)
+            # These steps precede the new description, so that the same command repeats them after an interruption.
+            if moved.address != machine.address:
+                _rename_directories(directory, machine, moved)
+                _reissue_gateway(authority, after, moved, machine.address)
+            write_file(directory / DESCRIPTION, after.encode())
+    outcome = update_deployment(directory)
+    # While the machine is unreachable at its listed address, no other host can be stopped safely.
+    machines = sorted(outcome.machines, key=lambda each: each.address != target.host)
+    return attrs.evolve(outcome, machines=tuple(machines))
+
+
+def _with_machine(description: Description, machine: Machine, moved: Machine) -> Description:
+    """Replace ``machine``, and every reference to its address. Raises ``InvalidArgument``."""
+
+    def current(address: str) -> str:
+        return moved.address if address == machine.address else address
+
+    machines = [moved if each.id == moved.id else each for each in description.machines]
+    return attrs.evolve(
+        description,
+        machines=tuple(attrs.evolve(each, parents=tuple(map(current, each.parents))) for each in machines),
+        peers=tuple(moved.peer if peer == machine.peer else peer for peer in description.peers),
+        archiver=current(description.archiver),
+    )
+
+
+def _rename_directories(directory: Path, machine: Machine, moved: Machine) -> None:
+    """Rename the machine's directory, and the generated files by which ``update`` recognizes the operator's edits."""
+    roots = [root for root in (directory, directory / GENERATED) if (root / machine.directory).exists()]
+    for root in roots:
+        if (root / moved.directory).exists():
+            raise Conflict(
+                f"{root / moved.directory} exists, and the machine's directory needs that name: move it away"
+            )
+    for root in roots:
+        (root / machine.directory).rename(root / moved.directory)
+
+
+def _reissue_gateway(authority: Authority, description: Description, moved: Machine, former: str) -> None:
+    """Issue the gateway's certificate without the address ``former``, which a renewal would keep as an added name."""
+    holder = machine_holders(description, moved)[GATEWAY]
+    if authority.current_serial(holder.name) is not None:
+        added = issuing._served_names(authority.folder / holder.name) - {former, *holder.serves}
+        serves = [*holder.serves, *sorted(added)]
+        authority.issue(holder.name, holder.role, serves=serves, days=description.certificate_days)
