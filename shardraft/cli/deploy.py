@@ -12,6 +12,7 @@ import click
 
 from shardraft.cli.common import Decorated, json_flag, json_of, print_done
 from shardraft.cli.deploy_install import install_command
+from shardraft.cli.deploy_procedures import adopt_command, move_command
 from shardraft.cli.paths import UserPath
 from shardraft.cli.selecting import single_option
 from shardraft.cli.voters import voters_option
@@ -167,6 +168,8 @@ def deploy_command() -> None:
 
 
 deploy_command.add_command(install_command)
+deploy_command.add_command(adopt_command)
+deploy_command.add_command(move_command)
 
 
 @deploy_command.command("init")

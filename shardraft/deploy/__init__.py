@@ -7,6 +7,8 @@ To write them, start with ``directory``:
 - ``description``: the description of a cluster, and the rules for a valid one.
 - ``addresses``: the spelling of a machine's address.
 - ``rendering``: the variables, certificates and manifest that follow from a description.
+- ``moving``: changes the address of a machine.
+- ``adoption``: describes a cluster that was set up by hand.
 - ``writing``: writes them, and keeps the operator's edits.
 - ``issuing``: issues, renews and revokes the certificates.
 - ``rotation``: the three steps that replace the CA.
@@ -21,6 +23,7 @@ To install a machine's directory, start with ``install``:
 - ``installed_tokens``: installs the token file without its revoked access tokens.
 - ``services``: restarts the services, and waits for them.
 - ``waits``: decides whether a machine can stop, or has caught up.
+- ``takeover``: recognizes a machine of an adopted cluster.
 - ``system``: the user and systemd.
 - ``program``: checks that a service can run this shardraft.
 - ``units``: the text of the units, from the directory ``unit_files``.

@@ -28,6 +28,7 @@ from shardraft.deploy.manifest import ARCHIVER, ARCHIVER_ENVIRONMENT, read_manif
 from shardraft.deploy.services import Services
 from shardraft.deploy.supervisors import advice_without_systemd
 from shardraft.deploy.system import USER, Account, System
+from shardraft.deploy.takeover import is_adopted
 from shardraft.deploy.units import ARCHIVE_UNIT, file_name, main_unit, unit_text
 from shardraft.deploy.waits import local_endpoint
 from shardraft.errors import Conflict, InvalidArgument
@@ -129,10 +130,12 @@ class Installation:
                 "If that address is forwarded to this machine, add --force"
             )
         manual = [*config_dir.glob("host-*.env"), *config_dir.glob("learner-*.env")]
-        for path in sorted(filter(Path.exists, [*manual, *(config_dir / name for name in self._files)])):
+        foreign = sorted(filter(Path.exists, [*manual, *(config_dir / name for name in self._files)]))
+        if foreign and not is_adopted(config_dir, self._data_dir, self._files, manifest):
             raise Conflict(
-                f"{path} was not written by shardraft deploy install, and may belong to another cluster: "
-                f"disable the services that use it, and move {config_dir} away"
+                f"{foreign[0]} was not written by shardraft deploy install, and may belong to another cluster: "
+                f"disable the services that use it, and move {config_dir} away. "
+                "To keep a cluster that was set up by hand, use shardraft deploy adopt"
             )
         if self._options.found and self._services.has_data(self._data_dir):
             raise Conflict(

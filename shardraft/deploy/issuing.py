@@ -59,9 +59,9 @@ def _served_names(folder: Path) -> set[str]:
     return {str(name.value) for name in names if isinstance(name, x509.DNSName | x509.IPAddress)}
 
 
-def issue(authority: Authority, holder: Holder, days: int) -> None:
-    """Issue the holder's certificates. They keep the names that the operator has added, such as a load balancer's."""
-    added = _served_names(authority.folder / holder.name).difference(holder.serves)
+def issue(authority: Authority, holder: Holder, days: int, *, dropped: Collection[str] = ()) -> None:
+    """Issue the holder's certificates. They keep added names, such as a load balancer's, except those ``dropped``."""
+    added = _served_names(authority.folder / holder.name).difference(holder.serves, dropped)
     authority.issue(
         holder.name,
         holder.role,

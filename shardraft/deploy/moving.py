@@ -39,7 +39,8 @@ def move_machine(directory: Path, old: str, new: str) -> Outcome:
             # These steps precede the new description, so that the same command repeats them after an interruption.
             if moved.address != machine.address:
                 _rename_directories(directory, machine, moved)
-                _reissue_gateway(authority, after, moved, machine.address)
+                gateway = machine_holders(after, moved)[GATEWAY]
+                issuing.issue(authority, gateway, after.certificate_days, dropped=[machine.address])
             write_file(directory / DESCRIPTION, after.encode())
     outcome = update_deployment(directory)
     # While the machine is unreachable at its listed address, no other host can be stopped safely.
@@ -72,12 +73,3 @@ def _rename_directories(directory: Path, machine: Machine, moved: Machine) -> No
             )
     for root in roots:
         (root / machine.directory).rename(root / moved.directory)
-
-
-def _reissue_gateway(authority: Authority, description: Description, moved: Machine, former: str) -> None:
-    """Issue the gateway's certificate without the address ``former``, which a renewal would keep as an added name."""
-    holder = machine_holders(description, moved)[GATEWAY]
-    if authority.current_serial(holder.name) is not None:
-        added = issuing._served_names(authority.folder / holder.name) - {former, *holder.serves}
-        serves = [*holder.serves, *sorted(added)]
-        authority.issue(holder.name, holder.role, serves=serves, days=description.certificate_days)
