@@ -18,6 +18,7 @@ from shardraft.archive.copying import Copier
 from shardraft.archive.eras import STEP_US_MAX, DateClock, jump_while_stopped
 from shardraft.archive.schedule import ROUND_INTERVAL_US, Backlog, JobSchedule
 from shardraft.archive.segments import Base, Segment
+from shardraft.archive.states import ARCHIVING, CATCHING_UP, RETRYING, STRANDED, status_line
 from shardraft.archiving import files
 from shardraft.archiving.dates import format_duration, format_time
 from shardraft.archiving.directory import ArchiveDirectory
@@ -51,6 +52,8 @@ class Machinery:
     submit: Callable[[Callable[[], Backup | None]], Future[Backup | None]]
     """Runs a job in the second thread."""
     log: Callable[[str], None]
+    report_status: Callable[[str], None] = lambda line: None
+    """Receives a line of ``archive.states`` after each round."""
 
 
 class Archiver:
@@ -77,6 +80,7 @@ class Archiver:
         self._is_disk_refusing = False
         self._has_checked_clock = False
         self._has_copied = False
+        self._rounds = 0
 
     def run(self) -> Procedure[None]:
         problem, finished_rounds, final_rounds = "", 0, 0
@@ -89,7 +93,7 @@ class Archiver:
                 yield from self._round()
             except (ShardraftError, OSError) as error:
                 if isinstance(error, ShardraftError) and is_cluster_mismatch(error):
-                    raise _of_another_cluster(self.directory.path) from error
+                    raise self._of_another_cluster(self.directory.path) from error
                 is_late = self.options.once and not self.copier.is_behind and (yield from now()) >= deadline_us
                 if is_late or self._is_fatal(error) or (final_rounds and self._is_disk_refusing):
                     raise
@@ -102,6 +106,8 @@ class Archiver:
                     self._log("all shards are being archived again")
                 problem, deadline_us = "", (yield from new_deadline())
                 finished_rounds = 0 if self.copier.is_behind or self._is_waiting() else finished_rounds + 1
+            is_behind = self.copier.is_behind or self.copier.needs_base
+            self._report(RETRYING if problem else CATCHING_UP if is_behind else ARCHIVING, problem)
             if final_rounds >= (1 if problem else 2):
                 return
             yield from self._collect_job()
@@ -182,7 +188,7 @@ class Archiver:
             if its_cluster_id == cluster_id and its_founding_id and not founding_id:
                 raise Unavailable(f"the hosts report no founding id, so {path} may belong to another cluster")
             if its_cluster_id != cluster_id or its_founding_id not in (b"", founding_id):
-                raise _of_another_cluster(path)
+                raise self._of_another_cluster(path)
         directory.cluster_id, directory.founding_id = cluster_id, founding_id
 
     def _check_clock(self) -> Procedure[None]:
@@ -310,8 +316,12 @@ class Archiver:
         if self.is_stopping:
             raise CancelledError
 
+    def _report(self, state: str, problem: str) -> None:
+        self._rounds += 1
+        self._machinery.report_status(status_line(state, self._rounds, problem))
 
-def _of_another_cluster(path: Path) -> Conflict:
-    return Conflict(
-        f"{path} belongs to another cluster: check --endpoint; a new or restored cluster needs a new archive"
-    )
+    def _of_another_cluster(self, path: Path) -> Conflict:
+        """Report that ``path`` is stranded, and return the error that ends the archiver."""
+        problem = f"{path} belongs to another cluster"
+        self._report(STRANDED, problem)
+        return Conflict(f"{problem}: check --endpoint; a new or restored cluster needs a new archive")

@@ -51,6 +51,7 @@ def open_archiver(
     open_router: Callable[[], Router],
     options: ArchiverOptions,
     log: Callable[[str], None],
+    report_status: Callable[[str], None] = lambda line: None,
 ) -> Iterator[ArchiveRun]:
     """Lock or create the archive in ``path``. ``open_router`` must open a new router to ``endpoints`` at each call."""
 
@@ -63,7 +64,7 @@ def open_archiver(
     with closing(ArchiveDirectory(path, log)) as directory, ThreadPoolExecutor(1) as worker:
         if options.adopted is not None and not directory.is_new and not _has_base(path, options.adopted):
             raise InvalidArgument(f"{path} has an archive already, and --base begins a new one: use another directory")
-        machinery = Machinery(DateClock(dates.wall_us, now_us), back_up, worker.submit, log)
+        machinery = Machinery(DateClock(dates.wall_us, now_us), back_up, worker.submit, log, report_status)
         run = ArchiveRun(Archiver(directory, endpoints, options, machinery), open_router)
         try:
             yield run

@@ -25,6 +25,7 @@ from shardraft.cli.replaying import check_archive
 from shardraft.cli.selecting import single_option
 from shardraft.cli.times import format_time
 from shardraft.errors import InvalidArgument
+from shardraft.server.systemd import send_notification
 
 _KEEP_SECONDS_MAX: Final = 1e12
 """A longer ``--keep`` is cut to this, which is still for ever."""
@@ -85,8 +86,9 @@ def archive_command(
     target = target_of(**options)
     keep_us = None if keep_seconds is None else int(min(keep_seconds, _KEEP_SECONDS_MAX) * 1e6)
     chosen = ArchiverOptions(keep_us, once, None if base is None else checked_backup(base))
+    open_router = partial(administrative_router, target)
     with (
-        open_archiver(path, target.endpoints, partial(administrative_router, target), chosen, _log) as archiver,
+        open_archiver(path, target.endpoints, open_router, chosen, _log, _report_status) as archiver,
         _stopping_on_signals(archiver) as signals,
     ):
         end_us = archiver.run()
@@ -114,6 +116,11 @@ def _print_obsolete(path: Path, *, as_json: bool) -> int:
 def _log(line: str) -> None:
     with suppress(OSError):  # Standard error may be on the full disk, or a terminal that has closed.
         print(line, file=sys.stderr, flush=True)
+
+
+def _report_status(line: str) -> None:
+    with suppress(OSError):  # The next round reports again.
+        send_notification(f"STATUS={line}")
 
 
 @contextmanager

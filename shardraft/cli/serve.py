@@ -127,6 +127,7 @@ def serve_options(command: Decorated) -> Decorated:
     """Add the options that ``host`` and ``learner`` share."""
     for option in (
         click.option("--exit-with-parent", is_flag=True, hidden=True, help="Stop when standard input ends."),
+        click.option("--check-start", is_flag=True, hidden=True, help="Make the checks of a start, and exit."),
         click.option("--process-index", type=click.IntRange(0), hidden=True, help="Run only this one of --processes."),
         click.option(
             "--config",
@@ -402,6 +403,7 @@ def _serve(
     certificates: Path | None,
     tls: str | None,
     only_part: int = 0,
+    check_start: bool = False,
     **options: Any,
 ) -> int:
     require_assertions("a host")
@@ -411,7 +413,7 @@ def _serve(
     from shardraft.tls.credentials import Credentials
 
     index, processes = options.pop("process_index"), options.get("processes", 1)
-    if index is None:
+    if index is None and not check_start:
         _warn_of_unknown_variables(options["host"], options["log_level"], options["log_format"])
     if options["http_tunnel"] and options["http"] is None:
         raise click.UsageError("--http-tunnel needs --http")
@@ -430,10 +432,10 @@ def _serve(
     if exit_with_parent:
         stop_with_supervisor()
     machine = ServerOptions(exit_with_parent=exit_with_parent, **options)
-    return _run_command(machine, only_part) if index is None else _run_child(machine, index)
+    return _run_command(machine, only_part, check_start) if index is None else _run_child(machine, index)
 
 
-def _run_command(machine: ServerOptions, only_part: int) -> int:
+def _run_command(machine: ServerOptions, only_part: int, check_start: bool) -> int:
     from shardraft.server.app import run
     from shardraft.server.processes.learner_parts import check_stored_parts
     from shardraft.server.processes.options import check_count, lone_part_options
@@ -441,6 +443,9 @@ def _run_command(machine: ServerOptions, only_part: int) -> int:
     if machine.parents:
         check_stored_parts(machine)
     check_count(machine)
+    if check_start:
+        _check_start(machine)
+        return 0
     if only_part:
         part = lone_part_options(machine, only_part - 1)
         # A sibling would create its parent directory readable for all users. The process reports any failure.
@@ -453,6 +458,15 @@ def _run_command(machine: ServerOptions, only_part: int) -> int:
 
     _check_shards_chosen(machine)
     return run_service(machine, click.get_current_context().meta[ARGUMENTS])
+
+
+def _check_start(machine: ServerOptions) -> None:
+    from shardraft.gateway.access_tokens import decode_tokens, read_token_file
+    from shardraft.server.preflight import check_without_start
+
+    check_without_start(machine)
+    if machine.http_tokens is not None:  # Otherwise only the gateway's process reads this file.
+        decode_tokens(read_token_file(machine.http_tokens), machine.http_tokens)
 
 
 def _run_child(machine: ServerOptions, index: int) -> int:

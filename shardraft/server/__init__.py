@@ -10,6 +10,7 @@ Startup and shutdown:
 - ``app``: the entry point, signal handling and exit codes.
 - ``open_files``: divides the limit on open files between files and sockets.
 - ``options``: the validated command line.
+- ``preflight``: the checks of the options at a start.
 - ``processes``: the supervisor, which runs the processes of ``--processes`` and the HTTP gateway.
 - ``config_file``: the TOML configuration file.
 - ``boot``: creates or opens the data directory.

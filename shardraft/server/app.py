@@ -31,13 +31,13 @@ from shardraft.server.boot import (
     open_voter_store,
     prepare_rejoin,
 )
-from shardraft.server.certificates import check_certificates
 from shardraft.server.disk import as_storage_error
 from shardraft.server.joining import fetch_cluster_id, fetch_learners, fetch_map_from_process_0, fetch_shard_map
 from shardraft.server.open_files import fit_open_files
 from shardraft.server.options import ServerOptions
 from shardraft.server.permits import apply_permit
-from shardraft.server.processes.gateway import GatewayProcess, check_gateway_options, gateway_arguments, wait_for_port
+from shardraft.server.preflight import check_process
+from shardraft.server.processes.gateway import GatewayProcess, gateway_arguments, wait_for_port
 from shardraft.server.processes.learner_parts import check_enough_shards
 from shardraft.server.processes.options import check_unclaimed
 from shardraft.server.running import Running
@@ -52,7 +52,7 @@ from shardraft.storage.map_size import fitting_learner_quota, fitting_quota
 from shardraft.storage.state.pages import OnChecked
 from shardraft.storage.store import DiskStore
 from shardraft.transport.budget import limit_sockets
-from shardraft.transport.sockets import check_listen_address, open_listeners, why_not_connected
+from shardraft.transport.sockets import open_listeners, why_not_connected
 
 EXIT_REFUSED: Final = 1
 EXIT_USAGE: Final = 2
@@ -291,9 +291,7 @@ def run(options: ServerOptions) -> int:
     sys.setswitchinterval(_SWITCH_SECONDS)
     telemetry = Telemetry(options.host)
     try:
-        options = attrs.evolve(apply_permit(options), http_credentials=check_certificates(options))
-        check_listen_address(options.listen.host, insecure=options.may_listen_anywhere)
-        check_gateway_options(options)
+        options = attrs.evolve(apply_permit(options), http_credentials=check_process(options))
         hosts = max(1, len(options.peers), len(options.parents), len(options.join))
         config, sockets_max = fit_open_files(options.config, hosts, telemetry)
     except InvalidArgument as error:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import socket
 from contextlib import suppress
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from shardraft.server.telemetry import Telemetry
+if TYPE_CHECKING:
+    from shardraft.server.telemetry import Telemetry
 
 TO_SUPERVISOR: Final = "stdout"
 """The ``NOTIFY_SOCKET`` of a child of ``--processes``, whose supervisor reads notifications from standard output."""
@@ -15,6 +16,14 @@ TO_SUPERVISOR: Final = "stdout"
 
 def notify(state: str, telemetry: Telemetry) -> None:
     """Send ``state`` to the socket in ``NOTIFY_SOCKET``, if that is set. A failure is only logged."""
+    try:
+        send_notification(state)
+    except OSError as error:
+        telemetry.warn("notify-failed", socket=os.environ["NOTIFY_SOCKET"], reason=error.strerror or str(error))
+
+
+def send_notification(state: str) -> None:
+    """Like ``notify``, but raises ``OSError``."""
     address = os.environ.get("NOTIFY_SOCKET")
     if not address:
         return
@@ -22,9 +31,6 @@ def notify(state: str, telemetry: Telemetry) -> None:
         with suppress(BrokenPipeError):  # The supervisor has exited, which already stops this process.
             os.write(1, f"{state}\n".encode())
         return
-    try:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
-            sender.setblocking(False)  # A stalled service manager must not stall the main loop.
-            sender.sendto(state.encode(), "\0" + address[1:] if address.startswith("@") else address)
-    except OSError as error:
-        telemetry.warn("notify-failed", socket=address, reason=error.strerror or str(error))
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+        sender.setblocking(False)  # A stalled service manager must not stall the main loop.
+        sender.sendto(state.encode(errors="replace"), "\0" + address[1:] if address.startswith("@") else address)

@@ -15,17 +15,16 @@ from shardraft.errors import InvalidArgument, StorageError
 from shardraft.platform.processes import machine_memory_bytes
 from shardraft.reporting import CANNOT_LISTEN, EXIT_REFUSED, EXIT_USAGE
 from shardraft.server.app import EXIT_FAILED, PortRefused, first_error, open_gateway
-from shardraft.server.certificates import check_certificates
 from shardraft.server.options import ServerOptions
 from shardraft.server.permits import apply_permit
-from shardraft.server.processes.gateway import check_gateway_options, wait_for_port
-from shardraft.server.processes.options import check_collisions, has_sibling_with_data, process_options
+from shardraft.server.preflight import checked_processes
+from shardraft.server.processes.gateway import wait_for_port
+from shardraft.server.processes.options import has_sibling_with_data
 from shardraft.server.processes.service import Service
 from shardraft.server.processes.supervisor import Child, ChildCommand
 from shardraft.server.telemetry import Telemetry, log_to_stderr
 from shardraft.storage.directory import DataDirectory
 from shardraft.storage.identity import read_identity_file
-from shardraft.transport.sockets import check_listen_address
 
 PROCESS_MEMORY_BYTES: Final = 1 << 30
 """The memory to plan for each process with the default settings."""
@@ -120,12 +119,7 @@ def run_service(machine: ServerOptions, arguments: Sequence[str]) -> int:
     telemetry = Telemetry(machine.host)
     try:
         apply_permit(machine)  # Without a permit, no sibling may start either.
-        processes = [process_options(machine, index) for index in range(machine.processes)]
-        for process in processes:
-            check_collisions(machine, process)
-            check_certificates(process)
-        check_listen_address(machine.listen.host, insecure=machine.may_listen_anywhere)
-        check_gateway_options(machine)
+        processes = checked_processes(machine)
     except InvalidArgument as error:
         telemetry.fail(error)
         return EXIT_USAGE
