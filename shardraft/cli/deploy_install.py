@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from shardraft.cli.common import json_flag, print_done, print_json
+from shardraft.cli.environment import EnvironmentCommand
 from shardraft.cli.paths import UserPath
 from shardraft.deploy.environment_file import read_environment
 from shardraft.deploy.manifest import CONFIG_DIR, Manifest
@@ -22,7 +23,12 @@ from shardraft.errors import InvalidArgument
     is_flag=True,
     help="Let this machine found the cluster, once. A majority of the original machines needs it. A repeat is ignored.",
 )
-@click.option("--rejoin", is_flag=True, help="Let this machine rejoin the cluster once, after it has lost its data.")
+@click.option(
+    "--rejoin",
+    is_flag=True,
+    help="Let this machine rejoin the cluster once, after it has lost its data. After a restore, also move the "
+    "directory of a stranded learner or archiver aside.",
+)
 @click.option("--dry-run", is_flag=True, help="Print every step, and change nothing.")
 @click.option(
     "--force",
@@ -47,9 +53,9 @@ def install_command(directory: Path, as_json: bool, **options: Any) -> None:
     sudo shardraft deploy install 10.0.0.1 --found
     sudo shardraft deploy install 10.0.0.4
 
-    Creates the user shardraft, copies the files to /etc/shardraft, and keeps the data in /var/lib/shardraft. Run it
-    again after each update: it reloads new certificates, and restarts the service only when the cluster can spare this
-    machine. It never deletes data.
+    Creates the user shardraft, copies the files to /etc/shardraft, and by default keeps the data in
+    /var/lib/shardraft. Run it again after each update: it reloads new certificates, and restarts the service only when
+    the cluster can spare this machine. It never deletes data.
     """
     from shardraft.deploy.install import Installation, InstallOptions
     from shardraft.deploy.program import running_program
@@ -65,7 +71,8 @@ def install_command(directory: Path, as_json: bool, **options: Any) -> None:
             print_done(line)
 
     installation = Installation(directory, InstallOptions(program=running_program(), **options), System(), report)
-    _check_service_options(directory, installation.manifest)
+    for warning in _check_service_options(directory, installation.manifest):
+        report(f"warning: {warning}")
     outcome = installation.run()
     if as_json:
         print_json({"id": installation.manifest.id, "steps": steps, "outcome": outcome})
@@ -73,8 +80,11 @@ def install_command(directory: Path, as_json: bool, **options: Any) -> None:
         print_done(outcome)
 
 
-def _check_service_options(directory: Path, manifest: Manifest) -> None:
-    """Parse the service's options and settings as the service will, so that a typing error stops no running host."""
+def _check_service_options(directory: Path, manifest: Manifest) -> list[str]:
+    """Parse the service's options and settings as the service will, so that a typing error stops no running host.
+
+    Returns a warning for each variable that matches no option.
+    """
     from shardraft.cli.serve import config_of, host_command, learner_command
 
     path, command = directory / manifest.environment_file, host_command if manifest.role == "host" else learner_command
@@ -88,6 +98,8 @@ def _check_service_options(directory: Path, manifest: Manifest) -> None:
         os.environ.update(variables)
         with command.make_context(manifest.role, ["--id", str(manifest.id), "--data-dir", "/"]) as context:
             config_of(context.params["config_path"], manifest.processes, is_learner=manifest.role == "learner")
+        assert isinstance(command, EnvironmentCommand)
+        return [f"{path}: {name} has no effect; {advice}" for name, advice in command.unknown_variables().items()]
     except click.UsageError as error:
         raise InvalidArgument(f"{path}: {error.format_message()}") from None
     finally:

@@ -21,9 +21,15 @@ To install a machine's directory, start with ``install``:
 - ``installed_files``: reads, checks and copies the files.
 - ``installed_credentials``: installs the certificates, and refuses a second copy of the deployment.
 - ``installed_tokens``: installs the token file without its revoked access tokens.
+- ``service_files``: writes a service's unit and options, and puts the former ones back.
+- ``start_check``: runs the start checks of a host or learner on the new files.
+- ``forwarding``: the options of a machine whose address is on no interface.
+- ``machine_directories``: chooses and prepares the directories of the data and the archive.
 - ``services``: restarts the services, and waits for them.
-- ``waits``: decides whether a machine can stop, or has caught up.
 - ``takeover``: recognizes a machine of an adopted cluster.
+- ``observer``: asks the running processes for their state.
+- ``verdicts``: judges a machine by their answers.
+- ``waits``: decides whether a machine can stop.
 - ``system``: the user and systemd.
 - ``program``: checks that a service can run this shardraft.
 - ``units``: the text of the units, from the directory ``unit_files``.

@@ -6,35 +6,40 @@ Every step compares the machine with the directory first, so a run after an inte
 from __future__ import annotations
 
 import fcntl
-import hashlib
 import os
 import shlex
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 import attrs
 
-from shardraft import __version__
 from shardraft.deploy import installed_files as installed
-from shardraft.deploy.environment_file import read_environment
+from shardraft.deploy import machine_directories as directories
+from shardraft.deploy.environment_file import read_environment, read_lines, variables_of, with_variables
 from shardraft.deploy.files import PRIVATE, write_file
+from shardraft.deploy.forwarding import forwarded_variables, is_forwarded
 from shardraft.deploy.install_record import InstallRecord, read_install_record
 from shardraft.deploy.installed_credentials import CredentialUpdate, is_credential
-from shardraft.deploy.manifest import ARCHIVER, ARCHIVER_ENVIRONMENT, read_manifest
+from shardraft.deploy.locations import variable_warnings
+from shardraft.deploy.manifest import ARCHIVER, ARCHIVER_ENVIRONMENT, MANIFEST, TOKENS, read_manifest
+from shardraft.deploy.observer import Observer
+from shardraft.deploy.service_files import ServiceFiles
 from shardraft.deploy.services import Services
+from shardraft.deploy.start_check import why_not_start
 from shardraft.deploy.supervisors import advice_without_systemd
 from shardraft.deploy.system import USER, Account, System
 from shardraft.deploy.takeover import is_adopted
-from shardraft.deploy.units import ARCHIVE_UNIT, file_name, main_unit, unit_text
-from shardraft.deploy.waits import local_endpoint
+from shardraft.deploy.units import ARCHIVE_UNIT, main_unit, read_overrides, settings_of
+from shardraft.deploy.verdicts import State, Verdict
 from shardraft.errors import Conflict, InvalidArgument
-from shardraft.server.permits import FOUND, JOIN, REJOIN, encode_permit, is_member, read_permit
+from shardraft.server.permits import FOUND, JOIN, REJOIN, encode_permit, is_member, read_permit, was_emptied
 from shardraft.storage.directory import PERMIT_NAME
-from shardraft.storage.siblings import process_ids, sibling_directory
+from shardraft.storage.siblings import process_ids, sibling_directories, sibling_directory
+from shardraft.tls.revocation import REVOKED
 
 _ADD_USER: Final = ("useradd", "--system", "--user-group", "--no-create-home", "--home-dir=/", "--shell=/bin/false")
 
@@ -59,14 +64,15 @@ class Installation:
         self._check_options()
         self._files = installed.read_files(directory, manifest)
         self._unit = main_unit(manifest)
-        self._data_dir = system.data_root / str(manifest.id)
-        variables = read_environment(directory / manifest.environment_file)
-        listen = variables.get(f"SHARDRAFT_{manifest.role.upper()}_LISTEN", "")
-        self._services = Services(manifest, local_endpoint(listen, manifest), system, options.timeout_seconds, report)
+        self._name = f"{manifest.role} {manifest.id}"
+        self._variables = read_environment(directory / manifest.environment_file)
+        self._services = Services(system, options.timeout_seconds, report)
 
     def run(self) -> str:
         """Perform all steps, and return a sentence about the machine's state. Raises ``ShardraftError``."""
-        options, system = self._options, self._system
+        options, system, manifest = self._options, self._system, self.manifest
+        for warning in variable_warnings(self._variables, manifest.role, manifest.id):
+            self._warn(f"{self._directory / manifest.environment_file}: {warning}")
         if not system.has_systemd():
             return self._advise()
         system.check_program(options.program)
@@ -96,39 +102,56 @@ class Installation:
             raise InvalidArgument(f"{manifest.address} is {kind}, so it cannot found the cluster: omit --found")
 
     def _install(self) -> str:
-        record = read_install_record(self._system.config_dir, self.manifest, allow_older=self._options.force)
+        manifest, options, system = self.manifest, self._options, self._system
+        record = read_install_record(system.config_dir, manifest, allow_older=options.force)
+        self._former_variables = self._installed_variables()
+        self._place = directories.data_place(manifest, self._variables, system, self._warn, rejoin=options.rejoin)
+        self._data_dir = self._place.path
+        self._adapt_to_address(is_first=record is None)
         self._record = record or self._new_record()
-        credentials = CredentialUpdate(
-            self._directory, self._files, self._system.config_dir, self.manifest, force=self._options.force
-        )
-        if self._system.account() is None:
+        archive = directories.archive_place(manifest, system, self._warn) if "archive" in manifest.services else None
+        credentials = CredentialUpdate(self._directory, self._files, system.config_dir, manifest, force=options.force)
+        if system.account() is None:
             self._command(*_ADD_USER, USER)
-        self._make_directory(self._system.config_dir)
-        self._update_record(revision=self.manifest.revision)
-        for parent in sorted({parent for name in self._files for parent in name.parents[:-1]}):
-            self._make_directory(self._system.config_dir / parent)
-        # Credentials carry the revocations. So they are installed before any wait, and are never rolled back.
-        has_new_certificates = credentials.apply(self._step, self._account.group)
-        has_new_certificates |= self._copy_files()
+        self._make_directory(system.config_dir)
+        read_at_start = {name: data for name, data in self._files.items() if installed.needs_restart(name, manifest)}
+        files = ServiceFiles(system, self._unit, options.program, self._place, read_at_start)
+        if self._needs_start(files, self._record.started) and (cause := self._why_not_start(self._files, files)):
+            self._refuse(cause, files, credentials)
+        self._install_credentials(credentials)
         self._prepare_data_directory()
         self._grant_permit()
-        self._write_units()
-        outcome = self._run_main_service(has_new_certificates)
-        if "archive" in self.manifest.services:
-            self._run_archiver()
-        else:
+        outcome = self._run_main_service(files)
+        if archive is None:
             self._remove_archiver()
-        return "nothing was changed (--dry-run)" if self._options.dry_run else outcome
+        else:
+            outcome += f"; {self._run_archiver(archive)}"
+        return "nothing was changed (--dry-run)" if options.dry_run else outcome
 
-    def _new_record(self) -> InstallRecord:
-        """Return the first record. Raises ``Conflict`` if the machine is another, or in use."""
-        manifest, system, config_dir = self.manifest, self._system, self._system.config_dir
-        # Behind a NAT device, a machine lacks the address that it advertises.
-        if system.has_systemd() and not self._options.force and not system.has_address(manifest.address):
+    def _installed_variables(self) -> dict[str, str]:
+        path = self._system.config_dir / self.manifest.environment_file
+        return variables_of(path.read_text(errors="replace").splitlines()) if path.is_file() else {}
+
+    def _adapt_to_address(self, *, is_first: bool) -> None:
+        """Listen on all interfaces if the machine's address is forwarded. Raises ``Conflict`` for another machine."""
+        manifest, name = self.manifest, Path(self.manifest.environment_file)
+        changes = forwarded_variables(self._variables, manifest)
+        if not (is_first or changes) or not self._system.has_systemd() or self._system.has_address(manifest.address):
+            return
+        if not (self._options.force or is_forwarded(self._former_variables, manifest)):
             raise Conflict(
                 f"this machine does not have the address {manifest.address}: give its own directory. "
                 "If that address is forwarded to this machine, add --force"
             )
+        if changes:
+            self._report(f"listen on all interfaces, because {manifest.address} is on none of them")
+            self._variables |= changes
+            lines = with_variables(read_lines(self._directory / name), changes)
+            self._files[name] = "".join(f"{line}\n" for line in lines).encode()
+
+    def _new_record(self) -> InstallRecord:
+        """Return the first record. Raises ``Conflict`` if the machine is in use."""
+        manifest, config_dir = self.manifest, self._system.config_dir
         manual = [*config_dir.glob("host-*.env"), *config_dir.glob("learner-*.env")]
         foreign = sorted(filter(Path.exists, [*manual, *(config_dir / name for name in self._files)]))
         if foreign and not is_adopted(config_dir, self._data_dir, self._files, manifest):
@@ -137,7 +160,7 @@ class Installation:
                 f"disable the services that use it, and move {config_dir} away. "
                 "To keep a cluster that was set up by hand, use shardraft deploy adopt"
             )
-        if self._options.found and self._services.has_data(self._data_dir):
+        if self._options.found and self._has_data():
             raise Conflict(
                 f"{self._data_dir} has the data of an existing cluster: omit --found if it is that of "
                 f"{manifest.cluster}, and otherwise move it away"
@@ -150,6 +173,9 @@ class Installation:
         self._report(text)
         if not self._options.dry_run:
             action()
+
+    def _warn(self, text: str) -> None:
+        self._report(f"warning: {text}")
 
     def _command(self, *command: str) -> None:
         self._step(f"run {shlex.join(command)}", partial(self._system.run, *command))
@@ -174,50 +200,75 @@ class Installation:
         if not path.is_dir() or not installed.has_access(path, installed.DIRECTORY_MODE, self._account.group):
             self._step(f"create {path} (root:{USER}, mode {installed.DIRECTORY_MODE:o})", make)
 
-    def _copy_files(self) -> bool:
-        """Copy the files that differ, except the credentials. Returns whether a certificate or key is among them."""
-        group, has_new_certificates = self._account.group, False
-        for name, data in self._files.items():
-            path = self._system.config_dir / name
-            if not is_credential(name, self.manifest) and not installed.is_current(path, data, group):
-                self._step(installed.writing(path), partial(installed.copy_file, path, data, group))
-                has_new_certificates |= name.suffix in (".crt", ".key", ".crl")
-        return has_new_certificates
+    def _needs_start(self, files: ServiceFiles, started: str) -> bool:
+        return files.are_changed or started != files.digest or not self._system.unit_state(files.unit).is_running
 
-    def _write_units(self) -> None:
-        for unit in [self._unit, *([ARCHIVE_UNIT] if "archive" in self.manifest.services else [])]:
-            path, data = self._system.unit_dir / file_name(unit), unit_text(unit, self._options.program).encode()
-            if not path.is_file() or path.read_bytes() != data:
-                self._step(f"write {path}", partial(write_file, path, data))
+    def _why_not_start(self, contents: Mapping[Path, bytes], files: ServiceFiles) -> str:
+        """Return why the host or learner would not start once ``contents`` are installed, or ""."""
+        if self._options.dry_run:
+            return ""
+        manifest, system, account = self.manifest, self._system, self._account
+        # The service could not read a directory that has not been prepared yet.
+        data_dir = self._data_dir if directories.is_owned(self._data_dir, account) else "/nonexistent"
+        command = [*self._options.program, manifest.role, f"--id={manifest.id}", f"--data-dir={data_dir}"]
+        settings = settings_of([files.unit_text, *read_overrides(system.unit_dir, self._unit)], manifest.id)
+        return why_not_start(system, command, settings, contents, account.group)
+
+    def _refuse(self, cause: str, files: ServiceFiles, credentials: CredentialUpdate) -> NoReturn:
+        """Refuse the options. Revocations must not wait for their correction, if the service can start with them."""
+        contents = {name: data for name, data in self._files.items() if is_credential(name, self.manifest)}
+        paths = {self._system.config_dir / name: contents[name] for name in contents if name.name in (REVOKED, TOKENS)}
+        differs = any(not path.is_file() or path.read_bytes() != data for path, data in paths.items())
+        effect, has_revocations = "Nothing was replaced", differs and bool(self._former_variables)
+        if has_revocations and not self._why_not_start(contents, files):
+            self._install_credentials(credentials)
+            effect = "Only the certificates and revocations were installed"
+        elif has_revocations:
+            effect += ", so new revocations do not apply yet"
+        raise InvalidArgument(
+            f"{self._name} would not start as the user {USER}: {cause}. "
+            f"{effect}. Correct the cause, and run this command again"
+        )
+
+    def _install_credentials(self, credentials: CredentialUpdate) -> None:
+        """Install the files that carry the revocations. This precedes every wait, and is never rolled back."""
+        config_dir, group = self._system.config_dir, self._account.group
+        self._update_record(revision=self.manifest.revision)
+        for parent in sorted({parent for name in self._files for parent in name.parents[:-1]}):
+            self._make_directory(config_dir / parent)
+        has_new_certificates = credentials.apply(self._step, group)
+        if not installed.is_current(path := config_dir / MANIFEST, data := self._files[Path(MANIFEST)], group):
+            self._step(installed.writing(path), partial(installed.copy_file, path, data, group))
+        if has_new_certificates and self._system.unit_state(self._unit).state == "active":
+            self._command("systemctl", "reload", self._unit)
 
     # The data directory.
 
+    def _has_data(self) -> bool:
+        return any(map(is_member, [self._data_dir, *sibling_directories(self._data_dir, self.manifest.id).values()]))
+
     def _prepare_data_directory(self) -> None:
-        """Create the directory, and give the service what root has put there, as a mount or a restore does."""
-        data_dir, account = self._data_dir, self._account
-
-        def prepare() -> None:
-            data_dir.parent.mkdir(exist_ok=True)
-            data_dir.parent.chmod(data_dir.parent.stat().st_mode | 0o055)  # The service must open it, to sync it.
-            data_dir.mkdir(exist_ok=True)
-            data_dir.chmod(0o700)
-            os.chown(data_dir, account.user, account.group)
-            for _, directories, names, descriptor in os.fwalk(data_dir.resolve()):
-                for name in (*directories, *names):
-                    os.chown(name, account.user, account.group, dir_fd=descriptor, follow_symlinks=False)
-
-        is_replaced = not data_dir.is_dir() or data_dir.stat().st_uid != account.user
+        is_replaced = not directories.is_owned(self._data_dir, self._account)
         if is_replaced:
             self._update_record(started="")  # A running service still has its former directory open.
         if is_replaced or not self._system.unit_state(self._unit).is_running:
-            self._step(f"prepare {data_dir} ({USER}:{USER}, mode 700)", prepare)
+            self._prepare(self._data_dir)
+
+    def _prepare(self, path: Path) -> None:
+        self._step(f"prepare {path} ({USER}:{USER}, mode 700)", partial(directories.prepare, path, self._account))
+
+    def _move_aside(self, unit: str, path: Path) -> Path:
+        target = directories.aside_path(path)
+        self._command("systemctl", "stop", unit)
+        self._step(f"move {path} to {target}", partial(directories.move_aside, path, target, self._account))
+        return target
 
     def _grant_permit(self) -> None:
         options, manifest, data_dir = self._options, self.manifest, self._data_dir
         siblings = process_ids(manifest.id, manifest.processes)[1:]
-        directories = [data_dir, *(sibling_directory(data_dir, host, manifest.role) for host in siblings)]
-        empty = [path for path in directories if not is_member(path)]
-        if len(empty) < len(directories):
+        paths = [data_dir, *(sibling_directory(data_dir, host, manifest.role) for host in siblings)]
+        empty = [path for path in paths if not is_member(path)]
+        if len(empty) < len(paths):
             self._update_record(may_found=False, may_join=False)
         permit = self._record.choose_permit(found=options.found, rejoin=options.rejoin)
         if options.found and permit != FOUND and read_permit(data_dir) != FOUND:
@@ -226,8 +277,14 @@ class Installation:
                 f"Only if the cluster was never founded, stop the service, move {self._system.config_dir} away, "
                 "and install again"
             )
-        if options.rejoin and not empty:
-            self._report(f"--rejoin is ignored: {data_dir} has its data")
+        if options.rejoin and not empty and manifest.role == "host":
+            self._report(f"--rejoin is ignored for {self._name}: {data_dir} has its data")
+        if options.rejoin and empty == paths and read_permit(data_dir) == FOUND and not was_emptied(data_dir):
+            self._report(
+                f"--rejoin is ignored: {self._name} has not used its permit to found, and would never get another. "
+                f"If the cluster exists, delete {data_dir / PERMIT_NAME}, and run this command again"
+            )
+            return
         if permit and empty:
             # A process reads its permit when it starts. The permit is recorded before that start, and after it has
             # been written. So an interruption neither loses the permit nor lets it be used twice.
@@ -247,39 +304,109 @@ class Installation:
 
     # Services.
 
-    def _run_main_service(self, has_new_certificates: bool) -> str:
-        options, services, unit = self._options, self._services, self._unit
-        settings = self._digest(unit, [name for name in self._files if installed.needs_restart(name, self.manifest)])
-        state, is_outdated = self._system.unit_state(unit), self._record.started != settings
-        was_serving = state.is_running and services.has_data(self._data_dir) and not is_outdated
-        if has_new_certificates and state.state == "active":
-            self._command("systemctl", "reload", unit)
-        if state.is_running and is_outdated and self.manifest.role == "host" and not options.force:
-            self._step(
-                "wait until this machine can be stopped, and put it into maintenance mode", self._await_safe_stop
-            )
-        if is_outdated or not state.is_running:
+    def _observer(self, variables: Mapping[str, str]) -> Observer:
+        return Observer(self.manifest, variables, self._system.config_dir, self._data_dir)
+
+    def _run_main_service(self, files: ServiceFiles) -> str:
+        options, unit, former_start = self._options, self._unit, self._record.started
+        state, needs_start = self._system.unit_state(unit), self._needs_start(files, former_start)
+        if needs_start and state.is_running and self.manifest.role == "host" and not options.force:
+            self._await_safe_stop()
+        if needs_start:
+            self._update_record(started="")
+        files.write(self._step, self._account.group)
+        if needs_start:
             self._restart(unit)
-            self._update_record(started=settings)
+            self._update_record(started=files.digest)
         if not state.is_enabled:
             self._command("systemctl", "enable", unit)
-        outcome = f"{unit} was started, and --force skips the wait for it"
-        if not options.force:
-            self._report(f"wait until {unit} is up and has caught up")
-            needs_leaders = was_serving or self._record.is_away
-            outcome = "" if options.dry_run else services.await_start(unit, self._data_dir, needs_leaders=needs_leaders)
-            if not options.dry_run and is_member(self._data_dir):
-                self._update_record(may_found=False)
-            if self._record.is_away:
-                self._step("end maintenance mode", services.end_maintenance)
-                self._update_record(is_away=False)
-        return outcome
+        if options.force:
+            if options.rejoin and self.manifest.role == "learner" and self._has_data():
+                self._report(f"--rejoin is ignored: --force skips the wait that shows whether {self._name} is stranded")
+            return _unchecked(unit, was_started=needs_start)
+        verdict, note = self._await_main_service(self._variables), ""
+        if options.rejoin and verdict.state is State.STRANDED:
+            note = f"; its former data is in {self._empty_stranded_learner(files)}"
+            verdict = self._await_main_service(self._variables)
+        elif options.rejoin and self.manifest.role == "learner" and not needs_start:
+            self._report(f"--rejoin is ignored for {self._name}: it does not report that it is stranded")
+        if verdict.state is State.UP:
+            return f"{self._name} is up, and has caught up{note}"
+        if verdict.state is State.AWAITS_PEERS:
+            return f"{self._name} is running, and awaits its peers: {verdict.reason}{note}"
+        if verdict.state is State.STRANDED:
+            raise Conflict(f"{verdict.reason}: run this command again with --rejoin, which moves its data aside")
+        failure = self._services.explain_failure(unit, verdict)
+        if verdict.state is not State.STARTING and files.can_restore and (state.is_running or self._has_data()):
+            raise Conflict(f"{failure}. {self._roll_back(files, former_start)}")
+        raise Conflict(
+            failure + (self._empty_disk_advice() if verdict.state is State.STOPPED else ". It keeps running")
+        )
 
     def _await_safe_stop(self) -> None:
-        if self._services.has_data(self._data_dir):
-            self._services.await_safe_stop(
-                lambda is_away: self._update_record(is_away=is_away), owns_mark=self._record.is_away
+        observer = self._observer(self._former_variables or self._variables)
+        # Only a host that has never entered its cluster may stop at once. Missing files alone do not prove that.
+        is_new = not self._has_data() and (self._data_dir / PERMIT_NAME).exists()
+        if self._options.dry_run or not is_new or observer.is_in_cluster():
+            self._step(
+                "wait until this machine can be stopped, and put it into maintenance mode",
+                lambda: self._services.await_safe_stop(
+                    observer, lambda is_away: self._update_record(is_away=is_away), owns_mark=self._record.is_away
+                ),
             )
+
+    def _await_main_service(self, variables: Mapping[str, str]) -> Verdict:
+        self._report(f"wait for {self._unit}")
+        observer = self._observer(variables)
+        verdict = Verdict(State.UP)
+        if not self._options.dry_run:
+            verdict = self._services.await_start(self._unit, self._name, observer)
+            if is_member(self._data_dir):
+                self._update_record(may_found=False)
+        if self._record.is_away and verdict.state is State.UP:
+            self._step("end maintenance mode", partial(self._services.end_maintenance, observer))
+            self._update_record(is_away=False)
+        elif self._record.is_away and verdict.state is State.AWAITS_PEERS:
+            self._report("maintenance mode stays on until it expires, or until this command finds the machine up")
+        return verdict
+
+    def _empty_stranded_learner(self, files: ServiceFiles) -> Path:
+        """Start the learner on an empty directory, and return where its former data is."""
+        if self._data_dir.resolve().is_mount():
+            raise Conflict(
+                f"a restore has stranded {self._name}, and {self._data_dir} is a mount point, which cannot be moved: "
+                f"stop {self._unit}, move the files in it to another volume, and run this command again"
+            )
+        target = self._move_aside(self._unit, self._data_dir)
+        self._grant_permit()
+        self._restart(self._unit)
+        self._update_record(started=files.digest)
+        return target
+
+    def _roll_back(self, files: ServiceFiles, former_start: str) -> str:
+        """Restart the host or learner with its former options, and return a sentence about the result."""
+        if cause := self._why_not_start(files.former_options, files):
+            return f"The new options stay, because the former ones would not start either ({cause})"
+        self._update_record(started="")
+        files.restore(self._step, self._account.group)
+        self._restart(self._unit)
+        self._update_record(started=former_start)
+        verdict = self._await_main_service(self._former_variables)
+        if verdict.state in (State.UP, State.AWAITS_PEERS):
+            return f"The former options are back, and {self._name} runs with them"
+        failure = verdict.reason or f"it has stopped again{self._empty_disk_advice()}"
+        return f"The former options are back, but {failure}"
+
+    def _empty_disk_advice(self) -> str:
+        data_dir = self._data_dir
+        if is_member(data_dir):
+            return ""
+        if (data_dir / PERMIT_NAME).exists() and not was_emptied(data_dir):
+            return ". Its permit is unused: correct the cause, and run the same command again"
+        return (
+            f". {data_dir} has no data. If this machine has run before, check that its volume is mounted. "
+            "If its data is lost, run this command again with --rejoin"
+        )
 
     def _remove_archiver(self) -> None:
         """Stop an archiver that has moved to another machine, and delete its key, which has the role admin."""
@@ -293,29 +420,64 @@ class Installation:
             self._step(f"delete {path}", partial(path.unlink, missing_ok=True))
         self._step(f"delete {config_dir / ARCHIVER}", partial(shutil.rmtree, config_dir / ARCHIVER))
 
-    def _run_archiver(self) -> None:
-        settings = self._digest(ARCHIVE_UNIT, [Path(ARCHIVER_ENVIRONMENT)])
-        state = self._system.unit_state(ARCHIVE_UNIT)
-        if self._record.archiver_started != settings or not state.is_running:
+    def _run_archiver(self, place: directories.Place) -> str:
+        options, system, name = self._options, self._system, Path(ARCHIVER_ENVIRONMENT)
+        files = ServiceFiles(system, ARCHIVE_UNIT, options.program, place, {name: self._files[name]})
+        state = system.unit_state(ARCHIVE_UNIT)
+        needs_start = self._needs_start(files, self._record.archiver_started)
+        if place.location is not None and not directories.is_owned(place.path, self._account):
+            self._prepare(place.path)  # systemd prepares only the default directory.
+            needs_start = True
+        if needs_start:
+            self._update_record(archiver_started="")
+        files.write(self._step, self._account.group)
+        if needs_start:
             self._restart(ARCHIVE_UNIT)
-            self._update_record(archiver_started=settings)
-            if not self._options.force:
-                self._step(f"wait until {ARCHIVE_UNIT} is up", self._services.await_archiver)
+            self._update_record(archiver_started=files.digest)
         if not state.is_enabled:
             self._command("systemctl", "enable", ARCHIVE_UNIT)
+        if options.force:
+            return _unchecked(ARCHIVE_UNIT, was_started=needs_start)
+        verdict, note = self._await_archiver(), ""
+        if options.rejoin and verdict.state is State.STRANDED:
+            note = f"; the former archive is in {self._move_aside(ARCHIVE_UNIT, place.path)}"
+            self._restart(ARCHIVE_UNIT)
+            verdict = self._await_archiver()
+        if verdict.state is State.UP:
+            return f"the archiver is up, and is archiving{note}"
+        if verdict.state is State.AWAITS_PEERS:
+            return f"the archiver awaits its peers: {verdict.reason}{note}"
+        raise Conflict(self._archiver_failure(files, verdict))
+
+    def _await_archiver(self) -> Verdict:
+        self._report(f"wait for {ARCHIVE_UNIT}")
+        if self._options.dry_run:
+            return Verdict(State.UP)
+        return self._services.await_archiver(self._observer(self._variables))
+
+    def _archiver_failure(self, files: ServiceFiles, verdict: Verdict) -> str:
+        """Put back options with which the archiver may run, and return the text of the error."""
+        if verdict.state is State.STRANDED:
+            return (
+                f"the archiver cannot run, because {verdict.reason}: after a restore, run this command again with "
+                "--rejoin, which moves that archive aside"
+            )
+        failure = self._services.explain_failure(ARCHIVE_UNIT, verdict)
+        if verdict.state is not State.STARTING and files.can_restore:
+            self._update_record(archiver_started="")
+            files.restore(self._step, self._account.group)
+            self._restart(ARCHIVE_UNIT)
+            is_running = self._await_archiver().state in (State.UP, State.AWAITS_PEERS)
+            failure += f". The former options are back, {'and it runs' if is_running else 'but it fails'} with them"
+        return failure
 
     def _restart(self, unit: str) -> None:
         self._command("systemctl", "daemon-reload")
         self._step(f"run systemctl restart --no-block {unit}", partial(self._services.restart, unit))
 
-    def _digest(self, unit: str, names: list[Path]) -> str:
-        """Return a digest of everything that ``unit`` reads only when it starts."""
-        inputs = [
-            __version__,
-            unit_text(unit, self._options.program),
-            [(str(name), self._files[name]) for name in names],
-        ]
-        return hashlib.sha256(repr(inputs).encode()).hexdigest()
+
+def _unchecked(unit: str, *, was_started: bool) -> str:
+    return f"{unit} {'was started' if was_started else 'needs no restart'}, and --force skips the wait for it"
 
 
 @contextmanager

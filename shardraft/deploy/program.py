@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import site
 import subprocess
 import sys
 from collections.abc import Iterable, Sequence
@@ -25,6 +26,19 @@ def running_program() -> tuple[str, ...]:
     if script.name == "shardraft" and script.is_file():
         return (str(script),)
     return (os.path.abspath(sys.executable), "-m", "shardraft")
+
+
+def installation_stamp() -> list[tuple[str, int, int, int]]:
+    """Return a value that changes when Python, shardraft or another package is replaced, even by the same version.
+
+    A running service imports some modules late, and would then mix two installations.
+    """
+    package = Path(shardraft.__path__[0])
+    paths = {Path(sys.executable), *(path for suffix in ("py", "so") for path in package.rglob(f"*.{suffix}"))}
+    for folder in (package.parent, *map(Path, site.getsitepackages())):
+        paths.update(folder.glob("*.dist-info/RECORD"))
+    statuses = [(str(path), path.stat()) for path in sorted(paths)]
+    return [(name, status.st_ino, status.st_mtime_ns, status.st_size) for name, status in statuses]
 
 
 def check_visible(program: Sequence[str]) -> None:

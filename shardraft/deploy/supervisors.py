@@ -6,7 +6,7 @@ import shlex
 from pathlib import Path
 
 from shardraft.deploy.environment_file import read_environment
-from shardraft.deploy.locations import DATA_ROOT
+from shardraft.deploy.locations import ARCHIVE_DIR, DATA_ROOT
 from shardraft.deploy.manifest import ARCHIVER_ENVIRONMENT, CONFIG_DIR, Manifest
 from shardraft.storage.directory import PERMIT_NAME
 
@@ -16,11 +16,11 @@ _IMAGE_USER = 10001
 
 def advice_without_systemd(directory: Path, manifest: Manifest, permit: str) -> list[str]:
     """Return the commands that replace an installation, with their explanations."""
-    data_dir = DATA_ROOT / str(manifest.id)
+    data_dir = Path(manifest.data_dir or DATA_ROOT) / str(manifest.id)
     services = [(manifest.environment_file, data_dir, f"{manifest.role} --id {manifest.id} --data-dir {data_dir}")]
     if "archive" in manifest.services:
         keep = read_environment(directory / ARCHIVER_ENVIRONMENT).get("ARCHIVE_KEEP", "7d")
-        archive = Path(f"{DATA_ROOT}-archive")
+        archive = Path(manifest.archive_dir or ARCHIVE_DIR)
         services.append((ARCHIVER_ENVIRONMENT, archive, f"archive {archive} --keep {shlex.quote(keep)}"))
     data_dirs = " ".join(str(path) for _, path, _ in services)
     docker = [

@@ -14,7 +14,7 @@ from typing import Final
 
 import attrs
 
-from shardraft.deploy.locations import DATA_ROOT
+from shardraft.deploy.locations import ARCHIVE_DIR, DATA_ROOT
 from shardraft.deploy.manifest import CONFIG_DIR
 from shardraft.deploy.program import check_executable, check_visible
 from shardraft.errors import Conflict, PermissionDenied
@@ -39,6 +39,9 @@ class UnitState:
     substate: str = "dead"
     invocation: str = ""
     is_enabled: bool = False
+    status: str = ""
+    """The last line that the process of this start has reported."""
+    exit_code: int = 0
 
     @property
     def has_failed(self) -> bool:
@@ -55,6 +58,7 @@ class System:
 
     config_dir = CONFIG_DIR
     data_root = DATA_ROOT
+    archive_dir = ARCHIVE_DIR
     unit_dir = Path("/etc/systemd/system")
     lock_path = Path("/run/shardraft-install.lock")
 
@@ -114,10 +118,12 @@ class System:
     def unit_state(self, unit: str) -> UnitState:
         if not self.has_systemd():
             return UnitState()
-        output = self.run("systemctl", "show", "--property=ActiveState,SubState,InvocationID,UnitFileState", unit)
+        names = "ActiveState,SubState,InvocationID,UnitFileState,StatusText,ExecMainStatus"
+        output = self.run("systemctl", "show", f"--property={names}", unit)
         values = {name: value for name, _, value in (line.partition("=") for line in output.splitlines())}
         is_enabled = values.get("UnitFileState") == "enabled"
-        return UnitState(values["ActiveState"], values["SubState"], values.get("InvocationID", ""), is_enabled)
+        state = UnitState(values["ActiveState"], values["SubState"], values.get("InvocationID", ""), is_enabled)
+        return attrs.evolve(state, status=values.get("StatusText", ""), exit_code=int(values.get("ExecMainStatus", 0)))
 
     def recent_log(self, unit: str) -> list[str]:
         """Return the last lines of a unit's log, or none if the journal is unavailable."""

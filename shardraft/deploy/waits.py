@@ -1,4 +1,4 @@
-"""Waits until a machine can be stopped safely, and until it has started and caught up.
+"""Waits until a machine can be stopped safely.
 
 Maintenance mode serves as a lock between machines that are installed at the same time. Each sets its own mark, and only
 then checks that the cluster can also spare all other marked machines. So of two machines that mark themselves
@@ -17,9 +17,9 @@ from shardraft.deploy.manifest import Manifest
 from shardraft.errors import Conflict, DeadlineExceeded, ShardraftError
 from shardraft.placement.draft import VOTERS
 from shardraft.placement.state import state_of
-from shardraft.requests.admin import StatusReply, named
-from shardraft.storage.siblings import process_endpoints, process_ids
-from shardraft.types import NO_HOST, Endpoint
+from shardraft.requests.admin import named
+from shardraft.storage.siblings import process_ids
+from shardraft.types import Endpoint
 from shardraft_router.blocking import Router
 
 POLL_SECONDS: Final = 1.0
@@ -52,8 +52,8 @@ class Wait:
 class Cluster:
     """The cluster, as the machine of ``manifest`` sees it through ``router``."""
 
-    def __init__(self, router: Router, manifest: Manifest, local: Endpoint) -> None:
-        self._router, self._manifest, self._local = router, manifest, local
+    def __init__(self, router: Router, manifest: Manifest) -> None:
+        self._router = router
         self._own = set(process_ids(manifest.id, manifest.processes))
 
     def is_away(self) -> bool:
@@ -85,32 +85,6 @@ class Cluster:
             return f"another machine is being installed or is in maintenance, with {named('host', away)}"
         return ""
 
-    def status(self, endpoint: Endpoint | str) -> StatusReply | str:
-        """Return the status of one process, or why it does not answer."""
-        reply = self._router.status_of(str(endpoint))
-        return reply if isinstance(reply, StatusReply) else str(reply.error)
-
-    def why_not_ready(self) -> str:
-        """Return why a process of the machine is not ready, or ""."""
-        manifest = self._manifest
-        endpoints = process_endpoints(self._local, manifest.processes)
-        for host, endpoint in zip(sorted(self._own), endpoints, strict=True):
-            status = self.status(endpoint)
-            if isinstance(status, str):
-                return f"{manifest.role} {host} does not answer ({status})"
-            if status.host != host:
-                return f"{endpoint} belongs to process {status.host}, and not to {manifest.role} {host}"
-            if not status.readiness.ready:
-                return f"{manifest.role} {host} is not ready: {status.readiness.reason}"
-        return ""
-
-    def shards_behind(self) -> tuple[list[int], list[int]]:
-        """Return the shards in which the machine's voters lag behind their leader, and those that have no leader."""
-        shards = [each for each in self._router.admin.view(learners=False).shards if self._own & each.voting]
-        led = [each for each in shards if each.leader != NO_HOST]
-        behind = [each.shard for each in led if (self._own & each.voting).difference(each.in_sync)]
-        return behind, [each.shard for each in shards if each.leader == NO_HOST]
-
 
 class CannotSpare(Exception):
     """The cluster has too few machines to keep its quorum without this one."""
@@ -127,12 +101,19 @@ def local_endpoint(listen: str, manifest: Manifest) -> Endpoint:
 
 
 def await_safe_stop(
-    cluster: Cluster, wait: Wait, away_seconds: float, record_mark: Callable[[bool], None], *, owns_mark: bool
+    cluster: Cluster,
+    wait: Wait,
+    away_seconds: float,
+    record_mark: Callable[[bool], None],
+    *,
+    owns_mark: bool,
+    is_harmless: Callable[[], bool] = lambda: False,
 ) -> None:
     """Return once the machine is in maintenance mode, and the cluster keeps its quorums without it.
 
     ``record_mark`` is told before a mark is set, and after it is withdrawn. ``owns_mark`` says whether an existing mark
-    stems from an earlier installation. Otherwise it is the operator's, and stays as it is.
+    stems from an earlier installation. Otherwise it is the operator's, and stays as it is. The wait also ends, without
+    a mark, if the cluster cannot spare the machine but a stop ``is_harmless``.
     """
 
     def withdraw() -> None:
@@ -156,4 +137,6 @@ def await_safe_stop(
             raise Conflict(f"a restart would interrupt the cluster ({error}): add --force to accept that") from None
         except ShardraftError as error:
             obstacle = str(error)
+        if is_harmless():
+            return
         wait.pause(obstacle)

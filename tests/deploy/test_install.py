@@ -35,6 +35,7 @@ class Machine(System):
     def __init__(self, root):
         self.root = root
         self.config_dir, self.data_root = root / "etc", root / "data"
+        self.archive_dir = root / "archive"
         self.unit_dir, self.lock_path = root / "units", root.with_name("lock")
         self.unit_dir.mkdir(parents=True)
         self.commands, self.units, self.has_user, self.is_systemd = [], {}, False, True

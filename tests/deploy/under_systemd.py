@@ -10,9 +10,12 @@ import shutil
 import subprocess
 import tempfile
 from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
 
 from tests.deploy.containers import Network
 from tests.deploy.load import COUNTERS
@@ -86,6 +89,10 @@ class Site:
         (directory / "config.toml").write_text(text)
         with open(directory / f"host-{self.id_of(number)}.env", "a") as file:
             file.write("SHARDRAFT_HOST_CONFIG=/etc/shardraft/config.toml\n")
+
+    def add_variable(self, number, line):
+        with open(self.prod / f"10.0.0.{number}" / f"host-{self.id_of(number)}.env", "a") as file:
+            file.write(f"SHARDRAFT_HOST_{line}\n")
 
     def await_health(self):
         line = command(MANUAL, "prod/ops shardraft health")
@@ -186,8 +193,7 @@ def replace_disk(site, number):
 
 def restore(site, hosts, learners):
     assert site.ops("backup monday.backup").returncode == 0
-    site.network[2].run("systemctl stop shardraft-archive; mv /var/lib/shardraft-archive /var/lib/old-archive")
-    for number in (*hosts, *learners):
+    for number in hosts:
         stop, move = command(INSTALLING, "^systemctl stop"), command(INSTALLING, "^mv ")
         site.network[number].run(f"id={site.id_of(number)}; {stop}; {move}")
         assert site.network[number].unit(site.unit_of(number), "ActiveState") == "inactive"
@@ -198,8 +204,16 @@ def restore(site, hosts, learners):
         output = site.network[number].run(f"id={site.id_of(number)} ticket={ticket}; {line}")
         ticket = ticket or re.findall(r"--ticket (\w+)", output)[0]
     assert "awaits its peers" in site.install(hosts[0])
-    site.install(*hosts[1:])
-    site.install(*learners, options="--rejoin")
+    assert "moves that archive aside" in site.install(2, expected=1)
+    site.install(*hosts[2:])
+    assert "former archive is in /var/lib/shardraft-archive.stranded-1" in site.install(2, options="--rejoin")
+    for directory in ("shardraft-archive", "shardraft-archive.stranded-1"):
+        assert list(site.network[2].root.glob(f"var/lib/{directory}/*.base"))
+    assert "with --rejoin" in site.install(learners[0], expected=1)
+    for number in learners:
+        output, aside = site.install(number, options="--rejoin"), f"/var/lib/shardraft/{site.id_of(number)}.stranded-1"
+        assert f"{CAUGHT_UP}; its former data is in {aside}" in output
+        site.network[number].run(f"test -e {aside}/identity")
     site.await_health()
 
 
@@ -257,10 +271,11 @@ def test_machines_restart_in_turn_and_replaced_disks_found_nothing(site):
     before = site.invocations(2)
     assert "add --force" in site.install(2, options="--timeout 3", expected=1)
     assert site.invocations(2) == before
+    assert (machines[2].root / "etc/shardraft/config.toml").read_text() == QUICK_PLANNER
     site.install(2, options="--force")
     assert site.invocations(2) != before
     site.lose_disk(1)
-    assert "gave up" in site.install(2, options="--timeout 15", expected=1), "a serving host needs its leaders"
+    assert "awaits its peers" in site.install(2)
     site.lose_disk(2)
     for output in site.install(1, 2, 3, options="--found", expected=1):
         assert "--found is ignored" in output
@@ -291,3 +306,101 @@ def test_the_sole_founder_of_an_enlarged_cluster_with_dns_names_rejoins(site):
         assert CAUGHT_UP in install(1, "--rejoin")
         site.network[1].run("systemctl restart shardraft-host@1")
         site.await_health()
+
+
+def refuse_options_that_cannot_start(site):
+    machine, before = site.network[1], site.invocations(1)
+    options = (machine.root / "etc/shardraft/host-1.env").read_text()
+    machine.run("groupadd https; mkdir /etc/https; cp /etc/shardraft/gateway/tls.* /etc/https")
+    machine.run("chmod 644 /etc/https/tls.crt; chown root:https /etc/https/tls.key; chmod 640 /etc/https/tls.key")
+    site.add_variable(1, "HTTPS_CERTIFICATE=/etc/https/tls.crt")
+    site.add_variable(1, "HTTPS_KEY=/etc/https/tls.key")
+    assert re.search("tls.key.*Nothing was replaced", site.install(1, options="--force", expected=2))
+    assert (site.invocations(1), (machine.root / "etc/shardraft/host-1.env").read_text()) == (before, options)
+    override = machine.root / "etc/systemd/system/shardraft-host@.service.d/override.conf"
+    override.parent.mkdir()
+    override.write_text("[Service]\nSupplementaryGroups=https\n")
+    assert CAUGHT_UP in site.install(1)
+
+
+def roll_back_after_a_failed_start(site):
+    """The check cannot tell another program's port from the running service's."""
+    machine, path = site.network[1], site.prod / "10.0.0.1" / "host-1.env"
+    options = path.read_text()
+    machine.run("systemd-run --unit other python3 -m http.server --bind 10.0.0.1 8443")
+    site.operator.run("cp -r prod/gone gone; shardraft deploy update prod --forget gone")
+    site.add_variable(1, "HTTP=10.0.0.1:8443")
+    assert "The former options are back, and host 1 runs with them" in site.install(1, expected=1)
+    assert (machine.root / "etc/shardraft/host-1.env").read_text() == options
+    assert (machine.root / "etc/shardraft/host-1/ca.crl").read_bytes() == (site.prod / "ca/ca.crl").read_bytes()
+    path.write_text(options)
+    assert "systemctl restart" not in site.install(1)
+
+
+def expire_soon(site, path):
+    """Replace a certificate by one that differs only in its end."""
+    old, *chain = x509.load_pem_x509_certificates(path.read_bytes())
+    end = datetime.now(UTC) + timedelta(seconds=30)
+    builder = x509.CertificateBuilder(old.issuer, old.subject, old.public_key(), old.serial_number)
+    builder = builder.not_valid_before(old.not_valid_before_utc).not_valid_after(end)
+    for extension in old.extensions:
+        builder = builder.add_extension(extension.value, extension.critical)
+    key = serialization.load_pem_private_key((site.prod / "ca/ca.key").read_bytes(), None)
+    certificates = [builder.sign(key, hashes.SHA256()), *chain]
+    path.write_bytes(b"".join(each.public_bytes(serialization.Encoding.PEM) for each in certificates))
+
+
+def renew_expired_certificates(site):
+    for number in (1, 2, 3):
+        expire_soon(site, site.network[number].root / f"etc/shardraft/host-{number}/tls.crt")
+        site.network[number].run(f"systemctl reload {site.unit_of(number)}")
+    eventually(lambda: site.ops("health").stdout.count("has expired") >= 3, within_seconds=300)
+    site.operator.run(command(MANUAL, "deploy update .* --renew"))
+    assert re.search("host 1 is running, and awaits its peers.*the archiver awaits its peers", site.install(1))
+    site.add_variable(1, "LOG_LEVEL=info")
+    assert re.search("systemctl restart.*awaits its peers", site.install(1), re.S)
+    assert CAUGHT_UP in site.install(2)
+    assert CAUGHT_UP in site.install(3)
+    assert "the archiver is up" in site.install(1)
+
+
+def test_failed_installations_and_expired_certificates_leave_a_working_cluster(site):
+    site.operator.run("shardraft deploy init prod --host 10.0.0.1,10.0.0.2,10.0.0.3 --archiver 10.0.0.1 --client gone")
+    site.network[1].run("systemd-run --unit first python3 -m http.server --bind 10.0.0.1 7400")
+    output = site.install(1, options="--found", expected=1)
+    assert ("Its permit is unused" in output, "--rejoin" in output) == (True, False)
+    site.network[1].run("systemctl stop first")
+    assert "the archiver awaits its peers" in site.install(1, options="--found")
+    site.install(2, 3, options="--found")
+    with site.checked_load():
+        refuse_options_that_cannot_start(site)
+        roll_back_after_a_failed_start(site)
+    renew_expired_certificates(site)
+    site.await_health()
+
+
+def forward_address(site, number):
+    """Give the machine a private address, and let the operator's machine forward the public one to it."""
+    public, private = f"10.0.0.{number}", f"10.0.0.10{number}"
+    site.network[number].run(f"ip address del {public}/24 dev eth0; ip address add {private}/24 dev eth0")
+    proxy = f"systemd-socket-activate --listen {public}:7400 /lib/systemd/systemd-socket-proxyd {private}:7400"
+    site.operator.run(f"ip address add {public}/24 dev hub; systemd-run {proxy}")
+
+
+def test_a_forwarded_address_other_directories_and_a_rebuilt_environment_work(site, installation):
+    hosts = "--host 10.0.0.1,10.0.0.2,10.0.0.3 --archiver 10.0.0.1"
+    site.operator.run(f"shardraft deploy init prod {hosts} --data-dir /srv/data --archive-dir /srv/archive")
+    forward_address(site, 3)
+    assert "add --force" in site.install(3, options="--found", expected=1)
+    site.install(3, options="--found --force")
+    site.install(1, 2, options="--found")
+    assert all(CAUGHT_UP in output and "systemctl" not in output for output in site.install(1, 2, 3))
+    site.network[1].run("test -e /srv/data/1/identity; ls /srv/archive/*.base; test ! -e /var/lib/shardraft")
+    with site.checked_load():
+        site.operator.run("shardraft deploy update prod --data-dir /srv/other")
+        move = re.search("the data stays in /srv/data/2.* run (mv .*), and install", site.install(2))[1]
+        site.network[2].run(f"systemctl stop shardraft-host@2; mkdir /srv/other; {move}")
+        assert CAUGHT_UP in site.install(2)
+        next(installation.glob("lib/*/site-packages/shardraft-*.dist-info/RECORD")).touch()
+        assert re.search(f"maintenance mode.*systemctl restart.*{CAUGHT_UP}", site.install(2), re.S)
+    site.await_health()
