@@ -79,11 +79,7 @@ class Services:
         earlier_status = self._system.unit_state(ARCHIVE_UNIT).status
 
         def judge() -> Verdict:
-            state = self._system.unit_state(ARCHIVE_UNIT)
-            verdict = judge_archiver(state, earlier_status, "")
-            if verdict.state in (State.FAULTY, State.STOPPED):
-                return judge_archiver(state, earlier_status, observer.cluster_problem())
-            return verdict
+            return judge_archiver(self._system.unit_state(ARCHIVE_UNIT), earlier_status, observer.cluster_problem())
 
         return self._await_verdict("the archiver", judge)
 
