@@ -1,0 +1,22 @@
+#!/bin/sh
+# Usage: sh rollout.sh [--found | --rejoin | --force] WHEEL MACHINE_DIRECTORY...
+set -eu
+option=; case $1 in --*) option=$1; shift;; esac
+wheel=$1; shift
+venv=/opt/shardraft/$(basename "$wheel" | cut -d- -f2)    # One for each version: a running service keeps its files.
+for directory; do
+  address=$(sed -n 's/^ *"address": "\(.*\)".*/\1/p' "$directory/machine.json")
+  given=$option
+  if [ "$option" = --found ] && ! grep -q '"is_founder": true' "$directory/machine.json"; then given=; fi
+  echo "== $address"
+  copy=$(ssh "$address" mktemp -d)
+  scp -qr "$wheel" "$directory" "[$address]:$copy" || { ssh "$address" "rm -r $copy"; exit 1; }
+  ssh -t "$address" "sudo sh -ec '
+    trap \"rm -r $copy\" EXIT; trap \"exit 1\" HUP INT TERM; umask 022
+    test -e $venv/bin/pip || python3 -m venv $venv
+    $venv/bin/pip install --quiet $copy/*.whl
+    mkdir -p /opt/shardraft/bin
+    ln -sf $venv/bin/shardraft /opt/shardraft/bin/
+    ln -sf /opt/shardraft/bin/shardraft /usr/local/bin/
+    /usr/local/bin/shardraft deploy install $copy/$(basename "$directory") $given'"
+done
