@@ -202,3 +202,9 @@ def test_five_voters_reach_the_founders_and_survive_an_update(capsys, zones, pro
 def test_an_impossible_number_of_voters_is_refused(zones, voters):
     assert init(hosts_in(zones), f"--voters={voters}") == 2
     assert not PROD.exists()
+
+
+def test_it_prints_the_expect_command_and_lists_the_learners_after_the_hosts(capsys):
+    assert init("--host=10.0.0.1", "--learner=10.0.0.4,10.0.0.5", "--archiver=10.0.0.4") == 0
+    assert "  SHARDRAFT_CERTIFICATES=prod/ops shardraft expect 101 102 archive\n" in capsys.readouterr().out
+    assert (PROD / "ops/endpoints").read_text().split() == ["10.0.0.1:7400", "10.0.0.4:7400", "10.0.0.5:7400"]

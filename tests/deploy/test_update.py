@@ -263,3 +263,50 @@ def test_a_missing_ca_key_is_not_replaced(prod):
     (prod / "ca/ca.key").unlink()
     with pytest.raises(InvalidArgument, match=r"ca\.key is missing"):
         update_deployment(prod)
+
+
+@pytest.mark.slow
+def test_adding_again_changes_nothing_but_forgetting_again_fails_and_renewing_renews(prod, capsys):
+    options = ["--host=10.0.0.6:7500@east", "--learner=10.0.0.7", "--learner-processes=2", "--client=shop=write:shop/"]
+    options += ["--parent=10.0.0.7=10.0.0.4", "--archiver=10.0.0.7", "--tokens"]
+    assert run(["deploy", "update", str(prod), *options, "--forget=10.0.0.5"]) == 0
+    before = contents(prod)
+    capsys.readouterr()
+    assert run(["deploy", "update", str(prod), *options]) == 0
+    assert capsys.readouterr().out == f"Nothing has changed in {prod} since the last update.\n"
+    assert run(["deploy", "update", str(prod), "--forget=10.0.0.5"]) == 2
+    assert contents(prod) == before
+    assert update_deployment(prod, renew=["shop"]).renewed == update_deployment(prod, renew=["shop"]).renewed != ()
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        Changes(hosts=["10.0.0.1:7500"]),
+        Changes(hosts=["10.0.0.1@east"]),
+        Changes(learners=["10.0.0.1"]),
+        Changes(learners=["10.0.0.4"], learner_processes=2),
+    ],
+)
+def test_adding_again_with_other_settings_is_refused(original, changes):
+    with pytest.raises(InvalidArgument, match=r"other settings: it is .* with the port 7400, no zone and 1 process\."):
+        with_changes(read_description(original), changes)
+
+
+@pytest.mark.slow
+def test_a_ca_key_that_others_can_read_gets_a_warning(prod):
+    (prod / "ca/ca.key").chmod(0o644)
+    (warning,) = update_deployment(prod).warnings
+    assert warning.endswith(f"run chmod 600 {prod}/ca/ca.key")
+    (prod / "ca/ca.key").chmod(0o600)
+    assert update_deployment(prod).warnings == ()
+
+
+@pytest.mark.slow
+def test_the_expect_commands_follow_the_learners_and_the_archiver(prod, capsys):
+    assert run(["deploy", "update", str(prod), "--learner=10.0.0.6", "--forget=10.0.0.4"]) == 0
+    expect = f"SHARDRAFT_CERTIFICATES={prod}/ops shardraft expect"
+    assert capsys.readouterr().out.endswith(f"  {expect} 103\n  {expect} 101 archive --undo\n")
+    assert run(["deploy", "update", str(prod), "--archiver=10.0.0.5", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["expect_commands"] == [f"{expect} archive"]
+    assert update_deployment(prod, Changes(archiver="10.0.0.6")).expect_arguments == ()

@@ -6,7 +6,9 @@ import attrs
 import pytest
 
 from shardraft.deploy.description import Client, read_description
+from shardraft.deploy.history import History, read_history
 from shardraft.deploy.install_record import read_install_record
+from shardraft.deploy.installed_tokens import TokenRecord, read_token_record
 from shardraft.deploy.manifest import read_manifest
 from shardraft.deploy.rendering import manifest_of
 from shardraft.errors import InvalidArgument
@@ -36,6 +38,16 @@ def test_the_record_and_the_permit_of_an_installed_machine_are_read(tmp_path):
     assert (record.revision, record.started, record.is_away) == (1, "5e" * 32, True)
     assert record.choose_permit(found=True, rejoin=False) == ""
     assert read_permit(tmp_path) == REJOIN
+
+
+def test_the_history_and_the_record_of_access_tokens_are_read_and_written(tmp_path):
+    history, record = (Path(__file__).with_name(f"{name}-1.json") for name in ("history", "installed-tokens"))
+    (tmp_path / "installed-tokens.json").write_bytes(record.read_bytes())
+    changes, revoked = ("3f2a9c41d07be658", "b81c55e0a9d3f247"), ("a1" * 32,)
+    assert read_history(history) == History(changes=changes, revoked_tokens=revoked)
+    assert read_token_record(tmp_path) == TokenRecord(installed=("b2" * 32,), revoked=revoked, is_complete=True)
+    assert read_history(history).encode() == history.read_bytes()
+    assert read_token_record(tmp_path).encode() == record.read_bytes()
 
 
 @pytest.mark.parametrize(
