@@ -13,7 +13,7 @@ import attrs
 from shardraft.deploy import installed_files as installed
 from shardraft.deploy.documents import encode_document, read_document
 from shardraft.deploy.files import write_file
-from shardraft.deploy.history import History
+from shardraft.deploy.history import HISTORY, History, read_history
 from shardraft.deploy.installed_files import TOKEN_RECORD, Step
 from shardraft.deploy.manifest import TOKENS, Manifest
 from shardraft.errors import InvalidArgument
@@ -47,7 +47,8 @@ def token_steps(data: bytes, history: History, config_dir: Path, manifest: Manif
     """Yield the steps that install the token file ``data``. ``history`` is that of the directory."""
     path, record = config_dir / TOKENS, read_token_record(config_dir)
     offered, held = decode_tokens(data, path), _read_usable(path)
-    revoked = {*record.revoked, *history.revoked_tokens}
+    # Version 0.6.0 installs a history, but keeps no record.
+    revoked = {*record.revoked, *history.revoked_tokens, *read_history(config_dir / HISTORY).revoked_tokens}
     if held is not None:
         revoked |= set(record.installed) - set(_hashes(held))
     modified_ns = round(manifest.tokens_modified * 1e6) * 1000

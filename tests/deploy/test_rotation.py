@@ -50,7 +50,7 @@ def rotate_with_trust(deployment, etc, client, steps):
 
 def test_each_step_trusts_the_one_before_and_only_the_last_removes_the_list(prod, tmp_path):
     Authority(prod / "ca").issue("gateway-1", "write", serves=[HOST, "kv.example"])
-    original, client, etc = copy_of(prod), copy_of(prod / "shop", "../client"), tmp_path / "etc"
+    original, client, etc = copy_of(prod), copy_of(prod, "clients") / "shop", tmp_path / "etc"
     former_key = (prod / "ca/ca.key").read_bytes()
     update_deployment(prod, forget=["former"])
     install(prod / HOST, etc)
@@ -139,9 +139,8 @@ def test_a_certificate_that_the_description_lacks_is_named_before_its_ca_is_remo
 
 
 def test_a_rebuilt_deployment_continues_the_installed_one(prod, tmp_path):
-    original, client, etc = copy_of(prod), copy_of(prod / "shop", "../client"), tmp_path / "etc"
-    edit_tokens(prod, "create", "first", -4e9)
-    shutil.copy(prod / "tokens.json", prod / HOST)
+    original, client, etc = copy_of(prod), copy_of(prod, "clients") / "shop", tmp_path / "etc"
+    edit_tokens(prod, "create", "first", 1)
     update_deployment(prod, forget=["former"])
     shutil.copytree(prod / HOST, etc)
     install(prod / HOST, etc)
@@ -175,6 +174,7 @@ def test_rebuild_finds_the_description_and_changes_no_option(tmp_path, capsys):
         file.write("SHARDRAFT_HOST_LOG_LEVEL=debug\n")
     update_deployment(lost, forget=["c.example", "e.example"], force=True)
     edit_tokens(lost / "a.example", "create", "local", -3e9)
+    capsys.readouterr()
     copies = sorted(lost.glob("*.example"))
     assert run(["deploy", "rebuild", str(rebuilt), *map(str, copies), "--json"]) == 0
     printed = json.loads(capsys.readouterr().out)

@@ -59,6 +59,8 @@ def test_the_earlier_version_installs_reads_and_updates_the_files(tmp_path, earl
     edit_tokens(prod, "revoke", "first", 2)
     update_deployment(prod, forget=["former"])
     assert "restart" not in earlier("-c", INSTALL, prod / HOST, tmp_path)
+    forced = copy_of(etc, "forced")
+    assert "first stays revoked" in install(copy / HOST, forced, force=True)
     assert "Nothing has changed" in earlier("-m", "shardraft", "deploy", "update", prod)
     earlier("-m", "shardraft", "deploy", "update", prod, "--renew=all")
     install(prod / HOST, etc)
