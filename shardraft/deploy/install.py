@@ -347,7 +347,7 @@ class Installation:
         observer = self._observer(self._former_variables or self._variables)
         # Only a host that has never entered its cluster may stop at once. Missing files alone do not prove that.
         is_new = not self._has_data() and (self._data_dir / PERMIT_NAME).exists()
-        if self._options.dry_run or not is_new or observer.is_in_cluster():
+        if self._options.dry_run or not is_new or observer.knows_leader():
             self._step(
                 "wait until this machine can be stopped, and put it into maintenance mode",
                 lambda: self._services.await_safe_stop(

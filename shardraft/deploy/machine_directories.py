@@ -91,7 +91,7 @@ def _overriding_command(system: System, unit: str, manifest: Manifest) -> str:
 def _kept_warning(subject: str, current: Path, described: Path, unit: str) -> str:
     return (
         f"{subject} stays in {current}, although the description names {described}. "
-        f"To move it, stop {unit}, run mv -T {current} {described}, and install again"
+        f"To move it, stop {unit}, run mkdir -p {described.parent} && mv -T {current} {described}, and install again"
     )
 
 

@@ -79,7 +79,7 @@ class Observer:
         with self._router(self._host_endpoints()) as router:
             return router.admin.view(learners=False)
 
-    def is_in_cluster(self) -> bool:
+    def knows_leader(self) -> bool:
         """Returns whether a process reports a leader, which proves that it belongs to a cluster."""
         statuses = [each for each in map(self.status, self._own.values()) if isinstance(each, StatusReply)]
         return any(shard.leader != NO_HOST for status in statuses for shard in status.shards)
@@ -90,7 +90,8 @@ class Observer:
         errors = [each.reason for each in view.unreachable if each.host not in (NO_HOST, *self._own)]
         is_alone = all(reply.host in self._own for reply in view.hosts)
         is_down = len(without_quorum(view)) == len(view.shards)
-        return is_alone and is_down and bool(errors) and all(map(is_peer_expired, errors))
+        # Connections that began with earlier certificates may still carry a quorum.
+        return is_alone and is_down and bool(errors) and all(map(is_peer_expired, errors)) and not self.knows_leader()
 
     def cluster_problem(self) -> str:
         """Return why the cluster does not serve all shards, or ""."""

@@ -79,7 +79,11 @@ class Services:
         earlier_status = self._system.unit_state(ARCHIVE_UNIT).status
 
         def judge() -> Verdict:
-            return judge_archiver(self._system.unit_state(ARCHIVE_UNIT), earlier_status, observer.cluster_problem())
+            state = self._system.unit_state(ARCHIVE_UNIT)
+            verdict = judge_archiver(state, earlier_status, "")
+            if verdict.state in (State.FAULTY, State.STOPPED):  # Only a failure needs the cluster's state.
+                return judge_archiver(state, earlier_status, observer.cluster_problem())
+            return verdict
 
         return self._await_verdict("the archiver", judge)
 

@@ -116,8 +116,6 @@ def judge_archiver(unit: UnitState, earlier_status: str, cluster_problem: str) -
     elif unit.status in ("", earlier_status):
         return Verdict(State.STARTING, "it has not finished a round of copying yet")
     elif state != RETRYING:
-        if cluster_problem:  # A round does not fail as soon as a shard loses its leader.
-            return Verdict(State.AWAITS_PEERS, cluster_problem)
         return Verdict(State.UP) if state == ARCHIVING else Verdict(State.STARTING, "it is catching up")
     if cluster_problem:
         # A failed round or an exit has already waited for the cluster.

@@ -62,7 +62,7 @@ def machine(tmp_path, monkeypatch):
     monkeypatch.setattr(Services, "await_start", machine.next_verdict)
     monkeypatch.setattr(Services, "await_archiver", machine.next_verdict)
     monkeypatch.setattr(Services, "await_safe_stop", machine.await_safe_stop)
-    monkeypatch.setattr(Observer, "is_in_cluster", lambda _: machine.has_leader)
+    monkeypatch.setattr(Observer, "knows_leader", lambda _: machine.has_leader)
     monkeypatch.setattr("shardraft.deploy.locations.HIDDEN", ())  # The tests' directories are in /tmp.
     return machine
 

@@ -84,7 +84,7 @@ def exited(code, **fields):
         (UnitState("active", "running"), "", State.STARTING),
         (running(ARCHIVING, 1), "", State.STARTING),
         (running(ARCHIVING), "", State.UP),
-        (running(ARCHIVING), "no quorum", State.AWAITS_PEERS),
+        (running(ARCHIVING), "no quorum", State.UP),
         (running(CATCHING_UP), "", State.STARTING),
         (running(RETRYING), "", State.FAULTY),
         (running(RETRYING), "no quorum", State.AWAITS_PEERS),

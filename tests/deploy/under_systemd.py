@@ -328,7 +328,7 @@ def roll_back_after_a_failed_start(site):
     machine, path = site.network[1], site.prod / "10.0.0.1" / "host-1.env"
     options = path.read_text()
     machine.run("systemd-run --unit other python3 -m http.server --bind 10.0.0.1 8443")
-    site.operator.run("cp -r prod/gone gone; shardraft deploy update prod --forget gone")
+    site.operator.run("shardraft deploy update prod --forget gone")
     site.add_variable(1, "HTTP=10.0.0.1:8443")
     assert "The former options are back, and host 1 runs with them" in site.install(1, expected=1)
     assert (machine.root / "etc/shardraft/host-1.env").read_text() == options
@@ -337,10 +337,10 @@ def roll_back_after_a_failed_start(site):
     assert "systemctl restart" not in site.install(1)
 
 
-def expire_soon(site, path):
+def expire(site, path):
     """Replace a certificate by one that differs only in its end."""
     old, *chain = x509.load_pem_x509_certificates(path.read_bytes())
-    end = datetime.now(UTC) + timedelta(seconds=30)
+    end = datetime.now(UTC) - timedelta(seconds=1)
     builder = x509.CertificateBuilder(old.issuer, old.subject, old.public_key(), old.serial_number)
     builder = builder.not_valid_before(old.not_valid_before_utc).not_valid_after(end)
     for extension in old.extensions:
@@ -352,8 +352,8 @@ def expire_soon(site, path):
 
 def renew_expired_certificates(site):
     for number in (1, 2, 3):
-        expire_soon(site, site.network[number].root / f"etc/shardraft/host-{number}/tls.crt")
-        site.network[number].run(f"systemctl reload {site.unit_of(number)}")
+        expire(site, site.network[number].root / f"etc/shardraft/host-{number}/tls.crt")
+        site.network[number].run(f"systemctl restart {site.unit_of(number)}")
     eventually(lambda: site.ops("health").stdout.count("has expired") >= 3, within_seconds=300)
     site.operator.run(command(MANUAL, "deploy update .* --renew"))
     assert re.search("host 1 is running, and awaits its peers.*the archiver awaits its peers", site.install(1))
@@ -398,8 +398,8 @@ def test_a_forwarded_address_other_directories_and_a_rebuilt_environment_work(si
     site.network[1].run("test -e /srv/data/1/identity; ls /srv/archive/*.base; test ! -e /var/lib/shardraft")
     with site.checked_load():
         site.operator.run("shardraft deploy update prod --data-dir /srv/other")
-        move = re.search("the data stays in /srv/data/2.* run (mv .*), and install", site.install(2))[1]
-        site.network[2].run(f"systemctl stop shardraft-host@2; mkdir /srv/other; {move}")
+        move = re.search("the data stays in /srv/data/2.* run (mkdir .*), and install", site.install(2))[1]
+        site.network[2].run(f"systemctl stop shardraft-host@2; {move}")
         assert CAUGHT_UP in site.install(2)
         next(installation.glob("lib/*/site-packages/shardraft-*.dist-info/RECORD")).touch()
         assert re.search(f"maintenance mode.*systemctl restart.*{CAUGHT_UP}", site.install(2), re.S)
