@@ -51,7 +51,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 30
+      terminationGracePeriodSeconds: 75  # This includes the longest --http-drain.
       securityContext:
         runAsNonRoot: true
         fsGroup: 10001

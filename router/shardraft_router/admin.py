@@ -34,6 +34,7 @@ from shardraft.shards.keyspace import Partitioning
 from shardraft.shards.marks import MAINTENANCE_MS_MAX, MarkKind
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import LEVEL_NOT_HELD, NO_HOST, HostId, ShardId
+from shardraft.wire.errors import is_from_restored_cluster
 from shardraft.wire.hello import Purpose
 from shardraft_router.core.arguments import Duration, check_callable, iterator_of, plain, seconds_of, text_of
 from shardraft_router.core.calls import detached
@@ -494,6 +495,17 @@ class Admin:
         shard_map = driver.core.shard_map
         assert shard_map is not None, "the shard map must be known after await_map succeeds"
         return shard_map
+
+
+def known_endpoints(admin: Admin) -> list[str]:
+    """Return the endpoints of the seeds, voter hosts and learners that the router knows now."""
+    core = admin._driver.core
+    return [*core.seeds, *core.voters, *(each.endpoint for each in core.learners)]
+
+
+def is_refused_after_restore(reasons: list[str]) -> bool:
+    """Return whether one of the ``reasons`` of failed calls is the refusal of a restored cluster."""
+    return any(map(is_from_restored_cluster, reasons))
 
 
 async def partitioning_of(admin: Admin, timeout_seconds: Duration | None) -> Partitioning:

@@ -67,6 +67,11 @@ def use_gateway_reserve(router: SharedRouter, endpoint: str, *siblings: str) -> 
     router._drivers.gateway_hosts = (endpoint, *siblings)
 
 
+def redial_unanswered(router: SharedRouter) -> None:
+    """Make an unused router keep dialing silent processes, so that they do not delay each of its frequent views."""
+    router._drivers.redials = True
+
+
 class LoopDrivers:
     """One driver for each event loop that uses a router."""
 
@@ -75,6 +80,7 @@ class LoopDrivers:
         self.preferred: str | None = None
         self.pinned: tuple[str, bytes] | None = None
         self.gateway_hosts: tuple[str, ...] = ()
+        self.redials = False
         self.by_loop: dict[object, AsyncDriver] = {}
         self.blocks: dict[object, int] = {}
         """The number of open ``async with`` blocks in each loop."""
@@ -106,6 +112,8 @@ class LoopDrivers:
                 driver.core.prefer(self.preferred)
             if self.pinned is not None:
                 driver.core.check_founding(*self.pinned)
+            if self.redials:
+                driver.core.redial_unanswered()
             driver.gateway_hosts = self.gateway_hosts
             driver.open()
         return driver

@@ -14,7 +14,7 @@ others are:
 - ``gateway_processes``: the supervisor and the children of ``gateway --processes``.
 - ``import_export``: ``import`` and ``export``.
 - ``common``: shared parameter types and options, opening a router, and printing results.
-- ``http_access``: the options for access tokens and HTTPS.
+- ``http_access``, ``http_drain``: the options for access tokens and HTTPS.
 - ``voters``: the option for the number of voters.
 - ``durations``: parameter types for times such as ``5m``.
 - ``paths``: parameter types that expand ``~``.

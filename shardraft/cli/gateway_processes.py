@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import socket
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import Final
 
 from shardraft.gateway import Gateway
 from shardraft.gateway.child_server import ChildServer
@@ -14,8 +15,17 @@ from shardraft.server.systemd import notify
 from shardraft.server.telemetry import Telemetry
 from shardraft.types import NO_HOST
 
+CHILD_DRAIN_MARGIN_SECONDS: Final = 0.5
+"""How much longer than its supervisor a child drains, so that it serves the last connections that it is passed."""
 
-def supervise(listener: socket.socket, processes: int, arguments: Sequence[str]) -> int:
+
+def supervise(
+    listener: socket.socket,
+    processes: int,
+    arguments: Sequence[str],
+    drain_seconds: float,
+    skips_drain: Callable[[], bool],
+) -> int:
     """Run children with the command's own ``arguments``, and return the exit code."""
     # Only the supervisor imports trio. Once it is loaded, each call of a router checks whether trio is running.
     import trio
@@ -33,6 +43,7 @@ def supervise(listener: socket.socket, processes: int, arguments: Sequence[str])
     service = SharedPortService(
         listener, processes, command_of, Telemetry(NO_HOST), inherited=[counters], on_exit=clear
     )
+    service.drain_seconds, service.skips_drain = drain_seconds, skips_drain
     return trio.run(service.serve)
 
 

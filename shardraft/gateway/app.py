@@ -30,7 +30,7 @@ from shardraft.gateway.unsupported import check_no_streamed_body
 from shardraft_router import open_router
 from shardraft_router.arguments import Duration
 from shardraft_router.endpoints import Certificates, find_credentials, parse_endpoints
-from shardraft_router.shared_router import SharedRouter
+from shardraft_router.shared_router import SharedRouter, redial_unanswered
 
 TOKEN_CHECK_SECONDS: Final = 2.0
 """How often an open stream checks that its access token is still valid."""
@@ -91,6 +91,7 @@ class Gateway:
         self._backends: RunVar[Backend | None] = RunVar("shardraft gateway", None)
         self._streams: set[anyio.CancelScope] = set()
         self._is_stopping = False
+        self.is_draining = False
 
     @property
     def router(self) -> SharedRouter:
@@ -99,6 +100,7 @@ class Gateway:
             own: Certificates = self.policy.credentials or False
             router = open_router(self._endpoints, timeout_seconds=self._timeout_seconds, certificates=own)
             router.prefer(self._near)
+            redial_unanswered(router)
             self._router = router
         return self._router
 
@@ -130,6 +132,7 @@ class Gateway:
                 siblings=self.siblings,
                 access_findings=self._findings,
                 access_gauges=self.policy.gauges,
+                is_stopping=lambda: self.is_draining or self._is_stopping,
             )
             self._backends.set(backend)
             self._is_stopping = False

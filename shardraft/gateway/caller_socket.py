@@ -106,6 +106,12 @@ class CallerSocket(ABC):
         except OSError as error:
             return not isinstance(error, BlockingIOError)
 
+    def _has_unread_data(self) -> bool:
+        try:
+            return bool(self._socket.recv(1, MSG_PEEK))
+        except OSError:
+            return False
+
     def end_if_outdated(self) -> None:
         """Abort the connection if the caller's certificate has expired or was revoked."""
         if self._session is not None and (reason := self._session.why_outdated()):

@@ -25,8 +25,8 @@ class ChildServer(GatewayServer):
         self._channel.setblocking(False)
         self._on_ready()
 
-    def _accept(self, listener: socket.socket) -> None:
-        for _ in range(ACCEPTED_AT_ONCE):
+    def _accept(self, listener: socket.socket, count_max: int = ACCEPTED_AT_ONCE) -> None:
+        for _ in range(count_max):
             try:
                 data, descriptors, _, _ = socket.recv_fds(listener, 1, 1)
             except OSError:

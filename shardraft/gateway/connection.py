@@ -28,6 +28,8 @@ from shardraft.tunnel.urls import TUNNEL_PATH
 if TYPE_CHECKING:
     from shardraft.gateway.upgraded import UpgradedConnection
 
+IN_USE_SECONDS: Final = 1.0
+"""A stopping server keeps a connection until it has been idle for this long, because a request may be on its way."""
 _ROOT: Final = re.compile(rb"(?:/[\w~-][\w.~-]*)+")
 _HEADER_OVERHEAD_BYTES: Final = 32
 """The bytes that each header counts against ``head_bytes_max`` in addition to its name and value.
@@ -42,6 +44,13 @@ _DROPPED_HEADERS: Final = frozenset(
 
 class _PipelineFull(Exception):
     """Stops the parser at the first request beyond ``pipelined_max``."""
+
+
+def _problem_of(error: httptools.HttpParserError) -> Problem:
+    cause = error.__context__ or error
+    cause.__traceback__ = None  # The parser keeps a callback's error, whose frames refer to the parser.
+    reason = f"this is not valid HTTP/1.1 ({str(cause)[:100]}); percent-encode keys, and use http, not https"
+    return cause if isinstance(cause, Problem) else Problem(400, "malformed", reason)
 
 
 def log_exception() -> None:
@@ -74,6 +83,8 @@ class Connections:
     """The connections that may have a deadline other than ``idle_ms_max``."""
     is_behind: bool = False
     """Whether requests queue for the server's CPU time, so that their callers may have given up."""
+    is_stopping: bool = False
+    """Whether each response ends its connection."""
     date_line: bytes = b""
 
     def make_room(self, newcomer: Connection) -> bool:
@@ -90,6 +101,12 @@ class Connections:
         for_each(self.timed, lambda connection: connection.check_deadlines(now))
         expired = takewhile(lambda each: now - self.idle[each] >= self.limits.idle_ms_max / 1000, self.idle)
         for_each((each for each in expired if each not in self.timed), lambda each: each.close(lingers=False))
+
+    def close_unused(self, now: float) -> None:
+        """Close the connections that are not in use. Call this until the others have ended with a response."""
+        self.is_stopping = True
+        unused = takewhile(lambda each: now - self.idle[each] >= IN_USE_SECONDS, self.idle)
+        for_each(unused, Connection.close_if_unused)
 
 
 class Connection(CallerSocket):
@@ -137,11 +154,9 @@ class Connection(CallerSocket):
         except Problem as problem:
             self._refuse(problem)
         except httptools.HttpParserError as error:
-            cause = error.__context__ or error
-            if not isinstance(cause, Problem | _PipelineFull | httptools.HttpParserError):
+            if not isinstance(error.__context__, Problem | _PipelineFull | httptools.HttpParserError | None):
                 raise  # A callback has a bug.
-            reason = f"this is not valid HTTP/1.1 ({str(cause)[:100]}); percent-encode keys, and use http, not https"
-            self._refuse(cause if isinstance(cause, Problem) else Problem(400, "malformed", reason))
+            self._refuse(_problem_of(error))
         self._queued_bytes = self._queued_bytes + len(data) if self._queued and self.active is not None else 0
         if self.active is not None:
             self.active.notify()
@@ -338,13 +353,9 @@ class Connection(CallerSocket):
         if not awaits_body and self._abort_at == self._head_deadline == math.inf:
             self.shared.timed.discard(self)
 
-    def stop(self) -> None:
-        """Close the connection after the response in progress, because the server is stopping."""
-        if self.upgraded is not None:
-            self.upgraded.close("the gateway is stopping")
-        elif self.active is not None:
-            self.active.keeps_alive = False
-        else:
+    def close_if_unused(self) -> None:
+        """Close this idle connection, unless a request has begun to arrive."""
+        if self._head_deadline == math.inf and not self._has_unread_data():
             self.close(lingers=False)
 
     def close(self, *, lingers: bool = True) -> None:
@@ -357,6 +368,7 @@ class Connection(CallerSocket):
         self.shared.timed.discard(self)
         self.shared.idle.pop(self, None)
         self._drop_requests()
+        self.upgraded = None
 
     def _drop_requests(self) -> None:
         self._queued.clear()

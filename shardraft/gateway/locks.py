@@ -13,8 +13,8 @@ from typing import Final
 
 from shardraft.errors import Conflict, InvalidArgument, LeaseLost, LockHeld
 from shardraft.gateway.exchange import HttpRequest, HttpResponse, Problem, json_response, text_field
+from shardraft.requests.locks import renewal_marker_of
 from shardraft_router import Delete, Keep, Put
-from shardraft_router.core.locks.repeatable import renewal_marker_of
 from shardraft_router.lock import Lease, acquire_repeatably
 
 _RENEW_AFTER_TTL_SHARE: Final = 0.01

@@ -17,9 +17,13 @@ from shardraft.gateway.metrics import PROMETHEUS, render
 from shardraft.requests import StatusReply
 from shardraft.requests.admin import STRANDED_REMEDY
 from shardraft.types import NO_HOST, Upstream
+from shardraft_router.admin import is_refused_after_restore, known_endpoints
 
 PROBE_SECONDS_MAX: Final = 2.0
 """A process that does not report its status within this time is considered down."""
+FULL_VIEW_SECONDS_MAX: Final = 0.2
+"""How long a separate gateway's readiness probe waits for all processes, before one that is ready is enough."""
+_POLL_SECONDS: Final = 0.05
 
 
 async def health(request: HttpRequest) -> HttpResponse:
@@ -37,7 +41,11 @@ async def readiness(request: HttpRequest) -> HttpResponse:
     would stop sending to those that run.
     A shard without a majority is reported but does not fail the probe: that would take every gateway out of service.
     """
-    view = await _own_view(request.backend)
+    if request.backend.is_stopping():
+        raise Problem(503, "unavailable", "this gateway is stopping")
+    view = await (_view_unless_slow if request.backend.near is None else _own_view)(request.backend)
+    if view is None:
+        return HttpResponse(200, TEXT, b"ready\nsome hosts or learners have not answered yet\n")
     if request.backend.near is None and _is_on_former_cluster(view):
         problem = "this gateway is stranded: a restored cluster refuses it or its learners, and it reaches no host"
         raise Problem(503, "unavailable", f"{problem} of its own cluster; {STRANDED_REMEDY}")
@@ -62,6 +70,42 @@ async def readiness(request: HttpRequest) -> HttpResponse:
     lines += [f"learner {reply.host} has no parent" for reply in replies if reply.tier and reply.parent == NO_HOST]
     lines += [f"{_name(reply)} is too old to report readiness" for reply in replies if reply.readiness.ready is None]
     return HttpResponse(200, TEXT, "".join(f"{line}\n" for line in lines + reasons).encode())
+
+
+async def _view_unless_slow(backend: Backend) -> ClusterView | None:
+    """Return the view of the whole cluster, or None if it is slow and some process is ready."""
+    view: ClusterView | None = None
+
+    async def end_with_ready_process(scope: anyio.CancelScope) -> None:
+        await anyio.sleep(FULL_VIEW_SECONDS_MAX)
+        await _await_ready_process(backend)
+        scope.cancel()
+
+    try:
+        async with anyio.create_task_group() as group:
+            group.start_soon(end_with_ready_process, group.cancel_scope)
+            view = await _own_view(backend)
+            group.cancel_scope.cancel()
+    except ExceptionGroup as errors:
+        raise _first_of(errors) from None
+    return view
+
+
+async def _await_ready_process(backend: Backend) -> None:
+    replies: list[StatusReply] = []
+    unreachable: list[Unreachable] = []
+    asked: set[str] = set()
+    async with anyio.create_task_group() as group:
+        while True:
+            for endpoint in set(known_endpoints(backend.router.admin)) - asked:
+                asked.add(endpoint)
+                group.start_soon(_ask, backend, endpoint, False, replies, unreachable)
+            await anyio.sleep(_POLL_SECONDS)
+            is_refused = is_refused_after_restore([each.reason for each in unreachable])
+            view = attrs.evolve(view_of(replies, None, unreachable), is_refused_after_restore=is_refused)
+            if not all(map(_why_not_ready, replies)) and not _is_on_former_cluster(view):
+                group.cancel_scope.cancel()
+                return
 
 
 def _is_on_former_cluster(view: ClusterView) -> bool:
@@ -154,18 +198,26 @@ async def _own_view(backend: Backend, *, prove_ages: bool = False) -> ClusterVie
         return await backend.router.admin.view(prove_ages=prove_ages, timeout_seconds=PROBE_SECONDS_MAX)
     replies: list[StatusReply] = []
     unreachable: list[Unreachable] = []
-
-    async def ask(endpoint: str) -> None:
-        answer = await backend.router.status_of(endpoint, prove_ages=prove_ages, timeout_seconds=PROBE_SECONDS_MAX)
-        if isinstance(answer, StatusReply):
-            replies.append(answer)
-        else:
-            unreachable.append(Unreachable(NO_HOST, answer.endpoint, str(answer.error)))
-
     try:
         async with anyio.create_task_group() as group:
             for endpoint in (backend.near, *backend.siblings):
-                group.start_soon(ask, endpoint)
+                group.start_soon(_ask, backend, endpoint, prove_ages, replies, unreachable)
     except ExceptionGroup as errors:
-        raise errors.exceptions[0] from None  # The gateway maps only plain errors to responses.
+        raise _first_of(errors) from None
     return view_of(replies, None, unreachable)
+
+
+async def _ask(
+    backend: Backend, endpoint: str, prove_ages: bool, replies: list[StatusReply], unreachable: list[Unreachable]
+) -> None:
+    answer = await backend.router.status_of(endpoint, prove_ages=prove_ages, timeout_seconds=PROBE_SECONDS_MAX)
+    if not isinstance(answer, StatusReply):
+        unreachable.append(Unreachable(NO_HOST, answer.endpoint, str(answer.error)))
+    elif all(answer.host != reply.host for reply in replies):  # A seed may be a second address of a host.
+        replies.append(answer)
+
+
+def _first_of(errors: ExceptionGroup[Exception]) -> Exception:
+    """Unwrap ``errors``, because the gateway maps only plain errors to responses."""
+    first = errors.exceptions[0]
+    return _first_of(first) if isinstance(first, ExceptionGroup) else first

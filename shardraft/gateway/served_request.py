@@ -97,7 +97,7 @@ class ServedRequest(HttpRequest):
         connection = self.connection
         if self.headers.pop(b"expect", b"").lower() == b"100-continue" and not self.is_http_1_0:
             connection.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-        if not (self.received or self.is_complete):
+        if not (self.received or self.is_complete or connection.is_closing):
             self._body_deadline = time.monotonic() + seconds
             connection.shared.timed.add(connection)
         # A complete body is returned even after a disconnect, which must not cancel a write.
@@ -127,7 +127,8 @@ class ServedRequest(HttpRequest):
             lines += name, b": ", value, b"\r\n"
         if _CLOSE in headers:
             self.keeps_alive = False
-        elif not (self.keeps_alive and self.is_complete):  # The rest of an unread body must not be taken for a request.
+        # The rest of an unread body must not be taken for a request.
+        elif not (self.keeps_alive and self.is_complete) or self.connection.shared.is_stopping:
             self.keeps_alive = False
             lines.append(b"connection: close\r\n")
         lines.append(b"\r\n")

@@ -16,6 +16,14 @@ HOLDER_NAME_BYTES_MAX: Final = 256
 """The length to which a ``LockReply`` truncates the lock holder's name. Clients use the name only in error messages."""
 REQUESTED_CLAIMS_MAX: Final = 1024
 """The most keys in one ``ClaimClientsRequest``."""
+REPEATABLE_ID_PREFIX: Final = b"00000000"
+"""Begins the id of a claim that the attempts of one acquisition share."""
+RENEWAL_MARKER_SUFFIX: Final = b"~"
+
+
+def renewal_marker_of(key: bytes) -> bytes | None:
+    """Return the key that each renewal of the claim ``key`` must delete atomically; None for an ordinary claim."""
+    return key + RENEWAL_MARKER_SUFFIX if key[-CLAIM_ID_BYTES:].startswith(REPEATABLE_ID_PREFIX) else None
 
 
 @attrs.frozen(slots=True)

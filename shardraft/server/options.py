@@ -53,6 +53,7 @@ class ServerOptions:
     """The listen address of the process's HTTP gateway, or None for no gateway."""
     http_allowed_hosts: tuple[str, ...] = ()
     http_processes: int = attrs.field(default=1, kw_only=True)
+    http_drain_seconds: float = attrs.field(default=0.0, kw_only=True)
     http_tunnel: bool = False
     """Whether the gateway serves the WebSocket tunnel."""
     http_tunnel_allowed: tuple[str, ...] = ()

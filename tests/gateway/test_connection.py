@@ -1,11 +1,13 @@
 """The framing, limits and timeouts of one connection, without sockets."""
 
 import re
+import time
 
 import pytest
 
 from shardraft.gateway import GatewayLimits
 from shardraft.gateway.caller_socket import LINGER_SECONDS, READ_BYTES
+from shardraft.gateway.connection import IN_USE_SECONDS
 from tests.gateway.calling import head
 from tests.gateway.socketless import Peer, new_connections
 
@@ -233,13 +235,28 @@ def test_an_exception_in_a_sweep_ends_only_its_connection(caplog):
 
 
 def test_a_stop_closes_a_connection_after_its_response_in_progress():
-    idle, busy = Peer(), Peer()
+    idle = Peer()
+    busy = Peer(shared=idle.shared)
     busy.send(GET * 2)
-    idle.connection.stop()
-    busy.connection.stop()
+    idle.shared.close_unused(time.monotonic() + IN_USE_SECONDS)
     assert (idle.is_closed, busy.has_ended) == (True, False)
     busy.answer()
     assert (statuses(busy), len(busy.requests), busy.has_ended) == ([200], 1, True)
+
+
+@pytest.mark.parametrize("use", ["recent", "partial head", "unread request"])
+def test_a_stop_ends_a_connection_in_use_with_a_response(use):
+    peer, now = Peer(), time.monotonic()
+    peer.send(GET)
+    peer.answer()
+    arrived = {"recent": b"", "partial head": GET[:5], "unread request": GET}[use]
+    peer.unread += arrived
+    if use == "partial head":
+        peer.poll()
+    peer.shared.close_unused(now if use == "recent" else time.monotonic() + IN_USE_SECONDS)
+    peer.send(GET[len(arrived) :])
+    peer.answer()
+    assert (statuses(peer), peer.output.count(b"connection: close"), peer.has_ended) == ([200, 200], 1, True)
 
 
 @pytest.mark.parametrize(

@@ -6,12 +6,12 @@ import pytest
 
 from shardraft.errors import InvalidArgument, LeaseLost, LockHeld
 from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, with_ttl
-from shardraft.requests.locks import CLAIM_ID_BYTES
+from shardraft.requests.locks import CLAIM_ID_BYTES, renewal_marker_of
 from shardraft.sim.network import LinkQuality
 from shardraft.sim.workloads.locks import refuse_lock_requests
 from shardraft.types import NEVER_US
 from shardraft_router.core import RouterLimits
-from shardraft_router.core.locks.repeatable import RepeatableClaim, renewal_marker_of
+from shardraft_router.core.locks.repeatable import RepeatableClaim
 from tests.sim.test_lock_contention import claim, hold, release, started
 
 LONG_MS = 600_000

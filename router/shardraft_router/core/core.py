@@ -327,6 +327,10 @@ class RouterCore:
         self._host_calls.submit(call)
         return call
 
+    def redial_unanswered(self) -> None:
+        """Keep dialing the endpoints that ``call_host`` cannot reach, so that only the first call waits for one."""
+        self._host_calls.redials = True
+
     def pin(self, endpoint: str) -> None:
         """Stay connected to ``endpoint`` until ``unpin``.
 

@@ -6,6 +6,7 @@ The parent holds the listening socket, so connections wait instead of failing wh
 from __future__ import annotations
 
 import errno
+import signal
 import socket
 import subprocess
 import sys
@@ -78,7 +79,7 @@ def gateway_arguments(options: ServerOptions) -> list[str]:
     # Only a running part can name the other parts, and the parents may be cut off while the first part is down.
     seeds = [*(own_endpoints if options.parents else [near]), *(others if options.via is None else [options.via])]
     arguments += ["--endpoint", ",".join(map(str, seeds))]
-    arguments += [f"--processes={options.http_processes}"]
+    arguments += [f"--processes={options.http_processes}", f"--http-drain={options.http_drain_seconds}"]
     arguments += [f"--sibling={each}" for each in own_endpoints[1:]]
     if options.http_tunnel:
         arguments += ["--http-tunnel", *(f"--http-tunnel-allow={entry}" for entry in options.http_tunnel_allowed)]
@@ -114,7 +115,10 @@ class GatewayProcess(BaseSupervisor):
     The port is closed if the gateway cannot start, so that clients do not hang.
     """
 
-    def __init__(self, listener: socket.socket, arguments: Sequence[str], warn: Callable[[str], None]) -> None:
+    def __init__(
+        self, listener: socket.socket, arguments: Sequence[str], warn: Callable[[str], None], drain_seconds: float = 0.0
+    ) -> None:
+        self._drain_seconds = drain_seconds
         self.endpoint = Endpoint(*listener.getsockname()[:2])
         self.command = (sys.executable, "-m", "shardraft", "gateway", "--socket", str(listener.fileno()), *arguments)
         super().__init__([ChildCommand("the HTTP gateway", self.command)], restart=True, print_line=warn)
@@ -130,9 +134,14 @@ class GatewayProcess(BaseSupervisor):
                 self._print_line(f"the HTTP gateway keeps failing, so {self.endpoint} is closed")
 
     async def stop(self, grace_seconds: float = 0.0) -> bool:
-        """Close the port, and wait until the requests in flight are answered."""
+        """Wait until the gateway has drained, closed the port, and answered the requests in flight."""
         self._listener.close()
-        return await super().stop(grace_seconds)
+        return await super().stop(grace_seconds + self._drain_seconds)
+
+    def interrupt(self) -> None:
+        """Make a gateway that is stopping exit at once."""
+        for child in self.children.values():
+            child.send_signal(signal.SIGINT)
 
     def _should_restart(self, child: Child) -> bool:
         return self.find_failed_child() is None
@@ -162,6 +171,7 @@ class GatewayProcess(BaseSupervisor):
         except trio.Cancelled:
             self._listener.close()
             process.terminate()
-            with trio.CancelScope(deadline=trio.current_time() + _STOP_SECONDS_MAX, shield=True):
+            deadline = trio.current_time() + self._drain_seconds + _STOP_SECONDS_MAX
+            with trio.CancelScope(deadline=deadline, shield=True):
                 await process.wait()
             raise

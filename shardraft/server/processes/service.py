@@ -71,10 +71,14 @@ class Service(BaseSupervisor):
                 for child in self._ready:
                     child.send_signal(signal.SIGHUP)
             elif self._stopping:
-                for child in self.children.values():
-                    child.send_signal(signal.Signals(number))
+                self._repeat_stop(signal.Signals(number))
             else:
                 self._finish(0)
+
+    def _repeat_stop(self, number: signal.Signals) -> None:
+        """Pass on a stop signal that arrives during the stop."""
+        for child in self.children.values():
+            child.send_signal(number)
 
     async def _run_once(self, child: Child) -> int:
         try:

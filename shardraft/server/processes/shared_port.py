@@ -8,6 +8,7 @@ from __future__ import annotations
 import socket
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 import trio
@@ -26,6 +27,8 @@ class SharedPortService(Service):
 
     ``command_of`` takes a child's index and the descriptor of its channel. ``on_exit`` takes the index of a child that
     has exited. A channel outlives its child, so the replacement serves the connections that were still queued.
+
+    After a stop signal, the port stays open for ``drain_seconds``. The children must drain for a little longer.
     """
 
     def __init__(
@@ -43,7 +46,11 @@ class SharedPortService(Service):
         commands = [command_of(index, descriptor) for index, descriptor in enumerate(descriptors)]
         super().__init__(commands, telemetry, inherited=[*inherited, *descriptors])
         self._listener = listener
+        listener.setblocking(False)
         self._on_exit = on_exit
+        self.drain_seconds = 0.0
+        self.skips_drain: Callable[[], bool] = bool
+        self._port_closed = trio.Event()
         self._turns = deque(zip(self.children.values(), (ours for ours, _ in self._channels), strict=True))
         for _, channel in self._turns:
             channel.setblocking(False)
@@ -64,7 +71,24 @@ class SharedPortService(Service):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._accept_connections)
                 await self._finished.wait()
+                began = trio.current_time()
+                while trio.current_time() < began + self.drain_seconds and not self.skips_drain():
+                    await trio.sleep(_RETRY_SECONDS)
                 nursery.cancel_scope.cancel()
+            self._pass_on_queued()
+        self._port_closed.set()
+
+    def _pass_on_queued(self) -> None:
+        """Pass on the connections that closing the listener would reset, as far as the channels have room."""
+        with suppress(OSError):
+            for _ in range(socket.SOMAXCONN):
+                with self._listener.accept()[0] as connection:
+                    self._pass_on(connection)
+
+    async def stop(self, grace_seconds: float = 0.0) -> bool:
+        if not self.drain_seconds:
+            await self._port_closed.wait()  # A child that has stopped would not serve the last connections.
+        return await super().stop(grace_seconds + self.drain_seconds)
 
     async def _run_once(self, child: Child) -> int:
         code = await super()._run_once(child)
@@ -72,7 +96,6 @@ class SharedPortService(Service):
         return code
 
     async def _accept_connections(self) -> None:
-        self._listener.setblocking(False)
         while True:
             await trio.lowlevel.wait_readable(self._listener)
             try:

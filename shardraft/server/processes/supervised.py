@@ -13,12 +13,12 @@ STOP_SECONDS_MAX: Final = 15.0
 """The time that a process has to stop gracefully once its supervisor has exited. After that, it exits immediately."""
 
 
-def stop_with_supervisor() -> None:
-    """Start a thread that stops this process when its supervisor exits."""
-    threading.Thread(target=stop_when_input_ends, name="exit-with-parent", daemon=True).start()
+def stop_with_supervisor(drain_seconds: float = 0.0) -> None:
+    """Start a thread that stops this process when its supervisor exits. Its gateway may drain first."""
+    threading.Thread(target=stop_when_input_ends, args=[drain_seconds], name="exit-with-parent", daemon=True).start()
 
 
-def stop_when_input_ends() -> None:
+def stop_when_input_ends(drain_seconds: float = 0.0) -> None:
     """Stop gracefully when standard input ends, which happens when the supervisor exits for any reason.
 
     A parent-death signal would not work, because it is tied to the thread that started this process.
@@ -27,5 +27,5 @@ def stop_when_input_ends() -> None:
         pass
     logging.getLogger("shardraft.cli").warning("the supervisor is gone; stopping")
     os.kill(os.getpid(), signal.SIGTERM)
-    threading.Event().wait(STOP_SECONDS_MAX)
+    threading.Event().wait(drain_seconds + STOP_SECONDS_MAX)
     os._exit(1)

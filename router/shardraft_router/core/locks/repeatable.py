@@ -13,7 +13,7 @@ from typing import Final
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError
 from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, KEEP, PUT_EXPIRING, TTL_MS_MAX, with_ttl
 from shardraft.requests import Consistency
-from shardraft.requests.locks import CLAIM_ID_BYTES, LockReply
+from shardraft.requests.locks import CLAIM_ID_BYTES, RENEWAL_MARKER_SUFFIX, REPEATABLE_ID_PREFIX, LockReply
 from shardraft.shards.keyspace import LOCKS
 from shardraft.types import Revision
 from shardraft_router.core.calls import Call
@@ -21,16 +21,8 @@ from shardraft_router.core.locks.claims import Claim, Locks
 from shardraft_router.core.locks.queries import LocalWaiters
 from shardraft_router.core.tasks import Steps
 
-_ID_PREFIX: Final = b"00000000"
-"""Begins the id of a repeatable claim, so that its holder's renewals know that they must delete the renewal marker."""
-_MARKER_SUFFIX: Final = b"~"
 _FULL_LEASE_PERCENT: Final = 99
 """After a wait, a claim with less of its lease left is renewed before the grant, so that the caller gets it all."""
-
-
-def renewal_marker_of(key: bytes) -> bytes | None:
-    """Return the key that each renewal of the claim ``key`` must delete atomically; None for an ordinary claim."""
-    return key + _MARKER_SUFFIX if key[-CLAIM_ID_BYTES:].startswith(_ID_PREFIX) else None
 
 
 class RepeatableClaim(Claim):
@@ -48,10 +40,10 @@ class RepeatableClaim(Claim):
         acquisition_id: bytes,
     ) -> None:
         super().__init__(locks, lock, name, ttl_ms, timeout_us, give_up_us, on_change)
-        bytes_max = locks.exchange.limits.key_bytes_max - len(LOCKS + b"/" + _MARKER_SUFFIX) - CLAIM_ID_BYTES
+        bytes_max = locks.exchange.limits.key_bytes_max - len(LOCKS + b"/" + RENEWAL_MARKER_SUFFIX) - CLAIM_ID_BYTES
         if len(lock) > bytes_max:
             raise InvalidArgument(f"with an id, the name of a lock has at most {bytes_max} bytes, with the braces")
-        self._claim_id = (_ID_PREFIX + sha256(acquisition_id).hexdigest().encode())[:CLAIM_ID_BYTES]
+        self._claim_id = (REPEATABLE_ID_PREFIX + sha256(acquisition_id).hexdigest().encode())[:CLAIM_ID_BYTES]
         self._renewals_running = 0
 
     def release(self) -> None:
@@ -134,7 +126,7 @@ class RepeatableClaim(Claim):
         """
         if not self._should_renew(fencing):
             return None
-        core, marker = self._locks.core, self.key + _MARKER_SUFFIX
+        core, marker = self._locks.core, self.key + RENEWAL_MARKER_SUFFIX
         marker_ttl_ms = min(self._timeout_us // 1000 + 1, TTL_MS_MAX)
         mark = self._locks.write(PUT_EXPIRING, marker, with_ttl(marker_ttl_ms), ANY_REVISION, deadline_us)
         yield from self._await(mark)

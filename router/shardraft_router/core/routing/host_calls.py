@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from shardraft.errors import DeadlineExceeded, ErrorCode, ProtocolError, ShardraftError, Unavailable
 from shardraft.requests import (
     ClientReply,
@@ -16,6 +18,9 @@ from shardraft_router.core.exchange import Exchange, deadline_exceeded, refusal
 from shardraft_router.core.routing.confirmation import confirm
 from shardraft_router.core.routing.links import Link, Links, LinkState
 from shardraft_router.core.routing.maps import MapSource
+
+REDIAL_US: Final = 300_000_000
+"""With ``HostCalls.redials``, how long after its last call an endpoint that has not answered is still dialed."""
 
 
 class HostAttempt:
@@ -77,6 +82,12 @@ class HostCalls:
         self._sent: list[HostCall] = []
         self.pinned: list[str] = []
         """Endpoints that stay connected between calls."""
+        self.redials = False
+        """Whether to keep dialing the endpoints that do not answer.
+
+        Their links then stay DOWN, so further calls fail at once instead of each waiting for a new connection.
+        """
+        self._redialed_until_us: dict[str, int] = {}
 
     def submit(self, call: HostCall) -> None:
         self._links.reactivate(call.endpoint)
@@ -85,7 +96,15 @@ class HostCalls:
     def links(self) -> list[Link]:
         """Return the links that must stay connected for unfinished calls and pinned endpoints."""
         endpoints = [call.endpoint for call in [*self.waiting, *self._sent] if not call.done]
-        return [self._links.at(endpoint) for endpoint in endpoints + self.pinned]
+        return [self._links.at(endpoint) for endpoint in [*endpoints, *self.pinned, *self._unanswered()]]
+
+    def _unanswered(self) -> list[str]:
+        """Return the endpoints to keep dialing, and forget those that have answered."""
+        for endpoint in list(self._redialed_until_us):
+            link = self._links.at(endpoint)
+            if link.up and not link.pending:
+                del self._redialed_until_us[endpoint]
+        return list(self._redialed_until_us)
 
     def flush(self, now_us: int) -> None:
         waiting, self.waiting = self.waiting, []
@@ -93,6 +112,8 @@ class HostCalls:
             link = self._links.at(call.endpoint)
             if call.done:
                 continue
+            if self.redials:
+                self._redialed_until_us[call.endpoint] = now_us + REDIAL_US
             if link.up and call.needs_confirmed_link and not link.is_confirmed(now_us):
                 confirm(link, self._exchange, now_us)
                 self.waiting.append(call)
@@ -121,6 +142,12 @@ class HostCalls:
                 self._fail(call, DeadlineExceeded(f"{error}: {reason}", applied="no") if reason else error)
             elif not call.done and call.deadline_us < earliest:
                 earliest = call.deadline_us
+        for endpoint, until_us in list(self._redialed_until_us.items()):
+            if until_us <= now_us:
+                del self._redialed_until_us[endpoint]
+                self._links.changed = True
+            else:
+                earliest = min(earliest, until_us)
         return earliest
 
     def _fail(self, call: HostCall, error: ShardraftError) -> None:
