@@ -20,8 +20,8 @@ from shardraft_router.watch import Watch, watched_keys
 ListedKey: TypeAlias = tuple[bytes, bytes, Revision]
 """A key, its value and its revision."""
 
-PAGES_AT_ONCE_MAX: Final = 16
-"""The most shards from which one ``read`` requests a page."""
+PAGES_AT_ONCE_MAX: Final = 4
+"""The most shards from which one ``read`` requests a page. Any of those pages may be unexpectedly large."""
 _READ_BYTES: Final = 256 << 10
 """``read`` requests as many pages as would have this size, if they were like its previous pages."""
 
@@ -105,7 +105,7 @@ class PagedListing:
     def advance(self, size_bytes: int) -> None:
         """Move past the pages of the last ``read``, whose keys took ``size_bytes`` of the caller's memory."""
         pages = len(self._last_read)
-        self._pages_at_once = max(1, min(PAGES_AT_ONCE_MAX, pages * _READ_BYTES // max(1, size_bytes)))
+        self._pages_at_once = max(1, min(PAGES_AT_ONCE_MAX, 2 * pages, pages * _READ_BYTES // max(1, size_bytes)))
         for next_start, revision in self._last_read:
             part = self._unread.popleft()
             self._reached.append((KeyRange(part.start, next_start or part.end), revision))
