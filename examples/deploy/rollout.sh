@@ -3,7 +3,8 @@
 set -eu
 option=; case $1 in --*) option=$1; shift;; esac
 wheel=$1; shift
-venv=/opt/shardraft/$(basename "$wheel" | cut -d- -f2)    # One for each version: a running service keeps its files.
+# Each wheel gets its own environment, so that a running service keeps its files.
+venv=/opt/shardraft/$(basename "$wheel" | cut -d- -f2)-$(sha256sum < "$wheel" | cut -c1-8)
 for directory; do
   address=$(sed -n 's/^ *"address": "\(.*\)".*/\1/p' "$directory/machine.json")
   given=$option

@@ -30,6 +30,7 @@ from shardraft.deploy.description import (
 from shardraft.deploy.directory import Outcome, update_deployment
 from shardraft.deploy.environment_file import read_lines, variables_of, with_variables
 from shardraft.deploy.files import PRIVATE, TEMPORARY_PREFIX, write_file
+from shardraft.deploy.manifest import TOKENS
 from shardraft.deploy.rendering import service_variables
 from shardraft.deploy.takeover import ORIGINAL
 from shardraft.errors import Conflict, InvalidArgument
@@ -99,7 +100,8 @@ def adopt_deployment(directory: Path, authority_folder: Path, environment_files:
             _keep_variables(draft / machine.directory, service, service_variables(description, machine))
         os.replace(draft, directory.resolve())
     outcome = update_deployment(directory)
-    return attrs.evolve(outcome, clients=clients, warnings=(*outcome.warnings, *_warnings(description)))
+    warnings = (*outcome.warnings, *_warnings(directory, description, services))
+    return attrs.evolve(outcome, clients=clients, warnings=warnings)
 
 
 def _read_service(path: Path) -> _Service:
@@ -188,7 +190,12 @@ def _keep_variables(target: Path, service: _Service, generated: dict[str, str]) 
         write_file(target / name, "".join(f"{line}\n" for line in lines).encode(), PRIVATE)
 
 
-def _warnings(description: Description) -> Iterator[str]:
+def _warnings(directory: Path, description: Description, services: Sequence[_Service]) -> Iterator[str]:
+    for path in sorted({service.value("HTTP_TOKENS") for service in services} - {""}):
+        yield (
+            f"the access tokens in {path} are only on the machines: copy that file to {directory / TOKENS} before you "
+            "run shardraft deploy update --tokens, or an empty file will replace it"
+        )
     for host in description.retired_ids:
         yield (
             f"the founder {host} counts as removed, because host-{host}.env was not given: "

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterator
 from pathlib import Path
 
 import attrs
@@ -10,6 +12,7 @@ from shardraft.deploy import issuing
 from shardraft.deploy.addresses import parse_address
 from shardraft.deploy.description import AUTHORITY, DESCRIPTION, Description, Machine, read_description
 from shardraft.deploy.directory import Outcome, update_deployment
+from shardraft.deploy.environment_file import read_environment
 from shardraft.deploy.files import locked_directory, write_file
 from shardraft.deploy.manifest import GATEWAY
 from shardraft.deploy.rendering import machine_holders
@@ -45,7 +48,18 @@ def move_machine(directory: Path, old: str, new: str) -> Outcome:
     outcome = update_deployment(directory)
     # While the machine is unreachable at its listed address, no other host can be stopped safely.
     machines = sorted(outcome.machines, key=lambda each: each.address != target.host)
-    return attrs.evolve(outcome, machines=tuple(machines))
+    outdated = _outdated_variables(directory, outcome.description, source.host) if source.host != target.host else ()
+    return attrs.evolve(outcome, machines=tuple(machines), warnings=(*outcome.warnings, *outdated))
+
+
+def _outdated_variables(directory: Path, description: Description, former: str) -> Iterator[str]:
+    """Yield a warning for each variable that names the ``former`` address. ``update`` keeps the operator's values."""
+    mention = re.compile(rf"(?<![\w.-]){re.escape(former)}(?![\w.-])")
+    for machine in description.machines:
+        path = directory / machine.directory / f"{machine.name}.env"
+        for name, value in read_environment(path).items():
+            if mention.search(value):
+                yield f"{path}: {name} still names {former}: change it, and run shardraft deploy update"
 
 
 def _with_machine(description: Description, machine: Machine, moved: Machine) -> Description:

@@ -238,7 +238,7 @@ def test_a_deployment_of_an_earlier_version_is_upgraded_under_load(site, built, 
     for number in MACHINES:
         programs = re.findall(r"^(/opt/\S+)", site.network[number].run("ps -e -ww -o args"), re.M)
         assert len(programs) >= (1 if number in HOSTS else 2)  # The learner's machine also has the archiver.
-        assert all(program.startswith(f"/opt/shardraft/{site.version}/") for program in programs)
+        assert all(program.startswith(f"/opt/shardraft/{site.version}-") for program in programs)
 
 
 def set_up_by_hand(site, built):

@@ -74,6 +74,17 @@ def test_the_description_follows_the_files_and_later_updates_keep_the_variables(
     assert (cluster.prod / "ops/ca.crt").read_bytes() == (cluster.pki / "ca.crt").read_bytes()
 
 
+def test_access_tokens_are_kept_by_following_the_warning(cluster):
+    cluster.append("host-9.env", "SHARDRAFT_HOST_HTTP_TOKENS=/etc/shardraft/tokens.json")
+    installed = cluster.folder / "tokens.json"
+    assert run(["tokens", "create", "shop", "--file", str(installed), "--grant", "read"]) == 0
+    (warning,) = cluster.adopt().warnings
+    assert f"copy that file to {cluster.prod}/tokens.json before" in warning
+    shutil.copy(installed, cluster.prod)
+    update_deployment(cluster.prod, Changes(access_tokens=True))
+    assert (cluster.prod / "10.0.0.9/tokens.json").read_bytes() == installed.read_bytes()
+
+
 def test_the_assumed_defaults_are_those_of_the_host():
     defaults = {option.name: option.default for option in host_command.params}
     assert (defaults["shards"], defaults["cluster_token"]) == (adoption._SHARDS_DEFAULT, adoption._TOKEN_DEFAULT)

@@ -62,6 +62,13 @@ def test_the_gateway_loses_the_old_address_and_keeps_added_names(prod):
     assert [str(name.value) for name in names][1:] == ["fd00::3", "kv.example"]
 
 
+def test_the_operators_own_mention_of_the_old_address_is_reported(prod):
+    with open(prod / "10.0.0.3/host-3.env", "a") as file:
+        file.write("SHARDRAFT_HOST_ADVERTISE=10.0.0.3:7500\n")
+    (warning,) = move_machine(prod, "10.0.0.3", "10.0.0.30").warnings
+    assert "SHARDRAFT_HOST_ADVERTISE still names 10.0.0.3:" in warning
+
+
 def test_only_the_port_changes(prod):
     move_machine(prod, "10.0.0.3", "10.0.0.3:7400")
     assert read_environment(prod / "10.0.0.1/host-1.env")["SHARDRAFT_HOST_PEER"].endswith(",3=10.0.0.3:7400")

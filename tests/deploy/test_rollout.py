@@ -28,10 +28,11 @@ def prod(tmp_path_factory):
     return directory
 
 
-def roll_out(prod, folder, *options, failing="nothing"):
+def roll_out(prod, folder, *options, failing="nothing", wheel=b"one build"):
     """Return the exit code, the address and the arguments of each install, and all calls."""
     for name in ("ssh", "scp"):
         write_program(folder / name, RECORDER)
+    (folder / "shardraft-1.0-py3-none-any.whl").write_bytes(wheel)
     directories = [f"{prod}/fd00__1/", *sorted(prod.glob("*.example"))]
     command = ["sh", SCRIPT, *options, "shardraft-1.0-py3-none-any.whl", *directories]
     environment = {"PATH": f"{folder}:/usr/bin:/bin", "FAILING": failing}
@@ -54,6 +55,12 @@ def test_only_founders_get_found(prod, tmp_path):
 def test_nothing_is_founded_unasked(prod, tmp_path):
     code, installs, calls = roll_out(prod, tmp_path)
     assert (code, len(installs), "--found" in calls) == (0, 5, False)
+
+
+def test_only_a_different_wheel_gets_another_environment(prod, tmp_path):
+    for wheel, count in ((b"one build", 1), (b"one build", 1), (b"another build of the same version", 2)):
+        _, _, calls = roll_out(prod, tmp_path, wheel=wheel)
+        assert len(set(re.findall(r"-m venv (\S+)", calls))) == count
 
 
 @pytest.mark.parametrize(("failing", "installed"), [("scp*b_1*", 1), ("ssh -t b_1*", 2)])
