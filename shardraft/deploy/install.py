@@ -115,7 +115,7 @@ class Installation:
             self._command(*_ADD_USER, USER)
         self._make_directory(system.config_dir)
         read_at_start = {name: data for name, data in self._files.items() if installed.needs_restart(name, manifest)}
-        files = ServiceFiles(system, self._unit, options.program, self._place, read_at_start)
+        files = self._service_files(self._unit, self._place, read_at_start, self._record.started)
         if self._needs_start(files, self._record.started) and (cause := self._why_not_start(self._files, files)):
             self._refuse(cause, files, credentials)
         self._install_credentials(credentials)
@@ -200,6 +200,21 @@ class Installation:
         if not path.is_dir() or not installed.has_access(path, installed.DIRECTORY_MODE, self._account.group):
             self._step(f"create {path} (root:{USER}, mode {installed.DIRECTORY_MODE:o})", make)
 
+    def _service_files(
+        self, unit: str, place: directories.Place, options: Mapping[Path, bytes], started: str
+    ) -> ServiceFiles:
+        has_started = bool(started) and self._system.unit_state(unit).state == "active"
+        return ServiceFiles(self._system, unit, self._options.program, place, options, has_started=has_started)
+
+    def _replace(self, files: ServiceFiles) -> None:
+        if not self._options.dry_run:
+            files.save_former()
+        files.write(self._step, self._account.group)
+
+    def _confirm(self, files: ServiceFiles, verdict: Verdict) -> None:
+        if verdict.state in (State.UP, State.AWAITS_PEERS) and not self._options.dry_run:
+            files.discard_former()
+
     def _needs_start(self, files: ServiceFiles, started: str) -> bool:
         return files.are_changed or started != files.digest or not self._system.unit_state(files.unit).is_running
 
@@ -237,8 +252,11 @@ class Installation:
         for parent in sorted({parent for name in self._files for parent in name.parents[:-1]}):
             self._make_directory(config_dir / parent)
         has_new_certificates = credentials.apply(self._step, group)
-        if not installed.is_current(path := config_dir / MANIFEST, data := self._files[Path(MANIFEST)], group):
-            self._step(installed.writing(path), partial(installed.copy_file, path, data, group))
+        # Without an archiver, its environment file is the operator's own, as for the backup timer.
+        names = [MANIFEST, *([] if "archive" in self.manifest.services else [ARCHIVER_ENVIRONMENT])]
+        for name in filter(self._files.__contains__, map(Path, names)):
+            if not installed.is_current(path := config_dir / name, data := self._files[name], group):
+                self._step(installed.writing(path), partial(installed.copy_file, path, data, group))
         if has_new_certificates and self._system.unit_state(self._unit).state == "active":
             self._command("systemctl", "reload", self._unit)
 
@@ -311,10 +329,10 @@ class Installation:
         options, unit, former_start = self._options, self._unit, self._record.started
         state, needs_start = self._system.unit_state(unit), self._needs_start(files, former_start)
         if needs_start and state.is_running and self.manifest.role == "host" and not options.force:
-            self._await_safe_stop()
+            self._await_safe_stop(self._former_variables or self._variables)
         if needs_start:
             self._update_record(started="")
-        files.write(self._step, self._account.group)
+        self._replace(files)
         if needs_start:
             self._restart(unit)
             self._update_record(started=files.digest)
@@ -330,6 +348,7 @@ class Installation:
             verdict = self._await_main_service(self._variables)
         elif options.rejoin and self.manifest.role == "learner" and not needs_start:
             self._report(f"--rejoin is ignored for {self._name}: it does not report that it is stranded")
+        self._confirm(files, verdict)
         if verdict.state is State.UP:
             return f"{self._name} is up, and has caught up{note}"
         if verdict.state is State.AWAITS_PEERS:
@@ -343,8 +362,8 @@ class Installation:
             failure + (self._empty_disk_advice() if verdict.state is State.STOPPED else ". It keeps running")
         )
 
-    def _await_safe_stop(self) -> None:
-        observer = self._observer(self._former_variables or self._variables)
+    def _await_safe_stop(self, variables: Mapping[str, str]) -> None:
+        observer = self._observer(variables)
         # Only a host that has never entered its cluster may stop at once. Missing files alone do not prove that.
         is_new = not self._has_data() and (self._data_dir / PERMIT_NAME).exists()
         if self._options.dry_run or not is_new or observer.knows_leader():
@@ -389,9 +408,18 @@ class Installation:
             return f"The new options stay, because the former ones would not start either ({cause})"
         self._update_record(started="")
         files.restore(self._step, self._account.group)
+        # A faulty host may still vote. The safe stop also renews its maintenance mode for the second start.
+        if self.manifest.role == "host" and self._system.unit_state(self._unit).is_running:
+            try:
+                self._await_safe_stop(self._variables)
+            except Conflict:
+                return (
+                    f"The former options are back, but {self._name} still runs with the new ones, because the cluster "
+                    "cannot spare it now: correct the options, and run this command again"
+                )
         self._restart(self._unit)
         self._update_record(started=former_start)
-        verdict = self._await_main_service(self._former_variables)
+        verdict = self._await_main_service(self._installed_variables())
         if verdict.state in (State.UP, State.AWAITS_PEERS):
             return f"The former options are back, and {self._name} runs with them"
         failure = verdict.reason or f"it has stopped again{self._empty_disk_advice()}"
@@ -422,7 +450,7 @@ class Installation:
 
     def _run_archiver(self, place: directories.Place) -> str:
         options, system, name = self._options, self._system, Path(ARCHIVER_ENVIRONMENT)
-        files = ServiceFiles(system, ARCHIVE_UNIT, options.program, place, {name: self._files[name]})
+        files = self._service_files(ARCHIVE_UNIT, place, {name: self._files[name]}, self._record.archiver_started)
         state = system.unit_state(ARCHIVE_UNIT)
         needs_start = self._needs_start(files, self._record.archiver_started)
         if place.location is not None and not directories.is_owned(place.path, self._account):
@@ -430,7 +458,7 @@ class Installation:
             needs_start = True
         if needs_start:
             self._update_record(archiver_started="")
-        files.write(self._step, self._account.group)
+        self._replace(files)
         if needs_start:
             self._restart(ARCHIVE_UNIT)
             self._update_record(archiver_started=files.digest)
@@ -443,6 +471,7 @@ class Installation:
             note = f"; the former archive is in {self._move_aside(ARCHIVE_UNIT, place.path)}"
             self._restart(ARCHIVE_UNIT)
             verdict = self._await_archiver()
+        self._confirm(files, verdict)
         if verdict.state is State.UP:
             return f"the archiver is up, and is archiving{note}"
         if verdict.state is State.AWAITS_PEERS:

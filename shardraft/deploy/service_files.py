@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import hashlib
+import json
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 
 from shardraft import __version__
 from shardraft.deploy import installed_files as installed
-from shardraft.deploy.files import write_file
+from shardraft.deploy.files import PRIVATE, write_file
 from shardraft.deploy.machine_directories import Place
 from shardraft.deploy.program import installation_stamp
 from shardraft.deploy.system import System
@@ -20,24 +21,61 @@ RunStep = Callable[[str, Callable[[], object]], None]
 
 
 class ServiceFiles:
-    """Remembers the installed files of ``unit`` that ``options``, by relative path, will replace."""
+    """Replaces the installed files of ``unit`` by ``options``, which are given by relative path.
+
+    The former files are saved beside the unit until a start has been seen, so a rollback survives an interruption.
+    ``has_started`` says whether the service is up with the installed files, which makes any saved ones obsolete.
+    """
 
     def __init__(
-        self, system: System, unit: str, program: tuple[str, ...], place: Place, options: Mapping[Path, bytes]
+        self,
+        system: System,
+        unit: str,
+        program: tuple[str, ...],
+        place: Place,
+        options: Mapping[Path, bytes],
+        *,
+        has_started: bool,
     ) -> None:
         self.unit, self.options = unit, options
         self.unit_text = unit_text(unit, program, place.location)
         self._config_dir, self._unit_path = system.config_dir, system.unit_dir / file_name(unit)
-        self.former_options = {name: path.read_bytes() for name in options if (path := self._path(name)).is_file()}
-        self._former_unit = self._unit_path.read_bytes() if self._unit_path.is_file() else b""
-        self.are_changed = self.former_options != options or self._former_unit != self.unit_text.encode()
-        self.can_restore = self.are_changed and bool(self._former_unit and self.former_options) and not place.has_moved
+        self._saved_path = system.unit_dir / f"{unit}.former"
+        wanted = {self._path(name): data for name, data in options.items()} | {self._unit_path: self.unit_text.encode()}
+        present = {path: path.read_bytes() if path.is_file() else None for path in wanted}
+        self.are_changed = present != wanted
+        is_installed = any(present[self._path(name)] is not None for name in options)
+        self._former = present | (self._read_saved() if is_installed and not has_started else {})
+        """The former content by path, or None for a file that did not exist."""
+        self.former_options = {name: data for name in options if (data := self._former[self._path(name)]) is not None}
+        self._former_unit = self._former[self._unit_path] or b""
+        differs = any(self._former[path] != data for path, data in wanted.items())
+        self.can_restore = differs and bool(self._former_unit and self.former_options) and not place.has_moved
         inputs = [__version__, installation_stamp(), self.unit_text, [(str(name), options[name]) for name in options]]
         self.digest = hashlib.sha256(repr(inputs).encode()).hexdigest()
         """A digest of everything that the service reads only when it starts, including the program."""
 
     def _path(self, name: Path) -> Path:
         return self._config_dir / name
+
+    def _read_saved(self) -> dict[Path, bytes | None]:
+        if not self._saved_path.exists():
+            return {}
+        try:
+            saved = json.loads(self._saved_path.read_bytes())
+            return {Path(path): None if text is None else bytes.fromhex(text) for path, text in saved.items()}
+        except (PermissionError, ValueError, TypeError, AttributeError):
+            return {}  # A dry run may lack the right to read it, and a damaged copy must not prevent an installation.
+
+    def save_former(self) -> None:
+        if not self.can_restore:
+            self.discard_former()
+            return
+        saved = {str(path): None if data is None else data.hex() for path, data in self._former.items()}
+        write_file(self._saved_path, json.dumps(saved).encode(), PRIVATE)
+
+    def discard_former(self) -> None:
+        self._saved_path.unlink(missing_ok=True)
 
     def write(self, step: RunStep, group: int) -> None:
         self._write(self.options, self.unit_text.encode(), step, group)
@@ -46,6 +84,7 @@ class ServiceFiles:
         self._write(self.former_options, self._former_unit, step, group)
         for name in sorted(self.options.keys() - self.former_options.keys()):
             step(f"delete {self._path(name)}", self._path(name).unlink)
+        self.discard_former()
 
     def _write(self, options: Mapping[Path, bytes], unit: bytes, step: RunStep, group: int) -> None:
         # An environment file comes last. After an interruption, it must not name a file that is still missing.

@@ -8,14 +8,14 @@ from typing import Final
 
 from shardraft.deploy.observer import Observer
 from shardraft.deploy.system import System
-from shardraft.deploy.units import ARCHIVE_UNIT
+from shardraft.deploy.units import ARCHIVE_UNIT, STOP_SECONDS_MAX
 from shardraft.deploy.verdicts import State, Verdict, judge_archiver
 from shardraft.deploy.waits import Wait, await_safe_stop
 from shardraft.errors import Conflict, DeadlineExceeded, ShardraftError
 
 PEERS_SECONDS: Final = 10.0
 """How long peers may take to start, found or reconnect. After that, a service is reported as awaiting them."""
-_RESTART_SECONDS_MIN: Final = 60.0
+_RESTART_SECONDS_MIN: Final = STOP_SECONDS_MAX + 45.0
 """The time for systemd to stop a unit and to start it again, even with a shorter timeout."""
 
 

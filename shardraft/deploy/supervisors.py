@@ -8,6 +8,7 @@ from pathlib import Path
 from shardraft.deploy.environment_file import read_environment
 from shardraft.deploy.locations import ARCHIVE_DIR, DATA_ROOT
 from shardraft.deploy.manifest import ARCHIVER_ENVIRONMENT, CONFIG_DIR, Manifest
+from shardraft.deploy.units import STOP_SECONDS_MAX
 from shardraft.storage.directory import PERMIT_NAME
 
 _IMAGE_USER = 10001
@@ -24,7 +25,8 @@ def advice_without_systemd(directory: Path, manifest: Manifest, permit: str) -> 
         services.append((ARCHIVER_ENVIRONMENT, archive, f"archive {archive} --keep {shlex.quote(keep)}"))
     data_dirs = " ".join(str(path) for _, path, _ in services)
     docker = [
-        f"  docker run -d --restart unless-stopped --stop-timeout 30 --network host -v {path}:{path} "
+        f"  docker run -d --restart unless-stopped --stop-timeout {STOP_SECONDS_MAX} --network host "
+        f"-v {path}:{path} "
         f"-v {CONFIG_DIR}:{CONFIG_DIR}:ro --env-file {CONFIG_DIR / environment} shardraft:local {arguments}"
         for environment, path, arguments in services
     ]
@@ -43,5 +45,6 @@ def advice_without_systemd(directory: Path, manifest: Manifest, permit: str) -> 
         *docker,
         f"Under another supervisor, use its user instead of {_IMAGE_USER}, and let it run:",
         *others,
-        "It must send SIGTERM only to the main process, allow 30 seconds for a stop, and restart after a failure.",
+        "It must send SIGTERM only to the main process, and restart after a failure.",
+        f"It must allow {STOP_SECONDS_MAX} seconds for a stop.",
     ]

@@ -13,6 +13,8 @@ from shardraft.deploy.manifest import Manifest
 
 EXAMPLE_PROGRAM: Final = "/opt/shardraft/bin/shardraft"
 ARCHIVE_UNIT: Final = "shardraft-archive.service"
+STOP_SECONDS_MAX: Final = 75
+"""The time that a supervisor must allow for a stop, including the gateway's drain. No unit allows more."""
 
 
 def main_unit(manifest: Manifest) -> str:

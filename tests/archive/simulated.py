@@ -27,6 +27,7 @@ class SimulatedArchive:
         monkeypatch.setattr("shardraft.archiving.replay.CapnpBatchCodec", PlainCodec)
         monkeypatch.setattr("shardraft.storage.directory.sync", lambda descriptor: None)
         self.path, self.log, self.clock_error_us = folder / "archive", [], 0
+        self.statuses = []
         self.cluster = Cluster(hosts=1, shards=2, seed=seed)
         self.cluster.settle()
         self.states = [(0, 0, {})]
@@ -54,7 +55,7 @@ class SimulatedArchive:
     def start(self, **options):
         self.kill()
         clock = DateClock(lambda: self.true_us + self.clock_error_us, lambda: self._world.agenda.now_us)
-        machinery = Machinery(clock, self._back_up, self._submit, self.log.append)
+        machinery = Machinery(clock, self._back_up, self._submit, self.log.append, self.statuses.append)
         directory = ArchiveDirectory(self.path, self.log.append)
         self.archiver = Archiver(directory, self._endpoints, ArchiverOptions(**options), machinery)
         self._job, self._procedure = None, self.archiver.run()

@@ -1,8 +1,10 @@
 """``deploy install`` with stand-ins for the start check and the waits. ``under_systemd`` runs the real ones."""
 
+import re
 import shutil
 import socket
 
+import attrs
 import pytest
 
 from shardraft.cli.main import run
@@ -11,15 +13,16 @@ from shardraft.deploy.directory import init_deployment, update_deployment
 from shardraft.deploy.environment_file import read_environment
 from shardraft.deploy.locations import PATH_CHARS_MAX, check_locations
 from shardraft.deploy.observer import Observer
-from shardraft.deploy.services import PEERS_SECONDS, Services
+from shardraft.deploy.services import _RESTART_SECONDS_MIN, PEERS_SECONDS, Services
 from shardraft.deploy.start_check import CHECK_SECONDS_MAX
 from shardraft.deploy.system import UnitState
+from shardraft.deploy.units import STOP_SECONDS_MAX, unit_text
 from shardraft.deploy.verdicts import State, Verdict
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.host.identity.record import IdentityRecord
 from shardraft.server.permits import consume_permit, read_permit
 from shardraft.storage.identity_record import write_record
-from tests.deploy.test_install import HOST, UNIT, Machine, prod, without_syncs  # noqa: F401
+from tests.deploy.test_install import HOST, UNIT, Interrupted, Machine, prod, without_syncs  # noqa: F401
 
 pytestmark = pytest.mark.slow
 UP, STOPPED, STRANDED = Verdict(State.UP), Verdict(State.STOPPED), Verdict(State.STRANDED, "it is stranded")
@@ -30,7 +33,7 @@ class ScriptedMachine(Machine):
 
     def __init__(self, root):
         super().__init__(root)
-        self.verdicts, self.safe_stops, self.can_stop, self.has_leader = [], 0, True, False
+        self.verdicts, self.safe_stops, self.safe_stops_max, self.has_leader = [], 0, 2, False
 
     def run(self, *command):
         if command[0] == "systemd-run":
@@ -45,11 +48,16 @@ class ScriptedMachine(Machine):
         return []
 
     def next_verdict(self, *_):
-        return self.verdicts.pop(0) if self.verdicts else UP
+        verdict = self.verdicts.pop(0) if self.verdicts else UP
+        if verdict in (STOPPED, None):
+            self.units[UNIT] = attrs.evolve(self.units[UNIT], state="failed")
+        if verdict is None:
+            raise Interrupted
+        return verdict
 
     def await_safe_stop(self, *_, **__):
         self.safe_stops += 1
-        if not self.can_stop:
+        if self.safe_stops > self.safe_stops_max:
             raise Conflict("gave up")
 
     def holds(self, directory, name="host-1.env"):
@@ -109,13 +117,47 @@ def test_a_failed_installation_leaves_the_former_options_and_the_new_revocations
     update_deployment(deployment, forget=["ops"])
     add_variable(deployment, f"HOST_HTTPS_KEY=/{'unreadable' if failure == 'check' else 'key'}")
     (deployment / HOST / "config.toml").touch()
-    member.can_stop, member.verdicts = failure != "safe stop", [STOPPED]
+    member.safe_stops_max, member.verdicts = int(failure != "safe stop"), [STOPPED]
     with pytest.raises((Conflict, InvalidArgument)):
         member.install(deployment / HOST, force=False)
     assert (member.config_dir / "host-1.env").read_bytes() == former
     assert not (member.config_dir / "config.toml").exists()
     assert member.holds(deployment / HOST, "host-1/ca.crl")
-    assert member.verbs == ["reload", *["restart"] * (2 if failure == "start" else 0)]
+    assert member.verbs == ["reload", *(["restart", "reset-failed", "restart"] if failure == "start" else [])]
+
+
+@pytest.mark.parametrize("can_stop", [False, True])
+def test_a_faulty_host_that_still_runs_is_restarted_only_after_another_safe_stop(deployment, member, can_stop):
+    add_variable(deployment, "HOST_LOG_LEVEL=info")
+    member.safe_stops_max, member.verdicts = 1 + can_stop, [Verdict(State.FAULTY, "its gateway is silent")]
+    with pytest.raises(Conflict, match="runs with them" if can_stop else "still runs with the new ones"):
+        member.install(deployment / HOST, force=False)
+    assert (member.holds(deployment / HOST), member.safe_stops) == (False, 2)
+    assert member.verbs == ["restart"] * (1 + can_stop)
+
+
+def test_a_rollback_survives_an_interruption(deployment, member):
+    former, units = (member.config_dir / "host-1.env").read_bytes(), list(member.unit_dir.iterdir())
+    add_variable(deployment, "HOST_LOG_LEVEL=info")
+    member.verdicts = [None, STOPPED]
+    with pytest.raises(Interrupted):
+        member.install(deployment / HOST, force=False)
+    with pytest.raises(Conflict, match="former options are back"):
+        member.install(deployment / HOST, force=False)
+    assert (member.config_dir / "host-1.env").read_bytes() == former
+    member.install(deployment / HOST, force=False)
+    assert list(member.unit_dir.iterdir()) == units
+
+
+def test_the_operators_backup_options_are_installed_without_an_archiver(deployment, member):
+    (deployment / HOST / "backup.env").write_text("SHARDRAFT_ENDPOINT=10.0.0.1:7400\n")
+    member.install(deployment / HOST)
+    assert (member.holds(deployment / HOST, "backup.env"), member.verbs) == (True, [])
+
+
+def test_a_restart_may_take_longer_than_the_units_stop():
+    (seconds,) = re.findall(r"TimeoutStopSec=(\d+)", unit_text(UNIT, ["shardraft"]))
+    assert int(seconds) <= STOP_SECONDS_MAX < _RESTART_SECONDS_MIN
 
 
 def test_a_host_that_is_still_catching_up_keeps_its_new_options(deployment, member):

@@ -67,3 +67,9 @@ def test_an_unreachable_cluster_is_not_safe():
 def test_a_cluster_that_can_never_spare_the_machine_is_not_awaited():
     with pytest.raises(Conflict, match="add --force"):
         Machine("first", set(), raising(CannotSpare("too few voters"))).may_stop()
+
+
+def test_a_harmless_stop_needs_neither_the_cluster_nor_a_mark():
+    marks, machine = [], Machine("first", set(), raising(Unavailable("no host answers")))
+    await_safe_stop(machine, Wait("", 0, print), 1, marks.append, owns_mark=False, is_harmless=lambda: True)
+    assert marks == []
