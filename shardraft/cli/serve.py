@@ -15,6 +15,7 @@ import click
 from shardraft.cli.common import endpoint, log_format_option, log_level_option, peer, require_assertions
 from shardraft.cli.environment import ARGUMENTS, EnvironmentCommand
 from shardraft.cli.http_access import http_access_options
+from shardraft.cli.http_drain import drain_option
 from shardraft.cli.paths import UserPath
 from shardraft.cli.selecting import single_option
 from shardraft.cli.voters import voters_option
@@ -153,7 +154,7 @@ def serve_options(command: Decorated) -> Decorated:
         tunnel_options,
         http_access_options,
         allowed_hosts_option,
-        _http_processes_option,
+        *(drain_option, _http_processes_option),
         click.option("--http", type=endpoint, metavar="HOST:PORT", help="Serve keys, health and metrics over HTTP."),
         *_TLS_OPTIONS,
         click.option(
@@ -419,6 +420,8 @@ def _serve(
         raise click.UsageError("--http-tunnel needs --http")
     if options["http_processes"] > 1 and options["http"] is None:
         raise click.UsageError("--http-processes needs --http")
+    if options["http_drain_seconds"] and options["http"] is None:
+        raise click.UsageError("--http-drain needs --http")
     if options["http_tunnel_allowed"] and not options["http_tunnel"]:
         raise click.UsageError("--http-tunnel-allow needs --http-tunnel")
     _add_via_headers(options)
@@ -430,7 +433,7 @@ def _serve(
         raise click.UsageError("--tls and --http-certificates need --certificates")
     options["config"] = config_of(config_path, processes, is_learner=bool(options.get("parents")))
     if exit_with_parent:
-        stop_with_supervisor()
+        stop_with_supervisor(options["http_drain_seconds"] if index is None else 0.0)
     machine = ServerOptions(exit_with_parent=exit_with_parent, **options)
     return _run_command(machine, only_part, check_start) if index is None else _run_child(machine, index)
 

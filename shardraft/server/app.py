@@ -124,7 +124,9 @@ async def open_gateway(options: ServerOptions, telemetry: Telemetry) -> GatewayP
     except OSError as error:
         raise PortRefused(f"{CANNOT_LISTEN} for HTTP on {http}: {why_not_connected(error)}") from error
     arguments = gateway_arguments(options)
-    return GatewayProcess(listener, arguments, lambda text: telemetry.warn("gateway-ended", reason=text))
+    return GatewayProcess(
+        listener, arguments, lambda text: telemetry.warn("gateway-ended", reason=text), options.http_drain_seconds
+    )
 
 
 class ServerProcess:
@@ -135,6 +137,7 @@ class ServerProcess:
         self._telemetry = telemetry
         self._scope = trio.CancelScope()
         self._running: Running | None = None
+        self._gateway: GatewayProcess | None = None
         self._exit_code = 0
         self._is_stopping = False
         self._cleanup = ExitStack()
@@ -167,7 +170,8 @@ class ServerProcess:
         async with trio.open_nursery() as background:
             if self._options.http is not None and self._options.processes == 1:
                 # Start the gateway before log recovery, which may take long: /healthz must respond meanwhile.
-                await background.start((await open_gateway(self._options, self._telemetry)).run)
+                self._gateway = await open_gateway(self._options, self._telemetry)
+                await background.start(self._gateway.run)
             plan = await self._serve(listeners)
             background.cancel_scope.cancel()
         return None if self._is_stopping else plan
@@ -265,17 +269,35 @@ class ServerProcess:
         self._is_stopping = True
         self._telemetry.log("stopping", signal=signal.Signals(number).name)
         notify("STOPPING=1", self._telemetry)
+        again = await self._drain_gateway(signals)
         if self._running is None:
             self._scope.cancel()  # Serving has not started, so there is nothing to shut down gracefully.
             return
         self._running.request_stop()
         exit_code, reason = EXIT_FAILED, f"it took longer than {STOP_SECONDS_MAX:g} s"
         with trio.move_on_after(STOP_SECONDS_MAX):
-            again = await anext(signals)
+            again = again or await anext(signals)
             exit_code, reason = EXIT_SIGNAL + again, f"{signal.Signals(again).name} came as well"
         self._exit_code = exit_code
         self._telemetry.warn("stop-cut-short", reason=reason, next_start="replays from the log what was not flushed")
         self._scope.cancel()
+
+    async def _drain_gateway(self, signals: AsyncIterator[int]) -> int:
+        """Stop a gateway with ``--http-drain`` while this process still serves it. Returns a further signal, or 0."""
+        gateway, again = self._gateway, 0
+        if gateway is None or not self._options.http_drain_seconds:
+            return 0
+
+        async def interrupt_on_signal() -> None:
+            nonlocal again
+            again = await anext(signals)
+            gateway.interrupt()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(interrupt_on_signal)
+            await gateway.stop()
+            nursery.cancel_scope.cancel()
+        return again
 
 
 def run(options: ServerOptions) -> int:

@@ -18,7 +18,7 @@ from shardraft.server.app import EXIT_FAILED, PortRefused, first_error, open_gat
 from shardraft.server.options import ServerOptions
 from shardraft.server.permits import apply_permit
 from shardraft.server.preflight import checked_processes
-from shardraft.server.processes.gateway import wait_for_port
+from shardraft.server.processes.gateway import GatewayProcess, wait_for_port
 from shardraft.server.processes.options import has_sibling_with_data
 from shardraft.server.processes.service import Service
 from shardraft.server.processes.supervisor import Child, ChildCommand
@@ -42,6 +42,7 @@ class HostService(Service):
         ]
         super().__init__(commands, telemetry)
         self._cluster_id = b""
+        self._gateway: GatewayProcess | None = None
         self._gateway_scope = trio.CancelScope()
 
     async def serve(self) -> int:
@@ -59,13 +60,23 @@ class HostService(Service):
 
     async def _run_gateway(self, task_status: trio.TaskStatus[None]) -> None:
         """Run the gateway here, and not in process 0, so that probes and metrics survive a crash of that process."""
-        gateway = await open_gateway(self._first, self._telemetry)
+        self._gateway = await open_gateway(self._first, self._telemetry)
         task_status.started()
         while True:
             with trio.CancelScope() as self._gateway_scope:
-                await gateway.run()
+                await self._gateway.run()
                 return
-            gateway = await open_gateway(self._first, self._telemetry)
+            self._gateway = await open_gateway(self._first, self._telemetry)
+
+    async def stop(self, grace_seconds: float = 0.0) -> bool:
+        if self._gateway is not None and self._first.http_drain_seconds:
+            await self._gateway.stop()  # The processes serve the gateway while it drains.
+        return await super().stop(grace_seconds)
+
+    def _repeat_stop(self, number: signal.Signals) -> None:
+        if self._gateway is not None and self._first.http_drain_seconds:
+            self._gateway.interrupt()
+        super()._repeat_stop(number)
 
     async def _run_once(self, child: Child) -> int:
         code = await super()._run_once(child)

@@ -1,0 +1,144 @@
+"""``make test-balancers``: rolling restarts under load, behind the examples for HAProxy and nginx."""
+
+import http.client
+import re
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+
+import pytest
+
+from shardraft.tls.authority import Authority
+from tests.eventually import eventually
+from tests.gateway.access import trusting
+from tests.gateway.calling import TIMEOUT_SECONDS, Caller, head
+from tests.gateway.test_processes import children_of, running, status_of
+from tests.ports import reserve_port
+from tests.rules import ROOT
+
+CALLERS = 8
+
+
+class Gateways:
+    """Three processes with an HTTP port each. ``commands`` have their arguments, apart from that port."""
+
+    def __init__(self, stack, commands):
+        self.ports = [reserve_port() for _ in commands]
+        self._stack, self._commands = stack, commands
+        self._processes = [self._start(index) for index in range(len(commands))]
+        for index in range(len(commands)):
+            self._await_ready(index)
+
+    def _start(self, index):
+        return self._stack.enter_context(running(*self._commands[index], f"--http=127.0.0.1:{self.ports[index]}"))
+
+    def _await_ready(self, index):
+        eventually(lambda: status_of(Caller(self.ports[index]), "/readyz") == 200, within_seconds=120)
+
+    def restart(self, index):
+        self._processes[index].terminate()
+        assert self._processes[index].wait(120) == 0
+        self._processes[index] = self._start(index)
+        self._await_ready(index)
+
+    def example(self, name, replacements):
+        """Return an example configuration, in which every address is one of these gateways."""
+        text = (ROOT / "examples/deploy" / name).read_text()
+        text = re.sub(r"10\.0\.0\.(\d):74\d\d", lambda found: f"127.0.0.1:{self.ports[int(found[1]) - 1]}", text)
+        for old, new in replacements.items():
+            assert old in text, old
+            text = text.replace(old, new)
+        assert "10.0.0." not in text
+        return text
+
+
+@contextmanager
+def proxy(*command):
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+
+
+@contextmanager
+def load(call, path, *, keeps_alive):
+    """Add to a counter from several callers. Every request must succeed, and be counted exactly once."""
+    is_over = threading.Event()
+
+    def add():
+        count, options = 0, {"context": call.tls} if call.tls else {}
+        kind = http.client.HTTPSConnection if call.tls else http.client.HTTPConnection
+        with closing(kind("127.0.0.1", call.port, timeout=TIMEOUT_SECONDS, **options)) as connection:
+            while not is_over.is_set():
+                connection.request("POST", path, headers={} if keeps_alive else {"Connection": "close"})
+                response = connection.getresponse()
+                assert (response.status, response.read()[:9]) == (200, b'{"value":')
+                count += 1
+        return count
+
+    before = call("POST", path).json["value"]
+    with ThreadPoolExecutor(CALLERS) as pool:
+        callers = [pool.submit(add) for _ in range(CALLERS)]
+        try:
+            yield
+        finally:
+            is_over.set()
+    assert call("POST", path).json["value"] - before - 1 == sum(each.result() for each in callers) > CALLERS
+
+
+def commands_of(kind, cluster, directory):
+    if kind != "host":
+        return [[*kind.split(), "--endpoint", cluster.endpoint]] * 3
+    addresses = {host: f"127.0.0.1:{reserve_port()}" for host in (1, 2, 3)}
+    shared = ["host", "--shards=1", *(f"--peer={host}={address}" for host, address in addresses.items())]
+    return [[*shared, f"--id={n}", f"--listen={addresses[n]}", f"--data-dir={directory / str(n)}"] for n in addresses]
+
+
+@pytest.mark.parametrize("kind", ["gateway", "gateway --processes=2", "host"])
+def test_haproxy_loses_no_request_in_a_rolling_restart_and_passes_on_a_disconnect(kind, cluster, tmp_path):
+    call, config = Caller(reserve_port()), tmp_path / "haproxy.cfg"
+    with ExitStack() as stack:
+        gateways = Gateways(stack, [[*each, "--http-drain=5"] for each in commands_of(kind, cluster, tmp_path)])
+        config.write_text(gateways.example("haproxy.cfg", {"bind :7480": f"bind 127.0.0.1:{call.port}"}))
+        stack.enter_context(proxy("haproxy", "-db", "-f", str(config)))
+        eventually(lambda: status_of(call, "/readyz") == 200)
+        with load(call, "/v1/add/haproxy", keeps_alive=True):
+            for index in range(3):
+                gateways.restart(index)
+        lock = f"/v1/locks/{call.port}"
+        assert call("POST", f"{lock}?ttl=600").status == 200
+        with call.connect(head("POST", f"{lock}?ttl=600&wait=600")):
+            eventually(lambda: call("GET", lock).json["waiting"] == 1)
+        eventually(lambda: call("GET", lock).json["waiting"] == 0)
+
+
+def test_nginx_loses_no_request_if_each_gateway_is_marked_down_first(cluster, tmp_path):
+    web = Authority.create(tmp_path / "web", "web").issue("nginx", "read", serves=["127.0.0.1"])
+    call, config = Caller(reserve_port(), trusting(web)), tmp_path / "nginx.conf"
+    replacements = {
+        "listen 443": f"listen 127.0.0.1:{call.port}",
+        "listen 7443": f"listen 127.0.0.1:{reserve_port()}",
+        "/etc/nginx/web": str(web),
+        "/run/nginx.pid": str(tmp_path / "nginx.pid"),
+        "/var/log/nginx/error.log": "stderr",
+    }
+
+    def reload(text):
+        former = set(children_of(nginx.pid))
+        config.write_text(text)
+        subprocess.run(["nginx", "-c", str(config), "-s", "reload"], check=True)
+        eventually(lambda: former.isdisjoint(children_of(nginx.pid)))
+
+    with ExitStack() as stack:
+        gateways = Gateways(stack, commands_of("gateway", cluster, tmp_path))
+        config.write_text(text := gateways.example("nginx.conf", replacements))
+        nginx = stack.enter_context(proxy("nginx", "-c", str(config), "-g", "daemon off;"))
+        eventually(lambda: status_of(call, "/store/readyz") == 200)
+        # A reload itself closes the idle connections of nginx's callers.
+        with load(call, "/store/v1/add/nginx", keeps_alive=False):
+            for index, port in enumerate(gateways.ports):
+                reload(text.replace(f"server 127.0.0.1:{port} ", f"server 127.0.0.1:{port} down "))
+                gateways.restart(index)
+                reload(text)
