@@ -8,6 +8,7 @@ import attrs
 
 from shardraft.requests.admin import AdminReply, AdminRequest
 from shardraft.requests.kinds import RequestKind, Right
+from shardraft.shards.keyspace import RENEWAL_MARKER_SUFFIX
 from shardraft.types import Revision, ShardId
 
 CLAIM_ID_BYTES: Final = 32
@@ -18,7 +19,6 @@ REQUESTED_CLAIMS_MAX: Final = 1024
 """The most keys in one ``ClaimClientsRequest``."""
 REPEATABLE_ID_PREFIX: Final = b"00000000"
 """Begins the id of a claim that the attempts of one acquisition share."""
-RENEWAL_MARKER_SUFFIX: Final = b"~"
 
 
 def renewal_marker_of(key: bytes) -> bytes | None:

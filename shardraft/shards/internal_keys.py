@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from shardraft.shards.keyspace import LOCKS, Partitioning
+from shardraft.shards.keyspace import LOCKS, RENEWAL_MARKER_SUFFIX, Partitioning
 
 _LOCK_NAME: Final = rb"([^{}]*\{[^}]+\}.*)"
 _CLAIM_ID: Final = rb"[0-9a-f]{32}"
@@ -22,13 +22,13 @@ _MACHINE_PREFIX: Final = re.compile(rb"([^{}]+)/\.machine\{\1\}/")
 
 
 def lock_of(key: bytes) -> bytes | None:
-    """Return the name of the lock that has ``key`` as a claim, or None.
+    """Return the name of the lock that has ``key`` as a claim or a renewal marker, or None.
 
     The forms of both partitionings count, because a file may carry a key from one kind of cluster to the other.
     """
     if LOCKS in key:
         for pattern in CLAIM_KEYS.values():
-            match = pattern.fullmatch(key)
+            match = pattern.fullmatch(key.removesuffix(RENEWAL_MARKER_SUFFIX))
             if match is not None:
                 return match[1]
     return None

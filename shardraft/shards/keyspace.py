@@ -24,6 +24,8 @@ LOCKS: Final = b".locks/"
 """The marker in the keys of locks. It precedes the lock's name with hash partitioning, and follows it with range
 partitioning.
 """
+RENEWAL_MARKER_SUFFIX: Final = b"~"
+"""Follows the key of a claim in the key of its renewal marker (docs/protocol/locks.md)."""
 
 
 class Partitioning(IntEnum):

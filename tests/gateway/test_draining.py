@@ -2,6 +2,7 @@
 
 import re
 import signal
+import time
 from contextlib import contextmanager
 
 import pytest
@@ -54,8 +55,10 @@ def test_a_draining_gateway_fails_its_probe_and_serves_until_a_second_interrupt(
 def test_a_gateway_stops_after_its_drain(command, cluster, tmp_path):
     # This is longer than a host without the option waits for its gateway.
     with serving(command, 5, cluster, tmp_path) as (process, call):
+        began = time.monotonic()
         process.terminate()
         assert process.wait(60) == 0
+        assert time.monotonic() - began >= 5
         assert status_of(call, "/healthz") is None
 
 

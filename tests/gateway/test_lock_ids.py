@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from shardraft.gateway.parameters import ACQUISITION_ID_BYTES_MAX
 from shardraft.testing import BlockingCluster
 from shardraft_router import blocking
 from tests.eventually import eventually
@@ -30,3 +31,13 @@ def test_a_waiter_whose_claim_has_vanished_fails(cluster: BlockingCluster, call:
         router.delete(router.contenders("vanishing")[1].key)
         assert read_response(waiter).problem(409)["code"] == "lease_lost"
     assert call("GET", "/v1/locks/vanishing").json["waiting"] == 0
+
+
+def test_an_id_is_neither_empty_nor_too_long(call: Caller) -> None:
+    longest = "a" * ACQUISITION_ID_BYTES_MAX
+    for refused in ("", longest + "a"):
+        assert (
+            f"1 to {ACQUISITION_ID_BYTES_MAX} bytes"
+            in call("POST", f"/v1/locks/ids?id={refused}").problem(400)["detail"]
+        )
+    assert call("POST", f"/v1/locks/ids?id={longest}").status == 200

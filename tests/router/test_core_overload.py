@@ -8,7 +8,7 @@ from shardraft.errors import DeadlineExceeded, Overloaded
 from shardraft.host.overload import overloaded_error
 from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT, with_ttl
 from shardraft.requests import Consistency, OrderedScanRequest
-from shardraft.shards.keyspace import prefix_range
+from shardraft.shards.keyspace import RENEWAL_MARKER_SUFFIX, prefix_range
 from shardraft_router.core import Call, RouterLimits
 from shardraft_router.core.ordered_pages import ScanOptions
 from shardraft_router.core.overload import CALM_US, Backoff
@@ -31,6 +31,14 @@ def one_shard():
 
 def accept_all(world):
     world.refuse = lambda endpoint, request: None
+
+
+def test_an_overloaded_host_refuses_a_new_claim_but_not_a_renewal_marker():
+    world = refuse_new_requests(one_shard())
+    for suffix, is_served in ((b"", False), (RENEWAL_MARKER_SUFFIX, True)):
+        put = world.core.locks.write(PUT, b"claim" + suffix, b"", ANY_REVISION, world.now_us + 10_000_000)
+        world.pass_time(1)
+        assert (put.done, put.error) == (is_served, None)
 
 
 def test_refused_writes_share_a_later_batch_and_are_applied_once():

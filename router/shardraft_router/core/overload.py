@@ -13,6 +13,7 @@ from typing import Final
 from shardraft.errors import DeadlineExceeded, Overloaded, ShardraftError
 from shardraft.kv.commands import ANY_REVISION, CHECK_RANGE, DELETE, KEEP
 from shardraft.requests.error_texts import Reason, has_reason
+from shardraft.shards.keyspace import RENEWAL_MARKER_SUFFIX
 from shardraft.types import HostId
 from shardraft_router.core.calls import AtomicCall, Call, ReadCall, ReadGroup, SnapshotReadCall, UrgentWrite, WriteCall
 
@@ -53,7 +54,8 @@ def write_continues(call: Call) -> bool:
     if isinstance(call, WriteCall):
         if call.kind == DELETE:
             return call.condition != ANY_REVISION or isinstance(call, UrgentWrite)
-        return call.kind == KEEP
+        # The renewal of a claim with an id begins with the put of its marker.
+        return call.kind == KEEP or (isinstance(call, UrgentWrite) and call.key.endswith(RENEWAL_MARKER_SUFFIX))
     if not isinstance(call, AtomicCall):
         return False
     is_blind = call.conditions.count(ANY_REVISION) == len(call.conditions) and CHECK_RANGE not in call.kinds

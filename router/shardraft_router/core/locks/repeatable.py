@@ -13,8 +13,8 @@ from typing import Final
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError
 from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, KEEP, PUT_EXPIRING, TTL_MS_MAX, with_ttl
 from shardraft.requests import Consistency
-from shardraft.requests.locks import CLAIM_ID_BYTES, RENEWAL_MARKER_SUFFIX, REPEATABLE_ID_PREFIX, LockReply
-from shardraft.shards.keyspace import LOCKS
+from shardraft.requests.locks import CLAIM_ID_BYTES, REPEATABLE_ID_PREFIX, LockReply
+from shardraft.shards.keyspace import LOCKS, RENEWAL_MARKER_SUFFIX
 from shardraft.types import Revision
 from shardraft_router.core.calls import Call
 from shardraft_router.core.locks.claims import Claim, Locks
