@@ -284,12 +284,19 @@ test-deploy: $(VENV)/developing
 	command -v systemd-analyze && command -v ps && command -v rclone && command -v ip \
 		&& /usr/bin/python3 -c "import ensurepip" || $(call APT_INSTALL,systemd procps python3-venv rclone iproute2)
 	$(INSTALL) --group deploy
-	$(BIN)/python -m pytest tests/deploying.py tests/deploy/under_systemd.py
+	$(BIN)/python -m pytest tests/deploying.py tests/deploy/under_systemd.py \
+		tests/deploy/credentials_under_systemd.py tests/deploy/procedures_under_systemd.py
 
 ## clusters, clients, REST and the status page behind examples/deploy/nginx.conf; needs root
 test-nginx: $(VENV)/developing
 	test -e /usr/lib/nginx/modules/ngx_stream_module.so || $(call APT_INSTALL,nginx libnginx-mod-stream)
 	$(BIN)/python -m pytest tests/tunnel/with_nginx.py
+
+## rolling restarts of gateways under load, behind examples/deploy/haproxy.cfg and behind nginx
+test-balancers: $(VENV)/developing
+	command -v haproxy && test -e /usr/lib/nginx/modules/ngx_stream_module.so \
+		|| $(call APT_INSTALL,haproxy nginx libnginx-mod-stream)
+	$(BIN)/python -m pytest tests/gateway/with_balancers.py
 
 ## the blocking client in Django, gunicorn, Celery and a notebook; embedded hosts; PLAIN=1 needs no compiler
 test-frameworks: $(VENV)/developing $(COMPILE)
