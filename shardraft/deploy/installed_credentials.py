@@ -15,6 +15,7 @@ from cryptography import x509
 from shardraft.deploy import installed_files as installed
 from shardraft.deploy.files import locked_directory
 from shardraft.deploy.history import HISTORY, read_history
+from shardraft.deploy.installed_authorities import AuthorityChange
 from shardraft.deploy.installed_files import Step
 from shardraft.deploy.installed_tokens import token_steps
 from shardraft.deploy.manifest import ARCHIVER, GATEWAY, TOKENS, Manifest
@@ -33,6 +34,7 @@ class CredentialUpdate:
     """Compares the credentials among ``files`` with the installed ones, and changes nothing until ``apply``.
 
     Raises ``Conflict`` if the directory does not descend from the installed one, unless ``force`` is set.
+    Even then, such a directory must not add a CA that this machine has retired.
     """
 
     def __init__(
@@ -41,8 +43,12 @@ class CredentialUpdate:
         self._directory, self._config_dir, self._manifest = directory, config_dir, manifest
         self._files = {name: data for name, data in files.items() if is_credential(name, manifest)}
         self._history = read_history(directory / HISTORY)
-        holders = map(Path, [manifest.name, GATEWAY, *([ARCHIVER] if "archive" in manifest.services else [])])
+        holders = [Path(manifest.name), Path(GATEWAY), *([Path(ARCHIVER)] if "archive" in manifest.services else [])]
         self._lists = {holder / REVOKED: self._merge_lists(holder) for holder in holders}
+        self._authorities = AuthorityChange(self._files, config_dir, holders)
+        self._is_descendant = self._history.descends_from(read_history(config_dir / HISTORY))
+        if not self._is_descendant:
+            self._authorities.check_none_returns(directory)
         if not force:
             self._check_descent()
         for name in self._lists:
@@ -58,6 +64,8 @@ class CredentialUpdate:
             with locked_directory(self._config_dir) if self._config_dir.is_dir() else nullcontext():
                 for each in token_steps(tokens, self._history, self._config_dir, self._manifest, group):
                     step(each.text, each.action)
+        for each in self._authorities.steps(is_descendant=self._is_descendant):
+            step(each.text, each.action)
         has_new_certificates = False
         for name, each in self._file_steps(group):
             step(each.text, each.action)
@@ -76,9 +84,8 @@ class CredentialUpdate:
         return x509.load_pem_x509_certificates(self._files[name])
 
     def _check_descent(self) -> None:
-        history = read_history(self._config_dir / HISTORY)
         # The lists also reveal a second copy that has no history.
-        if not self._history.descends_from(history) or any(each.omits_revocations for each in self._lists.values()):
+        if not self._is_descendant or any(each.omits_revocations for each in self._lists.values()):
             raise Conflict(
                 f"{self._directory} does not descend from the installed directory, so the deployment has two copies "
                 "with different changes: repeat your change in the copy that was installed last, and install that. "

@@ -27,7 +27,9 @@ FILE_MODE: Final = 0o640
 DIRECTORY_MODE: Final = 0o750 | stat.S_ISGID
 """With the set-group-ID bit, a new file has the service's group before it gets its final name."""
 TOKEN_RECORD: Final = "installed-tokens.json"
-_RECORDS: Final = (RECORD, TOKEN_RECORD)
+RETIRED_AUTHORITIES: Final = "retired-ca.pem"
+"""The certificates of the CAs that an installation has removed from this machine."""
+_RECORDS: Final = (RECORD, TOKEN_RECORD, RETIRED_AUTHORITIES)
 """The files that belong to a machine, and that no directory replaces."""
 
 

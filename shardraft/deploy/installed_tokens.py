@@ -70,6 +70,8 @@ def token_steps(data: bytes, history: History, config_dir: Path, manifest: Manif
             yield Step(f"warning: the access token {token.name} stays revoked; also revoke it in the deployment")
         elif token.sha256 in new:
             yield Step(f"add the access token {token.name}")
+    remaining = set(_hashes(tokens))
+    yield from (Step(f"remove the access token {token.name}") for token in held if token.sha256 not in remaining)
     is_complete = record.is_complete or tokens == allowed
     after = TokenRecord(installed=_hashes(tokens), revoked=tuple(sorted(revoked)), is_complete=is_complete)
     content = data if tokens == offered else encode_tokens(tokens)

@@ -15,12 +15,13 @@ from cryptography.x509.oid import NameOID
 from shardraft.deploy import rendering
 from shardraft.deploy.addresses import PORT_DEFAULT, parse_address
 from shardraft.deploy.description import AUTHORITY, OPERATOR, SHARDS_MAX, VOTERS_DEFAULT, Client, Description, Machine
-from shardraft.deploy.environment_file import read_environment
+from shardraft.deploy.environment_file import assignment, read_environment
 from shardraft.deploy.files import PRIVATE, write_file
 from shardraft.deploy.installed_files import directory_files
 from shardraft.deploy.manifest import ARCHIVER_ENVIRONMENT, TOKENS, Manifest, read_manifest
 from shardraft.deploy.revocation_lists import merge_lists
 from shardraft.deploy.rotation import Rotation
+from shardraft.deploy.writing import GENERATED
 from shardraft.errors import InvalidArgument
 from shardraft.gateway.access_tokens import AccessToken, decode_tokens, encode_tokens, read_token_file
 from shardraft.tls.credentials import CERTIFICATE, TRUSTED
@@ -135,11 +136,26 @@ def restore_files(directory: Path, description: Description, copies: Sequence[In
             if holder := holders.get(str(name.parent)):
                 write_file(folder / holder.name / name.name, data, PRIVATE)
                 lists = merge_lists(lists, data, trusted).data if name.name == REVOKED else lists
+        _record_removed_variables(directory, description, machine, copy.manifest)
     if lists:
         write_file(folder / REVOKED, lists)
     if description.access_tokens:
         write_file(directory / TOKENS, encode_tokens(_common_tokens(copies)), PRIVATE)
     Rotation(folder).start_without_key(trusted, [each for each in trusted if _cluster_of(each) == description.name])
+
+
+def _record_removed_variables(directory: Path, description: Description, machine: Machine, manifest: Manifest) -> None:
+    """Record each generated variable that the machine lacks, so that the ``Writer`` keeps its removal as an edit.
+
+    The other variables are left out, so that the ``Writer`` warns of a value that differs from the description.
+    """
+    files = {manifest.environment_file: rendering.service_variables(description, machine)}
+    if description.archiver == machine.address:
+        files[ARCHIVER_ENVIRONMENT] = rendering.archiver_variables(description)
+    for file_name, generated in files.items():
+        installed = read_environment(directory / machine.directory / file_name)
+        removed = [f"{assignment(name, value)}\n" for name, value in generated.items() if name not in installed]
+        write_file(directory / GENERATED / machine.directory / file_name, "".join(removed).encode())
 
 
 def _cluster_of(authority: x509.Certificate) -> str:

@@ -41,8 +41,10 @@ class Rotation:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._state = folder / ".rotation"
-        """Has an empty file for each completed step, and the directories of the two CAs."""
+        """Has an empty file for each completed step or a begun ``finish``, and the directories of the two CAs."""
         self._former, self._next = self._state / "former", self._state / "next"
+        self._finished = folder / ".rotation.finished"
+        """The state of the last rotation, without the former CA. It shows that ``finish`` may be repeated."""
 
     @property
     def step(self) -> str:
@@ -65,7 +67,11 @@ class Rotation:
         """
         if self._state.exists() and not self.step and step != START:
             raise Conflict("the start of the CA's rotation was interrupted: run the update with --rotate-ca start")
-        if not step:
+        is_finishing = (self._state / FINISH).exists()
+        if is_finishing and step != FINISH:
+            raise Conflict("the end of the CA's rotation was interrupted: run the update with --rotate-ca finish")
+        has_finished = not self.step and self._finished.exists()
+        if not step or is_finishing or (step == FINISH and has_finished):
             return
         allowed = {"": (START,), START: (START, SWITCH), SWITCH: (SWITCH, FINISH)}[self.step]
         if step not in allowed:
@@ -77,7 +83,8 @@ class Rotation:
     def advance(self, step: str, days: int) -> None:
         """Perform a step that ``check`` has allowed. A new CA is valid for ``days``."""
         if step == FINISH:
-            self._finish()
+            if self.step:
+                self._finish()
         elif step != self.step:
             if step == START:
                 self._start(days)
@@ -119,6 +126,8 @@ class Rotation:
         write_file(self._folder / CA_KEY, (self._next / CA_KEY).read_bytes(), PRIVATE)
 
     def _finish(self) -> None:
+        # Any other update of a half-finished rotation could write a list for a CA that is no longer trusted.
+        write_file(self._state / FINISH, b"")
         former = {each.subject for each in _certificates_in(self._former)}
         if self._lists():
             # The new CA gets a list even if it is empty. So copying a directory over its predecessor replaces the
@@ -127,10 +136,10 @@ class Rotation:
             write_file(self._folder / REVOKED, encode_lists(crl for crl in self._lists() if crl.issuer not in former))
         self._trust([each for each in _certificates_in(self._folder) if each.subject not in former])
         self._update_holders()
-        # After an interruption of a deletion in place, the rotation could look as if it had only started.
-        finished = self._state.with_suffix(".finished")
-        shutil.rmtree(finished, ignore_errors=True)
-        shutil.rmtree(self._state.rename(finished))
+        (self._former / CA_KEY).unlink(missing_ok=True)
+        shutil.rmtree(self._finished, ignore_errors=True)
+        self._state.rename(self._finished)
+        shutil.rmtree(self._finished / self._former.name)
 
     def _trust(self, authorities: Sequence[x509.Certificate]) -> None:
         write_file(self._folder / TRUSTED, _encoded(list(dict.fromkeys(authorities))))

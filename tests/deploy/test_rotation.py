@@ -8,7 +8,7 @@ import attrs
 import pytest
 
 from shardraft.cli.main import run
-from shardraft.deploy import rotation
+from shardraft.deploy import rotation, writing
 from shardraft.deploy.changes import Changes
 from shardraft.deploy.description import Client, read_description
 from shardraft.deploy.directory import init_deployment, rebuild_deployment, update_deployment
@@ -121,6 +121,57 @@ def test_an_interrupted_start_must_be_repeated(prod, monkeypatch, writes):
     assert connects(original / "shop", prod / HOST / "host-1")
 
 
+@pytest.mark.parametrize(("module", "writes"), [(rotation, 1), (rotation, 2), (rotation, 3), (writing, 0)])
+def test_an_interrupted_finish_can_be_repeated(prod, monkeypatch, module, writes):
+    former_key, remaining, write_file = (prod / "ca/ca.key").read_bytes(), iter(range(writes)), module.write_file
+    rotate(prod, "start")
+    rotate(prod, "switch", forget=["former"])
+
+    def write_until_interrupted(*arguments):
+        if next(remaining, None) is None:
+            raise KeyboardInterrupt
+        return write_file(*arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(module, "write_file", write_until_interrupted)
+        assert run(["deploy", "update", str(prod), "--rotate-ca=finish", "--force"]) == 130
+    if module is rotation:
+        with pytest.raises(Conflict, match=r"was interrupted.*--rotate-ca finish"):
+            update_deployment(prod)
+    assert [machine.address for machine in rotate(prod, "finish").machines] == [HOST]
+    assert [(prod / HOST / "host-1" / name).read_text().count("BEGIN") for name in ("ca.crt", "ca.crl")] == [1, 1]
+    assert former_key not in contents(prod).values()
+    assert rotate(prod, "finish").machines == ()
+    rotate(prod, "start")
+    with pytest.raises(Conflict, match="--rotate-ca switch"):
+        rotate(prod, "finish")
+
+
+@pytest.mark.parametrize("backup_before", rotation.STEPS)
+def test_force_does_not_bring_back_a_retired_ca_and_the_advice_works(prod, tmp_path, backup_before):
+    etc, former = tmp_path / "etc", Authority(prod / "ca").certificate.subject.rfc4514_string()
+    shutil.copytree(prod / HOST, etc)
+    for step in rotation.STEPS:
+        if step == backup_before:
+            backup = copy_of(prod, "backup")
+        rotate(prod, step)
+        shutil.copy(prod / HOST / "machine.json", etc)
+        output = install(prod / HOST, etc)
+        assert ("add the CA" in output, f'remove the CA "{former}"' in output) == (step == "start", step == "finish")
+    before = contents(etc)
+    for force in (False, True):
+        with pytest.raises(Conflict, match=rf"{former}.*has retired.*deploy rebuild.*delete {etc}/retired-ca\.pem"):
+            install(backup / HOST, etc, force=force)
+    assert contents(etc) == before
+    rebuilt, rebuilt_etc = tmp_path / "rebuilt", copy_of(etc, "rebuilt-etc")
+    rebuild_deployment(rebuilt, [etc])
+    assert "warning" not in install(rebuilt / HOST, rebuilt_etc)
+    assert connects(prod / "shop", rebuilt_etc / "host-1")
+    assert not list(rebuilt.rglob("retired-ca.pem"))
+    (etc / "retired-ca.pem").unlink()
+    assert f'add the CA "{former}"' in install(backup / HOST, etc, force=True)
+
+
 def test_the_warning_about_an_expiring_ca_names_a_remedy_that_works(prod, capsys):
     begins = datetime.now(UTC) - timedelta(days=3640)
     aged = Authority.create(prod.with_name("aged"), "prod", 3650, begins, renews=Authority(prod / "ca"))
@@ -193,6 +244,18 @@ def test_rebuild_finds_the_description_and_changes_no_option(tmp_path, capsys):
         assert (rebuilt / path.relative_to(lost)).read_bytes() == path.read_bytes()
     warnings = rebuild_deployment(tmp_path / "partial", copies[1:]).warnings
     assert any("no copy is from the host a.example:7400" in each for each in warnings)
+
+
+def test_rebuild_and_later_updates_keep_a_variable_removed(prod, tmp_path):
+    update_deployment(prod, Changes(archiver=HOST))
+    removed, rebuilt = {"host-1.env": "SHARDRAFT_HOST_HTTP", "backup.env": "ARCHIVE_KEEP"}, tmp_path / "rebuilt"
+    for name, prefix in removed.items():
+        lines = (prod / HOST / name).read_text().splitlines(keepends=True)
+        (prod / HOST / name).write_text("".join(line for line in lines if not line.startswith(prefix)))
+    rebuild_deployment(rebuilt, [prod / HOST])
+    assert update_deployment(rebuilt).machines == ()
+    for name in removed:
+        assert (rebuilt / HOST / name).read_text() == (prod / HOST / name).read_text()
 
 
 def test_rebuild_refuses_unsuitable_copies_and_a_used_directory(prod, tmp_path):

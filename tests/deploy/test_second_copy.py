@@ -110,7 +110,9 @@ def test_a_recreated_directory_removes_the_list_with_its_ca_and_keeps_revoked_to
     (recreated / "tokens.json").write_bytes(tokens)
     with pytest.raises(Conflict, match="does not descend"):
         update_and_install(recreated, etc)
-    install(recreated / HOST, etc, force=True)
+    added, removed = (Authority(each / "ca").certificate.subject.rfc4514_string() for each in (recreated, prod))
+    output = install(recreated / HOST, etc, force=True)
+    assert f'add the CA "{added}"\nremove the CA "{removed}"\nwarning: machines and clients' in output
     assert (list(etc.rglob("ca.crl")), token_names(etc)) == ([], set())
     assert Credentials(etc / "host-1").warning() == ""
 
@@ -135,6 +137,16 @@ def test_the_changes_of_both_files_apply_whichever_is_newer(prod, etc):
     edit_tokens(etc, "create", "local", 3)
     assert "warning: keep" in update_and_install(prod, etc)
     assert token_names(etc) == {"second", "local"}
+
+
+@pytest.mark.parametrize("has_record", [True, False])
+def test_a_removed_token_is_named(prod, etc, has_record):
+    edit_tokens(etc, "create", "local", 2)
+    if not has_record:  # An adopted machine has only its token file.
+        (etc / "installed-tokens.json").unlink()
+    edit_tokens(prod, "revoke", "first", 3)
+    assert "remove the access token first\nremove the access token local\n" in update_and_install(prod, etc)
+    assert (token_names(etc), install(prod / HOST, etc)) == (set(), "")
 
 
 def test_a_token_that_the_machine_never_had_is_revoked_too(prod, etc):
