@@ -93,6 +93,8 @@ def rebuild_deployment(directory: Path, copies: Sequence[Path]) -> Outcome:
     """
     installed = [InstalledCopy(path) for path in copies]
     description = describe(installed)
+    if (directory / DESCRIPTION).exists():
+        raise Conflict(f"{directory} already describes a cluster: move it away, or choose a new directory")
     with _new_directory(directory, description):
         restore_files(directory, description, installed)
         outcome = _write(directory, description)
@@ -222,7 +224,10 @@ def _expect_arguments(before: Description | None, after: Description) -> tuple[s
 def _authority_of(directory: Path, description: Description) -> Authority:
     folder = directory / AUTHORITY
     if not (folder / CA_KEY).exists():
-        raise InvalidArgument(f"{folder / CA_KEY} is missing: restore it, because an update signs certificates")
+        raise InvalidArgument(
+            f"{folder / CA_KEY} is missing: restore it, because an update signs certificates. "
+            "If it is lost, write a new directory with shardraft deploy rebuild"
+        )
     authority = Authority(folder)
     if authority.cluster != description.name:
         raise InvalidArgument(f"the CA in {folder} belongs to the cluster {authority.cluster}, not {description.name}")

@@ -18,7 +18,7 @@ from shardraft.deploy.description import AUTHORITY, OPERATOR, SHARDS_MAX, VOTERS
 from shardraft.deploy.environment_file import assignment, read_environment
 from shardraft.deploy.files import PRIVATE, write_file
 from shardraft.deploy.installed_files import directory_files
-from shardraft.deploy.manifest import ARCHIVER_ENVIRONMENT, TOKENS, Manifest, read_manifest
+from shardraft.deploy.manifest import ARCHIVER_ENVIRONMENT, MANIFEST, TOKENS, Manifest, read_manifest
 from shardraft.deploy.revocation_lists import merge_lists
 from shardraft.deploy.rotation import Rotation
 from shardraft.deploy.writing import GENERATED
@@ -32,6 +32,8 @@ class InstalledCopy:
     """A copy of one machine's /etc/shardraft. Raises ``InvalidArgument`` or ``OSError`` if it is incomplete."""
 
     def __init__(self, path: Path) -> None:
+        if not (path / MANIFEST).exists():
+            raise InvalidArgument(f"{path} has no {MANIFEST}: give each machine's copy of /etc/shardraft separately")
         self.path = path
         self.manifest: Manifest = read_manifest(path)
         self.files = {name: (path / name).read_bytes() for name in directory_files(path)}

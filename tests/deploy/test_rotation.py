@@ -258,6 +258,14 @@ def test_rebuild_and_later_updates_keep_a_variable_removed(prod, tmp_path):
         assert (rebuilt / HOST / name).read_text() == (prod / HOST / name).read_text()
 
 
+def test_the_error_about_a_lost_ca_key_names_a_remedy_that_works(prod, tmp_path):
+    (prod / "ca/ca.key").unlink()
+    with pytest.raises(InvalidArgument, match=r"If it is lost.*deploy rebuild"):
+        update_deployment(prod)
+    rebuild_deployment(tmp_path / "rebuilt", [prod / HOST])
+    assert update_deployment(tmp_path / "rebuilt", renew=[HOST]).renewed == ("host-1", "gateway-1")
+
+
 def test_rebuild_refuses_unsuitable_copies_and_a_used_directory(prod, tmp_path):
     other, new = tmp_path / "other", tmp_path / "new"
     init_deployment(other, Changes(hosts=["10.0.0.2"], learners=["10.0.0.3"]))
@@ -265,11 +273,11 @@ def test_rebuild_refuses_unsuitable_copies_and_a_used_directory(prod, tmp_path):
         "different clusters": [prod / HOST, other / "10.0.0.2"],
         "is repeated": [prod / HOST, prod / HOST],
         "no directory is that of a host": [other / "10.0.0.3"],
-        r"has no machine\.json": [prod / "ops"],
+        r"has no machine\.json.*/etc/shardraft": [prod / "ops"],
     }
     for cause, copies in refused.items():
         with pytest.raises(InvalidArgument, match=cause):
             rebuild_deployment(new, copies)
     assert not new.exists()
-    with pytest.raises(Conflict, match="already describes"):
+    with pytest.raises(Conflict, match=r"already describes.*choose a new directory"):
         rebuild_deployment(other, [prod / HOST])
