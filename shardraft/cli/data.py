@@ -28,7 +28,7 @@ from shardraft.cli.common import (
     target_options,
     with_router,
 )
-from shardraft.cli.durations import Seconds
+from shardraft.cli.durations import seconds_within
 from shardraft.cli.escaping import escape_if_terminal
 from shardraft.cli.paths import UserFile, UserPath
 from shardraft.cli.selecting import single_option
@@ -159,7 +159,11 @@ def _print_value(value: bytes, path: str | None, *, is_base64: bool) -> int:
 @if_revision_option
 @click.option("--if-absent", is_flag=True, help="Only if the key does not exist.")
 @click.option(
-    "--ttl", "ttl_seconds", type=Seconds(), metavar="SECONDS", help="Delete the key after this time, such as 30 or 5m."
+    "--ttl",
+    "ttl_seconds",
+    type=seconds_within(),
+    metavar="SECONDS",
+    help="Delete the key after this time, such as 30 or 5m.",
 )
 @base64_option
 @token_option
@@ -199,7 +203,9 @@ def put_command(
 @click.command("add", context_settings={"ignore_unknown_options": True})  # A negative AMOUNT is not an option.
 @click.argument("key")
 @click.argument("amount", type=int, default=1)
-@click.option("--ttl", "ttl_seconds", type=Seconds(), metavar="SECONDS", help="The TTL, if this creates the key.")
+@click.option(
+    "--ttl", "ttl_seconds", type=seconds_within(), metavar="SECONDS", help="The TTL, if this creates the key."
+)
 @base64_option
 @json_option
 @target_options
@@ -224,7 +230,7 @@ def add_command(
 
 @click.command("keep")
 @click.argument("key")
-@click.argument("ttl_seconds", type=Seconds(), metavar="SECONDS")
+@click.argument("ttl_seconds", type=seconds_within(), metavar="SECONDS")
 @if_revision_option
 @base64_option
 @json_option

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from typing import Any, Final
+from collections.abc import Callable
+from typing import Final
 
 import click
 
@@ -25,19 +26,16 @@ def duration(text: str) -> float:
     return seconds
 
 
-class Seconds(click.ParamType):
-    """A number of seconds or a duration with units, which ``bounds`` then checks."""
+def seconds_within(bounds: click.FloatRange | None = None) -> Callable[[str | float], float]:
+    """Return the type of a parameter that takes a number of seconds, or a duration with units."""
 
-    name = "seconds"
-
-    def __init__(self, bounds: click.ParamType = click.FLOAT) -> None:
-        self._bounds = bounds
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+    def seconds(given: str | float) -> float:
         try:
-            seconds: float | None = float(value)
+            value: float | None = float(given)
         except ValueError:
-            seconds = _seconds_of(value)
-        if seconds is None:
-            self.fail(f"{value!r} is neither a number of seconds nor a duration such as 90s, 5m or 2d", param, ctx)
-        return self._bounds.convert(seconds, param, ctx)
+            value = _seconds_of(str(given))
+        if value is None:
+            raise click.BadParameter(f"{given!r} is neither a number of seconds nor a duration such as 90s, 5m or 2d")
+        return value if bounds is None else float(bounds.convert(value, None, None))
+
+    return seconds

@@ -39,7 +39,7 @@ from shardraft.bulk.records import (
 )
 from shardraft.bulk.tables import QUOTINGS
 from shardraft.cli.common import bytes_of, print_done, standard_output, target_of, target_options, with_router
-from shardraft.cli.durations import Seconds
+from shardraft.cli.durations import seconds_within
 from shardraft.cli.escaping import escape_if_terminal
 from shardraft.cli.interrupts import clean_up_on_signals
 from shardraft.cli.output_files import follow_links, replace_on_success
@@ -89,7 +89,7 @@ def text_encoding(name: str) -> str:
 @click.option("--dry-run", is_flag=True, help="Show what would be stored and what would not; needs no cluster.")
 @click.option(
     "--ttl",
-    type=Seconds(click.FloatRange(0, min_open=True)),
+    type=seconds_within(click.FloatRange(0, min_open=True)),
     metavar="SECONDS",
     help="The TTL in seconds for records that have no ttl_seconds.",
 )

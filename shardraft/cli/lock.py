@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from shardraft.cli.common import target_of, target_options
-from shardraft.cli.durations import Seconds
+from shardraft.cli.durations import seconds_within
 from shardraft.cli.lock_signals import waiter_signals
 from shardraft.errors import LeaseLost
 from shardraft.platform.process_groups import ProcessGroup, run_group
@@ -51,7 +51,7 @@ class _LockCommand(click.Command):
 @click.argument("command", nargs=-1, required=True, metavar="[--] COMMAND [ARGUMENT]...")
 @click.option(
     "--ttl",
-    type=Seconds(click.FloatRange(min=1)),
+    type=seconds_within(click.FloatRange(min=1)),
     default=15.0,
     show_default=True,
     metavar="SECONDS",
@@ -59,13 +59,13 @@ class _LockCommand(click.Command):
 )
 @click.option(
     "--wait",
-    type=Seconds(click.FloatRange(min=0)),
+    type=seconds_within(click.FloatRange(min=0)),
     metavar="SECONDS",
     help="Exit with code 1 if the lock is not free in time; 0 tries once.  [default: no limit]",
 )
 @click.option(
     "--grace",
-    type=Seconds(click.FloatRange(min=0)),
+    type=seconds_within(click.FloatRange(min=0)),
     metavar="SECONDS",
     help="The time between SIGTERM and SIGKILL; at most half of --ttl.  [default: a fifth of --ttl]",
 )
