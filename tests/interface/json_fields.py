@@ -27,9 +27,16 @@ COMMANDS = (
     "tokens create shop --file {folder}/tokens --grant read:shop/", "tokens list --file {folder}/tokens",
     "certificates show {folder}/ca/shop", "certificates revoke shop --dir {folder}/ca", "sim --seconds 1",
     "deploy init {folder}/prod --host 127.0.0.1", "deploy update {folder}/prod --renew all",
-    "deploy install {folder}/prod/127.0.0.1 --dry-run",
+    "deploy install {folder}/prod/127.0.0.1 --dry-run", "deploy move {folder}/prod 127.0.0.1 127.0.0.2",
+    "deploy rebuild {folder}/rebuilt {folder}/prod/127.0.0.2",
+    "deploy adopt {folder}/adopted {folder}/ca {folder}/host-1.env",
 )  # fmt: skip
 PREPARATIONS = ("certificates init --dir {folder}/ca", "certificates client shop --dir {folder}/ca")
+_BY_HAND = """
+SHARDRAFT_HOST_LISTEN=127.0.0.1:7400
+SHARDRAFT_HOST_PEER=1=127.0.0.1:7400
+SHARDRAFT_HOST_CERTIFICATES=/etc/shardraft/tls
+"""
 ROUTES = (
     "PUT /v1/kv/k", "GET /v1/kv", "POST /v1/add/n", "POST /v1/keep/n?ttl=600", "POST /v1/batch", "GET /v1/children",
     "GET /v1/count", "GET /v1/status", "GET /v1/tree", "GET /v1/health", "DELETE /v1/kv/k",
@@ -66,6 +73,7 @@ def _command_fields(cluster):
         assert ran.returncode == 0 or (words[0] == "health" and ran.stdout), (command, ran.stderr)
         return ran.stdout.splitlines()
 
+    (cluster.directory / "host-1.env").write_text(_BY_HAND)
     for command in PREPARATIONS:
         run(command)
     for command in COMMANDS:
