@@ -21,7 +21,7 @@ CALLERS = 8
 
 
 class Gateways:
-    """Three processes with an HTTP port each. ``commands`` have their arguments, apart from that port."""
+    """Processes with an HTTP port each. ``commands`` have their arguments, apart from that port."""
 
     def __init__(self, stack, commands):
         self.ports = [reserve_port() for _ in commands]
@@ -45,6 +45,7 @@ class Gateways:
     def example(self, name, replacements):
         """Return an example configuration, in which every address is one of these gateways."""
         text = (ROOT / "examples/deploy" / name).read_text()
+        text = re.sub(rf".*10\.0\.0\.[{len(self.ports) + 1}-9]:.*\n", "", text)
         text = re.sub(r"10\.0\.0\.(\d):74\d\d", lambda found: f"127.0.0.1:{self.ports[int(found[1]) - 1]}", text)
         for old, new in replacements.items():
             assert old in text, old
@@ -54,8 +55,8 @@ class Gateways:
 
 
 @contextmanager
-def proxy(*command):
-    with subprocess.Popen(command, stdin=subprocess.DEVNULL) as process:
+def proxy(*command, stderr=None):
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=stderr) as process:
         try:
             yield process
         finally:
@@ -112,6 +113,19 @@ def test_haproxy_loses_no_request_in_a_rolling_restart_and_passes_on_a_disconnec
         with call.connect(head("POST", f"{lock}?ttl=600&wait=600")):
             eventually(lambda: call("GET", lock).json["waiting"] == 1)
         eventually(lambda: call("GET", lock).json["waiting"] == 0)
+
+
+def test_haproxy_loses_no_request_with_two_gateways_if_each_is_marked_up_before_the_next_stops(cluster, tmp_path):
+    call, config, log = Caller(reserve_port()), tmp_path / "haproxy.cfg", tmp_path / "haproxy.log"
+    with ExitStack() as stack:
+        gateways = Gateways(stack, [["gateway", "--endpoint", cluster.endpoint, "--http-drain=5"]] * 2)
+        config.write_text(gateways.example("haproxy.cfg", {"bind :7480": f"bind 127.0.0.1:{call.port}"}))
+        stack.enter_context(proxy("haproxy", "-db", "-f", str(config), stderr=stack.enter_context(log.open("w"))))
+        eventually(lambda: status_of(call, "/readyz") == 200)
+        with load(call, "/v1/add/two-gateways", keeps_alive=True):
+            gateways.restart(0)
+            eventually(lambda: "gateway-1 is UP" in log.read_text())
+            gateways.restart(1)
 
 
 def test_nginx_loses_no_request_if_each_gateway_is_marked_down_first(cluster, tmp_path):
