@@ -123,12 +123,12 @@ def test_followers_share_the_event_of_a_change(call: Caller, monkeypatch: pytest
     encoded, encode = [], events.encode_key_event
     monkeypatch.setattr(events, "encode_key_event", lambda *fields: encoded.append(fields) or encode(*fields))
     with ExitStack() as stack:
-        streams = [stack.enter_context(call.open("GET", following("shared/"))) for _ in range(4)]
+        streams = [stack.enter_context(call.open("GET", following("followed-together/"))) for _ in range(4)]
         assert [read_listing(stream)[0] for stream in streams] == [{}] * 4
 
         def is_encoded_once() -> bool:
             encoded.clear()
-            revision = call("PUT", "/v1/kv/shared/a", b"1").json["revision"]
+            revision = call("PUT", "/v1/kv/followed-together/a", b"1").json["revision"]
             assert [next_event(stream)["revision"] for stream in streams] == [revision] * 4
             return len(encoded) == 1
 
