@@ -6,6 +6,7 @@ answered, the caller reads, and time passes. h11, an independent parser, decides
 
 import argparse
 import io
+import math
 import re
 import time
 from contextlib import suppress
@@ -138,7 +139,7 @@ def run_erratically(random, data):
         lambda: peer.read(random.choice((1, 100, 1000))),
         lambda: peer.pass_time(random.choice((0.5, 6, 31, 121))),
         peer.disconnect,
-        peer.connection.stop,
+        lambda: peer.connection.shared.close_unused(math.inf),
     )
     for piece in split(random, data):
         had_ended, started, output = peer.has_ended, len(peer.requests), bytes(peer.output)
