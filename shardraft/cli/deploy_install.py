@@ -71,9 +71,13 @@ def install_command(directory: Path, as_json: bool, **options: Any) -> None:
             print_done(line)
 
     installation = Installation(directory, InstallOptions(program=running_program(), **options), System(), report)
-    for warning in _check_service_options(directory, installation.manifest):
-        report(f"warning: {warning}")
-    outcome = installation.run()
+    options_error = ""
+    try:
+        for warning in _check_service_options(directory, installation.manifest):
+            report(f"warning: {warning}")
+    except InvalidArgument as error:
+        options_error = str(error).rstrip(".")
+    outcome = installation.run(options_error)
     if as_json:
         print_json({"id": installation.manifest.id, "steps": steps, "outcome": outcome})
     else:

@@ -42,6 +42,7 @@ from shardraft.storage.siblings import process_ids, sibling_directories, sibling
 from shardraft.tls.revocation import REVOKED
 
 _ADD_USER: Final = ("useradd", "--system", "--user-group", "--no-create-home", "--home-dir=/", "--shell=/bin/false")
+_STILL_AWAY: Final = "maintenance mode stays on until it expires, or until this command finds the machine up"
 
 
 @attrs.frozen(slots=True, kw_only=True)
@@ -68,9 +69,14 @@ class Installation:
         self._variables = read_environment(directory / manifest.environment_file)
         self._services = Services(system, options.timeout_seconds, report)
 
-    def run(self) -> str:
-        """Perform all steps, and return a sentence about the machine's state. Raises ``ShardraftError``."""
+    def run(self, options_error: str = "") -> str:
+        """Perform all steps, and return a sentence about the machine's state. Raises ``ShardraftError``.
+
+        With an ``options_error``, the caller could not parse the service's options. At most revocations are installed.
+        """
         options, system, manifest = self._options, self._system, self.manifest
+        if options_error and (options.dry_run or not system.has_systemd() or not system.config_dir.exists()):
+            raise InvalidArgument(options_error)
         for warning in variable_warnings(self._variables, manifest.role, manifest.id):
             self._warn(f"{self._directory / manifest.environment_file}: {warning}")
         if not system.has_systemd():
@@ -80,7 +86,7 @@ class Installation:
             if not options.dry_run:
                 system.check_root()
                 cleanup.enter_context(_locked(system.lock_path))
-            return self._install()
+            return self._install(options_error)
 
     def _advise(self) -> str:
         options, cause = self._options, "systemd does not run on this machine"
@@ -101,7 +107,7 @@ class Installation:
             kind = "a learner" if manifest.role == "learner" else "a machine that was added later"
             raise InvalidArgument(f"{manifest.address} is {kind}, so it cannot found the cluster: omit --found")
 
-    def _install(self) -> str:
+    def _install(self, options_error: str = "") -> str:
         manifest, options, system = self.manifest, self._options, self._system
         record = read_install_record(system.config_dir, manifest, allow_older=options.force)
         self._former_variables = self._installed_variables()
@@ -116,6 +122,8 @@ class Installation:
         self._make_directory(system.config_dir)
         read_at_start = {name: data for name, data in self._files.items() if installed.needs_restart(name, manifest)}
         files = self._service_files(self._unit, self._place, read_at_start, self._record.started)
+        if options_error:
+            self._refuse(options_error, files, credentials)
         if self._needs_start(files, self._record.started) and (cause := self._why_not_start(self._files, files)):
             self._refuse(cause, files, credentials)
         self._install_credentials(credentials)
@@ -341,11 +349,15 @@ class Installation:
         if options.force:
             if options.rejoin and self.manifest.role == "learner" and self._has_data():
                 self._report(f"--rejoin is ignored: --force skips the wait that shows whether {self._name} is stranded")
+            if self._record.is_away:
+                self._report(_STILL_AWAY)
             return _unchecked(unit, was_started=needs_start)
         verdict, note = self._await_main_service(self._variables), ""
         if options.rejoin and verdict.state is State.STRANDED:
             note = f"; its former data is in {self._empty_stranded_learner(files)}"
             verdict = self._await_main_service(self._variables)
+        elif options.rejoin and self.manifest.role == "learner" and options.dry_run:
+            self._report(f"move {self._data_dir} aside, if {self._name} reports that it is stranded")
         elif options.rejoin and self.manifest.role == "learner" and not needs_start:
             self._report(f"--rejoin is ignored for {self._name}: it does not report that it is stranded")
         self._confirm(files, verdict)
@@ -386,7 +398,7 @@ class Installation:
             self._step("end maintenance mode", partial(self._services.end_maintenance, observer))
             self._update_record(is_away=False)
         elif self._record.is_away and verdict.state is State.AWAITS_PEERS:
-            self._report("maintenance mode stays on until it expires, or until this command finds the machine up")
+            self._report(_STILL_AWAY)
         return verdict
 
     def _empty_stranded_learner(self, files: ServiceFiles) -> Path:
@@ -471,6 +483,8 @@ class Installation:
             note = f"; the former archive is in {self._move_aside(ARCHIVE_UNIT, place.path)}"
             self._restart(ARCHIVE_UNIT)
             verdict = self._await_archiver()
+        elif options.rejoin and options.dry_run:
+            self._report(f"move {place.path} aside, if the archiver reports that it is stranded")
         self._confirm(files, verdict)
         if verdict.state is State.UP:
             return f"the archiver is up, and is archiving{note}"

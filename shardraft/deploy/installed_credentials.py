@@ -84,13 +84,19 @@ class CredentialUpdate:
         return x509.load_pem_x509_certificates(self._files[name])
 
     def _check_descent(self) -> None:
-        # The lists also reveal a second copy that has no history.
-        if not self._is_descendant or any(each.omits_revocations for each in self._lists.values()):
+        if not self._is_descendant:
             raise Conflict(
                 f"{self._directory} does not descend from the installed directory, so the deployment has two copies "
                 "with different changes: repeat your change in the copy that was installed last, and install that. "
                 "If that copy is lost, add --force, which keeps the installed revocations"
             )
+        # The lists also reveal a second copy that has no history, or that --force has installed.
+        for name, merged in self._lists.items():
+            if merged.omits_revocations:
+                raise Conflict(
+                    f"the revocation list of {self._directory} does not descend from the installed one: "
+                    f"{self._merge_advice(name)}"
+                )
 
     def _check_not_revoked(self, name: Path) -> None:
         """Refuse a certificate that an installed list revokes, because it would cut the machine off."""

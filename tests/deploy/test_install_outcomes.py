@@ -126,6 +126,25 @@ def test_a_failed_installation_leaves_the_former_options_and_the_new_revocations
     assert member.verbs == ["reload", *(["restart", "reset-failed", "restart"] if failure == "start" else [])]
 
 
+def test_an_option_that_cannot_be_parsed_does_not_hold_back_revocations(deployment, member, monkeypatch, capsys):
+    monkeypatch.setattr("shardraft.deploy.system.System", lambda: member)
+    update_deployment(deployment, forget=["ops"])
+    add_variable(deployment, "HOST_LOG_LEVEL=loud")
+    assert run(["deploy", "install", str(deployment / HOST)]) == 2
+    assert re.search(r"'loud' is not.*Only the certificates and revocations were installed", capsys.readouterr().err)
+    assert member.holds(deployment / HOST, "host-1/ca.crl")
+    assert not member.holds(deployment / HOST)
+
+
+def test_force_says_that_an_interrupted_installation_has_left_maintenance_mode_on(deployment, member, monkeypatch):
+    monkeypatch.setattr(Services, "await_safe_stop", lambda _, observer, on_mark, **__: on_mark(True))
+    add_variable(deployment, "HOST_LOG_LEVEL=info")
+    member.verdicts = [None]
+    with pytest.raises(Interrupted):
+        member.install(deployment / HOST, force=False)
+    assert "maintenance mode stays on" in member.install(deployment / HOST, force=True)
+
+
 @pytest.mark.parametrize("can_stop", [False, True])
 def test_a_faulty_host_that_still_runs_is_restarted_only_after_another_safe_stop(deployment, member, can_stop):
     add_variable(deployment, "HOST_LOG_LEVEL=info")
@@ -279,6 +298,7 @@ def test_only_rejoin_moves_a_stranded_learner_aside(deployment, machine):
         write_record(path, IdentityRecord(founding_id=b"former"))
         consume_permit(path)
     assert "--rejoin is ignored" in machine.install(directory, force=False, rejoin=True)
+    assert f"move {data_dir} aside, if" in machine.install(directory, dry_run=True, rejoin=True)
     machine.verdicts = [STRANDED, STRANDED]
     with pytest.raises(Conflict, match="again with --rejoin"):
         machine.install(directory, force=False)

@@ -82,6 +82,9 @@ def test_force_keeps_the_installed_list_and_the_advice_combines_both(prod, etc, 
     assert f"append {etc}/gateway/ca.crl" in output or f"append {etc}/host-1/ca.crl" in output
     assert ("do NOT apply yet" in output) == bool(forgotten)
     assert all(is_revoked(original / "former", at=etc / holder) for holder in ("host-1", "gateway"))
+    if forgotten:
+        with pytest.raises(Conflict, match=r"revocation list .* does not descend.*append"):
+            install(copy / HOST, etc)
     running = Credentials(etc / "host-1")
     with open(copy / "ca/ca.crl", "ab") as file:
         file.write((etc / "host-1/ca.crl").read_bytes())
