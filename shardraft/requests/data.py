@@ -152,6 +152,11 @@ class ChangesRequest:
 
     Its reports only show that the host is alive: they have no age and no positions. Hosts before 0.7.0 ignore this.
     """
+    streams: bool = False
+    """If true, a standing poll may get its changes as streamed pages (``PollProgress.page``), and stay open.
+
+    ``limit`` covers these pages and the reply together. Hosts before 0.7.0 ignore this.
+    """
 
 
 @attrs.frozen(slots=True)

@@ -7,6 +7,7 @@ from typing import Final
 
 import attrs
 
+from shardraft.requests.data import ShardChanges
 from shardraft.types import Index, Revision, ShardId
 
 PERIODS_MS: Final = (30, 60, 120, 200, 320, 500, 1_000)
@@ -21,10 +22,10 @@ _PERIODS_MAX: Final = 255
 
 @attrs.frozen(slots=True)
 class PollProgress:
-    """Reports that a standing poll has no result so far. Unlike a reply, it does not end the request.
+    """A progress report or a streamed page for a standing poll. Unlike a reply, it does not end the request.
 
-    The three columns list the shards that have advanced since the poll's last report, or all shards in its first.
-    No watched key has changed up to those revisions.
+    In a report, the three columns list the shards that have advanced since the poll's last report, or all shards in
+    its first. The host has sent every watched change up to those revisions.
     """
 
     request_id: int
@@ -33,6 +34,11 @@ class PollProgress:
     shards: Sequence[ShardId] = ()
     applied_indexes: Sequence[Index] = ()
     revisions: Sequence[Revision] = ()
+    page: ShardChanges | None = None
+    """If set, this message is a streamed page instead of a report: the next changes of the one shard in ``shards``.
+
+    The page is ``CURRENT``, and has neither a proof nor an age.
+    """
 
 
 def round_period_ms(period_ms: int) -> int:

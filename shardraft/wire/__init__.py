@@ -13,9 +13,10 @@ frames. It checks the format of a message, never its meaning: the receiver check
 - ``requests``, ``replies``: the codecs of all client requests and replies.
 - ``reads``, ``writes``: hand-written fast codecs for reads and writes.
 - ``scans``: hand-written codecs for ordered scans.
+- ``members``: helpers for hand-written codecs of structs that consist of columns.
 - ``errors``: the errors in replies.
 - ``batch``: batches of writes, which are also the payload of log entries.
-- ``progress``: the hand-written codec for the progress reports of standing polls.
+- ``progress``: hand-written codecs for the progress reports and streamed pages of standing polls.
 - ``changes``, ``reports``, ``recovery``: codecs for watches, placement, and backup and recovery.
 - ``flat``: codecs that are derived from the schema, for messages without nested structs.
 - ``maps``: the shard map and Raft configurations.

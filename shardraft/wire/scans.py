@@ -10,12 +10,12 @@ import struct
 from typing import Any, Final
 
 from shardraft.errors import ShardraftError, UnknownRequest
-from shardraft.octets.functions import pack_columns, take_columns
 from shardraft.octets.plain import IN_BYTES, OF_POINTERS
 from shardraft.requests import Consistency, OrderedScanReply, OrderedScanRequest, ScanPart, ScanPartResult
 from shardraft.types import INTEGER_MAX
 from shardraft.wire.errors import read_error, write_error
-from shardraft.wire.schema import data_list, load, open_message, pack_numbers, unpack_numbers
+from shardraft.wire.members import pack_member, read_member, take_member
+from shardraft.wire.schema import load, open_message, pack_numbers, unpack_numbers
 from shardraft.wire.words import CONTINUES
 
 _REQUEST: Final = struct.Struct("<2I 2I QIIQQ")
@@ -39,27 +39,7 @@ _REPLY_KINDS: Final = bytes([IN_BYTES, IN_BYTES, IN_BYTES, OF_POINTERS, OF_POINT
 _REPLY_HEAD: Final = struct.Struct("<QH")
 _REPLY_PART: Final = struct.Struct("<QQ?")
 
-_TABLE: Final = struct.Struct("<2I")
 _CONSISTENCIES: Final = {int(consistency): consistency for consistency in Consistency}
-
-
-def _pack_member(columns: list[Any]) -> bytes:
-    """Return a pointer to a struct of ``columns``, followed by that struct.
-
-    Pointers are relative, so a message without its segment table can be the last part of an envelope.
-    """
-    return pack_columns(len(columns), dict(enumerate(columns)))[8:]
-
-
-def _take_member(frame: bytes, start: int, kinds: bytes) -> tuple[Any, ...] | None:
-    """Return the columns that ``_pack_member`` encoded from byte ``start`` on, or None for another layout."""
-    member = frame[start:]
-    return take_columns(_TABLE.pack(0, len(member) >> 3) + member, kinds)
-
-
-def _read_member(reader: Any, fields: tuple[str, ...], kinds: bytes) -> tuple[Any, ...]:
-    columns = [getattr(reader, field) for field in fields]
-    return tuple([data_list(each) if kind == OF_POINTERS else each for each, kind in zip(columns, kinds, strict=True)])
 
 
 def encode_ordered_scan_request(request: OrderedScanRequest) -> bytes:
@@ -72,7 +52,7 @@ def encode_ordered_scan_request(request: OrderedScanRequest) -> bytes:
     flags = _REVERSE if request.reverse else 0
     flags |= (_KEYS_ONLY if request.keys_only else 0) | (_COUNT_ONLY if request.count_only else 0)
     head = _REQUEST_HEAD.pack(request.limit, flags)
-    member = _pack_member([head, request.start, request.end, b"".join(records), bounds])
+    member = pack_member([head, request.start, request.end, b"".join(records), bounds])
     words = (_REQUEST.size + len(member) - 8) >> 3
     tag = _REQUEST_TAG | CONTINUES if request.continues else _REQUEST_TAG
     envelope = _REQUEST.pack(0, words, 0, _REQUEST_ROOT, request.request_id, 0, request.timeout_ms, request.epoch, tag)
@@ -89,13 +69,13 @@ def decode_ordered_scan_request(frame: bytes) -> OrderedScanRequest | None:
     more, words, zero, root, request_id, _, timeout_ms, epoch, tag = _REQUEST.unpack_from(frame)
     if tag & ~CONTINUES != _REQUEST_TAG or more or zero or root != _REQUEST_ROOT or len(frame) != 8 + 8 * words:
         return None
-    columns = _take_member(frame, _REQUEST.size, _REQUEST_KINDS)
+    columns = take_member(frame, _REQUEST.size, _REQUEST_KINDS)
     return None if columns is None else _request_of(request_id, epoch, timeout_ms, tag != _REQUEST_TAG, columns)
 
 
 def read_ordered_scan_request(request_id: int, message: Any) -> OrderedScanRequest:
     """Decode the request from the library's reader of its envelope."""
-    columns = _read_member(message.orderedScan, _REQUEST_FIELDS, _REQUEST_KINDS)
+    columns = read_member(message.orderedScan, _REQUEST_FIELDS, _REQUEST_KINDS)
     return _request_of(request_id, message.epoch, message.timeoutMs, message.continues, columns)
 
 
@@ -131,7 +111,7 @@ def encode_ordered_scan_reply(reply: OrderedScanReply) -> bytes:
             errors.append(_encode_error(part.error))
     head = _REPLY_HEAD.pack(reply.count, reply.tier)
     revisions, ttls_ms = pack_numbers(reply.revisions), pack_numbers(reply.ttls_ms)
-    member = _pack_member(
+    member = pack_member(
         [head, reply.boundary, b"".join(records), errors, reply.keys, reply.values, revisions, ttls_ms]
     )
     return _REPLY.pack(0, (_REPLY.size + len(member) - 8) >> 3, 0, _REPLY_ROOT, reply.request_id, _REPLY_TAG) + member
@@ -154,13 +134,13 @@ def decode_ordered_scan_reply(frame: bytes) -> OrderedScanReply | None:
     more, words, zero, root, request_id, tag = _REPLY.unpack_from(frame)
     if tag != _REPLY_TAG or more or zero or root != _REPLY_ROOT or len(frame) != 8 + 8 * words:
         return None
-    columns = _take_member(frame, _REPLY.size, _REPLY_KINDS)
+    columns = take_member(frame, _REPLY.size, _REPLY_KINDS)
     return None if columns is None else _reply_of(request_id, columns)
 
 
 def read_ordered_scan_reply(request_id: int, reader: Any) -> OrderedScanReply:
     """Decode the reply from the library's reader of its struct."""
-    return _reply_of(request_id, _read_member(reader, _REPLY_FIELDS, _REPLY_KINDS))
+    return _reply_of(request_id, read_member(reader, _REPLY_FIELDS, _REPLY_KINDS))
 
 
 def _reply_of(request_id: int, columns: tuple[Any, ...]) -> OrderedScanReply:
