@@ -232,6 +232,9 @@ struct ChangesRequest {
   awaitsProof @11 :Bool;
   # The poll stands while none of its shards has a proof or advances, and is answered when that changes. Its reports only
   # show that the host is alive: they have no age and no positions.
+  streams @12 :Bool;
+  # The host may send the changes of a standing poll as `streamedPage`, and keep the poll open. `limit` covers these pages
+  # and the reply together, and the reply continues after them.
 }
 
 struct TransferRequest {
@@ -505,8 +508,24 @@ struct PollProgress {
   # The state of each polled shard is at most this many microseconds older than the arrival of the poll. Negative for a
   # state from after the arrival. 0 for a lock request.
   positions @1 :Data;
-  # Three columns of u64, of equal length: shards, applied indexes and revisions. No watched key has changed up to these
-  # revisions. The first report of a poll lists all its shards, and later reports list those that have advanced.
+  # Three columns of u64, of equal length: shards, applied indexes and revisions. The host has sent every watched change
+  # up to these revisions. The first report of a poll lists all its shards, and later reports those that have advanced.
+}
+
+struct StreamedPage {
+  # The next changes of one shard, up to the last that the replica has applied. The standing poll stays open. A page says
+  # nothing about the age of any shard.
+
+  head @0 :Data;
+  # applied_index u64 | revision u64 | shard u32. The client continues after `revision`.
+  keys @1 :List(Data);
+  # One routing key per change.
+  values @2 :List(Data);
+  # One value per change; empty for a deletion.
+  revisions @3 :Data;
+  # One u64 per change.
+  deleted @4 :Data;
+  # One byte per change: 1 if the key was deleted or has expired.
 }
 
 struct LearnerPlace {
@@ -1129,5 +1148,7 @@ struct Reply {
     # Precedes the reply to a standing `changes` or `lock`, any number of times.
     claimClients @26 :List(Text);
     # The reply to `claimClients`: one name for each key, which is empty if the host does not know it.
+    streamedPage @27 :StreamedPage;
+    # Precedes the reply to a standing `changes` with `streams`, any number of times.
   }
 }

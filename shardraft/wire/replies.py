@@ -43,7 +43,7 @@ from shardraft.wire.client_list import decode_clients, encode_clients
 from shardraft.wire.errors import read_error, write_error
 from shardraft.wire.flat import FlatCodecs
 from shardraft.wire.maps import read_membership, read_shard_map, shard_map_bytes, write_membership, write_shard_map
-from shardraft.wire.progress import decode_progress, encode_progress, read_progress
+from shardraft.wire.progress import decode_progress, encode_progress, read_progress, read_streamed_page
 from shardraft.wire.reads import decode_read_reply, encode_read_reply
 from shardraft.wire.recovery import decode_recovery_reply, encode_recovery_reply
 from shardraft.wire.reports import decode_report, encode_report
@@ -435,6 +435,7 @@ _DECODERS: Final[dict[str, Callable[[int, Any], ClientReply]]] = {
     "orderedScan": read_ordered_scan_reply,
     "changes": decode_changes_reply,
     "progress": read_progress,
+    "streamedPage": read_streamed_page,
     "map": _decode_map,
     "status": _decode_status,
     "rescue": decode_recovery_reply,
