@@ -39,6 +39,7 @@ Replicas:
 - ``local_time``: the log's time in a local store, which also runs while the store is closed.
 - ``rounds``: host-level heartbeats for quiescent groups.
 - ``tree``: the feed to children in the read tree, and a learner's links to its parents.
+- ``directory``: collects the learners below all voter hosts, for routers.
 
 Persistence:
 

@@ -59,6 +59,8 @@ class PeerConnected:
 
     now_us: int
     host: HostId
+    accepts_directory: bool = False
+    """Whether the peer's version knows ``DirectoryUpdate``."""
 
 
 @attrs.frozen(slots=True)

@@ -9,6 +9,7 @@ import attrs
 
 from shardraft.errors import ProtocolError
 from shardraft.host.context import HostContext
+from shardraft.host.directory import DirectoryBuilder
 from shardraft.host.events import ParentConnected, ParentResolved, ParentUnreachable
 from shardraft.host.messages import Ask, LinkMessage
 from shardraft.host.replica import LearnerReplica, Replica
@@ -21,9 +22,10 @@ from shardraft.learner.ready import EMPTY_FEED_READY, EMPTY_LEARNER_READY, PROBE
 from shardraft.learner.upstream import RefusedLearners
 from shardraft.raft.ready import LogWrite, Refused
 from shardraft.requests import ChildStatus, LearnerAddress, ShardStatus
+from shardraft.shards.directory import Directory
 from shardraft.shards.parts import part_endpoints, part_ids
 from shardraft.shards.shard_map import ShardMap
-from shardraft.types import NO_HOST, NO_SHARD, HostId, Index, ShardId, Upstream, is_endpoint
+from shardraft.types import NEVER_US, NO_HOST, NO_SHARD, HostId, Index, ShardId, Upstream, is_endpoint
 
 _REPLICATING: Final = (AttachOutcome.STREAMING, AttachOutcome.PARKED)
 _LEADS_US: Final = 5_000_000
@@ -52,6 +54,8 @@ class Tree:
         self.learner = learner
         self.parts = 0 if learner is None else learner.parts
         self.feed = Feed(context.host, context.config.limits, context.config.raft.heartbeat_ms)
+        self.directory_builder = DirectoryBuilder(context)
+        """Used only on a voter host. A learner receives the directory from its parents."""
         self.id_conflicts = IdConflicts(context.host, "" if learner is None else learner.endpoint)
         self.refused_learners = RefusedLearners(context.config.limits)
         self.replicas: dict[ShardId, LearnerReplica] = {}
@@ -69,7 +73,8 @@ class Tree:
     def announce_map(self, shard_map: ShardMap) -> None:
         """Announce a voter host's new shard map to its children."""
         assert self.learner is None, "only a voter host announces its own shard map"
-        self.feed.set_hello(ParentHello(self._host, 0, (self._host,), shard_map, self._level))
+        self.feed.set_hello(ParentHello(self._host, 0, (self._host,), shard_map, self._level, directory=self.directory))
+        self.directory_builder.schedule()
 
     def add_fed(self, replica: Replica) -> None:
         """Add ``replica`` to the feed, so that children can attach to it."""
@@ -101,6 +106,12 @@ class Tree:
     @property
     def upstream(self) -> Upstream:
         return Upstream.UNKNOWN if self.learner is None else self.learner.upstream.value
+
+    @property
+    def directory(self) -> Directory | None:
+        """The learners of the whole tree, or None if this process does not know them."""
+        hello = self.feed.hello
+        return None if hello is None else hello.directory
 
     # Events.
 
@@ -200,10 +211,13 @@ class Tree:
     @property
     def deadline_us(self) -> int | None:
         feed_us = self.feed.next_deadline_us
-        learner_us = self.learner.next_deadline_us if self.learner is not None else None
-        if feed_us is None or learner_us is None:
-            return learner_us if feed_us is None else feed_us
-        return min(feed_us, learner_us)
+        if self.learner is not None:
+            own_us = self.learner.next_deadline_us
+        else:
+            own_us = None if self.directory_builder.deadline_us == NEVER_US else self.directory_builder.deadline_us
+        if feed_us is None or own_us is None:
+            return own_us if feed_us is None else feed_us
+        return min(feed_us, own_us)
 
     def turn(self, now_us: int) -> None:
         """Collect a learner's log writes, apply its entries, and send the feed to children.
@@ -212,12 +226,24 @@ class Tree:
         """
         if self.learner is not None:
             self._turn_of_learner(self.learner, now_us)
-        elif now_us >= self._leader_check_us:
-            self._shed_children(now_us)
+        else:
+            self._turn_of_voter_host(now_us)
         self.feed.tick(now_us)
         ready = self.feed.take_ready()
         if ready is not EMPTY_FEED_READY:
             self._send_feed(ready)
+
+    def _turn_of_voter_host(self, now_us: int) -> None:
+        if now_us >= self._leader_check_us:
+            self._shed_children(now_us)
+        builder = self.directory_builder
+        if self.feed.descendants is not builder.descendants:
+            builder.set_descendants(self.feed.descendants)
+        if now_us >= builder.deadline_us:
+            hello = self.feed.hello
+            assert hello is not None, "a voter host always has a hello"
+            builder.turn([] if hello.shard_map is None else [each.host for each in hello.shard_map.hosts], now_us)
+            self.feed.set_hello(attrs.evolve(hello, directory=builder.directory))
 
     def _shed_children(self, now_us: int) -> None:
         """Redirect surplus children to other parents if this host keeps leading more than half of its shards.

@@ -441,7 +441,7 @@ class Feed:
         tier = self.hello.tier if self.hello is not None else 0
         found: dict[HostId, DescendantAddress] = {}
         for link in self._children():
-            found[link.child] = DescendantAddress(link.child, link.endpoint, tier + 1, self.host)
+            found[link.child] = DescendantAddress(link.child, link.endpoint, tier + 1, self.host, link.parts)
         for link in self._children():
             for descendant in link.descendants:
                 if len(found) < self._limits.descendants_max:

@@ -60,6 +60,7 @@ from shardraft.learner.sources import FollowedShard, PartialSnapshot, Sources
 from shardraft.learner.upstream import UpstreamState
 from shardraft.levels import FEATURE_LEVEL
 from shardraft.raft.entry import Entry
+from shardraft.shards.directory import Directory
 from shardraft.shards.parts import founding_shard, holds_shard
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, NO_HOST, HostId, Index, ShardId, Upstream
@@ -481,7 +482,8 @@ class Learner:
         if not links:
             if self.upstream.value >= Upstream.CUT_OFF and self.shard_map is not None:
                 # This learner is now the root of its branch, so even a former ancestor can follow it without a loop.
-                self._announce(self.tier or 1, (), () if self.hello is None else self.hello.ancestors)
+                last = self.hello or ParentHello(self.host, 1, ())
+                self._announce(last.tier, (), last.ancestors, last.directory)
             return
         for link in links:
             self._check_shard_map(link)
@@ -490,13 +492,17 @@ class Learner:
         path = dict.fromkeys([host for hello in hellos for host in hello.path])
         self._parents.ancestors = hellos[0].ancestors
         ancestors = (links[0].endpoint, *hellos[0].ancestors) if links[0].endpoint else ()
-        self._announce(tier, tuple(path), tuple(dict.fromkeys(ancestors)))
+        directories = [hello.directory for hello in hellos if hello.directory is not None]
+        self._announce(tier, tuple(path), tuple(dict.fromkeys(ancestors)), directories[0] if directories else None)
         if self.parent != former:
             self._sources.log_event(WHOLE_LINK, links[0], f"attached at tier {tier}")
 
-    def _announce(self, tier: int, path: tuple[HostId, ...], ancestors: tuple[str, ...]) -> None:
+    def _announce(
+        self, tier: int, path: tuple[HostId, ...], ancestors: tuple[str, ...], directory: Directory | None
+    ) -> None:
+        path, upstream = (*path, self.host), self.upstream.value
         hello = ParentHello(
-            self.host, tier, (*path, self.host), self.shard_map, self._level, ancestors, self.parts, self.upstream.value
+            self.host, tier, path, self.shard_map, self._level, ancestors, self.parts, upstream, directory
         )
         if hello != self.hello:
             self.hello = hello

@@ -12,6 +12,7 @@ from typing import TypeAlias
 import attrs
 
 from shardraft.raft.entry import Entry
+from shardraft.shards.directory import Directory
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import HostId, Index, ShardId, Term, Upstream
 
@@ -24,6 +25,8 @@ class DescendantAddress:
     endpoint: str
     tier: int
     parent: HostId
+    parts: int = 0
+    """The number of parts of the learner; 0 if it is undivided, or a version up to 0.6.0 has passed the address on."""
 
 
 @attrs.frozen(slots=True)
@@ -65,6 +68,8 @@ class ParentHello:
     """The number of parts of the sender's learner; 0 unless the sender is a part."""
     upstream: Upstream = Upstream.CONNECTED
     """Whether the parent has a path to a voter host. Versions up to 0.6.0 always count as connected."""
+    directory: Directory | None = None
+    """The learners of the whole tree, which the child passes on. None if the parent does not know them."""
 
 
 @attrs.frozen(slots=True)

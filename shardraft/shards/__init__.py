@@ -8,6 +8,7 @@ should be.
 - ``shard_map``: the range and Raft configuration of each shard, and the addresses of the hosts.
 - ``splits``: the description and encoding of splits.
 - ``parts``: the shards, id and address of each part of a divided learner.
+- ``directory``: the list of learners from which routers choose.
 - ``boundaries``: finds the key at which to split a shard.
 - ``marks``: operator settings that are stored with the map, such as draining a host.
 - ``labels``: each host's failure domain and leader priority, which are also stored with the map.
