@@ -6,14 +6,11 @@ Every new router receives a directory. So it is one byte string, which costs muc
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 
-from shardraft.shards.directory import Directory, DirectoryEntry, DirectoryUpdate
-from shardraft.wire.columns import Payloads, RecordKind
+from shardraft.shards.directory import Directory, DirectoryEntry
 
 _ENTRY: Final = struct.Struct("<IHHH")
-_VERSION: Final = struct.Struct("<Q")
 _SAMPLE_BIT: Final = 1
 
 
@@ -39,20 +36,3 @@ def decode_directory(data: bytes) -> Directory | None:
             raise ValueError("the last entry of the directory is incomplete")
         entries.append(DirectoryEntry(host, data[at - length : at].decode(), tier, parts))
     return Directory(tuple(entries), bool(data[0] & _SAMPLE_BIT))
-
-
-def _pack_update(update: DirectoryUpdate) -> bytes:
-    return _VERSION.pack(update.version)
-
-
-def _directory_of(update: DirectoryUpdate) -> Sequence[bytes]:
-    return (encode_directory(update.directory),)
-
-
-def _unpack_updates(rows: list[tuple[Any, ...]], directories: list[bytes]) -> Sequence[DirectoryUpdate]:
-    return [DirectoryUpdate(row[0], decode_directory(data)) for row, data in zip(rows, directories, strict=True)]
-
-
-DIRECTORY_UPDATES: Final = RecordKind(
-    33, "directoryUpdates", _VERSION, _pack_update, _unpack_updates, Payloads("directories", _directory_of)
-)
