@@ -116,11 +116,11 @@ struct PeerFrame {
   # be raised. Sent first on a connection, and again after each change, but only to hosts whose hello had a feature
   # level above 0.
   asks @26 :Data;
-  # Requests for freshness proofs. 24 bytes each: shard u32 | reserved u32 | number u64 | age_us_max u64. Needs feature
-  # level 1.
+  # Requests for freshness proofs. 24 bytes each: shard u32 | term u32 | number u64 | age_us_max u64. Needs feature
+  # level 1. `term` is the sending voter's durable term, or 0. Versions up to 0.6.0 send 0, and ignore it.
   proofs @27 :Data;
   # Freshness proofs. 32 bytes each: shard u32 | reserved u32 | number u64 | index u64 | age_us u64. Every write that
-  # was acknowledged more than `age_us` before the request `number` arrived is at or below `index`.
+  # was acknowledged more than `age_us` before the request `number` was first sent is at or below `index`.
   transactions @28 :Data;
   # 16 bytes each: shard u32 | from_shard u32 | from_host u32 | hops u32. Sent from the leader of one shard to the
   # leader of another; other hosts forward it. Needs feature level 2.

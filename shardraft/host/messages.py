@@ -172,13 +172,18 @@ class Ask:
     shard: ShardId
     number: int
     age_us_max: int
+    term: Term = 0
+    """The voter's term when it sent this copy of the request, or 0 if the request is no acknowledgement.
+
+    Learners send 0. Versions up to 0.6.0 send 0, and ignore the field.
+    """
 
 
 @attrs.frozen(slots=True)
 class Proof:
     """A freshness proof, in reply to the ``Ask`` with this ``number``.
 
-    Every write that was acknowledged more than ``age_us`` before the ``Ask`` arrived is at or below ``index``.
+    Every write that was acknowledged more than ``age_us`` before the ``Ask`` was first sent is at or below ``index``.
     """
 
     shard: ShardId

@@ -9,7 +9,7 @@ from shardraft.errors import Overloaded
 from shardraft.raft.commit_timer import CommitTimer
 from shardraft.raft.contact import Contact, QuiescentGroup
 from shardraft.raft.entry import Entry, EntryKind, encode_entry
-from shardraft.raft.membership import quorum_index
+from shardraft.raft.membership import majority_index, quorum_index
 from shardraft.raft.messages import AppendEntries, AppendEntriesReply, CommitAdvance, Heartbeat, HeartbeatReply
 from shardraft.raft.progress import Progress, ProgressState
 from shardraft.raft.read_index import LeaderLease, ReadIndex
@@ -17,7 +17,7 @@ from shardraft.raft.ready import ReadState, Role
 from shardraft.raft.reconfiguration import Reconfiguration
 from shardraft.raft.role import RoleState
 from shardraft.raft.transfer import LeadershipTransfer
-from shardraft.types import NEVER_US, NO_HOST, NO_REPLICA, HostId, Index, ReplicaId
+from shardraft.types import NEVER_US, NO_HOST, NO_REPLICA, HostId, Index, ReplicaId, Term
 
 if TYPE_CHECKING:
     from shardraft.raft.core import Raft
@@ -486,6 +486,19 @@ class Leader(RoleState):
             self._add_read(context)
         else:
             self.reads.wait(context)
+
+    def is_confirmed_by(self, replica: ReplicaId, term: Term) -> bool:
+        """Returns whether ``commit_index`` is a read index as of the time when ``replica`` reported being in ``term``.
+
+        The report may be arbitrarily old. So it confirms no other read, does not extend the lease, and is not recorded
+        (docs/protocol/reads.md, "An ask as an acknowledgement").
+        """
+        raft = self.raft
+        if term != raft.term or not raft.membership_settled:
+            return False
+        if not self.committed_own_term:
+            return False
+        return majority_index(raft.membership.voters, {raft.replica: 1, replica: 1}) == 1
 
     def _add_read(self, context: int) -> None:
         raft = self.raft

@@ -28,8 +28,9 @@ from shardraft.host.events import (
     SnapshotInstalled,
 )
 from shardraft.host.host import Host
-from shardraft.host.messages import LevelNotice, PeerMessage, TransactionMessage
+from shardraft.host.messages import Ask, LevelNotice, PeerMessage, TransactionMessage
 from shardraft.host.turn import Turn
+from shardraft.levels import FEATURE_LEVEL
 from shardraft.raft.messages import ShardMessage
 from shardraft.raft.ready import BecameLeader, Role
 from shardraft.shards.marks import Mark, MarkKind
@@ -533,6 +534,9 @@ class World:
 
         The frame is dropped if the hosts are not connected.
         """
+        if _is_old(self.processes[source]) or _is_old(self.processes[target]):
+            # Earlier versions neither send nor read the term of a proof request.
+            messages = tuple([attrs.evolve(each, term=0) if type(each) is Ask else each for each in messages])
         if (self.step_filters or self.silenced) and messages:
             messages = tuple([message for message in messages if self._passes_filters(source, target, message)])
             if not messages:
@@ -697,3 +701,8 @@ class World:
             raise SimulationFailure(f"{process.node} stopped: {error}") from error
         self.record(f"{process.node} stops: {error}")
         self.count(STOPPED if store.flipped is not None else FULL)
+
+
+def _is_old(process: Process) -> bool:
+    """Returns whether the process acts as an earlier version, in the mode "old hosts" or before its upgrade."""
+    return bool(process.unknown_requests) or process.feature_level < FEATURE_LEVEL

@@ -59,6 +59,8 @@ _ASK: Final = struct.Struct("<IIQQ")
 _PROOF: Final = struct.Struct("<IIQQQ")
 _TRANSACTION: Final = struct.Struct("<IIII")
 
+ASK_TERM_MAX: Final = 2**32 - 1
+"""The highest term that fits into an ``Ask``. A higher term is sent as 0, so that the leader uses a heartbeat round."""
 FEEDS_BIT: Final = 2
 FLAG_BIT: Final = 1
 _SLOW_DISKS_BIT: Final = 2
@@ -346,11 +348,12 @@ def _unpack_level_notices(rows: Rows, _: list[bytes]) -> Sequence[LevelNotice]:
 
 
 def _pack_ask(message: Ask) -> bytes:
-    return _ASK.pack(message.shard, 0, message.number, message.age_us_max)
+    term = message.term if message.term <= ASK_TERM_MAX else 0
+    return _ASK.pack(message.shard, term, message.number, message.age_us_max)
 
 
 def _unpack_asks(rows: Rows, _: list[bytes]) -> Sequence[Ask]:
-    return [Ask(shard, number, age_us_max) for shard, _, number, age_us_max in rows]
+    return [Ask(shard, number, age_us_max, term) for shard, term, number, age_us_max in rows]
 
 
 def _pack_proof(message: Proof) -> bytes:

@@ -6,10 +6,12 @@ from itertools import count
 
 import pytest
 
+from shardraft.config import HostConfig, RaftConfig
 from shardraft.errors import InvalidArgument, NotYet, ShardraftError, TooStale
 from shardraft.host.events import LinkFrameReceived, PeerFrameReceived
 from shardraft.host.messages import Ask, Proof
 from shardraft.host.reads.proofs import ASKS_MAX, REPEAT_US
+from shardraft.raft.messages import Heartbeat, HeartbeatReply
 from shardraft.requests import Consistency, ErrorReply, ReadReply, ReadRequest, WriteReply
 from shardraft.types import NEVER_US
 from tests.host.cluster import Cluster, Process, put_batch, write_request
@@ -21,8 +23,8 @@ class Chain:
     ``asks`` records the follower's proof requests, which are dropped while ``is_cut`` is set.
     """
 
-    def __init__(self, raised: int = 1) -> None:
-        self.cluster = cluster = Cluster(shards=1, raised=raised)
+    def __init__(self, raised: int = 1, config: HostConfig | None = None) -> None:
+        self.cluster = cluster = Cluster(shards=1, config=config, raised=raised)
         cluster.run(2.0)
         owner, self.key = cluster.shard_map.locate(b"key")
         self.shard = owner.shard
@@ -215,3 +217,80 @@ def test_before_all_hosts_are_upgraded_only_the_leader_answers_bounded_reads() -
     assert "upgraded" in str(chain.refusal(chain.follower, chain.read(chain.follower, 0)))
     chain.answer(chain.leader, chain.read(chain.leader, 0))
     assert not chain.asks
+
+
+# A request for a proof as an acknowledgement.
+
+
+def messages_of_a_read(chain: Chain, at: Process) -> list[type]:
+    """Read with a bound of zero, and return the kinds of the messages that this causes between voter hosts."""
+    sent: list[type] = []
+    chain.cluster.loses = lambda source, target, message: bool(sent.append(type(message)))
+    chain.answer(at, chain.read(at, 0))
+    return sent
+
+
+def ask_leader(chain: Chain, term: int) -> list[Proof]:
+    """Deliver a request of the follower to the leader, which is cut off from all voters, and return its proofs."""
+    sent: list[object] = []
+    chain.cluster.loses = lambda source, target, message: not sent.append(message)
+    ask = Ask(chain.shard, 1, 0, term)
+    chain.leader.host.step(PeerFrameReceived(chain.cluster.now_us, chain.follower.host.host, (ask,)))
+    chain.cluster.settle()
+    return [each for each in sent if isinstance(each, Proof)]
+
+
+def test_a_followers_request_needs_no_heartbeat_round_also_for_its_learners(chain: Chain) -> None:
+    for at in (chain.follower, chain.leaf):
+        assert messages_of_a_read(chain, at) == [Ask, Proof]
+
+
+def test_a_request_without_a_term_is_answered_after_a_heartbeat_round(chain: Chain) -> None:
+    sent: list[type] = []
+    chain.cluster.loses = lambda source, target, message: bool(sent.append(type(message)))
+    chain.leader.host.step(PeerFrameReceived(chain.cluster.now_us, chain.follower.host.host, (Ask(chain.shard, 1, 0),)))
+    chain.cluster.settle()
+    assert sent.index(HeartbeatReply) < sent.index(Proof)
+
+
+def test_the_leader_uses_a_request_for_no_other_read_or_request(chain: Chain) -> None:
+    raft = chain.leader.host.voters[chain.shard].raft
+    assert ask_leader(chain, 0) == []
+    waiting = [chain.read(chain.leader, 0), chain.read(chain.leader, 100_000)]
+    assert ask_leader(chain, raft.term) == [Proof(chain.shard, 1, raft.commit_index, 0)]
+    waiting.append(chain.read(chain.leader, 100_000))
+    assert [chain.cluster.reply_to(chain.leader, number) for number in waiting] == [None] * 3
+    assert ask_leader(chain, 0) == []
+
+
+def test_requests_keep_neither_a_lease_nor_a_leadership_alive() -> None:
+    chain = Chain(config=HostConfig(raft=RaftConfig(lease_ms=400)))
+    raft = chain.leader.host.voters[chain.shard].raft
+    term, leases = raft.term, []
+    while ask_leader(chain, term):
+        leases.append(raft.leading.lease.holds(chain.cluster.now_us))
+        assert len(leases) < 100
+        chain.cluster.run(0.05)
+    assert (leases[0], leases[-1], raft.leading) == (True, False, None)
+
+
+def test_a_request_from_the_read_tree_is_no_acknowledgement(chain: Chain) -> None:
+    chain.cluster.add_learner(103, chain.leader.host.host, 1)
+    chain.cluster.run(1.0)
+    (child,), term = chain.leader.links, chain.leader.host.voters[chain.shard].raft.term
+    chain.cluster.loses = lambda source, target, message: True
+    chain.leader.host.step(LinkFrameReceived(chain.cluster.now_us, child, (Ask(chain.shard, 1, 0, term),)))
+    turn = chain.leader.host.begin_turn(chain.cluster.now_us)
+    assert not [each for _, messages in turn.link_messages for each in messages if isinstance(each, Proof)]
+
+
+def test_a_request_carries_a_term_only_once_that_term_is_durable(chain: Chain) -> None:
+    raft, leader = (each.host.voters[chain.shard].raft for each in (chain.follower, chain.leader))
+    chain.is_cut = True
+    chain.read(chain.follower, 0)
+    assert [each.term for each in chain.asks] == [leader.term]
+    heartbeat = Heartbeat(chain.shard, leader.term + 1, leader.replica, raft.replica, 0, 1)
+    chain.follower.host.step(PeerFrameReceived(chain.cluster.now_us, chain.leader.host.host, (heartbeat,)))
+    turn = chain.follower.host.begin_turn(chain.cluster.now_us + 4 * REPEAT_US // 3)
+    resent = [each for _, messages in turn.messages for each in messages if isinstance(each, Ask)]
+    assert [(each.number, each.term) for each in resent] == [(chain.asks[0].number, 0)]

@@ -121,6 +121,9 @@ KNOWN = {
         "read-joins-an-earlier-round",
     ),
     "proofs and tokens": (
+        "ask-counts-before-own-commit",
+        "ask-counts-two-of-five",
+        "ask-reused-by-the-leader",
         "proof-aged-by-a-clock-that-sleeps",
         "proof-aged-by-a-perfect-clock",
         "proof-aged-from-its-receipt",

@@ -213,3 +213,51 @@ def test_reads_that_wait_for_the_first_commit_are_bounded_too() -> None:
         leader.read_index(2, cluster.now_us)
     cluster.heartbeat(1)
     assert (leader.role, cluster.nodes[1].read_states) == (Role.LEADER, [ReadState(1, 1)])
+
+
+# A request for a proof as an acknowledgement (docs/protocol/reads.md, "An ask as an acknowledgement").
+
+
+@pytest.mark.parametrize(("voters", "expected"), [(2, True), (3, True), (4, False), (5, False)])
+def test_one_voter_confirms_its_leader_only_if_the_two_are_a_quorum(voters: int, expected: bool) -> None:
+    leader = Cluster(tuple(range(1, voters + 1))).elect(1)
+    assert leader.leading.is_confirmed_by(2, leader.term) == expected
+
+
+@pytest.mark.parametrize(("replica", "term"), [(2, 0), (2, 2), (1, 1), (0, 1), (4, 1)])
+def test_another_term_or_a_sender_that_is_no_other_voter_confirms_nothing(replica: int, term: int) -> None:
+    leader = Cluster().elect(1)
+    assert leader.term == 1
+    assert not leader.leading.is_confirmed_by(replica, term)
+
+
+def test_no_voter_confirms_a_leader_that_has_not_committed_in_its_term() -> None:
+    cluster = Cluster()
+    leader = cluster.elect_without_stabilizing(1)
+    assert not leader.leading.is_confirmed_by(2, leader.term)
+    cluster.run(0.3)
+    assert leader.leading.is_confirmed_by(2, leader.term)
+
+
+@pytest.mark.parametrize(("add", "remove"), [((), (3,)), ((4,), (3,)), ((4, 5), (1, 3))])
+def test_no_voter_confirms_a_leader_at_any_step_of_a_membership_change(add, remove) -> None:
+    cluster = Cluster()
+    leader = cluster.elect(1)
+    for replica in add:
+        cluster.node(replica)
+    cluster.change(1, add=add, remove=remove)
+    assert not leader.membership_settled
+    for _ in range(30):
+        if leader.leading is not None:
+            expected = leader.membership_settled and leader.is_voter
+            assert leader.leading.is_confirmed_by(2, leader.term) == expected
+        cluster.turn()
+        cluster.deliver_all()
+    assert leader.membership_settled
+
+
+def test_a_voter_confirms_a_leader_that_is_transferring_its_leadership() -> None:
+    cluster = Cluster()
+    leader = cluster.elect(1)
+    leader.transfer(3, cluster.now_us)
+    assert leader.leading.is_confirmed_by(2, leader.term)

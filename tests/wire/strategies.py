@@ -258,7 +258,7 @@ _copies = (
     st.builds(SnapshotChunk, *_between, u64, u64, u64, u32, u32, u32, data),
     st.builds(SnapshotChunkReply, *_between, u64, u64, st.booleans()),
 )
-proofs = st.builds(Ask, u32, u64, u64) | st.builds(Proof, u32, u64, u64, u64)
+proofs = st.builds(Ask, u32, u64, u64, u32) | st.builds(Proof, u32, u64, u64, u64)
 level_notices = st.builds(LevelNotice, u32, u32, u32, u32)
 peer_messages = tuples_of(
     st.one_of(

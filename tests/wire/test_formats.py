@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import struct
 from pathlib import Path
 from typing import get_args
 
@@ -10,13 +11,13 @@ import attrs
 import pytest
 
 from shardraft.errors import ShardraftError
-from shardraft.host.messages import LinkMessage, PeerMessage
+from shardraft.host.messages import Ask, LinkMessage, PeerMessage
 from shardraft.raft.messages import ShardMessage
 from shardraft.requests import DiskStatus, ErrorReply, LevelStatus, StatusReply
 from shardraft.wire.client import decode_reply, encode_reply
 from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.links import LINK_KINDS
-from shardraft.wire.records import PEER_KINDS
+from shardraft.wire.records import ASK_TERM_MAX, PEER_KINDS
 from shardraft.wire.stored import decode_machine_state, decode_namespace, encode_machine_state
 from tests.wire import samples
 from tests.wire.samples import FORMATS
@@ -194,6 +195,11 @@ def test_every_message_between_hosts_has_a_kind_and_a_sample() -> None:
     assert kinds == set(PEER_KINDS) == {type(message) for message in of_peers}
     of_links = (*samples.LINK_MESSAGES, *samples.PROOFS)
     assert set(get_args(LinkMessage)) == set(LINK_KINDS) == {type(message) for message in (*of_links, *samples.HEALING)}
+
+
+@pytest.mark.parametrize(("term", "sent"), [(1, 1), (ASK_TERM_MAX, ASK_TERM_MAX), (ASK_TERM_MAX + 2, 0)])
+def test_a_term_that_does_not_fit_into_a_proof_request_is_left_out(term: int, sent: int) -> None:
+    assert PEER_KINDS[Ask].pack(Ask(7, 3, 250, term)) == struct.pack("<IIQQ", 7, sent, 3, 250)
 
 
 def test_message_kinds_have_unique_numbers() -> None:

@@ -4,6 +4,8 @@ A learner sends a proof request (``Ask``) to its parent, and a follower to its l
 is a ``Proof``. Every host answers from a proof that it already has if that is fresh enough, so the leader's load does
 not grow with the read tree. Each host measures time only on its own clock, and nothing is sent while nobody reads.
 Waits, retransmissions and refreshes follow the measured round trip of the requests.
+
+A voter's request carries its term. If that voter and the leader are a quorum, the request replaces the heartbeat round.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from shardraft.learner.learner import STUCK_US
 from shardraft.levels import HEALING_LEVEL
 from shardraft.requests import NO_KEYS, Consistency, ReadRequest, ScanRequest
 from shardraft.requests.error_texts import LEARNER_STUCK, Reason, with_reason
-from shardraft.types import NEVER_US, NO_HOST, HostId, Index, ShardId
+from shardraft.types import NEVER_US, NO_HOST, HostId, Index, ShardId, Term
 
 ASKS_MAX: Final = 8
 """The most proof requests that one shard has in flight. Further readers wait for a reply.
@@ -82,6 +84,20 @@ def lineage_refusal(replica: Replica, index: Index) -> ShardraftError | None:
         )
         return InvalidArgument(text, shard=replica.shard)
     return None
+
+
+def _acknowledged_term(voter: Voter) -> Term:
+    """Return the term for a proof request, or 0 unless the voter's reply to a heartbeat would count at once."""
+    raft = voter.raft
+    return raft.term if raft.is_voter and raft.term_is_persisted and not voter.stopped else 0
+
+
+def _confirms_leader(replica: Replica, sender: HostId, ask: Ask) -> bool:
+    """Returns whether ``replica`` leads, and can answer this request from ``sender`` without a heartbeat round."""
+    if not isinstance(replica, Voter):
+        return False
+    leader = replica.raft.leading
+    return leader is not None and leader.is_confirmed_by(replica.raft.membership.replica_on(sender), ask.term)
 
 
 @attrs.frozen(slots=True)
@@ -484,6 +500,11 @@ class Proofs:
             shard.take(message.number, message.index, message.age_us, now_us)
 
     def _asked(self, shard: _ShardProofs, child: tuple[HostId, int], ask: Ask, now_us: int) -> None:
+        if _confirms_leader(shard.replica, child[0], ask):
+            # The request may have been in transit for any time, and only its sender knows when it was sent. So this
+            # host must not keep the proof.
+            self._send_proof(child, Proof(ask.shard, ask.number, shard.replica.commit_index, 0))
+            return
         asks = shard.children.get(child, {})
         wait_us = max(_CHILD_WAIT_US, 2 * shard.round_trip_us)
         if ask.number in asks:
@@ -568,7 +589,7 @@ class Proofs:
             replica.confirm(ask.number)
             self._touch(replica)
         elif shard.sent_to != NO_HOST:
-            self._outbox.to_host(shard.sent_to, ask)
+            self._outbox.to_host(shard.sent_to, Ask(ask.shard, ask.number, ask.age_us_max, _acknowledged_term(replica)))
 
     def answer(self, now_us: int) -> None:
         """Answer the waiters whose proof has arrived, and end the waits that have timed out."""

@@ -114,11 +114,17 @@ class LeaderFaults:
 
         The peers elect a new leader while the old one still acts as leader, and clients can reach both. Half of the
         time only the old leader's outgoing messages are cut, so it still receives delayed messages from its peers.
+
+        Among five or more hosts, one peer may stay on the old leader's side, and keep following it.
         """
         schedule, leader = self._schedule, self._leader()
         if leader is None:
             return False
         host, others = leader.node, self._others(leader.node)
+        if len(others) >= 4 and schedule.random.random() < 0.3:
+            kept = others.pop(schedule.random.randrange(len(others)))
+            self._depose(host, others, both_ways([host, kept], others))
+            return True
         outward, inward = [(host, other) for other in others], [(other, host) for other in others]
         if schedule.random.random() < 0.5:
             self._depose(host, others, outward + inward)
