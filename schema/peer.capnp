@@ -16,6 +16,7 @@
 #     21 parentHello          22 attach                    23 attachReply           24 feedEntries
 #     25 feedAck              26 feedHeartbeat             27 levelNotice           28 ask
 #     29 proof                30 detach                    31 referral              32 transactionMessage
+#     33 directoryUpdate
 #
 # Records are little-endian and unsigned. The records of kinds 1 to 11 and 14 to 19 begin with a 24-byte header:
 #
@@ -126,6 +127,11 @@ struct PeerFrame {
   # leader of another; other hosts forward it. Needs feature level 2.
   transactionData @29 :List(Data);
   # One payload per record of `transactions` (shardraft/host/transactions/messages.py).
+  directoryUpdates @30 :Data;
+  # 8 bytes each: version u64. Sent only to hosts whose hello had `acceptsDirectory`.
+  directories @31 :List(Data);
+  # One item per directoryUpdate: all learners below the sender, encoded like `MapReply.directory` in client.capnp.
+  # An empty item acknowledges the receiver's update with that version.
 }
 
 struct DescendantPlace {
@@ -139,6 +145,8 @@ struct DescendantPlace {
   # The learner's depth in the read tree.
   parent @3 :UInt32;
   # The host id of the learner's parent.
+  parts @4 :UInt8;
+  # The number of parts of the learner; 0 unless it is known to be divided.
 }
 
 struct ChildHello {
@@ -184,6 +192,8 @@ struct ParentHello {
   # The number of parts of the sender's learner; 0 unless the sender is a part.
   upstream @8 :UInt8;
   # 2 if the parent is cut off from the voter hosts, 3 if it is stranded, and otherwise 0.
+  directory @9 :Data;
+  # The learners of the whole tree, encoded like `MapReply.directory` in client.capnp.
 }
 
 struct Referral {

@@ -14,6 +14,7 @@ import attrs
 from shardraft.learner.messages import Attach, ChildHello, Detach, FeedAck, LearnerMessage
 from shardraft.raft.contact import QuiescentGroup
 from shardraft.raft.messages import ShardMessage
+from shardraft.shards.directory import DirectoryUpdate
 from shardraft.types import HostId, Index, ReplicaId, ShardId, Term
 
 
@@ -211,7 +212,9 @@ ROUND_CHANGES_MAX: Final = 4_096
 message, and the receiver rejects a message with more.
 """
 
-PeerMessage: TypeAlias = ShardMessage | Round | RoundReply | LevelNotice | Ask | Proof | TransactionMessage
+PeerMessage: TypeAlias = (
+    ShardMessage | Round | RoundReply | LevelNotice | Ask | Proof | TransactionMessage | DirectoryUpdate
+)
 """The messages between voter hosts."""
 
 LinkMessage: TypeAlias = LearnerMessage | SnapshotChunk | SnapshotChunkReply | LevelNotice | Ask | Proof

@@ -35,7 +35,9 @@ from shardraft.raft.messages import (
     RequestVoteReply,
     TimeoutNow,
 )
+from shardraft.shards.directory import DirectoryUpdate
 from shardraft.wire.columns import Kind, Payloads, RecordKind, read_entries
+from shardraft.wire.directory import decode_directory, encode_directory
 
 Rows: TypeAlias = list[tuple[Any, ...]]
 
@@ -52,6 +54,7 @@ _DELEGATION: Final = struct.Struct("<IIIIQQQII")
 # A Round, the heartbeat for all quiescent groups between two hosts, and its reply begin with number | version. Their
 # variable-length lists of groups are sent in separate columns.
 _ROUND: Final = struct.Struct("<QQQ")
+_VERSION: Final = struct.Struct("<Q")
 _ROUND_REPLY: Final = struct.Struct("<QQ")
 _QUIESCENT_GROUP: Final = struct.Struct("<IIIIQ")
 _LEVELS: Final = struct.Struct("<IIII")
@@ -375,6 +378,14 @@ def _unpack_transactions(rows: Rows, payloads: list[bytes]) -> Sequence[Transact
     ]
 
 
+def _pack_directory_update(message: DirectoryUpdate) -> bytes:
+    return _VERSION.pack(message.version)
+
+
+def _unpack_directory_updates(rows: Rows, directories: list[bytes]) -> Sequence[DirectoryUpdate]:
+    return [DirectoryUpdate(row[0], decode_directory(data)) for row, data in zip(rows, directories, strict=True)]
+
+
 def _pack_shards(shards: Sequence[int]) -> bytes:
     return struct.pack(f"<{len(shards)}I", *shards)
 
@@ -388,6 +399,7 @@ _OUTCOMES: Final = {int(outcome): outcome for outcome in SnapshotDelegationOutco
 _CHUNKS: Final = Payloads("chunks", lambda message: (message.data,))
 _DELEGATED_CHUNKS: Final = Payloads("orderedData", lambda message: (message.data,))
 _TRANSACTION_DATA: Final = Payloads("transactionData", lambda message: (message.payload,))
+_DIRECTORIES: Final = Payloads("directories", lambda message: (encode_directory(message.directory),))
 _ROUND_LISTS: Final = Payloads("roundLists", _lists_of_round, _round_list_count)
 _EXCEPTED: Final = Payloads("excepted", lambda message: (_pack_shards(message.excepted),))
 
@@ -419,6 +431,9 @@ PEER_KINDS: Final[dict[type, Kind]] = {
     Round: RecordKind(12, "rounds", _ROUND, _pack_round, _unpack_rounds, _ROUND_LISTS),
     RoundReply: RecordKind(13, "roundReplies", _ROUND_REPLY, _pack_round_reply, _unpack_round_replies, _EXCEPTED),
     **COMMON_KINDS,
+    DirectoryUpdate: RecordKind(
+        33, "directoryUpdates", _VERSION, _pack_directory_update, _unpack_directory_updates, _DIRECTORIES
+    ),
     CommitAdvance: RecordKind(14, "commitAdvances", _ONE, pack_commit_advance, _unpack_commit_advances),
     HashCheck: RecordKind(15, "hashChecks", _TWO, _pack_hash_check, _unpack_hash_checks),
     RemovalNotice: RecordKind(16, "removalNotices", _PLAIN, _pack_removal_notice, _unpack_removal_notices),
