@@ -320,7 +320,11 @@ class Host:
             voter.check_hash(message, host)
         elif isinstance(message, RemovalNotice):
             self.lifecycle.removal_notified(voter, host, now_us)
-        elif not isinstance(message, AppendEntries) or self.disk_space.accepts_entries(voter, message):
+        elif isinstance(message, AppendEntries):
+            if self.disk_space.accepts_entries(voter, message):
+                voter.raft.is_watched = self.polls.awaits_commit(message.shard, now_us)
+                voter.raft.step(message, now_us)
+        else:
             if type(message) is RequestPreVote:
                 self.lifecycle.vote_requested(voter, host, message.from_replica)
             voter.raft.step(message, now_us)

@@ -70,9 +70,19 @@ class ReplyPacing:
         if size > window.size_bytes:
             reply = _shortened(request, reply, window.size_bytes)
             size = _size_of(reply)
+        self._charge(window, size)
+        return reply
+
+    def charge_page(self, connection: int, page: ShardChanges) -> None:
+        """Count a streamed page against the window. The poll's own limits keep a page within the window's size."""
+        size = _column_bytes(page.keys) + _column_bytes(page.values)
+        window = self.windows.get(connection)
+        if window is not None and size >= PACED_BYTES_MIN:
+            self._charge(window, size)
+
+    def _charge(self, window: ReplyWindow, size: int) -> None:
         window.turn_bytes += size
         self._charged.append(window)
-        return reply
 
     def end_turn(self) -> None:
         while self._charged:

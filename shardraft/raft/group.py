@@ -44,6 +44,7 @@ class Group:
         "is_sole_voter",
         "is_throttled",
         "is_voter",
+        "is_watched",
         "keeps_leadership",
         "lacks_space",
         "leader",
@@ -168,6 +169,8 @@ class Group:
         """The host sets this. ``HeartbeatReply`` documents it."""
         self.feeds = False
         """Whether learners follow this replica. The host sets it."""
+        self.is_watched = False
+        """Whether watchers of this replica probably wait for the entries that are arriving. The host sets it."""
         self.caught_up_index: Index = 0
         """The leader's commit index at the time when this replica's log first caught up with it.
 
@@ -398,7 +401,8 @@ class Group:
         The reply is sent once that is durable.
         """
         self.acknowledged_term = self.term
-        reply = AppendEntriesReply(self.shard, self.term, self.replica, leader, True, match_index, 0, 0, self.feeds)
+        feeds = self.feeds or self.is_watched
+        reply = AppendEntriesReply(self.shard, self.term, self.replica, leader, True, match_index, 0, 0, feeds)
         self.send_after_persist(reply)
 
     def send_after_persist(self, message: ShardMessage) -> None:

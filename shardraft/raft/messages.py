@@ -103,7 +103,7 @@ class AppendEntriesReply(ShardMessage):
     conflict_term: Term = 0
     """On rejection, the follower's term at ``conflict_index``."""
     feeds: bool = False
-    """Whether the follower feeds learners, and so should be notified of commits without delay."""
+    """Whether the follower feeds learners or watchers, and so should be notified of commits without delay."""
 
 
 @attrs.frozen(slots=True)

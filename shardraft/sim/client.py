@@ -111,7 +111,7 @@ class Directory(Protocol):
 def _without_standing(request: ClientRequest) -> ClientRequest:
     """Return ``request`` as a host of an earlier version reads it. Such a host's map replies have other digests."""
     if isinstance(request, ChangesRequest):
-        return attrs.evolve(request, period_ms=0, stand_periods=0)
+        return attrs.evolve(request, period_ms=0, stand_periods=0, streams=False)
     if isinstance(request, LockRequest):
         return attrs.evolve(request, stand_periods=0)
     return attrs.evolve(request, digest=0) if isinstance(request, MapRequest) else request
@@ -169,6 +169,8 @@ class SimClient:
         """The world time until which replies to this client are held back, as in the socket of a paused program."""
         self.hosts_without_standing: set[Node] = set()
         """The hosts whose offer of standing polls the core does not see, as if one side were of an earlier version."""
+        self.hosts_without_streaming: set[Node] = set()
+        """The hosts that get standing polls without ``streams``, as if one side were of version 0.6.0."""
         self._is_dead = False
         self.hosts_dropped = 0
         """How many times the core has dropped its connection to a host."""
@@ -306,6 +308,8 @@ class SimClient:
     def _send(self, endpoint: str, request: ClientRequest) -> None:
         stream = self._streams.get(endpoint)
         assert stream is not None, f"the core sent to {endpoint}, which is not connected"
+        if isinstance(request, ChangesRequest) and self._lacks_streaming(endpoint):
+            request = attrs.evolve(request, streams=False)
         left_us = stream.send(0, _without_standing(request) if self._lacks_standing(endpoint) else request)
         if left_us > self._agenda.now_us:
             if not self._late:
@@ -314,6 +318,10 @@ class SimClient:
 
     def _lacks_standing(self, endpoint: str) -> bool:
         hosts = self.hosts_without_standing
+        return bool(hosts) and self._directory.process_at(endpoint).node in hosts
+
+    def _lacks_streaming(self, endpoint: str) -> bool:
+        hosts = self.hosts_without_streaming
         return bool(hosts) and self._directory.process_at(endpoint).node in hosts
 
     def _schedule_queue_poll(self) -> None:

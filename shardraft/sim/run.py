@@ -326,6 +326,8 @@ class Simulation:
             checked.update(world.watchers.counts)
         if world.standing_polls is not None and world.standing_polls.reports:
             checked["progress_reports"] = world.standing_polls.reports
+        if world.standing_polls is not None and world.standing_polls.pages:
+            checked["streamed_pages"] = world.standing_polls.pages
         checked.update(self.probes.counts)
         for workload in self._workloads:
             checked |= workload.counts

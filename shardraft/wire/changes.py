@@ -38,6 +38,8 @@ def encode_changes_request(request: ChangesRequest) -> bytes:
         changes.standPeriods = request.stand_periods
     if request.awaits_proof:
         changes.awaitsProof = True
+    if request.streams:
+        changes.streams = True
     if request.bounds:
         changes.bounds = request.bounds
     if request.ended:
@@ -64,6 +66,7 @@ def decode_changes_request(request_id: int, message: Any) -> ChangesRequest:
         changes.periodMs,
         changes.standPeriods,
         changes.awaitsProof,
+        changes.streams,
     )
 
 

@@ -17,7 +17,8 @@ def test_every_request_class_is_declared():
 def test_the_table_matches_the_schema():
     client = load("client")
     assert {kind.name for kind in REQUEST_KINDS.values()} == set(client.Request.schema.union_fields) - {"none"}
-    assert sorted(REPLY_NAMES.values()) == sorted(set(client.Reply.schema.union_fields) - {"none", "error"})
+    unnamed = {"none", "error", "streamedPage"}  # A streamed page is a second encoding of ``PollProgress``.
+    assert sorted(REPLY_NAMES.values()) == sorted(set(client.Reply.schema.union_fields) - unnamed)
 
 
 def test_an_undeclared_request_raises():

@@ -4,7 +4,7 @@ A host must never queue changes for a watcher. Each poll carries the watcher's p
 memory than a fast one.
 
 - ``history``: derives the changes after a revision from the log of one shard.
-- ``polls``: subscriptions, and the polls that wait for a change.
+- ``polls``: subscriptions, the polls that wait for a change, and their replies and streamed pages.
 - ``ranges``: the index that finds the subscriptions of a changed key.
 - ``standing``: the progress reports of polls that stay open for many periods.
 

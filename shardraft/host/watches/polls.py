@@ -4,7 +4,9 @@ No changes are queued for a watcher. A poll carries its position in each shard, 
 history. A search that has reached the end of the history is *parked*. New entries are looked up once in an index of all
 watched ranges, and wake only the polls that they match. So the cost of a write does not grow with the other polls.
 
-A *standing* poll differs only in when it times out: ``standing`` decides that, and reports its progress until then.
+For a *standing* poll, ``standing`` decides when it times out, and reports its progress until then. Once such a poll is
+parked, it gets each changed shard as a *streamed page* and stays open. Those pages count against the limits of its
+reply, so a client that does not read is still sent at most one reply's worth of changes.
 """
 
 from __future__ import annotations
@@ -12,6 +14,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from heapq import heappop, heappush
 from typing import Final
+
+import attrs
 
 from shardraft.config import Limits
 from shardraft.errors import Conflict, InvalidArgument, Overloaded, ShardraftError, Unavailable
@@ -21,7 +25,15 @@ from shardraft.host.replica import Replica
 from shardraft.host.watches.history import EntryChanges
 from shardraft.host.watches.ranges import RangeIndex
 from shardraft.host.watches.standing import StandingPoll, StandingPolls
-from shardraft.requests import ChangesReply, ChangesRequest, ChangesStatus, ErrorReply, ShardChanges, ShardCursor
+from shardraft.requests import (
+    ChangesReply,
+    ChangesRequest,
+    ChangesStatus,
+    ErrorReply,
+    PollProgress,
+    ShardChanges,
+    ShardCursor,
+)
 from shardraft.shards.keyspace import KeyRange
 from shardraft.types import NEVER_US, Revision, ShardId
 
@@ -40,10 +52,15 @@ _KEY_BYTES: Final = 256
 FEW_SHARDS_MAX: Final = 32
 """Up to this many shards, the work that is done for each watched shard is too small to be worth limiting."""
 SHARD_PACE_US: Final = 200
-"""The least time per shard between two replies to a subscription with more than ``FEW_SHARDS_MAX`` shards.
+"""The least time per shard between two deliveries to a subscription with more than ``FEW_SHARDS_MAX`` shards.
 
-A poll and its reply list every shard, so one reply per change would keep a host with many shards busy. The first change
-after a pause, and a full page, are not delayed.
+A reply lists every shard, and streaming takes a page per changed shard. So one delivery per turn would keep a host with
+many shards busy. The first change after a pause, and a full page, are not delayed.
+"""
+BUSY_PUSH_DELAYS: Final = 2
+"""After an entry that no poll watches, a host counts as busy for this many times ``commit_push_ms``.
+
+If entries are further apart, each commit index needs a frame of its own anyway, so sending it at once costs nothing.
 """
 _CHECK_US: Final = 100_000
 """With many watched shards, the interval at which a busy host checks them for snapshot installs, splits and stops."""
@@ -67,7 +84,7 @@ class Subscription:
         self.size_bytes = _SUBSCRIPTION_BYTES + _BOUND_BYTES * len(bounds) + sum(map(len, bounds))
         self.poll: HeldPoll | None = None
         self.paced_until_us = 0
-        """Before this time, a poll is not answered merely because it has found changes (``SHARD_PACE_US``)."""
+        """Before this time, a poll holds back the changes that it has found (``SHARD_PACE_US``)."""
 
 
 class ShardSearch:
@@ -77,6 +94,8 @@ class ShardSearch:
         self.shard = cursor.shard
         self.end = cursor.end
         self.revision = cursor.after
+        self.sent_revision = cursor.after
+        """The revision up to which the client has been sent the changes."""
         self.applied_index = 0
         self.awaits_fill = False
         self.is_parked = False
@@ -105,8 +124,13 @@ class HeldPoll:
         """The searches that are behind, or whose shards have changed since they were last checked."""
         self.changes_left = min(request.limit, limits.scan_entries_max)
         self.bytes_left = limits.page_bytes_max
-        self.has_result = False
-        """Whether the poll has found a change, and so must be answered."""
+        self.changed: dict[ShardId, ShardSearch] = {}
+        """The searches that have found changes, which must be streamed or answered."""
+        self.is_streaming = False
+        """Whether changes may be streamed. This begins when the standing poll first parks.
+
+        A poll that finds changes on arrival is answered. So under steady writes, the client's round trips group them.
+        """
         self.is_over = False
         """Whether the poll's ``hold_ms`` has passed."""
         self.arrived_us = 0
@@ -117,6 +141,10 @@ class HeldPoll:
         self.is_paced = False
         """Whether the poll has a result, and waits for ``Subscription.paced_until_us``."""
         self.standing: StandingPoll | None = None
+
+    @property
+    def has_result(self) -> bool:
+        return bool(self.changed)
 
     @property
     def is_full(self) -> bool:
@@ -133,6 +161,8 @@ class WatchedShard:
         self.applied_index = 0
         self.revision = 0
         self.end = b""
+        self.was_matched = False
+        """Whether the last applied entries changed a watched key."""
         self.advance(replica)
 
     def advance(self, replica: Replica | None) -> None:
@@ -186,6 +216,8 @@ class Polls:
         """The entries decoded in this turn, cached because most polls are at the same revision."""
         self._check_us = 0
         """When all watched shards must be checked again, and not only those that have applied entries."""
+        self._busy_us = 1000 * BUSY_PUSH_DELAYS * context.config.raft.commit_push_ms
+        self._busy_until_us = 0
         self._serial = 0
         self._turn_bytes = 0
         self._refusing_until_us = 0
@@ -206,6 +238,15 @@ class Polls:
         if not self._held:
             return NEVER_US
         return min(deadlines[0][0] if deadlines else NEVER_US, self._standing.deadline_us)
+
+    def awaits_commit(self, shard: ShardId, now_us: int) -> bool:
+        """Returns whether the leader should send this follower the commit of the next entries without delay.
+
+        A follower appends entries without decoding them, so it must guess whether they are watched. Beside steady
+        writes to other keys it guesses that they are not, because each of those writes would cost another frame.
+        """
+        watched = self._shards.get(shard)
+        return watched is not None and (watched.was_matched or now_us >= self._busy_until_us)
 
     def gauges(self, now_us: int) -> dict[str, int]:
         # Expired subscriptions must not count: the next poll would free them.
@@ -337,7 +378,7 @@ class Polls:
     # Answering.
 
     def turn(self, now_us: int) -> None:
-        """Check the polls whose keys have changed, and answer those that have a result or have timed out."""
+        """Check the polls whose keys have changed, send them their changes, and answer those that have timed out."""
         if not self._held:
             return
         has_reports = now_us >= self._standing.deadline_us
@@ -352,6 +393,8 @@ class Polls:
             self._turn_bytes -= _STEP_BYTES
             self._outbox.clients.charge(poll.subscription.connection, bytes_before - self._turn_bytes)
             is_due = poll.is_full or now_us >= poll.subscription.paced_until_us
+            if poll.has_result and is_due and self._may_stream(poll):
+                self._stream(poll, now_us)
             if poll.is_over or poll.has_error or (poll.has_result and is_due):
                 self._check_outdated(poll, now_us)
                 self._answer(poll, now_us)
@@ -363,10 +406,35 @@ class Polls:
                 self._woken[poll.serial] = poll
             elif poll.standing is not None:
                 poll.standing.is_parked = not poll.has_result and all(each.is_parked for each in poll.searches)
+                poll.is_streaming |= poll.standing.is_parked and poll.request.streams and not poll.request.awaits_proof
         self._decoded.clear()
         if has_reports:
             for serial in self._standing.turn(self._woken, now_us):
                 self._stop_standing(self._held[serial])
+
+    def _may_stream(self, poll: HeldPoll) -> bool:
+        if not poll.is_streaming or poll.is_over or poll.has_error or poll.is_full or poll.unchecked:
+            return False
+        pacing, connection = self._outbox.pacing, poll.subscription.connection
+        if pacing.has_unsent(connection) or pacing.is_full(connection):
+            return False  # Pages must not pile up. After a reply, the client's next poll sets the pace.
+        return all(search.is_parked for search in poll.changed.values())
+
+    def _stream(self, poll: HeldPoll, now_us: int) -> None:
+        """Send a page for each changed shard, and keep the poll open. Only the progress reports renew the ages."""
+        connection = poll.subscription.connection
+        for search in poll.changed.values():
+            page = search.result(False, None)
+            self._outbox.pacing.charge_page(connection, page)
+            self._outbox.reply(connection, PollProgress(poll.request.request_id, 0, (search.shard,), (), (), page))
+            search.keys, search.values, search.revisions = [], [], []
+            search.sent_revision = search.revision
+        poll.changed, poll.is_paced = {}, False
+        self._pace(poll, now_us)
+
+    def _pace(self, poll: HeldPoll, now_us: int) -> None:
+        if len(poll.searches) > FEW_SHARDS_MAX:
+            poll.subscription.paced_until_us = now_us + SHARD_PACE_US * len(poll.searches)
 
     def _stop_standing(self, poll: HeldPoll) -> None:
         """Answer ``poll`` once its ``hold_ms`` has passed. A new poll may need that time for its first proof."""
@@ -376,8 +444,8 @@ class Polls:
         heappush(self._deadlines, (poll.over_us, poll.serial))
 
     def _check(self, poll: HeldPoll, now_us: int) -> None:
-        """Search the shards of ``poll`` that may have changed, or all of them if they are few or the poll is over."""
-        is_whole = poll.is_over or len(poll.searches) <= FEW_SHARDS_MAX
+        """Search the shards of ``poll`` that may have changed, or all of them if that is cheap beside a reply."""
+        is_whole = poll.is_over or (len(poll.searches) <= FEW_SHARDS_MAX and not poll.is_streaming)
         searches = poll.searches if is_whole else list(poll.unchecked.values())
         poll.unchecked = {}
         for search in searches:
@@ -405,15 +473,15 @@ class Polls:
         for shard in shards:
             watched = self._shards.get(shard)
             if watched is not None:
-                self._wake_shard(shard, watched)
+                self._wake_shard(shard, watched, now_us)
         deadlines = self._deadlines
         while deadlines and deadlines[0][0] <= now_us:
             poll = self._held.get(heappop(deadlines)[1])
             if poll is not None:
-                poll.is_over = now_us >= poll.over_us
+                poll.is_over = poll.standing is None and now_us >= poll.over_us
                 self._woken[poll.serial] = poll
 
-    def _wake_shard(self, shard: ShardId, watched: WatchedShard) -> None:
+    def _wake_shard(self, shard: ShardId, watched: WatchedShard, now_us: int) -> None:
         replica = self._replicas.get(shard)
         if replica is None or replica is not watched.replica or not replica.serving:
             polls = list(watched.polls.values())
@@ -421,6 +489,9 @@ class Polls:
             return
         elif watched.is_covered_by_history(replica):
             polls = self._matching_polls(replica, watched.revision)
+            watched.was_matched = bool(polls)
+            if not polls:
+                self._busy_until_us = now_us + self._busy_us
         else:
             polls = list(watched.polls.values())
         for poll in polls:
@@ -528,7 +599,7 @@ class Polls:
             search.revisions.append(revision)
             search.revision = revision
             size_bytes = len(key) + len(value or b"")
-            poll.has_result = True
+            poll.changed[search.shard] = search
             poll.changes_left -= 1
             poll.bytes_left -= size_bytes
             self._turn_bytes -= size_bytes + 4 * _KEY_BYTES
@@ -544,8 +615,8 @@ class Polls:
     def _answer(self, poll: HeldPoll, now_us: int) -> None:
         self._release(poll)
         self._idle[poll.subscription] = now_us
-        if poll.has_result and len(poll.searches) > FEW_SHARDS_MAX:
-            poll.subscription.paced_until_us = now_us + SHARD_PACE_US * len(poll.searches)
+        if poll.has_result:
+            self._pace(poll, now_us)
         shards: list[ShardChanges] = []
         for each in poll.searches:
             is_proved = self._is_proved(each.shard, poll.request, now_us)
@@ -554,4 +625,9 @@ class Polls:
                 age_us = self._proofs.age_before(replica, poll.arrived_us)
             shards.append(each.result(is_proved, age_us))
         connection, reply = poll.subscription.connection, ChangesReply(poll.request.request_id, tuple(shards))
-        self._outbox.reply(connection, self._outbox.pacing.fit(connection, poll.request, reply))
+        request = poll.request
+        if poll.is_streaming:
+            # If ``fit`` drops the changes, it answers at the request's cursors, which the pages have passed.
+            cursors = [ShardCursor(each.shard, each.end, each.sent_revision) for each in poll.searches]
+            request = attrs.evolve(request, cursors=tuple(cursors))
+        self._outbox.reply(connection, self._outbox.pacing.fit(connection, request, reply))

@@ -72,7 +72,7 @@ class StandingPoll:
         self.over_us = now_us
         """From this time on, the poll gets its reply instead of the next report."""
         self.is_parked = False
-        """Whether the poll's last check found no change, and parked all its searches."""
+        """Whether the poll's last check left no change unsent, and parked all its searches."""
         self.has_positions = False
         """Whether the poll has received the group's previous report, so that it needs only ``advanced``."""
 

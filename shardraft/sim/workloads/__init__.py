@@ -7,7 +7,7 @@ Like all of ``sim``, a workload never uses the real clock or unseeded randomness
 - ``cross_shard``: transactions across shards, mixed with plain reads and writes (``--transactions``).
 - ``transactions``: runs one ``transact`` call in a simulated client, for ``contention`` and ``cross_shard``.
 - ``locks``: locks, expiring keys and sessions (``--locks``).
-- ``standing_polls``: checks progress reports, and mixes in routers and hosts without standing polls.
+- ``standing_polls``: checks progress reports and streamed pages, and mixes in routers and hosts without them.
 - ``watchers``: watches and follows (``--watchers``).
 - ``programs``: short-lived programs with the remaining kinds of calls, in worlds with a rare mode.
 - ``readers``: reads, scans and counts at every replica under every read policy (``--readers``).

@@ -1,4 +1,4 @@
-"""Checks every progress report of a standing poll, and mixes in routers and hosts that have no standing polls."""
+"""Checks the progress reports and streamed pages of standing polls, and mixes in routers and hosts without them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from shardraft.host.events import RequestReceived
 from shardraft.host.turn import Turn
-from shardraft.requests import ChangesRequest, PollProgress
+from shardraft.requests import ChangesRequest, PollProgress, ShardChanges
 from shardraft.sim.client import SimClient
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.workloads.readers import AgeObserver
@@ -18,15 +18,16 @@ if TYPE_CHECKING:
     from shardraft.sim.world import World
 
 _EARLIER_VERSION_SHARE: Final = 0.2
-"""The probability that a router or a host has no standing polls."""
+"""The probability that a router or a host has no standing polls, and the probability that it does not stream."""
 
 
 class ObservedPoll:
-    """A standing poll, with the positions that its reports have claimed so far."""
+    """A standing poll, with the positions that its reports and pages have claimed so far."""
 
     def __init__(self, request: ChangesRequest, bounds: list[bytes], arrived_us: int) -> None:
         self.slot_bytes = request.slot_bytes
         self.bounds = bounds
+        self.changes_left = request.limit if request.streams else 0
         self.arrived_us = arrived_us
         self.revisions: dict[ShardId, Revision] = {cursor.shard: cursor.after for cursor in request.cursors}
         self.indexes: dict[ShardId, Index] = {}
@@ -41,6 +42,8 @@ class StandingPollChecks:
     def __init__(self, world: World) -> None:
         self.reports = 0
         """The number of reports that were checked."""
+        self.pages = 0
+        """The number of streamed pages that were checked."""
         self._world = world
         self._observer = AgeObserver(world)
         self._bounds: dict[tuple[HostId, int, int], list[bytes]] = {}
@@ -49,13 +52,16 @@ class StandingPollChecks:
         """The open standing polls, by host, connection and request id."""
 
     def mix_versions(self, client: SimClient) -> None:
-        """Hide the offers of the hosts of an earlier version from ``client``, or all offers if it is of one itself."""
-        is_earlier_router = self._is_earlier_version(client.node)
-        nodes = self._world.processes
-        client.hosts_without_standing = {node for node in nodes if is_earlier_router or self._is_earlier_version(node)}
+        """Disable each feature of polls between ``client`` and a host, if either is of an earlier version."""
+        client.hosts_without_standing = self._hosts_without("standing polls", client)
+        client.hosts_without_streaming = self._hosts_without("streamed pages", client)
 
-    def _is_earlier_version(self, node: int) -> bool:
-        return Random(f"standing polls {self._world.options.seed} {node}").random() < _EARLIER_VERSION_SHARE
+    def _hosts_without(self, feature: str, client: SimClient) -> set[int]:
+        is_earlier_router = self._lacks(feature, client.node)
+        return {node for node in self._world.processes if is_earlier_router or self._lacks(feature, node)}
+
+    def _lacks(self, feature: str, node: int) -> bool:
+        return Random(f"{feature} {self._world.options.seed} {node}").random() < _EARLIER_VERSION_SHARE
 
     def requested(self, host: HostId, event: RequestReceived) -> None:
         request = event.request
@@ -77,8 +83,24 @@ class StandingPollChecks:
                 key = host, connection, reply.request_id
                 if not isinstance(reply, PollProgress):
                     self._polls.pop(key, None)
+                elif key in self._polls and reply.page is not None:
+                    self._check_page(host, self._polls[key], reply.shards[0], reply.page)
                 elif key in self._polls:
                     self._check(host, self._polls[key], reply)
+
+    def _check_page(self, host: HostId, poll: ObservedPoll, shard: ShardId, page: ShardChanges) -> None:
+        sent = set(zip(page.keys, page.revisions, strict=True))
+        for key, changed, _ in self._world.invariants.oracle(shard).changes:
+            if poll.revisions[shard] < changed <= page.revision and poll.watches(key) and (key, changed) not in sent:
+                raise SimulationFailure(
+                    f"a streamed page skips a change: host {host} sends shard {shard} up to revision {page.revision}, "
+                    f"without {key!r} at revision {changed}"
+                )
+        poll.changes_left -= len(sent)
+        if poll.changes_left < 0:
+            raise SimulationFailure(f"host {host} streams more changes than the poll allows")
+        poll.revisions[shard] = page.revision
+        self.pages += 1
 
     def _check(self, host: HostId, poll: ObservedPoll, progress: PollProgress) -> None:
         for shard, index, revision in zip(progress.shards, progress.applied_indexes, progress.revisions, strict=True):

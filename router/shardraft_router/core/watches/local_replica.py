@@ -118,6 +118,12 @@ class ReplicaPoller(Poller):
     def _as_of_us(self, attempt: PollAttempt, age_us: int) -> int:
         return attempt.sent_us - age_us - abs(age_us) * self._exchange.limits.rho_ppm // _MILLION - 2
 
+    def _streamed(
+        self, attempt: PollAttempt, cursor: CohortCursor, page: ShardChanges, link: Link, now_us: int
+    ) -> None:
+        super()._streamed(attempt, cursor, page, link, now_us)
+        self._replica.resume_direct_reads(now_us)
+
     def _advance(self, attempt: PollAttempt, progress: PollProgress, link: Link, now_us: int) -> None:
         super()._advance(attempt, progress, link, now_us)
         as_of_us = min(self._as_of_us(attempt, progress.age_us), now_us)
@@ -364,6 +370,10 @@ class LocalReplica:
             # Readers do not see the state at the position while changes are staged.
             if shard is not None and shard.index == shard.staged_index and not shard.staged and not shard.is_inherited:
                 shard.as_of_us = shard.staged_as_of_us = max(shard.as_of_us, as_of_us)
+        self.resume_direct_reads(now_us)
+
+    def resume_direct_reads(self, now_us: int) -> None:
+        """Allow direct reads again after a message of a standing poll. No new poll follows, so ``flush`` would not."""
         if self.is_loaded:
             self._renew_direct_reads(now_us)
 

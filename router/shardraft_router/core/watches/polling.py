@@ -91,7 +91,7 @@ class PollAttempt:
         self.is_ending = False
         """Whether the router has asked the host to answer this standing poll now."""
         self.reported_us = 0
-        """When the last progress report arrived, or else when the poll was sent."""
+        """When the last progress report arrived, or else when the poll was sent. Streamed pages do not count."""
         self.reports_left = 0
         """The number of progress reports after which the router extends the poll."""
         self.moves = 0
@@ -109,6 +109,8 @@ class PollAttempt:
     def progressed(self, link: Link, progress: PollProgress, now_us: int) -> None:
         if not self.is_standing:
             raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "a progress report for a poll that does not stand")
+        if progress.page is not None and self.awaits_proof:
+            raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "a streamed page for a poll that did not ask for pages")
         self.poller.progressed(self, link, progress, now_us)
 
     def answered(self, link: Link, reply: ClientReply, now_us: int) -> None:
@@ -317,6 +319,7 @@ class Poller:
             self._period_us // 1000 if stands else 0,
             exchange.stand_periods(self._period_us // 1000) if stands else 0,
             awaits_proof,
+            stands and not awaits_proof,
         )
         attempt = PollAttempt(self, request_id, cohort, cursors)
         attempt.is_standing, attempt.reported_us, attempt.moves = stands, now_us, self._sources.moves
@@ -353,23 +356,36 @@ class Poller:
     # --- replies and failures
 
     def progressed(self, attempt: PollAttempt, link: Link, progress: PollProgress, now_us: int) -> None:
-        attempt.reported_us = link.used_us = now_us
+        link.used_us = now_us
         attempt.timeout_from_us = now_us + self._report_wait_us()
         if attempt.cohort not in self._cohorts:
             self._end_standing(attempt, link)
         elif attempt.cursors[0].request_id == attempt.request_id:  # A later poll replaces all cursors together.
-            if not attempt.awaits_proof:
-                self._advance(attempt, progress, link, now_us)
-            elif progress.shards:  # A host before 0.7.0 reports progress instead of answering, once it has proofs.
-                self._end_standing(attempt, link)
-            attempt.reports_left -= 1
-            if not attempt.reports_left:
-                self._expiring[attempt] = link
+            if progress.page is None:
+                self._reported(attempt, progress, link, now_us)
+            else:
+                self._streamed(attempt, attempt.cursor_of(progress.shards[0]), progress.page, link, now_us)
             if attempt.moves != self._sources.moves:
                 attempt.moves = self._sources.moves
                 has_moved = any(self._sources.of(cursor.shard).link is not link for cursor in attempt.cursors)
                 if has_moved or not self._may_stand(link, now_us):
                     self._end_standing(attempt, link)
+
+    def _reported(self, attempt: PollAttempt, progress: PollProgress, link: Link, now_us: int) -> None:
+        attempt.reported_us = now_us
+        if not attempt.awaits_proof:
+            self._advance(attempt, progress, link, now_us)
+        elif progress.shards:  # A host before 0.7.0 reports progress instead of answering, once it has proofs.
+            self._end_standing(attempt, link)
+        attempt.reports_left -= 1
+        if not attempt.reports_left:
+            self._expiring[attempt] = link
+
+    def _streamed(
+        self, attempt: PollAttempt, cursor: CohortCursor, page: ShardChanges, link: Link, now_us: int
+    ) -> None:
+        """Deliver a streamed page. It has no proof, so only reports and replies decide whether to leave the replica."""
+        self._received(attempt, cursor, page, link, now_us)
 
     def _advance(self, attempt: PollAttempt, progress: PollProgress, link: Link, now_us: int) -> None:
         """Handle each position in ``progress`` as a page without changes."""
