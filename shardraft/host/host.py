@@ -75,6 +75,7 @@ from shardraft.requests.recovery import (
     StageRequest,
 )
 from shardraft.requests.splits import MeasureRequest, RecordSplitRequest, SplitRequest
+from shardraft.shards.directory import DirectoryUpdate
 from shardraft.shards.parts import holds_shard
 from shardraft.types import LEVEL_NOT_HELD, NEVER_US, NO_HOST, HostId, Index, ShardId
 
@@ -287,6 +288,8 @@ class Host:
             elif isinstance(message, TransactionMessage):
                 if is_accepted:
                     self.transactions.received(event.host, message, event.now_us)
+            elif isinstance(message, DirectoryUpdate):
+                self.tree.directory_builder.received(event.host, message)
             else:
                 self.levels.notice_received(event.host, message)
                 is_accepted = event.host not in self.levels.blocked_until_level
@@ -332,6 +335,7 @@ class Host:
     def _peer_connected(self, event: events.PeerConnected) -> None:
         self.rounds.connection_changed(event.host, is_open=True)
         self.levels.connected(event.host)
+        self.tree.directory_builder.peer_connected(event.host, event.accepts_directory)
         self.clients.peer_connected(event.now_us)
         self.reporter.link_changed(event.host, event.now_us, is_open=True)
         for voter in self.voters.values():
@@ -341,6 +345,7 @@ class Host:
     def _peer_disconnected(self, event: events.PeerDisconnected) -> None:
         self.rounds.connection_changed(event.host, is_open=False)
         self.levels.disconnected(event.host)
+        self.tree.directory_builder.peer_disconnected(event.host)
         self.reporter.link_changed(event.host, event.now_us, is_open=False)
         for voter in self.voters.values():
             voter.raft.peer_disconnected(event.host, event.now_us)

@@ -20,6 +20,7 @@ frames. It checks the format of a message, never its meaning: the receiver check
 - ``changes``, ``reports``, ``recovery``: codecs for watches, placement, and backup and recovery.
 - ``flat``: codecs that are derived from the schema, for messages without nested structs.
 - ``maps``: the shard map and Raft configurations.
+- ``directory``: the list of learners from which routers choose.
 - ``peer``: the entry point for frames between hosts.
 - ``columns``: the columnar layout of frames between hosts.
 - ``records``, ``links``: the kinds of messages between voter hosts, and in the read tree.
