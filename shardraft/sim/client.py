@@ -10,7 +10,8 @@ from typing import Any, Final, Protocol, TypeVar
 
 import attrs
 
-from shardraft.requests import ChangesRequest, ClientReply, ClientRequest, LockRequest, MapReply, MapRequest
+from shardraft.errors import PermissionDenied
+from shardraft.requests import ChangesRequest, ClientReply, ClientRequest, ErrorReply, LockRequest, MapReply, MapRequest
 from shardraft.sim.checks.deadlines import Deadlines
 from shardraft.sim.clock import Agenda, DriftingClock
 from shardraft.sim.failure import SimulationFailure
@@ -171,6 +172,11 @@ class SimClient:
         """The hosts whose offer of standing polls the core does not see, as if one side were of an earlier version."""
         self.hosts_without_streaming: set[Node] = set()
         """The hosts that get standing polls without ``streams``, as if one side were of version 0.6.0."""
+        self.denied_bound: bytes | None = None
+        """A poll that lists this bound is refused, as if the client's certificate did not permit that range."""
+        self._denied_ids: set[int] = set()
+        self.shared_polls_denied = 0
+        """The number of refused polls that also had other ranges."""
         self._is_dead = False
         self.hosts_dropped = 0
         """How many times the core has dropped its connection to a host."""
@@ -308,6 +314,11 @@ class SimClient:
     def _send(self, endpoint: str, request: ClientRequest) -> None:
         stream = self._streams.get(endpoint)
         assert stream is not None, f"the core sent to {endpoint}, which is not connected"
+        if isinstance(request, ChangesRequest) and self.denied_bound in request.bounds:
+            # The reply to a map request carries the refusal, so that it is delayed, ordered and lost like a real one.
+            self._denied_ids.add(request.request_id)
+            self.shared_polls_denied += len(request.bounds) > 2
+            request = MapRequest(request.request_id)
         if isinstance(request, ChangesRequest) and self._lacks_streaming(endpoint):
             request = attrs.evolve(request, streams=False)
         left_us = stream.send(0, _without_standing(request) if self._lacks_standing(endpoint) else request)
@@ -358,11 +369,19 @@ class SimClient:
         now_us = self.clock.now_us()
         if self._lacks_standing(endpoint):
             replies = [_without_offer(reply) for reply in replies]
+        if self._denied_ids:
+            replies = [self._refuse_if_denied(reply) for reply in replies]
         for reply in replies:
             self._on_input(self.node, reply)
             for core in self.cores:
                 core.received(endpoint, reply, now_us)
         self.pump()
+
+    def _refuse_if_denied(self, reply: ClientReply) -> ClientReply:
+        if reply.request_id not in self._denied_ids:
+            return reply
+        self._denied_ids.remove(reply.request_id)
+        return ErrorReply(reply.request_id, PermissionDenied("the certificate does not permit these keys"))
 
     def reset_connection(self, endpoint: str) -> None:
         """Break the connection to ``endpoint``, if there is one. Requests on their way may still arrive."""

@@ -289,6 +289,7 @@ def test_a_lock_waiter_asks_every_ten_seconds_where_the_leader_offers_it(is_offe
 
 
 @pytest.mark.heavy
-def test_the_simulator_checks_progress_reports():
+def test_the_simulator_checks_progress_reports_streamed_pages_and_denied_watches():
     options = SimulationOptions(seed=1, watchers=2, local_replicas=True, shards=2, learners=(1,), seconds=3)
-    assert simulate(options).checked["progress_reports"] > 0
+    checked = simulate(options).checked
+    assert all(checked[name] for name in ("progress_reports", "streamed_pages", "shared_polls_denied"))

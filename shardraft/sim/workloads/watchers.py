@@ -1,7 +1,7 @@
 """Clients that watch and follow keys during faults, and the check that they receive each change once and in order.
 
 The consumers stall, stop, and resume from their tokens in any of the routers. The clients also write batches, expiring
-keys, and additions to one counter.
+keys, and additions to one counter. Some resumed watches share their poll with a watch that is denied.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import attrs
 
-from shardraft.errors import Compacted
+from shardraft.errors import Compacted, PermissionDenied
 from shardraft.requests import Consistency
 from shardraft.shards.keyspace import KeyRange, prefix_range, user_key
 from shardraft.sim.client import SimClient
@@ -23,7 +23,7 @@ from shardraft.sim.options import vary_router
 from shardraft.types import Revision, ShardId
 from shardraft_router.core.counters import AddCall
 from shardraft_router.core.watches.cohorts import Change, Watcher
-from shardraft_router.core.watches.positions import WatchPosition, decode_token
+from shardraft_router.core.watches.positions import WatchPosition, decode_token, encode_token
 
 if TYPE_CHECKING:
     from shardraft.sim.world import World
@@ -38,6 +38,9 @@ _WATCHED: Final = (
     KeyRange(b"cold-5", b"hot-1"),
     KeyRange(b"hot-2", b"hot-2\0"),
 )
+_DENIED: Final = prefix_range(b"private-")
+"""Polls that list this range are refused. A poll for all keys contains it without listing it, and is served."""
+_DENIED_WATCH_US: Final = 2_000_000
 _CONSUMERS: Final = 5
 """Number of consumers per router."""
 _CATCH_UP_US: Final = 30_000_000
@@ -101,6 +104,8 @@ class Consumer:
         self._token = token
         self._client = self._random.choice(self._workload.clients)
         self._world.agenda.after(0, self._client.pump)
+        if token is not None:
+            self._workload.maybe_open_denied(self._client, self._watcher)
         return self._client.core.watches.open(
             self._keys, self._wake, token=token, follows=self._follows, policy=self._policy
         )
@@ -202,6 +207,7 @@ class WatchWorkload:
         self._world = world
         self._random = Random(f"watchers {world.options.seed}")
         self.policy_random = Random(f"stale listings {world.options.seed}")
+        self._denial_random = Random(f"denied watches {world.options.seed}")
         self._consumers: list[Consumer] = []
         self._additions: list[AddCall] = []
         self.clients: list[SimClient] = []
@@ -218,8 +224,27 @@ class WatchWorkload:
                 watch_backlog_bytes_max=pick((2_000, 1 << 20)),
             )
             self.clients.append(world.add_client(limits))
+            self.clients[-1].denied_bound = _DENIED.start
         self._consumers = [Consumer(self, world, self._random) for _ in range(_CONSUMERS * len(self.clients))]
         self._write()
+
+    def maybe_open_denied(self, client: SimClient, former: Watcher) -> None:
+        """Sometimes open a watch that is denied. It shares the poll of the watch that ``client`` is about to resume.
+
+        It starts at the position of ``former``, so that it does not make the poll replay the whole history.
+        """
+        if not former.is_started or self._denial_random.random() >= 0.1:
+            return
+        token = encode_token(former.cluster_id, _DENIED, former.floor)
+        watcher = client.core.watches.open(_DENIED, lambda: None, token=token)
+        self._world.agenda.after(_DENIED_WATCH_US, self._close_denied, client, watcher)
+
+    def _close_denied(self, client: SimClient, watcher: Watcher) -> None:
+        if watcher.error is not None and not isinstance(watcher.error, (PermissionDenied, Compacted)):
+            raise SimulationFailure(f"a denied watch ended with another error: {watcher.error}")
+        self.counts["watches_denied"] += isinstance(watcher.error, PermissionDenied)
+        watcher.close()
+        client.pump()
 
     def _write(self) -> None:
         world, random = self._world, self._random
@@ -257,6 +282,7 @@ class WatchWorkload:
         if len(set(totals)) < len(totals) or not len(totals) <= count <= len(totals) + unknown:
             raise world.failure(f"the counter is at {count} after {len(totals)} additions and {unknown} unknown ones")
         self.counts["additions"] = len(totals)
+        self.counts["shared_polls_denied"] = sum([client.shared_polls_denied for client in self.clients])
 
     def _lag(self) -> str:
         self.committed.refresh()
