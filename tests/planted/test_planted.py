@@ -71,6 +71,7 @@ KNOWN = {
     "watches": (
         "resume-skips-inside-an-entry",
         "woken-poll-stays-parked",
+        "streamed-page-skips-a-change",
         "progress-without-a-proof",
         "progress-past-an-undelivered-change",
         "only-the-last-entry-wakes-polls",
