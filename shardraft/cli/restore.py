@@ -95,8 +95,8 @@ def restore_command(
     On several, the first restore prints a ticket for the others. Then start each host with the command line it had:
 
     \b
-    shardraft restore monday.backup --id 1 --data-dir /var/lib/shardraft
-    shardraft restore monday.backup --id 2 --data-dir /var/lib/shardraft --ticket TICKET
+    shardraft restore monday.backup --id 1 --data-dir /var/lib/shardraft/1
+    shardraft restore monday.backup --id 2 --data-dir /var/lib/shardraft/2 --ticket TICKET
 
     For open_local("shop"):
 

@@ -280,14 +280,14 @@ def host_command(
     """Start one voter host; three of them on three machines make a cluster.
 
     \b
-    shardraft host --id 1 --listen 10.0.0.1:7400 --data-dir /var/lib/shardraft \\
+    shardraft host --id 1 --listen 10.0.0.1:7400 --data-dir /var/lib/shardraft/1 \\
       --peer 1=10.0.0.1:7400 --peer 2=10.0.0.2:7400 --peer 3=10.0.0.3:7400 \\
       --certificates certificates/host-1
 
     Later ones join it, under ids that were never used:
 
     \b
-    shardraft host --id 4 --listen 10.0.0.4:7400 --data-dir /var/lib/shardraft \\
+    shardraft host --id 4 --listen 10.0.0.4:7400 --data-dir /var/lib/shardraft/4 \\
       --join 10.0.0.1:7400 --certificates certificates/host-4
     """
     if empty and not join:
