@@ -244,7 +244,7 @@ def test_the_figures_of_the_readme_are_rounded_ratios_of_the_performance_page() 
 def test_the_index_lists_every_example() -> None:
     programs = {path.name for path in (ROOT / "examples").iterdir() if path.suffix in (".py", ".mjs")}
     programs.remove("local_cluster.py")  # A shared helper.
-    assert set(re.findall(r"^\| `examples/(.+?)` \|", PAGES["index.md"], re.MULTILINE)) == programs
+    assert set(re.findall(r"^\| \[.+?\]\(\.\./examples/(.+?)\) \|", PAGES["index.md"], re.MULTILINE)) == programs
 
 
 def test_the_index_lists_every_page_once() -> None:
@@ -267,7 +267,7 @@ class Machines:
 
     def on_loopback(self, text: str, number: int) -> list[str]:
         """Return the arguments of a command for machine ``number``, with local addresses and directories."""
-        text = text.replace(" certificates/", f" {self.directory}/certificates/")
+        text = re.sub(" (certificates|deploy-pki)/", f" {self.directory}/deploy-pki/", text)
         text = text.replace("/var/lib/shardraft", str(self.directory / str(number)))
         text = re.sub(r"10\.0\.0\.(\d):7400", lambda found: f"{LOOPBACK}:{self.ports[int(found[1])]}", text)
         return shlex.split(text.replace("\\\n", " "))[1:]
@@ -293,21 +293,22 @@ def test_the_documented_commands_start_three_hosts_and_two_learners_and_replace_
     machines = Machines(tmp_path, iter(reserve_port, None))
     first, *learners, spare = [
         block.text
-        for page in ("operating.md", "learners.md", "shards.md")
+        for page in ("deployment.md", "learners.md", "shards.md")
         for block in blocks_of(PAGES[page])
         if block.is_server
     ]
     # The manual shows the first host, and says which options differ on the others.
-    own_options = re.compile(r"(--id |--listen 10\.0\.0\.|certificates/host-)1")
+    own_options = re.compile(r"(--id |--listen 10\.0\.0\.|deploy-pki/host-|/var/lib/shardraft/)1")
     servers = [*(own_options.sub(rf"\g<1>{number}", first) for number in (1, 2, 3)), *learners, spare]
     assert len(servers) == 6
-    (certify,) = [block.text for block in BLOCKS if block.first_line == "shardraft certificates init"]
-    for line in certify.splitlines():
-        subprocess.run([*SHARDRAFT, *line.split()[1:], f"--dir={tmp_path}/certificates"], check=True)
+    (certify,) = [block.text for block in BLOCKS if block.first_line == "shardraft certificates init --dir deploy-pki"]
+    later = [f"shardraft certificates {name} --dir deploy-pki" for name in ("host 4", "learner 201")]
+    for line in (*certify.splitlines(), *later):
+        subprocess.run([*SHARDRAFT, *line.split()[1:]], cwd=tmp_path, check=True)
     hosts = ",".join(machines.endpoint(number) for number in (1, 2, 3))
 
     def shardraft(*arguments: str) -> subprocess.CompletedProcess[str]:
-        arguments += (f"--certificates={tmp_path}/certificates/ops",)
+        arguments += (f"--certificates={tmp_path}/deploy-pki/ops",)
         return subprocess.run(
             [*SHARDRAFT, *arguments, "--endpoint", hosts], capture_output=True, text=True, timeout=60, check=False
         )

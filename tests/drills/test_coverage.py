@@ -1,4 +1,4 @@
-"""Every code of a finding has a drill, and an entry in the manual."""
+"""Every code of a finding has a drill, and a link to its procedure in the manual."""
 
 import ast
 import re
@@ -9,8 +9,12 @@ import pytest
 from shardraft.admin.health import _REMEDIES, Finding
 from tests.drills.drill import cleared, drill, reported
 from tests.rules import ROOT
+from tests.test_docs import GUIDE, HEADING, anchor_of
 
 _SEVERITIES = {"unavailable", "degraded", "warning"}
+_TABLE = (ROOT / "docs/monitoring.md").read_text().split("## From a finding to its procedure")[1].split("\n## ")[0]
+_PROCEDURES = dict(re.findall(r"\[`([a-z-]+)`\]\((.+?)\)", _TABLE))
+"""The link of each code in the manual."""
 
 
 def codes_in(source):
@@ -37,8 +41,8 @@ def all_codes():
     codes = set(_REMEDIES).union(*[codes_in(source) for source in sources if "Finding(" in source])
     for path in [*ROOT.glob("shardraft/**/*.py"), *ROOT.glob("router/**/*.py")]:
         codes.update(re.findall(r'Finding\(\s*"\w+",\s*"([a-z-]+)"', path.read_text()))
-    # The first column of the manual's tables adds a code of readiness that has no remedy yet.
-    return codes | set(re.findall(r"(?m)^\| `([a-z-]+)` \| \D", (ROOT / "docs/monitoring.md").read_text()))
+    # The manual adds a code of readiness that has no remedy yet.
+    return codes | set(_PROCEDURES)
 
 
 def test_every_code_has_a_drill():
@@ -48,9 +52,11 @@ def test_every_code_has_a_drill():
     assert drilled - all_codes() == set(), "no finding has these codes, or all_codes misses them"
 
 
-def test_every_code_is_in_the_manual():
-    manual = "".join((ROOT / f"docs/{page}.md").read_text() for page in ("monitoring", "maintenance"))
-    assert {code for code in all_codes() if f"`{code}`" not in manual} == set()
+def test_every_code_links_to_a_section_of_the_guide():
+    assert all_codes() - set(_PROCEDURES) == set(), "link them to their procedures in docs/monitoring.md"
+    for code, link in _PROCEDURES.items():
+        page, _, anchor = link.partition("#")
+        assert anchor in map(anchor_of, HEADING.findall(GUIDE[page])), f"{code}: {link}"
 
 
 def test_a_new_code_is_found():
