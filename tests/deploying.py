@@ -15,7 +15,6 @@ import ssl
 import subprocess
 import sys
 import tempfile
-import textwrap
 import threading
 from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
@@ -34,6 +33,7 @@ from shardraft.archiving.dates import wall_us
 from shardraft.archiving.directory import LOCK_NAME, ArchiveDirectory
 from shardraft.local.layout import port_is_free
 from shardraft_router.blocking import open_router
+from tests.deploy.manual import blocks
 from tests.eventually import eventually
 from tests.ports import reserve_ports
 from tests.process.archiving import contents_at
@@ -229,7 +229,8 @@ def test_the_archive_service_runs_and_rclone_copies_its_archive(site):
     command = Template(service["ExecStart"]).substitute(settings(service["Environment"]))
     archiver = site.start(1, command.split(), settings((EXAMPLES / "backup.env").read_text()))
     eventually(lambda: list(folder.glob("*.base")))
-    upload, prune, download = re.findall(r"^    (rclone .*)", (ROOT / "docs" / "undo.md").read_text(), re.M)
+    uploading, download = blocks("undo.md", "Object storage")
+    upload, prune = uploading.splitlines()
     remote = {"RCLONE_CONFIG": os.devnull, "RCLONE_CONFIG_REMOTE_TYPE": "local"}
 
     def shell(*lines):
@@ -284,12 +285,10 @@ systemctl() { echo "systemctl $*"; read done; }
 export SHARDRAFT_CERTIFICATES=deploy-pki/ops SHARDRAFT_ENDPOINT=10.0.0.1:7400,10.0.0.2:7400
 """
 """The start of each script. The test reads each ``systemctl`` line and carries it out."""
-SMALLER = {"12": "2", "14": "3", "36": "6"}
-"""Replaces the manual's numbers of processes and shards."""
 
 
 class Machines:
-    """Runs the commands of docs/many-cores.md, and acts as the service manager of each machine."""
+    """Runs the manual's commands on machines that were set up by hand, and acts as their service manager."""
 
     def __init__(self, site):
         self.site, self.units = site, {}
@@ -372,18 +371,27 @@ def findings_of(router):
     return [(each.code, each.domain) for each in router.admin.health().findings]
 
 
+def steps_with_processes(count):
+    """Return the manual's command that issues certificates, and the commands that set the number of processes."""
+    (certify,) = blocks("many-cores.md", "By hand")
+    (variable,) = re.findall(r"`(SHARDRAFT_HOST_PROCESSES=12)`", MANY_CORES)
+    return certify.replace("12", str(count)), appending(variable.replace("12", str(count)))
+
+
 def test_machines_are_founded_enlarged_repaired_restarted_and_restored(site, monkeypatch):
     monkeypatch.setattr("tests.eventually.POLL_SECONDS", 0.5)  # Each poll queries up to twelve hosts.
-    manual = re.sub(r"\b(12|14|36)\b", lambda number: SMALLER[number[0]], MANY_CORES)
-    blocks = re.findall(r"(?:^    .*\n)+", manual, re.M)
-    certify, finished_file, start, restart, recertify, _, rejoin, _, remove, recover, restore = blocks
-    wanted = settings(textwrap.dedent(finished_file))
-    added = {name: wanted.pop(name) for name in ("SHARDRAFT_HOST_PROCESSES", "SHARDRAFT_HOST_SHARDS")}
-    assert wanted.items() <= environment_file(1).items()
-    _, more_processes, joining, rejoining = re.findall(r"`(SHARDRAFT_HOST_\w+=.+?)`", manual)
-    found = appending(*map("=".join, added.items())) + start
-    enlarge, rejoin = appending(more_processes), appending(rejoining) + rejoin
-    join = "sed -i /_PEER=/d /etc/shardraft/host-$id.env\n" + appending(joining, more_processes) + start
+    (certify, two_processes), (recertify, enlarge) = steps_with_processes(2), steps_with_processes(3)
+    restart = re.sub(r"(?<=[:@])2\b", "$id", "".join(blocks("maintenance.md", "Rolling restarts")))
+    (rejoin,) = blocks("disks.md", "Rejoining")
+    (fewer,) = blocks("many-cores.md", "Fewer processes")
+    _, restore, _, _ = blocks("backup.md", "Restore")
+    _, recover, _, _ = blocks("recovery.md", "A majority is lost")
+    start = "systemctl enable --now --no-block shardraft-host@$id\n"
+    found = two_processes + appending("SHARDRAFT_HOST_SHARDS=6") + start
+    rejoin, restore = appending("SHARDRAFT_HOST_REJOIN_IF_EMPTY=true") + rejoin, f"processes=3\n{restore}"
+    joining = appending("SHARDRAFT_HOST_JOIN=10.0.0.1:7400,10.0.0.2:7400")
+    join = "sed -i /_PEER=/d /etc/shardraft/host-$id.env\n" + joining + enlarge + start
+    remove = "shardraft hosts\nshardraft member remove --host machine:$id"
     machines = Machines(site)
     machines.run(certify, 1)
     machines.run(found, 1, 2, 3)
@@ -418,6 +426,7 @@ def test_machines_are_founded_enlarged_repaired_restarted_and_restored(site, mon
         machines.run(f"ticket={ticket}\n{restore}", 3)
         machines.await_spread(router, 3)
         eventually(lambda: not any(lag for shard in router.admin.view().shards for _, lag in shard.behind))
+    machines.run(fewer, 2)
     machines.kill(2)
     machines.kill(3)
     machines.run(recover, 1)

@@ -7,11 +7,11 @@ import shutil
 import pytest
 
 from tests.deploy import under_systemd
-from tests.deploy.under_systemd import command
+from tests.deploy.manual import blocks
 from tests.eventually import eventually
-from tests.rules import ROOT
 
-MANUAL = (ROOT / "docs" / "deployment-credentials.md").read_text()
+ROTATION, _ = blocks("deployment-credentials.md", "Replacing the CA")
+START, SWITCH, FINISH = ROTATION.splitlines()
 HOSTS, MACHINES = (1, 2, 3), (1, 2, 3, 4)
 HTTP_STATUS = """
 import ssl, sys, urllib.error, urllib.request
@@ -71,13 +71,12 @@ def install_without_restart(site):
 
 def switch_and_finish(site):
     """Perform the last two steps. The first is installed."""
-    switch, finish = (command(MANUAL, f"--rotate-ca {step}") for step in ("switch", "finish"))
-    site.operator.run(switch)
-    assert "install its directory first" in site.operator.run(finish, expected=3)
+    site.operator.run(SWITCH)
+    assert "install its directory first" in site.operator.run(FINISH, expected=3)
     install_without_restart(site)
     site.operator.run("cat prod/ca/ca.crt > former/ca.crt")
     await_refusal(site, "former", "revoked")
-    site.operator.run(finish)
+    site.operator.run(FINISH)
     install_without_restart(site)
 
 
@@ -99,8 +98,8 @@ def check_only_the_new_ca_counts(site):
 
 def test_the_ca_is_replaced_beside_a_load(cluster):
     with cluster.checked_load():
-        cluster.operator.run(command(MANUAL, "--rotate-ca start"))
-        refusal = cluster.operator.run(command(MANUAL, "--rotate-ca switch"), expected=3)
+        cluster.operator.run(START)
+        refusal = cluster.operator.run(SWITCH, expected=3)
         assert "10.0.0.1 could not confirm" in refusal
         install_without_restart(cluster)
         await_refusal(cluster, "former", "revoked")
@@ -109,6 +108,8 @@ def test_the_ca_is_replaced_beside_a_load(cluster):
 
 
 def test_a_lost_directory_is_rebuilt_beside_a_load(cluster):
+    copying, rebuilding = blocks("deployment-credentials.md", "A lost deployment directory")
+    rebuild, delete = rebuilding.splitlines()
     run, home = cluster.operator.run, cluster.prod.parent
     run("shardraft put lasting value --certificates prod/ops")
     described = json.loads((cluster.prod / "cluster.json").read_text())
@@ -116,14 +117,14 @@ def test_a_lost_directory_is_rebuilt_beside_a_load(cluster):
         # The load keeps its certificate under the path prod/ops, until the rebuilt directory is installed.
         run("rm -r copy; mv prod lost; mkdir prod; cp -a lost/ops prod/; rm -r lost")
         for number in MACHINES:
-            fetch = command(MANUAL, "^ssh .* tar").replace("10.0.0.1", f"10.0.0.{number}")
+            mkdir, fetch = copying.replace("10.0.0.1", f"10.0.0.{number}").splitlines()
             remote, local = re.fullmatch(r"ssh \S+ sudo (.*) \| (.*)", fetch).groups()
             cluster.network[number].run(f"{remote} > files.tar")
             shutil.copy(cluster.network[number].root / "root" / "files.tar", home)
-            run(f"{command(MANUAL, '^mkdir').replace('10.0.0.1', f'10.0.0.{number}')}; {local} < files.tar")
-        printed = run(command(MANUAL, "deploy rebuild").replace(" prod ", " rebuilt "))
+            run(f"{mkdir}; {local} < files.tar")
+        printed = run(rebuild.replace(" prod ", " rebuilt "))
         assert "warning" not in printed
-        run(f"{command(MANUAL, '^rm ')}; cp -a rebuilt/10.* prod/")
+        run(f"{delete}; cp -a rebuilt/10.* prod/")
         install_without_restart(cluster)
         run("cp -a rebuilt/. prod/; rm -r rebuilt; shardraft deploy update prod --client other=write")
         await_refusal(cluster, "former", "revoked")
@@ -136,6 +137,8 @@ def test_a_lost_directory_is_rebuilt_beside_a_load(cluster):
 
 
 def test_a_second_copy_is_refused_and_can_take_over_without_losing_a_revocation(cluster):
+    (combining,) = blocks("deployment-credentials.md", "A second copy")
+    fetch, append, update = combining.splitlines()
     run = cluster.operator.run
     run("rm -r prod; mv copy prod; shardraft deploy update prod --forget other")
     run("shardraft tokens create later --file prod/tokens.json --grant read; shardraft deploy update prod")
@@ -145,10 +148,10 @@ def test_a_second_copy_is_refused_and_can_take_over_without_losing_a_revocation(
         assert "the access token revoked stays revoked" in output
     await_refusal(cluster, "former", "revoked")
     await_tokens(cluster)
-    remote = re.fullmatch(r"ssh \S+ sudo (.*)", command(MANUAL, "^ssh .* cat"))[1]
+    remote = re.fullmatch(r"ssh \S+ sudo (.*)", fetch)[1]
     cluster.network[1].run(remote)
     shutil.copy(cluster.network[1].root / "root" / "installed.crl", cluster.prod.parent)
-    run(f"{command(MANUAL, '^cat ')}; {command(MANUAL, 'deploy update prod$')}")
+    run(f"{append}; {update}")
     install_without_restart(cluster)
     for name in ("former", "other"):
         await_refusal(cluster, name, "revoked")

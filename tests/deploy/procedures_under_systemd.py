@@ -1,157 +1,33 @@
-"""Part of ``make test-deploy``: rolls out, upgrades, adopts, moves and uninstalls as the manual says. Needs root.
-
-WHEELS may name a directory with a wheel of shardraft and those of its dependencies, which saves building a plain one.
-"""
+"""Part of ``make test-deploy``: follows the procedures of the manual on machines with real systemd. Needs root."""
 
 import json
-import os
 import re
 import shutil
 import subprocess
-import tempfile
-import textwrap
-from contextlib import contextmanager
-from pathlib import Path
 
-import pytest
-
-from tests.deploy.containers import Network
-from tests.deploy.ssh_stand_ins import SCP, SSH, SUDO, write_program
+from tests.deploy import ssh_site
+from tests.deploy.manual import blocks, fenced_lines
+from tests.deploy.ssh_site import HOSTS, MACHINES, PYTHON
 from tests.eventually import eventually
-from tests.rules import ROOT
 from tests.upgrade.released import unpack
 
 FIRST_WITH_DEPLOY = "374e0b9f48b87d61c14b64af6ecfbc98f97ffb0e"  # 0.6.0
-PYTHON = "/usr/bin/python3"
-HOSTS, MACHINES = (1, 2, 3), (1, 2, 3, 4)
+(INIT,) = fenced_lines("deployment.md", "shardraft deploy init")
+FOUNDING, DECLARING = blocks("deployment.md", "Deployment")
+QUICK_PLANNER = "[planner]\nsettle_ms = 1000\nmanual_ms = 1000\n"
 
-
-def blocks(page, heading=""):
-    """Return the indented blocks of commands in a page, from a heading on."""
-    text = (ROOT / "docs" / page).read_text().split(f"# {heading}", 1)[1]
-    return [textwrap.dedent(block) for block in re.findall(r"(?<=\n\n)(?:    .*\n)+", text)]
-
-
-def line(page, pattern, heading=""):
-    """Return the first command that matches ``pattern``."""
-    return next(each for block in blocks(page, heading) for each in block.splitlines() if re.search(pattern, each))
-
-
-def create_environment(venv, wheels):
-    """Install the wheel for use as /opt/shardraft."""
-    subprocess.run([PYTHON, "-m", "venv", venv], check=True)
-    subprocess.run([venv / "bin/pip", "install", "--quiet", "--no-index", *wheels.glob("*.whl")], check=True)
-    script = venv / "bin" / "shardraft"
-    script.write_text("#!/opt/shardraft/bin/python3\n" + script.read_text().partition("\n")[2])
-
-
-@pytest.fixture(scope="module")
-def built():
-    """A directory with the wheels, and with an environment that has them installed."""
-    with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        if given := os.environ.get("WHEELS"):
-            shutil.copytree(given, folder / "wheels")
-        else:
-            subprocess.run([PYTHON, "-m", "venv", folder / "builder"], check=True)
-            build = [folder / "builder/bin/pip", "wheel", "--quiet", "--wheel-dir", folder / "wheels", ROOT]
-            subprocess.run(build, check=True, env=os.environ | {"SHARDRAFT_PLAIN": "1"})
-        create_environment(folder / "venv", folder / "wheels")
-        yield folder
-
-
-class Site:
-    """The operator's machine, with a checkout in which ``make wheel`` has run, and the machines that it can reach."""
-
-    def __init__(self, network, built, folder):
-        self.network, self.operator, self._built = network, network.operator, built
-        self.home, self._programs = self.operator.root / "root", folder / "programs"
-        shutil.copytree(ROOT / "examples" / "deploy", self.home / "examples" / "deploy")
-        shutil.copy(Path(__file__).with_name("load.py"), self.home)
-        (wheel,) = built.glob("wheels/shardraft-*.whl")
-        (self.home / "dist").mkdir()
-        shutil.copy(wheel, self.home / "dist")
-        self.version = wheel.name.split("-")[1]
-        write_program(self._programs / "ssh", SSH)
-        write_program(self._programs / "scp", SCP)
-        (self._programs / "addresses").mkdir()
-
-    def boot(self, number, installation=None):
-        """Boot a machine whose /opt/shardraft is missing, or a copy of ``installation``."""
-        machine = self.network[number]
-        machine.run("umount /opt/shardraft; rmdir /opt/shardraft; mount -t tmpfs -o mode=755 none /usr/local/bin")
-        if installation:
-            shutil.copytree(installation, machine.root / "opt/shardraft", symlinks=True)
-        write_program(machine.root / "root/sudo", SUDO)
-        machine.run("mv sudo /usr/local/bin/; mkdir -p /etc/systemd/system")
-        # The machines reach no package index.
-        shutil.copytree(
-            self._built / "wheels", machine.root / "srv/wheels", ignore=shutil.ignore_patterns("shardraft-*")
-        )
-        (machine.root / "etc/pip.conf").write_text("[global]\nno-index = true\nfind-links = /srv/wheels\n")
-        self.set_address(machine, f"10.0.0.{number}")
-        return machine
-
-    def set_address(self, machine, address):
-        for path in (self._programs / "addresses").iterdir():
-            if path.read_text() == str(machine.pid):
-                path.unlink()
-        (self._programs / "addresses" / address).write_text(str(machine.pid))
-
-    def with_ssh(self, script, expected=0):
-        """Run a script in the operator's directory and network. Only from outside can ssh enter other containers."""
-        command = ["nsenter", "--target", str(self.operator.pid), "--net", "sh", "-ec", script]
-        pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-        environment = {"PATH": f"{self._programs}:/usr/bin"}
-        result = subprocess.run(command, cwd=self.home, env=environment, text=True, check=False, **pipes)
-        print(f"[operator] $ {script}\n{result.stdout}", end="", flush=True)
-        assert result.returncode == expected, result.stdout
-        for machine in self.network.machines.values():
-            assert not list(machine.root.glob("tmp/tmp.*")), "a copy of the machine's keys is left"
-        return result.stdout
-
-    def await_success(self, script):
-        eventually(lambda: self.operator.attempt(script).returncode == 0, within_seconds=300)
-
-    def await_health(self):
-        self.await_success(line("deployment.md", "shardraft health"))
-
-    def invocations(self):
-        units = {number: f"shardraft-{'host' if number in HOSTS else 'learner'}@*" for number in MACHINES}
-        invocations = [self.network[number].unit(f"'{unit}'", "InvocationID") for number, unit in units.items()]
-        assert all(invocations)
-        return invocations
-
-    @contextmanager
-    def checked_load(self, python="python3", certificates="prod/ops"):
-        with self.operator.start(f"exec {python} load.py {certificates}") as load:
-            first = load.stdout.readline()
-            assert first == "started\n", first + load.communicate()[0]
-            yield
-            output, _ = load.communicate()
-            assert load.returncode == 0, output
-
-
-@pytest.fixture
-def site(built, monkeypatch):
-    monkeypatch.setattr("tests.eventually.POLL_SECONDS", 0.5)  # Each poll runs a program.
-    with tempfile.TemporaryDirectory() as folder, Network(Path(folder), built / "venv") as network:
-        yield Site(network, built, Path(folder))
-        for machine in network.machines.values():
-            log = machine.attempt("journalctl --output=short-precise").stdout
-            print(log)
-            assert not re.search("unknown-variable|Unknown key|Unknown section|Failed to parse|Traceback", log)
+built, site = ssh_site.built, ssh_site.site
 
 
 def init_command():
     """Return the manual's first command, with one learner fewer and an archiver."""
-    (printed,) = re.findall(r"^shardraft deploy init .*", (ROOT / "docs/deployment.md").read_text(), re.M)
-    return printed.partition(",10.0.0.5")[0] + " --archiver 10.0.0.4 --tokens"
+    return INIT.partition(",10.0.0.5")[0] + " --archiver 10.0.0.4 --tokens"
 
 
 def found(site):
     site.operator.run(init_command())
-    rollout = line("deployment.md", "rollout.sh --found")
+    building, rollout = FOUNDING.splitlines()
+    assert building == "make wheel"  # The fixture has done that.
     for number in (1, 3, 4):
         site.boot(number)
     assert "No route to host" in site.with_ssh(rollout, expected=255)
@@ -160,20 +36,18 @@ def found(site):
     site.with_ssh(rollout)
     site.await_health()
     before = site.invocations()
-    site.with_ssh(line("deployment.md", "rollout.sh dist"))
+    site.with_ssh(rollout.replace(" --found", ""))
     assert site.invocations() == before
 
 
 def move(site):
-    check, change, result = blocks("addresses.md", "In a deployment")[:3]
+    check, change, result = blocks("addresses.md", "In a deployment")
+    (set_address,) = blocks("addresses.md", "Setting an address by hand")
     site.await_success(check)
     site.network[3].run("ip address del 10.0.0.3/24 dev eth0; ip address add 10.0.0.13/24 dev eth0")
     site.set_address(site.network[3], "10.0.0.13")
-    describe, rollout = change.splitlines()
-    site.operator.run(describe)
-    site.with_ssh(rollout)
-    site.await_success(result)
-    hosts = site.operator.run(result)
+    site.follow(change)
+    hosts = site.follow(result, set_address)
     assert "10.0.0.13:7400" in hosts
     assert "10.0.0.3:" not in hosts
     tls = "--cacert prod/ops/ca.crt --cert prod/ops/tls.crt --key prod/ops/tls.key"
@@ -181,7 +55,7 @@ def move(site):
 
 
 def uninstall(machine, data):
-    services, deletion, check = blocks("install.md", "Uninstalling")[:3]
+    services, deletion, check = blocks("install.md", "Uninstalling")
     machine.run(services)
     assert list((machine.root / "var/lib/shardraft" / data).iterdir())
     machine.run(deletion)
@@ -224,15 +98,15 @@ def test_a_deployment_of_an_earlier_version_is_upgraded_under_load(site, built, 
         machine.run("ln -s /opt/shardraft/bin/shardraft /usr/local/bin/")
         machine.run(f"/usr/local/bin/shardraft deploy install 10.0.0.{number} {'--found' * (number in HOSTS)}")
     site.await_health()
-    steps, check = blocks("rollout.md", "An upgrade")[:2]
+    steps, check = blocks("upgrading.md", "Rolling upgrades")
     *building, update, rollout = steps.splitlines()
     assert building == ["pip install .", "make wheel"]  # The fixture has done both.
-    assert "0.6.0" in site.operator.run(check)
+    assert "0.6.0" in site.await_success(check)
     with site.checked_load(python=old):
         site.operator.run(update)
         site.with_ssh(rollout)
         site.await_success(check)
-    status = site.operator.run(check)
+    status = site.await_success(check)
     assert site.version in status
     assert "0.6.0" not in status
     for number in MACHINES:
@@ -241,31 +115,54 @@ def test_a_deployment_of_an_earlier_version_is_upgraded_under_load(site, built, 
         assert all(program.startswith(f"/opt/shardraft/{site.version}-") for program in programs)
 
 
+def prepare_by_hand(site, built, number):
+    package, _, _ = blocks("deployment.md", "systemd")
+    machine = site.boot(number, built / "venv")
+    for directory in ("deploy-pki", "examples", "dist"):
+        site.network.copy(directory, number)
+    machine.run(package)
+    return machine
+
+
+def set_up_hosts_by_hand(site, built):
+    _, host, check = blocks("deployment.md", "systemd")
+    site.operator.run("\n".join(fenced_lines("deployment.md", "shardraft certificates")))
+    for number in HOSTS:
+        machine = prepare_by_hand(site, built, number)
+        examples = machine.root / "root/examples/deploy"
+        text = re.sub(
+            r"(host-|machine-|(?:LISTEN|HTTP)=10.0.0.)1", rf"\g<1>{number}", (examples / "host-1.env").read_text()
+        )
+        (examples / f"host-{number}.env").write_text(text + "SHARDRAFT_HOST_SHARDS=3\n")
+        machine.run("editor() { :; }\n" + re.sub(r"(host[-@])1", rf"\g<1>{number}", host))
+    site.await_success(check)
+
+
 def set_up_by_hand(site, built):
-    page = (ROOT / "docs/deployment.md").read_text()
-    site.operator.run("\n".join(re.findall(r"^shardraft certificates .*", page, re.M)))
+    learner, check = blocks("deployment.md", "A learner")
+    set_up_hosts_by_hand(site, built)
     (site.home / "deploy-pki/ops/endpoints").write_text("10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400")
-    package, host, learner = blocks("deployment.md", "systemd")[:3]
-    for number in MACHINES:
-        machine = site.boot(number, built / "venv")
-        site.network.copy("deploy-pki", number)
-        site.network.copy("examples", number)
-        script = package.partition("\n")[2] + (host if number in HOSTS else learner)
-        if number in HOSTS:
-            examples = machine.root / "root/examples/deploy"
-            text = re.sub(
-                r"(host-|machine-|(?:LISTEN|HTTP)=10.0.0.)1", rf"\g<1>{number}", (examples / "host-1.env").read_text()
-            )
-            (examples / f"host-{number}.env").write_text(text + "SHARDRAFT_HOST_SHARDS=3\n")
-            script = re.sub(r"(host[-@])1", rf"\g<1>{number}", script)
-        machine.run(f"editor() {{ :; }}\n{script}")
-    site.await_success("shardraft health --certificates deploy-pki/ops")
+    prepare_by_hand(site, built, 4).run(f"editor() {{ :; }}\n{learner}")
+    site.await_success(f"{check.strip()} | grep ' 101 '")
     eventually(lambda: site.network[4].unit("shardraft-learner@101", "ActiveState") == "active", within_seconds=300)
+
+
+def test_a_gateway_daily_backups_and_an_archiver_are_set_up_by_hand(site, built):
+    gateway, gateway_check = blocks("deployment.md", "A separate gateway")
+    timer, first_backup = blocks("backup.md", "Daily backups")
+    _, _, archiver = blocks("undo.md", "Running an archiver")
+    set_up_hosts_by_hand(site, built)
+    machine = prepare_by_hand(site, built, 4)
+    machine.run(f"editor() {{ :; }}\n{gateway}")
+    site.await_success(gateway_check, machine)
+    machine.run(timer + first_backup)
+    assert machine.unit("shardraft-backup.timer", "ActiveState") == "active"
+    site.await_success(archiver, machine)
 
 
 def test_a_cluster_that_was_set_up_by_hand_is_adopted_under_load(site, built):
     set_up_by_hand(site, built)
-    describing, installing = blocks("adoption.md")[:2]
+    describing, installing = blocks("adoption.md", "Adopting a cluster")
     (collect, adopt), (rollout, check) = describing.splitlines(), installing.splitlines()
     with site.checked_load(certificates="deploy-pki/ops"):
         site.with_ssh(collect)
@@ -287,3 +184,183 @@ def test_a_cluster_that_was_set_up_by_hand_is_adopted_under_load(site, built):
         site.await_success(check)
     assert site.network[1].run("stat -c %U:%G /etc/shardraft/host-1 /etc/shardraft/gateway") == "root:shardraft\n" * 2
     assert json.loads((site.home / "prod/cluster.json").read_text())["shards"] == 3
+
+
+def test_a_machine_is_installed_without_the_rollout(site):
+    (steps,) = blocks("machine-installation.md", "Installing a machine")
+    site.operator.run(INIT)
+    machine = site.boot(1)
+    site.network.copy("prod/10.0.0.1", 1)
+    shutil.copy(*site.home.glob("dist/*.whl"), machine.root / "root")
+    assert "awaits its peers" in machine.run(steps)
+
+
+def found_with_two_learners(site):
+    site.operator.run(f"{INIT} --shards 3")
+    for number in HOSTS:
+        (site.home / f"prod/10.0.0.{number}/config.toml").write_text(QUICK_PLANNER)
+        variable = "SHARDRAFT_HOST_CONFIG=/etc/shardraft/config.toml"
+        site.operator.run(f"echo {variable} >> prod/10.0.0.{number}/host-{number}.env")
+    site.boot_with_wheel(*HOSTS, 4, 5)
+    site.follow(FOUNDING.removeprefix("make wheel\n"), DECLARING)
+
+
+def add_archiver(site):
+    adding, check, _ = blocks("undo.md", "Running an archiver")
+    site.follow(adding, check)
+
+
+def await_three_voters(site, hosts):
+    """Wait until every shard has three voters, all of them among ``hosts``."""
+
+    def is_placed():
+        answer = site.operator.attempt("shardraft shards --json --certificates prod/ops 2> /dev/null")
+        voters = [json.loads(each) for each in re.findall(r'"voters": (\[.*?\])', answer.stdout, re.S)]
+        return voters and all(len(each) == 3 and set(each) <= hosts for each in voters)
+
+    eventually(is_placed, within_seconds=300)
+
+
+def restart_and_shrink(site):
+    spare, restart, finish = blocks("maintenance.md", "Rolling restarts")
+    (shrink,) = blocks("disks.md", "Reclaiming disk space")
+    for work in (restart, shrink):
+        before = site.network[2].unit("shardraft-host@2", "InvocationID")
+        site.follow(spare)
+        site.network[2].run(work)
+        site.follow(finish)
+        assert site.network[2].unit("shardraft-host@2", "InvocationID") != before
+    assert " away " not in site.follow("shardraft hosts")
+
+
+def repair_host_3(site):
+    start, check = blocks("recovery.md", "A process is down or behind")
+    (rejoin,) = blocks("disks.md", "A dead disk")
+    site.network[3].run("systemctl stop shardraft-host@3")
+    assert "Stopped" in site.network[3].run(start)
+    site.follow(check)
+    site.network[3].run("systemctl stop shardraft-host@3; rm -r /var/lib/shardraft/3")
+    assert "has caught up" in site.follow(rejoin)
+
+
+def add_processes_and_empty_one(site):
+    raising, check = blocks("many-cores.md", "More processes")
+    (emptying,) = blocks("many-cores.md", "One damaged process")
+    (rejoin,) = blocks("disks.md", "A dead disk")
+    site.follow(raising)
+    assert {"1001", "1002", "1003"} <= set(site.follow(check).split())
+    site.network[2].run(emptying)
+    assert site.network[2].run("ls -A /var/lib/shardraft/2") == "host-1002\n"
+    site.follow(rejoin.replace("10.0.0.3", "10.0.0.2"))
+
+
+def test_machines_are_restarted_repaired_and_given_more_processes_under_load(site):
+    found_with_two_learners(site)
+    with site.checked_load():
+        restart_and_shrink(site)
+        repair_host_3(site)
+        add_processes_and_empty_one(site)
+
+
+def test_a_host_is_replaced_and_a_learner_is_removed_under_load(site):
+    adding, added = blocks("shards.md", "Adding hosts")
+    removing, removed = blocks("maintenance.md", "Replacing and removing hosts")
+    (removing_learner,) = blocks("maintenance.md", "Removing a learner")
+    found_with_two_learners(site)
+    site.boot_with_wheel(6)
+    with site.checked_load():
+        assert "10.0.0.6:7400" in site.follow(adding, added)
+        site.follow(removing)
+        uninstall(site.network[3], "3")
+        assert "10.0.0.3:" not in site.follow(removed)
+        await_three_voters(site, {1, 2, 4})
+        uninstall(site.network[5], "102")
+        site.follow(removing_learner)
+    assert "102" not in site.follow("shardraft expect")
+
+
+def add_client(site):
+    (adding,) = blocks("deployment.md", "Changing the cluster")
+    (using,) = blocks("deployment.md", "A client's directory")
+    (request,) = blocks("tls.md", "HTTP")
+    site.follow(adding)
+    program = "from shardraft_router.blocking import open_router; print(open_router().get('shop/color'))"
+    (site.home / "app.py").write_text(program)
+    assert "b'blue'" in site.operator.run(using)
+    assert "blue" in site.operator.run("cd prod\n" + request.replace("kv.example.org", "10.0.0.1"))
+
+
+def test_a_client_is_added_and_certificates_are_renewed_revoked_and_replaced_under_load(site):
+    renewing, renewed = blocks("tls.md", "Renewing")
+    revoking, distributing = blocks("revocation.md", "After a leak")
+    rotation, installing = blocks("deployment-credentials.md", "Replacing the CA")
+    found_with_two_learners(site)
+    installed = site.network[1].root / "etc/shardraft/host-1"
+    before, files = site.invocations(), {name: (installed / name).read_text() for name in ("tls.crt", "ca.crt")}
+    with site.checked_load():
+        add_client(site)
+        site.follow(renewing, renewed)
+        assert (installed / "tls.crt").read_text() != files["tls.crt"]
+        site.operator.run("cp -a prod/shop leaked")
+        assert "revocation list" not in site.follow(revoking, distributing).rpartition("healthy")[2]
+        site.await_success("shardraft get shop/color --certificates leaked --timeout 3 2>&1 | grep revoked")
+        for step in rotation.splitlines(keepends=True):
+            site.follow(step, installing)
+    assert files["ca.crt"] not in (installed / "ca.crt").read_text()
+    assert "blue" in site.operator.run("shardraft get shop/color --certificates prod/shop")
+    assert site.invocations() == before
+
+
+def undo_a_deletion(site):
+    (undo,) = blocks("undo.md", "Undoing a mistake")
+    archiver = site.network[4]
+    site.follow("shardraft put customers/7 Ada\nshardraft delete --prefix customers/ --yes")
+    site.await_success("shardraft history customers/7 --from /var/lib/shardraft-archive | grep -w delete", archiver)
+    (archiver.root / "root/undo.sh").write_text(undo)
+    archiver.run("echo y | script --quiet --return --command 'sh -e undo.sh' /dev/null")  # It asks on a terminal.
+    assert "Ada" in site.follow("shardraft get customers/7")
+
+
+def restore(site):
+    stopping, restoring, emptying, check = blocks("backup.md", "Restore")
+    ticket = ""
+    for number in HOSTS:
+        site.network.copy("monday.backup", number)
+        site.network[number].run(f"id={number}\n{stopping}")
+    for number in HOSTS:
+        output = site.network[number].run(f"id={number} processes=1 ticket={ticket}\n{restoring}")
+        ticket = ticket or re.findall(r"--ticket (\w+)", output)[0]
+    moved = re.findall(r"/var/lib/(\S+)\.stranded-1", site.follow(emptying))
+    assert set(moved) == {"shardraft/101", "shardraft/102", "shardraft-archive"}
+    site.follow(check)
+
+
+def test_a_deletion_is_undone_and_a_backup_is_restored_with_learners_and_an_archiver(site):
+    (emptying,) = blocks("disks.md", "Emptying a full disk")
+    (declaring,) = blocks("expectations.md", "Expected learners and archives")
+    found_with_two_learners(site)
+    add_archiver(site)
+    undo_a_deletion(site)
+    site.follow("shardraft put junk/1 value\n", *fenced_lines("backup.md", "shardraft backup monday"))
+    site.follow(emptying)
+    assert "junk/1" not in site.follow("shardraft scan junk/")
+    restore(site)
+    assert "value" in site.follow("shardraft get junk/1")
+    site.follow(declaring)
+    assert set(re.findall(r"\b10\d\b", site.follow("shardraft expect"))) == {"101"}
+
+
+def test_a_cluster_that_has_lost_two_machines_is_recovered_with_learners_and_an_archiver(site):
+    plan, recovery, replacing, check = blocks("recovery.md", "A majority is lost")
+    found_with_two_learners(site)
+    add_archiver(site)
+    site.follow("shardraft put lasting value")
+    site.await_success("shardraft get lasting --stale")  # A learner answers, so a survivor has the write.
+    site.boot_with_wheel(6, 7)
+    for number in (2, 3):
+        site.network[number].run(f"systemctl kill --signal KILL shardraft-host@{number}; systemctl stop 'shardraft-*'")
+    site.await_success(f"{plan.strip()} 2>&1 | grep -- '--lost 2,3'")
+    site.follow(recovery, replacing)
+    await_three_voters(site, {1, 4, 5})
+    site.follow(check)
+    assert "value" in site.follow("shardraft get lasting")

@@ -1,4 +1,4 @@
-"""Part of ``make test-deploy``: runs the manual's ``deploy`` commands on machines with real systemd. Needs root.
+"""Part of ``make test-deploy``: runs ``deploy install`` and its failures on machines with real systemd. Needs root.
 
 INSTALLATION may name a virtual environment of /usr/bin/python3 with shardraft, which saves building one.
 """
@@ -19,19 +19,12 @@ from cryptography.hazmat.primitives import hashes, serialization
 
 from tests.deploy.containers import Network
 from tests.deploy.load import COUNTERS
+from tests.deploy.manual import fenced_lines
 from tests.eventually import eventually
 from tests.rules import ROOT
 
-MANUAL = (ROOT / "docs" / "deployment.md").read_text()
-INSTALLING = (ROOT / "docs" / "machine-installation.md").read_text()
 CAUGHT_UP = "is up, and has caught up"
 QUICK_PLANNER = "[planner]\nsettle_ms = 1000\nmanual_ms = 1000\n"
-
-
-def command(page, pattern):
-    """Return the first command of a page that matches ``pattern``. The tests are root, and need no sudo."""
-    lines = re.findall(r"^(?:    |(?=shardraft ))(?:sudo )?(.*?)(?: +#.*)?$", page, re.M)
-    return next(line for line in lines if re.search(pattern, line))
 
 
 @pytest.fixture(scope="module")
@@ -61,8 +54,7 @@ class Site:
 
     def start_install(self, number, options=""):
         self.network.copy(f"prod/10.0.0.{number}", number)
-        line = command(MANUAL, r"deploy install 10.0.0.4$").replace("10.0.0.4", f"10.0.0.{number}")
-        return self.network[number].start(f"umask 077; {line} {options}")
+        return self.network[number].start(f"umask 077; shardraft deploy install 10.0.0.{number} {options}")
 
     def install(self, *numbers, options="", expected=0):
         """Install the machines at the same time, and return their outputs."""
@@ -95,8 +87,7 @@ class Site:
             file.write(f"SHARDRAFT_HOST_{line}\n")
 
     def await_health(self):
-        line = command(MANUAL, "prod/ops shardraft health")
-        eventually(lambda: self.operator.attempt(line).returncode == 0, within_seconds=300)
+        eventually(lambda: self.ops("health").returncode == 0, within_seconds=300)
 
     def lose_disk(self, number):
         unit = self.unit_of(number)
@@ -127,13 +118,14 @@ def site(installation, monkeypatch):
 
 
 def found(site):
-    site.operator.run(f"{command(MANUAL, 'deploy init')} --archiver 10.0.0.2 --tokens")
+    (init,) = fenced_lines("deployment.md", "shardraft deploy init")
+    site.operator.run(f"{init} --archiver 10.0.0.2 --tokens")
     for number in (1, 2, 3):
         site.add_settings(number, QUICK_PLANNER)
     steps = site.install(1, options="--found --dry-run")
     assert "useradd" in steps
     site.network[1].run("! id shardraft && test ! -e /etc/shardraft && test ! -e /var/lib/shardraft")
-    assert "awaits its peers" in site.network[1].run(command(MANUAL, "deploy install .* --found"))
+    assert "awaits its peers" in site.network[1].run("shardraft deploy install 10.0.0.1 --found")
     site.install(2, options="--found")
     site.install(3, options="--found")
     assert all(CAUGHT_UP in output for output in site.install(4, 5))
@@ -172,7 +164,7 @@ def kill_one_process(site):
 
 
 def renew(site, machines):
-    site.operator.run(command(MANUAL, "deploy update .* --renew"))
+    site.operator.run("shardraft deploy update prod --renew all")
     before, log = site.invocations(*machines), "journalctl | grep -c certificates-loaded"
     loaded = int(site.network[1].run(log))
     assert all("systemctl reload" in output for output in site.install(*machines))
@@ -186,22 +178,25 @@ def replace_disk(site, number):
     assert "deploy install with --rejoin" in site.install(number, expected=1)
     assert (machine.unit(unit, "ActiveState"), machine.unit(unit, "ExecMainStatus")) == ("failed", "2")
     assert machine.run(f"ls /var/lib/shardraft/{site.id_of(number)}") == ""
-    assert CAUGHT_UP in machine.run(command(INSTALLING, "install .* --rejoin").replace("10.0.0.3", f"10.0.0.{number}"))
+    assert CAUGHT_UP in machine.run(f"shardraft deploy install 10.0.0.{number} --rejoin")
     assert not list(machine.root.glob("var/lib/shardraft/**/permit"))
     site.await_health()
 
 
 def restore(site, hosts, learners):
+    """``install`` gives the files that root has restored to the service, and finds what is stranded."""
     assert site.ops("backup monday.backup").returncode == 0
     for number in hosts:
-        stop, move = command(INSTALLING, "^systemctl stop"), command(INSTALLING, "^mv ")
-        site.network[number].run(f"id={site.id_of(number)}; {stop}; {move}")
+        data = f"/var/lib/shardraft/{site.id_of(number)}"
+        site.network[number].run(f"systemctl stop {site.unit_of(number)}; mv {data} {data}.old")
         assert site.network[number].unit(site.unit_of(number), "ActiveState") == "inactive"
     ticket = ""
     for number in hosts:
         site.network.copy("monday.backup", number)
-        line = command(INSTALLING, "^shardraft restore")
-        output = site.network[number].run(f"id={site.id_of(number)} ticket={ticket}; {line}")
+        line = "shardraft restore monday.backup --id $id --processes 2 --data-dir /var/lib/shardraft/$id"
+        output = site.network[number].run(
+            f"id={site.id_of(number)} ticket={ticket}; {line} ${{ticket:+--ticket $ticket}}"
+        )
         ticket = ticket or re.findall(r"--ticket (\w+)", output)[0]
     assert "awaits its peers" in site.install(hosts[0])
     assert "moves that archive aside" in site.install(2, expected=1)
@@ -222,14 +217,14 @@ def test_a_cluster_is_founded_enlarged_renewed_repaired_and_restored(site):
     check_sandbox(site)
     hosts, learners = (1, 2, 3, 6), (4, 5)
     with site.checked_load() as total:
-        site.operator.run(command(MANUAL, "deploy update .* --host"))
+        site.operator.run("shardraft deploy update prod --host 10.0.0.6")
         site.add_settings(6, QUICK_PLANNER)
         assert "omit --found" in site.install(6, options="--found", expected=2)
         assert CAUGHT_UP in site.install(6)
-        site.operator.run(command(MANUAL, "deploy update .* --client"))
+        site.operator.run("shardraft deploy update prod --client shop=write:shop/")
         site.operator.run("shardraft put shop/color blue --certificates prod/shop")
-        assert "blue" in site.operator.run(command(MANUAL, "^shardraft get shop/color"))
-        site.operator.run(command(MANUAL, "deploy update .* --processes"))
+        assert "blue" in site.operator.run("shardraft get shop/color --certificates prod/shop")
+        site.operator.run("shardraft deploy update prod --processes 2")
         assert all("systemctl restart" in output and CAUGHT_UP in output for output in site.install(*hosts))
         kill_one_process(site)
         renew(site, (*hosts, *learners))
@@ -355,7 +350,7 @@ def renew_expired_certificates(site):
         expire(site, site.network[number].root / f"etc/shardraft/host-{number}/tls.crt")
         site.network[number].run(f"systemctl restart {site.unit_of(number)}")
     eventually(lambda: site.ops("health").stdout.count("has expired") >= 3, within_seconds=300)
-    site.operator.run(command(MANUAL, "deploy update .* --renew"))
+    site.operator.run("shardraft deploy update prod --renew all")
     assert re.search("host 1 is running, and awaits its peers.*the archiver awaits its peers", site.install(1))
     site.add_variable(1, "LOG_LEVEL=info")
     assert re.search("systemctl restart.*awaits its peers", site.install(1), re.S)

@@ -1,0 +1,34 @@
+"""Reads the procedures of the manual, so that tests run their commands as printed.
+
+Commands for real machines are indented blocks. A test unpacks all blocks of a section, and names those that it runs::
+
+    spare, restart, finish = blocks("maintenance.md", "Rolling restarts")
+
+``tests/deploy/test_procedures.py`` finds these assignments, and fails for a block that no test runs.
+"""
+
+import re
+import textwrap
+
+from tests.rules import ROOT
+
+_FENCED = re.compile(r"^```.*?^```", re.DOTALL | re.MULTILINE)
+_INDENTED = re.compile(r"(?<=\n\n)(?:    .*\n)+")
+
+
+def sections(page):
+    """Return the indented blocks of a page by their nearest heading."""
+    _, *parts = re.split(r"^#+ (.+)$", _FENCED.sub("", (ROOT / "docs" / page).read_text()), flags=re.MULTILINE)
+    texts = dict(zip(parts[::2], parts[1::2], strict=True))
+    assert 2 * len(texts) == len(parts), f"{page} repeats a heading"
+    return {heading: [textwrap.dedent(block) for block in _INDENTED.findall(text)] for heading, text in texts.items()}
+
+
+def blocks(page, heading):
+    return sections(page)[heading]
+
+
+def fenced_lines(page, start):
+    """Return the lines of a page's fenced blocks that begin with ``start``."""
+    fenced = "\n".join(_FENCED.findall((ROOT / "docs" / page).read_text()))
+    return [line for line in fenced.splitlines() if line.startswith(start)]

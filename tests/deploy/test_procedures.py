@@ -1,0 +1,63 @@
+"""Every procedure of the operators' pages is run by a test, and ends with a check."""
+
+import ast
+import re
+from collections import defaultdict
+
+from tests.deploy.manual import sections
+from tests.rules import ROOT
+
+_LISTED = (ROOT / "docs" / "index.md").read_text().split("## Setting up a cluster")[1].split("## Examples")[0]
+_FEATURES = {"access-tokens.md", "gateway.md", "learners.md", "logs.md", "metrics.md", "status-page.md", "tunnel.md"}
+"""These pages show the options and the output of a feature, instead of procedures."""
+SECTIONS = {
+    (page, heading): found
+    for page in {"install.md", *re.findall(r"^\| \[.+?\]\((.+?)\)", _LISTED, re.MULTILINE)} - _FEATURES
+    for heading, found in sections(page).items()
+    if found
+}
+NOT_RUN = {
+    ("addresses.md", "First prepare the clients"): "a list of addresses",
+    ("deployment.md", "Docker"): "needs Docker; tests/deploying.py runs the image's command line",
+    ("deployment.md", "Kubernetes"): "needs Kubernetes; tests/deploying.py runs the manifest's command line",
+    ("large-hosts.md", "A long start"): "settings",
+    ("large-hosts.md", "Data larger than memory"): "a query for Prometheus",
+    ("rollout.md", "Rolling out"): "the script that the other procedures run; test_rollout.py compares it",
+    ("tls.md", "Another CA"): "names in certificates",
+    ("undo.md", "Undeleting keys"): "output",
+}
+_CHANGES_SERVICES = re.compile(r"rollout\.sh|systemctl|shardraft recover")
+_CHECK = re.compile(r"shardraft (health|status|tree)|^(curl|df|find|ls) ", re.MULTILINE)
+CONTINUED_ELSEWHERE = {("many-cores.md", "One damaged process")}
+
+
+def blocks_run_by(source):
+    """Yield the section and, for each of its blocks, whether the source uses the name that it unpacks it into."""
+    tree = ast.parse(source)
+    for scope in (tree, *(node for node in tree.body if isinstance(node, ast.FunctionDef))):
+        used = {node.id for node in ast.walk(scope) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load)}
+        for node in scope.body:
+            match node:
+                case ast.Assign([ast.Tuple(names)], ast.Call(ast.Name("blocks"), [page, heading])):
+                    yield (page.value, heading.value), [name.id != "_" and name.id in used for name in names]
+
+
+def test_every_block_of_a_procedure_is_run_by_a_test():
+    run = defaultdict(set)
+    for path in (ROOT / "tests" / "deploying.py", *ROOT.glob("tests/deploy/*under_systemd.py")):
+        for section, uses in blocks_run_by(path.read_text()):
+            assert len(uses) == len(SECTIONS[section]), f"{path.name} expects other blocks in {section}"
+            run[section].update(index for index, is_used in enumerate(uses) if is_used)
+    skipped = {section for section, found in SECTIONS.items() if len(run[section]) < len(found)}
+    assert skipped == set(NOT_RUN), "run each block; see tests/deploy/manual.py"
+
+
+def test_a_block_that_is_unpacked_but_not_used_does_not_count():
+    source = "def test():\n    first, second, _ = blocks('page.md', 'Heading')\n    run(first)"
+    assert list(blocks_run_by(source)) == [(("page.md", "Heading"), [True, False, False])]
+
+
+def test_a_procedure_that_changes_services_ends_with_a_check():
+    parts = {section: _CHANGES_SERVICES.split("".join(found)) for section, found in SECTIONS.items()}
+    unchecked = {section for section, (*earlier, last) in parts.items() if earlier and not _CHECK.search(last)}
+    assert unchecked - NOT_RUN.keys() == CONTINUED_ELSEWHERE
