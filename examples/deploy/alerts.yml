@@ -87,11 +87,10 @@ groups:
           summary: "Process {{ $labels.host }} has {{ $value | humanize1024 }}B of disk space left."
           description: "At the limit a host refuses puts, and a learner pauses. Delete keys or other files, or add space."
 
-      # A learner pauses 128 MiB below its quota, or at half of a smaller one.
+      # Earlier versions report only the quota.
       - alert: ShardraftStateNearQuota
         expr: >-
-          shardraft_state_used_bytes / (shardraft_state_quota_bytes
-          - (shardraft_tree_tier > bool 0) * clamp_max(shardraft_state_quota_bytes / 2, 2^27)) >= 0.8
+          shardraft_state_used_bytes / (shardraft_state_limit_bytes or shardraft_state_quota_bytes) >= 0.8
         for: 15m
         labels: {severity: warning}
         annotations:

@@ -51,7 +51,8 @@ _MACHINE_CODES: Final = ("host-unreachable", "replicas-missing")
 _STALLED_REMEDY: Final = "start the hosts that are down; for those that are running, see their own findings"
 _TOGETHER_REMEDY: Final = "stop fewer hosts at a time; `shardraft shards` shows the voters of each shard"
 _QUOTA_REMEDY: Final = "delete keys, raise state_bytes_max under [limits] and restart the process, or add a host"
-_NO_DELETES_REMEDY: Final = "add the disk space that the reason names, or replace the host"
+_NO_DELETES_REMEDY: Final = "add the disk space that the reason names"
+_SMALLER_DISK_REMEDY: Final = "add space until its disk is as large as the other voters', and remove other files"
 _SPACE_FIRST_REMEDY: Final = "first make space on that host; `shardraft health` says how much it needs"
 _REMEDIES: Final = {
     "cluster-unreachable": "check the endpoints and certificates, and that the hosts are running",
@@ -139,7 +140,7 @@ def health_of(
     else:
         findings = [*_leaderless(view.shards, contact), *_unreachable(view, contact), *_replicas(view, contact)]
         findings += [*_of_learners(view), *stranded_findings(view), *_failed_links(view), *_few_voters(view)]
-    findings += [finding for reply in view.processes for finding in _of_process(reply)]
+    findings += [finding for reply in view.processes for finding in _of_process(reply, view)]
     findings += [
         *_refusing_shards(view),
         *conflict_findings(view),
@@ -467,7 +468,7 @@ def _dominant_shard(state: ClusterState) -> Iterator[Finding]:
         yield _finding("warning", "shard-dominant", reason, (), [shard.shard])
 
 
-def _of_process(reply: StatusReply) -> Iterator[Finding]:
+def _of_process(reply: StatusReply, view: ClusterView) -> Iterator[Finding]:
     name, hosts, readiness = f"{'learner' if reply.tier else 'host'} {reply.host}", [reply.host], reply.readiness
     if readiness.ready is None:
         reason = f"{name} runs version {reply.version}, which does not report readiness"
@@ -482,7 +483,7 @@ def _of_process(reply: StatusReply) -> Iterator[Finding]:
             "degraded" if reply.room.refused else "warning", "disk-space", describe_disk_status(reply), hosts
         )
         if reply.room.refused is Refused.WRITES:
-            finding = attrs.evolve(finding, remedy=_NO_DELETES_REMEDY)
+            finding = attrs.evolve(finding, remedy=_no_deletes_remedy(reply.host, view))
         yield attrs.evolve(finding, remedy=_QUOTA_REMEDY) if reply.room.is_at_quota else finding
     if dict(reply.counters).get("outdated_backup"):
         reason = f"an older version took a backup from {name} in the last day; it may contain partial transactions"
@@ -492,6 +493,18 @@ def _of_process(reply: StatusReply) -> Iterator[Finding]:
     elif dict(reply.counters).get("certificate_warning"):
         reason = f"the certificate of {name} expires soon or failed to reload; its log says why"
         yield _finding("warning", "certificate", reason, hosts)
+
+
+def _no_deletes_remedy(host: HostId, view: ClusterView) -> str:
+    shards = [shard for shard in view.shards if host in shard.voting]
+    writing = {reply.host for reply in view.hosts if reply.room.refused is not Refused.WRITES}
+    if not any(shard.voting & writing for shard in shards):
+        return _NO_DELETES_REMEDY
+    # The host must also store the writes that it has missed, and cannot know their size.
+    with_space = {reply.host for reply in view.hosts if not reply.room.reason}
+    if all(shard.is_quorum(shard.voting & with_space) for shard in shards):
+        return f"{_SMALLER_DISK_REMEDY}; or {_replacement(host)}"
+    return _SMALLER_DISK_REMEDY
 
 
 def _unready(reply: StatusReply, code: str, reason: str) -> Finding:

@@ -12,6 +12,7 @@ import attrs
 
 from shardraft.admin.findings import Finding
 from shardraft.admin.view import ClusterView
+from shardraft.config import Limits
 from shardraft.reporting import size_in_words
 from shardraft.requests.admin import StatusReply, named
 
@@ -21,10 +22,12 @@ DISK_SHARE_PERCENT_MIN: Final = 25
 """With a smaller share of its disk, the store is not what fills it. Such a disk may stay nearly full for years."""
 DISK_LEFT_BYTES_MIN: Final = 1 << 30
 """With less space left, a nearly full disk is reported whatever fills it."""
-LEARNER_RESERVE_BYTES: Final = 128 << 20
-"""Equals the constant of that name in ``host.disk_space``, which this package must not import."""
+_DISK_RESERVE_BYTES: Final = Limits().disk_free_bytes_min
 
 DISK_REMEDY: Final = "delete keys, remove other files from that disk, or add disk space"
+_SHRINK_REMEDY: Final = (
+    "remove other files from that disk, add disk space, or stop the process and run `shardraft shrink`"
+)
 _QUOTA_REMEDY: Final = "delete keys, or raise state_bytes_max under [limits] and restart the process"
 _SESSIONS_REMEDY: Final = (
     "make short-lived programs close their routers, and wait five minutes for the abandoned sessions; "
@@ -129,11 +132,9 @@ def _of_resource(reply: StatusReply, gauges: Mapping[str, int], resource: _Resou
 
 
 def _quota(reply: StatusReply, gauges: Mapping[str, int]) -> Iterator[Finding]:
-    used, quota = gauges.get("state_used_bytes"), gauges.get("state_quota_bytes")
-    if used is None or quota is None:
-        return
-    limit = quota - min(LEARNER_RESERVE_BYTES, quota // 2) if reply.tier else quota
-    if _is_near(used, limit):
+    # Earlier versions report only the quota.
+    used, limit = gauges.get("state_used_bytes"), gauges.get("state_limit_bytes", gauges.get("state_quota_bytes"))
+    if used is not None and limit is not None and _is_near(used, limit):
         amounts = f"{size_in_words(used)} of the {size_in_words(limit)}"
         reason = f"{_name_of(reply)} uses {amounts} that its quota allows (state_bytes_max); {_consequence(reply)}"
         yield Finding("warning", "quota-low", reason, _QUOTA_REMEDY, (reply.host,))
@@ -147,6 +148,8 @@ def _disk(reply: StatusReply, gauges: Mapping[str, int]) -> Iterator[Finding]:
     if _is_near(size - left, size) and (100 * used >= DISK_SHARE_PERCENT_MIN * size or left < DISK_LEFT_BYTES_MIN):
         # Deleting all keys would not help if other files fill the disk.
         remedy = "remove other files from that disk, or add disk space" if _is_near(size - limit, size) else DISK_REMEDY
+        if gauges.get("state_free_bytes", 0) > left + _DISK_RESERVE_BYTES:
+            remedy = _SHRINK_REMEDY  # The state file has room, so only the file system is short of space.
         reason = (
             f"{_name_of(reply)} has {size_in_words(max(0, left))} left above its disk reserve, "
             f"and its data takes {size_in_words(used)} of {size_in_words(size)}; {_consequence(reply)}"

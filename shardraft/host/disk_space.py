@@ -15,12 +15,11 @@ from typing import Final
 
 from shardraft.errors import Overloaded, ShardraftError
 from shardraft.host.context import HostContext
-from shardraft.host.free_space import BUFFERS_PER_ROOM, ENTRY_GROWTH, FreeSpace, in_whole_mib
+from shardraft.host.free_space import BUFFERS_PER_ROOM, ENTRY_GROWTH, FreeSpace, in_whole_mib, state_limit_bytes
 from shardraft.host.replica import Replica
 from shardraft.host.turn import DiskSpaceLogEvent, DiskUsage
 from shardraft.host.voter import Voter
 from shardraft.kv.commands import PUT, PUT_EXPIRING, Batch
-from shardraft.kv.transactions.steps import Status
 from shardraft.raft.entry import EntryKind
 from shardraft.raft.messages import AppendEntries
 from shardraft.requests import DiskStatus, Refused, WriteRequest
@@ -33,13 +32,9 @@ _STATE_SHARE_REGAINED: Final = 16
 """After the stored state has reached ``state_bytes_max``, it counts as full until 1/16 of that limit is free again, or
 ``disk_regained_bytes`` if that is less.
 """
-LEARNER_RESERVE_BYTES: Final = 128 << 20
-"""A learner pauses this far below its quota, or at half of a smaller one.
-
-Half of the reserve is for the entries that it has already received, and half for its last flush and merge.
-"""
 FLUSH_RETRY_MS: Final = 50
 """The retry delay for a write that must only wait for a flush."""
+MUST_FLUSH: Final = "has too little disk space for more writes until it has flushed"
 COMMIT_US_MAX: Final = 5_000_000
 """If a commit waits this long for followers that are low on disk space, the leader assumes that they have paused."""
 _UNLIMITED_BYTES: Final = 1 << 60
@@ -60,8 +55,7 @@ class DiskSpaceMonitor:
         self._flusher = context.flusher
         self._outbox = context.outbox
         self._touch = context.touch
-        reserve_bytes = min(LEARNER_RESERVE_BYTES, self._limits.state_bytes_max // 2)
-        self._reserve_bytes = 0 if self._learner is None else reserve_bytes
+        self._state_limit_bytes = state_limit_bytes(self._limits, self._learner is not None)
         self._space = FreeSpace(DiskUsage(_UNLIMITED_BYTES), self._limits)
         self._disk_is_low = False
         self._state_is_full = False
@@ -106,7 +100,7 @@ class DiskSpaceMonitor:
         self._entries_fit = not cannot_flush and space.for_following() >= 0
         if self._missed:
             self._set_missed([shard for shard in self._voters if shard in self._missed and not self._entries_fit])
-        state_bytes_max = limits.state_bytes_max - self._reserve_bytes
+        state_bytes_max = self._state_limit_bytes
         if self._state_is_full:
             state_bytes_max -= min(limits.disk_regained_bytes, state_bytes_max // _STATE_SHARE_REGAINED)
         self._state_is_full = usage.state_bytes >= state_bytes_max
@@ -128,7 +122,8 @@ class DiskSpaceMonitor:
         if self._learner is not None:
             # A paused learner applies the entries that it has while they fit, because a recovery waits for them.
             room_bytes = self._limits.state_bytes_max - usage.state_bytes
-            bytes_max = 0 if room_bytes < self._reserve_bytes // 2 else min(bytes_max, room_bytes // BUFFERS_PER_ROOM)
+            reserve_bytes = self._limits.state_bytes_max - self._state_limit_bytes
+            bytes_max = 0 if room_bytes < reserve_bytes // 2 else min(bytes_max, room_bytes // BUFFERS_PER_ROOM)
         self._flusher.limit_flushes(bytes_max, self._space.flush_bytes_max())
 
     def notify(self, voter: Voter, now_us: int) -> None:
@@ -167,16 +162,18 @@ class DiskSpaceMonitor:
             error = self._refusal(voter, True, 0)
         if error is None:
             self._unflushed_bytes += len(request.payload)
+        else:
+            self._outbox.counters.disk_refusals += 1
         return error
 
-    def part_refusal(self, voter: Voter, part: Batch) -> Status | None:
+    def part_refusal(self, voter: Voter, part: Batch) -> Overloaded | None:
         """Like ``refusal``, for a shard's part of a transaction before it takes a hold. Later steps always pass."""
         # A refusal aborts the whole transaction, so plain puts wait for a flush first.
         put_bytes_max = self._unflushed_put_bytes_max * 3 // 2
         error = self._refusal(voter, PUT not in part.kinds and PUT_EXPIRING not in part.kinds, put_bytes_max)
         if error is not None:
-            # Routers retry ``FULL`` soon, which suits a wait for a flush.
-            return Status.FULL if error.retry_after_ms == FLUSH_RETRY_MS else Status.NO_DISK_SPACE
+            self._outbox.counters.disk_refusals += 1
+            return error
         self._unflushed_bytes += sum([len(key) for key in part.keys]) + sum([len(value) for value in part.values])
         return None
 
@@ -208,7 +205,7 @@ class DiskSpaceMonitor:
         elif not self._entries_fit or self._must_flush_first(
             self._unflushed_bytes_max if only_deletes or is_leaving else put_bytes_max
         ):
-            text, retry_ms = "has too little disk space for more writes until it has flushed", FLUSH_RETRY_MS
+            text, retry_ms = MUST_FLUSH, FLUSH_RETRY_MS
         return Overloaded(f"host {self._host} {text}", retry_after_ms=retry_ms, shard=voter.shard) if text else None
 
     def accepts_entries(self, voter: Voter, message: AppendEntries) -> bool:
@@ -252,8 +249,8 @@ class DiskSpaceMonitor:
             return ""
         if not self._disk_is_low:
             held, quota = in_whole_mib(usage.state_bytes), in_whole_mib(limits.state_bytes_max)
-            if self._reserve_bytes:
-                usable = in_whole_mib(limits.state_bytes_max - self._reserve_bytes)
+            if self._learner is not None:
+                usable = in_whole_mib(self._state_limit_bytes)
                 return f"its state holds {held}, and a learner pauses at {usable} of a quota of {quota} {AT_QUOTA}"
             return f"its state holds {held} of {quota} {AT_QUOTA}"
         unflushed_bytes = max(self._unflushed_bytes, self._flusher.buffer_bytes) >> 20 << 20
@@ -275,7 +272,7 @@ class DiskSpaceMonitor:
         return DiskStatus(self._free_bytes(usage), refused, reason)
 
     def _free_bytes(self, usage: DiskUsage) -> int:
-        room_bytes = self._limits.state_bytes_max - self._reserve_bytes - usage.state_bytes
+        room_bytes = self._state_limit_bytes - usage.state_bytes
         return max(0, min(self._space.free_bytes, room_bytes))
 
 

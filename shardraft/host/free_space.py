@@ -36,6 +36,17 @@ _BUFFERS_PER_DELETE_RESERVE: Final = 256
 """The write buffer is at least this fraction of ``delete_free_bytes_min``."""
 _SMALL_FLUSH_BYTES: Final = 1 << 20
 """A flush of this size needs no more room than a step of a merge."""
+LEARNER_RESERVE_BYTES: Final = 128 << 20
+"""A learner pauses this far below its quota, or at half of a smaller one.
+
+Half of the reserve is for the entries that it has already received, and half for its last flush and merge.
+"""
+
+
+def state_limit_bytes(limits: Limits, is_learner: bool) -> int:
+    """Return the size of the state at which a host refuses puts, or a learner pauses."""
+    quota_bytes = limits.state_bytes_max
+    return quota_bytes - min(LEARNER_RESERVE_BYTES, quota_bytes // 2) if is_learner else quota_bytes
 
 
 class FreeSpace:
@@ -45,8 +56,8 @@ class FreeSpace:
         self.usage = usage
         self._limits = limits
         self._inside_bytes = usage.unused_bytes - usage.merge_bytes
-        self.free_bytes = usage.disk_bytes + self._inside_bytes + usage.siblings_bytes
-        """The free space on the file system and inside the state files, once the runs are merged."""
+        self.free_bytes = usage.disk_bytes + self._inside_bytes
+        """The free space on the file system and inside this process's state file, once the runs are merged."""
         self._outside_bytes = usage.disk_bytes + usage.processes * min(0, self._inside_bytes)
         """The free space on the file system alone, once the runs are merged."""
 
@@ -78,11 +89,14 @@ class FreeSpace:
     def for_puts(self, is_learner: bool = False, was_low: bool = False) -> int:
         """Return the room until the process is low on disk space. If it ``was_low``, it must first regain a margin."""
         margin_bytes = self._limits.disk_regained_bytes if was_low else 0
-        outside_bytes_min = max(self.outside_bytes_min, self._limits.delete_free_bytes_min)
-        return min(
-            self.free_bytes - self.reserve_bytes(is_learner) - margin_bytes,
-            self._outside_bytes - outside_bytes_min - margin_bytes // 8,
-        )
+        return min(self._total_room(is_learner) - margin_bytes, self._outside_room() - margin_bytes // 8)
+
+    def _total_room(self, is_learner: bool) -> int:
+        """The processes share one reserve. Otherwise an emptied sibling's file would keep this process low for good."""
+        return self.free_bytes + self.usage.siblings_bytes - self.reserve_bytes(is_learner)
+
+    def _outside_room(self) -> int:
+        return self._outside_bytes - max(self.outside_bytes_min, self._limits.delete_free_bytes_min)
 
     def for_deletes(self) -> int:
         return self._outside_bytes - self._limits.delete_free_bytes_min
@@ -154,7 +168,7 @@ class FreeSpace:
         text = f"its disk has {in_whole_mib(usage.disk_bytes)} left"
         if usage.unused_bytes >> 20:
             text += f" and {in_whole_mib(usage.unused_bytes)} in the state's file"
-            if self.free_bytes >= self.reserve_bytes(is_learner) + self._limits.disk_regained_bytes:
+            if self._total_room(is_learner) >= self._limits.disk_regained_bytes:
                 text += " (which the log and large values may be unable to use; `shardraft shrink` returns them)"
         pending_bytes = usage.processes * (ENTRY_GROWTH - 1) * unflushed_bytes
         missing_mib = -(-(pending_bytes + max(1, -self.for_puts(is_learner, True))) >> 20)
@@ -166,9 +180,14 @@ class FreeSpace:
         data_bytes = usage.state_bytes + usage.merge_bytes
         room_bytes = 0
         if self.for_puts(is_learner) >= 0:
+            room_bytes = self._total_room(is_learner)
+            # Free pages count unless the file system is about to end the puts. Otherwise the warning would outlast the
+            # deletes that it advises, because they free nothing outside the state file.
+            if self._outside_room() < self._limits.disk_regained_bytes // 2:
+                room_bytes = self.for_puts(is_learner)
             # The log gives up its space before puts are refused.
             log_bytes = max(0, usage.log_bytes - self._limits.host_log_bytes_min)
-            room_bytes = (self.free_bytes - self.reserve_bytes(is_learner)) // usage.processes + log_bytes
+            room_bytes = room_bytes // usage.processes + log_bytes
         return {
             "disk_data_bytes": data_bytes,
             "disk_limit_bytes": data_bytes + room_bytes,

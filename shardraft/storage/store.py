@@ -18,7 +18,7 @@ import lmdb
 
 from shardraft.config import Limits
 from shardraft.errors import SnapshotFailed, StorageError
-from shardraft.host.free_space import Emptying, FreeSpace
+from shardraft.host.free_space import Emptying, FreeSpace, state_limit_bytes
 from shardraft.host.ports import Convert, Recovered, RecoveredShard, Tombstone
 from shardraft.host.turn import DiskUsage, LogBatch, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry
@@ -316,7 +316,7 @@ class DiskStore:
         while len(self._state.run_sizes) == RUNS_MAX and (runs := self._fitting_runs()):
             self._state.merge_oldest(runs)
         records = self._state.commit(batch)
-        if self._is_scarce(self._own_usage()):
+        if self._is_scarce(self._measure()):
             budget = SCARCE_MERGE_RATIO * records
             while budget > 0 and (runs := self._fitting_runs()):
                 budget -= self._state.merge_oldest(runs)
@@ -348,7 +348,7 @@ class DiskStore:
 
         Only a single run may use the reserve: the fewer runs a merge has, the less it grows the file for good.
         """
-        usage, sizes = self._own_usage(), self._state.run_sizes
+        usage, sizes = self._measure(), self._state.run_sizes
         room_bytes = FreeSpace(usage, self._limits).for_state_file()
         if not sizes or room_bytes < 0:
             return 0
@@ -378,7 +378,7 @@ class DiskStore:
 
     def _merge_if_urgent(self) -> bool:
         """Do one step of a merge if disk space is scarce, or if reads have requested one."""
-        if self._is_scarce(self._own_usage()):
+        if self._is_scarce(self._measure()):
             runs = self._fitting_runs() if self._state.merging_runs or self._has_quota() else 0
             if runs:
                 self._state.merge_oldest(runs)
@@ -399,7 +399,7 @@ class DiskStore:
 
     def _has_disk_space(self) -> bool:
         """Returns whether work that can wait has room, even if it merges all runs at once."""
-        return self._room_in_state(self._own_usage()) > sum(self._state.run_sizes)
+        return self._room_in_state(self._measure()) > sum(self._state.run_sizes)
 
     def _has_quota(self) -> bool:
         if not self.is_quota_strict:
@@ -493,7 +493,7 @@ class DiskStore:
 
     def _usage_for_snapshots(self) -> DiskUsage:
         try:
-            return self._own_usage()
+            return self._measure()
         except OSError as error:
             raise SnapshotFailed(f"{self.directory} does not say how much is free ({error}): check the disk") from error
 
@@ -505,7 +505,7 @@ class DiskStore:
         if self._shared is not None:
             self._shared.publish(self._state.unused_bytes() - self._state.merge_bytes())
 
-    def _own_usage(self) -> DiskUsage:
+    def _measure(self) -> DiskUsage:
         unused_bytes = self._state.unused_bytes()
         return DiskUsage(
             self._paths.free_bytes(),
@@ -515,20 +515,17 @@ class DiskStore:
             self._state.merge_bytes(),
             size_bytes=shutil.disk_usage(self._paths.path).total,
             processes=1 if self._shared is None else self._shared.processes,
+            siblings_bytes=0 if self._shared is None else self._shared.siblings_bytes(),
             emptied_at_bytes=self._emptying.emptied_at_bytes,
         )
 
     def disk_usage(self) -> DiskUsage:
         """Measure the disk and the store's files, which takes some tens of microseconds."""
-        usage, sizes = self._own_usage(), self._state.run_sizes
+        usage, sizes = self._measure(), self._state.run_sizes
         self._emptying.measured(usage, self._limits)
         room_bytes = FreeSpace(usage, self._limits).for_state_file() + usage.unused_bytes
         merged_bytes = sum(sizes[: max(1, self._state.merging_runs)])
-        return attrs.evolve(
-            usage,
-            must_merge_first=len(sizes) == RUNS_MAX and 2 * merged_bytes > room_bytes,
-            siblings_bytes=0 if self._shared is None else self._shared.siblings_bytes(),
-        )
+        return attrs.evolve(usage, must_merge_first=len(sizes) == RUNS_MAX and 2 * merged_bytes > room_bytes)
 
     def gauges(self, usage: DiskUsage) -> dict[str, int]:
         """Return the metrics of the state, given a recent ``disk_usage``. Those that are unknown are left out."""
@@ -536,6 +533,7 @@ class DiskStore:
             "state_used_bytes": usage.state_bytes,
             "state_free_bytes": usage.unused_bytes,
             "state_quota_bytes": self._limits.state_bytes_max,
+            "state_limit_bytes": state_limit_bytes(self._limits, is_learner=self.is_quota_strict),
             **FreeSpace(usage, self._limits).gauges(is_learner=self.is_quota_strict),
         }
         if (scrubbed_at := self._state.scrubbing.completed_at) is not None:

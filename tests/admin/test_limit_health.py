@@ -3,10 +3,11 @@
 import attrs
 import pytest
 
-from shardraft.admin.limit_health import LEARNER_RESERVE_BYTES, WARNING_PERCENT, limit_findings
+from shardraft.admin.limit_health import WARNING_PERCENT, limit_findings
 from shardraft.admin.view import view_of
 from shardraft.config import Limits
-from shardraft.host import disk_space
+from shardraft.host.free_space import FreeSpace, state_limit_bytes
+from shardraft.host.turn import DiskUsage
 from shardraft.kv.sessions import SessionRecord, SessionTable
 from tests.admin.test_health import cluster, verdict_and_codes
 
@@ -67,11 +68,23 @@ def test_a_resource_is_a_warning_from_80_percent_until_something_is_refused(tier
 
 @pytest.mark.parametrize(("tier", "quota", "limit"), [(0, 1000, 1000), (1, 1128, 1000), (1, 100, 50)])
 def test_the_quota_of_a_learner_ends_where_it_pauses(tier, quota, limit):
-    assert LEARNER_RESERVE_BYTES == disk_space.LEARNER_RESERVE_BYTES
+    gauges = {"state_limit_bytes": state_limit_bytes(Limits(state_bytes_max=quota << 20), is_learner=tier > 0)}
     used = (limit << 20) * WARNING_PERCENT // 100
-    assert findings_with(tier, state_used_bytes=used - 1, state_quota_bytes=quota << 20) == []
-    (finding,) = findings_with(tier, state_used_bytes=used, state_quota_bytes=quota << 20)
+    assert findings_with(tier, state_used_bytes=used - 1, **gauges) == []
+    (finding,) = findings_with(tier, state_used_bytes=used, **gauges)
     assert (finding.severity, finding.code) == ("warning", "quota-low")
+    assert findings_with(tier, state_used_bytes=used, state_quota_bytes=limit << 20) == [finding], "an earlier version"
+
+
+@pytest.mark.parametrize("size", [1024, 100_000])
+def test_a_full_file_system_is_reported_although_the_state_file_has_free_pages(size):
+    usage = DiskUsage(110 << 20, (size - 410) << 20, 290 << 20, size_bytes=size << 20)
+    space = FreeSpace(usage, Limits())
+    assert space.for_puts() > 0
+    (finding,) = findings_with(state_free_bytes=usage.unused_bytes, **space.gauges(is_learner=False))
+    assert finding.code == "disk-low"
+    assert "shardraft shrink" in finding.remedy
+    assert "delete" not in finding.remedy
 
 
 @pytest.mark.parametrize(

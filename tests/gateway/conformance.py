@@ -93,7 +93,7 @@ def test_promtool_fires_each_alert_for_its_own_fault_only(tmp_path: Path) -> Non
     healthy = {series: values for series, values, _ in ALERTS.values()}
     healthy |= {f'shardraft_log_sync_duration_seconds_bucket{{le="{le}"}}': "0+9x40" for le in ("1", "+Inf")}
     healthy["shardraft_gateway_revocation_list_timestamp_seconds{}"] = "5x40"
-    healthy |= {"shardraft_state_quota_bytes{}": "100x40", "shardraft_uptime_seconds{}": "200000x40"}
+    healthy |= {"shardraft_state_limit_bytes{}": "100x40", "shardraft_uptime_seconds{}": "200000x40"}
     healthy |= {"shardraft_disk_data_bytes{}": "20e9x40", "shardraft_disk_size_bytes{}": "100e9x40"}
     healthy |= {"shardraft_shards{}": "8x40", "shardraft_tree_tier{}": "0x40"}
     healthy |= {f"shardraft_{name}_max{{}}": "100x40" for name in ("connections", "watch_bytes", "requests_in_flight")}

@@ -187,6 +187,7 @@ def test_a_burst_between_two_measurements_is_limited_to_what_fits() -> None:
     cluster.run(0.2)
     assert sum(isinstance(reply, WriteReply) for reply in leader.replies) == 5
     assert "until it has flushed" in str(refusal(cluster, leader, 6))
+    assert dict(leader.host.outbox.counters.named({}))["disk_refusals_total"] == 45
     for _ in range(2):  # The first retry may have to request the flush.
         leader.replies.clear()
         send(6)

@@ -54,3 +54,24 @@ def test_puts_resume_in_an_emptied_file_that_had_grown_into_the_reserve():
 def test_processes_divide_the_room_for_unflushed_entries():
     alone, shared = (FreeSpace(DiskUsage(1024 * MIB, processes=count), LIMITS) for count in (1, 4))
     assert alone.unflushed_bytes_max() == 4 * shared.unflushed_bytes_max()
+
+
+def left_bytes(space):
+    gauges = space.gauges(is_learner=False)
+    return gauges["disk_limit_bytes"] - gauges["disk_data_bytes"]
+
+
+def test_the_gauges_show_little_room_before_puts_are_refused():
+    for space in random_spaces():
+        if 0 <= space.for_puts() < 32 * MIB:
+            assert left_bytes(space) <= space.for_puts() + space.usage.log_bytes
+
+
+def test_the_gauges_count_the_free_pages_of_a_file_that_had_filled_the_disk():
+    assert left_bytes(FreeSpace(DiskUsage(150 * MIB, 850 * MIB), LIMITS)) == 744 * MIB
+
+
+def test_the_free_pages_of_siblings_let_puts_resume_but_are_not_reported_as_free():
+    space = FreeSpace(DiskUsage(200 * MIB, 10 * MIB, processes=2, siblings_bytes=900 * MIB), LIMITS)
+    assert space.for_puts() > 0
+    assert space.free_bytes == 210 * MIB

@@ -7,6 +7,7 @@ import pytest
 
 from shardraft.config import Limits
 from shardraft.errors import InvalidArgument, Overloaded, PermissionDenied, TooLarge, WrongShard
+from shardraft.host.disk_space import FLUSH_RETRY_MS
 from shardraft.host.events import DiskSpace, PeerFrameReceived
 from shardraft.host.messages import TransactionMessage
 from shardraft.host.transactions.messages import Receipt, Vote
@@ -253,6 +254,19 @@ def test_low_disk_space_refuses_new_puts_but_lets_a_prepared_transaction_finish(
     assert "shard 2 are low on disk space" in str(cluster.transact(put(cluster.a), put(cluster.b))().error)
     assert isinstance(cluster.transact(put(cluster.b), put(cluster.c))().error, Overloaded)
     assert cluster.transact(put(cluster.a), (DELETE, cluster.b, b"", 1))().result.revisions == (2, 2)
+
+
+@pytest.mark.parametrize("shard", [1, 2], ids=["coordinator", "participant"])
+def test_a_transaction_that_must_wait_for_a_flush_is_refused_for_its_disk(shard):
+    cluster = TransactingCluster(voters_max=1)
+    host = cluster.leader_of(shard).host
+    host.step(DiskSpace(cluster.now_us, DiskUsage(256 << 20)))
+    host.disk_space._unflushed_bytes = host.disk_space._recount_at_bytes = 1 << 30
+    error = cluster.transact(put(cluster.a), put(cluster.b))().error
+    assert "too little disk space for more writes until" in str(error)
+    assert error.retry_after_ms == FLUSH_RETRY_MS
+    counts = [cluster.leader_of(each).host.outbox.counters.disk_refusals for each in (1, 2)]
+    assert counts == [shard == 1, shard == 2]
 
 
 def test_a_pause_delays_only_writing_transactions(cluster):

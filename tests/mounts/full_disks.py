@@ -157,14 +157,18 @@ def test_a_host_and_a_learner_with_smaller_disks_pause_until_space_is_added(stac
     runaway.write_until(lambda: dict(cluster.status(1).counters)["state_used_bytes"] > 1 << 30 and paused(cluster))
     runaway.write()
     assert not cluster.status(3).readiness.ready
-    assert reported(findings, "disk-space", remedy="add the disk space that the reason names").hosts == (3,)
+    assert reported(findings, "disk-space", remedy="its disk is as large as the other voters'").hosts == (3,)
     assert reported(findings, "disk-space", remedy="free disk space on that machine").hosts == (101,)
     for host in (3, 101):
-        disks[host].grow(3000 - DISK_MIB)
+        disks[host].grow(disk_mib(cluster, 1) - disk_mib(cluster, host))
     cleared(findings, "disk-space")
     cluster.wait_until_ready(within_seconds=SECONDS_MAX)
     cluster.processes[1].kill()
     runaway.check_kept()
+
+
+def disk_mib(cluster, host):
+    return dict(cluster.status(host).counters)["disk_size_bytes"] >> 20
 
 
 def paused(cluster):

@@ -8,11 +8,11 @@ from __future__ import annotations
 from typing import Final
 
 from shardraft.errors import Overloaded, ShardraftError, TooLarge, Unavailable, WrongShard
-from shardraft.host.disk_space import RETRY_MS
+from shardraft.host.disk_space import FLUSH_RETRY_MS, MUST_FLUSH, RETRY_MS
 from shardraft.host.pending import Pending
 from shardraft.host.transactions.context import TransactionContext
 from shardraft.host.transactions.held_keys import HELD_RETRY_MS
-from shardraft.host.transactions.messages import OpenListRequest, Receipt, TryPrepare, Vote
+from shardraft.host.transactions.messages import AWAITS_FLUSH, OpenListRequest, Receipt, TryPrepare, Vote
 from shardraft.host.transactions.proposals import Proposals
 from shardraft.host.transactions.restarts import Restarts
 from shardraft.host.transactions.snapshot_reads import SnapshotReads
@@ -386,6 +386,9 @@ class Coordinator:
             # The participant considers the transaction finished, so a forced recovery must have restored the
             # coordinator's record. The participant may already have applied its part.
             self._abort(progress, LOST_RESULT)
+        elif vote.status is Status.FULL and AWAITS_FLUSH in vote.values:
+            text = f"the leader of shard {shard} {MUST_FLUSH}"
+            self._abort(progress, None, Overloaded(text, retry_after_ms=FLUSH_RETRY_MS, shard=self._shard))
         else:
             self._abort(progress, None, refusal_error(vote.status, shard, self._voter))
             if vote.status is Status.WRONG_SHARD:

@@ -123,7 +123,7 @@ class TransactionLeader:
         if shard_map.shard_of(min(batch.keys)).shard != shard:
             self._fail(client, Status.WRONG_SHARD)
         elif (no_space := self._context.disk.part_refusal(self.voter, batch)) is not None:
-            self._fail(client, no_space)
+            self._context.pending.fail(client, no_space)
         else:
             step = Begin(batch, [shard_map.shard_of(key).shard for key in batch.keys], is_read)
             error = self.coordinator.silent_participant_error(step, now_us)

@@ -13,6 +13,9 @@ from shardraft.kv.transactions.encoding import Reader, Writer
 from shardraft.kv.transactions.steps import Apply, OpenList, Prepare, Status, encode_step, read_step
 from shardraft.types import Revision
 
+AWAITS_FLUSH: Final = b"flush"
+"""The value of a ``FULL`` vote whose host must flush first. Earlier versions would reject a new status."""
+
 
 @attrs.frozen(slots=True)
 class TryPrepare:

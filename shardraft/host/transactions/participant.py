@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from shardraft.host.disk_space import FLUSH_RETRY_MS
 from shardraft.host.transactions.context import TransactionContext
-from shardraft.host.transactions.messages import OpenListRequest, Receipt, TryPrepare, Vote
+from shardraft.host.transactions.messages import AWAITS_FLUSH, OpenListRequest, Receipt, TryPrepare, Vote
 from shardraft.host.transactions.proposals import Proposals
 from shardraft.host.transactions.snapshot_reads import SnapshotReads
 from shardraft.host.transactions.wait_queue import Waiter, WaitQueue
@@ -55,7 +56,11 @@ class Participant:
             # A forced recovery may have lost the ``Commit``. Any refusal would then abort a partly applied transaction.
             self.vote(step, StepResult(Status.OK))
         elif (no_space := self._context.disk.part_refusal(self._voter, step.batch)) is not None:
-            self.vote(step, StepResult(no_space))
+            if no_space.retry_after_ms == FLUSH_RETRY_MS:
+                # Routers retry ``FULL`` soon, which suits a wait for a flush.
+                self.send_vote(step.coordinator, Vote(step.number, Status.FULL, values=(AWAITS_FLUSH,)))
+            else:
+                self.vote(step, StepResult(Status.NO_DISK_SPACE))
         elif self._context.reservations.blocks_part(step.batch, self._machine.key_range, now_us):
             # Waiting would keep the holds in earlier shards, which the reservation's holder may need.
             self.vote(step, StepResult(Status.KEY_HELD))
