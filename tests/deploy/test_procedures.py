@@ -27,7 +27,7 @@ NOT_RUN = {
     ("undo.md", "Undeleting keys"): "output",
 }
 _CHANGES_SERVICES = re.compile(r"rollout\.sh|systemctl|shardraft recover")
-_CHECK = re.compile(r"shardraft (health|status|tree)|^(curl|df|find|ls) ", re.MULTILINE)
+_CHECK = re.compile(r"shardraft (health|status|tree)|^(curl|df|ls) |^find /etc ", re.MULTILINE)
 CONTINUED_ELSEWHERE = {("many-cores.md", "One damaged process")}
 
 
