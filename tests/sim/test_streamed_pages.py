@@ -156,3 +156,13 @@ def test_a_follower_with_watchers_hears_of_commits_at_once_except_beside_steady_
     assert [hears_at_once(cluster, follower, b"other") for _ in range(4)] == [True, False, False, False]
     cluster.run(seconds=(BUSY_PUSH_DELAYS + 1) * PUSH_SECONDS)
     assert hears_at_once(cluster, follower, b"w/a")
+
+
+def test_steady_writes_to_an_unwatched_shard_make_a_host_busy():
+    host = OneHost(2)
+    watched, other = host.replicas
+    host.cluster.send_request(host.process, request_for([watched], 1, [b""], period_ms=1_000, stand_periods=10))
+    host.cluster.run(0.1)
+    assert host.host.polls.awaits_commit(watched.shard, host.cluster.now_us)
+    host.write([other])
+    assert not host.host.polls.awaits_commit(watched.shard, host.cluster.now_us)

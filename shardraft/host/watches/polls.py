@@ -468,6 +468,10 @@ class Polls:
 
     def _wake(self, now_us: int) -> None:
         shards = self._flusher.applied_shards
+        for shard in shards:
+            if shard not in self._shards:  # The frames of these writes can carry the commits of watched shards.
+                self._busy_until_us = now_us + self._busy_us
+                break
         if len(self._shards) <= FEW_SHARDS_MAX or now_us >= self._check_us:
             shards, self._check_us = list(self._shards), now_us + _CHECK_US
         for shard in shards:
