@@ -167,10 +167,11 @@ class Group:
         """The two causes of ``is_slow``. A host that still admits its clients after a restart counts as throttled."""
         self.timer_delay_ms = UNKNOWN_DELAY
         """The host sets this. ``HeartbeatReply`` documents it."""
-        self.feeds = False
-        """Whether learners follow this replica. The host sets it."""
-        self.is_watched = False
-        """Whether watchers of this replica probably wait for the entries that are arriving. The host sets it."""
+        self.feeds = self.is_watched = False
+        """Whether learners follow this replica, and whether its watchers probably wait for the entries that arrive.
+
+        The host sets both. Either asks the leader to send commits without delay.
+        """
         self.caught_up_index: Index = 0
         """The leader's commit index at the time when this replica's log first caught up with it.
 
