@@ -37,7 +37,7 @@ SECTIONS: Final = (
         "The cluster",
         "Aggregate these with `max`. A learner reports no samples of them.",
         (),
-        _texts(metrics.OF_CLUSTER) | _texts(metrics.OF_EXPECTATIONS),
+        _texts(metrics.OF_CLUSTER) | _texts(metrics.OF_EXPECTATIONS) | _texts(metrics.OF_CAPACITY),
     ),
     Section(
         "Hosts and learners",

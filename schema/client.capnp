@@ -1078,6 +1078,19 @@ struct ClientConnection {
   # The estimated cost of the connection, as a rate of small requests; -1 before version 0.7.0.
 }
 
+struct NameTotal {
+  # The connections and open polls that one process has from all clients with the same name.
+
+  name @0 :Text;
+  # `Hello.clientName`, or the client's IP address if that is empty; or the common name in a certificate.
+  isCertificate @1 :Bool;
+  # Whether the name is that of a certificate.
+  connections @2 :UInt32;
+  # The open connections.
+  polls @3 :UInt32;
+  # The open polls of watches and in-memory replicas.
+}
+
 struct ClientsReply {
   # The busiest client connections of a host or learner.
 
@@ -1087,6 +1100,8 @@ struct ClientsReply {
   # The number of client connections, including those that are not listed.
   connections @2 :List(ClientConnection);
   # Busiest first.
+  names @3 :List(NameTotal);
+  # The names with the most connections or polls, among all connections; empty before version 0.7.0.
 }
 
 struct Reply {

@@ -192,6 +192,14 @@ groups:
           summary: "Process {{ $labels.host }} is at or near its limit of connections."
           description: "Look for a program that leaks routers with `shardraft clients`, or raise `connections_max`."
 
+      - alert: ShardraftNoRoomForFailover
+        expr: max by (job) (shardraft_hosts_short_after_failover) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} hosts of {{ $labels.job }} may run out of connections if one machine fails."
+          description: "Programs would lose their registrations. Raise `connections_max`; `shardraft health` says more."
+
       - alert: ShardraftSessionsNearLimit
         expr: max by (job, shard) (shardraft_state_sessions_used_percent) >= 80
         for: 5m

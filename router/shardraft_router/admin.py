@@ -157,6 +157,7 @@ class Admin:
     ) -> tuple[ClientsReply | HostUnreachable, ...]:
         """Return the ``limit`` busiest client connections, at most 200, of each voter host and each learner.
 
+        Each reply's ``names`` has the client names and certificates with the most connections or open polls.
         A process that does not list them is returned as ``HostUnreachable``. If none does, its error is raised.
         """
         limit = _number_of(limit, "limit", 1, LISTED_CLIENTS_MAX)

@@ -28,6 +28,7 @@ Start with ``procedure``, then read ``operations``.
 - ``learner_health``: the findings about learners.
 - ``stranded_health``: the learners that a restore has stranded.
 - ``limit_health``: resources that are near or at their limits.
+- ``failover_health``: hosts whose connections would not suffice after the loss of a machine.
 - ``slowness_health``: the warnings about slow disks, throttling and overload.
 - ``health``: the health verdict.
 """

@@ -10,6 +10,7 @@ from typing import Final
 
 import attrs
 
+from shardraft.admin.failover_health import failover_findings
 from shardraft.admin.findings import Finding
 from shardraft.admin.view import ClusterView
 from shardraft.config import Limits
@@ -62,7 +63,7 @@ _RESOURCES: Final = (
         refusing="connections_refusing",
         noun="connections",
         refused="new clients",
-        remedy="find the programs that recur in `shardraft clients --limit 200`, and close their routers; "
+        remedy="find the programs with the most connections in `shardraft clients`, and close their routers; "
         "or raise connections_max under [limits] and the limit on open files, and restart the process",
     ),
     _Resource(
@@ -74,7 +75,7 @@ _RESOURCES: Final = (
         format_amount=size_in_words,
         noun="for watches",
         refused="new watches",
-        remedy="find the programs that watch in `shardraft clients`, and close their watches; "
+        remedy="find the programs with the most polls in `shardraft clients`, and close their watches; "
         "or raise watch_bytes_max under [limits], and restart the process",
     ),
     _Resource(
@@ -94,6 +95,7 @@ _RESOURCES: Final = (
 def limit_findings(view: ClusterView) -> Iterator[Finding]:
     """Yield a finding for each resource that is near or at its limit. A resource that is not reported has none."""
     yield from _sessions(view)
+    yield from failover_findings(view)
     for reply in view.processes:
         gauges = dict(reply.counters)
         for resource in _RESOURCES:

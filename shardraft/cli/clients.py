@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 
 import attrs
 import click
@@ -10,7 +11,16 @@ import click
 from shardraft.cli.common import json_option, print_json, target_of, target_options, with_router
 from shardraft.cli.shards import format_size, print_rows
 from shardraft.reporting import exit_code_of, line_of
-from shardraft.requests.clients import LISTED_CLIENTS_MAX, ClientConnection, ClientsReply, cost_of
+from shardraft.requests.admin import named
+from shardraft.requests.clients import (
+    LISTED_CLIENTS_MAX,
+    ClientConnection,
+    ClientsReply,
+    NameTotal,
+    cost_of,
+    largest_totals,
+)
+from shardraft.types import HostId
 
 _COLUMNS = (
     "host",
@@ -25,6 +35,7 @@ _COLUMNS = (
     "received",
     "sent",
 )
+_TOTAL_COLUMNS = ("host", "client", "name", "connections", "polls")
 
 
 @click.command("clients")
@@ -48,6 +59,9 @@ def clients_command(limit: int, as_json: bool, endpoints: tuple[str, ...], timeo
     Rates cover the last 5 to 10 seconds. The totals count what the host has received and sent since the client
     connected. One request may carry many operations.
 
+    A second table has the clients and the certificates with the most connections or polls, however idle they are. Each
+    is shown with the process at which it has the most.
+
     If a process does not answer, the others are still listed, and the exit code is not 0.
     """
     target = target_of(endpoints, timeout_seconds)
@@ -57,17 +71,54 @@ def clients_command(limit: int, as_json: bool, endpoints: tuple[str, ...], timeo
     rows = [(reply.host, each) for reply in replies for each in reply.connections]
     rows = sorted(rows, key=lambda row: -_cost(row[1]))[:limit]
     total = sum(reply.total for reply in replies)
+    names = _largest_names(replies)
+    unknown = [reply.host for reply in replies if reply.total and not reply.names]
     if as_json:
         clients = [{"host": host, **attrs.asdict(each)} for host, each in rows]
         failed = [{"endpoint": each.endpoint, "error": line_of(each.error)} for each in failures]
-        print_json({"clients": clients, "total": total, "failed": failed})
+        totals = [{"host": host, **attrs.asdict(each)} for host, each in names]
+        print_json({"clients": clients, "total": total, "names": totals, "names_unknown": unknown, "failed": failed})
     else:
         print_rows(_COLUMNS, [(host, *_cells_of(each)) for host, each in rows])
         print(f"{len(rows)} of {total:,} client connections")
+        _print_names(names, unknown)
     for failure in failures:
         reason = line_of(failure.error).removeprefix(f"{failure.endpoint}: ")
         print(f"error: {failure.endpoint}: {reason}", file=sys.stderr)
     return max((exit_code_of(each.error) for each in failures), default=0)
+
+
+def _largest_names(replies: Sequence[ClientsReply]) -> list[tuple[HostId, NameTotal]]:
+    """Return the names with the most connections or polls at one process, because the limits apply to each process."""
+    rows = [(reply.host, each) for reply in replies for each in reply.names]
+    # Keep at most two rows for each name. Otherwise one fleet would fill the table with a row for each process.
+    by_connections = sorted(rows, key=lambda row: (row[1].connections, row[1].polls, -row[0]))
+    by_polls = sorted(by_connections, key=lambda row: row[1].polls)
+    hosts: dict[NameTotal, HostId] = {}
+    for ascending in (by_connections, by_polls):
+        largest = {(each.name, each.is_certificate): (each, host) for host, each in ascending}
+        hosts.update(largest.values())
+    return [(hosts[each], each) for each in largest_totals(list(hosts))]
+
+
+def _print_names(names: Sequence[tuple[HostId, NameTotal]], unknown: Sequence[HostId]) -> None:
+    if names:
+        print("\nmost connections and polls:")
+        print_rows(_TOTAL_COLUMNS, [(host, *_cells_of_total(each)) for host, each in names])
+    if unknown:
+        print(
+            f"the totals by name are unknown for {named('host', unknown)} (an older version): "
+            f"look for names that recur with --limit {LISTED_CLIENTS_MAX}"
+        )
+
+
+def _cells_of_total(total: NameTotal) -> list[str]:
+    name = _cell_of_name(total.name)
+    return [*(("*", name) if total.is_certificate else (name, "*")), f"{total.connections:,}", f"{total.polls:,}"]
+
+
+def _cell_of_name(name: str) -> str:
+    return (name if name.isprintable() else repr(name)) or "-"
 
 
 def _cost(client: ClientConnection) -> float:
@@ -77,7 +128,8 @@ def _cost(client: ClientConnection) -> float:
 
 def _cells_of(client: ClientConnection) -> list[str]:
     return [
-        *((name if name.isprintable() else repr(name)) or "-" for name in (client.client_name, client.name)),
+        _cell_of_name(client.client_name),
+        _cell_of_name(client.name),
         client.address,
         "?" if client.cost_per_second is None else f"{client.cost_per_second:,.1f}",
         f"{client.requests_per_second:,.1f}",

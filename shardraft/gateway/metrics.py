@@ -16,6 +16,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from shardraft.admin.expectation_health import archive_problem, declared_lag_seconds
+from shardraft.admin.failover_health import connection_shortages
 from shardraft.admin.learner_health import firewalled_learners
 from shardraft.admin.view import ClusterView, ShardView
 from shardraft.gateway import counters as columns
@@ -47,6 +48,8 @@ COUNTERS: Final = {
     "requests_refused_total": "Requests refused for any other reason.",
     "connections": "Inbound connections that count against the limit.",
     "connections_max": "The limit on inbound connections.",
+    "connections_renewing": "Clients that renewed a TTL here in the last 5 minutes, and used only one shard's leader.",
+    "connections_multi_shard": "Clients that used the leaders of several shards here in the last 5 minutes.",
     "reserved_connections": "Connections that were admitted beyond the limit, from a reserve.",
     "connections_refused_total": "Connections refused at the limit.",
     "connections_refusing": "1 for 10 s after a connection was refused at connections_max.",
@@ -120,6 +123,12 @@ OF_EXPECTATIONS: Final[dict[str, tuple[str, Callable[[ClusterView], float | None
     "archive_behind": (
         "1 while the archive is further behind than its declared lag; absent without a declaration.",
         lambda view: None if declared_lag_seconds(view) is None else bool(archive_problem(view)),
+    ),
+}
+OF_CAPACITY: Final[dict[str, tuple[str, Callable[[ClusterView], float | None]]]] = {
+    "hosts_short_after_failover": (
+        "Voter hosts that may run out of connections after the loss of one machine.",
+        lambda view: None if (shortages := connection_shortages(view)) is None else len(shortages),
     ),
 }
 OF_PROCESSES: Final[dict[str, tuple[str, Callable[[StatusReply], float | None]]]] = {
@@ -306,7 +315,7 @@ def _family(name: str, text: str, samples: dict[tuple[int, ...], float | None]) 
 def _of_cluster(view: ClusterView) -> Iterator[Metric]:
     for name, (text, count) in OF_CLUSTER.items():
         yield _family(name, text, {(): sum(map(count, view.shards)) if view.shards else None})
-    for name, (text, of_view) in OF_EXPECTATIONS.items():
+    for name, (text, of_view) in (OF_EXPECTATIONS | OF_CAPACITY).items():
         yield _family(name, text, {(): of_view(view) if view.hosts else None})
 
 

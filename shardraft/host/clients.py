@@ -42,7 +42,7 @@ from shardraft.requests import (
     WriteRequest,
 )
 from shardraft.requests.admin import IdConflict
-from shardraft.requests.clients import ClientConnection, ClientsReply, ClientsRequest
+from shardraft.requests.clients import ClientConnection, ClientsReply, ClientsRequest, NameTotal
 from shardraft.requests.error_texts import LEVEL_NOT_IN_USE, Reason, with_reason
 from shardraft.requests.placement import HostReportRequest, MoveRequest, PushMapRequest
 from shardraft.shards.splits import FIRST_EPOCH
@@ -107,6 +107,7 @@ class Clients:
         self._polls = context.polls
         self._overload = context.pending.overload
         self._outbox = context.outbox
+        self._accounts = context.outbox.clients
         self._proofs = context.proofs
         self._probes = _AgeProbes(context.proofs, context.replicas, self._answer_status)
         self._tree = context.tree
@@ -126,6 +127,8 @@ class Clients:
         """When a peer last connected, or when this host started if none has."""
         self.busiest: Callable[[int, int], tuple[int, tuple[ClientConnection, ...]]] = lambda limit, now_us: (0, ())
         """Returns the number of client connections and the busiest of them. Set by the driver, which measures them."""
+        self.name_totals: Callable[[], tuple[NameTotal, ...]] = lambda: ()
+        """Returns the names with the most connections and polls. Set by the driver, which knows the certificates."""
         self._dispatch: dict[type, Callable[..., None]] = {
             WriteRequest: self._write,
             ReadRequest: self._read,
@@ -176,6 +179,7 @@ class Clients:
 
     def _write(self, connection: int, request: WriteRequest, now_us: int) -> None:
         self._outbox.counters.write_requests += 1
+        self._accounts.record_request(connection, request.shard, now_us)
         voter = self._voters.get(request.shard)
         if voter is None:
             self._pending.refuse(connection, request, self._no_voter(request.shard, request.epoch))
@@ -283,6 +287,7 @@ class Clients:
             self._proofs.read(replica, pending, request, now_us)
             return
         assert isinstance(replica, Voter), "a linearizable read must be rejected earlier on a learner"
+        self._accounts.record_request(pending.connection, replica.shard, now_us)
         if self._reservations.queues and isinstance(request, ReadRequest):
             pending.contended = self._reservations.is_contended(request.keys)
         replica.read(pending)
@@ -334,7 +339,7 @@ class Clients:
 
     def _list_clients(self, connection: int, request: ClientsRequest, now_us: int) -> None:
         total, listed = self.busiest(request.limit, now_us)
-        self._outbox.reply(connection, ClientsReply(request.request_id, self._host, total, listed))
+        self._outbox.reply(connection, ClientsReply(request.request_id, self._host, total, listed, self.name_totals()))
 
     def _status(self, connection: int, request: StatusRequest, now_us: int) -> None:
         if self._tree.learner is None or not self._probes.begin(connection, request, now_us):
@@ -352,6 +357,7 @@ class Clients:
             "outdated_backup": 1 if self._outbox.counters.had_outdated_backup(now_us) else 0,
             **self._pending.gauges(now_us),
             **self._polls.gauges(now_us),
+            **self._accounts.gauges(now_us),
             **self._overload.counters(now_us),
             **transaction_counters(self._transactions),
             **self._throttling.gauges(),

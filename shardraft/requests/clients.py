@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 import attrs
@@ -11,6 +12,8 @@ from shardraft.requests.kinds import RequestKind, Right
 from shardraft.types import HostId
 
 LISTED_CLIENTS_MAX: Final = 200
+LISTED_NAMES_MAX: Final = 5
+"""The most names that are listed for their connections, and again for their polls, of each of the two kinds."""
 NAME_CHARACTERS_MAX: Final = 128
 """The longest ``client_name``. A longer certificate name is truncated in the list."""
 _REQUEST_BYTES: Final = 32 << 10
@@ -54,6 +57,28 @@ class ClientConnection:
 
 
 @attrs.frozen(slots=True)
+class NameTotal:
+    """The connections and open polls that one process has from all clients with the same name."""
+
+    name: str
+    """A ``client_name``, or the IP address of routers that send none; or the common name in a certificate."""
+    is_certificate: bool
+    connections: int
+    polls: int
+
+
+def largest_totals(totals: Sequence[NameTotal]) -> tuple[NameTotal, ...]:
+    """Return the client names with the most connections or the most polls, and then such names of certificates."""
+    largest: list[NameTotal] = []
+    for is_certificate in (False, True):
+        of_kind = [each for each in totals if each.is_certificate == is_certificate]
+        of_kind.sort(key=lambda each: (-each.connections, -each.polls))
+        polling = sorted([each for each in of_kind if each.polls], key=lambda each: -each.polls)
+        largest += of_kind[:LISTED_NAMES_MAX] + polling[:LISTED_NAMES_MAX]
+    return tuple(dict.fromkeys(largest))
+
+
+@attrs.frozen(slots=True)
 class ClientsRequest(AdminRequest):
     """Requests the ``limit`` busiest client connections, up to ``LISTED_CLIENTS_MAX``."""
 
@@ -68,6 +93,8 @@ class ClientsReply(AdminReply):
     total: int
     """The number of client connections, including those that are not listed."""
     connections: tuple[ClientConnection, ...]
+    names: tuple[NameTotal, ...] = ()
+    """The names with the most connections or polls, among all connections. Empty from hosts up to version 0.6.0."""
 
 
 KINDS: Final[list[RequestKind]] = [RequestKind("clients", ClientsRequest, ClientsReply, Right.ADMINISTER)]

@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from heapq import nlargest
 from operator import sub
 from typing import Final
 
 from shardraft.host.client_accounts import ClientAccount
-from shardraft.requests.clients import LISTED_CLIENTS_MAX, NAME_CHARACTERS_MAX, ClientConnection, cost_of
+from shardraft.requests.clients import (
+    LISTED_CLIENTS_MAX,
+    NAME_CHARACTERS_MAX,
+    ClientConnection,
+    NameTotal,
+    cost_of,
+    largest_totals,
+)
 from shardraft.server.intake import ClientIntake
 from shardraft.transport.connection import Connection
 
@@ -36,6 +44,18 @@ class _Meter:
         # Over a shorter time, the first requests of a new connection would look like a high rate.
         seconds = max(elapsed_us, SAMPLE_US) / 1e6
         return requests / seconds, transferred / seconds, cost_of(requests, transferred + work) / seconds
+
+    @property
+    def polls(self) -> int:
+        return self._account.polls
+
+    def names(self) -> list[tuple[str, bool]]:
+        """Return the names that the connection counts for, each with whether it is that of a certificate."""
+        connection = self._connection
+        names = [(self._account.name or connection.remote.rpartition(":")[0], False)]
+        if connection.tls is not None and connection.tls.peer is not None:
+            names.append((connection.tls.peer.common_name[:NAME_CHARACTERS_MAX], True))
+        return names
 
     def describe(self, now_us: int) -> ClientConnection:
         connection = self._connection
@@ -73,3 +93,13 @@ class ClientList:
         meters = self._meters.values()
         listed = nlargest(min(limit, LISTED_CLIENTS_MAX), meters, key=lambda meter: meter.rates(now_us)[2])
         return len(meters), tuple(meter.describe(now_us) for meter in listed)
+
+    def name_totals(self) -> tuple[NameTotal, ...]:
+        """Return the names with the most connections or polls. Idle connections cost nothing, but count here."""
+        connections: Counter[tuple[str, bool]] = Counter()
+        polls: Counter[tuple[str, bool]] = Counter()
+        for meter in self._meters.values():
+            for name in meter.names():
+                connections[name] += 1
+                polls[name] += meter.polls
+        return largest_totals([NameTotal(*name, count, polls[name]) for name, count in connections.items()])

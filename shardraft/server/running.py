@@ -126,6 +126,7 @@ class Running:
         self._driver.on_fence = self._connections.fence
         self._driver.on_state_written = self._poll_disk  # Flushes could fill the disk between two polls.
         self._host.clients.busiest = self._connections.clients.busiest
+        self._host.clients.name_totals = self._connections.clients.name_totals
         self._listener = self._make_listener()
         self._storms = StormDetector()
         self._certificates = self._watch_certificates()

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from shardraft.requests.clients import LISTED_CLIENTS_MAX, ClientConnection, ClientsReply
+from shardraft.requests.clients import LISTED_CLIENTS_MAX, LISTED_NAMES_MAX, ClientConnection, ClientsReply, NameTotal
 from shardraft.wire.schema import load
 
 
 def encode_clients(reply: ClientsReply) -> bytes:
     texts = [each.address + each.name + each.serial + each.role + each.client_name for each in reply.connections]
-    words = sum([25 + len(text) // 2 for text in texts])
+    words = sum([25 + len(text) // 2 for text in texts]) + sum([4 + len(each.name) // 2 for each in reply.names])
     message = load("client").Reply.new_message(16 + words)
     message.requestId = reply.request_id
     body = message.init("clients")
@@ -23,6 +23,10 @@ def encode_clients(reply: ClientsReply) -> bytes:
         item.clientName = each.client_name
         item.polls = -1 if each.polls is None else each.polls
         item.costPerSecond = -1.0 if each.cost_per_second is None else each.cost_per_second
+    if reply.names:
+        for item, total in zip(body.init("names", len(reply.names)), reply.names, strict=True):
+            item.name, item.isCertificate = total.name, total.is_certificate
+            item.connections, item.polls = total.connections, total.polls
     framed: bytes = message.to_bytes()
     return framed
 
@@ -31,6 +35,8 @@ def decode_clients(request_id: int, reader: Any) -> ClientsReply:
     """Decode a ``ClientsReply`` struct. Raises one of ``schema.MALFORMED``."""
     if len(reader.connections) > LISTED_CLIENTS_MAX:
         raise ValueError("too many connections")
+    if len(reader.names) > 4 * LISTED_NAMES_MAX:
+        raise ValueError("too many names")
     connections = [
         ClientConnection(
             item.address, item.name, item.serial, item.role, item.connectedMs, item.requests, item.receivedBytes,
@@ -39,4 +45,5 @@ def decode_clients(request_id: int, reader: Any) -> ClientsReply:
         )
         for item in reader.connections
     ]  # fmt: skip
-    return ClientsReply(request_id, reader.host, reader.total, tuple(connections))
+    names = [NameTotal(item.name, item.isCertificate, item.connections, item.polls) for item in reader.names]
+    return ClientsReply(request_id, reader.host, reader.total, tuple(connections), tuple(names))

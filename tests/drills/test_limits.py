@@ -14,6 +14,13 @@ from tests.gateway.calling import served
 pytestmark = pytest.mark.slow
 
 
+def names_in(site, finding):
+    """Run the command of the remedy, and return its table of names: host, client, certificate, connections, polls."""
+    table = site.run(*commands_in(finding.remedy)[0]).partition("most connections and polls:")[2]
+    rows = [line.split() for line in table.splitlines() if line.strip()[:1].isdigit()]
+    return [(int(host), client, name, int(connections), int(polls)) for host, client, name, connections, polls in rows]
+
+
 @pytest.mark.nightly
 @pytest.mark.parametrize("remedy", ["close their routers", "raise connections_max"])
 @pytest.mark.parametrize("process", [1, 101])
@@ -33,7 +40,7 @@ def test_connections_run_out(site, process, remedy):
                 router.status_of(endpoint)
             finding = site.reported(code, remedy)
             assert finding.hosts == (process,)
-        assert "leaky" in site.run(*commands_in(finding.remedy)[0])
+        assert (process, "*", "leaky") in [row[:3] for row in names_in(site, finding) if row[3] >= 16]
         if remedy.startswith("close"):
             stack.close()
         else:
@@ -44,19 +51,56 @@ def test_connections_run_out(site, process, remedy):
 
 
 @pytest.mark.nightly
+@pytest.mark.parametrize("remedy", ["close their routers", "raise connections_max"])
+@drill("connections-after-failover")
+def test_registrations_would_not_fit_after_a_failover(site, remedy):
+    def register(stack, name, count):
+        for number in range(count):
+            router = stack.enter_context(site.router(client_name=name))
+            stack.enter_context(router.register(f"services/{name}/{number}", b"", ttl_seconds=6))
+        return count
+
+    def is_registered_again(router):
+        """Returns whether the keys are all there, which after one TTL means that their programs have reconnected."""
+        return router.get(b"one TTL") is None and router.count(prefix=b"services/") == count
+
+    site.configure(connections_max=30)
+    site.found(machines=(1, 2, 3), shards=8)
+    with ExitStack() as stack, ExitStack() as surplus:
+        count = register(stack, "needed", 12) + register(surplus, "surplus", 36)
+        site.wait(lambda: sum(dict(site.status(host).counters)["connections_renewing"] for host in (1, 2, 3)) >= count)
+        finding = site.reported("connections-after-failover", remedy)
+        if remedy.startswith("close"):
+            assert names_in(site, finding)[0][1] == "surplus"
+            surplus.close()
+            count = 12
+        else:
+            site.configure(connections_max=100)
+            for host in site.processes:
+                site.restart(host)
+                site.await_healthy()
+        site.cleared("connections-after-failover")
+        site.kill(1)
+        with site.router() as router:
+            router.put(b"one TTL", b"", ttl_seconds=6)
+            site.wait(lambda: is_registered_again(router))
+
+
+@pytest.mark.nightly
 @pytest.mark.parametrize("remedy", ["close their watches", "raise watch_bytes_max"])
 @drill("watches-low", "watches-full")
 def test_the_memory_for_watches_runs_out(site, remedy):
     site.configure(watch_bytes_max=10_000)  # Enough for the watches of two routers.
     site.found(machines=(1,))
     with ExitStack() as routers, ExitStack() as leaked:
-        first, second, third = (routers.enter_context(site.router()) for _ in range(3))
+        first, second, third = (routers.enter_context(site.router(client_name=name)) for name in "aab")
         for router in (first, second):
             leaked.enter_context(router.watch(key=b"key"))
         site.reported("watches-low", remedy)
         refused = routers.enter_context(third.watch(key=b"key"))
         third.put(b"key", b"seen")
-        site.run(*commands_in(site.reported("watches-full", remedy).remedy)[0])
+        finding = site.reported("watches-full", remedy)
+        site.wait(lambda: (1, "a", "*", 2, 2) in names_in(site, finding))
         if remedy.startswith("close"):
             leaked.close()
         else:

@@ -3,7 +3,14 @@
 from types import SimpleNamespace
 
 from shardraft.host.client_accounts import ClientAccount
-from shardraft.requests.clients import LISTED_CLIENTS_MAX, NAME_CHARACTERS_MAX, ClientsReply, printable_name
+from shardraft.requests.clients import (
+    LISTED_CLIENTS_MAX,
+    LISTED_NAMES_MAX,
+    NAME_CHARACTERS_MAX,
+    ClientsReply,
+    NameTotal,
+    printable_name,
+)
 from shardraft.server.client_list import SAMPLE_US, ClientList
 from shardraft.tls.roles import Principal
 from shardraft.wire.client import decode_reply, encode_reply
@@ -46,4 +53,37 @@ def test_the_largest_reply_is_bounded():
         Client(clients, "\N{ROCKET}" * 1000)
     reply = ClientsReply(1, 1, *clients.busiest(65_535, 1))
     assert [len(each.name) for each in reply.connections] == [NAME_CHARACTERS_MAX] * LISTED_CLIENTS_MAX
+    assert decode_reply(encode_reply(reply)) == reply
+
+
+def test_idle_connections_count_for_their_client_and_their_certificate():
+    clients = ClientList()
+    for number in range(3):
+        Client(clients, "fleet").account = account = ClientAccount(f"web-{number}", "")
+    assert account.polls == 0
+
+
+def test_connections_count_for_their_client_or_address_and_for_their_certificate():
+    clients = ClientList()
+    for name in ("web-1", "web-1", "web-2", ""):
+        account = Client(clients, "fleet").account
+        account.name, account.polls = name, 3
+    Client(clients, "plain").tls = None
+    assert clients.name_totals() == (
+        NameTotal("web-1", False, 2, 6),
+        NameTotal("web-2", False, 1, 3),
+        NameTotal("10.0.0.1", False, 1, 3),
+        NameTotal("plain", False, 1, 0),
+        NameTotal("fleet", True, 4, 12),
+    )
+
+
+def test_only_the_names_with_the_most_connections_or_polls_are_listed():
+    clients, names = ClientList(), ["\N{ROCKET}" * 100 + str(number) for number in range(3 * LISTED_NAMES_MAX)]
+    for number, name in enumerate(names):
+        for _ in range(number):
+            Client(clients, name)
+        Client(clients, name).account.polls = 100 - number
+    reply = ClientsReply(1, 1, *clients.busiest(1, 1), clients.name_totals())
+    assert [each.name for each in reply.names] == 2 * (names[::-1][:LISTED_NAMES_MAX] + names[:LISTED_NAMES_MAX])
     assert decode_reply(encode_reply(reply)) == reply
