@@ -245,6 +245,13 @@ def test_a_followers_request_needs_no_heartbeat_round_also_for_its_learners(chai
         assert messages_of_a_read(chain, at) == [Ask, Proof]
 
 
+def test_the_proof_brings_its_commit_index_so_that_the_read_does_not_wait_for_it(chain: Chain) -> None:
+    leader, follower = (each.host.voters[chain.shard] for each in (chain.leader, chain.follower))
+    chain.put(b"new")
+    assert follower.commit_index < leader.commit_index
+    assert chain.answer(chain.follower, chain.read(chain.follower, 0)).values == [b"new"]
+
+
 def test_a_request_without_a_term_is_answered_after_a_heartbeat_round(chain: Chain) -> None:
     sent: list[type] = []
     chain.cluster.loses = lambda source, target, message: bool(sent.append(type(message)))
