@@ -53,7 +53,9 @@ _TOGETHER_REMEDY: Final = "stop fewer hosts at a time; `shardraft shards` shows 
 _QUOTA_REMEDY: Final = "delete keys, raise state_bytes_max under [limits] and restart the process, or add a host"
 _NO_DELETES_REMEDY: Final = "add the disk space that the reason names"
 _SMALLER_DISK_REMEDY: Final = "add space until its disk is as large as the other voters', and remove other files"
-_SPACE_FIRST_REMEDY: Final = "first make space on that host; `shardraft health` says how much it needs"
+_SPACE_FIRST_REMEDY: Final = (
+    "first make space on that host; `shardraft health` says how, in the finding about its disk or quota"
+)
 _REMEDIES: Final = {
     "cluster-unreachable": "check the endpoints and certificates, and that the hosts are running",
     "addresses-unreachable": "check again from the cluster's own network; the other hosts cannot be judged from here",
@@ -126,7 +128,7 @@ def health_of(
 
     Stuck splits and shards that should be split are reported only if ``state`` is given; see ``needs_planner_state``.
     """
-    stop = None if can_stop is None else _with_warnings(view, check_stop(view, can_stop))
+    stop = None if can_stop is None else _with_siblings(view, check_stop(view, can_stop))
     if not view.hosts or not view.shards:
         # The learners still serve reads, so their limits matter. Their lost parents follow from the outage.
         others = [each for each in _of_learners(view) if each.code == "disk-space"]
@@ -176,14 +178,17 @@ def needs_planner_state(view: ClusterView) -> bool:
 
 
 def check_stop(view: ClusterView, selection: Selection) -> StopCheck:
-    """Check whether the selected hosts can be stopped together now. If information is missing, that is unsafe."""
+    """Check whether the selected hosts can be stopped together now. If information is missing, that is unsafe.
+
+    A stop that keeps every quorum is safe. It has a warning if shards would then refuse puts.
+    """
     try:
         hosts = selected_hosts(selection, view.domains, view.endpoints)
     except InvalidArgument as error:
         unknown = _finding("unavailable", "unknown-domain", str(error))
         return StopCheck(NO_HOST, False, (unknown if view.hosts else _cluster_unreachable(view),))
-    findings = tuple(_obstacles(view, set(hosts)))
-    return StopCheck(hosts[0], not findings, findings, hosts)
+    obstacles = tuple(_obstacles(view, set(hosts)))
+    return StopCheck(hosts[0], not obstacles, obstacles or tuple(_refused_puts(view, set(hosts))), hosts)
 
 
 def conflict_findings(view: ClusterView) -> list[Finding]:
@@ -520,17 +525,19 @@ def _certificates(view: ClusterView, caller: CallerCertificate | None) -> Iterat
         yield _finding("warning", "revocation-list-outdated", reason, hosts)
 
 
-def _with_warnings(view: ClusterView, stop: StopCheck) -> StopCheck:
-    """Add the warnings, which leave the verdict as it is."""
-    return attrs.evolve(stop, findings=(*stop.findings, *_refused_puts(view, stop), *_unchecked_siblings(view, stop)))
+def _with_siblings(view: ClusterView, stop: StopCheck) -> StopCheck:
+    """Add the warning about unchecked siblings, which leaves the verdict as it is."""
+    return attrs.evolve(stop, findings=(*stop.findings, *_unchecked_siblings(view, stop)))
 
 
-def _refused_puts(view: ClusterView, stop: StopCheck) -> Iterator[Finding]:
+def _refused_puts(view: ClusterView, stopping: set[HostId]) -> Iterator[Finding]:
     """Yield a warning if the remaining quorum would depend on hosts that are low on disk space."""
     low = {reply.host for reply in view.hosts if reply.room.refused}
-    accepting = [shard for shard in view.shards if shard.is_quorum(set(shard.in_sync) - low)]
-    refusing = [shard for shard in accepting if not shard.is_quorum(set(shard.in_sync) - low - set(stop.hosts))]
-    for hosts, ids in _grouped((shard.voting & low, shard) for shard in refusing if stop.safe):
+    unable = low | {reply.host for reply in view.hosts if reply.readiness.ready is False}
+    # A shard that already refuses puts loses nothing, and its hosts must stay stoppable for their repair.
+    accepting = [shard for shard in view.shards if shard.is_quorum(set(shard.in_sync) - unable)]
+    refusing = [shard for shard in accepting if not shard.is_quorum(set(shard.in_sync) - unable - stopping)]
+    for hosts, ids in _grouped((shard.voting & low, shard) for shard in refusing):
         reason = f"{named('shard', ids)} would refuse puts, for lack of space on {named('host', hosts)}"
         yield Finding("warning", "disk-space", reason, _SPACE_FIRST_REMEDY, hosts, tuple(ids))
 

@@ -74,6 +74,7 @@ class Cluster:
         own = sorted(self._own.intersection(hosts))
         if not own:
             return ""
+        # A warning is an obstacle too, because nobody reads it before an installation stops the machine.
         if findings := check_stop(view, own).findings:
             # With enough machines, the planner is about to spread the voters.
             machines = {each.endpoint.rpartition(":")[0] for each in hosts.values()}
@@ -81,7 +82,7 @@ class Cluster:
                 raise CannotSpare(findings[0].reason)
             return findings[0].reason
         away = [host for host, each in hosts.items() if each.away_ms and host not in own]
-        if away and not check_stop(view, [*own, *away]).safe:
+        if away and check_stop(view, [*own, *away]).findings:
             return f"another machine is being installed or is in maintenance, with {named('host', away)}"
         return ""
 

@@ -1,9 +1,16 @@
 """Machines that are installed together restart in turn, whatever the order of their requests."""
 
+from types import SimpleNamespace
+
+import attrs
 import pytest
 
-from shardraft.deploy.waits import CannotSpare, Wait, await_safe_stop
+from shardraft.admin.view import view_of
+from shardraft.deploy.waits import CannotSpare, Cluster, Wait, await_safe_stop
 from shardraft.errors import Conflict, DeadlineExceeded, Unavailable
+from shardraft.requests import DiskStatus, Readiness, Refused
+from shardraft.types import Membership
+from tests.admin.test_health import cluster
 
 
 class Machine:
@@ -73,3 +80,29 @@ def test_a_harmless_stop_needs_neither_the_cluster_nor_a_mark():
     marks, machine = [], Machine("first", set(), raising(Unavailable("no host answers")))
     await_safe_stop(machine, Wait("", 0, print), 1, marks.append, owns_mark=False, is_harmless=lambda: True)
     assert marks == []
+
+
+@pytest.mark.parametrize(
+    ("voters", "low", "away", "unready", "obstacle"),
+    [
+        (3, [3], [], [], "shard 1 would refuse puts, for lack of space on host 3"),
+        (3, [1], [], [], ""),
+        (3, [2, 3], [], [], ""),
+        (5, [3], [], [], ""),
+        (5, [3], [], [4], "shard 1 would refuse puts, for lack of space on host 3"),
+        (5, [3], [4], [], "another machine is being installed or is in maintenance, with host 4"),
+    ],
+)
+def test_a_machine_waits_if_its_stop_would_end_puts(monkeypatch, voters, low, away, unready, obstacle):
+    replies = [
+        attrs.evolve(
+            reply,
+            room=DiskStatus(0, Refused.PUTS, "full") if reply.host in low else reply.room,
+            readiness=Readiness(reply.host not in unready),
+        )
+        for reply in cluster(Membership.of({host: host for host in range(1, voters + 1)}))
+    ]
+    hosts = {reply.host: SimpleNamespace(endpoint="", away_ms=reply.host in away) for reply in replies}
+    monkeypatch.setattr("shardraft.deploy.waits.state_of", lambda reports: SimpleNamespace(hosts=hosts))
+    router = SimpleNamespace(admin=SimpleNamespace(survey=list, view=lambda learners: view_of(replies)))
+    assert Cluster(router, SimpleNamespace(id=1, processes=1)).why_not_stop() == obstacle
