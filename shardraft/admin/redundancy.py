@@ -39,8 +39,8 @@ def machine_losses_survived(view: ClusterView) -> int | None:
     if not view.all_led:
         return None
     names = {host: machine.name for host, machine in view.machines.items()}
-    # A quorum that needs a host without disk space accepts no puts.
-    usable = {reply.host for reply in view.hosts if not reply.room.refused}
+    # A quorum accepts no puts if it needs a host without disk space. A host whose disk hangs still answers its leader.
+    usable = {reply.host for reply in view.hosts if not reply.room.refused and reply.readiness.ready is not False}
     losses = []
     for shard in view.shards:
         able = usable - {*shard.missing, *shard.stalled}

@@ -13,6 +13,7 @@ from shardraft.gateway.ui.overview import overview_of
 from shardraft.gateway.ui.rates import Rates
 from shardraft.placement.state import state_of
 from shardraft.requests import DiskStatus, Refused
+from shardraft.requests.admin import DISK_STALLED, Readiness
 from shardraft.shards.labels import HostLabel
 from shardraft.shards.marks import DRAIN_LOST, DRAIN_REMOVED, Mark, MarkKind
 from shardraft.shards.shard_map import HostAddress, ShardMap
@@ -216,3 +217,10 @@ def test_a_full_host_counts_as_a_loss():
     view = view_on("abc")
     full = attrs.evolve(view.hosts[-1], room=DiskStatus(0, Refused.PUTS, "full"))
     assert machine_losses_survived(view_of([*view.hosts[:-1], full], view.shard_map)) == 0
+
+
+@pytest.mark.parametrize(("readiness", "losses"), [(Readiness(False, DISK_STALLED, "it hangs"), 0), (Readiness(), 1)])
+def test_a_host_that_reports_that_it_is_not_ready_counts_as_a_loss(readiness, losses):
+    view = view_on("abc")
+    third = attrs.evolve(view.hosts[-1], readiness=readiness)
+    assert machine_losses_survived(view_of([*view.hosts[:-1], third], view.shard_map)) == losses
