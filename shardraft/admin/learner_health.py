@@ -18,7 +18,8 @@ LEARNER_AGE_SECONDS_MAX: Final = 30
 """A learner whose data may be older than this is reported as stale."""
 
 _STALE_REMEDY: Final = (
-    "find the slow or broken link with `shardraft tree`; if the learner's core is busy, divide it with --processes"
+    "find the slow or broken link with `shardraft tree`; "
+    "if the learner's core is busy, start it with --processes on an empty data directory, as docs/learners.md describes"
 )
 _ORPHAN_REMEDY: Final = "start one of its parents, or correct its --parent; its log says why it cannot connect"
 _DOWN_REMEDY: Final = "start it, or check the address that it advertises"
@@ -26,7 +27,10 @@ _PART_REMEDY: Final = "start that part, or find in the learner's log why it keep
 _SILENT_PART_REMEDY: Final = "restart the learner if that part hangs; otherwise open its port like those of the others"
 _FIREWALL_REMEDY: Final = "nothing if it is behind a firewall; otherwise check it, and the address that it advertises"
 _QUOTA_REMEDY: Final = "raise state_bytes_max under [limits] in the learner's --config file, and restart it"
-_DISK_REMEDY: Final = "free disk space on that machine, or repair its disk; the learner then resumes within minutes"
+_DISK_REMEDY: Final = (
+    "free disk space on that machine, make its disk as large as the hosts', or repair the disk; "
+    "the learner then resumes within minutes"
+)
 
 
 @attrs.frozen(slots=True)
@@ -103,8 +107,8 @@ def _parents_reports(view: ClusterView) -> dict[HostId, list[ChildStatus]]:
 
 
 def _unreachable(view: ClusterView) -> Iterator[LearnerFinding]:
-    reports = _parents_reports(view)
-    parents = {address.host: address.parent for address in view.learner_addresses}
+    reports, listed = _parents_reports(view), view.listed_learners
+    parents = {address.host: address.parent for address in view.learner_addresses if address.host in listed}
     parts = parts_of(view)
     answering = {parts[reply.host].learner for reply in view.processes if reply.host in parts}
     down = {host: part for host, part in parts.items() if part.state == DOWN}

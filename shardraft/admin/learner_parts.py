@@ -13,7 +13,7 @@ import attrs
 from shardraft.admin.view import ClusterView, Edge
 from shardraft.requests.admin import named
 from shardraft.shards.parts import holds_shard, learner_id, part_ids
-from shardraft.types import NO_HOST, HostId, ShardId
+from shardraft.types import HostId, ShardId
 
 if TYPE_CHECKING:
     from shardraft.admin.health import Finding
@@ -47,7 +47,7 @@ def parts_of(view: ClusterView) -> dict[HostId, Part]:
     announced = [(child.host, child.parts) for reply in view.processes for child in reply.children]
     announced += [(reply.host, reply.parts) for reply in view.processes]
     counts = {learner_id(host, parts): parts for host, parts in announced if parts}
-    states: dict[HostId, list[str]] = {each.host: [] for each in view.learner_addresses if each.parent != NO_HOST}
+    states: dict[HostId, list[str]] = {host: [] for host in view.listed_learners}
     for edge in view.edges:
         states.setdefault(edge.child, []).append(edge.state)
     # These ids belong to other processes, whatever a part claims.

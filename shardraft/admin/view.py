@@ -182,7 +182,10 @@ class ClusterView:
     """
     shard_map: ShardMap | None = None
     learner_addresses: tuple[LearnerAddress, ...] = ()
-    """The learners that the reachable processes list below them, whether or not they have answered."""
+    """The learners that the client knows, whether or not they have answered.
+
+    Some may stem from the last report of a host that is now unreachable; ``listed_learners`` excludes those.
+    """
     id_conflicts: tuple[IdConflict, ...] = ()
     """The learner ids that have answered at several advertised addresses."""
     timestamp_seconds: float | None = attrs.field(default=None, eq=False)
@@ -221,13 +224,23 @@ class ClusterView:
         return expected_learners(self.shard_map.marks) if self.shard_map else []
 
     @property
+    def listed_learners(self) -> set[HostId]:
+        """The learners and parts that a reachable process lists below it."""
+        answered = {reply.host for reply in self.processes}
+        # The status of an earlier version has only the children, so the addresses must supply their descendants.
+        listed = {child.host for reply in self.processes if not reply.descendants for child in reply.children}
+        for address in sorted(self.learner_addresses, key=lambda address: address.tier):
+            if address.parent in listed and address.parent not in answered:
+                listed.add(address.host)
+        return listed.union(*(reply.descendants for reply in self.processes))
+
+    @property
     def present_learners(self) -> set[HostId]:
         """The learners and parts that have answered, or that a reachable process lists below it."""
         parts = [(reply.host, reply.parts) for reply in self.processes if reply.tier]
         parts += [(child.host, child.parts) for reply in self.processes for child in reply.children]
         present = {each for host, count in parts for each in (host, learner_id(host, count))}
-        present.update(each.host for each in self.learner_addresses if each.parent != NO_HOST)
-        return present.union(*(reply.descendants for reply in self.processes))
+        return present | self.listed_learners
 
     @property
     def missing_learners(self) -> list[HostId]:

@@ -8,11 +8,12 @@ from shardraft.admin.expectations import EXPECTED_LEARNERS_MAX, expect_learners
 from shardraft.admin.operations import host_reports
 from shardraft.admin.recover import recover
 from shardraft.admin.view import Unreachable, view_of
+from shardraft.cli.tree import _as_text, _as_value
 from shardraft.errors import InvalidArgument
 from shardraft.gateway.metrics import OF_EXPECTATIONS
 from shardraft.gateway.ui.learners import learner_tree
 from shardraft.placement.coordinator import Coordinator
-from shardraft.requests import ChildStatus
+from shardraft.requests import ChildStatus, LearnerAddress
 from shardraft.shards.marks import EXPECTATION_KINDS, Mark, MarkKind, expected_learners
 from tests.admin.test_health import cluster as replies
 from tests.admin.test_procedures import ENDPOINTS, started
@@ -55,6 +56,23 @@ def test_only_a_declared_learner_is_missed():
 )
 def test_a_learner_that_a_host_lists_is_present(status):
     assert not severities(view_with(LEARNER, **status))
+
+
+@pytest.mark.parametrize(
+    ("parent", "descendants", "missing"),
+    [(9, (), [101]), (1, (), [101]), (50, (50,), [101]), (50, (), [])],
+    ids=["below a dead host", "no longer a child", "no longer a descendant", "below an earlier version"],
+)
+def test_the_last_report_of_a_dead_host_does_not_hide_a_missing_learner(parent, descendants, missing):
+    view = view_with(LEARNER, children=(ChildStatus(50, "h:50", 1, 0, True),), descendants=descendants)
+    addresses = (LearnerAddress(50, "h:50", 1, 1), LearnerAddress(101, "h:101", 2, parent))
+    assert attrs.evolve(view, learner_addresses=addresses).missing_learners == missing
+
+
+def test_tree_names_missing_and_departed_learners():
+    view = view_with(LEARNER, former_learners=(101, 102, 103), descendants=(103,))
+    assert _as_text(view).splitlines()[-2:] == ["missing learner 101: see `shardraft health`", "departed learner 102"]
+    assert (_as_value(view)["missing"], _as_value(view)["departed"]) == ([101], [102])
 
 
 @pytest.mark.parametrize(

@@ -39,3 +39,10 @@ def test_a_whole_branch_may_be_unreachable_but_a_part_without_a_parent_is_down()
     parents = {201: 1, 202: 201, 203: 202, 1201: 0}
     addresses = tuple(LearnerAddress(host, f"h:{host}", 1, parent) for host, parent in parents.items())
     assert firewalled_learners(attrs.evolve(view_with(*parents), learner_addresses=addresses)) == {201, 202, 203}
+
+
+def test_a_learner_that_only_a_dead_host_has_listed_does_not_count_as_connected():
+    addresses = (LearnerAddress(201, "h:201", 1, 1), LearnerAddress(202, "h:202", 2, 201))
+    view = view_with(201, 202)
+    processes = tuple(attrs.evolve(reply, descendants=(201,)) for reply in view.processes)
+    assert firewalled_learners(attrs.evolve(view, processes=processes, learner_addresses=addresses)) == {201}

@@ -70,7 +70,9 @@ def test_the_parent_reveals_the_missing_parts_of_a_learner_that_advertises_no_ad
 
 def test_a_part_that_an_ancestor_lists_is_not_missing():
     addresses = tuple(LearnerAddress(host, f"h:{host}", 2, 9) for host in PARTS)
-    assert not findings(attrs.evolve(view_of([HOST, part(101)]), learner_addresses=addresses))
+    listing = attrs.evolve(HOST, descendants=(9, *PARTS))
+    assert not findings(attrs.evolve(view_of([listing, part(101)]), learner_addresses=addresses))
+    assert findings(attrs.evolve(view_of([HOST, part(101)]), learner_addresses=addresses)), "the report is outdated"
 
 
 def test_the_events_of_a_part_name_its_learner():
