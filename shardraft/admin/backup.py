@@ -72,7 +72,7 @@ def back_up(
     After a shard first fails, it is retried for as long as the caller's timeout, to outlast an election or a replica
     move.
     """
-    found = yield from take_inventory(endpoints)
+    found = yield from take_inventory(endpoints, stale=stale)
     if found.outdated and not found.holdings:
         raise Unimplemented("the hosts run a version without backups: upgrade one, or use shardraft export")
     if stale:

@@ -11,7 +11,7 @@ import attrs
 from shardraft.admin.procedure import Outcome, Procedure, Receive, Send, expect, listed, request_all, request_one
 from shardraft.errors import Conflict, Unavailable, Unimplemented
 from shardraft.requests import MapReply, MapRequest, StatusReply, StatusRequest
-from shardraft.requests.error_texts import is_cluster_mismatch
+from shardraft.requests.error_texts import Reason, has_reason, is_cluster_mismatch
 from shardraft.requests.recovery import FetchRequest, HoldSplitsRequest, InventoryRequest, RecoveryReply, ReplicaInfo
 from shardraft.shards.marks import expected_learners, newest
 from shardraft.shards.shard_map import ShardMap
@@ -85,8 +85,12 @@ class Inventory:
         return [each for each in self.holdings if not each.awaits_split_state]
 
 
-def take_inventory(endpoints: Sequence[str]) -> Procedure[Inventory]:
-    """Query the endpoints and every process that they report. Raises ``Unavailable`` if none is reachable."""
+def take_inventory(endpoints: Sequence[str], *, stale: bool = False) -> Procedure[Inventory]:
+    """Query the endpoints and every process that they report. Raises ``Unavailable`` if none is reachable.
+
+    Raises ``Conflict`` if the endpoints belong to different clusters. A stranded learner beside the restored cluster
+    only counts as unreachable, unless the inventory is for a ``stale`` backup, which may be meant to save its data.
+    """
     nodes: dict[HostId, Node] = {}
     shard_map: ShardMap | None = None
     queue = list(dict.fromkeys(endpoints))
@@ -99,10 +103,8 @@ def take_inventory(endpoints: Sequence[str]) -> Procedure[Inventory]:
             try:
                 node = _node_of(endpoint, outcomes)
             except Unavailable as error:
-                # The router binds to the first cluster that replies, and refuses endpoints of other clusters. Fail, so
-                # that the order of the replies does not decide which cluster is recovered.
-                if endpoint in endpoints and isinstance(outcomes[0], Unavailable) and is_cluster_mismatch(outcomes[0]):
-                    raise Conflict(f"the endpoints belong to different clusters: correct them ({error})") from error
+                if endpoint in endpoints and isinstance(outcomes[0], Unavailable):
+                    _check_cluster(outcomes[0], stale=stale)
                 failures.append(str(error))
                 continue
             theirs = node.map_reply.shard_map
@@ -116,6 +118,17 @@ def take_inventory(endpoints: Sequence[str]) -> Procedure[Inventory]:
         raise Unavailable(f"no host can be reached ({'; '.join(failures)})")
     marks = newest(mark for node in nodes.values() for mark in node.map_reply.shard_map.marks)
     return Inventory(attrs.evolve(shard_map, marks=marks), nodes)
+
+
+def _check_cluster(error: Unavailable, *, stale: bool) -> None:
+    """Raise ``Conflict`` if the ``error`` of a given endpoint leaves open which cluster the caller means."""
+    # The router binds to the first cluster that replies, and refuses endpoints of other clusters. The order of the
+    # replies must not decide which cluster is recovered. Only stranded learners always come last.
+    if is_cluster_mismatch(error):
+        raise Conflict(f"the endpoints belong to different clusters: correct them ({error})") from error
+    if stale and has_reason(error, Reason.STRANDED_ENDPOINT):
+        advice = "give only stranded learners to save their data, or leave them out to save the restored cluster"
+        raise Conflict(f"the endpoints belong to different clusters: {advice} ({error})") from error
 
 
 def _query(endpoints: Sequence[str]) -> Procedure[dict[str, list[Outcome]]]:

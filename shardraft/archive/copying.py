@@ -217,8 +217,9 @@ class Copier:
                 for shard, term, time_us in zip(reply.shards, reply.terms, reply.times_us, strict=True):
                     if shard not in self._leaders or term > self._leaders[shard].term:
                         self._leaders[shard] = _Leader(endpoint, term, sent_us - time_us, received_us - time_us)
-        if not limits:
-            raise self._no_leader
+        if not limits:  # After a restore, a stranded learner among the seeds still sends the former cluster's map.
+            errors = [each for each in outcomes if isinstance(each, ShardraftError)]
+            raise next(filter(is_cluster_mismatch, errors), self._no_leader)
         self._limits = limits
 
     def copy_round(self) -> Procedure[Segment]:

@@ -57,7 +57,9 @@ class Observer:
         # A host's certificate may read statuses and set maintenance mode. A learner's may do neither.
         certificates = self._config_dir / (self._manifest.name if self._manifest.role == "host" else GATEWAY)
         with open_router(endpoints, certificates=certificates, timeout_seconds=REQUEST_SECONDS) as router:
-            router._find()[0].purpose = Purpose.COMMAND  # Hosts reserve connections for commands.
+            driver = router._find()[0]
+            driver.purpose = Purpose.COMMAND  # Hosts reserve connections for commands.
+            driver.logs_outages = False  # The router's advice after a restore is for programs, not for an installation.
             yield router
 
     def _host_endpoints(self) -> list[str]:

@@ -44,6 +44,8 @@ LEARNER_STRANDED: Final = "this learner is stranded"
 
 ANOTHER_CLUSTER: Final = "another cluster"
 """Part of the error for a connection whose other side has a certificate or shard map of another cluster."""
+STRANDED_ENDPOINT: Final = f"it is a stranded learner of {ANOTHER_CLUSTER}"
+"""The error for a connection between a stranded learner and a router that has chosen another cluster."""
 DIFFERENT_CLUSTER: Final = "different cluster"
 """Part of the error for a connection whose two sides have different founding ids."""
 THIS_IS_CLUSTER: Final = "this is cluster"
@@ -70,6 +72,7 @@ class Reason(Enum):
     LEARNER_STUCK = 8
     HOST_OVERLOADED = 9
     LEARNER_STRANDED = 10
+    STRANDED_ENDPOINT = 11
 
 
 AnyError = TypeVar("AnyError", bound=ShardraftError)
@@ -87,5 +90,8 @@ def has_reason(error: ShardraftError | None, reason: Reason) -> bool:
 
 
 def is_cluster_mismatch(error: ShardraftError) -> bool:
-    """Returns whether a connection failed because its two sides belong to different clusters."""
+    """Returns whether a connection failed because its two sides belong to different clusters.
+
+    The refusal of a stranded learner does not count: after a restore, a correct list of endpoints includes those.
+    """
     return has_reason(error, Reason.CLUSTER_MISMATCH) or has_reason(error, Reason.OTHER_CLUSTER_ID)

@@ -8,7 +8,7 @@ from shardraft.errors import ErrorCode, ProtocolError, Unavailable
 from shardraft.host.host import Host
 from shardraft.requests import ErrorReply
 from shardraft.requests.admin import STRANDED, STRANDED_REMEDY
-from shardraft.requests.error_texts import ANOTHER_CLUSTER, LEARNER_STRANDED, RESTORED_FROM_BACKUP, THIS_IS_CLUSTER
+from shardraft.requests.error_texts import LEARNER_STRANDED, RESTORED_FROM_BACKUP, STRANDED_ENDPOINT, THIS_IS_CLUSTER
 from shardraft.server.telemetry import Telemetry
 from shardraft.shards.founding import may_match
 from shardraft.storage.log.clock import now_us
@@ -50,7 +50,7 @@ class AfterRestore:
         elif self.is_stranded:
             # This cluster may come from an earlier restore, and must not pose as the successor of the other.
             text = f"{THIS_IS_CLUSTER} {ours.hex()}, and its learner {self._identity.host} {STRANDED}"
-            raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
+            raise ProtocolError(ErrorCode.PERMISSION_DENIED, STRANDED_ENDPOINT if hello.role is Role.CLIENT else text)
         elif is_restored:
             if hello.role is Role.LEARNER:
                 self._host.tree.refused_learners.add(hello.host, now_us())
@@ -63,7 +63,7 @@ class AfterRestore:
     def check_client(self, hello: Hello, founding_id: bytes) -> None:
         """Name the cause to a router that has chosen another cluster, but does not know that cluster's id yet."""
         if self.is_stranded and not may_match(founding_id, hello.founding_id):
-            raise ProtocolError(ErrorCode.PERMISSION_DENIED, f"it is a stranded learner of {ANOTHER_CLUSTER}")
+            raise ProtocolError(ErrorCode.PERMISSION_DENIED, STRANDED_ENDPOINT)
 
     def _check_empty_learner(self) -> None:
         """Keep an empty learner from adopting the former cluster's id. Every version retries after this refusal."""

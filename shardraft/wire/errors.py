@@ -42,6 +42,7 @@ _REASONS: Final = [
     (error_texts.UNKNOWN_FLAG, Reason.UNKNOWN_FLAG),
     (error_texts.LEARNER_STUCK, Reason.LEARNER_STUCK),
     (error_texts.LEARNER_STRANDED, Reason.LEARNER_STRANDED),
+    (error_texts.STRANDED_ENDPOINT, Reason.STRANDED_ENDPOINT),
     (error_texts.THIS_IS_CLUSTER, Reason.OTHER_CLUSTER_ID),
     (error_texts.ANOTHER_CLUSTER, Reason.CLUSTER_MISMATCH),
     (error_texts.DIFFERENT_CLUSTER, Reason.CLUSTER_MISMATCH),

@@ -7,7 +7,7 @@ from typing import Final
 
 from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.requests.admin import STRANDED
-from shardraft.requests.error_texts import ANOTHER_CLUSTER
+from shardraft.requests.error_texts import STRANDED_ENDPOINT
 from shardraft.wire.errors import is_from_restored_cluster
 from shardraft.wire.hello import HelloRefused, HelloReply
 from shardraft_router.core import RouterCore
@@ -58,7 +58,7 @@ class ClusterChoice:
             self._core.check_founding(endpoint, reply.founding_id)
         except ProtocolError as error:
             if reply.is_stranded:  # The usual advice, to check the address, would mislead.
-                raise ProtocolError(error.code, f"it is a stranded learner of {ANOTHER_CLUSTER}") from None
+                raise ProtocolError(error.code, STRANDED_ENDPOINT) from None
             raise
         if reply.is_stranded:
             self.warn_of_stranded(endpoint)

@@ -189,7 +189,7 @@ class Driver(ABC):
             in_flight_max=settings.in_flight_max,
             flush=flush,
         )
-        self._choice = ClusterChoice(core, self.warn, settings.timeout_seconds)
+        self._choice = ClusterChoice(core, self._warn_of_restore, settings.timeout_seconds)
         core.on_stranded = self._choice.warn_of_stranded
         self._waiting = waiting
         self._endpoints = settings.endpoints
@@ -217,7 +217,7 @@ class Driver(ABC):
         self._has_given_up_writes = False
         """Whether a wait for cancelled writes has timed out. The several hooks of one exit must not each wait."""
         self.logs_outages = True
-        """Whether unreachable endpoints are logged. False for probes that wait for a host to start."""
+        """Whether unreachable endpoints and restores are logged. False for probes, which report those themselves."""
 
     def __str__(self) -> str:
         return ",".join(self._endpoints) + (", closed" if self.dispatcher.closed else "")
@@ -347,6 +347,10 @@ class Driver(ABC):
     def log(self, level: int, message: str, *arguments: object, extra: dict[str, object] | None = None) -> None:
         """Log to the client's logger."""
         LOGGER.log(level, message, *arguments, extra=extra)
+
+    def _warn_of_restore(self, message: str) -> None:
+        if self.logs_outages:
+            self.warn(message)
 
     def _log_certificate_warning(self, reason: str) -> None:
         # Standard logging prints the message. A gateway's formatter prints the event and its fields instead.
