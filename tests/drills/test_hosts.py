@@ -158,3 +158,21 @@ def test_one_of_two_clusters_is_kept(site, kept):
         site.erase(3)
         site.start(3)
     site.cleared("founding-conflict")
+
+
+@pytest.mark.nightly
+@drill("host-unreachable")
+def test_the_network_of_the_client_is_repaired(site, monkeypatch):
+    site.found()
+    site.run("transfer", "--shard=1", "--to=1")
+    destination_of = Destinations.of
+
+    def all_but_host_3(self, endpoint):
+        if endpoint == site.endpoints[2]:
+            raise OSError("no route to host")
+        return destination_of(self, endpoint)
+
+    with monkeypatch.context() as firewall:
+        firewall.setattr(Destinations, "of", all_but_host_3)
+        assert site.reported("host-unreachable", "check this client's network").hosts == (3,)
+    site.cleared("host-unreachable")

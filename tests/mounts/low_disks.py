@@ -10,7 +10,8 @@ from typing import TypeVar
 import trio
 
 from shardraft.requests import Refused
-from shardraft_router import Router, open_router
+from shardraft_router import Router, blocking, open_router
+from tests.drills.drill import cleared, drill, printed_findings, reported
 from tests.eventually import eventually
 from tests.mounts.disks import small_disk
 from tests.process.cluster import ProcessCluster, process_cluster
@@ -113,3 +114,19 @@ def test_a_voter_without_disk_space_for_a_learners_snapshot_keeps_running(tmp_pa
             assert cluster.processes[1].stop() == 0
         finally:
             cluster.destroy()
+
+
+@drill("disk-low")
+def test_other_files_are_removed_before_they_fill_the_disk(tmp_path):
+    with (
+        small_disk(tmp_path / "disk", 700) as disk,
+        process_cluster(tmp_path, hosts=1, shards=1, data_dirs={1: disk.path / "data"}) as cluster,
+        blocking.open_router(cluster.voter_endpoints) as router,
+    ):
+        findings = printed_findings(*cluster.voter_endpoints)
+        disk.fill(leave_megabytes=350)
+        assert "delete keys" not in reported(findings, "disk-low", remedy="remove other files").remedy
+        router.put("key", b"value")
+        disk.free_space()
+        cleared(findings, "disk-low")
+        assert router.get("key") == b"value"
