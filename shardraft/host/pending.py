@@ -175,12 +175,14 @@ class PendingRequests:
         "opening_writes",
         "overload",
         "pacing",
+        "requests_max",
         "scan_count",
         "turn_us",
     )
 
     def __init__(self, limits: Limits, outbox: Outbox) -> None:
         self._limits = limits
+        self.requests_max = limits.requests_in_flight_max
         self._outbox = outbox
         self.clients = outbox.clients
         self.pacing = outbox.pacing
@@ -205,13 +207,13 @@ class PendingRequests:
     def gauges(self, now_us: int) -> dict[str, int]:
         return {
             "requests_waiting": len(self._waiting),
-            "requests_in_flight_max": self._limits.requests_in_flight_max,
+            "requests_in_flight_max": self.requests_max,
             "requests_refusing": int(now_us < self._refusing_until_us),
         }
 
     def admit(self, connection: int, request: WaitingRequest, now_us: int) -> Pending | None:
         """Register a waiting request. Returns None if it was refused, in which case the error has been sent."""
-        if len(self._waiting) >= self._limits.requests_in_flight_max:
+        if len(self._waiting) >= self.requests_max:
             self._refusing_until_us = now_us + REFUSING_US
             self.refuse(connection, request, Overloaded("this host holds too many requests", shard=request.shard))
             return None

@@ -20,7 +20,17 @@ FULL_SESSIONS: Final = "full sessions"
 REFUSED_CONNECTIONS: Final = "refused connections"
 SMALL_WINDOWS: Final = "small windows"
 OLD_HOSTS: Final = "old hosts"
-MODES: Final = (OVERLOAD, LOW_SPACE, THROTTLING, FULL_SESSIONS, REFUSED_CONNECTIONS, SMALL_WINDOWS, OLD_HOSTS)
+LOW_LIMITS: Final = "low limits"
+MODES: Final = (
+    OVERLOAD,
+    LOW_SPACE,
+    THROTTLING,
+    FULL_SESSIONS,
+    REFUSED_CONNECTIONS,
+    SMALL_WINDOWS,
+    OLD_HOSTS,
+    LOW_LIMITS,
+)
 """The names of the rare modes (``sim.faults.modes``)."""
 
 
@@ -293,6 +303,12 @@ def limit_sessions(config: HostConfig, options: SimulationOptions) -> HostConfig
     # Broken connections leave sessions open, and no run lasts until those expire.
     sessions_max = int((30 + 20 * features + 40 * options.locks) * max(1.0, options.seconds / 20))
     return attrs.evolve(config, limits=config.limits.replace(sessions_max=sessions_max))
+
+
+def limit_reads(config: HostConfig, seed: int) -> HostConfig:
+    """Return ``config`` with limits that ordinary reads exceed, so that routers must divide or continue them."""
+    read_keys_max = min(Random(f"read limits {seed}").choice((2, 3, 4096)), config.limits.read_keys_max)
+    return attrs.evolve(config, limits=config.limits.replace(read_keys_max=read_keys_max, page_bytes_max=2_000))
 
 
 def burst(workload: WorkloadOptions, seed: int) -> WorkloadOptions:

@@ -53,9 +53,11 @@ from shardraft.sim.operators.placement import SimPlacement
 from shardraft.sim.operators.splits import Splitter
 from shardraft.sim.options import (
     FULL_SESSIONS,
+    LOW_LIMITS,
     SimulationOptions,
     burst,
     crowd,
+    limit_reads,
     limit_sessions,
     lower_limits,
     lower_split_limits,
@@ -183,6 +185,8 @@ class World:
             config = lower_limits(config, options.seed)
         if FULL_SESSIONS in self.modes:
             config = limit_sessions(config, options)
+        if LOW_LIMITS in self.modes:
+            config = limit_reads(config, options.seed)
         if options.slowness:
             config = open_flow_control(config)
         if options.splits and options.planner and options.config is None:

@@ -20,6 +20,7 @@ from shardraft.requests.pacing import PACED_BYTES_MIN, ReplyWindow
 from shardraft.sim.faults.sessions import SessionTables
 from shardraft.sim.options import (
     FULL_SESSIONS,
+    LOW_LIMITS,
     LOW_SPACE,
     OLD_HOSTS,
     OVERLOAD,
@@ -34,6 +35,7 @@ _FIRST_US_MAX: Final = 3_000_000
 _EPISODE_US: Final = (100_000, 1_500_000)
 _BETWEEN_US: Final = (200_000, 6_000_000)
 _SLOW_READ_US: Final = 7_000
+_REQUESTS_MAX: Final = (1, 2, 4)
 _REFUSED_SHARES: Final = (0.05, 0.1, 0.3, 0.9)
 """A low share of refusals keeps the routers' backoffs active, and still lets the workloads progress."""
 
@@ -57,6 +59,7 @@ class RareModes:
             REFUSED_CONNECTIONS: self._refuse_connections,
             SMALL_WINDOWS: self._shrink_windows,
             OLD_HOSTS: self._forget_requests,
+            LOW_LIMITS: self._limit_requests,
         }
 
     def start(self) -> None:
@@ -99,9 +102,13 @@ class RareModes:
         for process in processes:
             process.step_request = step
         ends: list[End] = [partial(setattr, process, "step_request", None) for process in processes]
+        if random.random() >= 0.3:
+            return ends
         # Slow reads of the state let admitted reads queue up, so that the host also reorders and drops those.
-        for process in processes if random.random() < 0.3 else ():
+        self._world.agenda.after(_EPISODE_US[0], self._world.workload.add_hurried_reads)
+        for process in processes:
             if process.host is not None:
+                _begin_overload(process.host, process.clock.now_us())
                 process.host.flusher.want()
                 process.disk.store.read_us = _SLOW_READ_US
                 ends.append(partial(setattr, process.disk.store, "read_us", 0))
@@ -172,11 +179,26 @@ class RareModes:
             process.unknown_requests = (LockRequest, OrderedScanRequest)
         return [partial(setattr, process, "unknown_requests", ()) for process in processes]
 
+    def _limit_requests(self, random: Random) -> list[End]:
+        processes, requests_max = self._some_processes(random), random.choice(_REQUESTS_MAX)
+        for process in processes:
+            _set_requests_max(process, requests_max)
+        configured = self._world.config.limits.requests_in_flight_max
+        return [partial(_set_requests_max, process, configured) for process in processes]
+
     def _reset_connections(self, random: Random, processes: list[Process]) -> None:
         for client in self._world.clients:
             if self._is_running and random.random() < 0.5:
                 for process in processes:
                     client.reset_connection(process.endpoint)
+
+
+def _begin_overload(host: Host, now_us: int) -> None:
+    """Make ``host`` find that a long turn has made a request late."""
+    overload = host.pending.overload
+    long_turn_us, overload.long_turn_us = overload.long_turn_us, LONG_TURN_US_MIN
+    overload.record_late(now_us)
+    overload.long_turn_us = long_turn_us
 
 
 def _report_space(process: Process) -> None:
@@ -187,6 +209,11 @@ def _remove_windows(process: Process) -> None:
     if process.host is not None:
         process.host.outbox.pacing.windows.clear()
         process.take(Tick)
+
+
+def _set_requests_max(process: Process, requests_max: int) -> None:
+    if process.host is not None:
+        process.host.pending.requests_max = requests_max
 
 
 def _set_refusing(process: Process, refuses: bool) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Final
@@ -35,6 +36,8 @@ class Splitter:
 
     def __init__(self, world: World) -> None:
         self.is_running = False
+        self.on_request: Callable[[bytes], None] = lambda boundary: None
+        """Called when a leader is sent the request to append a split."""
         self._world = world
         self._random = Random(world.options.seed + 3)
         self._placement = world.placement or SimPlacement(world)
@@ -78,6 +81,8 @@ class Splitter:
     def _send(self, requester: HostId, request: RecordSplitRequest | SplitRequest) -> None:
         leader = self._world.leader_of(request.shard)
         if leader is not None:
+            if isinstance(request, SplitRequest):
+                self.on_request(decode_splits(request.intent)[-1].boundary)
             self._placement.send_request(requester, leader.node, request, partial(self._answered, requester, request))
 
     def _answered(self, requester: HostId, request: RecordSplitRequest | SplitRequest, reply: ClientReply) -> None:

@@ -31,6 +31,10 @@ TAGGED_KEYS: Final = tuple(b"{tag}%d" % number for number in range(4))
 
 _READS: Final = (0.1, 0.35, 0.8)
 _VALUE_BYTES: Final = (8, 8, 8, 60, 400)
+_HURRIED_READS: Final = 30
+_HURRIED_TIMEOUT_US: Final = 100_000
+_HURRIED_INTERVAL_US: Final = 300
+"""The time between two hurried reads, so that they do not share one request."""
 
 
 @attrs.frozen(slots=True, kw_only=True)
@@ -105,6 +109,13 @@ class Task:
         self._workload.begin(self)
 
 
+class HurriedRead(Task):
+    """A task that makes one read with a short timeout, and then ends."""
+
+    def resume(self) -> None:
+        pass
+
+
 class Workload:
     """Chooses random operations, submits them, and records the outcome of each."""
 
@@ -133,6 +144,7 @@ class Workload:
         self._seen: dict[bytes, int] = {}
         """The revision of each key that any client saw last. A conditional put uses it as its expected revision."""
         self._in_flight: dict[Started, None] = {}
+        self._clients: list[SimClient] = []
         self._writes = (
             *[self._begin_put] * 8,
             *[self._begin_delete] * 2,
@@ -143,9 +155,16 @@ class Workload:
 
     def start(self, client: SimClient) -> None:
         """Start a client's tasks. Some clients read most of the time, and others rarely."""
+        self._clients.append(client)
         reads = self._random.choice(_READS)
         for _ in range(self._options.tasks):
             self._agenda.after(self._random.randrange(1000, 100_000), Task(self, client, reads).resume)
+
+    def add_hurried_reads(self) -> None:
+        """Start so many reads that a slow host cannot serve them within their timeout."""
+        for number in range(_HURRIED_READS if self._clients else 0):
+            task = HurriedRead(self, self._clients[number % len(self._clients)], 1.0)
+            self._agenda.after(number * _HURRIED_INTERVAL_US, self.begin, task)
 
     def begin(self, task: Task) -> None:
         """Begin the next operation of ``task`` as soon as its client has a free call slot."""
@@ -251,7 +270,9 @@ class Workload:
 
     def _deadline_us(self, task: Task) -> int:
         timeout_us = 10_000_000
-        if self._random.random() < self._options.hurry:
+        if isinstance(task, HurriedRead):
+            timeout_us = _HURRIED_TIMEOUT_US
+        elif self._random.random() < self._options.hurry:
             timeout_us = self._random.randrange(2_000, self._options.hurry_ms * 1000)
         return task.client.clock.now_us() + timeout_us
 

@@ -21,6 +21,7 @@ from shardraft.sim.network import Direction, LinkQuality
 from shardraft.sim.options import vary_router
 from shardraft.types import NEVER_US
 from shardraft_router.core.calls import Call
+from shardraft_router.core.earlier_writes import CompoundWrite, SlotWait
 from shardraft_router.core.locks.claims import Claim
 from shardraft_router.core.tasks import Steps
 
@@ -40,6 +41,8 @@ _RELEASE_US_MAX: Final = 2 * _TIMEOUT_US + 300_000
 """A release has one timeout for earlier writes, which it may notice ``back_off_ms_max`` late, and one to delete."""
 _VISIT_TIMEOUTS_US: Final = (300, 3_000, 300_000, _TIMEOUT_US)
 _CHECK_US: Final = 20_000
+_UNQUEUED_US_MAX: Final = 100_000
+"""The longest time for which a holder's write is in no queue of the core."""
 _BUSY_LOCK: Final = b"{busy}"
 _BURST_CLIENTS: Final = 3
 _BURST_CLAIMS: Final = 12
@@ -143,8 +146,10 @@ class LockWorkload:
         done_us = clock.now_us() + pick((1, 1, 1, 200_000, 1_500_000))
         while claim.holds(clock.now_us()) and clock.now_us() < done_us:
             yield from self._write_as_holder(client, claim)
-        if self._world.modes and claim.holds(clock.now_us()) and self._random.random() < 0.5:
-            self._leave_puts_running(client, claim)
+        if self._world.modes and claim.holds(clock.now_us()) and self._random.random() < 0.8:
+            pick((self._leave_puts_running, self._leave_unqueued_write))(client, claim)
+        if self._world.modes and not claim.is_acquired and self._random.random() < 0.5:
+            claim.stop_waiting()
         if self._random.random() < 0.1:
             claim.detach()
         else:
@@ -155,6 +160,35 @@ class LockWorkload:
         value, deadline_us = b"%d" % claim.fencing, client.clock.now_us() + _TIMEOUT_US
         for _ in range(self._random.choice((1, 1, 7))):
             client.track(client.core.write(PUT, _PLAIN, value, ANY_REVISION, deadline_us))
+
+    def _leave_unqueued_write(self, client: SimClient, claim: Claim) -> None:
+        """Begin a write that the release must not overtake, although the core gets its calls only later."""
+        value, deadline_us = b"%d" % claim.fencing, client.clock.now_us() + _TIMEOUT_US
+        if self._random.random() < 0.5:
+            wait = SlotWait(deadline_us)
+            client.core.unqueued_writes[wait] = None
+            client.core.tasks.spawn(self._put_after_slot_wait(client, wait, value))
+        else:
+            compound = CompoundWrite(client.core.unqueued_writes)
+            compound.begin()
+            client.core.tasks.spawn(self._put_in_compound(client, compound, value, deadline_us))
+
+    def _put_after_slot_wait(self, client: SimClient, wait: SlotWait, value: bytes) -> Steps:
+        yield self._think(client, _UNQUEUED_US_MAX)
+        wait.done = True
+        del client.core.unqueued_writes[wait]
+        self._maybe_stall(client)
+        yield client.core.write(PUT, _PLAIN, value, ANY_REVISION, wait.deadline_us)
+
+    def _put_in_compound(self, client: SimClient, compound: CompoundWrite, value: bytes, deadline_us: int) -> Steps:
+        """End ``compound`` with one put. It fails if that takes too long, and leaves the cancelled put behind."""
+        yield self._think(client, _UNQUEUED_US_MAX)
+        self._maybe_stall(client)
+        put = client.track(client.core.write(PUT, _PLAIN, value, ANY_REVISION, deadline_us))
+        yield self._think(client, self._random.choice((500, _UNQUEUED_US_MAX)))
+        compound.has_failed = not put.done or put.error is not None
+        client.core.cancel(put)
+        compound.end()
 
     def _hold_plain_key(self, client: SimClient) -> Steps:
         """Hold the holders' key in a transaction across shards, so that their puts must wait. It changes nothing."""

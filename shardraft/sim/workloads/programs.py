@@ -5,39 +5,53 @@ They run in every world with a rare mode, one program at a time.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import partial
+from itertools import count
 from random import Random
 from typing import Final
 
 import attrs
 
 from shardraft.errors import ShardraftError
-from shardraft.kv.commands import ANY_REVISION, DELETE, PUT_EXPIRING, with_ttl
+from shardraft.kv.commands import ANY_REVISION, DELETE, PUT, PUT_EXPIRING, with_ttl
 from shardraft.requests import Consistency
-from shardraft.shards.keyspace import prefix_range
+from shardraft.shards.keyspace import KeyRange, prefix_range
+from shardraft.shards.shard_map import ShardMap
 from shardraft.sim.checks.deadlines import GRACE_US
 from shardraft.sim.client import SimClient
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.options import vary_router
+from shardraft.sim.workloads.transactions import SimTransaction, scan_into
 from shardraft.sim.world import World
-from shardraft.types import Revision
+from shardraft.types import Revision, ShardId
 from shardraft_router.core.calls import HostCall
 from shardraft_router.core.locks.renewals import KeyRenewal
 from shardraft_router.core.ordered_pages import ScanOptions
 from shardraft_router.core.scan_plans import plan_scan
 from shardraft_router.core.tasks import Steps
+from shardraft_router.core.transactions.runs import TransactionRun
 
 _PREFIX: Final = b"program/"
 _KEYS: Final = tuple([_PREFIX + b"%d" % number for number in range(6)])
+_PAIR_PREFIX: Final = b"program-pair/"
+_PAIR: Final = (_PAIR_PREFIX + b"0", _PAIR_PREFIX + b"1")
+_LARGE_BYTES: Final = 1_100
 _COUNTER: Final = b"program-counter"
 _LOCK: Final = b"{program}"
-_VALUE_BYTES: Final = (0, 0, 1_100)
-"""Two of the large values make a request or a reply count against its connection's window."""
+_VALUE_BYTES: Final = (0, 0, _LARGE_BYTES)
+"""Two of the large values make a request or a reply count against its connection's window.
+
+They also exceed a page in the mode "low limits".
+"""
 _TASKS: Final = 3
 _LIFE_US: Final = (50_000, 5_000_000)
 _THINK_US_MAX: Final = 500_000
 _TIMEOUTS_US: Final = (5_000, 300_000, 3_000_000, 3_000_000)
 _CLOSING_US_MAX: Final = 20_000
 _TTL_MS: Final = 600
+_SPLIT_BATCHES: Final = 4
+"""The batches that each of a program's tasks writes when a split is requested, and again when it is committed."""
 
 
 class Programs:
@@ -50,6 +64,11 @@ class Programs:
         """The highest revision of each key that a put has returned."""
         self._total_min = 0
         self._total_max = 0
+        self._client: SimClient | None = None
+        """The router of the program that runs now."""
+        if world.splitter is not None:
+            world.splitter.on_request = self._write_across
+            world.split_listeners.append(self._was_split)
 
     def start(self) -> None:
         world, random = self._world, self._random
@@ -62,21 +81,30 @@ class Programs:
             read_keys_max=random.choice((2, 4096)),
             page_entries_max=random.choice((1, 1024)),
         )
-        client = world.add_client(limits)
+        client = self._client = world.add_client(limits)
         for _ in range(_TASKS):
             client.core.tasks.spawn(self._work(client))
         client.pump()
-        world.agenda.after(random.randrange(*_LIFE_US), self._end_sessions, client)
+        world.agenda.after(random.randrange(*_LIFE_US), self._leave_lock_queues, client)
 
     def _work(self, client: SimClient) -> Steps:
         operations = (self._put_many, self._put_many, self._get_many, self._scan, self._add, self._lock, self._register)
+        rarer = (self._put_and_end_sessions, self._read_pair)
         while self._world.workload.running:
-            yield from self._random.choice(operations)(client, self._random.choice(_TIMEOUTS_US))
+            yield from self._random.choice([*operations, *rarer])(client, self._random.choice(_TIMEOUTS_US))
             yield client.core.tasks.sleep(self._random.randrange(1, _THINK_US_MAX))
             if self._random.random() < 0.1:
                 client.core.suspect_connections(client.clock.now_us())
 
-    # Closing, as a real driver does once its brief wait for unfinished writes is over.
+    # Closing, as a real driver does.
+
+    def _leave_lock_queues(self, client: SimClient) -> None:
+        for claim in list(client.core.locks.claims):
+            claim.stop_waiting()
+            if not claim.is_acquired and not claim.is_releasing:
+                raise SimulationFailure(f"lock {_LOCK!r}: a claim of a closing router still waits")
+        client.pump()
+        self._world.agenda.after(self._random.randrange(_CLOSING_US_MAX), self._end_sessions, client)
 
     def _end_sessions(self, client: SimClient) -> None:
         client.core.pause_writes()
@@ -92,9 +120,80 @@ class Programs:
         for call in client.deadlines.unfinished():
             raise SimulationFailure(f"a call ({type(call).__name__}) has outlived its router")
         client.kill()
+        self._client = None
         self.start()
 
+    # Atomic batches that a split spreads over two shards.
+
+    def _was_split(self, parent: ShardId, child: ShardId) -> None:
+        world = self._world
+        # Defer this, so that it does not run inside the turn that commits the split.
+        world.agenda.after(0, self._write_across, world.shard_map.splits[-1].boundary)
+        if self._client is not None and self._random.random() < 0.5:
+            world.agenda.after(self._random.randrange(2_000), self._reset_connections, self._client)
+
+    def _write_across(self, boundary: bytes) -> None:
+        """Write batches with a key on each side of ``boundary``. The router's map has both keys in one shard."""
+        client, shard_map = self._client, self._world.shard_map
+        if client is None or not self._world.workload.running:
+            return
+        start = max([each.key_range.start for each in shard_map.shards if each.key_range.start < boundary])
+        sides = (KeyRange(start, boundary), KeyRange(boundary, shard_map.shard_of(boundary).key_range.end))
+        keys = [_key_in(shard_map, side) for side in sides]
+        for _ in range(_TASKS):
+            client.core.tasks.spawn(self._write_batches(client, keys))
+        client.pump()
+
+    def _write_batches(self, client: SimClient, keys: list[bytes]) -> Steps:
+        for _ in range(_SPLIT_BATCHES):
+            yield from self._write_atomic(client, keys, 0, self._random.choice(_TIMEOUTS_US))
+
+    def _reset_connections(self, client: SimClient) -> None:
+        """Make the router lose its requests in flight, so that it does not know whether they were applied."""
+        for endpoint in client.connections():
+            client.reset_connection(endpoint)
+
     # The operations.
+
+    def _write_atomic(self, client: SimClient, keys: Sequence[bytes], size: int, timeout_us: int) -> Steps:
+        workload = self._world.workload
+        values = [workload.new_value(size) for _ in keys]
+        writes = [(PUT, key, value, ANY_REVISION) for key, value in zip(keys, values, strict=True)]
+        call = client.core.write_atomic(writes, client.clock.now_us() + timeout_us)
+        yield call
+        if call.error is None:
+            for key, value, revision in zip(keys, values, call.revisions, strict=True):
+                self._world.result_checks.check_write_result(key, revision, value)
+        elif call.error.applied == "no":
+            workload.refused_values.update(values)
+
+    def _put_and_end_sessions(self, client: SimClient, timeout_us: int) -> Steps:
+        """End the sessions under a write, as an exit handler does. The router stays usable, and the write must end."""
+        core = client.core
+        core.tasks.spawn(self._put_many(client, timeout_us))
+        yield core.tasks.sleep(self._random.randrange(1, 2_000))
+        for calls in core.close_sessions(client.clock.now_us(), despite_writes=True):
+            for call in calls:
+                client.track(call)
+        if self._random.random() < 0.3:
+            self._world.agenda.after(0, self._reset_connections, client)
+
+    def _read_pair(self, client: SimClient, timeout_us: int) -> Steps:
+        """Scan two keys in a read-only transaction, and check that one batch has written both values."""
+        rows: list[tuple[bytes, bytes]] = []
+        transaction = SimTransaction(client, timeout_us)
+        yield from transaction.perform(partial(self._scan_pair, client, rows))
+        numbers = [int(value.partition(b"-")[0]) for _, value in rows]
+        # The values of one batch have consecutive numbers.
+        if transaction.error is None and numbers and numbers != [numbers[0], numbers[0] + 1]:
+            raise SimulationFailure(f"a read-only transaction returned a state that never existed: {numbers}")
+
+    def _scan_pair(self, client: SimClient, rows: list[tuple[bytes, bytes]], run: TransactionRun) -> Steps:
+        """The first attempt overwrites what it has read, so that the router fetches a snapshot for the next."""
+        rows.clear()
+        yield from scan_into(rows, run, prefix_range(_PAIR_PREFIX))
+        if run.attempts == 1:
+            yield from self._write_atomic(client, _PAIR, _LARGE_BYTES, max(1, run.deadline_us - client.clock.now_us()))
 
     def _put_many(self, client: SimClient, timeout_us: int) -> Steps:
         workload, size = self._world.workload, self._random.choice(_VALUE_BYTES)
@@ -192,6 +291,11 @@ class Programs:
         yield core.tasks.sleep(self._random.randrange(1, 1000 * _TTL_MS))
         renewal.stop()
         core.tasks.spawn(_require_end(client, renewal))
+
+
+def _key_in(shard_map: ShardMap, slots: KeyRange) -> bytes:
+    keys = (b"program-split-%d" % number for number in count())
+    return next(key for key in keys if slots.holds(shard_map.routing_key(key)))
 
 
 def _update(client: SimClient, renewal: KeyRenewal, timeout_us: int) -> Steps:

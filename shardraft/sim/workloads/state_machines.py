@@ -20,7 +20,7 @@ from shardraft_router.core.freshness import Demand, Freshness, decode_token
 from shardraft_router.core.limits import STATE_BYTES_MAX
 from shardraft_router.core.machines.definition import Definition, command
 from shardraft_router.core.machines.errors import Diverged, Outdated
-from shardraft_router.core.machines.format import MachineKeys
+from shardraft_router.core.machines.format import CHECKED, MachineKeys, decode_manifest
 from shardraft_router.core.machines.local_copy import LocalCopy
 from shardraft_router.core.machines.writer import LogWriter
 from shardraft_router.core.tasks import Steps
@@ -43,8 +43,9 @@ class Tally:
         self.count = self.digest = 0
 
     @command
-    def add(self, serial: int) -> int:
-        self.count += 1
+    def add(self, serial: int, count: int = 1) -> int:
+        """The optional parameter makes a writer confirm its calls; see ``Definition.shape_of``."""
+        self.count += count
         self.digest = crc32(b"%d" % serial, self.digest)
         if serial % 5 == 0:
             raise ValueError(self.count)
@@ -79,9 +80,9 @@ class PausableCopy(LocalCopy):
 class MachineUser:
     """One open local copy of the machine, and its writer."""
 
-    def __init__(self, client: SimClient, writer: str, timeout_us: int) -> None:
+    def __init__(self, client: SimClient, writer: str, timeout_us: int, repair: bool) -> None:
         self.client = client
-        self.local = PausableCopy(client.core, _KEYS, _DEFINITION, writer, timeout_us, repair=False)
+        self.local = PausableCopy(client.core, _KEYS, _DEFINITION, writer, timeout_us, repair)
         self.writer = LogWriter(self.local, STATE_BYTES_MAX, interval_bytes=300)
         self.seen = 0
         """The number of commands, counted from the machine's first, whose effects were observed through this local
@@ -98,6 +99,8 @@ class MachineWorkload:
         self._random = Random(world.options.seed ^ 0x3AC41E)
         self._users: dict[SimClient, MachineUser] = {}
         self._serial = self._busy = self._revision_read = 0
+        self._last_entry = self._snapshot_position = 0
+        """The revision of the last committed entry of the log, and of the last one that a stored snapshot covers."""
         self._is_healed = self._is_stopped = False
         self._digests = [0]
         """The expected digest after each number of commands."""
@@ -136,11 +139,17 @@ class MachineWorkload:
     def _timeout_us(self) -> int:
         return _HEALED_TIMEOUT_US if self._is_healed else self._random.choice(_TIMEOUTS_US)
 
+    def _is_rare(self, chance: float) -> bool:
+        """Return whether to make a rare kind of call. Only worlds with rare modes make any."""
+        return bool(self._world.modes) and self._random.random() < chance
+
     def _open(self, client: SimClient) -> Steps:
         if client in self._users:
             self._users[client].local.close()
         self._serial += 1
-        user = self._users[client] = MachineUser(client, f"w{self._serial}", max(2_000_000, self._timeout_us()))
+        writer = f"w{self._serial}" + (CHECKED if self._world.modes else "")
+        timeout_us, repair = max(2_000_000, self._timeout_us()), self._is_rare(0.2)
+        user = self._users[client] = MachineUser(client, writer, timeout_us, repair)
         try:
             yield from user.local.open()
         except ShardraftError as error:
@@ -163,7 +172,12 @@ class MachineWorkload:
     def _work(self, user: MachineUser) -> Steps:
         while self._world.workload.running and not user.local.is_closed:
             try:
-                yield from self._do(user) if self._random.random() < 0.5 else self._query(user, *self._policy(user))
+                if self._is_rare(0.02):
+                    yield from self._request_snapshot(user)
+                elif self._random.random() < 0.5:
+                    yield from self._do(user)
+                else:
+                    yield from self._query(user, *self._policy(user))
             except ShardraftError as error:
                 self._check_error(error)
             yield user.client.core.tasks.sleep(self._random.randrange(1, 200_000))
@@ -175,7 +189,8 @@ class MachineWorkload:
             self._with_call_id.append(serial)
             serial = self._random.choice(self._with_call_id[-8:])
         text = _DEFINITION.encode_command(Tally.add, (serial,), str(serial) if draw < 0.2 else None)
-        pending = user.writer.submit(text, user.client.clock.now_us() + self._timeout_us())
+        shape = _DEFINITION.shape_of(Tally.add, (serial,)) if self._is_rare(0.3) else None
+        pending = user.writer.submit(text, user.client.clock.now_us() + self._timeout_us(), shape)
         yield pending.call
         try:
             outcome = user.writer.result_of(pending), False
@@ -189,6 +204,17 @@ class MachineWorkload:
         if outcome != (self._results.get(serial), serial % 5 == 0):
             raise SimulationFailure(f"machine command {serial} returned {outcome}, not {self._results.get(serial)}")
         self._observe(user, self._results[serial], "machine_commands")
+
+    def _request_snapshot(self, user: MachineUser) -> Steps:
+        """Check that a requested snapshot is stored, and covers every entry that was committed before the request."""
+        self._update_model()
+        required = self._last_entry
+        pending = user.writer.request_snapshot(user.client.clock.now_us() + self._timeout_us())
+        yield pending.call
+        user.writer.result_of(pending)
+        self._update_model()
+        if self._snapshot_position < required:
+            raise SimulationFailure(f"a requested snapshot ends at {self._snapshot_position}, before entry {required}")
 
     def _policy(self, user: MachineUser) -> tuple[Freshness, int]:
         """Return a random read policy, and the number of commands that a query which starts now must observe
@@ -237,7 +263,9 @@ class MachineWorkload:
             self._revision_read = revision
             if value is not None and key.endswith(_KEYS.manifest):
                 self.counts["machine_snapshots"] += bool(self._entry_numbers)
+                self._snapshot_position = decode_manifest(key, value).position
             elif value is not None and key.startswith(log):
+                self._last_entry = revision
                 _, writer, number, *_, commands = json.loads(value)
                 if number > self._entry_numbers.get(writer, 0):
                     self._entry_numbers[writer] = number
