@@ -8,6 +8,7 @@ from shardraft.admin.members import MemberChange, change_hosts, remove_hosts
 from shardraft.admin.operations import host_reports
 from shardraft.admin.redundancy import machine_losses_survived, removal_warnings
 from shardraft.admin.view import Unreachable, view_of
+from shardraft.cli.status import _print_tables
 from shardraft.config import HostConfig, PlannerConfig
 from shardraft.gateway.ui.overview import overview_of
 from shardraft.gateway.ui.rates import Rates
@@ -224,3 +225,16 @@ def test_a_host_that_reports_that_it_is_not_ready_counts_as_a_loss(readiness, lo
     view = view_on("abc")
     third = attrs.evolve(view.hosts[-1], readiness=readiness)
     assert machine_losses_survived(view_of([*view.hosts[:-1], third], view.shard_map)) == losses
+
+
+@pytest.mark.parametrize(
+    ("view", "sentence"),
+    [
+        (view_on("abcde", voters=5), "any 2 machines can be lost now"),
+        (view_on("abc", down=(3,)), "no machine can be lost safely now"),
+        (view_on("abc", down=(1,)), "the number of machines that can be lost is unknown"),
+    ],
+)
+def test_status_says_how_many_machines_can_be_lost(view, sentence, capsys):
+    _print_tables(view)
+    assert sentence in capsys.readouterr().out

@@ -18,6 +18,11 @@ def test_snapshot_is_hidden_and_refuses_to_save_a_file(shardraft, capsys):
     assert "shardraft backup" in shardraft("snapshot", "save", "file", code=2).err
 
 
+def test_the_help_of_compact_says_what_it_costs(capsys):
+    assert run(["compact", "--help"]) == 0
+    assert "It discards history" in capsys.readouterr().out
+
+
 def test_an_undo_fails_if_every_log_was_compacted_and_its_advice_restores_the_backup(router, shardraft):
     router.put(b"p/saved", b"1")
     shardraft("backup", "night")

@@ -254,3 +254,13 @@ def test_an_installation_does_not_print_the_warning_of_its_router(restored, tmp_
     )
     assert Observer(manifest, {}, tmp_path, tmp_path).status(str(endpoint)).upstream is Upstream.STRANDED
     assert "former cluster" not in caplog.text
+
+
+def test_a_stranded_learner_is_not_ready_but_its_data_can_be_saved(restored, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert restored.status(201).readiness.ready is False
+    at_learner = ["--stale", "--endpoint", str(restored.endpoints[201])]
+    assert run(["export", "direct", *at_learner]) == 0
+    assert run(["backup", "saved", *at_learner]) == 0
+    assert run(["export", "from-backup", "--from", "saved"]) == 0
+    assert all('"old"' in (tmp_path / name).read_text() for name in ("direct", "from-backup"))
