@@ -36,6 +36,8 @@ _BUFFERS_PER_DELETE_RESERVE: Final = 256
 """The write buffer is at least this fraction of ``delete_free_bytes_min``."""
 _SMALL_FLUSH_BYTES: Final = 1 << 20
 """A flush of this size needs no more room than a step of a merge."""
+FILE_GROWTH_BYTES_MAX: Final = 1 << 20
+"""The state file may grow by this much before its free pages count as too scattered."""
 LEARNER_RESERVE_BYTES: Final = 128 << 20
 """A learner pauses this far below its quota, or at half of a smaller one.
 
@@ -67,6 +69,7 @@ class FreeSpace:
 
         The log cannot use free pages, and they may be too fragmented for large values. A state file never shrinks, so
         this part falls as the file empties. Otherwise deleting keys could not end the shortage.
+        While puts fit into the free pages, they need only room for the log, however full the file becomes again.
         """
         usage, limits = self.usage, self._limits
         most_bytes = limits.disk_free_bytes_min // 2
@@ -74,10 +77,7 @@ class FreeSpace:
         free_pages_bytes = usage.unused_bytes + max(0, usage.siblings_bytes)
         file_bytes = max(1, usage.state_bytes + free_pages_bytes)
         needed_bytes = most_bytes - (most_bytes - least_bytes) * (free_pages_bytes >> 20 << 20) // file_bytes
-        if not usage.emptied_at_bytes:
-            return needed_bytes
-        lowered_bytes = usage.emptied_at_bytes - limits.disk_regained_bytes // 4
-        return min(needed_bytes, max(lowered_bytes, limits.delete_free_bytes_min * 9 // 8))
+        return min(needed_bytes, limits.delete_free_bytes_min * 9 // 8) if usage.reuses_pages else needed_bytes
 
     def reserve_bytes(self, is_learner: bool) -> int:
         """Return the free space below which a process is low on disk space.
@@ -195,27 +195,32 @@ class FreeSpace:
         }
 
 
-class Emptying:
-    """Lets puts resume after deletes, although the state file has grown into the space that must stay free outside it.
+class PageReuse:
+    """Detects that writes fit into the free pages of a state file that has grown close to the end of its disk.
 
-    That growth shows that the earlier free pages were too scattered. Newly freed ones deserve a try, in which the file
-    may grow only a little further.
+    LMDB does not report how scattered its free pages are, so the evidence is the size of the file.
+    Growth shows that they are too scattered for the present values. A large change of the state without growth shows
+    that deletes have freed more pages, or that puts are using them.
     """
 
     def __init__(self) -> None:
-        self.emptied_at_bytes = 0
-        self._state_bytes_max = 0
-        """The largest size of the state during the present shortage."""
+        self.is_assumed = False
+        self._file_bytes: int | None = None
+        self._state_bytes_min = self._state_bytes_max = 0
+        """The extremes of the state's size since the file last grew."""
 
     def measured(self, usage: DiskUsage, limits: Limits) -> None:
-        if usage.disk_bytes >= limits.disk_free_bytes_min:
-            self.emptied_at_bytes = 0
-        if usage.disk_bytes >= FreeSpace(usage, limits).outside_bytes_min + limits.disk_regained_bytes // 8:
-            self._state_bytes_max = 0
-        elif usage.state_bytes + limits.disk_regained_bytes // usage.processes <= self._state_bytes_max:
-            self.emptied_at_bytes, self._state_bytes_max = usage.disk_bytes, 0
-        else:
-            self._state_bytes_max = max(self._state_bytes_max, usage.state_bytes)
+        file_bytes = usage.state_bytes + usage.unused_bytes
+        is_scarce = usage.disk_bytes < limits.disk_free_bytes_min
+        if self._file_bytes is None or not is_scarce or file_bytes > self._file_bytes + FILE_GROWTH_BYTES_MAX:
+            # A restart must not end the puts of a host that was reusing its pages.
+            self.is_assumed = is_scarce and self._file_bytes is None
+            self._file_bytes = file_bytes
+            self._state_bytes_min = self._state_bytes_max = usage.state_bytes
+        self._state_bytes_min = min(self._state_bytes_min, usage.state_bytes)
+        self._state_bytes_max = max(self._state_bytes_max, usage.state_bytes)
+        if self._state_bytes_max - self._state_bytes_min >= limits.disk_regained_bytes // usage.processes:
+            self.is_assumed = True
 
 
 def in_whole_mib(size_bytes: int) -> str:

@@ -62,8 +62,8 @@ class DiskUsage:
     """The number of processes of this command, which may all write to this disk."""
     siblings_bytes: int = 0
     """The sum of ``unused_bytes - merge_bytes`` over the other processes on this disk."""
-    emptied_at_bytes: int = 0
-    """``disk_bytes`` when deleted keys last ended a shortage outside the state file, or 0 (``free_space.Emptying``)."""
+    reuses_pages: bool = False
+    """Whether writes are assumed to fit into the free pages of the state file (``free_space.PageReuse``)."""
 
 
 @attrs.frozen(slots=True)

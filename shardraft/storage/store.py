@@ -18,7 +18,7 @@ import lmdb
 
 from shardraft.config import Limits
 from shardraft.errors import SnapshotFailed, StorageError
-from shardraft.host.free_space import Emptying, FreeSpace, state_limit_bytes
+from shardraft.host.free_space import FreeSpace, PageReuse, state_limit_bytes
 from shardraft.host.ports import Convert, Recovered, RecoveredShard, Tombstone
 from shardraft.host.turn import DiskUsage, LogBatch, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry
@@ -216,7 +216,7 @@ class DiskStore:
         self._outgoing = OutgoingSnapshots(snapshots, state, self.space_for_snapshots, chunk_bytes, frame_bytes_max)
         self._limits = limits
         self._shared: SharedSpace | None = None
-        self._emptying = Emptying()
+        self._page_reuse = PageReuse()
         self._incoming = IncomingSnapshots(
             snapshots, state, self.space_for_snapshots, self.space_for_state, chunk_bytes, frame_bytes_max
         )
@@ -516,13 +516,13 @@ class DiskStore:
             size_bytes=shutil.disk_usage(self._paths.path).total,
             processes=1 if self._shared is None else self._shared.processes,
             siblings_bytes=0 if self._shared is None else self._shared.siblings_bytes(),
-            emptied_at_bytes=self._emptying.emptied_at_bytes,
+            reuses_pages=self._page_reuse.is_assumed,
         )
 
     def disk_usage(self) -> DiskUsage:
         """Measure the disk and the store's files, which takes some tens of microseconds."""
         usage, sizes = self._measure(), self._state.run_sizes
-        self._emptying.measured(usage, self._limits)
+        self._page_reuse.measured(usage, self._limits)
         room_bytes = FreeSpace(usage, self._limits).for_state_file() + usage.unused_bytes
         merged_bytes = sum(sizes[: max(1, self._state.merging_runs)])
         return attrs.evolve(usage, must_merge_first=len(sizes) == RUNS_MAX and 2 * merged_bytes > room_bytes)

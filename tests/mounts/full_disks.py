@@ -77,10 +77,10 @@ class Runaway:
         assert self.kept
         assert dict(self._router.scan(prefix="kept/")).items() >= self.kept.items()
 
-    def check_recovered(self):
+    def check_recovered(self, megabytes=300):
         """The junk is gone, and the freed pages take more than was free outside the state file."""
         assert list(self._router.scan(prefix=self._prefix, keys_only=True)) == []
-        for step in range(30):
+        for step in range(megabytes // 10):
             self._router.put_many({b"%s%d/%d" % (self._prefix, step, each): bytes(100_000) for each in range(100)})
         self.check_kept()
 
@@ -134,7 +134,7 @@ def test_a_local_store_is_filled_and_emptied_twice(stack, tmp_path, sizes):
     for runaway in (Runaway(store, sizes), Runaway(store, (1 << 20,))):
         runaway.fill()
         store.delete_prefix("junk/")
-        runaway.check_recovered()
+        runaway.check_recovered(megabytes=550)
 
 
 def test_a_full_disk_is_backed_up_and_then_emptied_by_expiry(stack, tmp_path):

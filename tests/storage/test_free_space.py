@@ -114,18 +114,39 @@ def test_a_full_directory_says_how_much_space_it_needs_to_start(disk, disk_world
     assert dict(scanned(store, 1)) == disk.table
 
 
-def test_deleting_a_small_part_lets_puts_resume_in_a_file_that_has_grown_beside_scattered_pages(disk, monkeypatch):
-    def room_for_puts(free_mib, unused_mib):
-        disk.leave(free_mib * MIB)
-        monkeypatch.setattr(disk.store.state, "unused_bytes", lambda: unused_mib * MIB)
-        disk.store.disk_usage()
-        return FreeSpace(disk.store.disk_usage(), Limits()).for_puts(was_low=True)
+@pytest.fixture
+def accepts_puts(disk, monkeypatch):
+    """A function that lets the store measure the given sizes, and returns whether puts may resume."""
 
-    monkeypatch.setattr(disk.store.state, "used_bytes", lambda: 50_000 * MIB)
-    assert room_for_puts(115, 5000) < 0
-    assert room_for_puts(115, 5063) < 0
-    assert room_for_puts(115, 5064) > 0
-    assert room_for_puts(98, 5064) < 0, "the file has grown again, so the new pages are scattered too"
+    def measure(file_mib, state_mib, free_mib):
+        disk.leave(free_mib * MIB)
+        monkeypatch.setattr(disk.store.state, "used_bytes", lambda: file_mib * MIB)
+        monkeypatch.setattr(disk.store.state, "unused_bytes", lambda: (file_mib - state_mib) * MIB)
+        disk.store.disk_usage()
+        return FreeSpace(disk.store.disk_usage(), Limits()).for_puts(was_low=True) >= 0
+
+    return measure
+
+
+def test_deleting_a_small_part_lets_puts_resume_until_the_file_grows_again(accepts_puts):
+    assert accepts_puts(49_000, 45_000, 1115)
+    assert not accepts_puts(50_000, 45_000, 115)
+    assert not accepts_puts(50_000, 44_937, 115)
+    assert accepts_puts(50_000, 44_936, 115)
+    assert accepts_puts(50_001, 44_936, 114)
+    assert not accepts_puts(50_002, 44_936, 113), "the new pages are scattered too"
+
+
+@pytest.mark.parametrize("history", [[(776, 500, 238), (906, 540, 98)], [(776, 9, 238), (906, 20, 98)]])
+def test_puts_refill_an_emptied_file_that_had_grown_beside_scattered_pages(accepts_puts, history):
+    for sizes in history:
+        accepts_puts(*sizes)
+    assert all(accepts_puts(906, state_mib, 98) for state_mib in range(20, 680, 10))
+    assert not accepts_puts(906, 750, 98)
+
+
+def test_puts_continue_in_the_free_pages_after_a_restart(accepts_puts):
+    assert accepts_puts(906, 500, 98)
 
 
 def test_a_process_counts_the_unmerged_runs_and_the_free_pages_of_its_siblings(disk, disk_world):
