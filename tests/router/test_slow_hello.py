@@ -108,6 +108,12 @@ def test_only_a_silent_seed_that_may_be_a_load_balancer_gets_spare_connections()
     assert not wait.take_spare()
 
 
+def test_a_refused_hello_leaves_the_spare_connections_to_later_attempts():
+    destinations = Destinations([at(1)], None)
+    hello_wait.HelloWait(destinations.of(at(1))).bytes_received()
+    assert sum(hello_wait.HelloWait(destinations.of(at(1))).take_spare() for _ in range(20)) == SPARES_MAX
+
+
 def test_further_attempts_in_a_storm_open_no_further_spare_connections():
     destinations = Destinations([at(1)], None)
     for _ in range(2):

@@ -38,11 +38,10 @@ class HelloWait:
     def bytes_received(self) -> None:
         """Record that the host has begun its handshake. It is not hung, so a spare would only add to its load."""
         self._is_silent = False
-        self._spares.left = 0
 
     def take_spare(self) -> bool:
         """Return whether to open a spare connection now, and count it."""
-        if not self._spares.left:
+        if not self._is_silent or not self._spares.left:
             return False
         self._spares.left -= 1
         return True
