@@ -25,7 +25,7 @@ from shardraft_router.core.locks.repeatable import RepeatableClaim
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.process_exit import unless_finalizing
 from shardraft_router.runtime.waiting import Signal
-from shardraft_router.transaction import Result, Transaction, let_releases_pass, transact
+from shardraft_router.transaction import Result, Transaction, let_release_pass, transact
 from shardraft_router.values import Delete, Keep, Put, operation_of
 from shardraft_router.wrong_client import async_only
 
@@ -275,7 +275,6 @@ class Lease:
         timeout_us = driver.begin(self._timeout_seconds) - now
         if driver.is_closing:
             raise driver.dispatcher.closed_error()
-        let_releases_pass()
         observer = _ClaimObserver(self, driver.signal())
         locks = driver.core.locks
         arguments = self._lock, self._name, self._ttl_ms, timeout_us, now + self._wait_us, observer.changed
@@ -285,6 +284,7 @@ class Lease:
             claim = locks.start(RepeatableClaim(locks, *arguments, acquisition_id))
         self._claim = observer.claim = claim
         driver.dispatcher.flush_soon()
+        waiting_transactions = let_release_pass(self._lock) if self._wait_us else []
         try:
             while not claim.is_acquired:
                 if claim.error is not None:
@@ -296,6 +296,9 @@ class Lease:
             await self._release(claim)
             self._claim, self._is_released = None, False  # A failed attempt may be repeated.
             raise
+        finally:
+            for awaited_locks in waiting_transactions:
+                awaited_locks.remove(self._lock)
         return claim
 
     async def _release(self, claim: Claim) -> None:

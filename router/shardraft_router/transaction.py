@@ -69,6 +69,8 @@ class Transaction:
         self._run = run
         self._workspace = run.workspace
         self._is_over = False
+        self._enclosing: Transaction | None = None
+        """While the function runs, the attempt whose function has started this transaction."""
         self._calls_at_first_read: int | None = None
         self._timeout: DeadlineExceeded | None = None
         """The error of the first read that timed out."""
@@ -223,12 +225,12 @@ class Transaction:
             raise
 
     async def _call(self, function: Callable[[Transaction], Awaitable[Result]]) -> Result:
-        enclosing = _ENCLOSING.get()
+        enclosing = self._enclosing = _ENCLOSING.get()
         try:
             _ENCLOSING.set(self)  # Inside the block, because a signal handler may raise as soon as this call returns.
             return await _start(function, self)
         finally:
-            self._is_over = True
+            self._is_over, self._enclosing = True, None
             _ENCLOSING.set(enclosing)
 
     async def _commit(self) -> bool:
@@ -283,10 +285,17 @@ async def transact(
     return await run_attempts(first_attempt(driver, deadline_us), function)
 
 
-def let_releases_pass() -> None:
-    """Keep releases from waiting for the transaction whose function is running, because it now waits for a lock."""
-    if (enclosing := _ENCLOSING.get()) is not None and not enclosing._is_over:
-        enclosing._write.end()
+def let_release_pass(lock: bytes) -> list[list[bytes]]:
+    """Keep the release of ``lock`` from waiting for the transactions whose functions are about to wait for that lock.
+
+    Returns the lists that ``lock`` was added to. The caller removes it from each when its wait ends.
+    """
+    lists, transaction = [], _ENCLOSING.get()
+    while transaction is not None and not transaction._is_over:
+        transaction._write.awaited_locks.append(lock)
+        lists.append(transaction._write.awaited_locks)
+        transaction = transaction._enclosing
+    return lists
 
 
 def first_attempt(driver: Driver, deadline_us: int) -> Transaction:

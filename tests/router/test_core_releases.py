@@ -1,5 +1,7 @@
 """The release of a lock follows the router's earlier writes, wherever they wait, and overtakes its later ones."""
 
+import sys
+
 import pytest
 
 from shardraft.errors import LeaseLost, WrongShard
@@ -176,3 +178,98 @@ def test_a_failed_compound_write_does_not_make_the_release_wait_for_later_writes
     write.end()
     world.pass_time(0.1)
     assert (claim.is_released, later.done) == (True, False)
+
+
+def lose_later_write(world):
+    """Begin a write to the lock's shard whose batch is never answered, and wait until it has timed out once."""
+    world.lose = lambda endpoint, request: writes(endpoint, request) and b"unanswered" in request.payload
+    later = world.put(b"{job}/next", b"unanswered", seconds=60)
+    session = world.core.locks.lane_of(KEY).session
+    unresolved = session.unresolved_batches
+    while session.unresolved_batches == unresolved:
+        assert not later.done
+        world.pass_time(0.1)
+    return later
+
+
+@pytest.mark.parametrize("write", WRITES)
+@pytest.mark.parametrize("has_abandoned_a_batch", [False, True])
+def test_a_release_does_not_wait_for_a_later_write_that_is_lost(world, monkeypatch, write, has_abandoned_a_batch):
+    if has_abandoned_a_batch:
+        world.core.cancel(lose_later_write(world))
+        world.pass_time(10)
+    claim = acquire(world)
+    refuse(world, b"late", key_held())
+    with monkeypatch.context() as patch:  # The earlier write must outlast a lost attempt of the later one.
+        patch.setattr(world, "deadline", lambda seconds=0: world.now_us + 60_000_000)
+        earlier = WRITES[write](world)
+    claim.release()
+    world.pass_time(0.01)
+    later = lose_later_write(world)
+    refuse(world, b"late", None)
+    world.pass_time(1)
+    assert (earlier.done, earlier.error, later.done) == (True, None, False)
+    assert world.cluster.stored(claim.key) is None
+
+
+@pytest.mark.parametrize("write", ["put", "put_many", "batch", "add"])
+def test_a_write_that_was_cancelled_before_the_release_cannot_land_after_it(world, write):
+    claim = acquire(world)
+    world.holding = True
+    call = WRITES[write](world)
+    world.pass_time(0.01)
+    (delayed,) = [each for each in world.outbox if writes(*each)]
+    world.outbox.remove(delayed)
+    world.core.cancel(call)
+    claim.release()
+    world.holding = False
+    while not claim.is_released:
+        world.pass_time(0.1)
+    world.cluster.answer(*delayed)
+    assert (world.cluster.stored(claim.key), world.cluster.stored(KEY)) == (None, None)
+
+
+@pytest.mark.parametrize("held_seconds", [0, 2])
+def test_a_put_many_from_before_the_acquisition_stays_unrelated_when_it_is_divided(world, held_seconds):
+    world.holding = True
+    keys = [b"{%s}%d" % (in_other_shard(world), number) for number in range(2)]
+    assert world.core.locks.lane_of(keys[0]) is not world.core.locks.lane_of(KEY)
+    group = world.core.put_many(keys, [b"1", b"2"], world.deadline())
+    world.settle()
+    (delayed,) = [each for each in world.outbox if writes(*each)]
+    world.outbox.remove(delayed)
+    world.holding = False
+    claim = acquire(world)
+    refuse(world, b"late", key_held())
+    world.deliver(*delayed)
+    world.pass_time(held_seconds)
+    claim.release()
+    world.pass_time(0.1)
+    assert (claim.is_released, group.done) == (True, False)
+
+
+def calls_for_a_lock(shards, queued_puts):
+    """Return the number of Python calls in an acquisition and its release, beside puts that wait in another shard."""
+    world = World(FakeCluster(shards=shards), limits=RouterLimits(batches_in_flight_max=1)).ready()
+    world.core.put_many([b"%d" % number for number in range(200)], [b""] * 200, world.deadline())
+    acquire(world).release()
+    world.pass_time(0.1)
+    world.lose = lambda endpoint, request: writes(endpoint, request) and b"unanswered" in request.payload
+    for _ in range(queued_puts):
+        world.put(in_other_shard(world), b"unanswered")
+    world.settle()
+    events = []
+    sys.setprofile(lambda frame, event, argument: events.append((event, frame.f_code.co_name)))
+    try:
+        claim = acquire(world)
+        claim.release()
+        world.pass_time(0.1)
+    finally:
+        sys.setprofile(None)
+    assert claim.is_released
+    return sum(event == "call" and name in ("collect_calls", "_program_calls") for event, name in events)
+
+
+@pytest.mark.replaces_code
+def test_the_search_for_earlier_writes_does_not_grow_with_idle_shards_or_unrelated_writes():
+    assert 0 < calls_for_a_lock(shards=16, queued_puts=100) == calls_for_a_lock(shards=4, queued_puts=1)

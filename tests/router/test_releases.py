@@ -65,6 +65,31 @@ async def test_a_transaction_that_runs_again_can_take_and_release_a_lock():
         assert await router.get("key") == b"done"
 
 
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize("wanted", ["job", "other"])
+async def test_only_the_lock_that_a_retrying_transaction_waits_for_is_released_before_it(wanted, is_nested):
+    async def take_lock(transaction):
+        async with router.lock(wanted, ttl_seconds=600, wait_seconds=10):
+            pass
+
+    async def function(transaction):
+        if await transaction.get("key") is None:
+            await router.put("key", b"conflict")
+        else:
+            tasks.start_soon(lease.release)
+            await anyio.wait_all_tasks_blocked()
+            await (router.transact(take_lock) if is_nested else take_lock(transaction))
+            await router.get("key")
+            assert (server.cluster.stored(lease.key) is None) == (wanted == "job")
+        transaction.put("key", b"done")
+
+    async with serving(hosts=1, shards=1) as server, open_router(server.endpoints) as router:
+        lease = await router.lock("job", ttl_seconds=600).acquire()
+        async with anyio.create_task_group() as tasks:
+            await router.transact(function)
+        assert (server.cluster.batches[-1].keys[0][2:] == lease.key) == (wanted == "other")
+
+
 async def test_the_end_of_a_broken_lock_raises_lease_lost_once():
     async def break_lock(error=None):
         async with router.lock("job", ttl_seconds=600) as lease:

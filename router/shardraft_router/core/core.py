@@ -384,9 +384,7 @@ class RouterCore:
             elif isinstance(item, (WriteCall, PutsCall, AtomicCall, WriteGroup)):
                 calls.append(item)
         self.additions.collect_calls(calls)
-        if self._lanes is not None:
-            for lane in self._lanes.write_lanes():
-                lane.collect_calls(calls)
+        self._exchange.collect_writes(calls)
         return calls
 
     def pause_writes(self) -> None:

@@ -6,17 +6,21 @@ Ordinary writes are not registered, because that would add to the cost of each. 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import filterfalse
 from typing import Protocol
 
 from shardraft.types import NEVER_US
-from shardraft_router.core.calls import AtomicCall, Call, UrgentWrite, WriteGroup
-from shardraft_router.core.counters import SumWrite
+from shardraft_router.core.calls import AtomicCall, Call, UrgentWrite, WriteCall, WriteGroup
+from shardraft_router.core.counters import AddCall, SumWrite
 from shardraft_router.core.tasks import CoreTask
 from shardraft_router.core.writes import WriteLane
 
 
 class WriteQueues(Protocol):
     """The part of ``RouterCore`` that knows all writes."""
+
+    @property
+    def unqueued_writes(self) -> dict[Call, None]: ...
 
     def queued_writes(self) -> list[Call]: ...
 
@@ -27,16 +31,20 @@ class CompoundWrite(Call):
     It is in ``registry`` from ``begin`` to ``end``, or during a ``with`` block.
     """
 
-    __slots__ = ("_registry", "has_failed")
+    __slots__ = ("_registry", "awaited_locks", "has_failed")
 
     def __init__(self, registry: dict[Call, None]) -> None:
         super().__init__(NEVER_US)
         self._registry = registry
         self.has_failed = False
         """Whether the write ended with an exception, and so may have left one of its calls behind."""
+        self.awaited_locks: list[bytes] = []
+        """The locks that a transaction's function is waiting for. Their releases must pass it, or both would wait."""
 
     def begin(self) -> None:
         self.done = False
+        if self.awaited_locks:
+            self.awaited_locks = []  # The function has returned, so the tasks that still wait do not delay it.
         self._registry[self] = None
 
     def end(self) -> None:
@@ -57,24 +65,61 @@ class SlotWait(Call):
     __slots__ = ()
 
 
+class UnrelatedWrites:
+    """The writes that were running outside a lock's ``lane`` at its acquisition. Its release does not wait for them.
+
+    Many writes may be queued, so they are copied and compared as a whole, and examined only if that is not enough.
+    """
+
+    def __init__(self, parts: list[Call], lane: WriteLane, queues: WriteQueues) -> None:
+        self._parts = parts
+        # A write that waits for a slot has no lane yet, so it may belong to the lock's shard.
+        self._related: list[Call] = [call for call in queues.unqueued_writes if isinstance(call, SlotWait)]
+        lane.collect_calls(self._related)
+
+    def other_calls(self, parts: list[Call]) -> list[Call]:
+        """Return the program's calls that ``parts`` serve, without the unrelated ones."""
+        unrelated = set(self._parts)
+        unrelated.difference_update(self._related)
+        rest = list(filterfalse(unrelated.__contains__, parts))
+        calls = _served_by(rest)
+        if any(isinstance(call, (WriteGroup, AddCall)) for call in calls):  # These calls can get new parts.
+            unrelated = set(_served_by(self._parts)).difference(_served_by(self._related))
+            return [call for call in calls if call not in unrelated]
+        return calls
+
+    def forget_ended(self) -> None:
+        """Drop the writes that have ended, so that a lock that is held for long does not keep their values alive."""
+        self._parts = [call for call in _served_by(self._parts) if not call.done]
+        self._related = [call for call in _served_by(self._related) if not call.done]
+
+
 class EarlierWrites:
     """The program's writes, to any shard, that were unfinished or in a live batch when this object was created.
 
-    It omits the ``unrelated`` ones.
+    For the release of ``lock``, it omits the ``unrelated`` ones, and those that wait for that lock.
     """
 
-    def __init__(self, queues: WriteQueues, unrelated: set[Call] | None = None) -> None:
+    def __init__(self, queues: WriteQueues, unrelated: UnrelatedWrites | None = None, lock: bytes = b"") -> None:
         self._queues = queues
-        self._unfinished = [call for call in self._search() if unrelated is None or call not in unrelated]
-        self._calls = set(self._unfinished)
+        self._lock = lock
+        calls = queues.queued_writes()
+        if calls:
+            calls = _served_by(calls) if unrelated is None else unrelated.other_calls(calls)
+        self._calls = set(calls)
+        self._unfinished = [call for call in calls if not call.done]
         self._slot_deadlines_us: set[int] = set()
         self._has_failed_compound = False
+        self.may_lack_result = False
+        """Whether ``have_ended`` has seen a write end with an outcome that may be unknown."""
 
     def have_ended(self) -> bool:
         """Return whether each write has returned, failed or been cancelled."""
         unfinished = self._unfinished
-        while unfinished and unfinished[-1].done:
+        while unfinished and (unfinished[-1].done or self._awaits_lock(unfinished[-1])):
             call = unfinished.pop()
+            if not _has_known_outcome(call):
+                self.may_lack_result = True
             if isinstance(call, SlotWait):
                 self._slot_deadlines_us.add(call.deadline_us)
             elif isinstance(call, CompoundWrite) and call.has_failed:
@@ -83,13 +128,16 @@ class EarlierWrites:
                 self._add_successors()
         return not unfinished
 
-    def includes(self, part: Call) -> bool:
-        """Return whether ``part``, a call in a batch, belongs to one of the writes."""
-        return not self._calls.isdisjoint(_program_calls(part))
+    def _awaits_lock(self, call: Call) -> bool:
+        return isinstance(call, CompoundWrite) and self._lock in call.awaited_locks
+
+    def has_ended_call_in(self, parts: Sequence[Call]) -> bool:
+        """Return whether ``parts``, the calls of a batch, serve one of the writes although it has ended."""
+        return bool(self._calls) and any(call.done and call in self._calls for call in _served_by(parts))
 
     def _add_successors(self) -> None:
         """Add the calls that have followed a wait for a slot, or that a failed compound write may have left behind."""
-        for call in self._search():
+        for call in _served_by(self._queues.queued_writes()):
             # A failed write cancels its calls, except that a state machine's task still appends its command.
             is_left_behind = self._has_failed_compound and (call.done or isinstance(call.group, CoreTask))
             is_successor = is_left_behind or call.deadline_us in self._slot_deadlines_us
@@ -99,19 +147,28 @@ class EarlierWrites:
         self._slot_deadlines_us.clear()
         self._has_failed_compound = False
 
-    def _search(self) -> list[Call]:
-        return [call for part in self._queues.queued_writes() for call in _program_calls(part)]
+
+def _has_known_outcome(call: Call) -> bool:
+    """Return whether ``call`` has certainly got its result, or was certainly not applied.
+
+    A cancelled call has no error. So a result that looks like none, such as a total of 0, counts as unknown.
+    """
+    if call.error is not None:
+        return call.error.applied == "no"
+    if isinstance(call, WriteCall):
+        return call.revision != 0 or not call.sent
+    if isinstance(call, AtomicCall):
+        return bool(call.revisions) or not call.sent
+    if isinstance(call, WriteGroup):
+        return not call.any_failed and None not in call.outcomes
+    if isinstance(call, AddCall):
+        return call.total != 0
+    # The write that follows a wait for a slot may have ended before any search found it.
+    return isinstance(call, CompoundWrite) and not call.has_failed
 
 
-def writes_outside(lane: WriteLane, queues: WriteQueues) -> set[Call]:
-    """Return the program's writes that have no part in ``lane``, and do not wait for a slot."""
-    outside = {call for part in queues.queued_writes() for call in _program_calls(part) if type(call) is not SlotWait}
-    if outside:
-        inside: list[Call] = []
-        lane.collect_calls(inside)
-        for part in inside:
-            outside.difference_update(_program_calls(part))
-    return outside
+def _served_by(parts: Sequence[Call]) -> list[Call]:
+    return [call for part in parts for call in _program_calls(part)]
 
 
 def _program_calls(part: Call) -> Sequence[Call]:

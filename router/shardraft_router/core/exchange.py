@@ -75,6 +75,14 @@ class Lane(Protocol):
         ...
 
 
+class WritingLane(Protocol):
+    """A lane that may hold writes of the program."""
+
+    is_listed: bool
+
+    def collect_calls(self, calls: list[Call]) -> None: ...
+
+
 class UnsentRequest(Protocol):
     """A request that several lanes fill during one flush."""
 
@@ -130,6 +138,7 @@ class Exchange:
         "uses_unconfirmed_link",
         "wake_us",
         "writes_retried",
+        "writing_lanes",
     )  # fmt: skip
 
     def __init__(self, limits: RouterLimits, random: Random, codec: BatchCodec) -> None:
@@ -140,6 +149,8 @@ class Exchange:
         self.completed: list[Call] = []
         self.drops: list[str] = []
         self.lanes_to_flush: list[Lane] = []
+        self.writing_lanes: list[WritingLane] = []
+        """The lanes that have taken a write since ``collect_writes`` last found them empty."""
         self.shared_requests: dict[tuple[Call, Link], UnsentRequest] = {}
         """The request of each page of an ordered scan to each host. It is empty except during ``flush_lanes``."""
         self.paces = {pacing: Pace(pacing, limits) for pacing in Pacing}
@@ -252,6 +263,16 @@ class Exchange:
         if not lane.queued:
             lane.queued = True
             self.lanes_to_flush.append(lane)
+
+    def collect_writes(self, calls: list[Call]) -> None:
+        """Append the writes of all lanes to ``calls``. The cost does not depend on the number of idle shards."""
+        lanes, self.writing_lanes = self.writing_lanes, []
+        for lane in lanes:
+            count = len(calls)
+            lane.collect_calls(calls)
+            lane.is_listed = len(calls) > count
+            if lane.is_listed:
+                self.writing_lanes.append(lane)
 
     @property
     def has_unsent(self) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from heapq import heappop, heappush
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 from shardraft.errors import Unavailable
 from shardraft_router.core.calls import Call, Group
@@ -104,10 +104,14 @@ class CoreTasks:
                 call.group = task
                 return
         # A compiled generator keeps its variables after its end, and the calls among them refer to the task.
-        task.steps = _no_steps()
+        task.steps = _NO_STEPS
         self.count -= 1
 
 
 def _no_steps() -> Steps:
     calls: list[Call] = []
     yield from calls
+
+
+_NO_STEPS: Final = _no_steps()
+"""The steps of all finished tasks. Nothing resumes them."""

@@ -80,6 +80,7 @@ class WriteLane:
         "closed",
         "in_flight",
         "inherited",
+        "is_listed",
         "last_request_id",
         "pace",
         "pending",
@@ -125,6 +126,8 @@ class WriteLane:
         self.in_flight = 0
         self.last_request_id = 0
         self.queued = False
+        self.is_listed = False
+        """Whether the lane is in ``Exchange.writing_lanes``. Urgent writes alone do not need that."""
         self.closed = False
         """Whether the shard has left the shard map. Calls that need a retry are then rerouted."""
 
@@ -133,9 +136,15 @@ class WriteLane:
     def submit(self, call: PendingWrite) -> None:
         """Queue a routed call. It is sent by the next flush that is within the in-flight limit."""
         self.pending.append(call)
+        if not self.is_listed:
+            self._list()
         if not self.queued:
             self.queued = True
             self._exchange.lanes_to_flush.append(self)
+
+    def _list(self) -> None:
+        self.is_listed = True
+        self._exchange.writing_lanes.append(self)
 
     def submit_urgent(self, call: WriteCall) -> None:
         """Queue a routed call ahead of all others. The next flush sends it regardless of the in-flight limit."""
@@ -242,6 +251,8 @@ class WriteLane:
         batch.encode(self._exchange.codec, self.route.epoch)
         self.unsettled[id(batch)] = batch
         self.waiting.append(batch)
+        if not self.is_listed:
+            self._list()
         self._exchange.queue(self)
 
     @property

@@ -19,7 +19,7 @@ from shardraft.types import NEVER_US, HostId, Revision
 from shardraft_router.core.arguments import Given
 from shardraft_router.core.batches import Session, SessionSource
 from shardraft_router.core.calls import AtomicCall, Call, PageCall, ReadCall, UrgentWrite, WriteCall
-from shardraft_router.core.earlier_writes import EarlierWrites, WriteQueues, writes_outside
+from shardraft_router.core.earlier_writes import EarlierWrites, UnrelatedWrites, WriteQueues
 from shardraft_router.core.exchange import (
     FINAL_ERRORS,
     Exchange,
@@ -285,22 +285,25 @@ class Locks:
         Returns False on failure.
         """
         began_us = self.tasks.now_us
+        # Settle now, while the lane has no batch of a later call.
+        if self.may_apply_late(earlier, key) and not (yield from self.settle_writes(key, deadline_us)):
+            return False
         while not earlier.have_ended():
             if self.tasks.now_us >= deadline_us:
                 return False
             yield self._next_poll(began_us)
-        if not self._may_apply_late(earlier, key):
+        if not earlier.may_lack_result or not self.may_apply_late(earlier, key):
             return True  # Waiting for the batches of later calls or of other waiters would leave the lock unused.
         return (yield from self.settle_writes(key, deadline_us))
 
-    def _may_apply_late(self, ended: EarlierWrites, key: bytes) -> bool:
-        """Return whether the shard of ``key`` may still apply one of the ``ended`` writes, which got no result."""
+    def may_apply_late(self, earlier: EarlierWrites, key: bytes) -> bool:
+        """Return whether the shard of ``key`` may still apply a write that has ended without a result."""
         lane = self.lane_of(key)
         session = lane.session
         if lane.inherited or session.unresolved_batches:
             return True
         for batch in lane.unsettled.values():
-            if batch.session is not session or any(ended.includes(call) for call in batch.calls):
+            if batch.session is not session or earlier.has_ended_call_in(batch.calls):
                 return True
         return len(lane.unsettled) != sum(session.outstanding.values())  # A batch that is being rerouted is in no lane.
 
@@ -398,8 +401,7 @@ class Claim:
         self._early_query: LockQuery | None = None
         self._held_query: LockQuery | None = None
         """The latest query that the leader holds until this claim is first."""
-        self._unrelated_writes: set[Call] = set()
-        """The writes that began before the acquisition and are in other lanes. The release does not wait for them."""
+        self._unrelated_writes: UnrelatedWrites | None = None
         self._locks = locks
         self._tasks = locks.tasks
         self._name = name
@@ -456,8 +458,8 @@ class Claim:
             self._end()
             if self.is_acquired:
                 self._is_outlasting = True
-                self._tasks.spawn(self._unlock(EarlierWrites(self._locks.core, self._unrelated_writes)))
-                self._unrelated_writes.clear()
+                self._tasks.spawn(self._unlock(EarlierWrites(self._locks.core, self._unrelated_writes, self.lock)))
+                self._unrelated_writes = None
             else:
                 self._tasks.spawn(self._leave_queue())
 
@@ -477,6 +479,7 @@ class Claim:
     def detach(self) -> None:
         """Stop renewing without deleting the key, so that another process that knows the key can take it over."""
         self._end()
+        self._unrelated_writes = None
         self._released()
 
     def close(self) -> None:
@@ -626,7 +629,8 @@ class Claim:
                 yield from self._withdraw(reply)
         elif self._tasks.now_us < self.until_us:
             self.is_acquired = True
-            self._unrelated_writes = writes_outside(self._locks.lane_of(self.key), self._locks.core)
+            if parts := self._locks.core.queued_writes():
+                self._unrelated_writes = UnrelatedWrites(parts, self._locks.lane_of(self.key), self._locks.core)
             self._on_change()
         else:
             yield from self._back_off_or_fail(
@@ -699,11 +703,11 @@ class Claim:
             if now_us >= sent_us + every_us:
                 sent_us = now_us
                 tasks.spawn(self._keep(fencing))  # Do not wait for the previous renewal, which may be stuck.
-            if self._unrelated_writes:  # A lock that is held for long must not keep their values alive.
-                self._unrelated_writes = {call for call in self._unrelated_writes if not call.done}
             ends_us = self.until_us if now_us < self.until_us else NEVER_US
             self._renewal_sleep = tasks.sleep(min(sent_us + every_us, ends_us, now_us + _SLEEP_US_MAX) - now_us)
             yield self._renewal_sleep
+            if self._unrelated_writes is not None:
+                self._unrelated_writes.forget_ended()
 
     def _keep(self, fencing: Revision) -> Steps:
         # Measure the lease from the first send of this renewal. A retry of a renewal that was already applied is
@@ -753,11 +757,14 @@ class Claim:
     def _unlock(self, earlier: EarlierWrites) -> Steps:
         """Delete the holder's key after the ``earlier`` writes. If they take too long, the key expires by its TTL."""
         locks, tasks = self._locks, self._tasks
-        waiting = tasks.sleep(_SLOW_RELEASE_US)
-        tasks.spawn(self._check_key_after(waiting))
-        may_delete = yield from locks.outlast(earlier, self.key, max(self.until_us, tasks.now_us + self._timeout_us))
+        may_delete = True
+        if not earlier.have_ended() or locks.may_apply_late(earlier, self.key):
+            waiting = tasks.sleep(_SLOW_RELEASE_US)
+            tasks.spawn(self._check_key_after(waiting))
+            deadline_us = max(self.until_us, tasks.now_us + self._timeout_us)
+            may_delete = yield from locks.outlast(earlier, self.key, deadline_us)
+            tasks.wake(waiting)
         self._is_outlasting = False
-        tasks.wake(waiting)
         if may_delete:
             delete = locks.write(DELETE, self.key, b"", ANY_REVISION, tasks.now_us + self._timeout_us)
             yield delete
