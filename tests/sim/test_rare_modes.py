@@ -3,6 +3,7 @@
 import pytest
 
 from shardraft.cli import main
+from shardraft.host.reply_pacing import ReplyPacing
 from shardraft.sim.options import MODES, SimulationOptions
 from shardraft.sim.run import simulate
 
@@ -23,6 +24,9 @@ WORKLOADS = [
     {"crowded": True, "probes": True},
     {"planner": True, "spares": 2, "upgrades": True},
     {"disaster": True},
+    {"addresses": True},
+    {"empty_disks": True},
+    {"slowness": True},
 ]
 
 
@@ -52,6 +56,29 @@ def test_hosts_enter_the_forced_mode(mode, sign):
         return any(sign in line for line in lines)
 
     assert any(map(shows_sign, range(5)))
+
+
+def test_each_mode_has_a_test_of_its_effect():
+    assert {*SIGNS, "small windows"} == set(MODES)
+
+
+@pytest.mark.heavy
+@pytest.mark.replaces_code
+def test_small_windows_make_hosts_hold_back_replies(monkeypatch):
+    """No event names this mode's effect, so the test observes the answers on which a host defers its reads."""
+    answers, is_full = set(), ReplyPacing.is_full
+
+    def record(pacing, connection):
+        answers.add(answer := is_full(pacing, connection))
+        return answer
+
+    def holds_back(seed, modes):
+        simulate(SimulationOptions(seed=seed, seconds=4.0, shards=1, learners=(), only_faults=(), modes=modes))
+        return True in answers
+
+    monkeypatch.setattr(ReplyPacing, "is_full", record)
+    assert not holds_back(0, ())
+    assert any(holds_back(seed, ("small windows",)) for seed in range(5))
 
 
 @pytest.mark.seeds

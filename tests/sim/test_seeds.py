@@ -15,7 +15,9 @@ from shardraft.sim.world import World
 from tests.sim.effects import FAULT_EFFECTS
 
 SEEDS = 160
+"""Enough to meet every kind of fault and to complete every check, which the last test asserts."""
 SEEDS_PER_TEST = 5
+USUAL_WRITES_MIN = 100
 ELECTION_TIMEOUT_MS = 1_000
 AROUND_SNAPSHOTS = ("crash in copy", "wipe disk", "isolate", "crash learner")
 """With only these kinds of faults, crashes often occur in the middle of a snapshot transfer."""
@@ -31,7 +33,8 @@ def must_have_been_tested(report: Report) -> None:
     in time.
     """
     assert report.faults > 0
-    assert report.acknowledged > 50  # A few seeds leave the shards without a majority for most of the run.
+    # A few seeds leave the shards without a majority for most of the run, so only the mean must reach the usual count.
+    assert report.acknowledged > USUAL_WRITES_MIN // 2
     assert report.reads > 10
     for name in REQUIRED_CHECKS:
         assert report.checked[name] > 0, f"seed {report.seed} checked no {name}"
@@ -65,10 +68,13 @@ def kinds_in(report: Report) -> set[str]:
 @pytest.mark.parametrize("first", range(0, SEEDS, SEEDS_PER_TEST))
 def test_invariants_hold_and_the_seeds_together_cover_every_kind_of_fault(first: int, kinds_seen: Path) -> None:
     kinds: set[str] = set()
+    acknowledged = 0
     for seed in range(first, first + SEEDS_PER_TEST):
         report = simulate(SimulationOptions(seed=seed, seconds=14.0))
         must_have_been_tested(report)
         kinds |= kinds_in(report)
+        acknowledged += report.acknowledged
+    assert acknowledged > USUAL_WRITES_MIN * SEEDS_PER_TEST
     if (seed := first // SEEDS_PER_TEST) in SNAPSHOT_SEEDS:
         kinds |= kinds_in(simulate(SimulationOptions(seed=seed, seconds=14.0, kinds=AROUND_SNAPSHOTS)))
     unfinished = kinds_seen / f"{first}.unfinished"

@@ -73,7 +73,8 @@ class SlowEnding:
         self._limit_turns(max(world.config.limits.turn_events_max, replies))
         Overloading(world).start(self._random, lambda: self.calls == calls_before)
         world.run_until(world.agenda.now_us + _FILLING_US)
-        # A router that backs off may get only one shard's calls through per pause.
+        # After each pause, a router that backs off sends the calls of all shards, and a host may admit only the first.
+        # The refusal of the others starts another pause. ``recovery_us`` covers one shard, so each other adds a pause.
         self._require_calls("overload", 0, PAUSE_US_MAX * (len(world.shard_map.shards) - 1))
         world.run_until(world.agenda.now_us + _FILLING_US)  # The flood's last calls end.
         self._limit_turns(world.config.limits.turn_events_max)
