@@ -21,7 +21,7 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.sim.checks.deadlines import GRACE_US
 from shardraft.sim.client import SimClient
 from shardraft.sim.failure import SimulationFailure
-from shardraft.sim.options import vary_router
+from shardraft.sim.options import LOW_LIMITS, vary_router
 from shardraft.sim.workloads.transactions import SimTransaction, scan_into
 from shardraft.sim.world import World
 from shardraft.types import Revision, ShardId
@@ -50,6 +50,8 @@ _THINK_US_MAX: Final = 500_000
 _TIMEOUTS_US: Final = (5_000, 300_000, 3_000_000, 3_000_000)
 _CLOSING_US_MAX: Final = 20_000
 _TTL_MS: Final = 600
+_LOST_REPLIES_US: Final = 25_000
+"""Far below the shortest silence timeout, so that the router drops no host."""
 _SPLIT_BATCHES: Final = 4
 """The batches that each of a program's tasks writes when a split is requested, and again when it is committed."""
 
@@ -67,7 +69,7 @@ class Programs:
         self._client: SimClient | None = None
         """The router of the program that runs now."""
         if world.splitter is not None:
-            world.splitter.on_request = self._write_across
+            world.splitter.on_request = self._split_requested
             world.split_listeners.append(self._was_split)
 
     def start(self) -> None:
@@ -89,7 +91,9 @@ class Programs:
 
     def _work(self, client: SimClient) -> Steps:
         operations = (self._put_many, self._put_many, self._get_many, self._scan, self._add, self._lock, self._register)
-        rarer = (self._put_and_end_sessions, self._read_pair)
+        rarer = [self._put_and_end_sessions]
+        if LOW_LIMITS in self._world.modes:
+            rarer.append(self._read_pair)
         while self._world.workload.running:
             yield from self._random.choice([*operations, *rarer])(client, self._random.choice(_TIMEOUTS_US))
             yield client.core.tasks.sleep(self._random.randrange(1, _THINK_US_MAX))
@@ -125,12 +129,18 @@ class Programs:
 
     # Atomic batches that a split spreads over two shards.
 
+    def _split_requested(self, boundary: bytes) -> None:
+        world, client = self._world, self._client
+        self._write_across(boundary)
+        if client is not None and self._random.random() < 0.7:
+            # The router then retries under the new map, although the parent may have applied the batches.
+            world.network.swallow_streams([(process.node, client.node) for process in world.voters()])
+            world.agenda.after(_LOST_REPLIES_US, self._reset_connections, client)
+
     def _was_split(self, parent: ShardId, child: ShardId) -> None:
         world = self._world
         # Defer this, so that it does not run inside the turn that commits the split.
         world.agenda.after(0, self._write_across, world.shard_map.splits[-1].boundary)
-        if self._client is not None and self._random.random() < 0.5:
-            world.agenda.after(self._random.randrange(2_000), self._reset_connections, self._client)
 
     def _write_across(self, boundary: bytes) -> None:
         """Write batches with a key on each side of ``boundary``. The router's map has both keys in one shard."""
