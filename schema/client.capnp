@@ -558,6 +558,9 @@ struct MapReply {
   # The number of parts of the sender's learner; 0 unless the sender is a part.
   offersStanding @6 :Bool;
   # Whether polls and lock requests may stand at this host.
+  directory @7 :Data;
+  # The learners of the whole tree; empty if this host does not know them. Bit 0 of the first byte: they are a random
+  # sample of a larger tree. Each learner follows as host u32 | tier u16 | parts u16 | endpoint_bytes u16 | endpoint.
 }
 
 struct FollowerStatus {

@@ -71,6 +71,8 @@ struct Hello {
   # Clients only: the name by which operators recognize the program. Hosts do not verify it.
   acceptsNotice @15 :Bool;
   # Clients only: whether a learner that becomes stranded may say so in an error reply with `requestId` 0.
+  acceptsDirectory @16 :Bool;
+  # Voter hosts only: whether the sender knows the message `directoryUpdate` (peer.capnp).
 }
 
 struct PeerIdentity {

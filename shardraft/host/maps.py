@@ -34,11 +34,16 @@ class MapReplies:
         parts = self._tree.parts
         if parts and self._tier != self._tree.tier:  # A part lists the other parts with its own tier.
             reply, self._tier = None, self._tree.tier
+        directory = self._tree.directory
+        if reply is not None and reply.directory is not directory and reply.directory != directory:
+            reply = None
         if reply is None or reply.feature_level != level or descendants is not self._descendants:
             learners, self._descendants = self._tree.learner_addresses(), descendants
             digest = _digest((self._map_digest, learners, self._value_bytes_max, level, _OFFERS))
             digest = _digest((digest, parts)) if parts else digest
-            reply = self._reply = MapReply(0, shard_map, learners, self._value_bytes_max, level, digest, parts, True)
+            digest = digest if directory is None else _digest((digest, directory))
+            reply = MapReply(0, shard_map, learners, self._value_bytes_max, level, digest, parts, True, directory)
+            self._reply = reply
         if request.digest == reply.digest:
             return SameMapReply(request.request_id)
         return attrs.evolve(reply, request_id=request.request_id)

@@ -9,6 +9,7 @@ from typing import Final
 import attrs
 
 from shardraft.requests.kinds import RequestKind, Right
+from shardraft.shards.directory import Directory
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import LEVEL_NOT_HELD, HostId, Index, Membership, ReplicaId, Revision, ShardId, Term, Upstream
 
@@ -137,6 +138,8 @@ class MapReply(AdminReply):
     """The number of parts of the sender's learner; 0 unless the sender is a part."""
     offers_standing: bool = False
     """Whether polls and lock requests may stand at the host."""
+    directory: Directory | None = None
+    """The learners of the whole tree. None if the host does not know them, so that a router must ask all voters."""
 
 
 @attrs.frozen(slots=True)

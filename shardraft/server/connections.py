@@ -267,7 +267,7 @@ class Connections:
             former.close()  # The peer has abandoned its previous connection, and the close may never arrive.
         if self._host.addresses.lacks_address(host):
             self._inbox.put(HostDiscovered(now_us(), host, hello.endpoint))
-        self._inbox.put(PeerConnected(now_us(), host))
+        self._inbox.put(PeerConnected(now_us(), host, hello.accepts_directory))
         self.on_peer(host)
 
         heartbeat_ms = self._host.config.raft.heartbeat_ms
@@ -430,7 +430,7 @@ def _keepalive_sender(connection: Connection, hello: Hello) -> Callable[[], obje
 def hello_of(identity: Identity, role: Role, endpoint: str) -> Hello:
     """Return the hello that this process sends on its outbound connections."""
     return attrs.evolve(
-        Hello(role=role),
+        Hello(role=role, accepts_directory=role is Role.PEER),
         cluster_id=identity.cluster_id,
         host=identity.host,
         endpoint=endpoint,

@@ -67,6 +67,8 @@ class Hello:
     client_name: str = ""
     accepts_notice: bool = False
     """Whether a learner may tell this client, without a request, that it has become stranded."""
+    accepts_directory: bool = False
+    """Whether this voter host knows ``DirectoryUpdate``."""
 
 
 @attrs.frozen(slots=True)
@@ -127,6 +129,7 @@ def encode_hello(hello: Hello) -> bytes:
     message.featureLevel = hello.feature_level
     message.isProbe = hello.is_probe
     message.acceptsNotice = hello.accepts_notice
+    message.acceptsDirectory = hello.accepts_directory
     message.purpose = int(hello.purpose)
     if hello.client_name:
         message.clientName = hello.client_name
@@ -161,6 +164,7 @@ def decode_hello(frame: bytes) -> Hello:
             identity=_read_identity(message.identity),
             is_probe=message.isProbe,
             accepts_notice=message.acceptsNotice,
+            accepts_directory=message.acceptsDirectory,
             purpose=Purpose(message.purpose) if message.purpose <= Purpose.OWN_GATEWAY else Purpose.DATA,
             client_name=message.clientName,
         )

@@ -23,6 +23,7 @@ from shardraft.learner.messages import (
 )
 from shardraft.types import Upstream, upstream_of
 from shardraft.wire.columns import Kind, Payloads, RecordKind, StructKind, read_entries
+from shardraft.wire.directory import decode_directory, encode_directory
 from shardraft.wire.maps import read_shard_map, shard_map_bytes, write_shard_map
 from shardraft.wire.records import COMMON_KINDS, Rows
 
@@ -48,11 +49,12 @@ def _write_child_hello(builder: Any, hello: ChildHello) -> None:
         item.endpoint = descendant.endpoint
         item.tier = descendant.tier
         item.parent = descendant.parent
+        item.parts = descendant.parts
 
 
 def _read_child_hello(reader: Any) -> ChildHello:
     descendants = tuple(
-        DescendantAddress(item.host, item.endpoint, item.tier, item.parent) for item in reader.descendants
+        DescendantAddress(item.host, item.endpoint, item.tier, item.parent, item.parts) for item in reader.descendants
     )
     return ChildHello(
         reader.child,
@@ -79,6 +81,8 @@ def _write_parent_hello(builder: Any, hello: ParentHello) -> None:
     builder.ancestors = hello.ancestors
     builder.upstream = 0 if hello.upstream is Upstream.CONNECTED else int(hello.upstream)
     builder.parts = hello.parts
+    if hello.directory is not None:
+        builder.directory = encode_directory(hello.directory)
     if hello.shard_map is not None:
         builder.hasShardMap = True
         write_shard_map(builder.init("shardMap"), hello.shard_map)
@@ -95,6 +99,7 @@ def _read_parent_hello(reader: Any) -> ParentHello:
         tuple(reader.ancestors),
         reader.parts,
         upstream_of(reader.upstream) if reader.upstream else Upstream.CONNECTED,
+        decode_directory(reader.directory),
     )
 
 
@@ -102,7 +107,7 @@ def _parent_hello_bytes(hello: ParentHello) -> int:
     size = _STRUCT_BYTES + 8 * len(hello.path) + _endpoints_bytes(hello.ancestors)
     if hello.shard_map is not None:
         size += shard_map_bytes(hello.shard_map)
-    return size
+    return size + len(encode_directory(hello.directory))
 
 
 def _endpoints_bytes(endpoints: tuple[str, ...]) -> int:

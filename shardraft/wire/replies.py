@@ -40,6 +40,7 @@ from shardraft.requests.table import REPLY_NAMES
 from shardraft.types import INTEGER_MAX, upstream_of
 from shardraft.wire.changes import decode_changes_reply, encode_changes_reply
 from shardraft.wire.client_list import decode_clients, encode_clients
+from shardraft.wire.directory import decode_directory, encode_directory
 from shardraft.wire.errors import read_error, write_error
 from shardraft.wire.flat import FlatCodecs
 from shardraft.wire.maps import read_membership, read_shard_map, shard_map_bytes, write_membership, write_shard_map
@@ -170,13 +171,16 @@ def _age(age_us: int) -> int | None:
 
 def _encode_map(reply: MapReply) -> bytes:
     address_bytes = sum(48 + 4 * len(learner.endpoint) for learner in reply.learners)
-    message = _begin(reply.request_id, (shard_map_bytes(reply.shard_map) + address_bytes) // 8)
+    directory = encode_directory(reply.directory)
+    message = _begin(reply.request_id, (shard_map_bytes(reply.shard_map) + address_bytes + len(directory)) // 8)
     map_reply = message.init("map")
     map_reply.valueBytesMax = reply.value_bytes_max
     map_reply.featureLevel = reply.feature_level
     map_reply.digest = reply.digest
     map_reply.parts = reply.parts
     map_reply.offersStanding = reply.offers_standing
+    if directory:
+        map_reply.directory = directory
     write_shard_map(map_reply.init("shardMap"), reply.shard_map)
     for item, learner in zip(map_reply.init("learners", len(reply.learners)), reply.learners, strict=True):
         item.host = learner.host
@@ -191,7 +195,7 @@ def _decode_map(request_id: int, reader: Any) -> ClientReply:
     shard_map = read_shard_map(reader.shardMap)
     return MapReply(
         request_id, shard_map, learners, reader.valueBytesMax, reader.featureLevel, reader.digest, reader.parts,
-        reader.offersStanding,
+        reader.offersStanding, decode_directory(reader.directory),
     )  # fmt: skip
 
 
