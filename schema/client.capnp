@@ -560,7 +560,8 @@ struct MapReply {
   # Whether polls and lock requests may stand at this host.
   directory @7 :Data;
   # The learners of the whole tree; empty if this host does not know them. Bit 0 of the first byte: they are a random
-  # sample of a larger tree. Each learner follows as host u32 | tier u16 | parts u16 | endpoint_bytes u16 | endpoint.
+  # sample of a larger tree. Bit 1: this host is cut off, so the list may be outdated.
+  # Each learner follows as host u32 | tier u16 | parts u16 | endpoint_bytes u16 | endpoint.
 }
 
 struct FollowerStatus {

@@ -7,7 +7,7 @@ from typing import Final
 
 from shardraft.host.context import HostContext
 from shardraft.learner.messages import DescendantAddress
-from shardraft.shards.directory import DIRECTORY_ENTRIES_MAX, Directory, DirectoryEntry, DirectoryUpdate
+from shardraft.shards.directory import DIRECTORY_ENTRIES_MAX, Directory, DirectoryEntry, DirectoryUpdate, outdated
 from shardraft.shards.parts import learner_id
 from shardraft.types import NEVER_US, HostId, is_endpoint
 
@@ -91,8 +91,9 @@ class DirectoryBuilder:
         self._pause_until_us = now_us + max(PAUSE_US_MIN, min(PAUSE_US_PER_LEARNER * len(by_host), SAMPLE_US))
         if any(not peer.accepts_updates for peer in linked):
             self.directory = None
-        elif 2 * (len(linked) + 1) > len(voters) and all(peer.entries is not None for peer in linked):
-            # A host in a minority keeps its last directory, because it would miss most learners.
+        elif 2 * (len(linked) + 1) <= len(voters):
+            self.directory = outdated(self.directory)  # A new one would miss most learners.
+        elif voters and all(peer.entries is not None for peer in linked):
             self._publish(list(by_host.values()), now_us)
 
     def _send_updates(self, now_us: int) -> None:
@@ -110,7 +111,7 @@ class DirectoryBuilder:
 
     def _publish(self, entries: list[DirectoryEntry], now_us: int) -> None:
         is_sample = len(entries) > DIRECTORY_ENTRIES_MAX
-        if not is_sample or self.directory is None or now_us >= self._sample_until_us:
+        if not is_sample or self.directory is None or self.directory.is_outdated or now_us >= self._sample_until_us:
             chosen = self._sample(entries) if is_sample else entries
             self.directory = Directory(tuple(sorted(chosen, key=lambda entry: entry.host)), is_sample)
             self._sample_until_us = now_us + SAMPLE_US if is_sample else 0

@@ -60,7 +60,7 @@ from shardraft.learner.sources import FollowedShard, PartialSnapshot, Sources
 from shardraft.learner.upstream import UpstreamState
 from shardraft.levels import FEATURE_LEVEL
 from shardraft.raft.entry import Entry
-from shardraft.shards.directory import Directory
+from shardraft.shards.directory import Directory, outdated
 from shardraft.shards.parts import founding_shard, holds_shard
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, NO_HOST, HostId, Index, ShardId, Upstream
@@ -501,6 +501,7 @@ class Learner:
         self, tier: int, path: tuple[HostId, ...], ancestors: tuple[str, ...], directory: Directory | None
     ) -> None:
         path, upstream = (*path, self.host), self.upstream.value
+        directory = outdated(directory) if upstream >= Upstream.CUT_OFF else directory
         hello = ParentHello(
             self.host, tier, path, self.shard_map, self._level, ancestors, self.parts, upstream, directory
         )

@@ -27,6 +27,12 @@ class Directory:
     """Sorted by host id, so that equal directories of different hosts have the same digest."""
     is_sample: bool = False
     """Whether the entries are a random sample, because the tree has more than ``DIRECTORY_ENTRIES_MAX``."""
+    is_outdated: bool = False
+    """Whether the sender gets no updates, because it is cut off from most voter hosts."""
+
+
+def outdated(directory: Directory | None) -> Directory | None:
+    return directory if directory is None or directory.is_outdated else attrs.evolve(directory, is_outdated=True)
 
 
 @attrs.frozen(slots=True)

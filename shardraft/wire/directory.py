@@ -12,12 +12,13 @@ from shardraft.shards.directory import Directory, DirectoryEntry
 
 _ENTRY: Final = struct.Struct("<IHHH")
 _SAMPLE_BIT: Final = 1
+_OUTDATED_BIT: Final = 2
 
 
 def encode_directory(directory: Directory | None) -> bytes:
     if directory is None:
         return b""
-    pieces = [bytes([_SAMPLE_BIT if directory.is_sample else 0])]
+    pieces = [bytes([_SAMPLE_BIT * directory.is_sample | _OUTDATED_BIT * directory.is_outdated])]
     for entry in directory.entries:
         endpoint = entry.endpoint.encode()
         pieces += [_ENTRY.pack(entry.host, entry.tier, entry.parts, len(endpoint)), endpoint]
@@ -35,4 +36,4 @@ def decode_directory(data: bytes) -> Directory | None:
         if at > len(data):
             raise ValueError("the last entry of the directory is incomplete")
         entries.append(DirectoryEntry(host, data[at - length : at].decode(), tier, parts))
-    return Directory(tuple(entries), bool(data[0] & _SAMPLE_BIT))
+    return Directory(tuple(entries), bool(data[0] & _SAMPLE_BIT), bool(data[0] & _OUTDATED_BIT))
