@@ -119,7 +119,9 @@ def _without_standing(request: ClientRequest) -> ClientRequest:
 
 
 def _without_offer(reply: ClientReply) -> ClientReply:
-    return attrs.evolve(reply, digest=0, offers_standing=False) if isinstance(reply, MapReply) else reply
+    return (
+        attrs.evolve(reply, digest=0, offers_standing=False, directory=None) if isinstance(reply, MapReply) else reply
+    )
 
 
 class SimClient:

@@ -64,6 +64,8 @@ class PeerLinks:
         self.are_compatible: Callable[[Process, Process], bool] = lambda one, other: True
         """Returns whether the versions of two hosts are compatible, so that they may connect."""
         self.on_connected: Callable[[Process, Process], None] = lambda one, other: None
+        self.hosts_without_directory: set[HostId] = set()
+        """The hosts that neither send nor accept updates of the directory, as if they were of an earlier version."""
         self._swallowed: dict[Direction, _Swallowed] = {}
         self.half_open: dict[Direction, None] = {}
         """The directions in which nothing arrives and reconnecting fails, while the receiver's end stays open."""
@@ -92,7 +94,7 @@ class PeerLinks:
         for source, target in [each for each in directions if each in self.half_open]:
             del self.half_open[source, target]
             if self.are_connected(source, target):
-                self._voters[target].take(PeerConnected, source)
+                self._notify_connected(target, source)
 
     def swallow(self, source: HostId, target: HostId) -> bool:
         """Silently discard the frames from ``source`` to ``target`` until ``source`` reconnects.
@@ -114,7 +116,7 @@ class PeerLinks:
             return
         del self._swallowed[source, target]
         if self._network.reaches_both_ways(source, target):
-            self._voters[target].take(PeerConnected, source)
+            self._notify_connected(target, source)
         else:
             self._set_down(source, target)
 
@@ -171,6 +173,16 @@ class PeerLinks:
             self._swallowed.pop((one, other), None)
             self._swallowed.pop((other, one), None)
 
+    def set_hosts_without_directory(self, hosts: set[HostId]) -> None:
+        """Replace ``hosts_without_directory``. The hosts that change reconnect, as after an upgrade or a rollback."""
+        changed, self.hosts_without_directory = hosts ^ self.hosts_without_directory, hosts
+        for host, peer in sorted(self._up):
+            if (host in changed or peer in changed) and (peer, host) not in self.half_open:
+                self._notify_connected(host, peer)
+
+    def _notify_connected(self, host: HostId, peer: HostId) -> None:
+        self._voters[host].take(PeerConnected, peer, self.hosts_without_directory.isdisjoint((host, peer)))
+
     def _notify_disconnected(self, host: HostId, peer: HostId) -> None:
         if not self.are_connected(host, peer):
             self._voters[host].take(PeerDisconnected, peer)
@@ -183,8 +195,8 @@ class PeerLinks:
         possible = possible and self.are_compatible(self._voters[one], self._voters[other])
         if possible and not self.are_connected(one, other) and self._greet(one, other) and self._greet(other, one):
             self._up.update(((one, other), (other, one)))
-            self._voters[one].take(PeerConnected, other)
-            self._voters[other].take(PeerConnected, one)
+            self._notify_connected(one, other)
+            self._notify_connected(other, one)
             self.on_connected(self._voters[one], self._voters[other])
 
     def _greet(self, host: HostId, peer: HostId) -> bool:

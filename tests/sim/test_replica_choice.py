@@ -13,6 +13,7 @@ from shardraft.types import NOT_CAUGHT_UP
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.freshness import Demand
 from shardraft_router.core.routing.links import UNUSED_US_MAX
+from shardraft_router.core.routing.ranking import SINGLE_REPLICA_READS_MAX
 from shardraft_router.core.routing.replicas import PREFERRED_SURVEY_DELAY_US
 from tests.sim.cluster import Cluster
 from tests.sim.test_watches import requests_to
@@ -106,7 +107,7 @@ def test_a_learner_among_the_endpoints_answers_at_once_while_all_else_is_cut_off
 def test_a_silent_learner_delays_one_read_briefly(learners, policy):
     cluster = tree(learners)
     client = client_in(cluster)
-    read(cluster, client, 6, policy)
+    read(cluster, client, 2 * SINGLE_REPLICA_READS_MAX, policy)
     cluster.world.network.swallow_streams([(101, client.node)])
     began_ms = cluster.now_ms
     assert 101 not in read(cluster, client, 10, policy)
@@ -116,12 +117,14 @@ def test_a_silent_learner_delays_one_read_briefly(learners, policy):
 def test_a_reader_keeps_no_connection_to_a_voter_and_gets_each_map_once():
     cluster = tree(2)
     client, inputs = client_in(cluster), Counter()
-    read(cluster, client)
+    read(cluster, client, SINGLE_REPLICA_READS_MAX - 1)
+    assert len(connections(cluster, client)) == 1
+    read(cluster, client, SINGLE_REPLICA_READS_MAX)
     assert connections(cluster, client) == {101, 102}
     watch(client)
     client._on_input = lambda node, thing: inputs.update([thing if isinstance(thing, int) else type(thing)])
     read(cluster, client, 40, pause=1)
-    assert connections(cluster, client) == {101, 102}
+    assert connections(cluster, client) in ({101}, {102})
     assert not any(inputs[voter] for voter in VOTERS)
     assert inputs[SameMapReply] > 0 == inputs[MapReply]
 

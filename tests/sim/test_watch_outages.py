@@ -17,7 +17,7 @@ from shardraft_router.core.watches.local_replica import ReplicaOptions
 from tests.sim.cluster import Cluster
 from tests.sim.test_letting_go import RELEASE_SECONDS, dials_of
 from tests.sim.test_local_replicas import is_local, open_replica
-from tests.sim.test_replica_choice import VOTERS, client_in
+from tests.sim.test_replica_choice import VOTERS, client_in, read
 from tests.sim.test_watches import LEARNER, SHORT_LOG, cut_logs, requests_to, take, watch
 
 pytestmark = pytest.mark.heavy
@@ -76,8 +76,9 @@ def test_a_fleet_keeps_its_connections_through_an_outage_of_all_voters(parts, se
     dials = [dials_of(client) for client in clients]
     polls = [requests_to(cluster, node, ChangesRequest) for node in cluster.learners()]
     assert most_connections(cluster, clients, seconds) <= 1.5 * before.total()
-    assert sum(each[node] for each in dials for node in cluster.learners()) <= len(clients) * (seconds // 120)
-    assert sum(map(len, polls)) <= before.total() * seconds / 5
+    visits = (1 if seconds < 100 else 7) * len(clients) * len(cluster.learners())  # Those of the full searches.
+    assert sum(each[node] for each in dials for node in cluster.learners()) <= visits
+    assert sum(map(len, polls)) <= before.total() * seconds / 5 + visits
     cluster.restart(*VOTERS)
     await_next_change(cluster, watchers, 3)
     cluster.run(seconds=RELEASE_SECONDS + 4)
@@ -113,7 +114,7 @@ def test_a_fleet_does_not_stay_connected_to_a_voter_without_a_quorum(learners):
     cluster = tree(*learners, hosts=5)
     clients, watchers = fleet(cluster, 6)
     cluster.crash(1, 2, 3)
-    cluster.run(seconds=25)
+    cluster.run(seconds=65)  # The first full search has ended.
     assert most_connections(cluster, clients, 30) == len(clients)
     cluster.restart(1)
     await_next_change(cluster, watchers, 3)
@@ -288,3 +289,44 @@ def test_a_later_listing_of_a_stale_follow_is_current():
     cluster.client().core.prefer(cluster.process(LEARNER).endpoint)
     watcher = watch(cluster, follows=True, policy=Consistency.STALE)
     assert take(cluster, watcher, 2) == [(b"w/a", b"1"), (b"w/a", None)]
+
+
+@pytest.mark.parametrize(("learners", "seconds_max"), [(3, 6.5), (7, 55)])
+def test_watches_behind_a_firewall_find_the_last_learner_of_a_tier(learners, seconds_max):
+    cluster = tree(learners)
+    clients = [client_in(cluster, seeds=cluster.learners()) for _ in range(8)]
+    cluster.world.cut(both_ways([client.node for client in clients], VOTERS))
+    watchers = [start_watch(client) for client in clients]
+    cluster.run(seconds=RELEASE_SECONDS)
+    for learner in cluster.learners()[1:]:
+        cluster.isolate(learner)
+    await_next_change(cluster, watchers, seconds_max)
+
+
+@pytest.mark.parametrize("are_seeds", [False, True])
+def test_a_router_with_a_watch_stops_reading_from_a_learner_that_is_cut_off(are_seeds):
+    cluster = tree(2)
+    cluster.write(b"key", b"old")
+    client = client_in(cluster, seeds=cluster.learners() if are_seeds else ())
+    start_watch(client)
+    cluster.run(seconds=RELEASE_SECONDS + 1)
+    cluster.isolate(*connections(cluster, client))
+    cluster.run(seconds=60)
+    cluster.write(b"key", b"value")
+    client.core.watches.close()  # Otherwise its reports would show that the learner lags.
+    cluster.run(seconds=1)
+    assert read(cluster, client, 12, pause=1).total() == 12
+
+
+def test_behind_a_firewall_a_watch_leaves_its_cut_off_learner_soon_after_a_long_outage():
+    cluster = tree(2)
+    client = client_in(cluster, seeds=cluster.learners())
+    cluster.world.cut(both_ways([client.node], VOTERS))
+    watcher = start_watch(client)
+    cluster.run(seconds=RELEASE_SECONDS + 1)
+    cluster.crash(*VOTERS)
+    cluster.run(seconds=350)
+    cluster.run_until(lambda: connections(cluster, client).total() == 1, seconds_max=10)
+    cluster.isolate(*connections(cluster, client))
+    cluster.restart(*VOTERS)
+    await_next_change(cluster, [watcher], 25)

@@ -177,7 +177,10 @@ class RareModes:
         processes = self._some_processes(random)
         for process in processes:
             process.unknown_requests = (LockRequest, OrderedScanRequest)
-        return [partial(setattr, process, "unknown_requests", ()) for process in processes]
+        peers = self._world.peers
+        peers.set_hosts_without_directory({process.node for process in processes})
+        ends: list[End] = [partial(setattr, process, "unknown_requests", ()) for process in processes]
+        return [*ends, partial(peers.set_hosts_without_directory, set())]
 
     def _limit_requests(self, random: Random) -> list[End]:
         processes, requests_max = self._some_processes(random), random.choice(_REQUESTS_MAX)

@@ -9,11 +9,13 @@ This package never opens a connection. It only computes the endpoints that the d
 - ``replicas``: choosing a replica for reads and watches that do not need the leader.
 - ``targets``: the replica for the reads of one lane, and the next one after a refusal.
 - ``ranking``: ordering replicas by distance, and deciding when to probe which.
+- ``discovery``: finding a near replica with few probes.
 - ``covers``: a few voters that together hold all shards, for watches.
 - ``lag``: the learners whose answers show that they lag.
 - ``probes``: brief connections that measure a distance.
 - ``round_trips``: estimating distances and latencies.
 - ``learners``: the learners that hosts have reported.
+- ``directory``: the router's copy of the list of all learners.
 - ``maps``: requesting and refreshing the shard map.
 - ``host_calls``: requests to one specific host.
 - ``founding``: rejecting hosts of another cluster.

@@ -1,10 +1,14 @@
-"""The learners that hosts have reported. Each process reports those below it, and a part also the other parts."""
+"""The learners that hosts have reported.
+
+Each process reports those below it, and a part also the other parts. The directory adds the rest of the tree.
+"""
 
 from __future__ import annotations
 
 from shardraft.requests import LearnerAddress
 from shardraft.shards.parts import part_endpoints, part_ids
 from shardraft.types import NO_HOST, HostId, is_url
+from shardraft_router.core.routing.directory import KnownDirectory
 from shardraft_router.core.routing.links import Link, Links
 
 
@@ -15,6 +19,7 @@ class LearnerReports:
         self._links = links
         self._reports: dict[HostId, tuple[Link, tuple[LearnerAddress, ...]]] = {}
         """The reporter's link and its learners, oldest report first."""
+        self.directory = KnownDirectory(links)
 
     def add(self, reporter: Link, learners: tuple[LearnerAddress, ...]) -> bool:
         """Replace the report of ``reporter``. Returns whether a learner of its last report has left or moved."""
@@ -27,7 +32,7 @@ class LearnerReports:
             if not link.up:
                 link.host = address.host
             if link.host == address.host and (address.parent != NO_HOST or not link.tier):
-                link.tier = address.tier
+                link.tier, link.was_reported = address.tier, True
         endpoints = {address.host: address.endpoint for address in learners}
         return former is not None and any(endpoints.get(address.host) != address.endpoint for address in former[1])
 
@@ -60,9 +65,8 @@ class LearnerReports:
         links = self._links
         # Keep the links of all current reports: an unchanged report does not set their hosts and tiers again.
         current = [learners for host, (link, learners) in self._reports.items() if host in links.voters or link.up]
-        links.forget_learners(
-            {*in_use, *self._seeds(), *[links.at(each.endpoint) for learners in current for each in learners]}
-        )
+        reported = [links.at(each.endpoint) for learners in current for each in learners]
+        links.forget_learners({*in_use, *self._seeds(), *reported, *self.directory.by_host.values()})
         for host, (reporter, _) in list(self._reports.items()):
             if host not in links.voters and (reporter.host != host or not reporter.up):
                 del self._reports[host]
@@ -83,9 +87,22 @@ class LearnerReports:
         by_endpoint = {address.endpoint: address for address in by_host.values()}
         return tuple(sorted(by_endpoint.values(), key=lambda address: (address.tier, address.host)))
 
-    def links(self) -> list[Link]:
+    def reported(self) -> dict[HostId, Link]:
+        """Return the link to the advertised address of each learner that is reported now."""
+        latest = self.directory.latest
+        if latest is None:
+            return {address.host: self._links.at(address.endpoint) for address in self.known()}
+        by_host = dict(self.directory.by_host)
+        for reporter, learners in self._reports.values():
+            for address in learners if reporter.up else ():
+                # Beside a sample, a reporter's own learners would be known to more routers than the others.
+                if address.parent == NO_HOST or not latest.is_sample:
+                    by_host.setdefault(address.host, self._links.at(address.endpoint))
+        return by_host
+
+    def links(self, reported: dict[HostId, Link] | None = None) -> list[Link]:
         """Return one link to each learner, including the seeds that no host reports."""
-        by_host = {address.host: self._links.at(address.endpoint) for address in self.known()}
+        by_host = self.reported() if reported is None else dict(reported)
         for seed in self._seeds():
             if seed.tier:
                 advertised = by_host.get(seed.host)

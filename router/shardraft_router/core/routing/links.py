@@ -13,11 +13,14 @@ from shardraft.errors import ShardraftError, Unavailable
 from shardraft.requests import ClientReply, MapReply
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, HostId, ShardId, is_endpoint, is_url
-from shardraft_router.core.routing.round_trips import QUEUEING_US_MAX, RecentMinimum
+from shardraft_router.core.routing.round_trips import QUEUEING_US_MAX, UNMEASURED_US, RecentMinimum
 from shardraft_router.core.routing.send_window import SendWindow
 
-NEXT_SEED_US: Final = 50_000
-"""Each time that this passes without a shard map, the router doubles the number of seeds that it dials."""
+NEXT_SEED_US: Final = 200_000
+"""Each time that this passes without a shard map, the router dials half as many seeds again, and at least one.
+
+A seed may be slow because a whole fleet is starting, so haste would only add load.
+"""
 SLOW_LEADER_US: Final = 250_000
 """If a leader takes this long to connect or to answer, the router connects to all voters, to be ready for failover."""
 UNUSED_US_MAX: Final = 5_000_000
@@ -77,6 +80,9 @@ class Link:
         """The endpoints of those parts by index, derived from ``endpoint``. Empty until the host has sent its map."""
         self.feature_level: int | None = None
         """The feature level in use that the host last reported with its shard map; None before its first report."""
+        self.was_reported = False
+        self.has_departed = False
+        """Whether hosts have stopped reporting the learner. If it still answers, it is probably cut off."""
         self.state = LinkState.IDLE
         self.pending: dict[int, Attempt] = {}
         """The unanswered requests by request id, oldest first."""
@@ -144,6 +150,11 @@ class Link:
         return self.distance.us if self.unexplained_us < 0 else min(self.unexplained_us, self.distance.us)
 
     @property
+    def is_untried(self) -> bool:
+        """Whether the distance is unknown, and no attempt to measure it has failed."""
+        return self.distance.us == UNMEASURED_US and not self.futile_probes
+
+    @property
     def is_stalled(self) -> bool:
         """Whether the host has been silent since its reads were hedged."""
         return self.stalled_us > self.last_received_us
@@ -176,6 +187,9 @@ class Links:
         self._undialed = random.sample(self.seeds, len(self.seeds))
         """The seeds that were not needed yet. The order is random, so that routers spread over the hosts."""
         self._next_seed_us = 0
+        self.has_directory = False
+        self.knows_all_learners = True
+        """False if the directory is only a sample."""
         self.keeps_all_voters = False
         self._all_voters_needed_us = -NEVER_US
         """When a call last had to search for a leader."""
@@ -249,12 +263,13 @@ class Links:
     def dial_seeds(self, now_us: int) -> int:
         """Dial further seeds if that is due, and return when it is due next. Call this until the map is known."""
         if self._undialed and now_us >= self._next_seed_us:
-            del self._undialed[: max(1, len(self.seeds) - len(self._undialed))]
+            del self._undialed[: max(1, (len(self.seeds) - len(self._undialed)) // 2)]
             self._next_seed_us, self.changed = now_us + NEXT_SEED_US, True
         return self._next_seed_us if self._undialed else NEVER_US
 
-    def dial_all_seeds(self) -> None:
-        self._undialed, self.changed = [], True
+    def slow_seeds(self) -> list[Link]:
+        """Return the seeds that were dialed, but have not sent a shard map."""
+        return [seed for seed in self.seeds if seed.map_reply is None and seed not in self._undialed]
 
     def keep(self, link: Link, now_us: int) -> None:
         """Stay connected to the presumed leader at ``link`` until ``release_unused`` finds it unused."""
@@ -425,7 +440,7 @@ class Links:
             return
         link.state, link.reason = LinkState.DOWN, reason
         if not self.voters:
-            self.dial_all_seeds()
+            del self._undialed[:1]
         self._failed[link] = None
         if self.by_host.get(link.host) is link:
             addressed = [other for other in self.by_endpoint.values() if not is_url(other.endpoint)]
@@ -514,7 +529,7 @@ class Links:
             if best is None or not (best.up or (best in self.seeds and best.map_reply is not None and not best.reason)):
                 self.by_host[address.host] = link
         # A seed that the map does not name may be the only address at which this client can reach a host.
-        self._undialed = [seed for seed in self._undialed if seed.host]
+        self._undialed = [seed for seed in self._undialed if seed.host or not self.knows_all_learners]
         self.voters = tuple(sorted(address.host for address in shard_map.hosts))
         self.changed, self.has_all_voters = True, False
 
@@ -524,7 +539,9 @@ class Links:
         links = [link for link in voters if link.is_kept or (self.keeps_all_voters and link not in self._given_up)]
         links += [*self._used, *others]
         connected = [link for link in map(self.at, self._wanted) if link.up]
-        if self.voters and not connected and (links or self._redial_us == NEVER_US):
+        # The ranking tries one replica after another, and each of them can tell where the cluster is now.
+        is_trying = self.has_directory and any(not link.reason for link in [*self._used, *others])
+        if self.voters and not connected and not is_trying and (links or self._redial_us == NEVER_US):
             links += [*voters, *self.seeds]  # Any of them may know where the cluster is now.
         if any(link.reason and not link.tier for link in links):
             # Some voter host is unreachable. Also connect to the advertised addresses of the hosts that are reached

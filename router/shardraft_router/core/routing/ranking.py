@@ -6,7 +6,9 @@ from typing import Final
 
 from shardraft.requests import LearnerAddress
 from shardraft.shards.parts import learner_id
+from shardraft.types import NEVER_US
 from shardraft_router.core.exchange import Exchange
+from shardraft_router.core.routing.discovery import Discovery, learners_to_probe
 from shardraft_router.core.routing.learners import LearnerReports
 from shardraft_router.core.routing.links import IDLE_US_MAX, Link, Links
 from shardraft_router.core.routing.maps import LAG_TIMER_US, MapSource
@@ -17,16 +19,18 @@ LEARNERS_MIN: Final = 4
 """The number of learners that a router with few reads stays connected to."""
 READS_PER_LEARNER: Final = 32
 """A router uses one more learner, up to ``learners_max``, for this many reads per refresh period."""
+SINGLE_REPLICA_READS_MAX: Final = 8
+"""A router with a directory uses one replica for its first reads. Many programs only read their settings."""
 ROTATION_READS_MIN: Final = 10
 """A router replaces one of its learners in each refresh period, but only after this many reads."""
 VOTER_PROBE_PERIODS: Final = 60
 VOTER_PROBE_READS: Final = 10_000
-"""A router probes one voter per ``VOTER_PROBE_PERIODS`` refresh periods, and another for this many reads.
+"""Without a directory, a router probes one voter per ``VOTER_PROBE_PERIODS`` periods, and one for this many reads.
 
 A new connection costs a voter as much as many reads, especially with TLS, and a large fleet must cost it little.
 """
 LOST_LEARNER_US_MAX: Final = 600_000_000
-"""For this long after losing its nearest learners, a router asks all voters for learners, with a backoff."""
+"""For this long after losing its nearest learners, a router without a directory asks all voters, with a backoff."""
 UNREPORTED_US_MAX: Final = 3_600_000_000
 UNREPORTED_LEARNERS_MAX: Final = 32
 """A router with watches keeps this many learners in its order for this long after their last report.
@@ -53,7 +57,8 @@ _REVIEW_US: Final = 1_000_000
 class Ranking:
     """Divides the replicas into ``groups`` of equally near learners or voters.
 
-    It starts with a *survey*, which probes all voters and seeds, and then the learners that they report.
+    It starts with a *survey*, which ends when it finds a near replica. Without a directory, the survey must probe all
+    voters and seeds, and then the learners that they report.
     """
 
     def __init__(self, links: Links, maps: MapSource, exchange: Exchange) -> None:
@@ -63,6 +68,12 @@ class Ranking:
         self._period_us = exchange.limits.learners_refresh_ms * 1000
         self.reports = LearnerReports(links)
         self.probes = Probes(links, maps, exchange.random)
+        self._directory = self.reports.directory
+        self._discovery = Discovery()
+        self._shards = 0
+        self._all_reads = 0
+        self._nearest_us = UNMEASURED_US
+        """The distance of the nearest replica that has not failed."""
         self.groups: list[list[Link]] = []
         """The replicas that have not failed, nearest first. Learners come before the voters that are about as near."""
         self.next_reads: list[Link] = []
@@ -108,7 +119,13 @@ class Ranking:
 
     @property
     def mostly_watches(self) -> bool:
-        return self.has_watches and self.reads < READS_PER_LEARNER
+        return self.has_watches and self.reads < READS_PER_LEARNER + self._shards  # A new watch reads each shard.
+
+    @property
+    def needs_one_replica(self) -> bool:
+        """Whether the reads are too few to justify further connections. A survey of all voters makes them anyway."""
+        is_quiet = self.mostly_watches if self.has_watches else self._all_reads < SINGLE_REPLICA_READS_MAX
+        return is_quiet and self._links.has_directory
 
     def wanted(self) -> list[Link]:
         """Return the links to stay connected to, apart from those that reads have used recently."""
@@ -116,17 +133,22 @@ class Ranking:
         return [*standby, *self.probes.running, *self._surveyed]
 
     def report(self, reporter: Link, learners: tuple[LearnerAddress, ...], parts: int) -> None:
-        has_departures = self.reports.add(reporter, learners)
+        has_departures = self._directory.update(reporter)
+        has_departures |= self.reports.add(reporter, learners)
+        if reporter.map_reply is not None and self._links.has_directory:
+            self._shards = len(reporter.map_reply.shard_map.shards)
         self.reports.add_parts(reporter, parts)
         if has_departures:
             self.reports.forget_departed([*self._order, *self.wanted()])
             # A restarted learner reports no children at first. Its returning watchers must not all dial the voters.
-            if self.is_surveyed and not (self.has_watches and reporter.tier):
+            if self.is_surveyed and not (self._directory.is_refreshed or (self.has_watches and reporter.tier)):
                 self._wants_all_reports = True  # The learner that has left may be below another voter now.
 
     def count_reads(self, reads: int) -> None:
+        needed_one = self.needs_one_replica
         self.reads += reads
-        if self._width_for_reads() > self.width:
+        self._all_reads = min(self._all_reads + reads, SINGLE_REPLICA_READS_MAX)
+        if self._width_for_reads() > self.width or (needed_one and not self.needs_one_replica):
             self.is_outdated = True
 
     def _width_for_reads(self) -> int:
@@ -143,16 +165,40 @@ class Ranking:
         self._survey_began_us, self._refresh_us = now_us, now_us + self._period_us
         self._earlier_lag_us, self._read_us = self._maps.lag_us(now_us), now_us
         self._voter_probes = self._exchange.random.random() - 0.5  # Routers that start together must drift apart.
-        for link in [*self._links.voter_links(), *self._links.untried_seeds()]:
-            if link.distance.us > NEAR_US or now_us > link.probed_us + _REVIEW_US:
-                self.probes.start(link, now_us)
+        if self._links.has_directory:
+            self._begin_at_seed(now_us)
+        else:
+            for link in [*self._links.voter_links(), *self._links.untried_seeds()]:
+                if link.distance.us > NEAR_US or now_us > link.probed_us + _REVIEW_US:
+                    self.probes.start(link, now_us)
         self.is_outdated = True
         self.update(now_us, False)
+
+    def _begin_at_seed(self, now_us: int) -> None:
+        """Make use of the seeds that the router has dialed for its first shard map."""
+        self._rank(now_us)
+        for seed in self._links.slow_seeds():
+            if seed.host:
+                seed.futile_probes, seed.probed_us = 1, now_us  # The first reads must not wait for it a second time.
+        order, seeds = self._order, self._links.seeds
+        usable = [link for link in order if not link.reason and (link.up or not link.futile_probes)]
+        best = [link for link in usable if link.tier] or usable
+        connected = [link for link in best if link.up and link in seeds]
+        # The router has chosen its seed at random too. So this exchange saves a connection, and favors no replica.
+        first = [link for link in _first_learners(best, 1) if link in seeds]
+        if connected and first:
+            one, other = _position_of(first[0], order), _position_of(connected[0], order)
+            order[one], order[other] = order[other], order[one]
+        for link in order:
+            if link.up:
+                self._surveyed[link] = None
+                if link.least_distance_us > NEAR_US:  # One slow reply does not show that a replica is distant.
+                    self.probes.start(link, now_us)
 
     def update(self, now_us: int, uses_preferred: bool) -> None:
         """Bring ``groups`` up to date, and start the probes that are due."""
         is_surveying = self._survey_began_us >= 0 and not self.is_surveyed
-        if not (self.is_outdated or is_surveying or now_us >= self._review_us):
+        if not (self.is_outdated or is_surveying or now_us >= min(self._review_us, self._discovery.next_step_us)):
             return
         self.is_outdated = False
         if is_surveying:
@@ -190,24 +236,22 @@ class Ranking:
             link.latency.lower_to(link.distance.us + least_delay_us)
 
     def _rank(self, now_us: int) -> None:
-        replicas = dict.fromkeys([*self.reports.links(), *self._links.voter_links()])
+        reported = self.reports.reported()
+        replicas = dict.fromkeys([*self.reports.links(reported), *self._links.voter_links()])
         if self.has_watches:
             self._keep_unreported(replicas, now_us)
         order = self._order = [link for link in self._order if link in replicas or link in self._unreported]
         ordered = set(order)
         for link in replicas:
             if link not in ordered:
-                order.insert(self._exchange.random.randrange(len(order) + 1), link)
+                order.insert(self._random_position(link), link)
+        for link in order:
+            link.has_departed = link.was_reported and link.tier > 0 and link.host not in reported
         if any(link.parts for link in order):
             _group_parts(order)
-        groups: list[list[Link]] = []
-        left = [link for link in order if not link.reason]
-        while left:
-            limit_us = near_limit_us(min([link.distance.us for link in left])) + self._load_us
-            near = [link for link in left if link.least_distance_us <= limit_us]
-            left = [link for link in left if link.least_distance_us > limit_us]
-            groups += [[link for link in near if link.tier], [link for link in near if not link.tier]]
-        self.groups = [group for group in groups if group]
+        working = [link for link in order if not link.reason]
+        groups = self._group(working, UNMEASURED_US, UNMEASURED_US)
+        self._nearest_us = _nearest_of(working)
         nearest = _first_learners(groups[0], self.width) if groups else []
         is_reader = not self.has_watches and now_us < self._read_us + IDLE_US_MAX
         standby = nearest if is_reader else _first_learners(nearest, 1)
@@ -215,10 +259,34 @@ class Ranking:
             self._links.changed = True
         self._nearest_learners, self._standby_learners = nearest, standby
         self.released.intersection_update(standby)
-        self.next_reads = (nearest or self.groups[0]) if is_reader and self.groups else []
         is_forgotten = now_us > self._learner_seen_us + LOST_LEARNER_US_MAX
         if is_forgotten or not self._has_lost_learners():
             self._learner_distance_us, self._learner_seen_us, self._lost_search_us = _nearest_of(nearest), now_us, 0
+        if self._links.has_directory and any(link.is_untried for link in working):
+            # Untried replicas are presumed to be near. So a router tries other learners before it turns to the voters.
+            voter_us = min([link.least_distance_us for link in order if not link.tier], default=UNMEASURED_US)
+            groups = self._group(working, self._learner_distance_us, voter_us if voter_us <= NEAR_US else UNMEASURED_US)
+        self.groups = [group for group in groups if group]
+        self.next_reads = (nearest or self.groups[0]) if is_reader and self.groups else []
+
+    def _random_position(self, new: Link) -> int:
+        """Return a position in the order. The parts of a learner count once, or new learners would rarely be first."""
+        order, random = self._order, self._exchange.random
+        if not new.parts:
+            return random.randrange(len(order) + 1)
+        firsts = [position for position, link in enumerate(order) if link.host == learner_id(link.host, link.parts)]
+        return random.choice([*firsts, len(order)])
+
+    def _group(self, left: list[Link], learner_us: int, voter_us: int) -> list[list[Link]]:
+        """Return groups of learners and of voters in turn. The arguments are the distances of untried replicas."""
+        presumed = {link: learner_us if link.tier else voter_us for link in left if link.is_untried}
+        groups: list[list[Link]] = []
+        while left:
+            limit_us = near_limit_us(min([presumed.get(link, link.distance.us) for link in left])) + self._load_us
+            near = [link for link in left if presumed.get(link, link.least_distance_us) <= limit_us]
+            left = [link for link in left if presumed.get(link, link.least_distance_us) > limit_us]
+            groups += [[link for link in near if link.tier], [link for link in near if not link.tier]]
+        return groups
 
     def _keep_unreported(self, reported: dict[Link, None], now_us: int) -> None:
         hosts = {link.host for link in reported}  # A learner that is reported at another address has moved.
@@ -235,18 +303,15 @@ class Ranking:
     def _has_near_learner(self) -> bool:
         return any(link.least_distance_us <= NEAR_US for link in self._nearest_learners)
 
-    def _nearest_us(self) -> int:
-        return _nearest_of(self.groups[0]) if self.groups else UNMEASURED_US
-
     # --- probing
 
     def _advance_survey(self, now_us: int) -> None:
         for link in self.probes.running:
             self._surveyed[link] = None
         # Reaching a voter and then a learner takes three round trips each, and one more with TLS.
-        wait_us = SURVEY_WAIT_US + min(8 * self._nearest_us(), 2 * _REVIEW_US)
+        wait_us = SURVEY_WAIT_US + min(8 * self._nearest_us, 2 * _REVIEW_US)
         end_us = self._survey_began_us + self._survey_lag_us + (_NEAR_PROBE_US if self._has_near_learner() else wait_us)
-        if now_us < end_us and self.probes.may_find_near_replica():
+        if now_us < end_us and (self.probes.may_find_near_replica() or self._discovery.next_step_us < NEVER_US):
             widen_us = self._survey_began_us + self._survey_lag_us + _NEAR_PROBE_US
             self._exchange.wake_at(widen_us if now_us < widen_us else end_us)
         else:
@@ -265,34 +330,32 @@ class Ranking:
             self._wants_all_reports = False
             for link in self._links.voter_links():
                 self.probes.start(link, now_us)
-        wants_all = self._wants_all_learners or (not self._has_near_learner() and self._has_survey_widened(now_us))
-        limit_us, places = near_limit_us(self._nearest_us()), self.width
-        placed: set[int] = set()  # The divided learners that have a place, which all their parts share.
-        for link in self._order:
-            is_unmeasured = link.distance.us == UNMEASURED_US and not link.futile_probes
-            if link.reason or not (is_unmeasured or link.least_distance_us <= limit_us):
-                continue
-            has_place = link.parts > 0 and learner_id(link.host, link.parts) in placed
-            is_wanted = has_place or places > 0 or wants_all or not link.tier
-            if is_unmeasured and is_wanted and self._first_probes and link not in self.probes.running:
+        if self._links.has_directory:
+            is_orphan = self.mostly_watches and self._has_lost_learners()
+            factor, voters = self._discovery.widening(self._order, self._has_near_learner(), is_orphan, now_us)
+            self._exchange.wake_at(self._discovery.next_step_us)
+            places = factor * (1 if self.needs_one_replica else self.width)
+        else:
+            self._discovery.next_step_us = NEVER_US
+            is_widened = not self._has_near_learner() and self._has_survey_widened(now_us)
+            places, voters = len(self._order) if is_widened else self.width, len(self._order)
+        places = len(self._order) if self._wants_all_learners else places
+        untried_voters = [link for link in self._order if link.is_untried and not (link.tier or link.reason)]
+        for link in untried_voters[:voters] + learners_to_probe(self._order, places, near_limit_us(self._nearest_us)):
+            if self._first_probes and link not in self.probes.running:
                 self._first_probes -= 1
                 self.probes.start(link, now_us)
-            if link.parts and places > 0:
-                placed.add(learner_id(link.host, link.parts))
-            if link.tier and not has_place:
-                places -= 1
 
     def _probe_again(self, now_us: int) -> None:
         """Probe the most overdue of the replicas that are distant or have failed, since that may have changed."""
-        limit_us, skips_voters = near_limit_us(self._nearest_us()), self._has_near_learner()
+        limit_us, skips_voters = near_limit_us(self._nearest_us), self._has_near_learner()
         chosen, earliest_us = None, now_us
         for link in self._order:
             is_near = link.distance.us <= limit_us
-            is_untried = link.distance.us == UNMEASURED_US and not link.futile_probes
             is_settled = bool(self._nearest_learners) and not link.reason and link.futile_probes >= SETTLED_PROBES
             if link in self.probes.running or (not link.tier and (skips_voters or is_settled)):
                 continue
-            if link.reason or not (is_near or is_untried):
+            if link.reason or not (is_near or link.is_untried):
                 wait_us = _REVIEW_US // 4 << 2 * min(link.futile_probes, 8)
                 wait_us = min(wait_us, self._near_back_off_us_max(link) if is_near else PROBE_BACK_OFF_US_MAX)
                 due_us = link.probed_us + int(wait_us * link.probe_jitter)
@@ -302,12 +365,12 @@ class Ranking:
             self.probes.start(chosen, now_us)
 
     def _near_back_off_us_max(self, failed: Link) -> int:
-        is_nearer = near_limit_us(failed.distance.us) < self._nearest_us()
+        is_nearer = near_limit_us(failed.distance.us) < self._nearest_us
         is_needed = is_nearer or (failed.tier > 0 and not self._nearest_learners)
         return self._period_us if is_needed else SPARE_BACK_OFF_US_MAX
 
     def _refresh(self, now_us: int, uses_preferred: bool) -> None:
-        """End a refresh period: measure the connected replicas again, and ask voters for their learners."""
+        """End a refresh period: measure the connected replicas again, and look for new learners."""
         periods = 1 + (now_us - self._refresh_us) / self._period_us
         self._refresh_us = now_us + self._period_us
         by_age = sorted(self._order, key=lambda link: link.probed_us)
@@ -315,7 +378,7 @@ class Ranking:
             # A router without reads relies on the rarer refreshes of the shard map, which also report learners.
             if link.up and not link.maps_in_flight and self.reads:
                 self._maps.request_map(link, now_us)
-        if self.reads or not uses_preferred:
+        if (self.reads or not uses_preferred) and not self._directory.is_refreshed:
             self._search_for_lost_learners(now_us)
             self._voter_probes += periods / VOTER_PROBE_PERIODS + self.reads / VOTER_PROBE_READS
             count = int(self._voter_probes)
@@ -350,6 +413,12 @@ def _group_parts(order: list[Link]) -> None:
     """Move the parts of each learner next to its first part, so that all shards choose the same learners."""
     positions = {link.host: position for position, link in enumerate(order)}
     order.sort(key=lambda link: positions.get(learner_id(link.host, link.parts), positions[link.host]))
+
+
+def _position_of(link: Link, order: list[Link]) -> int:
+    """Return the position of ``link``, or that of its learner's first part, which ``_group_parts`` makes decisive."""
+    first = learner_id(link.host, link.parts)
+    return next((position for position, each in enumerate(order) if each.host == first), order.index(link))
 
 
 def _first_learners(links: list[Link], count: int) -> list[Link]:

@@ -27,8 +27,8 @@ If that many refuse, the cause is probably higher in the read tree.
 """
 CONNECT_WAIT_US: Final = 200_000
 """How long a read waits for a replica to connect before it tries the next best, in addition to four round trips."""
-PROOF_CONNECT_WAIT_US: Final = 2_000_000
-"""The same for a watch that seeks a proof at a learner. A whole fleet may be connecting, so haste only adds load."""
+WATCH_CONNECT_WAIT_US: Final = 2_000_000
+"""The same for a watch that changes its learner. A whole fleet may be connecting, so haste only adds load."""
 LACKING_AVOID_US_MIN: Final = 100_000
 LACKING_AVOID_US_MAX: Final = 30_000_000
 """How long a replica is tried last because it does not serve a shard, as while it receives its first copy."""
@@ -58,10 +58,10 @@ class Search:
         self.avoided: dict[str, int] = {}
         """The endpoints that are tried last, and until when."""
         self.may_fall_back = True
-        self.seeks_proof = False
-        """Whether a watch searches because its replica has no freshness proof."""
-        self.is_brief = False
-        """Whether ``TRIES_PER_TIER`` applies to all equally near learners together."""
+        self.is_patient = False
+        """Whether ``WATCH_CONNECT_WAIT_US`` applies, because the watch has started and leaves a replica."""
+        self.tries_max = 0
+        """If set, this limit on the tries among equally near learners replaces ``TRIES_PER_TIER``."""
         self.is_waiting = False
         """Whether the last choice found no link only because a connection or a probe is in progress."""
 
@@ -100,9 +100,7 @@ class Replicas:
 
     def need(self) -> None:
         """Record that the router has made a read that does not need the leader."""
-        if not self.needed:
-            self.needed = True
-            self._links.dial_all_seeds()  # Any of them may be a learner, which can answer at once.
+        self.needed = True
 
     def prefer(self, endpoint: str | None) -> None:
         """Try the host or learner at ``endpoint`` before all others. None removes the preference."""
@@ -131,6 +129,10 @@ class Replicas:
 
     def voters_of(self, search: Search) -> list[Link]:
         return [link for link in self._links.voter_links() if self._may_hold(link, search)]
+
+    def expects_voters(self) -> bool:
+        """Returns whether the router has reached a voter, or was given one. Otherwise a firewall may hide them."""
+        return any(link.map_reply is not None or link in self._links.seeds for link in self._links.voter_links())
 
     def failed_endpoints(self) -> set[str]:
         return {link.endpoint for link in self._links.by_endpoint.values() if link.reason}
@@ -233,7 +235,8 @@ class Replicas:
         for group in ranking.groups:
             candidates = self._worth_connecting(self._candidates(group, search, now_us, True), search)
             if candidates:
-                return self._next_of(candidates, now_us) if all(each.up for each in candidates) else None
+                candidates = candidates[:1] if ranking.needs_one_replica else candidates
+                return self._next_of(candidates, now_us) if all(map(self._is_ready, candidates)) else None
         return None
 
     def _schedule_survey(self, chosen: Link | None, now_us: int) -> None:
@@ -254,12 +257,15 @@ class Replicas:
 
     def _seed_for(self, search: Search, now_us: int) -> Link | None:
         seeds = [seed for seed in self._links.seeds if seed.up and seed.tier and seed.map_reply is not None]
+        if self._links.has_directory and len(self._links.seeds) > 1:  # Only one was dialed, and another may be nearer.
+            seeds = [seed for seed in seeds if seed.least_distance_us <= NEAR_US]
         candidates = self._candidates(seeds, search, now_us, True)
         return min(candidates, key=lambda seed: seed.distance.us) if candidates else None
 
     def _nearest(self, search: Search, now_us: int, avoids: bool) -> Link | None:
         for group in self.ranking.groups:
-            if search.is_watch and not group[0].tier:
+            takes_first = search.is_watch or self.ranking.needs_one_replica
+            if takes_first and not group[0].tier:
                 group = self._cover_first(group, search.shard)
             candidates = self._worth_connecting(self._candidates(group, search, now_us, avoids), search)
             if not candidates or (not search.may_fall_back and self.is_fallback(candidates[0], search.shard)):
@@ -267,20 +273,33 @@ class Replicas:
             ready: list[Link] = []
             for link in candidates:
                 self._links.use(link, now_us, search.is_watch)
-                if link.up:
+                if self._is_ready(link):
                     ready.append(link)
-                else:
-                    wait_us = PROOF_CONNECT_WAIT_US if search.seeks_proof and link.tier else CONNECT_WAIT_US
-                    until_us = link.needed_us + wait_us + 4 * _known_us(link.distance.us)
-                    if now_us >= until_us:
-                        continue
+                elif self._awaits(link, search, now_us):
                     search.is_waiting = True
-                    self._exchange.wake_at(until_us)
-                if search.is_watch:
+                else:
+                    continue
+                if takes_first:
                     break
             if ready or search.is_waiting:
                 return self._next_of(ready, now_us) if ready else None
         return None
+
+    def _is_ready(self, link: Link) -> bool:
+        """Returns whether ``link`` is connected, and not merely presumed to be near."""
+        return link.up and not (link.maps_in_flight and link.is_untried and self._links.has_directory)
+
+    def _awaits(self, link: Link, search: Search, now_us: int) -> bool:
+        """Returns whether ``search`` still waits for the connection to ``link``."""
+        probe = self.ranking.probes.running.get(link)
+        since_us = probe.began_us if probe is not None and link.is_untried else link.needed_us
+        wait_us = WATCH_CONNECT_WAIT_US if search.is_patient and link.tier else CONNECT_WAIT_US
+        until_us = since_us + wait_us + 4 * _known_us(link.distance.us)
+        if now_us < until_us:
+            self._exchange.wake_at(until_us)
+        elif search.is_patient and link.tier and link.is_untried:
+            self.ranking.measure_more_learners()  # A firewall may hide many, and each must not add its own wait.
+        return now_us < until_us
 
     def _cover_first(self, voters: list[Link], shard: ShardId) -> list[Link]:
         """Return a group of voters in the order for watches. ``shard`` matters only in the first call for a group."""
@@ -306,19 +325,27 @@ class Replicas:
             tiers = [
                 link.tier for link in group if link.tier and link.endpoint in tried and self._may_hold(link, search)
             ]
-            if search.is_brief and len(tiers) >= TRIES_PER_TIER:
+            if 0 < search.tries_max <= len(tiers):
                 return []
-            group = [link for link in group if link.endpoint not in tried and tiers.count(link.tier) < TRIES_PER_TIER]
+            group = [link for link in group if link.endpoint not in tried]
+            if not search.tries_max:
+                group = [link for link in group if tiers.count(link.tier) < TRIES_PER_TIER]
+        if avoids and not search.is_watch:
+            group = [link for link in group if not link.has_departed]
         lags = self._lags.get(search.shard) if self._lags and avoids else None
         if lags is not None:
             usable = [link for link in group if self._may_hold(link, search) and not _is_avoided(link, search, now_us)]
             group = lags.freshest(usable, not search.is_watch, now_us)
         found: list[Link] = []
+        untried: list[Link] = []  # Probes measure the learners that are worth it. The others are only a reserve.
         for link in group:
+            if link.tier and link.is_untried and len(untried) >= self.ranking.width:
+                continue
             if self._may_hold(link, search) and not (avoids and _is_avoided(link, search, now_us)):
-                found.append(link)
+                (untried if link.tier and link.is_untried else found).append(link)
                 if link.tier and len(found) >= self.ranking.width:
                     break
+        found = found or untried
         if search.leader != NO_HOST and len(found) > 1:
             return [link for link in found if link.host != search.leader]
         return found
@@ -369,7 +396,8 @@ class Replicas:
 
     def _follows(self, learner: Link, shard: ShardId) -> bool:
         """Returns whether ``learner`` serves ``shard`` and can advance in it, so that reads may wait for it."""
-        return shard not in learner.lacking and shard not in learner.stuck and self._learner_holds(learner, shard)
+        can_advance = not (learner.has_departed or shard in learner.lacking or shard in learner.stuck)
+        return can_advance and self._learner_holds(learner, shard)
 
     def hedge_delay_us(self, link: Link) -> int:
         """Return how long ``link`` may be silent before its reads also go to another replica.

@@ -20,12 +20,16 @@ CHECK_US_MAX: Final = 6_000_000
 """The longest interval at which a resting source dials the unreachable voters, and looks for untried replicas."""
 VOTER_SEARCH_US_MAX: Final = 120_000_000
 """The longest pause between two searches among the voters, while a majority of them is reachable."""
-FIREWALLED_SEARCH_US_MIN: Final = 40_000_000
-"""Replaces ``FULL_SEARCH_US_MIN`` in a router that would not notice the return of the voters."""
+BRIEF_TRIES_MAX: Final = 2
+FIREWALLED_TRIES_MAX: Final = 4
+"""The most equally near learners that a search tries, unless it is a full one. Behind a firewall no voter can help."""
+_ALL_TRIES: Final = 1 << 30
+LEARNER_PROBE_US: Final = 20_000_000
+"""How often a resting router behind a firewall probes one other learner, because it cannot see the voters return."""
 _JITTER_MIN: Final = 0.5
-FULL_SEARCH_US_MIN: Final = 300_000_000
+FULL_SEARCH_US_MIN: Final = 40_000_000
 FULL_SEARCH_US_MAX: Final = 1_800_000_000
-"""The first and the longest pause between two searches among all replicas.
+"""The first and the longest pause between two searches among all replicas. Each pause is four times the last.
 
 One new connection costs a learner as much as minutes of an idle watch.
 """
@@ -69,6 +73,9 @@ class ChangeSources:
         self._check_us = 0
         self._jitter = 0.0
         """The random factor of all pauses. Shards share it and ``_check_us``, so that they search together."""
+        self._probed: Link | None = None
+        """The learner that is being probed because of ``LEARNER_PROBE_US``."""
+        self._probe_us = 0
 
     def of(self, shard: ShardId) -> ChangeSource:
         if shard not in self.by_shard:
@@ -86,6 +93,7 @@ class ChangeSources:
         if source.link is not None and source.link.up:
             source.link.used_us = now_us
             return source.link
+        source.search.is_patient |= source.link is not None
         if now_us >= source.resume_us:
             link = self.choose(source.search, now_us)
             source.link, source.trusted_us = link, now_us
@@ -127,7 +135,7 @@ class ChangeSources:
         source.search.avoided.pop(link.endpoint, None)
         if source.unproved:
             source.unproved.clear()
-            source.search.seeks_proof = source.search.is_brief = False
+            source.search.tries_max = 0
             self._replicas.restore_standby()
             source.is_resting, source.repeats = False, 0
 
@@ -135,7 +143,7 @@ class ChangeSources:
         if link is not source.link:
             return
         if not source.unproved:
-            source.search.seeks_proof, source.search.is_brief = True, self._knows_voters(source)
+            source.search.tries_max = self._brief_tries_max()
         source.unproved.add(link.endpoint)
         source.failures = 0
         if source.is_resting:
@@ -148,25 +156,24 @@ class ChangeSources:
 
     def leave(self, source: ChangeSource, link: Link, now_us: int) -> None:
         if link is source.link:
-            source.link = None
+            source.link, source.search.is_patient = None, True
             self.moves += 1
             source.search.tried.add(link.endpoint)
             if link.up:  # Each futile return to this replica would delay the changes.
                 source.search.avoided[link.endpoint] = now_us + AVOID_PERIODS * self._hold_us
 
-    def _knows_voters(self, source: ChangeSource) -> bool:
-        """Returns whether the router has ever reached most voters. Behind a firewall, it depends on learners alone."""
-        voters = self._replicas.voters_of(source.search)
-        return 2 * len([link for link in voters if link.map_reply is not None]) > len(voters)
+    def _brief_tries_max(self) -> int:
+        return BRIEF_TRIES_MAX if self._replicas.expects_voters() else FIREWALLED_TRIES_MAX
 
     def _rest(self, source: ChangeSource, now_us: int) -> None:
         source.is_resting, source.resting_since_us = True, now_us
         source.searched, source.search.tried = source.search.tried, set()
-        source.search.is_brief = False
+        source.search.tries_max = 0
         for endpoint in source.unproved:
             source.search.avoided.pop(endpoint, None)
         self._jitter = self._jitter or self._exchange.random.uniform(_JITTER_MIN, 1)
         self._check_us = now_us + self._hold_us
+        self._probe_us = now_us + int(self._jitter * LEARNER_PROBE_US)
 
     # --- maintenance, at most once per poll period
 
@@ -174,6 +181,8 @@ class ChangeSources:
         """Keep only the sources of ``shards``, and move them to better replicas. Returns whether a move is pending."""
         self.by_shard = {shard: self.of(shard) for shard in shards}
         resting = [source for source in self.by_shard.values() if source.is_resting]
+        if resting and not self._replicas.expects_voters():
+            self._probe_learners(resting, now_us)
         if resting and now_us >= self._check_us:
             resting_for_us = now_us - max([source.resting_since_us for source in resting])
             self._check_us = now_us + int(self._jitter * min(resting_for_us, CHECK_US_MAX))
@@ -189,21 +198,45 @@ class ChangeSources:
                 is_moving |= source.link is None or source.search.is_waiting
         return is_moving
 
+    def _probe_learners(self, resting: list[ChangeSource], now_us: int) -> None:
+        """Probe the other learners in turn, and try one that does not say that it is cut off."""
+        ranking, probed = self._replicas.ranking, self._probed
+        if probed in ranking.probes.running or (probed is None and now_us < self._probe_us):
+            return
+        learners = [link for group in ranking.groups for link in group if link.tier]
+        if probed is None:
+            used = {source.link for source in resting}
+            others = [link for link in learners if link not in used]
+            self._probe_us = now_us + int(self._jitter * LEARNER_PROBE_US)
+            if others:
+                self._probed = min(others, key=lambda link: link.probed_us)
+                ranking.probes.start(self._probed, now_us)
+            return
+        self._probed = None
+        directory = None if probed.map_reply is None else probed.map_reply.directory
+        if probed.reason or (directory is not None and directory.is_outdated):
+            return
+        for source in resting:
+            if source.link is not None:
+                source.is_resting, source.search.tries_max = False, _ALL_TRIES
+                source.search.tried = (source.searched | {link.endpoint for link in learners}) - {probed.endpoint}
+                self.leave(source, source.link, now_us)
+
     def _search_if_promising(self, source: ChangeSource, now_us: int) -> None:
         """Resume the search of a resting source, if a replica has become reachable or the backoff has ended."""
         link = source.link
-        if link is None:
+        if link is None or not source.is_resting:
             return
         source.searched -= self._replicas.failed_endpoints()
         expired, is_full = self._expired(source, now_us)
         search = Search(source.search.shard, is_watch=True)
         search.tried = (source.searched - expired) | {link.endpoint}
-        search.is_brief = self._knows_voters(source) and not is_full
+        search.tries_max = _ALL_TRIES if is_full else self._brief_tries_max()
         # Without an untried replica, this dials the voters. One that answers is tried only at the next check, which
         # gives the usual replica time to get a proof.
         if self.choose(search, now_us) is not None or search.is_waiting:
             source.is_resting, source.repeats = False, source.repeats + 1 if expired else 0
-            source.search.tried, source.search.is_brief = search.tried, search.is_brief
+            source.search.tried, source.search.tries_max = search.tried, search.tries_max
             self.leave(source, link, now_us)
 
     def _expired(self, source: ChangeSource, now_us: int) -> tuple[set[str], bool]:
@@ -215,6 +248,5 @@ class ChangeSources:
             # An election may end at any moment, and no learner has a proof before the voters do.
             is_due = waited_us >= min(2 * self._hold_us << doublings, VOTER_SEARCH_US_MAX)
             return reachable if is_due else set(), False
-        first_us = FULL_SEARCH_US_MIN if self._knows_voters(source) else FIREWALLED_SEARCH_US_MIN
-        is_due = waited_us >= min(first_us << doublings, FULL_SEARCH_US_MAX)
+        is_due = waited_us >= min(FULL_SEARCH_US_MIN << 2 * doublings, FULL_SEARCH_US_MAX)
         return source.searched if is_due else set(), is_due

@@ -66,6 +66,7 @@ class Watches:
     def __init__(self, core: PageReader, tasks: CoreTasks, replicas: Replicas, exchange: Exchange) -> None:
         self._core = core
         self._tasks = tasks
+        self._replicas = replicas
         self._exchange = exchange
         self._listings: dict[tuple[KeyRange, KeyRange | None, int, Freshness], Listing] = {}
         """Listings that have not sent a request yet, which new watchers can still join."""
@@ -97,6 +98,7 @@ class Watches:
             raise InvalidArgument(f"keys are at most {self._core.limits.key_bytes_max} bytes long")
         watcher = Watcher(self, keys, on_ready, follows, outage_us_max)
         self.watchers[watcher] = token
+        self._replicas.ranking.has_watches = True  # Its listing must already use the replica that the watch will use.
         self._tasks.spawn(self._begin(watcher, token, after, timeout_us, _CURRENT if policy is None else policy))
         return watcher
 
