@@ -89,4 +89,5 @@ class GrowingCluster(Members):
 
             if hosts > FOUNDERS:
                 self.wait_until(is_settled, "the planner")
-        return Deployment([endpoint], [fork.pid for fork in self.forks.values()])
+        # With only the founders as endpoints, every new router would load one of three hosts.
+        return Deployment([",".join(self._addresses)], [fork.pid for fork in self.forks.values()])

@@ -2,6 +2,7 @@
 
     python -m bench.capacity.hosts [--quick] [--hosts 12] [--only puts gets]
 
+Routers get all hosts as endpoints, as they do from ``shardraft deploy``.
 Use an otherwise idle Linux machine. docs/performance.md describes the method.
 """
 
