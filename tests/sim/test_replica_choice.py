@@ -107,7 +107,7 @@ def test_a_learner_among_the_endpoints_answers_at_once_while_all_else_is_cut_off
 def test_a_silent_learner_delays_one_read_briefly(learners, policy):
     cluster = tree(learners)
     client = client_in(cluster)
-    read(cluster, client, 2 * SINGLE_REPLICA_READS_MAX, policy)
+    read(cluster, client, SINGLE_REPLICA_READS_MAX + 12, policy)
     cluster.world.network.swallow_streams([(101, client.node)])
     began_ms = cluster.now_ms
     assert 101 not in read(cluster, client, 10, policy)

@@ -26,23 +26,26 @@ class Discovery:
         """When the search widens. ``NEVER_US`` if no replica waits for that."""
         self._began_us = NEVER_US
 
-    def widening(self, order: list[Link], is_found: bool, is_orphan: bool, now_us: int) -> tuple[int, int]:
-        """Return by which factor to probe more learners, and how many voters to probe."""
+    def widening(self, order: list[Link], is_found: bool, is_orphan: bool, lag_us: int, now_us: int) -> tuple[int, int]:
+        """Return by which factor to probe more learners, and how many voters to probe.
+
+        ``lag_us`` is the total time for which the program was busy. That does not count: probes would add to it.
+        """
         self.next_step_us = NEVER_US
         untried = [link for link in order if link.is_untried and not link.reason]
         if is_found or not untried:
             self._began_us = NEVER_US
             return 1, 0
-        self._began_us = min(self._began_us, now_us)
+        self._began_us = min(self._began_us, now_us - lag_us)
         nearest_us = min([link.least_distance_us for link in order])
         step_us = STEP_US_MAX if nearest_us <= NEAR_US else min(2 * nearest_us, STEP_US_MAX)
         step_us = ORPHAN_STEP_US if is_orphan else step_us
-        steps = min((now_us - self._began_us) // step_us, _STEPS_MAX)
+        steps = min(max(0, now_us - lag_us - self._began_us) // step_us, _STEPS_MAX)
         seeks_learner = any(link.tier for link in untried)
         # Beside a near voter, the others are presumed to be near too. They are measured when a read needs them.
         seeks_voter = not any(link.least_distance_us <= NEAR_US for link in order if not link.tier)
         if steps < _STEPS_MAX and (seeks_learner or seeks_voter):
-            self.next_step_us = self._began_us + (steps + 1) * step_us
+            self.next_step_us = self._began_us + lag_us + (steps + 1) * step_us
         if not seeks_voter or (seeks_learner and steps < _VOTER_STEPS):
             return 1 << steps, 0
         knows_voter = any(link.distance.us < UNMEASURED_US for link in order if not link.tier)

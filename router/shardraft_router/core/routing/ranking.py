@@ -19,7 +19,7 @@ LEARNERS_MIN: Final = 4
 """The number of learners that a router with few reads stays connected to."""
 READS_PER_LEARNER: Final = 32
 """A router uses one more learner, up to ``learners_max``, for this many reads per refresh period."""
-SINGLE_REPLICA_READS_MAX: Final = 8
+SINGLE_REPLICA_READS_MAX: Final = 4
 """A router with a directory uses one replica for its first reads. Many programs only read their settings."""
 ROTATION_READS_MIN: Final = 10
 """A router replaces one of its learners in each refresh period, but only after this many reads."""
@@ -332,7 +332,8 @@ class Ranking:
                 self.probes.start(link, now_us)
         if self._links.has_directory:
             is_orphan = self.mostly_watches and self._has_lost_learners()
-            factor, voters = self._discovery.widening(self._order, self._has_near_learner(), is_orphan, now_us)
+            is_found, lag_us = self._has_near_learner(), self._maps.lag_us(now_us)
+            factor, voters = self._discovery.widening(self._order, is_found, is_orphan, lag_us, now_us)
             self._exchange.wake_at(self._discovery.next_step_us)
             places = factor * (1 if self.needs_one_replica else self.width)
         else:
