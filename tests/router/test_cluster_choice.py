@@ -48,6 +48,14 @@ def test_a_router_waits_for_an_overloaded_seed_up_to_a_limit(monkeypatch, reply,
     assert due == [None, None, ("learner:1", reply)]
 
 
+def test_a_router_dials_all_seeds_once_a_cut_off_learner_has_answered():
+    choice = new_choice([])
+    choice._core.flush(0)
+    assert len(choice._core.take().wanted) == 1
+    choice.accepted("learner:1", CUT_OFF)
+    assert len(choice._core.take().wanted) == 2
+
+
 def test_a_warning_is_repeated_only_after_its_interval(monkeypatch):
     warnings, counts = [], []
     choice = new_choice(warnings)

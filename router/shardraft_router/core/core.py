@@ -147,6 +147,11 @@ class RouterCore:
         return self._replicas.ranking.reports.known()
 
     @property
+    def listed_endpoints(self) -> list[str]:
+        """The endpoints of the learners in the directory."""
+        return [link.endpoint for link in self._replicas.ranking.reports.directory.by_host.values()]
+
+    @property
     def preferred_learner(self) -> str | None:
         """The endpoint that was passed to ``prefer`` if a learner is connected there, or else another part of it."""
         link = self._replicas.preferred
@@ -477,6 +482,10 @@ class RouterCore:
             self._exchange.expiry_us = deadline_us
 
     # --- events from the driver
+
+    def dial_all_seeds(self) -> None:
+        """Stop waiting between seeds, because the driver wants to compare their answers."""
+        self._links.dial_all_seeds()
 
     def host_connecting(self, endpoint: str, delay: str = "") -> None:
         """Record that the driver is connecting, so that requests to ``endpoint`` wait instead of failing at once.

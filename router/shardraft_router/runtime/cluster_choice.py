@@ -53,6 +53,7 @@ class ClusterChoice:
             wait_us = min(STRANDED_WAIT_US_MAX if reply.is_stranded else CUT_OFF_WAIT_US_MAX, self._wait_us_max)
             self._deadline_us = max(self._deadline_us, self._first_deferred_us + wait_us)
             self._deferred[endpoint] = reply
+            self._core.dial_all_seeds()  # Otherwise the wait could end before a restored host is dialed.
             return
         try:
             self._core.check_founding(endpoint, reply.founding_id)

@@ -725,6 +725,7 @@ class Driver(ABC):
         """Drop the outages of endpoints that have left the cluster, because no reconnection will end them."""
         core = self.core
         current = {*self._connections, *core.seeds, *core.voters, *[each.endpoint for each in core.learners]}
+        current.update(core.listed_endpoints)
         for endpoint in self._unreachable_since_us.keys() - current:
             del self._unreachable_since_us[endpoint]
 

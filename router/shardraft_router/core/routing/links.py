@@ -267,6 +267,9 @@ class Links:
             self._next_seed_us, self.changed = now_us + NEXT_SEED_US, True
         return self._next_seed_us if self._undialed else NEVER_US
 
+    def dial_all_seeds(self) -> None:
+        self._undialed, self.changed = [], True
+
     def slow_seeds(self) -> list[Link]:
         """Return the seeds that were dialed, but have not sent a shard map."""
         return [seed for seed in self.seeds if seed.map_reply is None and seed not in self._undialed]
