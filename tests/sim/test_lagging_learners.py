@@ -11,6 +11,7 @@ from shardraft.host.free_space import LEARNER_RESERVE_BYTES
 from shardraft.host.turn import DiskUsage
 from shardraft.requests import Consistency, ReadReply, StatusRequest
 from shardraft.requests.recovery import FetchRequest, RecoveryReply
+from shardraft_router.core.routing.ranking import SINGLE_REPLICA_READS_MAX
 from shardraft_router.core.speculation import KeyRead
 from tests.sim.catch_up_scenarios import ask, serves
 from tests.sim.cluster import Cluster
@@ -145,7 +146,9 @@ def test_stale_reads_avoid_a_lagging_learner_until_it_has_caught_up(pause):
 
 def test_an_old_proof_alone_does_not_make_a_learner_lag():
     cluster = tree(2)
-    assert read(cluster, client_in(cluster), 6, pause=4) == {101: 3, 102: 3}
+    client = client_in(cluster)
+    read(cluster, client, SINGLE_REPLICA_READS_MAX + 1, pause=4)
+    assert read(cluster, client, 6, pause=4) == {101: 3, 102: 3}
 
 
 def test_a_lagging_learner_still_answers_if_the_current_one_is_far_away():
@@ -163,6 +166,8 @@ def test_reads_avoid_only_the_part_that_lags():
     cluster.wait(*[cluster.put(key, key) for key in KEYS])
     cluster.run(seconds=5)
     client = client_in(cluster)
+    for shard, replica in cluster.host(1102).replicas.items():  # The rotation may never send a shard to both parts.
+        client.core._exchange.frontier.saw(shard, replica.last_applied)
     served = [read_all(cluster, client) for _ in range(8)]
     assert 1101 not in set().union(*served[4:])
     assert {101, 2101} & set().union(*served[4:])

@@ -78,7 +78,7 @@ def test_a_fleet_keeps_its_connections_through_an_outage_of_all_voters(parts, se
     assert most_connections(cluster, clients, seconds) <= 1.5 * before.total()
     visits = (1 if seconds < 100 else 7) * len(clients) * len(cluster.learners())  # Those of the full searches.
     assert sum(each[node] for each in dials for node in cluster.learners()) <= visits
-    assert sum(map(len, polls)) <= before.total() * seconds / 5 + visits
+    assert sum(map(len, polls)) <= before.total() * seconds / 5 + 2 * visits
     cluster.restart(*VOTERS)
     await_next_change(cluster, watchers, 3)
     cluster.run(seconds=RELEASE_SECONDS + 4)

@@ -125,7 +125,7 @@ class Ranking:
     def needs_one_replica(self) -> bool:
         """Whether the reads are too few to justify further connections. A survey of all voters makes them anyway."""
         is_quiet = self.mostly_watches if self.has_watches else self._all_reads < SINGLE_REPLICA_READS_MAX
-        return is_quiet and self._links.has_directory
+        return is_quiet and self._links.has_directory and not self._wants_all_learners
 
     def wanted(self) -> list[Link]:
         """Return the links to stay connected to, apart from those that reads have used recently."""
@@ -245,8 +245,11 @@ class Ranking:
         for link in replicas:
             if link not in ordered:
                 order.insert(self._random_position(link), link)
+        seeds = self._links.seeds
+        named = [seeds[0].endpoint, *seeds[0].part_endpoints] if len(seeds) == 1 else []  # The program's own choice.
         for link in order:
-            link.has_departed = link.was_reported and link.tier > 0 and link.host not in reported
+            is_missing = link.was_reported and link.tier > 0 and link.host not in reported
+            link.has_departed = is_missing and link.endpoint not in named
         if any(link.parts for link in order):
             _group_parts(order)
         working = [link for link in order if not link.reason]
