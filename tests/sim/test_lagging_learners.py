@@ -147,7 +147,7 @@ def test_stale_reads_avoid_a_lagging_learner_until_it_has_caught_up(pause):
 def test_an_old_proof_alone_does_not_make_a_learner_lag():
     cluster = tree(2)
     client = client_in(cluster)
-    read(cluster, client, SINGLE_REPLICA_READS_MAX + 1, pause=4)
+    read(cluster, client, SINGLE_REPLICA_READS_MAX, pause=4)
     assert read(cluster, client, 6, pause=4) == {101: 3, 102: 3}
 
 
