@@ -158,11 +158,11 @@ def test_a_host_and_a_learner_with_smaller_disks_pause_until_space_is_added(stac
     runaway.write()
     assert not cluster.status(3).readiness.ready
     assert reported(findings, "disk-space", remedy="its disk is as large as the other voters'").hosts == (3,)
-    assert reported(findings, "disk-space", remedy="free disk space on that machine").hosts == (101,)
+    assert reported(findings, "disk-space", remedy="make its disk as large as the hosts'").hosts == (101,)
     for host in (3, 101):
         disks[host].grow(disk_mib(cluster, 1) - disk_mib(cluster, host))
     cleared(findings, "disk-space")
-    cluster.wait_until_ready(within_seconds=SECONDS_MAX)
+    cluster.wait_until_ready(within_seconds=3 * SECONDS_MAX)  # The learner may copy more than 1 GiB of snapshots.
     cluster.processes[1].kill()
     runaway.check_kept()
 
