@@ -41,10 +41,16 @@ def connection_shortages(view: ClusterView) -> list[Shortage] | None:
         "connections_max": min(each["connections_max"] for each in reporting.values()),
     }
     gauges = {host: reporting.get(host, assumed) for host in gauges}
+    leaders = {shard.leader for shard in view.shards}
     worst: dict[HostId, Shortage] = {}
     for name, lost in _survivable_losses(view):
-        added = _connections_added(view, gauges, lost)
+        added_to_all = _connections_added(view, gauges, lost)
+        # The processes of one machine may all have the same programs that use several shards.
+        multi_shard = max(gauges[host].get("connections_multi_shard", 0) for host in lost)
         for host in gauges.keys() - lost:
+            # A host that leads no shard has only those of them that remain from its earlier leaderships.
+            connected = multi_shard if host in leaders else gauges[host].get("connections_multi_shard", 0)
+            added = added_to_all + max(0, multi_shard - connected)
             # The links from the lost hosts close.
             needed, limit = gauges[host]["connections"] - len(lost) + added, gauges[host]["connections_max"]
             if added > 0 and needed > (worst[host].needed if host in worst else limit):
@@ -85,7 +91,7 @@ def _survivable_losses(view: ClusterView) -> Iterator[tuple[str, set[HostId]]]:
 
 
 def _connections_added(view: ClusterView, gauges: Mapping[HostId, Mapping[str, int]], lost: set[HostId]) -> int:
-    """Estimate the connections that each surviving host gets from the clients of ``lost``.
+    """Estimate the connections that every surviving host gets from the clients of ``lost``.
 
     - A program that renews keys of one shard needs that shard's next leader. It connects to all voters to find it,
       and one host can win all elections. So each survivor needs room for all of these programs.

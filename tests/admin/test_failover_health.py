@@ -58,6 +58,11 @@ def test_programs_that_use_all_shards_need_no_further_connection():
     assert needs(*[clients(multi_shard=4000, renewing=50)] * 3) == dict.fromkeys((1, 2, 3), 4101)
 
 
+def test_programs_that_use_all_shards_need_a_connection_to_a_host_that_has_not_led():
+    assert needs(clients(multi_shard=3000), clients(others=1500), clients(others=1000), leaders=(1,)) == {2: 4501}
+    assert needs(*[clients(multi_shard=3000)] * 3, leaders=(1,)) == {}
+
+
 def test_watchers_spread_over_the_remaining_hosts():
     assert needs(*[clients(others=2700)] * 3) == {}
     assert needs(*[clients(others=2800)] * 3) == dict.fromkeys((1, 2, 3), 4201)
