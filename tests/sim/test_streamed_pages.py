@@ -3,7 +3,7 @@
 import pytest
 
 from shardraft.config import HostConfig, RaftConfig
-from shardraft.host.watches.polls import BUSY_PUSH_DELAYS, FEW_SHARDS_MAX, SHARD_PACE_US
+from shardraft.host.watches.polls import BUSY_US, FEW_SHARDS_MAX, SHARD_PACE_US
 from shardraft.kv.commands import DELETE
 from shardraft.requests import ChangesReply, ChangesRequest, ChangesStatus, PollProgress
 from shardraft.requests.pacing import PACED_BYTES_MIN, ReplyWindow
@@ -46,18 +46,27 @@ def test_changes_take_no_new_poll_unless_one_side_does_not_stream(streams):
 
 def test_a_client_that_does_not_read_gets_no_more_changes_than_its_poll_allows():
     host, messages = streaming_host(1)
-    for _ in range(20):
-        host.write(host.replicas, keys=2)
+    for keys in (2, 2, 8, 2):
+        host.write(host.replicas, keys=keys)
     last = messages()[-1].shards[0]
     assert [revision for page in [*pages_of(messages()), last] for revision in page.revisions] == list(range(1, 10))
-    assert (len(pages_of(messages())), last.status, last.revision) == (4, ChangesStatus.BEHIND, 9)
+    assert (len(pages_of(messages())), last.status, last.revision) == (2, ChangesStatus.BEHIND, 9)
+
+
+@pytest.mark.parametrize(("value_bytes", "limits"), [(0, {}), (1_000, {"page_bytes_max": 5_000})])
+def test_earlier_pages_do_not_make_a_poll_divide_a_small_batch(value_bytes, limits):
+    host, messages = streaming_host(1, **limits)
+    for _ in range(6):
+        host.write(host.replicas, bytes(value_bytes), keys=2)
+    last = messages()[-1].shards[0]
+    assert (last.status, len(last.keys)) == (ChangesStatus.CURRENT, 2)
 
 
 def test_a_client_that_does_not_read_gets_no_more_bytes_than_one_page():
     host, messages = streaming_host(1, page_bytes_max=2_500)
-    for _ in range(6):
-        host.write(host.replicas, bytes(1_000))
-    assert (len(pages_of(messages())), len(messages()[-1].shards[0].keys)) == (2, 1)
+    for keys in (1, 4, 1):
+        host.write(host.replicas, bytes(1_000), keys=keys)
+    assert (len(pages_of(messages())), len(messages()[-1].shards[0].keys)) == (1, 2)
 
 
 @pytest.mark.parametrize(("unsent_bytes", "keys"), [(1, 1), (4 << 20, 0)])
@@ -154,7 +163,7 @@ def test_a_follower_with_watchers_hears_of_commits_at_once_except_beside_steady_
     cluster.run(seconds=0.1)
     assert [hears_at_once(cluster, follower, b"w/a") for _ in range(3)] == [True] * 3
     assert [hears_at_once(cluster, follower, b"other") for _ in range(4)] == [True, False, False, False]
-    cluster.run(seconds=(BUSY_PUSH_DELAYS + 1) * PUSH_SECONDS)
+    cluster.run(seconds=BUSY_US / 1e6 + PUSH_SECONDS)
     assert hears_at_once(cluster, follower, b"w/a")
 
 
@@ -165,4 +174,7 @@ def test_steady_writes_to_an_unwatched_shard_make_a_host_busy():
     host.cluster.run(0.1)
     assert host.host.polls.awaits_commit(watched.shard, host.cluster.now_us)
     host.write([other])
+    host.cluster.run(RaftConfig().heartbeat_ms / 1000)  # At such intervals, heartbeats still carry some commits.
     assert not host.host.polls.awaits_commit(watched.shard, host.cluster.now_us)
+    host.cluster.run(BUSY_US / 1e6)
+    assert host.host.polls.awaits_commit(watched.shard, host.cluster.now_us)

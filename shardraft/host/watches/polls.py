@@ -57,10 +57,11 @@ SHARD_PACE_US: Final = 200
 A reply lists every shard, and streaming takes a page per changed shard. So one delivery per turn would keep a host with
 many shards busy. The first change after a pause, and a full page, are not delayed.
 """
-BUSY_PUSH_DELAYS: Final = 2
-"""After an entry that no poll watches, a host counts as busy for this many times ``commit_push_ms``.
+BUSY_US: Final = 100_000
+"""After an entry that no poll watches, a host counts as busy for this long.
 
-If entries are further apart, each commit index needs a frame of its own anyway, so sending it at once costs nothing.
+Among closer entries, a commit index that waits can share a frame with other entries or with a heartbeat. If entries are
+further apart, it nearly always needs a frame of its own anyway.
 """
 _CHECK_US: Final = 100_000
 """With many watched shards, the interval at which a busy host checks them for snapshot installs, splits and stops."""
@@ -114,7 +115,9 @@ class ShardSearch:
 class HeldPoll:
     """A ``ChangesRequest`` that has not been answered yet."""
 
-    def __init__(self, serial: int, subscription: Subscription, request: ChangesRequest, limits: Limits) -> None:
+    def __init__(
+        self, serial: int, subscription: Subscription, request: ChangesRequest, limits: Limits, window_bytes: int
+    ) -> None:
         self.serial = serial
         self.subscription = subscription
         self.request = request
@@ -123,7 +126,10 @@ class HeldPoll:
         self.unchecked = dict(self.by_shard)
         """The searches that are behind, or whose shards have changed since they were last checked."""
         self.changes_left = min(request.limit, limits.scan_entries_max)
-        self.bytes_left = limits.page_bytes_max
+        self.bytes_left = min(limits.page_bytes_max, window_bytes)
+        self.reply_changes = self.changes_left // 2
+        self.reply_bytes = self.bytes_left // 2
+        """The parts of the limits that pages leave for the reply. Otherwise a limit could divide any small batch."""
         self.changed: dict[ShardId, ShardSearch] = {}
         """The searches that have found changes, which must be streamed or answered."""
         self.is_streaming = False
@@ -216,7 +222,6 @@ class Polls:
         """The entries decoded in this turn, cached because most polls are at the same revision."""
         self._check_us = 0
         """When all watched shards must be checked again, and not only those that have applied entries."""
-        self._busy_us = 1000 * BUSY_PUSH_DELAYS * context.config.raft.commit_push_ms
         self._busy_until_us = 0
         self._serial = 0
         self._turn_bytes = 0
@@ -275,8 +280,7 @@ class Polls:
             self._answer(subscription.poll, now_us)
         self._idle.pop(subscription, None)
         self._serial += 1
-        poll = HeldPoll(self._serial, subscription, request, self._limits)
-        poll.bytes_left = min(poll.bytes_left, self._outbox.pacing.window_bytes(connection))
+        poll = HeldPoll(self._serial, subscription, request, self._limits, self._outbox.pacing.window_bytes(connection))
         subscription.poll = self._held[poll.serial] = self._woken[poll.serial] = poll
         self._outbox.clients.count_polls(connection, 1)
         hold_us = 1000 * min(request.hold_ms, self._limits.deadline_ms_max)
@@ -413,7 +417,9 @@ class Polls:
                 self._stop_standing(self._held[serial])
 
     def _may_stream(self, poll: HeldPoll) -> bool:
-        if not poll.is_streaming or poll.is_over or poll.has_error or poll.is_full or poll.unchecked:
+        if not poll.is_streaming or poll.is_over or poll.has_error or poll.unchecked:
+            return False
+        if poll.changes_left <= poll.reply_changes or poll.bytes_left <= poll.reply_bytes:
             return False
         pacing, connection = self._outbox.pacing, poll.subscription.connection
         if pacing.has_unsent(connection) or pacing.is_full(connection):
@@ -470,7 +476,7 @@ class Polls:
         shards = self._flusher.applied_shards
         for shard in shards:
             if shard not in self._shards:  # The frames of these writes can carry the commits of watched shards.
-                self._busy_until_us = now_us + self._busy_us
+                self._busy_until_us = now_us + BUSY_US
                 break
         if len(self._shards) <= FEW_SHARDS_MAX or now_us >= self._check_us:
             shards, self._check_us = list(self._shards), now_us + _CHECK_US
@@ -495,7 +501,7 @@ class Polls:
             polls = self._matching_polls(replica, watched.revision)
             watched.was_matched = bool(polls)
             if not polls:
-                self._busy_until_us = now_us + self._busy_us
+                self._busy_until_us = now_us + BUSY_US
         else:
             polls = list(watched.polls.values())
         for poll in polls:
