@@ -9,7 +9,7 @@ from shardraft.requests import Consistency
 from shardraft.sim.network import both_ways
 from shardraft_router.core.routing.covers import COVER_HOSTS_MAX
 from shardraft_router.core.routing.links import ISOLATED_BACK_OFF_US, UNUSED_US_MAX
-from shardraft_router.core.routing.ranking import SPARE_BACK_OFF_US_MAX
+from shardraft_router.core.routing.ranking import SINGLE_REPLICA_READS_MAX, SPARE_BACK_OFF_US_MAX
 from tests.sim.cluster import Cluster
 from tests.sim.test_replica_choice import VOTERS, client_in, connections, read, tree, watch
 
@@ -135,7 +135,7 @@ def test_a_writer_keeps_only_the_new_leader_after_a_failover_and_finds_the_forme
 def test_a_router_with_rare_reads_does_not_dial_for_each(policy):
     cluster = tree()
     client = client_in(cluster, seeds=[min(VOTERS - {cluster.leader()})])
-    read(cluster, client, 2, policy, pause=RELEASE_SECONDS)
+    read(cluster, client, SINGLE_REPLICA_READS_MAX + 1, policy, pause=RELEASE_SECONDS)
     dials = dials_of(client)
     read(cluster, client, 3, policy, pause=RELEASE_SECONDS)
     assert not dials
