@@ -205,6 +205,7 @@ def cells_of(figures: Mapping[str, Sequence[float]], first: str, *others: str) -
 def compare_systems(installations: Mapping[str, Installation], options: argparse.Namespace) -> None:
     rate_rows: list[list[Cell]] = []
     cpu_rows: list[list[Cell]] = []
+    baselines = [BASELINE] if BASELINE in installations else []
     with ExitStack() as stack:
         servers = EtcdServers(Path(stack.enter_context(tempfile.TemporaryDirectory())), Cluster())
         stack.callback(servers.stop)
@@ -221,10 +222,10 @@ def compare_systems(installations: Mapping[str, Installation], options: argparse
                 print(Figure.of(costs[name], ",.0f", "µs"), flush=True)
             if ETCD_JSON in measured:
                 rate_rows.append([ROWS[row], *cells_of(rates, OURS, ETCD_JSON, ETCD_GRPC)])
-            cpu_rows.append([ROWS[row], *cells_of(costs, OURS, BASELINE, ETCD_GRPC)])
+            cpu_rows.append([ROWS[row], *cells_of(costs, OURS, *baselines, ETCD_GRPC)])
     save_table("http", ["per second", OURS, ETCD_JSON, "ratio", ETCD_GRPC, "ratio"], rate_rows)
-    baseline = f"version {installations[BASELINE].version}" if BASELINE in installations else BASELINE
-    save_table("http-cpu", ["µs of CPU time in all servers", OURS, baseline, "ratio", ETCD_GRPC, "ratio"], cpu_rows)
+    baseline = [f"version {installations[BASELINE].version}", "ratio"] if baselines else []
+    save_table("http-cpu", ["µs of CPU time in all servers", OURS, *baseline, ETCD_GRPC, "ratio"], cpu_rows)
 
 
 def load_busiest_process(gateway: Server, connections: int, seconds: float) -> Round:

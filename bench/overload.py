@@ -13,7 +13,7 @@ import random
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
@@ -225,12 +225,12 @@ async def goodput(target: Target, name: str, rate: float, seconds: float) -> tup
     return successes / (began + seconds - counted_from), lag
 
 
-async def measure(system: str, options: argparse.Namespace) -> dict[tuple[str, int], float | None]:
-    """Return the goodput in percent of the capacity, by call and by the multiple of the capacity that was offered.
+async def measure(system: str, options: argparse.Namespace) -> dict[str, list[float | None]]:
+    """Return the calls per second of each call: the capacity, and then the goodput at each multiple of it.
 
-    It is None if the client process could not offer that many calls.
+    A goodput is None if the client process could not offer that many calls.
     """
-    percents: dict[tuple[str, int], float | None] = {}
+    rates: dict[str, list[float | None]] = {}
     with tempfile.TemporaryDirectory() as directory:
         async with SYSTEMS[system](Path(directory)) as target:
             for name in [name for name in options.calls if name in target.calls]:
@@ -238,13 +238,20 @@ async def measure(system: str, options: argparse.Namespace) -> dict[tuple[str, i
                 with cpu_quota(target.pids, SHARE_FACTORS.get(name, 1) * options.cpu_percent / 100):
                     await asyncio.sleep(1)
                     rate = await capacity(target, name, options.seconds / 2)
+                    rates[name] = [rate]
                     for factor in options.factors:
                         good, lag = await goodput(target, name, factor * rate, options.seconds)
-                        percents[name, factor] = 100 * good / rate if lag <= LAG_SECONDS_MAX else None
+                        rates[name].append(good if lag <= LAG_SECONDS_MAX else None)
                         remark = f" (calls started up to {lag:.1f} s late)" if lag > LAG_SECONDS_MAX else ""
-                        print(f"{system}, {name}: {good / rate:.0%} of {rate:.0f}/s at {factor}x{remark}", flush=True)
+                        print(f"{system}, {name}: {good:.0f}/s of {factor} x {rate:.0f}/s{remark}", flush=True)
                 await asyncio.sleep(options.rest_seconds)
-    return percents
+    return rates
+
+
+def cell_of(rounds: Sequence[float | None]) -> Cell:
+    """Return the figure of all rounds. Leaving out those that the client could not offer would bias it."""
+    measured = [rate for rate in rounds if rate is not None]
+    return Figure.of(measured, ",.0f") if len(measured) == len(rounds) else "client too slow"
 
 
 def main() -> None:
@@ -260,23 +267,17 @@ def main() -> None:
     if "etcd" in options.systems and (missing := Etcd().missing()):
         print(missing)
         options.systems.remove("etcd")
-    percents: dict[tuple[str, str, int], list[float]] = {}
-    for _ in range(options.rounds):
+    rounds = [
+        {system: asyncio.run(measure(system, options)) for system in options.systems} for _ in range(options.rounds)
+    ]
+    rows: list[list[Cell]] = []
+    for name in options.calls:
         for system in options.systems:
-            for (name, factor), percent in asyncio.run(measure(system, options)).items():
-                rounds = percents.setdefault((system, name, factor), [])
-                if percent is not None:
-                    rounds.append(percent)
-
-    def cell(system: str, name: str, factor: int) -> Cell:
-        rounds = percents[system, name, factor]
-        return Figure.of(rounds, ".0f", "%") if rounds else "client too slow"
-
-    for system in options.systems:
-        header = ["goodput, of the capacity", *[f"{system}, {factor} times" for factor in options.factors]]
-        names = [name for name in CALLS if (system, name, options.factors[0]) in percents]
-        rows = [[name, *[cell(system, name, factor) for factor in options.factors]] for name in names]
-        save_table(f"overload-{system}", header, rows)
+            if name in rounds[0][system]:
+                columns = zip(*(each[system][name] for each in rounds), strict=True)
+                rows.append([f"{name}, {system}", *map(cell_of, columns)])
+    header = ["calls per second", "capacity", *[f"goodput at {factor} times that" for factor in options.factors]]
+    save_table("overload", header, rows)
 
 
 if __name__ == "__main__":
