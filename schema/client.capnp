@@ -506,7 +506,8 @@ struct PollProgress {
 
   ageUs @0 :Int64;
   # The state of each polled shard is at most this many microseconds older than the arrival of the poll. Negative for a
-  # state from after the arrival. 0 for a lock request.
+  # state from after the arrival. 0 for a lock request. If the poll awaits a proof, this is not an age: it is 1 if the
+  # learner is cut off alone, so that the client should try other learners, and otherwise 0.
   positions @1 :Data;
   # Three columns of u64, of equal length: shards, applied indexes and revisions. The host has sent every watched change
   # up to these revisions. The first report of a poll lists all its shards, and later reports those that have advanced.

@@ -113,6 +113,10 @@ class Tree:
         hello = self.feed.hello
         return None if hello is None else hello.directory
 
+    def is_cut_off_alone(self, now_us: int) -> bool:
+        """Returns whether watchers should try other learners. The calls make a cut-off learner ask its siblings."""
+        return self.learner is not None and self.learner.siblings.is_alone(self.directory, now_us)
+
     # Events.
 
     def parent_connected(self, event: ParentConnected) -> None:

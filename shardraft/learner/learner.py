@@ -56,6 +56,7 @@ from shardraft.learner.ready import (
     LearnerReady,
     LearnerShard,
 )
+from shardraft.learner.siblings import Siblings
 from shardraft.learner.sources import FollowedShard, PartialSnapshot, Sources
 from shardraft.learner.upstream import UpstreamState
 from shardraft.levels import FEATURE_LEVEL
@@ -113,6 +114,7 @@ class Learner:
         child_hello = ChildHello(host, endpoint, (), level, limits.silence_ms_max, parts=parts)
         self._parents = Parents(parents, child_hello, timing or TransportConfig())
         self._sources = Sources(host, limits, self._parents, shard_map)
+        self.siblings = Siblings(host, parts, self._parents, self._sources)
         self._links = self._parents.links
         self._shards = self._sources.shards
         self._level = level
@@ -341,6 +343,7 @@ class Learner:
         for link in [link for link in self._links.values() if now_us >= self._timeout_us(link)]:
             self._close(link, "the parent is silent", now_us)
         if now_us >= self._sources.due_us:
+            self.siblings.collect()
             self._sources.arrange(now_us)
             self._update_position(now_us)
 

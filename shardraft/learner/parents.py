@@ -151,7 +151,7 @@ class Parents:
         return [each for each in holders if self._may_hold(each, founding)]
 
     def _may_hold(self, endpoint: str, founding: ShardId) -> bool:
-        link = self._link_at(endpoint)
+        link = self.link_at(endpoint)
         return link is None or link.may_hold(founding)
 
     def _leads_to(self, endpoint: str, link: Uplink) -> bool:
@@ -160,7 +160,7 @@ class Parents:
         parts = self._parts.get(host, 0)
         if parts and learner_id(host, parts) == learner_id(link.host, self._parts.get(link.host, 0)):
             return True
-        return self._link_at(endpoint) is link
+        return self.link_at(endpoint) is link
 
     def is_configured(self, link: Uplink) -> bool:
         """Returns whether ``link`` leads to a configured parent. Always True if no parents are configured."""
@@ -187,7 +187,7 @@ class Parents:
         """
         due_us = NEVER_US
         for endpoint in endpoints:
-            address, link = self._address(endpoint), self._link_at(endpoint)
+            address, link = self._address(endpoint), self.link_at(endpoint)
             if address.host in tried or address.host == self._host:
                 continue
             if link is not None and link.hello is not None:
@@ -211,7 +211,7 @@ class Parents:
             address = self._addresses[endpoint] = _Address()
         return address
 
-    def _link_at(self, endpoint: str) -> Uplink | None:
+    def link_at(self, endpoint: str) -> Uplink | None:
         host = self._address(endpoint).host
         for link in self.links.values():
             if link.endpoint == endpoint or (host != NO_HOST and link.host == host):

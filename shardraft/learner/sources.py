@@ -291,15 +291,20 @@ class Sources:
                 return reach
             tried.add(link.host)  # That host is a descendant of this learner, so following it would form a loop.
 
-    def _release_links(self, now_us: int) -> None:
+    def needed_connections(self) -> set[int]:
         needed: set[int] = set()
-        is_searching = False
         for followed in self.shards.values():
-            is_searching |= followed.source is None or followed.following is Following.ATTACHING
             for used in (followed.source, followed.parent, followed.trial.link if followed.trial else None):
                 # The link to the parent may have closed during a transfer from a neighbor.
                 if used is not None and used.connection in self._parents.links:
                     needed.add(used.connection)
+        return needed
+
+    def _release_links(self, now_us: int) -> None:
+        needed = self.needed_connections()
+        is_searching = any(
+            each.source is None or each.following is Following.ATTACHING for each in self.shards.values()
+        )
         for link in tuple(self._parents.links.values()):
             if link.connection in needed or not needed:
                 link.used_us = now_us

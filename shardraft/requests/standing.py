@@ -16,6 +16,8 @@ STAND_MS: Final = 10_000
 """About how long a router asks a poll to stand."""
 STAND_MS_MAX: Final = 15_000
 """The longest time for which a host lets a poll stand."""
+CUT_OFF_ALONE: Final = 1
+"""The ``age_us`` of a report without a proof, if other learners may have a proof. Otherwise it is 0."""
 _PERIODS_MAX: Final = 255
 """The most that a request can encode."""
 

@@ -76,9 +76,8 @@ def test_a_fleet_keeps_its_connections_through_an_outage_of_all_voters(parts, se
     dials = [dials_of(client) for client in clients]
     polls = [requests_to(cluster, node, ChangesRequest) for node in cluster.learners()]
     assert most_connections(cluster, clients, seconds) <= 1.5 * before.total()
-    visits = (1 if seconds < 100 else 7) * len(clients) * len(cluster.learners())  # Those of the full searches.
-    assert sum(each[node] for each in dials for node in cluster.learners()) <= visits
-    assert sum(map(len, polls)) <= before.total() * seconds / 5 + 2 * visits
+    assert sum(each[node] for each in dials for node in cluster.learners()) <= len(clients) * (seconds // 120)
+    assert sum(map(len, polls)) <= before.total() * seconds / 5
     cluster.restart(*VOTERS)
     await_next_change(cluster, watchers, 3)
     cluster.run(seconds=RELEASE_SECONDS + 4)
@@ -114,7 +113,7 @@ def test_a_fleet_does_not_stay_connected_to_a_voter_without_a_quorum(learners):
     cluster = tree(*learners, hosts=5)
     clients, watchers = fleet(cluster, 6)
     cluster.crash(1, 2, 3)
-    cluster.run(seconds=65)  # The first full search has ended.
+    cluster.run(seconds=25)
     assert most_connections(cluster, clients, 30) == len(clients)
     cluster.restart(1)
     await_next_change(cluster, watchers, 3)
@@ -318,15 +317,44 @@ def test_a_router_with_a_watch_stops_reading_from_a_learner_that_is_cut_off(are_
     assert read(cluster, client, 12, pause=1).total() == 12
 
 
-def test_behind_a_firewall_a_watch_leaves_its_cut_off_learner_soon_after_a_long_outage():
-    cluster = tree(2)
-    client = client_in(cluster, seeds=cluster.learners())
-    cluster.world.cut(both_ways([client.node], VOTERS))
-    watcher = start_watch(client)
+def fleet_at_learners(cluster, size, voter_seeds=(), is_firewalled=False):
+    clients = [client_in(cluster, seeds=[*voter_seeds, *cluster.learners()]) for _ in range(size)]
+    cluster.world.cut(both_ways([client.node for client in clients], VOTERS if is_firewalled else []))
+    watchers = [start_watch(client) for client in clients]
     cluster.run(seconds=RELEASE_SECONDS + 1)
+    return clients, watchers
+
+
+@pytest.mark.parametrize(("parts", "survivors"), [(0, ()), (2, ()), (0, (1,))])
+def test_routers_that_are_given_only_learners_dial_none_during_an_outage(parts, survivors):
+    cluster = tree(2, 1, shards=2, parts=parts)
+    clients, watchers = fleet_at_learners(cluster, 4)
+    cluster.crash(*VOTERS.difference(survivors))
+    cluster.run(seconds=20)
+    dials = [dials_of(client) for client in clients]
+    cluster.run(seconds=45)
+    assert sum(each[node] for each in dials for node in cluster.learners()) == 0
+    cluster.restart(*VOTERS.difference(survivors))
+    await_next_change(cluster, watchers, 3)
+    cluster.run(seconds=10)
+    assert not any(link.is_guest for node in cluster.learners() for link in parent_links(cluster, node))
+
+
+def parent_links(cluster, node):
+    return cluster.host(node).tree.learner._links.values()
+
+
+@pytest.mark.parametrize("voter_seeds", [(), (1, 2, 3)])
+@pytest.mark.parametrize("reaches_sibling", [False, True])
+def test_behind_a_firewall_a_watch_leaves_its_cut_off_learner_soon_after_a_long_outage(voter_seeds, reaches_sibling):
+    cluster = tree(2)
+    (client,), watchers = fleet_at_learners(cluster, 1, voter_seeds, is_firewalled=True)
     cluster.crash(*VOTERS)
-    cluster.run(seconds=350)
-    cluster.run_until(lambda: connections(cluster, client).total() == 1, seconds_max=10)
-    cluster.isolate(*connections(cluster, client))
+    cluster.run(seconds=60)
+    (learner,) = connections(cluster, client)
+    if reaches_sibling:
+        cluster.world.cut(both_ways([learner], VOTERS))
+    else:
+        cluster.isolate(learner)
     cluster.restart(*VOTERS)
-    await_next_change(cluster, [watcher], 25)
+    await_next_change(cluster, watchers, 20)

@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 from shardraft.host.context import HostContext
 from shardraft.host.replica import Replica
 from shardraft.requests import ChangesRequest, PollProgress
-from shardraft.requests.standing import limit_periods, round_period_ms
+from shardraft.requests.standing import CUT_OFF_ALONE, limit_periods, round_period_ms
 from shardraft.types import NEVER_US, Index, Revision, ShardId
 
 TURN_REPORTS_MAX: Final = 64
@@ -49,6 +49,7 @@ class PollGroup:
         self.awaits_proof = key[2]
         self.youngest_us = 0
         """With ``awaits_proof``, the age of the youngest shard; 0 if a shard has advanced or is not served."""
+        self.is_cut_off_alone = False
         self.size = 0
         self.age_us: int | None = None
         """The age of the oldest shard at ``Period.measured_us``. None if a shard has no proof within ``age_us_max``."""
@@ -109,6 +110,7 @@ class StandingPolls:
         self._replicas = context.replicas
         self._proofs = context.proofs
         self._outbox = context.outbox
+        self._tree = context.tree
         self._rho_ppm = context.config.raft.rho_ppm
         self._periods: dict[int, Period] = {}
         self.deadline_us = NEVER_US
@@ -189,6 +191,7 @@ class StandingPolls:
         for group in period.groups.values():
             if group.awaits_proof:
                 self._measure_youngest(group, now_us)
+                group.is_cut_off_alone = self._tree.is_cut_off_alone(now_us)
             else:
                 self._measure(group, now_us)
         period.unreported = list(reversed(period.polls.values()))
@@ -229,7 +232,8 @@ class StandingPolls:
         # A new proof ends the wait even if it exceeds the bound, because an in-memory replica may still accept it.
         if poll.group.youngest_us <= max(poll.group.age_us_max, poll.period.measured_us - poll.arrived_us):
             return False
-        self._outbox.reply(poll.connection, PollProgress(poll.request_id))
+        progress = PollProgress(poll.request_id, CUT_OFF_ALONE if poll.group.is_cut_off_alone else 0)
+        self._outbox.reply(poll.connection, progress)
         return True
 
     def _report(self, poll: StandingPoll) -> bool:

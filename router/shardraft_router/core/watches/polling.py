@@ -25,6 +25,7 @@ from shardraft.requests import (
     ShardChanges,
     ShardCursor,
 )
+from shardraft.requests.standing import CUT_OFF_ALONE
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, ShardId
 from shardraft_router.core.exchange import Exchange, offers_standing, standing_period_us
@@ -377,6 +378,9 @@ class Poller:
             self._advance(attempt, progress, link, now_us)
         elif progress.shards:  # A host before 0.7.0 reports progress instead of answering, once it has proofs.
             self._end_standing(attempt, link)
+        else:
+            for cursor in attempt.cursors:
+                self._sources.of(cursor.shard).is_cut_off_alone = progress.age_us == CUT_OFF_ALONE
         attempt.reports_left -= 1
         if not attempt.reports_left:
             self._expiring[attempt] = link

@@ -25,11 +25,13 @@ FIREWALLED_TRIES_MAX: Final = 4
 """The most equally near learners that a search tries, unless it is a full one. Behind a firewall no voter can help."""
 _ALL_TRIES: Final = 1 << 30
 LEARNER_PROBE_US: Final = 20_000_000
-"""How often a resting router behind a firewall probes one other learner, because it cannot see the voters return."""
+"""How often a router probes one other learner, while its own reports that it is cut off alone."""
 _JITTER_MIN: Final = 0.5
-FULL_SEARCH_US_MIN: Final = 40_000_000
+EARLY_SEARCH_US_MIN: Final = 40_000_000
+"""Replaces ``FULL_SEARCH_US_MIN`` if the learner is cut off alone, or if nothing would show the end of the outage."""
+FULL_SEARCH_US_MIN: Final = 300_000_000
 FULL_SEARCH_US_MAX: Final = 1_800_000_000
-"""The first and the longest pause between two searches among all replicas. Each pause is four times the last.
+"""The first and the longest pause between two searches among all replicas.
 
 One new connection costs a learner as much as minutes of an idle watch.
 """
@@ -51,6 +53,8 @@ class ChangeSource:
         """The endpoints that have replied without a proof since the last proof."""
         self.is_resting = False
         self.resting_since_us = 0
+        self.is_cut_off_alone = False
+        """While the source is resting, whether its learner reports that other learners may have a proof."""
         self.searched: set[str] = set()
         """While the source is resting, the endpoints that its searches have tried."""
         self.repeats = 0
@@ -166,7 +170,7 @@ class ChangeSources:
         return BRIEF_TRIES_MAX if self._replicas.expects_voters() else FIREWALLED_TRIES_MAX
 
     def _rest(self, source: ChangeSource, now_us: int) -> None:
-        source.is_resting, source.resting_since_us = True, now_us
+        source.is_resting, source.resting_since_us, source.is_cut_off_alone = True, now_us, False
         source.searched, source.search.tried = source.search.tried, set()
         source.search.tries_max = 0
         for endpoint in source.unproved:
@@ -181,8 +185,10 @@ class ChangeSources:
         """Keep only the sources of ``shards``, and move them to better replicas. Returns whether a move is pending."""
         self.by_shard = {shard: self.of(shard) for shard in shards}
         resting = [source for source in self.by_shard.values() if source.is_resting]
-        if resting and not self._replicas.expects_voters():
-            self._probe_learners(resting, now_us)
+        if alone := [source for source in resting if source.is_cut_off_alone]:
+            self._probe_learners(alone, now_us)
+        else:
+            self._probed = None
         if resting and now_us >= self._check_us:
             resting_for_us = now_us - max([source.resting_since_us for source in resting])
             self._check_us = now_us + int(self._jitter * min(resting_for_us, CHECK_US_MAX))
@@ -248,5 +254,10 @@ class ChangeSources:
             # An election may end at any moment, and no learner has a proof before the voters do.
             is_due = waited_us >= min(2 * self._hold_us << doublings, VOTER_SEARCH_US_MAX)
             return reachable if is_due else set(), False
-        is_due = waited_us >= min(FULL_SEARCH_US_MIN << 2 * doublings, FULL_SEARCH_US_MAX)
+        # A learner without a directory cannot ask its siblings, and a firewall may hide the return of the voters.
+        reply = None if source.link is None else source.link.map_reply
+        knows_voters = 2 * len([link for link in voters if link.map_reply is not None]) > len(voters)
+        is_blind = not knows_voters and (reply is None or reply.directory is None)
+        first_us = EARLY_SEARCH_US_MIN if source.is_cut_off_alone or is_blind else FULL_SEARCH_US_MIN
+        is_due = waited_us >= min(first_us << doublings, FULL_SEARCH_US_MAX)
         return source.searched if is_due else set(), is_due
