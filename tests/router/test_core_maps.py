@@ -20,7 +20,8 @@ from shardraft.requests import (
 from shardraft.shards.shard_map import HostAddress
 from shardraft.types import Membership
 from shardraft_router.core import RouterLimits
-from shardraft_router.core.routing.links import NEXT_SEED_US
+from shardraft_router.core.routing.links import NEXT_SEED_US, SEED_LAG_US_MAX
+from shardraft_router.core.routing.maps import LAG_TIMER_US
 from tests.router.cluster import FakeCluster, World, at, learner_at, writes
 
 MIDDLE = b"\x00\x08"
@@ -387,3 +388,18 @@ def test_a_reply_to_a_request_sent_under_an_older_map_is_accepted() -> None:
     seen.settle()
     assert call.error is None
     assert cluster.applied == {b"once": 1}
+
+
+@pytest.mark.parametrize(("turn_us", "dials"), [(LAG_TIMER_US, 3), (100_000, 1)])
+def test_the_lag_of_a_busy_program_does_not_make_it_dial_more_seeds(turn_us: int, dials: int) -> None:
+    core, wanted = World(FakeCluster(shards=1), endpoints=[f"seed:{port}" for port in range(1, 9)]).core, set()
+    for now_us in range(1_000_000, 1_550_000, turn_us):
+        core.tick(now_us)
+        core.flush(now_us)
+        wanted.update(core.take().wanted or ())
+    assert len(wanted) == dials
+    for now_us in range(1_600_000, 1_700_000 + SEED_LAG_US_MAX, turn_us):
+        core.tick(now_us)
+        core.flush(now_us)
+        wanted.update(core.take().wanted or ())
+    assert len(wanted) > dials, "a silent seed must not hold up a busy program forever"

@@ -623,7 +623,7 @@ class RouterCore:
         if self.tasks.count:
             self.tasks.run(now_us)
         if self._lanes is None:
-            self._exchange.wake_at(self._links.dial_seeds(now_us))
+            self._maps.dial_seeds(now_us)
         elif self._level_waits:
             self._links.keep_all_voters(now_us)
         if self._replicas.needed and self._lanes is not None:

@@ -21,6 +21,8 @@ NEXT_SEED_US: Final = 200_000
 
 A seed may be slow because a whole fleet is starting, so haste would only add load.
 """
+SEED_LAG_US_MAX: Final = 2_000_000
+"""The most by which a busy program postpones those dials. It would only become busier with more handshakes."""
 SLOW_LEADER_US: Final = 250_000
 """If a leader takes this long to connect or to answer, the router connects to all voters, to be ready for failover."""
 UNUSED_US_MAX: Final = 5_000_000
@@ -260,12 +262,16 @@ class Links:
         """Return the seeds that have neither sent a shard map nor failed."""
         return [seed for seed in self.seeds if seed.map_reply is None and not seed.reason]
 
-    def dial_seeds(self, now_us: int) -> int:
-        """Dial further seeds if that is due, and return when it is due next. Call this until the map is known."""
-        if self._undialed and now_us >= self._next_seed_us:
+    def dial_seeds(self, lag_us: int, now_us: int) -> int:
+        """Dial further seeds if that is due, and return when it is due next. Call this until the map is known.
+
+        ``lag_us`` is the total time for which the program was busy. A seed is not to blame for that time.
+        """
+        lag_us = min(lag_us, SEED_LAG_US_MAX)
+        if self._undialed and now_us - lag_us >= self._next_seed_us:
             del self._undialed[: max(1, (len(self.seeds) - len(self._undialed)) // 2)]
-            self._next_seed_us, self.changed = now_us + NEXT_SEED_US, True
-        return self._next_seed_us if self._undialed else NEVER_US
+            self._next_seed_us, self.changed = now_us - lag_us + NEXT_SEED_US, True
+        return self._next_seed_us + lag_us if self._undialed else NEVER_US
 
     def dial_all_seeds(self) -> None:
         self._undialed, self.changed = [], True

@@ -102,6 +102,13 @@ class MapSource:
         self._doubtful = [link for link in self._doubtful if link.maps_in_flight]
         return now_us + LAG_TIMER_US if self._doubtful else NEVER_US
 
+    def dial_seeds(self, now_us: int) -> None:
+        """Dial the seeds that are due, and measure the program's lag meanwhile. Call this until the map is known."""
+        due_us = self._links.dial_seeds(self.lag_us(now_us), now_us)
+        if due_us < NEVER_US:
+            self._exchange.wake_at(due_us)
+            self._exchange.check_at(now_us + LAG_TIMER_US)
+
     def request_map(self, link: Link, now_us: int) -> None:
         self._in_flight += 1
         link.maps_in_flight += 1
