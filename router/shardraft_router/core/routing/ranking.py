@@ -72,6 +72,8 @@ class Ranking:
         self._discovery = Discovery()
         self._shards = 0
         self._all_reads = 0
+        self._has_spread = False
+        """Whether the router has made its ``SINGLE_REPLICA_READS_MAX`` first reads, and has left their learner."""
         self._nearest_us = UNMEASURED_US
         """The distance of the nearest replica that has not failed."""
         self.groups: list[list[Link]] = []
@@ -207,6 +209,10 @@ class Ranking:
         self.probes.advance(now_us)
         if self.is_surveyed and now_us >= self._refresh_us:
             self._refresh(now_us, uses_preferred)
+        if self._all_reads == SINGLE_REPLICA_READS_MAX and not self._has_spread:
+            self._has_spread = True
+            if not self.has_watches and self._links.has_directory:
+                self._move_to_end(self._nearest_learners)  # The first learner has had its share of the first reads.
         self.width = max(self.width, self._width_for_reads())
         if now_us >= self._review_us:
             self._review_latencies()
@@ -408,9 +414,13 @@ class Ranking:
         movable = [link for link in self._nearest_learners if link not in watched]
         if movable and self._unrotated_reads >= ROTATION_READS_MIN:
             self._unrotated_reads = 0
-            for link in _first_learners(movable, 1):
-                self._order.remove(link)
-                self._order.append(link)
+            self._move_to_end(movable)
+
+    def _move_to_end(self, learners: list[Link]) -> None:
+        """Move the first of ``learners``, with all its parts, to the end of the order."""
+        for link in _first_learners(learners, 1):
+            self._order.remove(link)
+            self._order.append(link)
 
 
 def _group_parts(order: list[Link]) -> None:
