@@ -7,7 +7,14 @@ from typing import Final
 
 from shardraft.host.context import HostContext
 from shardraft.learner.messages import DescendantAddress
-from shardraft.shards.directory import DIRECTORY_ENTRIES_MAX, Directory, DirectoryEntry, DirectoryUpdate, outdated
+from shardraft.shards.directory import (
+    DIRECTORY_ENTRIES_MAX,
+    ENDPOINT_CHARS_MAX,
+    Directory,
+    DirectoryEntry,
+    DirectoryUpdate,
+    outdated,
+)
 from shardraft.shards.parts import learner_id
 from shardraft.types import NEVER_US, HostId, is_endpoint
 
@@ -97,7 +104,9 @@ class DirectoryBuilder:
             self._publish(list(by_host.values()), now_us)
 
     def _send_updates(self, now_us: int) -> None:
-        usable = [each for each in self.descendants if is_endpoint(each.endpoint)]
+        usable = [
+            each for each in self.descendants if len(each.endpoint) <= ENDPOINT_CHARS_MAX and is_endpoint(each.endpoint)
+        ]
         own = Directory(tuple([DirectoryEntry(each.host, each.endpoint, each.tier, each.parts) for each in usable]))
         has_changed = own != self._own
         if has_changed:

@@ -10,6 +10,8 @@ from shardraft.types import HostId
 
 DIRECTORY_ENTRIES_MAX: Final = 128
 """The most entries in the directory that learners and routers receive. Each part of a learner has its own entry."""
+ENDPOINT_CHARS_MAX: Final = 300
+"""The longest address in the directory. It fits any host name, but an address may also have spaces or leading zeros."""
 
 
 @attrs.frozen(slots=True)

@@ -2,10 +2,12 @@
 
 from collections import Counter
 
+import attrs
 import pytest
 
 from shardraft.host import directory as building
 from shardraft.sim.network import both_ways
+from shardraft.wire.directory import decode_directory, encode_directory
 from shardraft_router.core.routing import directory as copying
 from tests.sim.cluster import Cluster
 from tests.sim.test_letting_go import dials_of
@@ -161,3 +163,26 @@ def test_routers_survey_the_voters_beside_a_host_without_the_directory():
     clients, _ = start_fleet(cluster, 18, [101])
     assert set(connections(cluster, *clients)) == set(cluster.learners())
     assert sum((Counter(VOTERS & set(client.dials)) for client in clients), Counter()) == dict.fromkeys(VOTERS, 18)
+
+
+@pytest.mark.replaces_code
+@pytest.mark.parametrize(
+    "endpoint", ["learner:7400" + " " * 70_000, "learner:" + "0" * 70_000 + "1"], ids=["pad", "port"]
+)
+def test_a_learner_with_an_overlong_address_is_left_out_of_the_directory(endpoint):
+    cluster = tree(2)
+    parents = cluster.host(102).tree.learner._parents
+    parents.change_hello(attrs.evolve(parents.child_hello, endpoint=endpoint))
+    cluster.run(seconds=2)
+    for node in VOTERS:
+        assert listed_by(cluster, node) == {101}
+        directory = cluster.host(node).tree.directory
+        assert decode_directory(encode_directory(directory)) == directory
+
+
+def test_the_first_reads_of_a_router_spread_over_as_many_learners_as_later_ones():
+    cluster = tree(6)
+    cluster.write(b"key", b"value")
+    for _ in range(4):
+        served = read(cluster, client_in(cluster, seeds=[1]), 16, pause=0.1)
+        assert max(served.values()) <= 16 / 4
