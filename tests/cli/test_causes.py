@@ -15,7 +15,7 @@ from shardraft.cli.shards import load_between
 from shardraft.requests.clients import NAME_CHARACTERS_MAX
 from shardraft.requests.locks import REQUESTED_CLAIMS_MAX, ClaimClientsRequest
 from shardraft.types import Endpoint
-from shardraft_router.blocking import InvalidArgument, LockHeld, Put, Stale, open_router
+from shardraft_router.blocking import InvalidArgument, LeaseLost, LockHeld, Put, Stale, open_router
 from tests.eventually import eventually
 from tests.process.cluster import process_cluster
 from tests.process.wire_client import ask
@@ -99,6 +99,18 @@ def test_the_client_that_last_renewed_a_claim_is_named(hosts):
         other.keep(lease.key, 600)
         assert worker.contenders("named")[0].client_name == "other"
         assert worker.contenders("named", client_names=False)[0].client_name == ""
+
+
+def test_the_errors_of_a_lock_escape_control_characters_in_names(hosts):
+    with connect(hosts, "holder") as router:
+        lease = router.lock("two\nlines", name="\x1b[2J", ttl_seconds=600).acquire()
+        with pytest.raises(LockHeld) as held:
+            router.lock("two\nlines", wait_seconds=0).acquire()
+        assert str(held.value) == r"the lock {two\nlines} is held by \x1b[2J (client holder)"
+        router.delete(lease.key)
+        with pytest.raises(LeaseLost) as lost:
+            lease.release()
+        assert r"the lock {two\nlines} is lost" in str(lost.value)
 
 
 def test_a_long_queue_is_named_in_several_requests(hosts):

@@ -11,6 +11,7 @@ from typing import Final, Protocol
 
 from shardraft.errors import Conflict, InvalidArgument, LeaseLost, LockHeld, Overloaded, ShardraftError, Unavailable
 from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT_EXPIRING, with_ttl
+from shardraft.reporting import shown
 from shardraft.requests import Consistency
 from shardraft.requests.locks import CLAIM_ID_BYTES, LockReply, LockRequest
 from shardraft.shards.keyspace import LOCKS, KeyRange, Partitioning, prefix_range
@@ -438,7 +439,7 @@ class Claim:
         return self._locks.core.write_atomic([guard, *writes], deadline_us)
 
     def loss(self, why: str = "it was not renewed in time") -> LeaseLost:
-        return LeaseLost(f"the lease of the lock {self.lock.decode(errors='backslashreplace')} is lost: {why}")
+        return LeaseLost(f"the lease of the lock {shown(self.lock)} is lost: {why}")
 
     def key_is_gone(self) -> None:
         """Handle a shard's report that ``key`` no longer exists.
@@ -663,7 +664,7 @@ class Claim:
         self.is_withdrawing, self.is_withdrawn = False, call.error is None
         if not isinstance(call.error, Conflict):  # After any other error the delete may still be applied.
             holder = describe_holder(reply)
-            text = f"the lock {self.lock.decode(errors='backslashreplace')} is held by {holder}"
+            text = f"the lock {shown(self.lock)} is held by {holder}"
             self._fail(LockHeld(text, found_revision=reply.holder_revision))
 
     def _withdrawal_condition(self) -> int:

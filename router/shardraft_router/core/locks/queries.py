@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 import attrs
 
 from shardraft.errors import ErrorCode, ProtocolError, ShardraftError
+from shardraft.reporting import shown
 from shardraft.requests import ClientReply, ErrorReply, PollProgress
 from shardraft.requests.locks import CLAIM_ID_BYTES, LockReply
 from shardraft.types import NO_HOST, HostId, Revision
@@ -72,7 +73,7 @@ class LockQuery:
 
 def describe_holder(reply: LockReply) -> str:
     """Name the holder for the text of ``LockHeld``."""
-    name, client = reply.holder_name.decode(errors="backslashreplace"), reply.holder_client
+    name, client = shown(reply.holder_name), reply.holder_client
     if not client or client == name:
         return name or "somebody else"
     return f"{name} (client {client})" if name else f"client {client}"
