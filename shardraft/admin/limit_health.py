@@ -26,6 +26,7 @@ DISK_LEFT_BYTES_MIN: Final = 1 << 30
 _DISK_RESERVE_BYTES: Final = Limits().disk_free_bytes_min
 
 DISK_REMEDY: Final = "delete keys, remove other files from that disk, or add disk space"
+_OTHER_FILES_REMEDY: Final = "remove other files from that disk, or add disk space"
 _SHRINK_REMEDY: Final = (
     "remove other files from that disk, add disk space, or stop the process and run `shardraft shrink`"
 )
@@ -149,9 +150,12 @@ def _disk(reply: StatusReply, gauges: Mapping[str, int]) -> Iterator[Finding]:
     left = limit - used
     if _is_near(size - left, size) and (100 * used >= DISK_SHARE_PERCENT_MIN * size or left < DISK_LEFT_BYTES_MIN):
         # Deleting all keys would not help if other files fill the disk.
-        remedy = "remove other files from that disk, or add disk space" if _is_near(size - limit, size) else DISK_REMEDY
-        if gauges.get("state_free_bytes", 0) > left + _DISK_RESERVE_BYTES:
-            remedy = _SHRINK_REMEDY  # The state file has room, so only the file system is short of space.
+        remedy = _OTHER_FILES_REMEDY if _is_near(size - limit, size) else DISK_REMEDY
+        free_pages_bytes = gauges.get("state_free_bytes", 0)
+        if free_pages_bytes > left + _DISK_RESERVE_BYTES:
+            # The state file has room, so only the file system is short of space. `shrink` writes its copy there.
+            copy_fits = used <= (reply.room.free_bytes or 0) - free_pages_bytes
+            remedy = _SHRINK_REMEDY if copy_fits else _OTHER_FILES_REMEDY
         reason = (
             f"{_name_of(reply)} has {size_in_words(max(0, left))} left above its disk reserve, "
             f"and its data takes {size_in_words(used)} of {size_in_words(size)}; {_consequence(reply)}"

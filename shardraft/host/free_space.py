@@ -169,7 +169,9 @@ class FreeSpace:
         if usage.unused_bytes >> 20:
             text += f" and {in_whole_mib(usage.unused_bytes)} in the state's file"
             if self._total_room(is_learner) >= self._limits.disk_regained_bytes:
-                text += " (which the log and large values may be unable to use; `shardraft shrink` returns them)"
+                copy_fits = usage.state_bytes <= self._outside_bytes
+                advice = "; `shardraft shrink` returns them" if copy_fits else ""
+                text += f" (which the log and large values may be unable to use{advice})"
         pending_bytes = usage.processes * (ENTRY_GROWTH - 1) * unflushed_bytes
         missing_mib = -(-(pending_bytes + max(1, -self.for_puts(is_learner, True))) >> 20)
         return f"{text}, and {(usage.disk_bytes >> 20) + missing_mib:,} MiB are needed: add {missing_mib:,} MiB"

@@ -9,6 +9,7 @@ from shardraft.config import Limits
 from shardraft.host.free_space import FreeSpace, state_limit_bytes
 from shardraft.host.turn import DiskUsage
 from shardraft.kv.sessions import SessionRecord, SessionTable
+from shardraft.requests.admin import DiskStatus
 from tests.admin.test_health import cluster, verdict_and_codes
 
 
@@ -40,8 +41,8 @@ def test_stored_results_count_too():
     assert SessionTable(records, Limits(session_results_bytes_max=2 * size_bytes)).used_percent(0) == 50
 
 
-def findings_with(tier=0, **gauges):
-    reply = attrs.evolve(cluster()[1], tier=tier, counters=tuple(gauges.items()))
+def findings_with(tier=0, free_bytes=None, **gauges):
+    reply = attrs.evolve(cluster()[1], tier=tier, room=DiskStatus(free_bytes), counters=tuple(gauges.items()))
     return list(limit_findings(view_of([reply])))
 
 
@@ -77,13 +78,16 @@ def test_the_quota_of_a_learner_ends_where_it_pauses(tier, quota, limit):
 
 
 @pytest.mark.parametrize("size", [1024, 100_000])
-def test_a_full_file_system_is_reported_although_the_state_file_has_free_pages(size):
-    usage = DiskUsage(110 << 20, (size - 410) << 20, 290 << 20, size_bytes=size << 20)
+@pytest.mark.parametrize(("data", "copy_fits"), [(110, True), (111, False), (290, False)])
+def test_a_full_file_system_is_reported_although_the_state_file_has_free_pages(size, data, copy_fits):
+    usage = DiskUsage(110 << 20, (size - 120 - data) << 20, data << 20, size_bytes=size << 20)
     space = FreeSpace(usage, Limits())
     assert space.for_puts() > 0
-    (finding,) = findings_with(state_free_bytes=usage.unused_bytes, **space.gauges(is_learner=False))
+    gauges = space.gauges(is_learner=False)
+    (finding,) = findings_with(free_bytes=space.free_bytes, state_free_bytes=usage.unused_bytes, **gauges)
     assert finding.code == "disk-low"
-    assert "shardraft shrink" in finding.remedy
+    assert "add disk space" in finding.remedy
+    assert ("shardraft shrink" in finding.remedy) == copy_fits
     assert "delete" not in finding.remedy
 
 

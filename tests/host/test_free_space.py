@@ -39,6 +39,13 @@ def test_adding_the_named_amount_ends_the_shortage():
         assert FreeSpace(usage, LIMITS).for_puts(was_low=True) >= 0
 
 
+def test_a_shortage_advises_shrink_only_if_the_copy_of_the_state_fits():
+    fits, too_large = (FreeSpace(DiskUsage(54 * MIB, 570 * MIB, data * MIB), LIMITS) for data in (54, 55))
+    assert "`shardraft shrink`" in fits.shortage(False, 0)
+    assert "shrink" not in too_large.shortage(False, 0)
+    assert "may be unable to use)" in too_large.shortage(False, 0)
+
+
 def test_unmerged_runs_count_as_data():
     space = FreeSpace(DiskUsage(600 * MIB, 10 * MIB, 400 * MIB, merge_bytes=300 * MIB, size_bytes=1024 * MIB), LIMITS)
     assert space.for_puts() == 54 * MIB

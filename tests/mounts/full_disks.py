@@ -127,6 +127,23 @@ def test_three_hosts_and_a_learner_are_filled_and_emptied(stack, tmp_path):
     cluster.wait_until_ready(within_seconds=SECONDS_MAX)
 
 
+@drill("disk-low")
+def test_other_files_fill_the_disk_of_an_emptied_state_file_which_is_then_shrunk(stack, tmp_path):
+    cluster, disks, router = start_cluster(stack, tmp_path, {1: DISK_MIB})
+    findings, runaway = printed_findings(cluster.endpoints[1]), Runaway(router, (1 << 20,))
+    runaway.write_until(lambda: dict(cluster.status(1).counters)["disk_data_bytes"] > 650 << 20)
+    delete_junk(cluster.endpoints[1])
+    assert cluster.processes[1].stop() == 0  # A stop flushes the deletes, so that the free space is stable.
+    disks[1].fill(leave_megabytes=90)
+    cluster.start(1)
+    reported(findings, "disk-low", remedy="stop the process and run `shardraft shrink`")
+    assert cluster.processes[1].stop() == 0
+    assert run(["shrink", "--data-dir", str(disks[1].path / "data")]) == 0
+    cluster.start(1)
+    cleared(findings, "disk-low")
+    runaway.check_recovered()
+
+
 @pytest.mark.parametrize("sizes", [MIXED, (200,), (1 << 20,)], ids=["mixed", "small", "large"])
 def test_a_local_store_is_filled_and_emptied_twice(stack, tmp_path, sizes):
     disk = stack.enter_context(small_disk(tmp_path / "disk", DISK_MIB))
