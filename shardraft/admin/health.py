@@ -49,6 +49,7 @@ _UNJUDGED_REMEDY: Final = (
 )
 _MACHINE_CODES: Final = ("host-unreachable", "replicas-missing")
 _STALLED_REMEDY: Final = "start the hosts that are down; for those that are running, see their own findings"
+_MAKE_SPACE_REMEDY: Final = "make space on the named hosts, as their own findings describe"
 _TOGETHER_REMEDY: Final = "stop fewer hosts at a time; `shardraft shards` shows the voters of each shard"
 _QUOTA_REMEDY: Final = "delete keys, raise state_bytes_max under [limits] and restart the process, or add a host"
 _NO_DELETES_REMEDY: Final = "add the disk space that the reason names"
@@ -384,7 +385,9 @@ def _refusing_shards(view: ClusterView) -> Iterator[Finding]:
         refusing = {each.shard for each in shards if not each.is_quorum(each.voting - set(each.missing) - low)}
         for hosts, ids in _grouped((each.voting & low, each) for each in shards if each.shard in refusing):
             reason = f"{what} are refused in {named('shard', ids)}, for lack of space on {named('host', hosts)}"
-            yield Finding("degraded", "disk-space", reason, _STALLED_REMEDY, hosts, tuple(ids))
+            lacks_voter = any(each.missing for each in shards if each.shard in ids)
+            remedy = _STALLED_REMEDY if lacks_voter else _MAKE_SPACE_REMEDY
+            yield Finding("degraded", "disk-space", reason, remedy, hosts, tuple(ids))
         shards = [each for each in shards if each.shard not in refusing]
 
 

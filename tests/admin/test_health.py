@@ -264,6 +264,13 @@ def test_the_shards_without_a_majority_that_has_space_are_named(levels, expected
     assert [reason.partition(" are refused")[0] for reason in reasons] == expected
 
 
+@pytest.mark.parametrize(("levels", "advice"), [((0, 1, 1), "make space"), ((0, 1), "start the hosts that are down")])
+def test_a_shard_without_space_advises_a_start_only_if_a_voter_is_down(levels, advice):
+    findings = health_of(with_refusals(cluster()[: len(levels)], *levels)).findings
+    (remedy,) = (each.remedy for each in findings if each.code == "disk-space" and each.shards == (1,))
+    assert remedy.startswith(advice)
+
+
 def test_the_limits_of_a_learner_are_reported_without_the_voters():
     learner = attrs.evolve(process(101), tier=1, counters=(("connections", 9), ("connections_max", 10)))
     assert verdict_and_codes(view_of([learner])) == ["unavailable", "cluster-unreachable", "connections-low"]
