@@ -134,6 +134,7 @@ from shardraft.requests.placement import (
 )
 from shardraft.requests.recovery import PauseRequest
 from shardraft.requests.reservations import ReserveReply, ReserveRequest
+from shardraft.shards.directory import Directory, DirectoryEntry, DirectoryUpdate
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.marks import Mark, MarkKind
 from shardraft.shards.shard_map import HostAddress, Partitioning, Shard, ShardMap
@@ -246,6 +247,10 @@ DELEGATION_MESSAGES: Final[tuple[PeerMessage, ...]] = (
 )
 PROOFS: Final = (Ask(7, 3 << 32, 250_000), Proof(7, 3 << 32, 1 << 51, 1_200))
 TRANSACTION_MESSAGES: Final = (TransactionMessage(7, 2, 3, 1, b"steps"), TransactionMessage(2, 7, 1, 0, b"votes"))
+DIRECTORY_UPDATES: Final = (
+    DirectoryUpdate(1 << 40, Directory((DirectoryEntry(9, "127.0.0.1:5009", 1, parts=2),), is_sample=True)),
+    DirectoryUpdate(3, None),
+)
 LEVEL_NOTICES: Final = (LevelNotice(able=4, agreed=3, raised=2, in_use=1),)
 HEALING: Final[tuple[LinkMessage, ...]] = (
     ChildHello(9, "127.0.0.1:5009", (), level=1, silence_ms=900, is_guest=True),
@@ -471,6 +476,7 @@ FORMATS: Final[dict[str, Format]] = {
     "peer_frame_orders": Format(encode_peer_frame, decode_peer_frame, DELEGATION_MESSAGES),
     "peer_frame_proofs": Format(encode_peer_frame, decode_peer_frame, PROOFS),
     "peer_frame_transactions": Format(encode_peer_frame, decode_peer_frame, TRANSACTION_MESSAGES),
+    "peer_frame_directories": Format(encode_peer_frame, decode_peer_frame, DIRECTORY_UPDATES),
     "peer_frame_levels": Format(encode_peer_frame, decode_peer_frame, LEVEL_NOTICES),
     "peer_frame_keep": Format(encode_peer_frame, decode_peer_frame, (TimeoutNow(7, 4, 1, 2, keep=True),)),
     "link_frame": Format(encode_link_frame, decode_link_frame, LINK_MESSAGES),

@@ -189,7 +189,7 @@ def all_below(base: type) -> set[type]:
 
 def test_every_message_between_hosts_has_a_kind_and_a_sample() -> None:
     of_peers = (*samples.PEER_MESSAGES, *samples.DELEGATION_MESSAGES, *samples.LEVEL_NOTICES, *samples.PROOFS)
-    of_peers += samples.TRANSACTION_MESSAGES
+    of_peers += (*samples.TRANSACTION_MESSAGES, *samples.DIRECTORY_UPDATES)
     gc.collect()  # attrs replaces each class that has slots, and the original stays a subclass until it is collected.
     kinds = set(get_args(PeerMessage)) - {ShardMessage} | all_below(ShardMessage)
     assert kinds == set(PEER_KINDS) == {type(message) for message in of_peers}
