@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from shardraft.host.transactions.reservations import BLOCKING_US_MAX
+from shardraft.host.transactions.reservations import BLOCKING_US_MAX, RECESS_US
 from tests.sim.fairness_scenarios import SCENARIOS, SOURCES, Contest
 
 PAIRS = list(product(SOURCES, SOURCES))
@@ -30,7 +30,8 @@ def test_scenario(name):
 @pytest.mark.parametrize("source", ["put", "batch", "expiry", "split"])
 def test_overlapping_reservations_delay_a_change_only_until_the_recess(source):
     seconds = Contest(0, shards=1, round_trip_ms=2).check(source, ["reservation"])
-    assert 1 < seconds < BLOCKING_US_MAX / 1e6
+    # The blocking may begin just before the change, which then passes during the first recess.
+    assert 1 < seconds < (BLOCKING_US_MAX + RECESS_US) / 1e6
 
 
 @pytest.mark.heavy

@@ -59,7 +59,8 @@ def test_hosts_enter_the_forced_mode(mode, sign):
 
 
 def test_each_mode_has_a_test_of_its_effect():
-    assert {*SIGNS, "small windows"} == set(MODES)
+    """The test of "low limits" is in test_rare_calls.py."""
+    assert {*SIGNS, "small windows", "low limits"} == set(MODES)
 
 
 @pytest.mark.heavy
