@@ -6,8 +6,9 @@ from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 
 
-def checked(seed, hosts=3):
-    return simulate(SimulationOptions(seed=seed, hosts=hosts, learners=(), seconds=0.1, empty_disks=True)).checked
+def checked(seed, hosts=3, listener=None):
+    options = SimulationOptions(seed=seed, hosts=hosts, learners=(), seconds=0.1, empty_disks=True)
+    return simulate(options, listener=listener).checked
 
 
 def test_an_intact_disk_keeps_its_entries():
@@ -16,7 +17,15 @@ def test_an_intact_disk_keeps_its_entries():
 
 @pytest.mark.heavy
 def test_a_host_rejoins_at_feature_level_0():
-    assert checked(19)["hosts_rejoined"] > 0
+    """Any new message changes which disks a seed empties, so the test tries several seeds that stay at level 0."""
+
+    def rejoins(seed):
+        lines = []
+        counts = checked(seed, listener=lines.append)
+        assert any("the first cluster is at level 0" in line for line in lines)
+        return counts["hosts_rejoined"] > 0
+
+    assert any(map(rejoins, (5, 10, 19, 20, 21)))
 
 
 @pytest.mark.seeds
