@@ -8,11 +8,17 @@ import anyio
 import pytest
 import trio
 
+from shardraft.requests.error_texts import RESTORED_FROM_BACKUP, THIS_IS_CLUSTER
 from shardraft_router import blocking, open_router
 from shardraft_router.blocking.connection import PolledConnection
 from shardraft_router.runtime.async_driver import AsyncConnection
 from shardraft_router.runtime.dispatcher import now_us
-from shardraft_router.runtime.driver import RESTART_SECONDS_MIN, RETRY_SECONDS_MIN
+from shardraft_router.runtime.driver import (
+    RESTART_SECONDS_MIN,
+    RESTORED_RETRY_SECONDS,
+    RETRY_SECONDS_MAX,
+    RETRY_SECONDS_MIN,
+)
 from tests.router.server import serving
 
 pytestmark = pytest.mark.anyio
@@ -157,3 +163,15 @@ async def test_a_lost_host_is_dialed_less_often_while_another_is_connected():
         assert driver.retry_seconds(2, first) >= RESTART_SECONDS_MIN / 2
         driver.disconnected(driver._connections[second], "it was killed")
         assert driver.retry_seconds(2, first) <= 2 * RETRY_SECONDS_MIN
+
+
+async def test_a_restored_cluster_that_refuses_the_router_is_dialed_rarely():
+    refusal = f"{THIS_IS_CLUSTER} 01{RESTORED_FROM_BACKUP}02"
+    async with serving(hosts=1) as server, open_router(server.endpoints) as router:
+        await router.put("key", b"")
+        driver, (endpoint,) = router._driver, server.endpoints
+        driver.disconnected(driver._connections[endpoint], refusal)
+        assert RESTORED_RETRY_SECONDS / 2 <= driver.retry_seconds(1, endpoint) <= RESTORED_RETRY_SECONDS
+        # The restored host has stopped, so the router's own cluster may be about to return.
+        driver.disconnected(driver._connections[endpoint], "Connection refused")
+        assert driver.retry_seconds(100, endpoint) <= RETRY_SECONDS_MAX

@@ -26,6 +26,7 @@ from shardraft.requests.clients import NAME_CHARACTERS_MAX, printable_name
 from shardraft.tls.credentials import Credentials
 from shardraft.tunnel.headers import TunnelHeaders
 from shardraft.wire.client import CapnpBatchCodec, encode_requests
+from shardraft.wire.errors import is_from_restored_cluster
 from shardraft.wire.hello import Hello, Purpose, Role, decode_hello_reply, encode_hello
 from shardraft_router.core import NEVER_US, Call, HostCall, Output, RouterCore, RouterLimits
 from shardraft_router.core.arguments import Duration, plain, seconds_of, text_of
@@ -50,6 +51,11 @@ RESTART_SECONDS_MIN: Final = 0.5
 """The backoff continues from here if a host has gone away while others are connected.
 
 A process takes about this long to restart, and earlier attempts of all its clients would only take CPU time.
+"""
+RESTORED_RETRY_SECONDS: Final = 10.0
+"""The backoff, before jitter, after a restored cluster has refused the router.
+
+That refusal lasts until the program restarts, and each attempt costs the restored host a TLS handshake.
 """
 _QUEUE_POLLS: Final = 8
 """How many times the send queues are polled within ``silence_ms_max``, the timeout for an unresponsive host."""
@@ -200,6 +206,8 @@ class Driver(ABC):
         self._queues_due_us = NEVER_US
         """When the send queues are polled next."""
         self._unpolled_bytes = 0
+        self._restored: set[str] = set()
+        """The endpoints at which a restored cluster has refused the last attempt to connect."""
         self._is_up: dict[str, bool] = {}
         """For each wanted endpoint that has been connected, whether it still is."""
         self._connections: dict[str, Connection] = {}
@@ -587,6 +595,7 @@ class Driver(ABC):
             if self.certificates is not None:
                 self.certificates.sessions.pop(endpoint, None)
             self._is_up.pop(endpoint, None)
+            self._restored.discard(endpoint)
             self._choice.closed(endpoint)
             self.core.host_disconnected(endpoint, now_us(), "it is not needed")
             self.dispatcher.flush_soon()
@@ -640,11 +649,14 @@ class Driver(ABC):
 
     def retry_seconds(self, failures: int, endpoint: str = "") -> float:
         """Return the backoff before the next attempt to connect, after ``failures`` consecutive failures."""
+        jitter = 0.5 + self._random.random() / 2
+        if endpoint in self._restored:
+            return RESTORED_RETRY_SECONDS * jitter
         first, doublings = RETRY_SECONDS_MIN, failures - 1
         if doublings and endpoint in self._is_up and any(self._is_up.values()):
             first, doublings = RESTART_SECONDS_MIN, doublings - 1
         longest: float = min(first * 2 ** min(doublings, 16), RETRY_SECONDS_MAX)
-        return longest * (0.5 + self._random.random() / 2)
+        return longest * jitter
 
     def connected(self, connection: Connection, host: int, tier: int) -> None:
         """Handle a connection that has completed its hello exchange."""
@@ -673,6 +685,7 @@ class Driver(ABC):
         if (since_us := self._unreachable_since_us.pop(connection.endpoint, None)) is not None:
             self.log(logging.INFO, "reconnected to %s after %.1f s", connection.endpoint, (now - since_us) / 1e6)
         self._is_up[connection.endpoint] = True
+        self._restored.discard(connection.endpoint)
         self.destinations.connected(connection.endpoint)
         self.dispatcher.check_clocks(now)
         self.core.host_connected(connection.endpoint, host, tier, now)
@@ -710,6 +723,10 @@ class Driver(ABC):
         """Like ``disconnected``, but leave the flush to the caller. An overdue hello is a failure too."""
         if connection.endpoint in self._is_up:
             self._is_up[connection.endpoint] = False
+        if is_from_restored_cluster(reason):
+            self._restored.add(connection.endpoint)
+        else:
+            self._restored.discard(connection.endpoint)
         reason = self.destinations.describe(connection.endpoint, reason)
         self._log_outage(connection.endpoint, reason)
         self.core.host_disconnected(connection.endpoint, now_us(), reason)
