@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from itertools import count
 from random import Random
 from typing import Final
 
@@ -304,8 +303,11 @@ class Programs:
 
 
 def _key_in(shard_map: ShardMap, slots: KeyRange) -> bytes:
-    keys = (b"program-split-%d" % number for number in count())
-    return next(key for key in keys if slots.holds(shard_map.routing_key(key)))
+    # The compiled build turns a generator expression into a list, so an endless one would exhaust the memory.
+    number = 0
+    while not slots.holds(shard_map.routing_key(key := b"program-split-%d" % number)):
+        number += 1
+    return key
 
 
 def _update(client: SimClient, renewal: KeyRenewal, timeout_us: int) -> Steps:
