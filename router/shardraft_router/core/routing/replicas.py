@@ -60,6 +60,8 @@ class Search:
         self.may_fall_back = True
         self.is_patient = False
         """Whether ``WATCH_CONNECT_WAIT_US`` applies, because the watch has started and leaves a replica."""
+        self.is_periodic = False
+        """Whether the search is repeated every few seconds, so that it dials each failed voter only once."""
         self.tries_max = 0
         """If set, this limit on the tries among equally near learners replaces ``TRIES_PER_TIER``."""
         self.is_waiting = False
@@ -373,7 +375,9 @@ class Replicas:
         holders = self.voters_of(search)
         has_holder = any(link.up for link in holders)
         for link in holders if has_holder else voters:
-            if link.reason or not (search.is_watch and link.endpoint in search.tried):
+            if link.reason and search.is_periodic:
+                self._links.dial_once(link, now_us)
+            elif link.reason or not (search.is_watch and link.endpoint in search.tried):
                 self._links.use(link, now_us, search.is_watch)
         others = [] if has_holder else [*voters, *self._links.seeds]
         preferred = self._preferred_holder(search.shard)

@@ -236,7 +236,7 @@ class ChangeSources:
         source.searched -= self._replicas.failed_endpoints()
         expired, is_full = self._expired(source, now_us)
         search = Search(source.search.shard, is_watch=True)
-        search.tried = (source.searched - expired) | {link.endpoint}
+        search.tried, search.is_periodic = (source.searched - expired) | {link.endpoint}, True
         search.tries_max = _ALL_TRIES if is_full else self._brief_tries_max()
         # Without an untried replica, this dials the voters. One that answers is tried only at the next check, which
         # gives the usual replica time to get a proof.
