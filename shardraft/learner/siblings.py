@@ -14,7 +14,7 @@ from shardraft.shards.parts import part_ids
 from shardraft.types import HostId
 
 ROUND_US: Final = 3_000_000
-"""The interval between two rounds. Each asks the sibling that answered last, and the next one in turn."""
+"""The interval between two rounds. Each asks the next sibling in turn."""
 ALONE_ROUNDS_MIN: Final = 2
 """After an outage, learners recover a few seconds apart. So one round must not send the watchers away."""
 
@@ -53,11 +53,11 @@ class Siblings:
 
     def _begin_round(self, others: list[str], now_us: int) -> None:
         self._began_us, self._has_answer, self._has_seen_path = now_us, False, False
-        self._awaited = [self._witness] if self._witness in others else []
-        rest = [endpoint for endpoint in others if endpoint != self._witness]
-        if rest:
-            self._turn += 1
-            self._awaited.append(rest[self._turn % len(rest)])
+        self._turn += 1
+        self._awaited = [others[self._turn % len(others)]] if others else []
+        # Each hello costs both learners a handshake, so the witness is asked only to confirm or refute a suspicion.
+        if self._alone_rounds and self._witness in others and self._witness not in self._awaited:
+            self._awaited.append(self._witness)
         for endpoint in self._awaited:
             self._parents.reach((endpoint,), set(), 0, now_us, True)
         self._sources.due_us = 0

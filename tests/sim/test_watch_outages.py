@@ -6,6 +6,7 @@ import attrs
 import pytest
 
 from shardraft.errors import Unavailable
+from shardraft.learner.siblings import ALONE_ROUNDS_MIN
 from shardraft.requests import ChangesRequest, Consistency, LearnerAddress
 from shardraft.shards.keyspace import prefix_range
 from shardraft.sim.network import both_ways
@@ -338,6 +339,38 @@ def test_routers_that_are_given_only_learners_dial_none_during_an_outage(parts, 
     await_next_change(cluster, watchers, 3)
     cluster.run(seconds=10)
     assert not any(link.is_guest for node in cluster.learners() for link in parent_links(cluster, node))
+
+
+def test_a_watching_router_dials_each_dead_voter_once_per_check():
+    cluster = tree(2, shards=2)
+    (client,), watchers = fleet_at_learners(cluster, 1)
+    cluster.crash(*VOTERS)
+    cluster.run(seconds=15)
+    dials = dials_of(client)
+    cluster.run(seconds=30)
+    assert all(4 <= dials[voter] <= 12 for voter in VOTERS), dials
+    cluster.restart(*VOTERS)
+    await_next_change(cluster, watchers, 3)
+
+
+@pytest.mark.replaces_code
+@pytest.mark.parametrize(("dead", "hellos_max"), [(0, 11), (2, 15)])
+def test_a_learner_asks_about_one_sibling_per_round_during_an_outage(monkeypatch, dead, hellos_max):
+    cluster = tree(5)
+    (client,), _ = fleet_at_learners(cluster, 1)
+    (learner,) = connections(cluster, client)
+    siblings = [node for node in cluster.learners() if node != learner]
+    cluster.crash(*VOTERS, *siblings[:dead])
+    cluster.run(seconds=15)
+    process, dialed = cluster.process(learner), []
+    dial = process.on_dial
+    monkeypatch.setattr(process, "on_dial", lambda endpoint: (dialed.append(endpoint), dial(endpoint)))
+    for _ in range(30):
+        cluster.run(seconds=1)
+        assert cluster.host(learner).tree.learner.siblings._alone_rounds < ALONE_ROUNDS_MIN
+    hellos = [dialed.count(cluster.process(node).endpoint) for node in siblings]
+    assert min(hellos) > 0
+    assert sum(hellos) <= hellos_max
 
 
 def parent_links(cluster, node):
