@@ -1,6 +1,7 @@
 """No source of change starves another (docs/protocol/fairness.md)."""
 
 from itertools import product
+from statistics import median
 
 import pytest
 
@@ -13,6 +14,7 @@ MIXES = [
     (source, [rival for rival in mix if rival != source])
     for mix in (THREE_SOURCES, (*THREE_SOURCES, "expiry"))
     for source in mix
+    if source != "scanning_writer"
 ]
 
 
@@ -43,8 +45,15 @@ def test_a_short_wait_does_not_make_a_reader_visit_distant_shards_in_order(rival
 @pytest.mark.seeds
 @pytest.mark.parametrize(("source", "rivals"), MIXES)
 def test_three_and_four_sources_in_distant_shards(source, rivals):
-    seconds_max = 8 if source == "scanning_writer" else 4
-    Contest(2, shards=64, round_trip_ms=50, seconds_max=seconds_max).check(source, rivals)
+    Contest(2, shards=64, round_trip_ms=50, seconds_max=4).check(source, rivals)
+
+
+@pytest.mark.seeds
+@pytest.mark.parametrize("rivals", [THREE_SOURCES[1:], (*THREE_SOURCES[1:], "expiry")], ids="+".join)
+def test_a_scanning_writer_in_distant_shards_usually_avoids_preparing_in_order(rivals):
+    """In some seeds, a limited wait runs out, and each preparation in order adds 6 s. No seed may starve."""
+    seconds = [Contest(seed, shards=64, round_trip_ms=50).check("scanning_writer", rivals) for seed in range(3)]
+    assert median(seconds) <= 8
 
 
 @pytest.mark.seeds
