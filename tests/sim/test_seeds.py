@@ -22,6 +22,8 @@ ELECTION_TIMEOUT_MS = 1_000
 AROUND_SNAPSHOTS = ("crash in copy", "wipe disk", "isolate", "crash learner")
 """With only these kinds of faults, crashes often occur in the middle of a snapshot transfer."""
 SNAPSHOT_SEEDS = range(6, 20)
+TEARING = ("tear batch",)
+"""Few crashes really tear a batch: about one run in six has one, even with only this kind of fault."""
 
 REQUIRED_CHECKS = ("elections", "entries_matched", "commits", "applied", "hard_states", "operations_linearized")
 TREE_CHECKS = ("healed_learners", "kept_parents", "new_replicas")
@@ -77,6 +79,7 @@ def test_invariants_hold_and_the_seeds_together_cover_every_kind_of_fault(first:
     assert acknowledged > USUAL_WRITES_MIN * SEEDS_PER_TEST
     if (seed := first // SEEDS_PER_TEST) in SNAPSHOT_SEEDS:
         kinds |= kinds_in(simulate(SimulationOptions(seed=seed, seconds=14.0, kinds=AROUND_SNAPSHOTS)))
+    kinds |= kinds_in(simulate(SimulationOptions(seed=seed, seconds=14.0, kinds=TEARING)))
     unfinished = kinds_seen / f"{first}.unfinished"
     unfinished.write_text(json.dumps(sorted(kinds)))
     unfinished.rename(kinds_seen / f"from-{first}.json")
