@@ -15,6 +15,7 @@ from shardraft.sim.run import simulate
 from shardraft_router.core.freshness import Demand
 from shardraft_router.core.routing.ranking import UNREPORTED_LEARNERS_MAX, UNREPORTED_US_MAX
 from shardraft_router.core.watches.local_replica import ReplicaOptions
+from shardraft_router.core.watches.sources import BRIEF_TRIES_MAX, FIREWALLED_TRIES_MAX
 from tests.sim.cluster import Cluster
 from tests.sim.test_letting_go import RELEASE_SECONDS, dials_of
 from tests.sim.test_local_replicas import is_local, open_replica
@@ -324,6 +325,16 @@ def fleet_at_learners(cluster, size, voter_seeds=(), is_firewalled=False):
     watchers = [start_watch(client) for client in clients]
     cluster.run(seconds=RELEASE_SECONDS + 1)
     return clients, watchers
+
+
+@pytest.mark.parametrize(("voter_seeds", "tries_max"), [((1,), BRIEF_TRIES_MAX), ((), FIREWALLED_TRIES_MAX)])
+def test_the_first_search_of_an_outage_polls_few_of_many_learners(voter_seeds, tries_max):
+    cluster = tree(7, shards=1)
+    fleet_at_learners(cluster, 1, voter_seeds, is_firewalled=not voter_seeds)
+    polls = [requests_to(cluster, node, ChangesRequest) for node in cluster.learners()]
+    cluster.crash(*VOTERS)
+    cluster.run(seconds=15)
+    assert sum(map(bool, polls)) == tries_max
 
 
 @pytest.mark.parametrize(("parts", "survivors"), [(0, ()), (2, ()), (0, (1,))])
