@@ -13,7 +13,6 @@ and durability guarantee. Start reading at ``__main__``.
 
 The other modules are separate programs (``python -m bench.NAME``):
 
-- ``busy_ranges``: the duration of contending transactions in distant shards, in the simulator.
 - ``first_minutes``: cluster startup time, and the latency of a blocking put.
 - ``fleet``: the cost of many idle watchers, in-memory replicas and registrations, beside etcd.
 - ``full_logs``: the time that a host takes to start with full logs.

@@ -1,5 +1,7 @@
 """The tables of docs/performance.md come from saved results."""
 
+import re
+
 import attrs
 import pytest
 
@@ -37,7 +39,9 @@ def test_the_committed_page_shows_exactly_the_saved_results():
     text = publish.PAGE.read_text(encoding="utf-8")
     assert publish.with_tables(text, publish.RESULTS) == text, "run `python -m bench.publish`"
     assert sorted(publish.GENERATED.findall(text)) == sorted(path.stem for path in publish.RESULTS.iterdir())
-    assert "\n|" not in publish.GENERATED.sub("", text), "a benchmark must save this table"
+    summary, _, details = publish.GENERATED.sub("", text).partition("## Method")
+    assert not re.search(r"\d", summary.replace("sqlite3", "")), "each figure appears once, in its own table"
+    assert "\n|" not in details, "a benchmark must save this table"
 
 
 @pytest.mark.parametrize(
