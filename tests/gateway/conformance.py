@@ -96,13 +96,13 @@ def test_promtool_fires_each_alert_for_its_own_fault_only(tmp_path: Path) -> Non
     healthy["shardraft_gateway_revocation_list_timestamp_seconds{}"] = "5x40"
     healthy |= {"shardraft_state_limit_bytes{}": "100x40", "shardraft_uptime_seconds{}": "200000x40"}
     healthy |= {"shardraft_disk_data_bytes{}": "20e9x40", "shardraft_disk_size_bytes{}": "100e9x40"}
-    healthy |= {"shardraft_shards{}": "8x40", "shardraft_tree_tier{}": "0x40"}
+    healthy |= {"shardraft_shards{}": "8x40", "shardraft_state_quota_bytes{}": "60x40"}
     healthy |= {f"shardraft_{name}_max{{}}": "100x40" for name in ("connections", "watch_bytes", "requests_in_flight")}
     healthy |= {"shardraft_timer_delay_seconds{}": "0.04x40", "shardraft_overload_refused_percent{}": "60x40"}
     healthy |= {"shardraft_recent_sync_seconds{}": "0.2x40", "shardraft_disk_slow{}": "0x40"}
     faults = [*ALERTS.items(), ("SlowDisk", ("shardraft_disk_slow{}", "0x40", "1x40"))]
     faults += [("DiskNearLimit", ("shardraft_disk_data_bytes{}", "20e9x40", "26e9x40"))]
-    faults += [("StateNearQuota", ("shardraft_tree_tier{}", "0x40", "1x40"))]
+    faults += [("StateNearQuota", ("shardraft_state_limit_bytes{}", "100x40", "100 stale"))]  # As an earlier version.
     faults += [("LimitReached", (f"shardraft_{name}_refusing{{}}", "0x40", "1x40")) for name in ("watches", "requests")]
     tests = []
     for name, (metric, _, failing) in faults:
