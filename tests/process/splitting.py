@@ -149,16 +149,17 @@ async def run(cluster, operator):
 
 
 def test_one_shard_on_three_hosts_grows_to_sixteen_on_five(tmp_path, monkeypatch):
-    changes_by_tier, answered = Counter(), Poller.answered
+    changes_by_tier, received = Counter(), Poller._received
 
-    def count_changes(polling, attempt, link, reply, now_us):
-        changes_by_tier[link.tier] += sum(len(page.keys) for page in reply.shards)
-        answered(polling, attempt, link, reply, now_us)
+    def count_changes(poller, attempt, cursor, page, link, now_us):
+        changes_by_tier[link.tier] += len(page.keys)
+        received(poller, attempt, cursor, page, link, now_us)
 
-    monkeypatch.setattr(Poller, "answered", count_changes)
+    monkeypatch.setattr(Poller, "_received", count_changes)
     began = time.monotonic()
     with process_cluster(tmp_path, shards=1, learners={101: (1, 2, 3), 201: (101,)}, limits=CONFIG) as cluster:
         shards, writes = trio.run(run, cluster, Operator(cluster, None))
     print(f"{shards} shards and {writes:,} writes after {time.monotonic() - began:.0f} s")
     print(f"changes that the watch received, by tier: {dict(changes_by_tier)}")
+    assert changes_by_tier.total() >= writes
     assert 2 * changes_by_tier[2] > writes
