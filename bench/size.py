@@ -6,7 +6,7 @@ space per million keys. The final table omits each round whose disk reads contra
 machine reclaims idle page cache.
 
 The steps ``used`` and ``queue`` (``used_store``) each start an empty host for each ``--partitioning``, and ignore
-``--keys``. ``queue`` runs only if ``--steps`` names it.
+``--keys``. They run only if ``--steps`` names them.
 """
 
 from __future__ import annotations
@@ -313,8 +313,8 @@ def main() -> None:
         "--steps",
         nargs="+",
         choices=STEPS + USED_STEPS,
-        default=[*STEPS, "used"],
-        help="default: all but queue; load runs if needed",
+        default=[*STEPS],
+        help="default: all but used and queue; load runs if needed",
     )
     parser.add_argument(
         "--partitioning", nargs="+", choices=("hash", "range"), default=["hash", "range"], help="for used and queue"

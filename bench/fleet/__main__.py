@@ -137,7 +137,9 @@ def main(arguments: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser(
         prog="python -m bench.fleet", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--only", nargs="+", choices=TABLES, default=list(TABLES), help="measure only these tables")
+    parser.add_argument(
+        "--only", nargs="+", choices=TABLES, default=["fleet", "fleet-learners"], help="default: all but fleet-layouts"
+    )
     parser.add_argument("--earlier", metavar="PYTHON", help="also measure the shardraft that this interpreter imports")
     parser.add_argument("--watchers", type=int, default=500, help="also the number of registrations (default: 500)")
     parser.add_argument("--replicas", type=int, default=100, help="the number of in-memory replicas (default: 100)")
