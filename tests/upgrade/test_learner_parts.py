@@ -74,7 +74,7 @@ def test_reads_and_stale_backups_are_complete_or_fail(tmp_path, released):
         assert back_up("incomplete") != 0
         assert not (tmp_path / "incomplete").exists()
         parts[0].kill()
-        knows_parts = (released / "shardraft/server/learner_parts.py").exists()
+        knows_parts = (released / "shardraft/shards/parts.py").exists()
         rolled_back = ServerProcess(*learner, *(["--part=1/2"] if knows_parts else []))
         rolled_back.source_tree = released
         stack.callback(rolled_back.destroy)
