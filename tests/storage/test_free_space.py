@@ -133,9 +133,8 @@ def test_deleting_a_small_part_lets_puts_resume_until_the_file_grows_again(accep
     assert not accepts_puts(50_000, 45_000, 115)
     assert not accepts_puts(50_000, 44_937, 115)
     assert accepts_puts(50_000, 44_936, 115)
-    grown_mib = 50_000 + FILE_GROWTH_BYTES_MAX // MIB
-    assert accepts_puts(grown_mib, 44_936, 114)
-    assert not accepts_puts(grown_mib + 1, 44_936, 113), "the new pages are scattered too"
+    assert accepts_puts(50_001, 44_936, 114), f"the file may grow by {FILE_GROWTH_BYTES_MAX:,} bytes"
+    assert not accepts_puts(50_002, 44_936, 113), "the new pages are scattered too"
 
 
 @pytest.mark.parametrize("history", [[(776, 500, 238), (906, 540, 98)], [(776, 9, 238), (906, 20, 98)]])
