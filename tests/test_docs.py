@@ -288,6 +288,7 @@ def process(arguments: list[str], log: Path) -> Iterator[subprocess.Popen[bytes]
         assert running.wait(30) == 0, log.read_text()
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_the_documented_commands_start_three_hosts_and_two_learners_and_replace_a_host(tmp_path: Path) -> None:
     machines = Machines(tmp_path, iter(reserve_port, None))
@@ -444,6 +445,7 @@ def test_the_counter_example_counts(cluster: DevCluster) -> None:
     assert ran.stdout.startswith("200 increments in ")
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_reads_spread_as_learners_join() -> None:
     ran = subprocess.run(

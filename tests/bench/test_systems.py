@@ -84,6 +84,7 @@ print(time.monotonic() - begun)
 """
 
 
+@pytest.mark.nightly
 @pytest.mark.skipif(shutil.which("cc") is None, reason="the slower disk is made by a C compiler")
 @pytest.mark.parametrize(
     ("flags", "call", "is_slow"),

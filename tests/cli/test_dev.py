@@ -49,6 +49,7 @@ def test_the_ready_file_names_every_process_of_the_cluster(tmp_path: Path) -> No
         assert cluster.output.read_text().endswith("SIGINT: stopping the cluster\nstopped\n")
 
 
+@pytest.mark.nightly
 def test_fresh_makes_another_cluster_and_deletes_only_the_old_one(tmp_path: Path) -> None:
     with dev_cluster(tmp_path, *ALONE) as cluster, open_router(cluster.endpoints) as router:
         router.put(b"old", b"")
@@ -112,6 +113,7 @@ def test_with_no_restart_a_dead_host_stays_dead(tmp_path: Path) -> None:
         assert cluster.stop() == 0
 
 
+@pytest.mark.nightly
 def test_no_process_survives_a_killed_supervisor_and_the_next_one_waits_for_them(tmp_path: Path) -> None:
     with dev_cluster(tmp_path, *ALONE) as cluster:
         pids = cluster.pids
@@ -146,6 +148,7 @@ def test_a_port_in_use_is_reported_before_anything_starts(tmp_path: Path) -> Non
     assert list(tmp_path.iterdir()) == [], "the next start may choose another port"
 
 
+@pytest.mark.nightly
 def test_a_cluster_on_random_ports_moves_to_a_requested_port_with_its_data(tmp_path: Path) -> None:
     layout = ("--shards", "2", "--learners", "1", "--no-http")
     with dev_cluster(tmp_path, *layout) as cluster:
@@ -178,6 +181,7 @@ def test_dev_exits_with_the_error_of_a_host_that_cannot_start(tmp_path: Path) ->
     assert list(foreign.parent.iterdir()) == [foreign], "it leaves what it found, and nothing else"
 
 
+@pytest.mark.nightly
 def test_commands_find_the_dev_cluster_in_the_default_directory(tmp_path: Path) -> None:
     environment = {name: value for name, value in os.environ.items() if name != "SHARDRAFT_ENDPOINT"}
     environment["XDG_DATA_HOME"] = str(tmp_path)

@@ -74,6 +74,7 @@ def member(cluster: DevCluster, *arguments: str) -> dict[str, Any]:
     return value
 
 
+@pytest.mark.nightly
 def test_hosts_are_added_made_leader_removed_and_replaced(cluster: DevCluster, newcomers: list[Newcomer]) -> None:
     fourth = newcomers[0]
     out(cluster.shardraft("put", "life/a", "before"))
@@ -119,6 +120,7 @@ async def add_unseen(cluster: DevCluster, host: int) -> dict[int, str]:
         return await router.admin.addresses()
 
 
+@pytest.mark.nightly
 def test_an_invalid_membership_change_is_refused_with_a_reason(cluster: DevCluster) -> None:
     def last_line(code: int, *arguments: str) -> str:
         ran = cluster.shardraft("member", *arguments)

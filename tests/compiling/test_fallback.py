@@ -44,6 +44,7 @@ def build_wheel(**variables):
     return subprocess.run(command, env=os.environ | variables, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.skipif(not Path(sysconfig.get_path("include"), "Python.h").exists(), reason="needs Python's C headers")
 def test_a_failed_compilation_gives_a_plain_wheel_that_records_the_reason(project, tmp_path):

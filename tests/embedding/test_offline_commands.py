@@ -16,6 +16,7 @@ def python(folder, arguments, before=""):
     return subprocess.run(command, shell=True, cwd=folder, capture_output=True, text=True, timeout=120, check=False)
 
 
+@pytest.mark.nightly
 def test_a_local_store_is_shrunk_verified_and_restored_by_its_path(tmp_path):
     with open_local(tmp_path / "shop") as store:
         store.put("key", b"value")

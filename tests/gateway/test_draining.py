@@ -36,6 +36,7 @@ def serving(command, drain_seconds, cluster, directory):
         yield process, call
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("command", COMMANDS)
 def test_a_draining_gateway_fails_its_probe_and_serves_until_a_second_interrupt(command, cluster, tmp_path):
@@ -50,6 +51,7 @@ def test_a_draining_gateway_fails_its_probe_and_serves_until_a_second_interrupt(
         eventually(lambda: status_of(call, "/healthz") is None)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("command", COMMANDS)
 def test_a_gateway_stops_after_its_drain(command, cluster, tmp_path):

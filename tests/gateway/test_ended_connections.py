@@ -83,6 +83,7 @@ def use_and_end(caller, context, random):
     return connection
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("has_tls", [False, True])
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(1, 20))])

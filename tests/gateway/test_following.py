@@ -235,6 +235,7 @@ def test_a_recovery_starts_a_new_listing_in_an_open_stream_and_for_an_earlier_id
         assert listing_of(call, following("config/"), LATER_LISTING, last_event_id=position)[0] == {"config/after": "1"}
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_an_id_from_before_a_restore_starts_a_new_listing(tmp_path: Path) -> None:
     backup, restored = tmp_path / "backup", tmp_path / "restored"

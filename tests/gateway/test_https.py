@@ -175,6 +175,7 @@ def test_unsafe_or_incomplete_options_are_refused(secured, own, tmp_path):
     HttpAccess(file, False, file, file).check(outside, has_tls=False, has_plain_tunnel=False)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["gateway", "host", "learner"])
 def test_each_command_serves_access_tokens_over_https(secured, own, tmp_path, kind):

@@ -15,6 +15,7 @@ from tests.gateway.calling import served
 from tests.sim.cluster import Cluster
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("silent", [3, 101])
 def test_a_gateway_stays_ready_and_reports_a_hung_process_until_it_resumes(silent):

@@ -16,6 +16,7 @@ from tests.upgrade import released
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("commit", [None, *[commit for commit, level in released.LEVELS.items() if level == 2]])
 def test_a_quorum_is_reported_lost_only_once_the_reachable_host_has_lost_it(commit, tmp_path, capsys, monkeypatch):
     if commit is not None:  # Hosts of version 0.2.0 do not report their links.

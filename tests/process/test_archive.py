@@ -45,6 +45,7 @@ def once(hosts, folder, *options):
     return run("archive", folder, "--once", *options, *options_for(hosts))
 
 
+@pytest.mark.nightly
 def test_it_resumes_after_a_kill_and_a_full_disk_and_stops_gracefully(hosts, router, tmp_path):
     audited = hosts.log_of(1).count("action=archive")
     with RunningArchiver(hosts, tmp_path, stderr=subprocess.PIPE, text=True) as archiver:

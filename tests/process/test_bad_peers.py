@@ -114,6 +114,7 @@ def test_an_entry_with_a_wrong_checksum_closes_the_connection(impostor: Impostor
     impostor.send_until_logged(attacked, damaged, "connection-refused", code="invalid_argument")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "said",
     [b"\xde\xad\xbe\xef" * 1000, b"\x00\x00\x00\x00\xff\xff\xff\x1f", encode_request(write(batch([KEY], [b""])))],
@@ -133,6 +134,7 @@ def child(attacked: ProcessCluster) -> Iterator[WireClient]:
         yield client
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "said",
     [

@@ -14,6 +14,7 @@ pytestmark = pytest.mark.slow
 WORKERS, SEATS = 32, 100
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("prefix", ["seats/", "{seats}/"])
 def test_exactly_the_available_seats_are_booked(tmp_path, prefix):
     acknowledged = []

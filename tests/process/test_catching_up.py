@@ -29,6 +29,7 @@ def wait_until_compacted(cluster: ProcessCluster, load: Workload, source: int, b
     load.wait_for_more()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("behind", ["a follower", "a learner", "a learner of tier 2"])
 def test_a_process_that_missed_compacted_entries_gets_a_snapshot(tmp_path: Path, behind: str) -> None:
     learners = {"a follower": {}, "a learner": {101: (1,)}, "a learner of tier 2": {101: (1,), 201: (101,)}}[behind]

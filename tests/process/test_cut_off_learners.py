@@ -161,6 +161,7 @@ with_each_driver = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.nightly
 @with_each_driver
 def test_a_new_router_prefers_even_a_slow_host_to_stranded_learners(restored, read, caplog, monkeypatch):
     monkeypatch.setattr(cluster_choice, "STRANDED_WAIT_US_MAX", 60_000_000)

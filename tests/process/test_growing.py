@@ -87,6 +87,7 @@ def reading_back(cluster: ProcessCluster) -> Iterator[None]:
     print(result)
 
 
+@pytest.mark.nightly
 def test_three_hosts_grow_to_five_and_shrink_to_three(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with process_cluster(tmp_path, shards=8, limits=QUICK) as cluster, reading_back(cluster):
         operator, processes = Operator(cluster, capsys), cluster.processes
@@ -112,6 +113,7 @@ def test_three_hosts_grow_to_five_and_shrink_to_three(tmp_path: Path, capsys: py
         operator.wait_for_balance((3, 4, 5))
 
 
+@pytest.mark.nightly
 def test_placement_commands_succeed_or_fail_with_a_clear_message(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -8,6 +8,7 @@ from shardraft.testing import cluster
 from tests.process.test_watching_examples import EXAMPLES, SECONDS_MAX, running
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_players_are_listed_and_ranked_by_their_current_scores() -> None:
     def lines(*arguments: str) -> list[str]:

@@ -13,6 +13,7 @@ from tests.process.test_one_name import started
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("shares_parent", [True, False])
 def test_health_names_a_learner_that_has_the_id_of_a_part(tmp_path, capfd, shares_parent):
     first, part, other, middle = (f"127.0.0.1:{port}" for port in reserve_ports(4))

@@ -61,6 +61,7 @@ def test_one_address_leads_to_all_data_after_a_restart_without_the_voters(tmp_pa
         assert main.run(["backup", "--stale", str(tmp_path / "backup"), f"--endpoint={second}"]) == 0
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("down", "directory", "options"), [(101, ".", ["--http-processes=2"]), (1101, "learner-1101", [])]
 )

@@ -9,6 +9,7 @@ from tests.process.cluster import ProcessCluster
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("quota", "value_bytes"), [(20_000_000, 2100), (2 * LEARNER_RESERVE_BYTES, 100_000)])
 def test_a_learner_pauses_within_its_quota_and_resumes_once_that_is_raised(tmp_path, request, quota, value_bytes):
     cluster = ProcessCluster(tmp_path, hosts=1, learners={101: [1]})

@@ -158,6 +158,7 @@ def test_hosts_shows_the_true_addresses_after_one_founder_got_the_final_list_too
     cluster.assert_serves()
 
 
+@pytest.mark.nightly
 def test_a_grown_cluster_moves_swaps_addresses_and_restarts(cluster):
     eventually(lambda: cluster.command("plan --off") == 0)
     cluster.hosts, cluster.learners = (1, 2, 3, 4, 5), {LEARNER: (4,)}

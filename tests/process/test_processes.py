@@ -111,6 +111,7 @@ def test_a_machine_with_the_id_of_another_is_refused_before_its_sibling_joins(ma
         duplicate.destroy()
 
 
+@pytest.mark.nightly
 def test_the_count_is_lowered_and_raised_again_and_process_0_rejoins_alone(machine, capsys):
     machine.start_with("--processes=4")
     machine.await_voters(1, 1001, 2001, 3001)

@@ -63,6 +63,7 @@ def test_a_service_has_its_configuration_after_all_hosts_and_itself_were_killed(
                 pass
 
 
+@pytest.mark.nightly
 def test_each_job_is_finished_once_although_its_worker_and_the_leader_are_killed() -> None:
     with cluster(hosts=3, shards=1) as hosts:
         run(hosts, "job_queue.py", "submit", *"abcdefgh")

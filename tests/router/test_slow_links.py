@@ -86,6 +86,7 @@ def host() -> Iterator[Host]:
         yield host
 
 
+@pytest.mark.slow
 async def test_a_large_put_passes_a_slow_link_at_the_first_attempt(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     value = os.urandom(1 << 20)
     client = Client(host, monkeypatch)

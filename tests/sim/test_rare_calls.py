@@ -61,6 +61,7 @@ def test_low_limits_refuse_requests_and_divide_reads(expect, missing):
     run_until_none_is_missing(missing, "low limits")
 
 
+@pytest.mark.nightly
 def test_an_overloaded_host_sheds_queued_reads(monkeypatch, missing):
     shed = ReadQueue._shed
 
@@ -75,6 +76,7 @@ def test_an_overloaded_host_sheds_queued_reads(monkeypatch, missing):
     run_until_none_is_missing(missing, "overload")
 
 
+@pytest.mark.nightly
 def test_replies_are_shortened_and_sessions_end_under_queued_batches(expect, missing):
     expect("shortened reply", reply_pacing, "_first_values", lambda reply, rows: rows < len(reply.values))
     expect("ended session", WriteLane, "_session_expired", lambda _, batch, error: "the router ended" in str(error))

@@ -16,6 +16,7 @@ from tests.sim.regression_files import DIRECTORY, load, save
 from tests.sim.soak import Soak, world_of
 
 
+@pytest.mark.nightly
 @pytest.mark.seeds
 @pytest.mark.parametrize("path", sorted(DIRECTORY.glob("*.json")), ids=lambda path: path.stem)
 def test_a_world_that_failed_once_passes(path: Path) -> None:

@@ -34,6 +34,7 @@ def plant(monkeypatch: pytest.MonkeyPatch) -> Plant:
     return planted
 
 
+@pytest.mark.nightly
 @pytest.mark.replaces_code
 @pytest.mark.heavy
 def test_shrinking_leaves_only_the_faults_that_the_failure_needs(plant: Plant) -> None:
