@@ -18,6 +18,15 @@ def test_most_of_the_capacity_is_completed_in_time_at_three_times_the_load(call)
     assert goodput(cluster, flood, 3 * rate) >= 0.7 * rate
 
 
+def test_one_router_completes_counts_although_it_has_far_more_than_it_may_send():
+    """A gateway is such a router. Its queue hides the surplus from the hosts."""
+    cluster = slow_cluster(shards=8, step_us=350, read_us=50)
+    flood = make_flood(cluster, "count", routers=1)
+    flood.offer(1_000, until(cluster, 2.5))  # Ten times the capacity.
+    assert rate_in_time(cluster, flood, 1.5, 1) >= 70
+    assert shed_requests(cluster) > 0
+
+
 def test_hundreds_of_patient_callers_are_never_refused():
     cluster = slow_cluster(shards=3, read_us=100)
     flood = make_flood(cluster, "list")

@@ -7,10 +7,28 @@ different pages, and finish few of them. So all lanes share one backoff, and a p
 from __future__ import annotations
 
 from random import Random
+from typing import Final
 
 from shardraft.errors import ShardraftError
 from shardraft_router.core.calls import Call, PageCall
 from shardraft_router.core.overload import Backoff
+
+EXPIRING_US: Final = 100_000
+"""A first page with less time left is *expiring*. This is far more than a host needs to call a request late."""
+
+
+def postpone_expiring(pages: list[PageCall], now_us: int) -> None:
+    """Move the expiring first pages from the front of a lane's queue to its end.
+
+    In a long queue, each page would otherwise be sent just before its deadline. None would succeed, and the host would
+    end each one too soon to notice its overload. So no refusal would start the backoff.
+    """
+    for position, call in enumerate(pages):
+        if not call.done and (call.continues or call.deadline_us - now_us >= EXPIRING_US):
+            if position:
+                pages += pages[:position]
+                del pages[:position]
+            return
 
 
 class PageStarts:

@@ -35,6 +35,7 @@ from shardraft_router.core.freshness import FOREIGN_TOKEN, UNKNOWN_INDEX, Demand
 from shardraft_router.core.ordered_pages import OrderedPart, shared_request
 from shardraft_router.core.overload import Backoff, read_continues
 from shardraft_router.core.pacing import Pace, Pacing
+from shardraft_router.core.page_starts import postpone_expiring
 from shardraft_router.core.routing.founding import digests_differ
 from shardraft_router.core.routing.links import Link
 from shardraft_router.core.routing.replicas import Replicas
@@ -207,6 +208,8 @@ class ReadLane:
             if self.consistency is Consistency.LINEARIZABLE:
                 self._flush_in_backoff(now_us)
                 return
+        if len(self.pages) > self._exchange.limits.pages_in_flight_max - self._pages_in_flight:
+            postpone_expiring(self.pages, now_us)
         self._send_all(now_us)
 
     def _flush_in_backoff(self, now_us: int) -> None:
