@@ -23,6 +23,7 @@ from shardraft.raft.entry import EntryKind
 from shardraft.requests import Consistency, ReadRequest
 from shardraft.requests.placement import HostReportRequest, PushMapRequest, map_of, map_to_push
 from shardraft.shards.keyspace import Partitioning
+from shardraft.shards.lineage import SMALL_GAP
 from shardraft.shards.marks import MarkKind
 from tests.host.cluster import Cluster, put_batch, write_request
 from tests.host.transacting import batch_of
@@ -243,6 +244,14 @@ def test_each_cancelled_split_doubles_the_wait_up_to_a_limit():
         waits_ms.append(planned.shards()[0].retry_ms)
     assert waits_ms == [2000, 4000, 5000]
     assert leader.host.outbox.counters.splits_cancelled == 3
+
+
+def test_the_epochs_that_a_recovery_skips_are_no_cancelled_split():
+    planned = Planned()
+    host = planned.cluster.leader_of(1).host
+    planned.shards()
+    host.voters[1].machine.epoch += SMALL_GAP
+    assert (planned.shards()[0].retry_ms, host.outbox.counters.splits_cancelled) == (0, 0)
 
 
 def cancel(planned, request):

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from shardraft.host.context import HostContext
+from shardraft.shards.lineage import SMALL_GAP
 from shardraft.types import ShardId
 
 _FIRST_RETRY_POLLS: Final = 4
@@ -51,7 +52,7 @@ class SplitTimers:
                 self._retries.pop(shard, None)
                 for half in (shard, machine.splits.child):
                     self._together_until_us[half] = now_us + 1000 * self._config.split_cooldown_ms
-            elif epoch != machine.epoch:
+            elif epoch < machine.epoch < epoch + SMALL_GAP:  # A larger step comes from a recovery.
                 self._counters.splits_cancelled += 1
                 doubled_ms = 2 * self._retries.get(shard, (0, 0))[0]
                 wait_ms = min(doubled_ms or _FIRST_RETRY_POLLS * self._config.poll_ms, self._config.target_backoff_ms)
