@@ -67,4 +67,4 @@ def test_only_a_different_wheel_gets_another_environment(prod, tmp_path):
 def test_the_first_failure_stops_the_loop_and_the_copy_is_deleted(prod, tmp_path, failing, installed):
     code, installs, calls = roll_out(prod, tmp_path, failing=failing)
     assert (code, len(installs), "c.example" in calls) == (1, installed, False)
-    assert calls.count("rm -r /tmp/copy") == 2
+    assert re.search(r"\nssh b_1.example rm -rf? /tmp/copy\n$", calls)
