@@ -54,6 +54,15 @@ NOT_RUN = {
     "shardraft member replace --host 3 --by 4": "its machines are those of the test about machines",
     "make demo    # a cluster loses a host, and no write": "the demo is run below; make test is what runs this",
 }
+PREPARATIONS = {
+    "shardraft archive rescue --once --base night.backup": """
+        shardraft put customers/7 Ada
+        shardraft backup night.backup
+        shardraft put customers/8 Grace
+        shardraft delete --prefix customers/ --yes
+    """
+}
+"""The accidents that blocks undo. The manual omits them, because a reader in a hurry would paste them too."""
 WITH_A_ROUTER = """
 import asyncio, shardraft_router
 async def main():
@@ -140,7 +149,7 @@ def run(block: Block, cluster: DevCluster, directory: Path) -> subprocess.Comple
 
 def test_every_block_is_run_or_listed_with_a_reason() -> None:
     assert {block.language for block in BLOCKS} == {"sh", "python", "toml", ""}
-    assert set(NOT_RUN) <= {block.first_line for block in BLOCKS}
+    assert {*NOT_RUN, *PREPARATIONS} <= {block.first_line for block in BLOCKS}
 
 
 @pytest.mark.slow
@@ -155,6 +164,8 @@ def test_the_blocks_work_from_top_to_bottom(cluster: DevCluster, tmp_path: Path)
             continue
         if "curl " in block.text and shutil.which("curl") is None:
             continue
+        if block.first_line in PREPARATIONS:
+            run(Block("sh", PREPARATIONS[block.first_line]), cluster, tmp_path)
         ran = run(block, cluster, tmp_path)
         if block.language == "python":
             printed.append(ran.stdout)

@@ -49,6 +49,8 @@ def health_command(can_stop: Selection, as_json: bool, endpoints: tuple[str, ...
       1  degraded: every shard has a quorum, but something needs attention
       3  unavailable: a shard has no leader or no quorum, or cannot be judged from here
 
+    Each finding ends with its code. docs/monitoring.md links each code to a procedure.
+
     With --can-stop the exit code is 0 if every shard of those hosts keeps a quorum of up-to-date voters without all of
     them, and 1 if not or if that is unknown. The check reserves nothing, so stop no other host meanwhile.
     An id names one process. Before you stop a service that has --processes, check machine:ID.
@@ -73,5 +75,5 @@ def _lines_of(health: Health) -> list[str]:
     lines = [health.verdict if stop is None else f"{'safe' if stop.safe else 'not safe'} to stop {hosts}"]
     for finding in (stop or health).findings:
         label = "warning: " if finding.severity == "warning" else ""
-        lines += [f"- {label}{finding.reason}", f"  remedy: {finding.remedy}"]
+        lines += [f"- {label}{finding.reason} [{finding.code}]", f"  remedy: {finding.remedy}"]
     return lines

@@ -18,7 +18,7 @@ from shardraft.cli.tree import tree_as_value
 from shardraft.reporting import EXIT_UNAVAILABLE, counted, size_in_words
 from shardraft.requests import StatusReply
 from shardraft.shards.lineage import NUMBERS_GAP
-from shardraft.types import NO_HOST
+from shardraft.types import NO_HOST, HostId
 
 
 @click.command("status")
@@ -56,6 +56,7 @@ def status_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: f
 
 def as_value(view: ClusterView) -> dict[str, Any]:
     """Return the hosts, shards and learners of ``view`` in the format of ``status --json``."""
+    versions = _versions(view)
     return {
         "hosts": [
             {
@@ -101,12 +102,32 @@ def as_value(view: ClusterView) -> dict[str, Any]:
             for shard in view.shards
         ],
         "learners": [
-            {"id": learner.host, "tier": learner.tier, "parent": learner.parent, "lag_entries": learner.lag_entries}
+            {
+                "id": learner.host,
+                "tier": learner.tier,
+                "parent": learner.parent,
+                "lag_entries": learner.lag_entries,
+                "version": versions.get(learner.host),
+            }
             for learner in view.learners
         ],
         "machine_losses_survived": machine_losses_survived(view),
         "unreachable": view.unreachable_as_value(),
     }
+
+
+def _versions(view: ClusterView) -> dict[HostId, str]:
+    return {reply.host: reply.version for reply in view.processes}
+
+
+def _learner_rows(view: ClusterView) -> list[tuple[str, ...]]:
+    versions = _versions(view)
+    rows: list[tuple[str, ...]] = []
+    for learner in view.learners:
+        lag = "unknown" if learner.lag_entries is None else f"{learner.lag_entries:,}"
+        version = versions.get(learner.host, "unknown")
+        rows.append((str(learner.host), str(learner.tier), str(learner.parent or "none"), lag, version))
+    return rows
 
 
 def _host_rows(view: ClusterView) -> list[tuple[str, ...]]:
@@ -167,11 +188,7 @@ def _print_tables(view: ClusterView) -> None:
     if any(max(shard.commit_index, shard.revision) >= NUMBERS_GAP for shard in view.shards):
         console.print("... marks the last digits of a long number; --json has all of them\n", highlight=False)
     if view.learners:
-        learners = []
-        for learner in view.learners:
-            lag = "unknown" if learner.lag_entries is None else f"{learner.lag_entries:,}"
-            learners.append((str(learner.host), str(learner.tier), str(learner.parent or "none"), lag))
-        print_table(console, ("learner", "tier", "parent", "entries behind"), learners)
+        print_table(console, ("learner", "tier", "parent", "entries behind", "version"), _learner_rows(view))
     for each in view.unreachable:
         # Bypass rich's markup, which would mistake an IPv6 address in brackets for a tag.
         console.print(Text.assemble(("unreachable", "red"), f" {each}"))

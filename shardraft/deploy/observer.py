@@ -152,8 +152,8 @@ class Observer:
         silent = self._silent_peers()
         causes = f" (not reached: {'; '.join(silent)})" if silent else ""
         advice = (
-            f"install all {manifest.founders} original machines, at least {manifest.founders // 2 + 1} of them "
-            f"with --found{causes}"
+            f"for a new cluster, install all {manifest.founders} original machines, "
+            f"at least {manifest.founders // 2 + 1} of them with --found{causes}"
         )
         return Verdict(State.AWAITS_PEERS, advice, is_certain=len(silent) == len(self._peers))
 

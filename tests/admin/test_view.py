@@ -149,7 +149,8 @@ def test_the_json_has_shards_learners_and_unreachable_processes() -> None:
         "staging": [],
         "leaving": [],
     }
-    assert value["learners"][1] == {"id": 201, "tier": 2, "parent": 101, "lag_entries": 0}
+    version = value["hosts"][0]["version"]
+    assert value["learners"][1] == {"id": 201, "tier": 2, "parent": 101, "lag_entries": 0, "version": version}
     assert value["unreachable"] == [{"endpoint": "h:4", "reason": "connection refused"}]
 
 

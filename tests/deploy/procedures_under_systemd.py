@@ -321,14 +321,24 @@ def undo_a_deletion(site):
     assert "Ada" in site.follow("shardraft get customers/7")
 
 
+def reinstall_without_a_cluster(site, number):
+    """Replace a host's machine with a new one while no host runs, as after the loss of all."""
+    for each in HOSTS:
+        site.network[each].run(f"systemctl stop shardraft-host@{each}")
+    uninstall(site.network[number], str(number))
+    rollout = f"sh examples/deploy/rollout.sh dist/shardraft-*.whl prod/10.0.0.{number}"
+    assert "for a new cluster" in site.with_ssh(rollout)
+
+
 def restore(site):
     stopping, restoring, emptying, check = blocks("backup.md", "Restore")
+    reinstall_without_a_cluster(site, 3)
     ticket = ""
     for number in HOSTS:
         site.network.copy("monday.backup", number)
         site.network[number].run(f"id={number}\n{stopping}")
     for number in HOSTS:
-        output = site.network[number].run(f"id={number} processes=1 ticket={ticket}\n{restoring}")
+        output = site.network[number].run(f"id={number} ticket={ticket}\n{restoring}")
         ticket = ticket or re.findall(r"--ticket (\w+)", output)[0]
     moved = re.findall(r"/var/lib/(\S+)\.stranded-1", site.follow(emptying))
     assert set(moved) == {"shardraft/101", "shardraft/102", "shardraft-archive"}
