@@ -20,5 +20,5 @@ for directory; do
     ln -sf $venv/bin/shardraft /opt/shardraft/bin/
     ln -sf /opt/shardraft/bin/shardraft /usr/local/bin/
     /usr/local/bin/shardraft deploy install $copy/$(basename "$directory") $given'" ||
-    { ssh "$address" "rm -rf $copy"; exit 1; }  # If sudo has failed, no trap was set.
+    { code=$?; ssh "$address" "rm -rf $copy" || :; exit $code; }  # If sudo has failed, no trap was set.
 done

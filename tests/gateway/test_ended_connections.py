@@ -86,7 +86,7 @@ def use_and_end(caller, context, random):
 @pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("has_tls", [False, True])
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(1, 20))])
+@pytest.mark.parametrize("seed", range(20))
 def test_nothing_refers_to_a_connection_that_has_ended(cluster, connections, tmp_path, has_tls, seed):
     random, context = Random(seed), None
     gateway = Gateway(cluster.endpoints, limits=IMPATIENT, tunnel=True)

@@ -246,12 +246,16 @@ def test_each_cancelled_split_doubles_the_wait_up_to_a_limit():
     assert leader.host.outbox.counters.splits_cancelled == 3
 
 
-def test_the_epochs_that_a_recovery_skips_are_no_cancelled_split():
+@pytest.mark.parametrize("is_recovered", [False, True])
+def test_skipped_epochs_are_a_cancelled_split_unless_the_shard_was_recovered(is_recovered):
     planned = Planned()
     host = planned.cluster.leader_of(1).host
     planned.shards()
     host.voters[1].machine.epoch += SMALL_GAP
-    assert (planned.shards()[0].retry_ms, host.outbox.counters.splits_cancelled) == (0, 0)
+    if is_recovered:
+        host.voters[1].machine.lineage = (1 << 50).to_bytes(8, "big")
+    assert (planned.shards()[0].retry_ms == 0) == is_recovered
+    assert (host.outbox.counters.splits_cancelled == 0) == is_recovered
 
 
 def cancel(planned, request):

@@ -220,9 +220,9 @@ class PageCall(Call):
     """One page of a scan: up to ``limit`` routing keys in [``start``, ``end``). An empty ``end`` means unbounded."""
 
     __slots__ = (
-        "age_us", "applied_index", "as_of_us", "consistency", "continues", "end", "found_keys", "found_revisions",
-        "found_ttls_ms", "found_values", "keys_only", "limit", "lowest", "next_start", "revision", "shard_end", "start",
-        "tier", "within",
+        "age_us", "applied_index", "as_of_us", "consistency", "continues", "end", "expiring_us", "found_keys",
+        "found_revisions", "found_ttls_ms", "found_values", "keys_only", "limit", "lowest", "next_start", "revision",
+        "shard_end", "start", "tier", "within",
     )  # fmt: skip
 
     def __init__(
@@ -236,6 +236,8 @@ class PageCall(Call):
         self.consistency = consistency
         self.continues = True
         """False for the first page of a scan, which an overloaded host may refuse."""
+        self.expiring_us = NEVER_US
+        """If the page has waited in a full lane, the time after which later pages go first. See ``page_starts``."""
         self.found_keys: Sequence[bytes] = ()
         self.found_values: Sequence[bytes] = ()
         self.found_revisions: Sequence[int] = ()

@@ -10,11 +10,14 @@ from random import Random
 from typing import Final
 
 from shardraft.errors import ShardraftError
+from shardraft.types import NEVER_US
 from shardraft_router.core.calls import Call, PageCall
 from shardraft_router.core.overload import Backoff
 
 EXPIRING_US: Final = 100_000
 """A first page with less time left is *expiring*. This is far more than a host needs to call a request late."""
+_EXPIRING_SHARE: Final = 1 / 5
+"""A page with a short timeout is expiring only for this share of it, so that it first gets its turn."""
 
 
 def postpone_expiring(pages: list[PageCall], now_us: int) -> None:
@@ -23,8 +26,12 @@ def postpone_expiring(pages: list[PageCall], now_us: int) -> None:
     In a long queue, each page would otherwise be sent just before its deadline. None would succeed, and the host would
     end each one too soon to notice its overload. So no refusal would start the backoff.
     """
+    for call in reversed(pages):  # The new pages are at the end.
+        if call.expiring_us != NEVER_US:
+            break
+        call.expiring_us = call.deadline_us - min(EXPIRING_US, int((call.deadline_us - now_us) * _EXPIRING_SHARE))
     for position, call in enumerate(pages):
-        if not call.done and (call.continues or call.deadline_us - now_us >= EXPIRING_US):
+        if not call.done and (call.continues or now_us <= call.expiring_us):
             if position:
                 pages += pages[:position]
                 del pages[:position]

@@ -8,7 +8,6 @@ from __future__ import annotations
 from typing import Final
 
 from shardraft.host.context import HostContext
-from shardraft.shards.lineage import SMALL_GAP
 from shardraft.types import ShardId
 
 _FIRST_RETRY_POLLS: Final = 4
@@ -28,8 +27,8 @@ class SplitTimers:
         self._counters = context.outbox.counters
         self._config = context.config.planner
         self._voters = context.voters
-        self._seen: dict[ShardId, tuple[int, bytes]] = {}
-        """Each replica's epoch and the end of its key range, at the previous report."""
+        self._seen: dict[ShardId, tuple[int, bytes, bytes]] = {}
+        """Each replica's epoch, the end of its key range and its lineage, at the previous report."""
         self._together_until_us: dict[ShardId, int] = {}
         """Until when the planner keeps each half of a split on the same hosts as the other half."""
         self._retries: dict[ShardId, tuple[int, int]] = {}
@@ -45,14 +44,14 @@ class SplitTimers:
             machine = voter.machine
             if voter.awaits_split_state:
                 continue
-            self._seen[shard] = machine.epoch, machine.key_range.end
-            epoch, end = before.get(shard, self._seen[shard])
+            self._seen[shard] = machine.epoch, machine.key_range.end, machine.lineage
+            epoch, end, lineage = before.get(shard, self._seen[shard])
             if end != machine.key_range.end:
                 has_split = True
                 self._retries.pop(shard, None)
                 for half in (shard, machine.splits.child):
                     self._together_until_us[half] = now_us + 1000 * self._config.split_cooldown_ms
-            elif epoch < machine.epoch < epoch + SMALL_GAP:  # A larger step comes from a recovery.
+            elif epoch != machine.epoch and lineage == machine.lineage:  # A recovery advances the epoch too.
                 self._counters.splits_cancelled += 1
                 doubled_ms = 2 * self._retries.get(shard, (0, 0))[0]
                 wait_ms = min(doubled_ms or _FIRST_RETRY_POLLS * self._config.poll_ms, self._config.target_backoff_ms)
