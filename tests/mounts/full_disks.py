@@ -179,7 +179,8 @@ def test_a_host_and_a_learner_with_smaller_disks_pause_until_space_is_added(stac
     for host in (3, 101):
         disks[host].grow(disk_mib(cluster, 1) - disk_mib(cluster, host))
     cleared(findings, "disk-space")
-    cluster.wait_until_ready(within_seconds=3 * SECONDS_MAX)  # The learner may copy more than 1 GiB of snapshots.
+    # The host and the learner may each copy more than 1 GiB of snapshots, at a few MB a second on a busy machine.
+    cluster.wait_until_ready(within_seconds=15 * SECONDS_MAX)
     cluster.processes[1].kill()
     runaway.check_kept()
 
