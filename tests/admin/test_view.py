@@ -154,6 +154,13 @@ def test_the_json_has_shards_learners_and_unreachable_processes() -> None:
     assert value["unreachable"] == [{"endpoint": "h:4", "reason": "connection refused"}]
 
 
+def test_the_table_shows_the_version_of_each_learner(capsys) -> None:
+    _print_tables(view_of(replaced(attrs.evolve(HEALTHY[-1], version="0.2.0"))))
+    rows = [line.split() for line in capsys.readouterr().out.splitlines()]
+    assert ["101", "1", "1", "0", "0.1.0"] in rows
+    assert ["201", "2", "101", "0", "0.2.0"] in rows
+
+
 def change(*statuses: ShardStatus) -> str:
     return change_of(view_of([process(host, each) for host, each in enumerate(statuses, start=1)]).shards[0])
 

@@ -330,15 +330,18 @@ def reinstall_without_a_cluster(site, number):
     assert "for a new cluster" in site.with_ssh(rollout)
 
 
-def restore(site):
+def restore(site, machines):
+    """Restore the hosts in ``machines``, which maps the id of each current host to the number of its machine."""
     stopping, restoring, emptying, check = blocks("backup.md", "Restore")
-    reinstall_without_a_cluster(site, 3)
+    if set(machines) != set(HOSTS):
+        peers = " ".join(f"--peer {host}=10.0.0.{number}:7400" for host, number in machines.items())
+        restoring = restoring.replace("monday.backup", f"monday.backup {peers}")
     ticket = ""
-    for number in HOSTS:
+    for host, number in machines.items():
         site.network.copy("monday.backup", number)
-        site.network[number].run(f"id={number}\n{stopping}")
-    for number in HOSTS:
-        output = site.network[number].run(f"id={number} ticket={ticket}\n{restoring}")
+        site.network[number].run(f"id={host}\n{stopping}")
+    for host, number in machines.items():
+        output = site.network[number].run(f"id={host} ticket={ticket}\n{restoring}")
         ticket = ticket or re.findall(r"--ticket (\w+)", output)[0]
     moved = re.findall(r"/var/lib/(\S+)\.stranded-1", site.follow(emptying))
     assert set(moved) == {"shardraft/101", "shardraft/102", "shardraft-archive"}
@@ -354,18 +357,20 @@ def test_a_deletion_is_undone_and_a_backup_is_restored_with_learners_and_an_arch
     site.follow("shardraft put junk/1 value\n", *fenced_lines("backup.md", "shardraft backup monday"))
     site.follow(emptying)
     assert "junk/1" not in site.follow("shardraft scan junk/")
-    restore(site)
+    reinstall_without_a_cluster(site, 3)
+    restore(site, {host: host for host in HOSTS})
     assert "value" in site.follow("shardraft get junk/1")
     site.follow(declaring)
     assert set(re.findall(r"\b10\d\b", site.follow("shardraft expect"))) == {"101"}
 
 
-def test_a_cluster_that_has_lost_two_machines_is_recovered_with_learners_and_an_archiver(site):
+def test_a_cluster_that_has_lost_two_machines_is_recovered_and_then_restored_from_an_earlier_backup(site):
     plan, recovery, replacing, check = blocks("recovery.md", "A majority is lost")
     found_with_two_learners(site)
     add_archiver(site)
     site.follow("shardraft put lasting value")
     site.await_success("shardraft get lasting --stale")  # A learner answers, so a survivor has the write.
+    site.follow(*fenced_lines("backup.md", "shardraft backup monday"))
     site.boot_with_wheel(6, 7)
     for number in (2, 3):
         site.network[number].run(f"systemctl kill --signal KILL shardraft-host@{number}; systemctl stop 'shardraft-*'")
@@ -373,4 +378,9 @@ def test_a_cluster_that_has_lost_two_machines_is_recovered_with_learners_and_an_
     site.follow(recovery, replacing)
     await_three_voters(site, {1, 4, 5})
     site.follow(check)
+    assert "value" in site.follow("shardraft get lasting")
+
+    site.follow("shardraft put lasting later")
+    restore(site, {1: 1, 4: 6, 5: 7})
+    await_three_voters(site, {1, 4, 5})
     assert "value" in site.follow("shardraft get lasting")

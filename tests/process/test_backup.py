@@ -203,6 +203,7 @@ def test_each_shard_is_untouched_or_recovered_from_a_survivor_or_a_backup(tmp_pa
         assert [(each["shard"], each["source"]) for each in done] == [(1, "the backup"), (3, "host 4")]
         state = state_of(router.admin.survey())
         assert [host for host in state.hosts if state.is_dead(host)] == [1, 2, 3], "the planner must not wait for them"
+        assert "split-cancelled" not in [finding.code for finding in router.admin.health().findings]
         assert contents(hosts) == {key: value if shard_of[key] == 1 else b"newer" for key, value in ITEMS.items()}
         for shard, key in {shard: key for key, shard in shard_of.items()}.items():
             assert (router.put(key, b"by the client of before") > NUMBERS_GAP) == (shard != 2)
