@@ -70,9 +70,13 @@ class LevelLinks:
 
     def connected(self, one: Process, other: Process) -> None:
         """Exchange notices between two voter hosts that have just connected, before any other message."""
-        for source, target in ((one, other), (other, one)):
-            self._delivered.pop((source.node, target.node, target.boot), None)
-            self._receive_notice(source.node, target, self._announced[source.node])
+        self.reconnected(one, other)
+        self.reconnected(other, one)
+
+    def reconnected(self, source: Process, target: Process) -> None:
+        """Send the notice of ``source`` on its new connection, because ``target`` has discarded the previous one."""
+        self._delivered.pop((source.node, target.node, target.boot), None)
+        self._receive_notice(source.node, target, self._announced[source.node])
 
     def linked(self, link: TreeEdge) -> None:
         """Send the parent's notice on a new link to a child."""

@@ -64,6 +64,8 @@ class PeerLinks:
         self.are_compatible: Callable[[Process, Process], bool] = lambda one, other: True
         """Returns whether the versions of two hosts are compatible, so that they may connect."""
         self.on_connected: Callable[[Process, Process], None] = lambda one, other: None
+        self.on_reconnected: Callable[[Process, Process], None] = lambda source, target: None
+        """Called when a new connection from ``source`` has replaced the one that ``target`` had."""
         self.hosts_without_directory: set[HostId] = set()
         """The hosts that neither send nor accept updates of the directory, as if they were of an earlier version."""
         self._swallowed: dict[Direction, _Swallowed] = {}
@@ -94,7 +96,7 @@ class PeerLinks:
         for source, target in [each for each in directions if each in self.half_open]:
             del self.half_open[source, target]
             if self.are_connected(source, target):
-                self._notify_connected(target, source)
+                self._reconnect(source, target)
 
     def swallow(self, source: HostId, target: HostId) -> bool:
         """Silently discard the frames from ``source`` to ``target`` until ``source`` reconnects.
@@ -116,7 +118,7 @@ class PeerLinks:
             return
         del self._swallowed[source, target]
         if self._network.reaches_both_ways(source, target):
-            self._notify_connected(target, source)
+            self._reconnect(source, target)
         else:
             self._set_down(source, target)
 
@@ -178,7 +180,11 @@ class PeerLinks:
         changed, self.hosts_without_directory = hosts ^ self.hosts_without_directory, hosts
         for host, peer in sorted(self._up):
             if (host in changed or peer in changed) and (peer, host) not in self.half_open:
-                self._notify_connected(host, peer)
+                self._reconnect(peer, host)
+
+    def _reconnect(self, source: HostId, target: HostId) -> None:
+        self._notify_connected(target, source)
+        self.on_reconnected(self._voters[source], self._voters[target])
 
     def _notify_connected(self, host: HostId, peer: HostId) -> None:
         self._voters[host].take(PeerConnected, peer, self.hosts_without_directory.isdisjoint((host, peer)))

@@ -42,7 +42,7 @@ from shardraft.sim.store import SimStore
 from shardraft.sim.turn_cost import steps_of
 from shardraft.types import HostId, ShardId
 
-_TURN_DELAY_US: Final = (20, 400)
+TURN_DELAY_US: Final = (20, 400)
 """The delay from the first event to the turn that handles it. Events that arrive meanwhile join the same turn."""
 _TURN_CPU_US: Final = 200
 """The CPU time that is reported for a turn. A loop that never sleeps then uses about a whole core."""
@@ -149,7 +149,7 @@ class Process:
         """The open connections by number, as (stream, this process's end of the stream)."""
         self._agenda = agenda
         self._random = random
-        self._draw_turn_delay_us = make_sampler(random, _TURN_DELAY_US)
+        self._draw_turn_delay_us = make_sampler(random, TURN_DELAY_US)
         self._codec = codec
         self._world = surroundings
         self.turn_events_max = config.limits.turn_events_max

@@ -21,6 +21,7 @@ from shardraft.sim.faults.schedule import Faults
 from shardraft.sim.network import REGION_ROUND_TRIPS_US
 from shardraft.sim.operators.probes import Probes
 from shardraft.sim.options import FULL_SESSIONS, SimulationOptions
+from shardraft.sim.process import TURN_DELAY_US
 from shardraft.sim.report import Report
 from shardraft.sim.scenarios.addresses import AddressChanges
 from shardraft.sim.scenarios.disaster import Disaster
@@ -162,6 +163,8 @@ class Simulation:
             return True  # The workload delayed this client's replies, so hosts did appear silent.
         if self.options.regions and client.core.limits.silence_ms_max * 1000 < 2 * max(REGION_ROUND_TRIPS_US):
             return True
+        if client.core.limits.silence_ms_max * 1000 < self._filling_us():
+            return True
         watchers, config = self.world.watchers, self.world.config
         drift = (1e6 + config.raft.rho_ppm) / (1e6 - config.raft.rho_ppm)
         locks, limits = self.world.locks, client.core.limits
@@ -170,6 +173,14 @@ class Simulation:
             return limits.watch_hold_ms * (drift - 1) >= limits.silence_ms_max
         held_ms = config.limits.replica_wait_ms_max * drift
         return watchers is not None and client in watchers.clients and client.core.limits.silence_ms_max <= held_ms
+
+    def _filling_us(self) -> int:
+        """Return the longest time for which a request can wait behind those that fill a host's session tables."""
+        if FULL_SESSIONS not in self.world.modes:
+            return 0
+        limits = self.world.config.limits
+        turns = limits.sessions_max * len(self.world.shard_map.shards) // limits.turn_events_max
+        return turns * max(TURN_DELAY_US)
 
     # Healing.
 

@@ -79,7 +79,8 @@ class SessionTables:
     def _send(self, shard: ShardId, batch: Batch) -> None:
         world = self._world
         leader = world.leader_of(shard)
-        if leader is None or leader.host is None or leader.is_paused:
+        # A throttled leader can be paused at every adjustment, and its fillers must still be removed.
+        if leader is None or leader.host is None or (leader.is_paused and self._is_filling):
             return
         sent, now_us = (shard, batch.session), world.agenda.now_us
         if sent in self._sent_us and now_us < self._sent_us[sent] + 1000 * _TIMEOUT_MS:
