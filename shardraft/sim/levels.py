@@ -68,13 +68,8 @@ class LevelLinks:
         assert process.host is not None
         self._announce(process, process.host.levels.notice)
 
-    def connected(self, one: Process, other: Process) -> None:
-        """Exchange notices between two voter hosts that have just connected, before any other message."""
-        self.reconnected(one, other)
-        self.reconnected(other, one)
-
-    def reconnected(self, source: Process, target: Process) -> None:
-        """Send the notice of ``source`` on its new connection, because ``target`` has discarded the previous one."""
+    def connected(self, source: Process, target: Process) -> None:
+        """Send the notice of ``source`` on its new connection to ``target``, before any other message."""
         self._delivered.pop((source.node, target.node, target.boot), None)
         self._receive_notice(source.node, target, self._announced[source.node])
 

@@ -63,9 +63,8 @@ class PeerLinks:
         """Both directions of each link that is up. Used only for membership tests, so its order does not matter."""
         self.are_compatible: Callable[[Process, Process], bool] = lambda one, other: True
         """Returns whether the versions of two hosts are compatible, so that they may connect."""
-        self.on_connected: Callable[[Process, Process], None] = lambda one, other: None
-        self.on_reconnected: Callable[[Process, Process], None] = lambda source, target: None
-        """Called when a new connection from ``source`` has replaced the one that ``target`` had."""
+        self.on_connected: Callable[[Process, Process], None] = lambda source, target: None
+        """Called for each new connection from ``source`` to ``target``, also if it replaces another."""
         self.hosts_without_directory: set[HostId] = set()
         """The hosts that neither send nor accept updates of the directory, as if they were of an earlier version."""
         self._swallowed: dict[Direction, _Swallowed] = {}
@@ -184,7 +183,7 @@ class PeerLinks:
 
     def _reconnect(self, source: HostId, target: HostId) -> None:
         self._notify_connected(target, source)
-        self.on_reconnected(self._voters[source], self._voters[target])
+        self.on_connected(self._voters[source], self._voters[target])
 
     def _notify_connected(self, host: HostId, peer: HostId) -> None:
         self._voters[host].take(PeerConnected, peer, self.hosts_without_directory.isdisjoint((host, peer)))
@@ -204,6 +203,7 @@ class PeerLinks:
             self._notify_connected(one, other)
             self._notify_connected(other, one)
             self.on_connected(self._voters[one], self._voters[other])
+            self.on_connected(self._voters[other], self._voters[one])
 
     def _greet(self, host: HostId, peer: HostId) -> bool:
         """Returns whether ``peer`` accepts the hello of ``host``. A rejected host is passed to ``on_refused``."""

@@ -277,7 +277,6 @@ class World:
         """Give the processes different versions, and make their links follow the feature level protocol."""
         links = self.levels = LevelLinks(self.agenda, self.network, self.processes, self.peers, self.parents)
         self.peers.are_compatible, self.peers.on_connected = links.are_compatible, links.connected
-        self.peers.on_reconnected = links.reconnected
         for link in self.parents.values():
             link.are_compatible, link.on_linked = links.are_compatible, links.linked
         for process in self.processes.values():
