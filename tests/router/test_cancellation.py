@@ -178,6 +178,8 @@ async def test_calls_above_in_flight_max_wait_for_a_slot(server: FakeServer) -> 
             for number in range(7):
                 tasks.start_soon(put, number)
             await server.seen(WriteRequest)
+            if operations_sent(server) < 2:  # The two puts need not share a request.
+                await server.seen(WriteRequest, 2)
             await anyio.wait_all_tasks_blocked()
             assert operations_sent(server) == 2
             server.release()
