@@ -365,6 +365,8 @@ class World:
         self.now_us = 1_000_000
         self.unreachable: set[str] = set()
         self.connected: dict[str, None] = {}
+        self.first_request_ids: dict[str, int] = {}
+        """For each endpoint, the lowest request id that its latest connection can carry."""
         self.wanted: tuple[str, ...] = ()
         self.completed: list[Call] = []
         self.sent: list[tuple[str, ClientRequest]] = []
@@ -457,6 +459,7 @@ class World:
         for endpoint in self.wanted:
             if endpoint not in self.connected and endpoint not in self.unreachable:
                 self.connected[endpoint] = None
+                self.first_request_ids[endpoint] = self.core._exchange.next_request_id
                 self.core.host_connected(endpoint, *self.cluster.host_of(endpoint), self.now_us)
                 moved = True
         return moved

@@ -115,6 +115,13 @@ def test_each_retry_of_a_large_batch_gets_a_longer_timeout() -> None:
 
 def test_retries_of_small_writes_keep_the_normal_silence_timeout() -> None:
     seen = world()
+    seen.holding = False
+
+    def is_dropped(endpoint, request) -> bool:
+        """Only the first request of each connection, which is for the shard map, reaches the host."""
+        return request.request_id > seen.first_request_ids[endpoint]
+
+    seen.lose = is_dropped
     call = seen.put(b"key", seconds=10)
     seen.pass_time(10)
     assert isinstance(call.error, DeadlineExceeded)

@@ -43,6 +43,7 @@ class Session:
     __slots__ = (
         "closed_below",
         "has_unknown_attempt",
+        "is_end_lost",
         "is_retired",
         "may_reopen",
         "next_sequence",
@@ -67,6 +68,8 @@ class Session:
         """An upper bound on the batches that have a lost attempt and no result, and so may still be applied."""
         self.is_retired = False
         """Whether the session takes no new calls, because a copy of the router may share it."""
+        self.is_end_lost = False
+        """Whether the last request to end the retired session got no reply. The shard has probably executed it."""
         self.outstanding: dict[int, int] = {}
         """For each sequence number in ascending order, the number of pieces of that batch that may still be sent.
 

@@ -41,7 +41,7 @@ from shardraft_router.core.pacing import Pacing
 from shardraft_router.core.reads import ReadWave
 from shardraft_router.core.routing.confirmation import confirm_idle_links
 from shardraft_router.core.routing.host_calls import HostAttempt, HostCalls
-from shardraft_router.core.routing.links import Attempt, Link, Links, LinkState
+from shardraft_router.core.routing.links import EXTENDED_US_MAX, Attempt, Link, Links, LinkState
 from shardraft_router.core.routing.maps import MapSource
 from shardraft_router.core.routing.replicas import Replicas
 from shardraft_router.core.tasks import CoreTasks
@@ -557,6 +557,8 @@ class RouterCore:
             attempt, (PollAttempt, LockQuery, ReserveAttempt)
         ):
             link.answered_us = min(attempt.timeout_from_us, now_us)
+        if link.extension_us and now_us < attempt.sent_us + self.limits.silence_ms_max * 500:
+            link.extension_us = 0  # The host has answered within half of the normal timeout.
         unrouted_count = len(self._exchange.unrouted)
         try:
             attempt.answered(link, reply, now_us)
@@ -755,7 +757,10 @@ class RouterCore:
         also be queued behind large replies. While those are arriving, the request is declared lost only once the host
         has answered a request that was transmitted much later.
         """
-        silence_us, unanswered_us = self.limits.silence_ms_max * 1000, self.limits.unanswered_ms_max * 1000
+        if now_us >= link.extended_us + EXTENDED_US_MAX:
+            link.extension_us = 0
+        silence_us = self.limits.silence_ms_max * 1000 + link.extension_us
+        unanswered_us = self.limits.unanswered_ms_max * 1000 + link.extension_us
         for request_id, attempt in list(link.pending.items()):
             if isinstance(attempt, HostAttempt) and attempt.is_long_running:
                 if attempt.check_alive(link, now_us):
@@ -764,7 +769,8 @@ class RouterCore:
                 return
             silent_us = max(attempt.timeout_from_us, link.last_received_us) + silence_us
             if now_us >= silent_us:
-                self._drop(link, now_us, f"it said nothing for {self.limits.silence_ms_max} ms")
+                link.extend_timeouts(silence_us, now_us)
+                self._drop(link, now_us, f"it said nothing for {silence_us // 1000} ms")
                 return
             lost_us = attempt.timeout_from_us + unanswered_us
             if now_us < lost_us and _is_held_by_host(attempt):

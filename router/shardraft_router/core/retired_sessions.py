@@ -24,6 +24,11 @@ UNCLOSED_SESSIONS_MAX: Final = 32
 """After this many, it also opens its sessions separately. That leaves none open, but takes further requests."""
 UNCLOSED_PERIOD_US: Final = 300_000_000
 """The default ``session_idle_ms_min``, after which a full shard evicts an unused session."""
+REPEATED_CLOSINGS_MAX: Final = 2
+"""The most lost requests that are repeated before one batch only to free a session.
+
+Each reconnection retires a session. While the replies are lost, each connection would otherwise carry one more.
+"""
 
 
 class RetiredSessions:
@@ -61,7 +66,13 @@ class RetiredSessions:
 
     def end_before(self, keys: Sequence[bytes], link: Link, now_us: int) -> None:
         """End the sessions whose batches are all settled. The lane writes ``keys`` next."""
-        for session in [each for each in self.waiting if not each.outstanding]:
+        settled = [each for each in self.waiting if not each.outstanding]
+        # A session with an unresolved batch is never postponed, because that batch could apply after the next one.
+        repeated = [each for each in settled if each.is_end_lost and not each.unresolved_batches]
+        postponed = set(repeated[REPEATED_CLOSINGS_MAX:])
+        for session in settled:
+            if session in postponed:
+                continue
             self.waiting.remove(session)
             if session.may_close:
                 self._send(session, session.closing_batch(self._route.epoch), link, now_us)
@@ -76,6 +87,7 @@ class RetiredSessions:
         self._inherited.pop(session, None)
 
     def _send(self, session: Session, last: Batch, link: Link, now_us: int) -> None:
+        session.is_end_lost = False
         request = session_request(last, self._route, self._exchange)
         self._exchange.send(link, EndAttempt(self, session), request, now_us)
 
@@ -95,7 +107,7 @@ def session_request(batch: Batch, route: ShardRoute, exchange: Exchange) -> Writ
 
 
 class EndAttempt:
-    """The last request of a retired session. If it fails, it is repeated before the lane's next batch."""
+    """The last request of a retired session. If it fails, it is repeated before a later batch of the lane."""
 
     def __init__(self, retired: RetiredSessions, session: Session) -> None:
         self.sent_us = self.timeout_from_us = 0
@@ -111,4 +123,5 @@ class EndAttempt:
             self._retired.ended(self._session)
 
     def lost(self, link: Link, now_us: int, reason: ShardraftError) -> None:
+        self._session.is_end_lost = True
         self._retired.waiting.append(self._session)

@@ -35,6 +35,10 @@ ISOLATED_BACK_OFF_US: Final = (10_000_000, 30_000_000)
 """How long a router without calls fails to reach any host before it pauses its attempts, and the longest pause."""
 PAUSE_US: Final = 5_000_000
 """A connection on which nothing has arrived for this long must be confirmed before it carries a write."""
+EXTENSION_US_MAX: Final = 4_500_000
+"""The most that is added to the timeouts of a link. A search for the leader may wait that much longer for the host."""
+EXTENDED_US_MAX: Final = 60_000_000
+"""How long an extension lasts without a prompt reply. A router that only has long polls may never get one."""
 
 
 class Attempt(Protocol):
@@ -93,6 +97,10 @@ class Link:
         """When anything was last received from the host."""
         self.pinged_us = 0
         """When the host was last asked for a sign of life, because a request was waiting and the host was silent."""
+        self.extension_us = 0
+        """The time that is added to the timeouts, because a host that was silent may have been slow, not dead."""
+        self.extended_us = 0
+        """When the silence timeout last expired."""
         self.confirming_id = 0
         """After a pause, the lowest request id whose reply confirms the connection; 0 once it is confirmed.
 
@@ -173,6 +181,14 @@ class Link:
         """Notice a pause that ends now. Call this before sending, and before updating ``last_received_us``."""
         if now_us >= self.last_received_us + PAUSE_US and now_us >= self.paused_us + PAUSE_US:
             self.confirming_id, self.paused_us = next_request_id, now_us
+
+    def extend_timeouts(self, silence_us: int, now_us: int) -> None:
+        """Double the silence timeout, which has expired after ``silence_us``.
+
+        Otherwise each connection to a slow host would repeat the requests that still wait in the host's queue.
+        """
+        self.extension_us = min(self.extension_us + silence_us, EXTENSION_US_MAX)
+        self.extended_us = now_us
 
 
 class Links:
