@@ -8,7 +8,7 @@ from shardraft.requests import WriteRequest
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.retired_sessions import REPEATED_CLOSINGS_MAX
 from shardraft_router.core.routing.links import EXTENDED_US_MAX, EXTENSION_US_MAX
-from tests.router.cluster import FakeCluster, World, at, never
+from tests.router.cluster import FakeCluster, World, at, never, writes
 
 SILENCE = RouterLimits().silence_ms_max / 1000
 STEP = 0.01
@@ -76,6 +76,34 @@ def test_later_calls_to_a_slow_host_are_sent_once(limits) -> None:
     assert len(world.sent) == sent + 10
 
 
+def test_a_host_that_stays_slow_keeps_its_connection() -> None:
+    host = SlowHost(2)
+    world = host.world
+    host.seconds_until_dropped()
+    connection = world.first_request_ids[at(1)]
+    for _ in range(EXTENDED_US_MAX // 2_000_000 + 5):
+        world.read(b"key")
+        host.run(2)
+    assert world.first_request_ids[at(1)] == connection
+
+
+@pytest.mark.parametrize("seconds", range(9, 14))  # Other timers of the router can hide a missing one.
+def test_a_request_that_waits_for_the_disk_gets_its_ping_in_time_when_the_extension_ends(seconds) -> None:
+    host = SlowHost(4)
+    world = host.world
+    world.read(b"key")
+    host.run(seconds)
+    connection = world.first_request_ids[at(1)]
+    world.lose = writes
+    world.put(b"waits for the disk")
+    world.pass_time(SILENCE / 2 - 0.1)
+    world.read(b"prompt")
+    world.pass_time(0.2)  # The router plans its next check with the extension.
+    world.holding = False
+    world.pass_time(3)
+    assert world.first_request_ids[at(1)] == connection
+
+
 def test_the_silence_timeout_doubles_up_to_its_limit() -> None:
     host = SlowHost(60)
     longest = SILENCE + EXTENSION_US_MAX / 1e6
@@ -106,12 +134,37 @@ def test_a_connection_that_breaks_does_not_extend_the_silence_timeout() -> None:
     assert host.seconds_until_dropped() == pytest.approx(SILENCE, abs=2 * STEP)
 
 
+def closings_of(world):
+    return lambda endpoint, request: (
+        isinstance(request, WriteRequest) and not world.cluster.codec.decode_batch(request.payload).kinds
+    )
+
+
+def test_every_session_with_an_abandoned_write_is_closed_before_the_next_write() -> None:
+    world = World(FakeCluster(hosts=1, shards=1)).ready()
+    is_closing, sessions = closings_of(world), REPEATED_CLOSINGS_MAX + 3
+    for _ in range(sessions):
+        world.lose = is_closing
+        world.put(b"opens the session")
+        world.pass_time(0.5)
+        world.lose = writes
+        world.put(b"key", b"abandoned", seconds=0.1)
+        world.pass_time(0.2)
+        world.cut(at(1))
+    abandoned = [request for _, request in world.sent if b"abandoned" in request.payload]
+    assert len(abandoned) == sessions
+
+    world.lose = never
+    world.put(b"key", b"last")
+    world.pass_time(0.5)
+    for request in abandoned:
+        world.cluster.answer(at(1), request)
+    assert (world.cluster.applied[b"last"], world.cluster.applied[b"abandoned"]) == (1, 0)
+
+
 def test_connections_that_keep_breaking_do_not_carry_ever_more_closings() -> None:
     world = World(FakeCluster(hosts=1, shards=1)).ready()
-
-    def is_closing(endpoint, request):
-        return isinstance(request, WriteRequest) and not world.cluster.codec.decode_batch(request.payload).kinds
-
+    is_closing = closings_of(world)
     world.lose, closings = is_closing, []
     for _ in range(20):
         world.sent.clear()

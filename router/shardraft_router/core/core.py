@@ -557,8 +557,8 @@ class RouterCore:
             attempt, (PollAttempt, LockQuery, ReserveAttempt)
         ):
             link.answered_us = min(attempt.timeout_from_us, now_us)
-        if link.extension_us and now_us < attempt.sent_us + self.limits.silence_ms_max * 500:
-            link.extension_us = 0  # The host has answered within half of the normal timeout.
+        if link.extension_us:
+            self._review_extension(link, attempt, now_us)
         unrouted_count = len(self._exchange.unrouted)
         try:
             attempt.answered(link, reply, now_us)
@@ -757,7 +757,7 @@ class RouterCore:
         also be queued behind large replies. While those are arriving, the request is declared lost only once the host
         has answered a request that was transmitted much later.
         """
-        if now_us >= link.extended_us + EXTENDED_US_MAX:
+        if now_us >= link.slow_us + EXTENDED_US_MAX:
             link.extension_us = 0
         silence_us = self.limits.silence_ms_max * 1000 + link.extension_us
         unanswered_us = self.limits.unanswered_ms_max * 1000 + link.extension_us
@@ -794,6 +794,15 @@ class RouterCore:
             del link.pending[request_id]
             self._exchange.release_window(link, request_id, now_us)
             attempt.lost(link, now_us, Unavailable(f"{link.endpoint}: a request went unanswered"))
+
+    def _review_extension(self, link: Link, answered: Attempt, now_us: int) -> None:
+        """End the extension after a prompt reply, and keep it after a late one. A poll's reply may be neither."""
+        prompt_us = self.limits.silence_ms_max * 500
+        if now_us < answered.sent_us + prompt_us:
+            link.extension_us = 0
+            self._exchange.wake_at(now_us)  # The pings of the other requests are now due earlier.
+        elif now_us >= answered.timeout_from_us + prompt_us:
+            link.slow_us = now_us
 
     def _ping_if_quiet(self, link: Link, ping_us: int, now_us: int) -> None:
         """From ``ping_us`` on, ask a silent host once for a sign of life. Its replies may only wait for a slow disk."""

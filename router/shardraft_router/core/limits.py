@@ -61,7 +61,8 @@ class RouterLimits:
     silence_ms_max: int = 1_500
     """A connection is closed if the host sends nothing for this long while a request awaits its reply.
 
-    After half of this time, the router asks the host for a sign of life.
+    After half of this time, the router asks the host for a sign of life. Each expiry doubles the time for that host,
+    until it answers promptly again. That adds at most 4.5 s, here and to ``unanswered_ms_max``.
     """
     unanswered_ms_max: int = 4_000
     """A request is considered lost and is retried if its host replies to others, but not to it, for this long."""

@@ -38,7 +38,7 @@ PAUSE_US: Final = 5_000_000
 EXTENSION_US_MAX: Final = 4_500_000
 """The most that is added to the timeouts of a link. A search for the leader may wait that much longer for the host."""
 EXTENDED_US_MAX: Final = 60_000_000
-"""How long an extension lasts without a prompt reply. A router that only has long polls may never get one."""
+"""How long an extension lasts after ``Link.slow_us``. A router that only has long polls may get no prompt reply."""
 
 
 class Attempt(Protocol):
@@ -99,8 +99,8 @@ class Link:
         """When the host was last asked for a sign of life, because a request was waiting and the host was silent."""
         self.extension_us = 0
         """The time that is added to the timeouts, because a host that was silent may have been slow, not dead."""
-        self.extended_us = 0
-        """When the silence timeout last expired."""
+        self.slow_us = 0
+        """When the silence timeout last expired, or a reply was late during the extension."""
         self.confirming_id = 0
         """After a pause, the lowest request id whose reply confirms the connection; 0 once it is confirmed.
 
@@ -188,7 +188,7 @@ class Link:
         Otherwise each connection to a slow host would repeat the requests that still wait in the host's queue.
         """
         self.extension_us = min(self.extension_us + silence_us, EXTENSION_US_MAX)
-        self.extended_us = now_us
+        self.slow_us = now_us
 
 
 class Links:
