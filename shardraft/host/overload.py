@@ -34,6 +34,11 @@ BACKLOG_MIN: Final = 8
 """Fewer admitted requests count as none. The host must keep working to learn that it has time again."""
 REPORTED_US_MIN: Final = 10_000_000
 """A shorter overload, as after a pause or a burst, raises no warning."""
+RECURRENCE_US: Final = 10_000_000
+"""Overloads that follow each other within this time are reported as one.
+
+A router sends fewer calls for 5 s after a refusal. So a steady surplus can cause a series of short overloads.
+"""
 REPORTED_PERCENT_MIN: Final = 5
 """Without refusals, a lower share of late requests raises no warning. One impatient client could cause them."""
 SHARE_WINDOW_US: Final = 10_000_000
@@ -72,8 +77,7 @@ class Overload:
         self.long_turn_us = 0
         """How long the last turn took; 0 unless that was at least ``LONG_TURN_US_MIN``."""
         self._began_us = 0
-        self._last_shed_us = 0
-        self._last_refused_us = -CALM_US
+        self._last_shed_us = self._last_refused_us = -RECURRENCE_US
         self._window_began_us = 0
         self._window_busy_us = 0
         self._elapsed_us = 0
@@ -122,10 +126,10 @@ class Overload:
         """Record that a request was not answered in time. This begins an overload if the main loop is the cause."""
         if not self._is_busy:
             return
-        if not self.is_overloaded:
-            self.is_overloaded, self._began_us = True, now_us
+        if now_us - self._last_shed_us >= RECURRENCE_US:
+            self._began_us = now_us
             self._share_began_us, self._share_served, self._share_shed = now_us, 0, 0
-        self._last_shed_us = now_us
+        self.is_overloaded, self._last_shed_us = True, now_us
         self._share_shed += 1
 
     def record_shed(self, now_us: int) -> None:
@@ -145,12 +149,11 @@ class Overload:
 
     def counters(self, now_us: int) -> dict[str, int]:
         """Return the figures for the status reply."""
-        is_current = self.is_overloaded and now_us - self._last_shed_us < CALM_US
+        is_current = now_us - self._last_shed_us < RECURRENCE_US
         has_lasted = self._last_shed_us - self._began_us >= REPORTED_US_MIN
         requests = max(self._share_served + self._share_shed, 1)
-        is_notable = (
-            now_us - self._last_refused_us < CALM_US or 100 * self._share_shed >= REPORTED_PERCENT_MIN * requests
-        )
+        has_refused = now_us - self._last_refused_us < RECURRENCE_US
+        is_notable = has_refused or 100 * self._share_shed >= REPORTED_PERCENT_MIN * requests
         return {
             "requests_shed_total": self.shed_total,
             "overloaded": 1 if is_current and has_lasted and is_notable else 0,

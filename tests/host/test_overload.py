@@ -6,10 +6,19 @@ import pytest
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import DeadlineExceeded, Overloaded
 from shardraft.host.events import ConnectionClosed
-from shardraft.host.overload import ABANDONED_US_MIN, BACKLOG_MIN, CALM_US, LONG_TURN_US_MIN, REPORTED_US_MIN, WINDOW_US
+from shardraft.host.overload import (
+    ABANDONED_US_MIN,
+    BACKLOG_MIN,
+    CALM_US,
+    LONG_TURN_US_MIN,
+    RECURRENCE_US,
+    REPORTED_US_MIN,
+    WINDOW_US,
+)
 from shardraft.host.reads.queue import KEPT_READS
 from shardraft.requests import Consistency, ErrorReply, MapRequest, ReadRequest, ScanRequest, StatusRequest
 from shardraft.requests.locks import LockRequest
+from shardraft_router.core.overload import CALM_US as BACKOFF_US
 from shardraft_router.core.routing.route import LONG_WAIT_MS
 from tests.host.cluster import CLIENT, Cluster, put_batch, write_request
 
@@ -209,6 +218,17 @@ def test_only_a_lasting_overload_is_reported_and_the_report_ends_with_it():
     assert 60 <= counters["overload_refused_percent"] <= 70
     assert counters["requests_shed_total"] == counters["requests_overloaded_total"] > 0
     rig.turns((CALM_US + 2 * WINDOW_US) // TURN_US)
+    assert not rig.overload.is_overloaded
+    rig.turns((RECURRENCE_US - CALM_US) // TURN_US)
     counters = rig.counters()
     assert (counters["overloaded"], counters["overload_refused_percent"]) == (0, 0)
-    assert not rig.overload.is_overloaded
+
+
+@pytest.mark.parametrize(("pause_us", "reports"), [(BACKOFF_US + WINDOW_US, [0, 0, 1, 1]), (RECURRENCE_US, [0] * 4)])
+def test_an_overload_that_returns_whenever_the_routers_end_their_backoff_is_reported(pause_us, reports):
+    rig, seen = Rig(), []
+    for _ in reports:
+        rig.overloaded().turns(pause_us // TURN_US)
+        assert not rig.overload.is_overloaded
+        seen.append(rig.counters()["overloaded"])
+    assert seen == reports
