@@ -127,6 +127,18 @@ def test_the_silence_timeout_is_restored_in_the_end_without_a_prompt_reply() -> 
     assert host.seconds_until_dropped() == pytest.approx(SILENCE, abs=2 * STEP)
 
 
+def test_replies_that_were_expected_to_take_long_do_not_keep_the_extension() -> None:
+    host = SlowHost(0.8, RouterLimits(map_refresh_ms=600_000))
+    world = host.world
+    host.seconds_until_dropped()
+    for _ in range(EXTENDED_US_MAX // 1_000_000 + 3):
+        world.read(b"key")
+        world.settle()
+        world.core.sending_delayed(at(1), world.now_us, world.deadline(0.7))
+        host.run(1)
+    assert host.seconds_until_dropped() == pytest.approx(SILENCE, abs=2 * STEP)
+
+
 def test_a_connection_that_breaks_does_not_extend_the_silence_timeout() -> None:
     host = SlowHost(0.8)
     host.world.cut(at(1))
