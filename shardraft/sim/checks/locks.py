@@ -77,19 +77,29 @@ class LockChecks:
 
     # Locks.
 
-    def record_claim(self, claim: Claim, clock: DriftingClock, deadline_us: int) -> None:
-        """Require that ``claim`` has acquired its lock or failed by ``deadline_us``."""
+    def record_claim(self, claim: Claim, clock: DriftingClock, deadline_us: int, timeout_us: int) -> None:
+        """Require that ``claim`` has acquired its lock or failed by ``deadline_us``.
+
+        Each refused withdrawal adds ``timeout_us``, because the claim must then send another.
+        """
         self.claims.append(claim)
         if deadline_us < NEVER_US:
-            self._agenda.at(clock.world_us(deadline_us) + GRACE_US, self._check_decided, claim)
+            self._agenda.at(
+                clock.world_us(deadline_us) + GRACE_US, self._check_decided, claim, clock, deadline_us, timeout_us
+            )
 
     def record_release(self, claim: Claim, clock: DriftingClock, deadline_us: int) -> None:
         """Require that the release of ``claim`` has ended by ``deadline_us``."""
         self._agenda.at(clock.world_us(deadline_us) + GRACE_US, self._check_released, claim)
 
-    def _check_decided(self, claim: Claim) -> None:
-        if not claim.is_acquired and not claim.is_ended:
+    def _check_decided(self, claim: Claim, clock: DriftingClock, deadline_us: int, timeout_us: int) -> None:
+        if claim.is_acquired or claim.is_ended:
+            return
+        repeats = min(claim.refused_withdrawals, len(self.claims))  # Each needs another claim that has gone.
+        due_us = clock.world_us(deadline_us + repeats * timeout_us) + GRACE_US
+        if self._agenda.now_us >= due_us:
             raise overdue(f"lock {claim.lock!r}: a claim")
+        self._agenda.at(due_us, self._check_decided, claim, clock, deadline_us, timeout_us)
 
     def _check_released(self, claim: Claim) -> None:
         if not claim.is_released:

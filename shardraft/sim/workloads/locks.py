@@ -198,7 +198,7 @@ class LockWorkload:
 
     def _claim(self, client: SimClient, lock: bytes, ttl_ms: int, until_us: int, changed: Callable[[], None]) -> Claim:
         claim = client.core.locks.claim(lock, b"", ttl_ms, _TIMEOUT_US, until_us, changed)
-        self.checks.record_claim(claim, client.clock, until_us + _GIVE_UP_US_MAX)
+        self.checks.record_claim(claim, client.clock, until_us + _GIVE_UP_US_MAX, _TIMEOUT_US)
         return claim
 
     def _release(self, client: SimClient, claim: Claim) -> None:

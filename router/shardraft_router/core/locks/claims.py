@@ -395,6 +395,8 @@ class Claim:
         """The fencing number of the holder at the latest attempt to withdraw; 0 before the first."""
         self._never_waits = False
         self.is_withdrawn = False
+        self.refused_withdrawals = 0
+        """How many conditional deletes of ``key`` have failed because the claim ahead had gone."""
         self._withdrawal: AtomicCall | None = None
         """The latest conditional delete of ``key``."""
         self._put: WriteCall | None = None
@@ -662,7 +664,9 @@ class Claim:
             self._query_until_first()
         yield from self._await(call)
         self.is_withdrawing, self.is_withdrawn = False, call.error is None
-        if not isinstance(call.error, Conflict):  # After any other error the delete may still be applied.
+        if isinstance(call.error, Conflict):
+            self.refused_withdrawals += 1
+        else:  # After any other error the delete may still be applied.
             holder = describe_holder(reply)
             text = f"the lock {shown(self.lock)} is held by {holder}"
             self._fail(LockHeld(text, found_revision=reply.holder_revision))
