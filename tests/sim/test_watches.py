@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from shardraft.config import HostConfig, Limits
-from shardraft.errors import Compacted, InvalidArgument, Unavailable
+from shardraft.errors import Compacted, InvalidArgument, PermissionDenied, Unavailable
 from shardraft.host.events import RequestReceived
 from shardraft.requests import ChangesRequest, Consistency, OrderedScanRequest
 from shardraft.shards.keyspace import prefix_range
@@ -306,3 +306,24 @@ def test_concurrent_additions_are_combined_into_one_write() -> None:
 def test_watchers_see_each_change_once_and_in_order_under_all_faults(seed: int) -> None:
     report = simulate(SimulationOptions(seed=seed, watchers=2, seconds=8, spares=seed % 2, learners=(2, 1)))
     assert report.checked["changes_watched"] > 0
+
+
+@pytest.mark.parametrize("closes_early", [False, True])
+def test_a_denied_watch_does_not_end_the_watch_that_shares_its_poll(closes_early) -> None:
+    cluster = Cluster(hosts=1, shards=1)
+    client, prefixes = cluster.client(), (b"w/", b"private/")
+    formers = [watch(cluster, prefix) for prefix in prefixes]
+    for former in formers:
+        former.close()
+    client.denied_bound = b"private/"
+    permitted, denied = (
+        client.core.watches.open(prefix_range(prefix), lambda: None, token=former.token)
+        for prefix, former in zip(prefixes, formers, strict=True)
+    )
+    client.pump()
+    assert client.shared_polls_denied == 1
+    if closes_early:
+        denied.close()
+    cluster.write(b"w/key", b"value")
+    assert take(cluster, permitted, 1) == [(b"w/key", b"value")]
+    assert isinstance(denied.error, PermissionDenied) != closes_early

@@ -443,7 +443,7 @@ class Poller:
 
     def refused(self, attempt: PollAttempt, link: Link, error: ShardraftError, now_us: int) -> None:
         if isinstance(error, PermissionDenied) and attempt.cohort in self._cohorts:
-            self._isolate_denied(self._dissolve(attempt.cohort), error)
+            self._isolate_denied(attempt.cohort, error)
         for cursor in attempt.cursors:
             if not self._end_poll(attempt, cursor):
                 continue
@@ -453,11 +453,12 @@ class Poller:
             if isinstance(error, Overloaded):
                 self._sources.of(cursor.shard).resume_us = now_us + error.retry_after_ms * 1000
 
-    def _isolate_denied(self, watchers: list[Watcher], error: PermissionDenied) -> None:
+    def _isolate_denied(self, cohort: Cohort, error: PermissionDenied) -> None:
         """Bisect a cohort to find the watcher whose keys the certificate does not permit, so that only that watcher
         fails.
         """
-        if len(watchers) == 1:
+        watchers = self._dissolve(cohort)
+        if cohort.first_size == 1:  # A cohort also polls for the keys of the members that have left it.
             watchers[0].fail(error)
         else:
             self._form(watchers[::2])
