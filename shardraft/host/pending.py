@@ -314,5 +314,5 @@ class PendingRequests:
             pending = self._waiting.get(heapq.heappop(deadlines)[1])
             if pending is not None:
                 shard = pending.request.shard
-                error = DeadlineExceeded("the deadline passed first", applied=pending.applied, shard=shard)
+                error = DeadlineExceeded("the host did not finish in time", applied=pending.applied, shard=shard)
                 self.fail(pending, error)
