@@ -7,7 +7,7 @@ import pytest
 from shardraft.requests import WriteRequest
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.retired_sessions import REPEATED_CLOSINGS_MAX
-from shardraft_router.core.routing.links import EXTENDED_US_MAX, EXTENSION_US_MAX
+from shardraft_router.core.routing.links import EXTENSION_LIFETIME_US, EXTENSION_US_MAX
 from tests.router.cluster import FakeCluster, World, at, never, writes
 
 SILENCE = RouterLimits().silence_ms_max / 1000
@@ -81,7 +81,7 @@ def test_a_host_that_stays_slow_keeps_its_connection() -> None:
     world = host.world
     host.seconds_until_dropped()
     connection = world.first_request_ids[at(1)]
-    for _ in range(EXTENDED_US_MAX // 2_000_000 + 5):
+    for _ in range(EXTENSION_LIFETIME_US // 2_000_000 + 5):
         world.read(b"key")
         host.run(2)
     assert world.first_request_ids[at(1)] == connection
@@ -123,7 +123,7 @@ def test_the_silence_timeout_is_restored_in_the_end_without_a_prompt_reply() -> 
     host = SlowHost(0.8)
     host.seconds_until_dropped()
     host.run(2)
-    host.world.pass_time(EXTENDED_US_MAX / 1e6)
+    host.world.pass_time(EXTENSION_LIFETIME_US / 1e6)
     assert host.seconds_until_dropped() == pytest.approx(SILENCE, abs=2 * STEP)
 
 
@@ -131,7 +131,7 @@ def test_replies_that_were_expected_to_take_long_do_not_keep_the_extension() -> 
     host = SlowHost(0.8, RouterLimits(map_refresh_ms=600_000))
     world = host.world
     host.seconds_until_dropped()
-    for _ in range(EXTENDED_US_MAX // 1_000_000 + 3):
+    for _ in range(EXTENSION_LIFETIME_US // 1_000_000 + 3):
         world.read(b"key")
         world.settle()
         world.core.sending_delayed(at(1), world.now_us, world.deadline(0.7))

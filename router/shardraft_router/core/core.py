@@ -41,7 +41,7 @@ from shardraft_router.core.pacing import Pacing
 from shardraft_router.core.reads import ReadWave
 from shardraft_router.core.routing.confirmation import confirm_idle_links
 from shardraft_router.core.routing.host_calls import HostAttempt, HostCalls
-from shardraft_router.core.routing.links import EXTENDED_US_MAX, Attempt, Link, Links, LinkState
+from shardraft_router.core.routing.links import EXTENSION_LIFETIME_US, Attempt, Link, Links, LinkState
 from shardraft_router.core.routing.maps import MapSource
 from shardraft_router.core.routing.replicas import Replicas
 from shardraft_router.core.tasks import CoreTasks
@@ -757,7 +757,7 @@ class RouterCore:
         also be queued behind large replies. While those are arriving, the request is declared lost only once the host
         has answered a request that was transmitted much later.
         """
-        if now_us >= link.slow_us + EXTENDED_US_MAX:
+        if now_us >= link.slow_us + EXTENSION_LIFETIME_US:
             link.extension_us = 0
         silence_us = self.limits.silence_ms_max * 1000 + link.extension_us
         unanswered_us = self.limits.unanswered_ms_max * 1000 + link.extension_us

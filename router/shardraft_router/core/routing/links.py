@@ -37,7 +37,7 @@ PAUSE_US: Final = 5_000_000
 """A connection on which nothing has arrived for this long must be confirmed before it carries a write."""
 EXTENSION_US_MAX: Final = 4_500_000
 """The most that is added to the timeouts of a link. A search for the leader may wait that much longer for the host."""
-EXTENDED_US_MAX: Final = 60_000_000
+EXTENSION_LIFETIME_US: Final = 60_000_000
 """How long an extension lasts after ``Link.slow_us``. A router that only has long polls may get no prompt reply."""
 
 
