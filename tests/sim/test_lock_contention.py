@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 
 from shardraft.config import HostConfig, Limits
-from shardraft.errors import InvalidArgument, LockHeld
+from shardraft.errors import InvalidArgument, LockHeld, Unavailable
 from shardraft.host import lock_queues
-from shardraft.requests import LockRequest, ScanRequest, WriteRequest
+from shardraft.requests import ErrorReply, LockRequest, ScanRequest, WriteRequest
 from shardraft.requests.locks import CLAIM_ID_BYTES, HOLDER_NAME_BYTES_MAX
 from shardraft.sim.network import LinkQuality
 from shardraft.sim.workloads.locks import refuse_lock_requests
 from shardraft.types import NEVER_US
 from shardraft_router.core import RouterLimits
-from shardraft_router.core.locks.claims import Locks
+from shardraft_router.core.locks.claims import LATE_RETRIES_MAX, Locks
 from tests.sim.cluster import Cluster
 from tests.sim.test_watches import requests_to
 
@@ -241,6 +241,45 @@ def test_a_claim_that_becomes_first_does_not_wait_for_its_withdrawal_to_fail():
     cluster.run(seconds=1)
     assert waiter.holds(client.clock.now_us())
     assert cluster.read(waiter.key) == b""
+
+
+@pytest.mark.parametrize("wait_us", [0, 5_000_000])
+def test_a_claim_whose_key_keeps_expiring_stops_rejoining_after_its_wait(wait_us):
+    cluster = started()
+    refuse_lock_requests(cluster.host(1))
+    client = cluster.world.add_client(RouterLimits())
+    cluster.world.network.special[client.node, 1] = LinkQuality(delay_us=300_000)
+    give_up_us, early_keys, keys = client.clock.now_us() + wait_us, set(), set()
+    waiter = client.core.locks.claim(b"lock", b"", 100, 3_000_000, give_up_us, lambda: None)
+    client.pump()
+
+    def has_ended():
+        keys.add(waiter.key)
+        if client.clock.now_us() < give_up_us or len(early_keys - {b""}) == 0:
+            early_keys.add(waiter.key)
+        return waiter.is_ended
+
+    cluster.run_until(has_ended)
+    assert isinstance(waiter.error, Unavailable)
+    assert "ttl_seconds" in str(waiter.error)
+    assert len(keys - early_keys) == LATE_RETRIES_MAX
+
+
+@pytest.mark.parametrize(("failures", "acquires"), [(LATE_RETRIES_MAX, True), (LATE_RETRIES_MAX + 1, False)])
+def test_a_try_lock_stops_searching_for_the_leader_if_its_queries_keep_failing(failures, acquires):
+    cluster = started()
+    host, errors = cluster.host(1), [Unavailable("the query failed")] * failures
+
+    def fail_query(connection, request, now_us):
+        host.outbox.reply(connection, ErrorReply(request.request_id, errors.pop()))
+        if not errors:
+            refuse_lock_requests(host)  # The claim then reads the queue, which succeeds.
+
+    host.clients.route(LockRequest, fail_query)
+    waiter = claim(cluster.client(), 0)
+    cluster.run_until(lambda: waiter.is_acquired or waiter.is_ended)
+    assert (waiter.is_acquired, errors) == (acquires, [])
+    assert acquires or "the query failed" in str(waiter.error)
 
 
 @pytest.mark.parametrize(("other_write", "waits"), [("claim", False), ("put", True)])

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from shardraft.errors import InvalidArgument, LeaseLost, LockHeld
+from shardraft.errors import DeadlineExceeded, InvalidArgument, LeaseLost, LockHeld
 from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, with_ttl
 from shardraft.requests.locks import CLAIM_ID_BYTES, renewal_marker_of
 from shardraft.sim.network import LinkQuality
@@ -205,3 +205,18 @@ def test_random_overlapping_attempts_never_give_two_holders(seed):
         cluster.run(seconds=0.02)
     assert sum(worker.grants for worker in workers) >= 2
     cluster.run_until(lambda: not any(each.core.locks.claims for each in gateways), seconds_max=20)
+
+
+def test_an_attempt_whose_withdrawal_times_out_can_be_repeated():
+    """``LockHeld`` would make the caller choose a new id, and then wait behind the claim of the old one."""
+    cluster = started()
+    holder, client = hold(cluster, lock=b"{lock}"), gateway(cluster)
+    first = queued(cluster, attempt(client, give_up_us=client.clock.now_us() + 500_000))
+    cluster.world.network.special[client.node, 1] = LinkQuality(delay_us=100_000)
+    cluster.run_until(lambda: first.is_withdrawing)
+    client.receives_from_us = cluster.world.agenda.now_us + 3_200_000
+    release(cluster, holder)
+    assert isinstance(finished(cluster, first).error, DeadlineExceeded)
+    assert first.error.applied == "unknown"
+    repeat = finished(cluster, attempt(gateway(cluster), give_up_us=0))
+    assert (repeat.is_acquired, repeat.fencing) == (True, first.fencing)

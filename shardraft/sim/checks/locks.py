@@ -80,7 +80,7 @@ class LockChecks:
     def record_claim(self, claim: Claim, clock: DriftingClock, deadline_us: int, timeout_us: int) -> None:
         """Require that ``claim`` has acquired its lock or failed by ``deadline_us``.
 
-        Each refused withdrawal adds ``timeout_us``, because the claim must then send another.
+        Each retry after its wait adds ``timeout_us`` twice, for the repeated request and another query.
         """
         self.claims.append(claim)
         if deadline_us < NEVER_US:
@@ -95,8 +95,8 @@ class LockChecks:
     def _check_decided(self, claim: Claim, clock: DriftingClock, deadline_us: int, timeout_us: int) -> None:
         if claim.is_acquired or claim.is_ended:
             return
-        repeats = min(claim.refused_withdrawals, len(self.claims))  # Each needs another claim that has gone.
-        due_us = clock.world_us(deadline_us + repeats * timeout_us) + GRACE_US
+        retries = claim.late_retries + claim.refused_withdrawals
+        due_us = clock.world_us(deadline_us + 2 * retries * timeout_us) + GRACE_US
         if self._agenda.now_us >= due_us:
             raise overdue(f"lock {claim.lock!r}: a claim")
         self._agenda.at(due_us, self._check_decided, claim, clock, deadline_us, timeout_us)

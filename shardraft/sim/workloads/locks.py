@@ -36,7 +36,7 @@ _CONTENDERS: Final = 3
 _TTLS_MS: Final = (300, 900, 1_500, 2_500)
 _TIMEOUT_US: Final = 3_000_000
 _GIVE_UP_US_MAX: Final = 4 * _TIMEOUT_US
-"""After its wait, a claim may still finish its request in flight, find the leader, query its position and withdraw."""
+"""A claim that never waits may need the shard map, put its key, query its position and withdraw."""
 _RELEASE_US_MAX: Final = 2 * _TIMEOUT_US + 300_000
 """A release has one timeout for earlier writes, which it may notice ``back_off_ms_max`` late, and one to delete."""
 _VISIT_TIMEOUTS_US: Final = (300, 3_000, 300_000, _TIMEOUT_US)

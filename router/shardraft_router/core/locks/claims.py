@@ -37,6 +37,8 @@ from shardraft_router.core.writes import WriteLane
 
 __all__ = ["Claim", "Contender", "Locks", "QueueCall"]
 
+LATE_RETRIES_MAX: Final = 3
+"""How often a claim whose wait is over may rejoin the queue or search for the leader, before it fails."""
 _RENEWALS_PER_TTL: Final = 3
 """The number of times that a claim renews its key within one TTL."""
 _SLEEP_US_MAX: Final = 1_000_000
@@ -395,8 +397,13 @@ class Claim:
         """The fencing number of the holder at the latest attempt to withdraw; 0 before the first."""
         self._never_waits = False
         self.is_withdrawn = False
+        self.late_retries = 0
+        """How often the claim has rejoined the queue or searched for the leader after its wait was over."""
         self.refused_withdrawals = 0
-        """How many conditional deletes of ``key`` have failed because the claim ahead had gone."""
+        """How many conditional deletes of ``key`` have failed because the claim ahead had gone.
+
+        They have no limit but the queue's length, because a claim must not fail with ``LockHeld`` once it is first.
+        """
         self._withdrawal: AtomicCall | None = None
         """The latest conditional delete of ``key``."""
         self._put: WriteCall | None = None
@@ -517,9 +524,22 @@ class Claim:
     def _may_wait(self) -> bool:
         return self._tasks.now_us < self._give_up_us
 
+    def _retry_or_fail(self, error: ShardraftError) -> bool:
+        """Count a retry and return True, or fail with ``error`` if the wait is over and no late retry is left."""
+        if self._may_wait:
+            return True
+        if self.late_retries == LATE_RETRIES_MAX:
+            self._fail(error)
+            return False
+        self.late_retries += 1
+        return True
+
     def _enqueue(self, waiters: LocalWaiters) -> Steps:
         locks, sent_us, is_first = self._locks, self._tasks.now_us, not self.key
         if not is_first:
+            why = "the claim keeps leaving the lock's queue; answers probably take longer than its ttl_seconds"
+            if not self._retry_or_fail(Unavailable(why)):
+                return
             self._tasks.spawn(locks.remove(self.key, self._timeout_us))
         self.key = locks.fresh_key(self.lock)
         value = with_ttl(self._ttl_ms, self._name)
@@ -588,7 +608,8 @@ class Claim:
         elif isinstance(query.error, _NOT_INDEXED):
             yield from self._scan_queue()
         elif query.error is not None:
-            yield from self._find_leader()
+            if self._retry_or_fail(Unavailable(f"the leader of the lock's shard was not found ({query.error})")):
+                yield from self._find_leader()
         elif not is_held:
             self._fail(deadline_exceeded("no", None, Unavailable("the leader of the lock's shard did not answer")))
 
@@ -666,10 +687,16 @@ class Claim:
         self.is_withdrawing, self.is_withdrawn = False, call.error is None
         if isinstance(call.error, Conflict):
             self.refused_withdrawals += 1
-        else:  # After any other error the delete may still be applied.
+        elif call.error is not None and not self._always_leaves_queue():
+            self._fail(call.error)
+        else:  # After any other error, the release deletes the key.
             holder = describe_holder(reply)
             text = f"the lock {shown(self.lock)} is held by {holder}"
             self._fail(LockHeld(text, found_revision=reply.holder_revision))
+
+    def _always_leaves_queue(self) -> bool:
+        """Return whether the release deletes ``key`` even if the claim has become first."""
+        return True
 
     def _withdrawal_condition(self) -> int:
         return ANY_REVISION  # No other claim ever has this key.

@@ -97,6 +97,9 @@ class RepeatableClaim(Claim):
                 return
         yield from Claim._act_on(self, reply)
 
+    def _always_leaves_queue(self) -> bool:
+        return False
+
     def _withdrawal_condition(self) -> int:
         return self.fencing
 
