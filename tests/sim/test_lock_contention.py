@@ -243,6 +243,23 @@ def test_a_claim_that_becomes_first_does_not_wait_for_its_withdrawal_to_fail():
     assert cluster.read(waiter.key) == b""
 
 
+def test_a_waiter_whose_withdrawal_times_out_fails_with_lock_held_and_leaves_no_key():
+    cluster = started()
+    holder, client = hold(cluster), cluster.world.add_client(RouterLimits())
+    waiter = client.core.locks.claim(b"lock", b"", 600_000, 3_000_000, client.clock.now_us() + 500_000, lambda: None)
+    client.pump()
+    cluster.run_until(lambda: waiter.fencing)
+    cluster.world.network.special[client.node, 1] = LinkQuality(delay_us=100_000)
+    cluster.run_until(lambda: waiter.is_withdrawing)
+    client.receives_from_us = cluster.world.agenda.now_us + 3_200_000
+    release(cluster, holder)
+    cluster.run_until(lambda: waiter.is_ended)
+    assert (type(waiter.error), waiter.is_withdrawn) == (LockHeld, False)
+    waiter.release()
+    client.pump()
+    hold(cluster)
+
+
 @pytest.mark.parametrize("wait_us", [0, 5_000_000])
 def test_a_claim_whose_key_keeps_expiring_stops_rejoining_after_its_wait(wait_us):
     cluster = started()

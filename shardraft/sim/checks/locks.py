@@ -13,7 +13,7 @@ from shardraft.sim.checks.oracle import ShardOracle
 from shardraft.sim.clock import Agenda, DriftingClock
 from shardraft.sim.failure import SimulationFailure
 from shardraft.types import NEVER_US, Revision
-from shardraft_router.core.locks.claims import Claim
+from shardraft_router.core.locks.claims import LATE_RETRIES_MAX, Claim
 
 
 class LockChecks:
@@ -95,7 +95,7 @@ class LockChecks:
     def _check_decided(self, claim: Claim, clock: DriftingClock, deadline_us: int, timeout_us: int) -> None:
         if claim.is_acquired or claim.is_ended:
             return
-        retries = claim.late_retries + claim.refused_withdrawals
+        retries = min(claim.late_retries, LATE_RETRIES_MAX) + min(claim.refused_withdrawals, len(self.claims))
         due_us = clock.world_us(deadline_us + 2 * retries * timeout_us) + GRACE_US
         if self._agenda.now_us >= due_us:
             raise overdue(f"lock {claim.lock!r}: a claim")

@@ -608,7 +608,8 @@ class Claim:
         elif isinstance(query.error, _NOT_INDEXED):
             yield from self._scan_queue()
         elif query.error is not None:
-            if self._retry_or_fail(Unavailable(f"the leader of the lock's shard was not found ({query.error})")):
+            why = f"the queries of the lock's queue keep failing ({query.error})"
+            if self._retry_or_fail(Unavailable(why, shard=query.error.shard)):
                 yield from self._find_leader()
         elif not is_held:
             self._fail(deadline_exceeded("no", None, Unavailable("the leader of the lock's shard did not answer")))
