@@ -50,7 +50,8 @@ _WARNINGS: Final = (
         "overload_refused_percent",
         1,
         "{names} {verb} overloaded: {figure} % of the requests are refused or answered late",
-        "find the busiest programs with `shardraft clients` and slow them down, or add CPU cores, hosts or learners",
+        "find the busiest programs with `shardraft clients` and slow them down, or add CPU cores, hosts or learners; "
+        "`shardraft plan` says if a busy shard must be split before other hosts can share its load",
     ),
     _Warning(
         "connection-storm",
