@@ -7,6 +7,7 @@ import pytest
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import InvalidArgument, LockHeld, Unavailable
 from shardraft.host import lock_queues
+from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import ErrorReply, LockRequest, ScanRequest, WriteRequest
 from shardraft.requests.locks import CLAIM_ID_BYTES, HOLDER_NAME_BYTES_MAX
 from shardraft.sim.network import LinkQuality
@@ -258,6 +259,22 @@ def test_a_waiter_whose_withdrawal_times_out_fails_with_lock_held_and_leaves_no_
     waiter.release()
     client.pump()
     hold(cluster)
+
+
+def test_a_steady_flow_of_renewals_does_not_starve_the_routers_other_writes():
+    cluster = started()
+    client, holders = cluster.world.add_client(RouterLimits()), []
+    for number in range(50):
+        holders.append(client.core.locks.claim(b"lock-%d" % number, b"", 3_000, 10**7, NEVER_US, lambda: None))
+        client.pump()
+        cluster.run(seconds=0.02)
+    cluster.world.network.special[client.node, 1] = LinkQuality(delay_us=300_000)
+    cluster.run(seconds=1)  # About 15 renewals are now in flight at any time.
+    put = client.track(client.core.write(PUT, b"key", b"", ANY_REVISION, client.clock.now_us() + 1_000_000))
+    client.pump()
+    cluster.run_until(lambda: put.done)
+    assert put.error is None
+    assert all(holder.holds(client.clock.now_us()) for holder in holders)
 
 
 @pytest.mark.parametrize("wait_us", [0, 5_000_000])

@@ -34,7 +34,10 @@ class RouterLimits:
     coalesced_bytes_max: int = 1 << 20
     """The size of the keys and values in a coalesced batch. A single larger operation is sent in its own batch."""
     batches_in_flight_max: int = 6
-    """The most write batches in flight per shard. At this limit, new writes wait, which makes the next batch larger."""
+    """The most write batches in flight per shard. At this limit, new writes wait, which makes the next batch larger.
+
+    The writes that locks and registrations make for themselves, such as renewals, neither wait nor count.
+    """
     transactions_in_flight_max: int = 32
     """The most cross-shard batches in flight per coordinating shard; further batches wait.
 

@@ -339,12 +339,19 @@ class WriteLane:
                     batch.encode(self._exchange.codec, self.route.epoch)
                 return batch
             self._settle(batch)
-        in_flight = len(self.unsettled)
-        if self._blocked.waiting:
-            in_flight -= sum([batch in self._blocked.waiting for batch in self.unsettled.values()])
-        if only_urgent or in_flight >= self._in_flight_max or self._is_session_full():
+        if only_urgent or not self.pending or self._is_at_in_flight_max() or self._is_session_full():
             return None
         return self._freeze_allowed(self.pending, now_us)
+
+    def _is_at_in_flight_max(self) -> bool:
+        """Urgent batches do not count. They ignore the limit, so a steady flow of renewals could keep it reached."""
+        free, blocked = self._in_flight_max, self._blocked.waiting
+        if len(self.unsettled) < free:
+            return False
+        for batch in self.unsettled.values():
+            if _is_ordinary(batch) and batch not in blocked:
+                free -= 1
+        return free <= 0
 
     def _freeze_allowed(self, queue: list[PendingWrite], now_us: int) -> FrozenBatch | None:
         """Make the next batch of ``queue``. During a backoff, new calls may have to wait, or have too little time."""
