@@ -51,7 +51,7 @@ _WARNINGS: Final = (
         1,
         "{names} {verb} overloaded: {figure} % of the requests are refused or answered late",
         "find the busiest programs with `shardraft clients` and slow them down, or add CPU cores, hosts or learners; "
-        "`shardraft plan` says if a busy shard must be split before other hosts can share its load",
+        "hosts share the load of one busy shard only after `shardraft split`",
     ),
     _Warning(
         "connection-storm",

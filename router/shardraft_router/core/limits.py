@@ -36,7 +36,7 @@ class RouterLimits:
     batches_in_flight_max: int = 6
     """The most write batches in flight per shard. At this limit, new writes wait, which makes the next batch larger.
 
-    The writes that locks and registrations make for themselves, such as renewals, neither wait nor count.
+    The renewals that a router sends for its own locks and registrations neither wait nor count.
     """
     transactions_in_flight_max: int = 32
     """The most cross-shard batches in flight per coordinating shard; further batches wait.

@@ -339,7 +339,7 @@ class WriteLane:
                     batch.encode(self._exchange.codec, self.route.epoch)
                 return batch
             self._settle(batch)
-        if only_urgent or not self.pending or self._is_at_in_flight_max() or self._is_session_full():
+        if only_urgent or not self.pending or self._is_session_full() or self._is_at_in_flight_max():
             return None
         return self._freeze_allowed(self.pending, now_us)
 
