@@ -157,6 +157,17 @@ def test_a_bad_snapshot_loses_no_data_and_a_competing_recovery_is_refused(cluste
     assert (stored.revision, stored.value) == (1, VALUE)
 
 
+def test_a_host_without_a_replica_accepts_the_retry_of_a_recovery_whose_snapshot_was_rejected() -> None:
+    hosts = Cluster(hosts=2, shards=2, voters_max=1)
+    hosts.run(3)
+    (shard,) = hosts.processes.pop(2).host.replicas
+    request = attrs.evolve(FORCE_RECOVER, shard=shard)
+    assert send_request(hosts, attrs.evolve(request, staged_index=5, staged_term=1)) is Conflict
+    assert send_request(hosts, request) == RecoveryReply(1)
+    voter = hosts.leader_of(shard).host.voters[shard]
+    assert voter.raft.replica == voter.machine.last_replica == request.last_replica + 1
+
+
 def test_a_joint_configuration_needs_a_majority_of_each_half() -> None:
     joint = Membership(tuple(Member(each, each) for each in range(1, 6)), (1, 2, 3), (3, 4, 5))
     held = {each: ReplicaInfo(each, 1, 0, 1, 9, 9, 0, 5, each, joint, may_stand=True) for each in range(1, 6)}

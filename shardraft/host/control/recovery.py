@@ -214,7 +214,11 @@ class Recovery:
         hosts = {self._host, *[member.host for member in request.others if member.host]}
         if not len(replica_ids) == len(hosts) == 1 + len(request.others):
             return InvalidArgument("each member needs a distinct replica id and host")
-        is_above = highest < request.start and term < request.term and max(replica_ids) <= request.last_replica
+        if former.voter is None:
+            # A rejected install may have assigned this id. No inventory shows it, so the request cannot allow for it.
+            replica_ids.remove(former.replica)
+        last_replica = max(replica_ids, default=NO_REPLICA)
+        is_above = highest < request.start and term < request.term and last_replica <= request.last_replica
         if not is_above or max(request.start, request.term) > TERM_MAX // 2 or request.last_replica > _REPLICA_MAX:
             return InvalidArgument("recovery must start above the shard's previous counters, and within their range")
         return None
