@@ -292,7 +292,7 @@ class World:
             random=Random(self.random.getrandbits(64)),
             limits=limits,
             codec=self.codec,
-            endpoints=endpoints or tuple(self._endpoint(host) for host in range(1, self.options.hosts + 1)),
+            endpoints=endpoints or self._seeds(),
         )
         client = SimClient(
             max(CLIENTS_FROM, max(self.processes) + 1) + len(self.clients),
@@ -309,6 +309,13 @@ class World:
             self.standing_polls.mix_versions(client)
         self.clients.append(client)
         return client
+
+    def _seeds(self) -> tuple[str, ...]:
+        """Return the founders' endpoints. Once all of them are lost, a user would configure the remaining hosts."""
+        founders = range(1, self.options.hosts + 1)
+        if self.absent.issuperset(founders):
+            return tuple([each.endpoint for each in self.voters() if each.node not in self.absent])
+        return tuple([self._endpoint(host) for host in founders])
 
     # Running.
 
