@@ -17,6 +17,7 @@ from shardraft.sim.faults.crash_points import SNAPSHOT_POINTS, CrashPoint, Point
 from shardraft.sim.report import REFUSED, STOPPED
 from shardraft.sim.store import COPY_NONCES, SimStore
 from shardraft.types import HostId, ShardId
+from shardraft_router.core import RouterLimits
 from tests.sim.cluster import Cluster
 
 SMALL_LOG = HostConfig(limits=Limits(log_bytes_max=3_000, log_held_bytes_max=6_000, flush_age_ms_max=100))
@@ -286,3 +287,14 @@ def test_hosts_remember_the_incarnations_of_peers_across_restarts() -> None:
     cluster.world.impersonate(1, store)
     cluster.run(seconds=1)
     assert cluster.world.effect_counts[REFUSED] == 1
+
+
+def test_a_new_client_gets_the_remaining_hosts_once_all_founders_are_lost():
+    world = Cluster(hosts=1, spares=1).world
+
+    def seeds_of_new_client():
+        return [link.endpoint for link in world.add_client(RouterLimits()).core._links.seeds]
+
+    assert seeds_of_new_client() == [world.processes[1].endpoint]
+    world.absent.add(1)
+    assert seeds_of_new_client() == [world.processes[2].endpoint]
