@@ -10,7 +10,9 @@ for directory; do
   given=$option
   if [ "$option" = --found ] && ! grep -q '"is_founder": true' "$directory/machine.json"; then given=; fi
   echo "== $address"
-  copy=$(ssh "$address" mktemp -d)
+  # A login may print anything, so no output of the machine becomes part of a command.
+  copy=/tmp/shardraft-$(od -An -N12 -tx1 /dev/urandom | tr -d ' \n')
+  ssh "$address" "mkdir -m 700 $copy"
   scp -qr "$wheel" "$directory" "[$address]:$copy" || { ssh "$address" "rm -r $copy"; exit 1; }
   ssh -t "$address" "sudo sh -ec '
     trap \"rm -r $copy\" EXIT; trap \"exit 1\" HUP INT TERM; umask 022

@@ -110,7 +110,7 @@ class Site:
         print(f"[operator] $ {script}\n{result.stdout}", end="", flush=True)
         assert result.returncode == expected, result.stdout
         for machine in self.network.machines.values():
-            assert not list(machine.root.glob("tmp/tmp.*")), "a copy of the machine's keys is left"
+            assert not list(machine.root.glob("tmp/shardraft-*")), "a copy of the machine's keys is left"
         return result.stdout
 
     def follow(self, *blocks):

@@ -13,7 +13,8 @@ from tests.rules import ROOT
 SCRIPT = ROOT / "examples" / "deploy" / "rollout.sh"
 RECORDER = """#!/bin/sh
 echo "$(basename "$0") $*" >> calls
-case "$(basename "$0") $*" in *mktemp*) echo /tmp/copy;; $FAILING) exit 1;; esac
+echo "*** PRODUCTION ***"
+case "$(basename "$0") $*" in $FAILING) exit 1;; esac
 """
 
 
@@ -37,7 +38,7 @@ def roll_out(prod, folder, *options, failing="nothing", wheel=b"one build"):
     command = ["sh", SCRIPT, *options, "shardraft-1.0-py3-none-any.whl", *directories]
     environment = {"PATH": f"{folder}:/usr/bin:/bin", "FAILING": failing}
     code = subprocess.run(command, cwd=folder, env=environment, check=False).returncode
-    calls = (folder / "calls").read_text()
+    calls = re.sub(r"/tmp/shardraft-[0-9a-f]{24}", "/tmp/copy", (folder / "calls").read_text())
     return code, re.findall(r"ssh -t (\S+) .*?deploy install /tmp/copy/(.*?) ?'", calls, re.S), calls
 
 
@@ -50,6 +51,17 @@ def test_only_founders_get_found(prod, tmp_path):
     assert (code, installs[0]) == (0, ("fd00::1", "fd00__1 --found"))
     assert [each for _, each in installs[1:]] == ["b_1.example --found", "c.example --found", "d.example", "e.example"]
     assert " [fd00::1]:/tmp/copy\n" in calls
+
+
+@pytest.mark.parametrize("failing", ["nothing", "scp*", "ssh -t*"])
+def test_the_greeting_of_a_login_becomes_part_of_no_command(prod, tmp_path, failing):
+    _, _, calls = roll_out(prod, tmp_path, failing=failing)
+    assert "PRODUCTION" not in calls
+    assert set(re.findall(r'rm -rf? ([^"\n]*)', calls)) == {"/tmp/copy"}
+
+
+def test_a_directory_that_the_script_could_not_create_is_neither_used_nor_deleted(prod, tmp_path):
+    assert roll_out(prod, tmp_path, failing="*mkdir -m*") == (1, [], "ssh fd00::1 mkdir -m 700 /tmp/copy\n")
 
 
 def test_nothing_is_founded_unasked(prod, tmp_path):
