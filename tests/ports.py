@@ -23,7 +23,7 @@ def _reserved_ports():
             lock.close()
             continue
         atexit.register(lock.close)
-        # A local cluster locks its first port in the same way, so no test receives the block's.
+        # A local cluster locks its ports in the same way, so no test receives the block's.
         yield from filter(port_is_free, range(first + 1, first + BLOCKS.step))
     raise OSError(f"all ports from {BLOCKS.start} to {BLOCKS.stop - 1} are reserved or in use")
 

@@ -9,7 +9,7 @@ import socket
 import sys
 import time
 from collections.abc import AsyncIterator
-from contextlib import ExitStack, nullcontext, suppress
+from contextlib import closing, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -30,12 +30,12 @@ from shardraft.local.layout import (
     Layout,
     LayoutOptions,
     LocalNode,
+    PortReservations,
     check_layout_options,
     ensure_layout,
     is_cluster_ready,
     parts_of,
     remove,
-    reserve_preferred_port,
     write_atomically,
 )
 from shardraft.local.sizes import tiers
@@ -178,17 +178,15 @@ async def _dev(options: DevOptions) -> int:
     found = parts_of(data_dir)
     dev = None
     try:
-        with _http_listener(options) or nullcontext() as listener, ExitStack() as reservation:
-            is_reserved = not options.avoids_preferred_port and reservation.enter_context(reserve_preferred_port())
-            requested = attrs.evolve(options.requested, prefers_port=is_reserved)
+        with _http_listener(options) or nullcontext() as listener, closing(PortReservations()) as reservations:
+            prefers_port = not options.avoids_preferred_port
+            requested = attrs.evolve(options.requested, prefers_port=prefers_port, reservations=reservations)
             # A layout file without any host's data was left by an interrupted start, and is discarded.
             if data_dir / "cluster.json" in found and (options.fresh or not any(data_dir.glob("host-*"))):
                 check_layout_options(requested)
                 remove(found)
                 found.clear()
             dev = Dev(options, ensure_layout(data_dir, requested), lock, listener)
-            if dev.layout.hosts[0].endpoint.port != PREFERRED_PORT:
-                reservation.close()
             if options.tls:
                 from shardraft.local.certificates import certify_local_cluster
 

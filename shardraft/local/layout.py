@@ -11,7 +11,7 @@ import secrets
 import shutil
 import socket
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing
 from pathlib import Path
 from typing import Any, Final
 
@@ -94,9 +94,11 @@ class LayoutOptions:
     port: int | None = None
     partitioning: str | None = None
     prefers_port: bool = False
-    """Whether to use ``PREFERRED_PORT`` if ``port`` is None and it is free. See ``reserve_preferred_port``."""
+    """Whether to use ``PREFERRED_PORT`` if ``port`` is None and it is free."""
     moves_to_preferred: bool = False
     """Whether ``prefers_port`` also applies to an existing cluster whose ports were chosen at random."""
+    reservations: PortReservations | None = None
+    """Keeps other local clusters from choosing the ports of this one."""
 
 
 DEFAULT_HOSTS: Final = 3
@@ -114,6 +116,8 @@ def ensure_layout(data_dir: Path, requested: LayoutOptions) -> Layout:
     stored = _load(path) if path.exists() else None
     layout = _make(requested) if stored is None else _adapt(stored, requested, data_dir)
     _check_ports(layout)
+    if requested.reservations is not None:
+        requested.reservations.keep_only([node.endpoint.port for node in layout.nodes])
     if layout != stored:
         _save(path, layout)
     return layout
@@ -152,7 +156,7 @@ def _check_ports(layout: Layout) -> None:
 def _make(requested: LayoutOptions) -> Layout:
     count = requested.hosts or DEFAULT_HOSTS
     counts = DEFAULT_LEARNERS if requested.learners is None else requested.learners
-    ports = _ports_from(_first_port(requested, count + sum(counts)))
+    ports = _ports_from(_first_port(requested, count + sum(counts)), requested)
     hosts = tuple(LocalNode(number, 0, NO_HOST, Endpoint(LOOPBACK, next(ports))) for number in range(1, count + 1))
     learners = _learners(counts, hosts, {}, ports)
     return Layout(
@@ -175,7 +179,7 @@ def _adapt(stored: Layout, requested: LayoutOptions, data_dir: Path) -> Layout:
     layout = stored
     if requested.learners is not None:
         known = {node.host: node.endpoint for node in stored.learners}
-        ports = free_ports([node.endpoint.port for node in stored.nodes])
+        ports = free_ports([node.endpoint.port for node in stored.nodes], requested.reservations)
         layout = attrs.evolve(stored, learners=_learners(requested.learners, stored.hosts, known, ports))
     return layout if _has_requested_port(stored) else _with_best_ports(layout, requested)
 
@@ -190,17 +194,19 @@ def _with_best_ports(layout: Layout, requested: LayoutOptions) -> Layout:
     """Return ``layout``, moved to other ports if necessary. The hosts adopt the addresses of their command lines."""
     current = layout.hosts[0].endpoint.port
     if requested.port is not None:
-        return layout if requested.port == current else _moved(layout, requested.port)
+        return layout if requested.port == current else _moved(layout, requested.port, requested)
     if current == PREFERRED_PORT:
         # All clusters prefer these ports, so another one may have taken them while this one was stopped.
-        is_usable = requested.prefers_port and all(port_is_free(node.endpoint.port) for node in layout.nodes)
-        return layout if is_usable else _moved(layout, None)
+        is_usable = requested.prefers_port and all(
+            _is_available(node.endpoint.port, requested.reservations) for node in layout.nodes
+        )
+        return layout if is_usable else _moved(layout, None, requested)
     first = _first_port(requested, len(layout.nodes)) if requested.moves_to_preferred else None
-    return layout if first is None else _moved(layout, first)
+    return layout if first is None else _moved(layout, first, requested)
 
 
-def _moved(layout: Layout, first_port: int | None) -> Layout:
-    ports = _ports_from(first_port)
+def _moved(layout: Layout, first_port: int | None, requested: LayoutOptions) -> Layout:
+    ports = _ports_from(first_port, requested)
     nodes = tuple(attrs.evolve(node, endpoint=Endpoint(LOOPBACK, next(ports))) for node in layout.nodes)
     return attrs.evolve(layout, hosts=nodes[: len(layout.hosts)], learners=nodes[len(layout.hosts) :])
 
@@ -209,11 +215,12 @@ def _first_port(requested: LayoutOptions, count: int) -> int | None:
     """Return the first of ``count`` consecutive ports to use, or None to choose each port at random."""
     if requested.port is not None or not requested.prefers_port:
         return requested.port
-    return PREFERRED_PORT if all(map(port_is_free, range(PREFERRED_PORT, PREFERRED_PORT + count))) else None
+    ports = range(PREFERRED_PORT, PREFERRED_PORT + count)
+    return PREFERRED_PORT if all(_is_available(port, requested.reservations) for port in ports) else None
 
 
-def _ports_from(first: int | None) -> Iterator[int]:
-    return free_ports(()) if first is None else iter(range(first, 65_536))
+def _ports_from(first: int | None, requested: LayoutOptions) -> Iterator[int]:
+    return free_ports((), requested.reservations) if first is None else iter(range(first, 65_536))
 
 
 def _learners(
@@ -255,31 +262,55 @@ def is_cluster_ready(layout: Layout, replies: Sequence[StatusReply]) -> bool:
     )
 
 
-def free_ports(taken: Sequence[int]) -> Iterator[int]:
-    """Yield free loopback ports that are not in ``taken``.
+def free_ports(taken: Sequence[int], reservations: PortReservations | None = None) -> Iterator[int]:
+    """Yield free loopback ports that are not in ``taken``, and add each to ``reservations``.
 
-    The order is random, so that two clusters created at the same time are unlikely to choose the same ports.
+    The order is random, so that a new cluster is unlikely to choose a port of one that is stopped.
     """
     for port in random.SystemRandom().sample(FREE_PORTS, len(FREE_PORTS)):
-        if port not in taken and port_is_free(port):
+        if port not in taken and _is_available(port, reservations):
             yield port
     raise OSError(errno.EADDRINUSE, "no free port is left on loopback")
 
 
-@contextmanager
-def reserve_preferred_port() -> Iterator[bool]:
-    """Reserve ``PREFERRED_PORT`` against other local clusters, and yield whether that succeeded.
+class PortReservations:
+    """The ports that one local cluster has reserved against all others.
 
-    The TCP port looks free until its host listens, and again while that host restarts, so two clusters could choose it.
+    A TCP port looks free until its host listens, and again while that host restarts, so two clusters could choose it.
     The UDP port of the same number serves as a lock: it works across users, and ends with the process.
     """
-    with socket.socket(type=socket.SOCK_DGRAM) as lock:
-        try:
-            lock.bind((LOOPBACK, PREFERRED_PORT))
-            is_reserved = True
-        except OSError:
-            is_reserved = False
-        yield is_reserved
+
+    def __init__(self) -> None:
+        self._locks: dict[int, socket.socket] = {}
+
+    def reserve(self, port: int) -> bool:
+        """Reserve ``port``. Returns False if another cluster has reserved it."""
+        if port not in self._locks:
+            lock = socket.socket(type=socket.SOCK_DGRAM)
+            try:
+                lock.bind((LOOPBACK, port))
+            except OSError:
+                lock.close()
+                return False
+            self._locks[port] = lock
+        return True
+
+    def keep_only(self, ports: Sequence[int]) -> None:
+        """Reserve ``ports`` as far as possible, and release all others."""
+        for port in self._locks.keys() - set(ports):
+            self._locks.pop(port).close()
+        for port in ports:
+            self.reserve(port)
+
+    def close(self) -> None:
+        self.keep_only(())
+
+
+def _is_available(port: int, reservations: PortReservations | None) -> bool:
+    """Returns whether ``port`` is free, and no other cluster has reserved it. Adds the port to ``reservations``."""
+    with closing(PortReservations()) as temporary:
+        # The probe listens for a moment, which could make the host of the port's owner fail. So it comes second.
+        return (reservations or temporary).reserve(port) and port_is_free(port)
 
 
 def port_is_free(port: int) -> bool:

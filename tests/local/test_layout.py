@@ -6,6 +6,7 @@ import json
 import os
 import socket
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import click
@@ -15,9 +16,9 @@ from shardraft.local.layout import (
     LOOPBACK,
     Layout,
     LayoutOptions,
+    PortReservations,
     ensure_layout,
     port_is_free,
-    reserve_preferred_port,
     write_atomically,
 )
 from tests.ports import reserve_port, reserve_ports
@@ -119,11 +120,27 @@ def test_a_cluster_with_a_requested_port_does_not_move(tmp_path: Path, port: int
     assert ensure_layout(tmp_path, LayoutOptions(prefers_port=True, moves_to_preferred=True)) == made
 
 
-def test_only_one_cluster_at_a_time_reserves_the_preferred_port(preferred: int) -> None:
-    with reserve_preferred_port() as first, reserve_preferred_port() as second:
-        assert (first, second, port_is_free(preferred)) == (True, False, True)
-    with reserve_preferred_port() as later:
-        assert later
+def test_only_one_cluster_at_a_time_reserves_the_preferred_ports(tmp_path, preferred):
+    def first_port(name, reservations):
+        return ports_of(ensure_layout(tmp_path / name, LayoutOptions(prefers_port=True, reservations=reservations)))[0]
+
+    with closing(PortReservations()) as first, closing(PortReservations()) as second:
+        assert first_port("a", first) == preferred != first_port("b", second)
+        assert port_is_free(preferred)
+        first.close()
+        assert first_port("c", None) == preferred
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_clusters_that_start_together_choose_different_ports(tmp_path, monkeypatch, exists):
+    ports = reserve_ports(14)
+    monkeypatch.setattr("shardraft.local.layout.FREE_PORTS", ports)
+    if exists:
+        ensure_layout(tmp_path / "a", LayoutOptions())
+    with closing(PortReservations()) as first, closing(PortReservations()) as second:
+        one = ensure_layout(tmp_path / "a", LayoutOptions(reservations=first))
+        other = ensure_layout(tmp_path / "b", LayoutOptions(reservations=second))
+    assert sorted(ports_of(one) + ports_of(other)) == list(ports)
 
 
 def test_a_learner_may_fall_back_on_the_others_of_its_parents_tier(tmp_path: Path, port: int) -> None:
