@@ -26,8 +26,6 @@ WORKERS ?= 2
 IN_PARALLEL := -n $(WORKERS) --dist worksteal --durations 10 $(if $(SHUFFLE),--shuffle=$(SHUFFLE))
 PYTEST := $(BIN)/python -m pytest $(IN_PARALLEL)
 ORDINARY := not seeds and not planted and not nightly
-# ONCE=1 leaves out the tests that "make test-compiled" runs.
-IN_PLAIN := $(ORDINARY)$(if $(ONCE), and not compiled)
 
 # Wheels are compiled, so that is what is measured. The rest of the tree is found after it.
 BUILD_CACHE := $(abspath $(or $(SHARDRAFT_BUILD_CACHE),build))
@@ -50,9 +48,10 @@ PYTEST_WITH_FRAMEWORKS := $(if $(COMPILE),PYTHONPATH=$(COMPILED):$(CURDIR)) $(BI
 demo: $(VENV)/running
 	$(BIN)/python examples/demo.py
 
+# ONCE=1 runs exactly the tests that "make test-compiled" leaves out, including the slow ones.
 ## the everyday tests; TESTS=PATH runs a part, including its slow tests; SHUFFLE=SEED shuffles
 test: $(VENV)/developing
-	$(PYTEST) -m "$(IN_PLAIN)$(if $(TESTS),, and not slow and not heavy)" $(TESTS)
+	$(PYTEST) -m "$(ORDINARY)$(if $(ONCE), and not compiled,$(if $(TESTS),, and not slow and not heavy))" $(TESTS)
 
 ## run the tests that a change adds or edits 20 times under CPU load; BASE=COMMIT, TESTS=PATH, REPEAT=--help
 repeat: $(VENV)/developing
@@ -131,26 +130,21 @@ sim-soak: $(VENV)/developing $(COMPILE)
 
 ### Further tests
 
-# A heavy test that replaces code cannot run compiled, so it runs here.
 ## real clusters that are killed, damaged and upgraded, and the manual's examples
 test-slow: $(VENV)/developing
-	$(PYTEST) -m "$(IN_PLAIN) and (slow or heavy and replaces_code)"
+	$(PYTEST) -m "$(ORDINARY) and slow"
 
-# A failed run does not stop the next one.
-## the compiled packages, simulations in both builds, and a wheel; needs a C compiler
+## unit tests, real clusters, heavy tests and seeds on the compiled build; TESTS=PATH; needs a C compiler
 test-compiled: $(VENV)/developing compiled
-	failed=0; \
-	$(COMPILED_FIRST) $(PYTEST) -o pythonpath= --require-compiled -m "$(ORDINARY) and compiled" || failed=1; \
-	$(PYTEST) tests/compiling/compiled.py || failed=1; \
-	exit $$failed
+	$(COMPILED_FIRST) $(PYTEST) -o pythonpath= --require-compiled -m "compiled and not planted and not nightly" $(TESTS)
 
-## tests that need much CPU time, compiled; PLAIN=1 needs no C compiler
-test-heavy: $(VENV)/developing $(COMPILE)
-	$(AS_COMPILED) $(PYTEST) $(if $(COMPILE),-o pythonpath=) -m "$(ORDINARY) and heavy and not slow and not replaces_code"
+## compare the compiled build with plain Python, check the generated C, and try a wheel
+test-builds: $(VENV)/developing compiled
+	$(PYTEST) tests/compiling/compiled.py
 
 ## as plain Python, the tests that .ci/run only runs compiled
 test-plain: $(VENV)/developing
-	$(PYTEST) -m "$(ORDINARY) and (compiled or heavy and not slow and not replaces_code)"
+	$(PYTEST) -m "$(ORDINARY) and compiled"
 
 # "make upgrade" runs the nightly tests of tests/upgrade.
 ## the tests with the marker nightly

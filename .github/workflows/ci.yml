@@ -23,9 +23,8 @@ jobs:
         include:
           - stages: venv check docs
           - stages: test
-          - stages: slow
           - stages: planted
-          - stages: compile compiled heavy seeds
+          - stages: compile compiled builds
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     env:

@@ -16,6 +16,8 @@ _UNIT_TESTS = (
     "gateway/test_odd_values.py platform/test_at_once.py test_environments.py"
 )
 _FAST_PATH_TESTS = "blocking tls/test_handshakes.py tls/test_records.py"
+_CLUSTER_TESTS = "blocking cli drills gateway process sim system tls tunnel upgrade"
+"""The slow tests in these directories run real hosts, which need much less CPU time when compiled."""
 
 
 @cache
@@ -23,10 +25,17 @@ def _is_among(file, paths):
     return any(file.is_relative_to(_TESTS / path) for path in paths.split())
 
 
-def runs_compiled(file, markers):
-    if "replaces_code" in markers or "heavy" in markers:  # Heavy tests have their own compiled stage.
+def runs_compiled(file, markers, fixtures=()):
+    if "seeds" in markers:
+        return True
+    if "replaces_code" in markers:
         return False
-    return _is_among(file, _UNIT_TESTS) or (_is_among(file, _FAST_PATH_TESTS) and "slow" not in markers)
+    if _is_among(file, _UNIT_TESTS):
+        return True
+    if "slow" in markers:
+        # Compiled code silently ignores a patch, so such a test could pass without testing anything.
+        return _is_among(file, _CLUSTER_TESTS) and "monkeypatch" not in fixtures
+    return "heavy" in markers or _is_among(file, _FAST_PATH_TESTS)
 
 
 def pytest_addoption(parser):
@@ -40,5 +49,5 @@ def pytest_configure(config):
 
 @pytest.hookimpl(trylast=True)  # After tests/conftest.py has marked the cases of a sweep.
 def pytest_itemcollected(item):
-    if runs_compiled(item.path, {marker.name for marker in item.iter_markers()}):
+    if runs_compiled(item.path, {marker.name for marker in item.iter_markers()}, item.fixturenames):
         item.add_marker(pytest.mark.compiled)

@@ -121,7 +121,8 @@ def test_a_landing_runs_each_test_once_and_the_night_runs_it_plain(directory):
 def test_every_test_target_is_a_stage():
     words = " ".join([*stages_of("run").values(), *stages_of("nightly").values()]).split()
     targets = re.findall(r"^(test[\w-]*):", (ROOT / "Makefile").read_text(), re.MULTILINE)
-    assert set(targets) - set(words) == {"test-newest"}  # test-python runs the same script.
+    # These run a part of what test-python, test and test-compiled run.
+    assert set(targets) - set(words) == {"test-newest", "test-seeds", "test-slow"}
 
 
 def test_every_supported_python_is_tested_compiled():

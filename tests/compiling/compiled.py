@@ -1,6 +1,6 @@
 """The compiled core behaves like its Python source, and a compiled wheel works.
 
-``make test-compiled`` runs this file, after recompiling what changed. ``make test`` skips it, and so needs no C
+``make test-builds`` runs this file, after recompiling what changed. ``make test`` skips it, and so needs no C
 compiler.
 """
 
