@@ -458,6 +458,11 @@ class BucketWatch(Generic[Value]):
         """A token that resumes the watch after the last change that was yielded or taken."""
         return self._raw.token
 
+    @property
+    def age_seconds(self) -> float | None:
+        """See ``Watch.age_seconds``."""
+        return self._raw.age_seconds
+
     async def aclose(self) -> None:
         """End the watch."""
         await self._raw.aclose()

@@ -121,7 +121,9 @@ LISTING_POLICY: Final = attrs.evolve(
     POLICY, description="With `follow`, `stale` lets the caller's first listing start without a majority."
 )
 HEARTBEAT: Final = Parameter(
-    "heartbeat", _one_of("id", "event"), "What an idle watch sends: only an id (the default), or a `heartbeat` event."
+    "heartbeat",
+    _one_of("id", "event"),
+    "What an idle watch sends: an id with its age in a comment (the default), or a `heartbeat` event.",
 )
 TTL: Final = Parameter("ttl", _TTL, "Seconds until it expires.")
 NEW_TTL: Final = attrs.evolve(TTL, is_required=True)

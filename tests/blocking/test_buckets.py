@@ -147,6 +147,7 @@ def test_a_blocking_bucket_stays_inside_its_prefix(router):
         assert [(change.key, change.value, change.deleted) for change in changes.take()] == [("b", None, False)]
         assert bucket.delete_prefix("") == 3
         assert next(changes).deleted
+        assert changes.age_seconds > 0
     assert dict(router.scan(prefix="{b}")) == outside
 
 
@@ -167,6 +168,7 @@ async def test_an_async_bucket_uses_its_codec_everywhere(cluster):
             assert {(await changes.next()).value, (await changes.next()).value} == {None, Decimal("0.2")}
         async with bucket.follow() as changes:
             assert [change.key for change in changes.take()] == ["b"]
+            assert changes.age_seconds > 0
         assert [pair async for pair in bucket.scan()] == [("b", Decimal("0.2"))]
         (item,) = [item async for item in bucket.scan().items()]
         assert 0 < item.ttl_seconds <= 600

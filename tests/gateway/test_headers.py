@@ -2,6 +2,7 @@
 
 import base64
 import hashlib
+import json
 
 import pytest
 
@@ -72,7 +73,17 @@ def test_heartbeats_can_be_named_events_with_data(cluster):
     gateway = Gateway(cluster.endpoints, limits=GatewayLimits(heartbeat_ms=20))
     with served(gateway) as call, call.open("GET", "/v1/watch/idle?heartbeat=event") as stream:
         _, heartbeat = next_event(stream), next_event(stream)
-    assert (heartbeat["event"], heartbeat["data"], bool(heartbeat["id"])) == ("heartbeat", "{}", True)
+    assert (heartbeat["event"], bool(heartbeat["id"])) == ("heartbeat", True)
+    assert heartbeat["age_seconds"] > 0
+
+
+def test_the_default_heartbeat_has_its_age_in_a_comment_and_no_data(cluster):
+    gateway = Gateway(cluster.endpoints, limits=GatewayLimits(heartbeat_ms=20))
+    with served(gateway) as call, call.open("GET", "/v1/watch/idle") as stream:
+        next_event(stream)
+        identity, comment = iter(stream.readline, b"\n")
+    assert (comment[:2], identity[:4]) == (b": ", b"id: ")
+    assert json.loads(comment[2:])["age_seconds"] > 0
 
 
 def test_a_range_returns_that_part_of_the_value(call):

@@ -78,6 +78,7 @@ KNOWN = {
         "watch-waits-across-a-copy",
         "retried-batch-told-twice",
         "watcher-ignores-its-floor",
+        "watch-age-ignores-unsent-changes",
     ),
     "state machines": (
         "results-lost-across-a-snapshot",

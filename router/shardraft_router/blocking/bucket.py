@@ -252,6 +252,11 @@ class BucketWatch(Iterator[BucketChange[Value]]):
         """A token that resumes the watch after the last change that was yielded or taken."""
         return self._raw.token
 
+    @property
+    def age_seconds(self) -> float | None:
+        """See ``Watch.age_seconds``."""
+        return self._raw.age_seconds
+
     def close(self) -> None:
         """End the watch. Any thread may call this."""
         self._raw.close()

@@ -135,6 +135,13 @@ class BlockingWatch(Stream[original.Change]):
         driver, watch = self._find()
         return driver.call(lambda: str(watch.token))
 
+    @property
+    def age_seconds(self) -> float | None:
+        """An upper bound on how far the received changes lag behind the cluster; None if that is unknown."""
+        driver, watch = self._find()
+        age_seconds: float | None = driver.call(lambda: watch.age_seconds)
+        return age_seconds
+
     def __enter__(self) -> Self:
         driver, watch = self._find()
 

@@ -99,6 +99,11 @@ class AgeObserver:
                     for shard, part in zip(arrived[0], reply.parts, strict=True):
                         self.check(f"host {host} proved", shard, part.applied_index, part.age_us, arrived[1])
 
+    def revision_before(self, shard: ShardId, at_us: int) -> Revision:
+        """Return the last revision of ``shard`` that was committed before the world time ``at_us``."""
+        index = bisect_left(self._committed_us.get(shard, []), at_us)
+        return self._world.invariants.oracle(shard).revision_at(index)
+
     def check(self, claim: str, shard: ShardId, index: Index, age_us: int | None, at_us: int) -> None:
         """Check that the state at ``index`` includes every entry committed more than ``age_us`` before ``at_us``."""
         times_us = self._committed_us.get(shard)

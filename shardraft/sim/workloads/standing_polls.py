@@ -45,7 +45,7 @@ class StandingPollChecks:
         self.pages = 0
         """The number of streamed pages that were checked."""
         self._world = world
-        self._observer = AgeObserver(world)
+        self.observer = AgeObserver(world)
         self._bounds: dict[tuple[HostId, int, int], list[bytes]] = {}
         """The watched ranges, by host, connection and subscription."""
         self._polls: dict[tuple[HostId, int, int], ObservedPoll] = {}
@@ -77,7 +77,7 @@ class StandingPollChecks:
             self._polls[host, event.connection, request.request_id] = poll
 
     def turn_begun(self, host: HostId, turn: Turn) -> None:
-        self._observer.record_commits()
+        self.observer.record_commits()
         for connection, replies in turn.replies if self._polls else ():
             for reply in replies:
                 key = host, connection, reply.request_id
@@ -113,5 +113,5 @@ class StandingPollChecks:
             poll.indexes[shard], poll.revisions[shard] = index, max(revision, poll.revisions[shard])
         for shard in poll.revisions:
             claim = f"a progress report of host {host} claimed"
-            self._observer.check(claim, shard, poll.indexes.get(shard, 0), progress.age_us, poll.arrived_us)
+            self.observer.check(claim, shard, poll.indexes.get(shard, 0), progress.age_us, poll.arrived_us)
         self.reports += 1

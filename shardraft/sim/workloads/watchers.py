@@ -21,6 +21,7 @@ from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.network import REGION_ROUND_TRIPS_US
 from shardraft.sim.options import vary_router
 from shardraft.types import Revision, ShardId
+from shardraft_router.core.calls import UNPROVED_US
 from shardraft_router.core.counters import AddCall
 from shardraft_router.core.watches.cohorts import Change, Watcher
 from shardraft_router.core.watches.positions import WatchPosition, decode_token, encode_token
@@ -190,6 +191,24 @@ class Consumer:
             if self._lacks(key, revision):
                 raise SimulationFailure(f"a watcher missed {key!r} at revision {revision}")
 
+    def check_age(self) -> None:
+        """Check that the watcher has received every change that was committed longer ago than its age."""
+        watcher, world, client = self._watcher, self._world, self._client
+        as_of_us = watcher.as_of_us
+        if as_of_us == UNPROVED_US:
+            return
+        assert world.standing_polls is not None
+        age_us = (client.clock.now_us() - as_of_us) * 1_000_000 // (1_000_000 - client.core.limits.rho_ppm)
+        received = watcher.floor if watcher.cohort is None else watcher.floor.joined(watcher.cohort.position())
+        for key in filter(self._keys.holds, self._committed.revisions):
+            shard, routing_key = world.shard_map.locate(key)
+            due = world.standing_polls.observer.revision_before(shard.shard, world.agenda.now_us - age_us)
+            if self._committed.last_at(key, due) > received.at(routing_key):
+                raise SimulationFailure(
+                    f"a watcher claimed an age of {age_us} us, and lacks an older change of {key!r}"
+                )
+        self._workload.counts["watch_ages"] += 1
+
     def lag(self) -> str:
         """Return a description of what this consumer still waits for, or "" if it has caught up."""
         if not self._watcher.is_started:
@@ -222,6 +241,7 @@ class WatchWorkload:
                 page_entries_max=pick((2, 5, 1024)),
                 watch_hold_ms=pick((200, 1_000)),
                 watch_backlog_bytes_max=pick((2_000, 1 << 20)),
+                rho_ppm=max(1, world.config.raft.rho_ppm),
             )
             self.clients.append(world.add_client(limits))
             self.clients[-1].denied_bound = _DENIED.start
@@ -250,6 +270,9 @@ class WatchWorkload:
         world, random = self._world, self._random
         if not world.workload.running:
             return
+        self.committed.refresh()
+        for consumer in self._consumers:
+            consumer.check_age()
         client = random.choice(self.clients)
         deadline_us = client.clock.now_us() + random.choice((30_000, 3_000_000))
         if random.random() < 0.5:

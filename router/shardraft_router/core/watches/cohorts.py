@@ -17,6 +17,7 @@ from shardraft.requests import ShardChanges
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.types import Revision
+from shardraft_router.core.calls import UNPROVED_US
 from shardraft_router.core.watches.positions import UNWATCHED, WatchPosition, encode_token, position_of
 
 CHANGE_BYTES: Final = 256
@@ -108,6 +109,8 @@ class Watcher:
         self.cluster_id = b""
         self.floor = position_of((), UNWATCHED)
         """For each key range, the revision up to which this watcher drops changes that its cohort receives."""
+        self.floor_as_of_us = UNPROVED_US
+        """``as_of_us`` when the watcher last listed its keys or left a cohort."""
         self.cohort: Cohort | None = None
         self.error: ShardraftError | None = None
         self.is_started = False
@@ -125,6 +128,11 @@ class Watcher:
             return self.backlog[0]._origin.token_before(self.backlog[0].revision)
         position = self.floor if self.cohort is None else self.floor.joined(self.cohort.position())
         return encode_token(self.cluster_id, self.keys, position)
+
+    @property
+    def as_of_us(self) -> int:
+        """The watcher has received every change that was acknowledged before this time. ``UNPROVED_US`` if unknown."""
+        return max(self.floor_as_of_us, UNPROVED_US if self.cohort is None else self.cohort.as_of_us(self.floor))
 
     def origin(self, known: Sequence[WatchPosition], shard: KeyRange | None) -> ChangeOrigin:
         return ChangeOrigin(self.cluster_id, self.keys, known, shard)
@@ -175,6 +183,8 @@ class CohortCursor:
         self.key_range = shard.key_range
         self.after = after
         """The revision up to which the cohort has received the shard's changes."""
+        self.as_of_us = UNPROVED_US
+        """The changes up to ``after`` include all that were acknowledged before this time."""
         self.request_id = 0
         """The id of the poll in flight for this shard; 0 if there is none."""
         self.is_current = False
@@ -256,10 +266,19 @@ class Cohort:
             self._position = WatchPosition(self._step_starts, tuple(self._step_revisions))
         return self._position
 
+    def as_of_us(self, floor: WatchPosition) -> int:
+        """Return the earliest ``as_of_us`` of the shards that a member with ``floor`` watches."""
+        watched = [cursor.as_of_us for cursor in self.cursors if floor.lowest(cursor.key_range) < UNWATCHED]
+        return min(watched, default=UNPROVED_US)
+
     def release(self, watchers: Sequence[Watcher]) -> None:
         """Remove ``watchers`` from the cohort, and advance the ``floor`` of each to the cohort's position."""
         self._advance_floors(watchers)
+        times_us: dict[int, int] = {}
         for watcher in watchers:
+            if id(watcher.floor) not in times_us:
+                times_us[id(watcher.floor)] = self.as_of_us(watcher.floor)
+            watcher.floor_as_of_us = max(watcher.floor_as_of_us, times_us[id(watcher.floor)])
             watcher.cohort = None
             del self._members[watcher.keys][watcher]
         self.size -= len(watchers)

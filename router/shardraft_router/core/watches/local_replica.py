@@ -105,18 +105,7 @@ class ReplicaPoller(Poller):
         self, attempt: PollAttempt, cursor: CohortCursor, page: ShardChanges, link: Link, now_us: int
     ) -> None:
         cursor.after = page.revision
-        # Measure the age from when the poll was sent, not from when the reply arrived, because the reply may have been
-        # delayed for any time.
-        as_of_us = attempt.sent_us - PROOF_PERIODS * self._hold_us - 1
-        age_us = page.age_us
-        if age_us is not None:
-            as_of_us = self._as_of_us(attempt, age_us)
-        elif not page.is_proved:
-            as_of_us = UNPROVED_US
-        self._replica.apply(cursor, page, min(as_of_us, now_us), link.tier)
-
-    def _as_of_us(self, attempt: PollAttempt, age_us: int) -> int:
-        return attempt.sent_us - age_us - abs(age_us) * self._exchange.limits.rho_ppm // _MILLION - 2
+        self._replica.apply(cursor, page, self._page_as_of_us(attempt, page, now_us), link.tier)
 
     def _streamed(
         self, attempt: PollAttempt, cursor: CohortCursor, page: ShardChanges, link: Link, now_us: int
@@ -126,7 +115,7 @@ class ReplicaPoller(Poller):
 
     def _advance(self, attempt: PollAttempt, progress: PollProgress, link: Link, now_us: int) -> None:
         super()._advance(attempt, progress, link, now_us)
-        as_of_us = min(self._as_of_us(attempt, progress.age_us), now_us)
+        as_of_us = self._as_of_us(attempt, progress.age_us, now_us)
         self._replica.renew_age(attempt.cursors, as_of_us, now_us)
         if now_us - as_of_us + self._period_us + self._hold_us > self._replica.options.age_us_max:
             self._end_standing(attempt, link)  # The margin for clock drift grows until a new poll is sent.

@@ -28,6 +28,7 @@ from shardraft.requests import (
 from shardraft.requests.standing import CUT_OFF_ALONE
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, ShardId
+from shardraft_router.core.calls import UNPROVED_US
 from shardraft_router.core.exchange import Exchange, offers_standing, standing_period_us
 from shardraft_router.core.routing.links import Link
 from shardraft_router.core.routing.replicas import Replicas, Search
@@ -399,6 +400,20 @@ class Poller:
             index, revision = progress.applied_indexes[number], max(progress.revisions[number], cursor.after)
             page = ShardChanges(ChangesStatus.CURRENT, True, index, revision, (), (), (), progress.age_us)
             self._received(attempt, cursor, page, link, now_us)
+        as_of_us = self._as_of_us(attempt, progress.age_us, now_us)
+        for cursor in attempt.cursors:
+            if as_of_us > cursor.as_of_us:
+                cursor.as_of_us = as_of_us
+
+    def _as_of_us(self, attempt: PollAttempt, age_us: int, now_us: int) -> int:
+        """Count an age from when the poll was sent, because its reply may have been delayed for any time."""
+        return min(attempt.sent_us - age_us - abs(age_us) * self._exchange.limits.rho_ppm // 1_000_000 - 2, now_us)
+
+    def _page_as_of_us(self, attempt: PollAttempt, page: ShardChanges, now_us: int) -> int:
+        """Return the time at which the replica that sent ``page`` is proved to have been current."""
+        if page.age_us is not None:
+            return self._as_of_us(attempt, page.age_us, now_us)
+        return attempt.sent_us - PROOF_PERIODS * self._hold_us - 1 if page.is_proved else UNPROVED_US
 
     def _end_standing(self, attempt: PollAttempt, link: Link) -> None:
         """End the subscription of a standing poll, so that the host answers the poll now."""
@@ -507,6 +522,8 @@ class Poller:
     ) -> None:
         if page.keys:
             self._exchange.frontier.saw(cursor.shard, page.applied_index)
+        if page.status is ChangesStatus.CURRENT:
+            cursor.as_of_us = max(cursor.as_of_us, self._page_as_of_us(attempt, page, now_us))
         for watcher in attempt.cohort.deliver(cursor, page):
             if watcher.backlog_bytes > self._exchange.limits.watch_backlog_bytes_max:
                 self.leave(watcher)

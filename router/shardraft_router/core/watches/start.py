@@ -47,6 +47,8 @@ class Listing:
         self.found: dict[bytes, tuple[bytes, Revision]] = {}
         self.reached: list[tuple[KeyRange, Revision]] = []
         """The key range of each page, with the shard's revision when the page was read."""
+        self.as_of_us = NEVER_US
+        """The earliest ``as_of_us`` of any page."""
         self.error: ShardraftError | None = None
 
     def absorb(self, page: PageCall, slot_bytes: int) -> None:
@@ -57,6 +59,7 @@ class Listing:
         else:
             for key, value, revision in zip(page.found_keys, page.found_values, page.found_revisions, strict=True):
                 self.found[key[slot_bytes:]] = (value, revision)
+            self.as_of_us = min(self.as_of_us, page.as_of_us)
             self.reached.append((KeyRange(page.start, page.next_start or page.end), page.revision))
 
 
@@ -225,6 +228,7 @@ class Watches:
         position = position_of(listing.reached, UNWATCHED)
         for watcher in listing.watchers:
             self._push_differences(watcher, listing, position)
+            watcher.floor_as_of_us = listing.as_of_us
             self._start(watcher, position)
 
     def _page(self, listing: Listing, start: bytes, end: bytes) -> PageCall:
