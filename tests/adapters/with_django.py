@@ -7,15 +7,19 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
+import anyio
 import httpx
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 
 from shardraft import testing
+from shardraft.errors import Overloaded
+from shardraft.kv.commands import DELETE, KEEP
 from shardraft_router import TooLarge
 from shardraft_router.adapters.django import TIMEOUT_SECONDS_MAX, ShardraftCache
 from tests.adapters.conftest import AWKWARD_KEYS, gunicorn, run_while_leader_is_killed
 from tests.eventually import eventually
+from tests.router.server import serving
 
 URLS = """
 import uuid
@@ -147,6 +151,38 @@ def test_with_ignore_exceptions_an_outage_misses_logs_once_and_ends(caplog):
         cluster.restart(1)
         eventually(lambda: cache.get("n") == 1)
         assert [each.levelname for each in caplog.records].count("ERROR") == 1
+
+
+@pytest.mark.parametrize("takes_deletes", [True, False])
+@pytest.mark.parametrize("first_write", ["set", "set_many", "incr"])
+def test_with_ignore_exceptions_a_full_cache_drops_writes_and_serves_no_outdated_value(first_write, takes_deletes):
+    def use(server):
+        def refuse(machine, request):
+            batch = server.cluster.codec.decode_batch(request.payload)
+            if not takes_deletes or set(batch.kinds) - {DELETE, KEEP}:
+                refused.update(key.rpartition(b":")[2] for key in batch.keys)
+                raise Overloaded("the host is at its quota", retry_after_ms=1000)
+            return apply(machine, request)
+
+        cache = ShardraftCache(f"shardraft://{server.endpoints[0]}", {"OPTIONS": {"IGNORE_EXCEPTIONS": True}})
+        old, refused = dict.fromkeys(["first", "set", "many", "incr", "deleted", "kept"], 1), set()
+        eventually(lambda: not cache.set_many(old))
+        apply, server.cluster._apply = server.cluster._apply, refuse
+        getattr(cache, first_write)(*([{"first": 2}] if first_write == "set_many" else ["first", 2]))
+        assert (cache.set("set", 2), cache.set_many({"many": 2}), cache.incr("incr")) == (None, ["many"], None)
+        assert (cache.add("kept", 2), cache.touch("kept", None)) == (False, False)
+        assert cache.delete("deleted") == cache.touch("kept") == takes_deletes
+        assert cache.get_many(old) == ({"kept": 1} if takes_deletes else {})
+        assert refused == {b"first"}, "only the first write waits for its timeout"
+        server.cluster._apply = apply
+        eventually(lambda: not cache.set_many({"set": 3}))
+        assert cache.get_many(["first", "set"]) == {"set": 3}
+
+    async def main():
+        async with serving(hosts=1, shards=1) as server:
+            await anyio.to_thread.run_sync(use, server)
+
+    anyio.run(main)
 
 
 def test_options_and_limits(url):

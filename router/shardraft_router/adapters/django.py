@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from functools import cached_property, partial, wraps
 from inspect import signature
@@ -15,7 +16,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from shardraft_router.adapters.common import parse_url, segment, shared_router
-from shardraft_router.adapters.outages import Outage, is_outage
+from shardraft_router.adapters.outages import Outage, is_full, is_outage
 from shardraft_router.blocking import (
     BYTES,
     Bucket,
@@ -31,11 +32,15 @@ TIMEOUT_SECONDS_MAX: Final = 99 * 365 * 86400
 """A longer timeout means "never", since the cluster refuses TTLs above 100 years."""
 IGNORING_TIMEOUT_SECONDS: Final = 1.0
 """The default of ``timeout_seconds`` with ``IGNORE_EXCEPTIONS``: the longest delay when an outage begins."""
+_UNREACHED_REVISION: Final = 1 << 62
 
+Result = TypeVar("Result")
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 _OUTAGES: Final[dict[tuple[str, ...], Outage]] = {}
 """By ``LOCATION``. Django creates a backend for each thread or request, and they must share what they know."""
+_SHORTAGES: Final[dict[tuple[str, ...], Outage]] = {}
+"""Like ``_OUTAGES``, for a cluster that refuses puts for lack of space, but still serves reads and deletes."""
 
 
 def _during_an_outage(result: Callable[[Any], Any]) -> Callable[[Method], Method]:
@@ -55,7 +60,9 @@ def _during_an_outage(result: Callable[[Any], Any]) -> Callable[[Method], Method
                 except ShardraftError as error:
                     if not is_outage(error):
                         raise
-                    outage.failed(method.__name__, error, cache._probe)
+                    # A cluster that has no space even for a delete or a touch still answers the usual probe.
+                    probe = partial(method, cache, *arguments, **named) if is_full(error) else cache._probe
+                    outage.failed(method.__name__, error, probe)
                 else:
                     outage.succeeded(method.__name__)
                     return found
@@ -97,9 +104,11 @@ class ShardraftCache(BaseCache):
             serializer = import_string(serializer)
         self._serializer = serializer() if callable(serializer) else serializer
         self._outage: Outage | None = None
+        self._shortage: Outage | None = None
         if self._options.pop("IGNORE_EXCEPTIONS", False):
             self._options.setdefault("timeout_seconds", IGNORING_TIMEOUT_SECONDS)
             self._outage = _OUTAGES.setdefault(tuple(self._urls), Outage())
+            self._shortage = _SHORTAGES.setdefault(tuple(self._urls), Outage("drops writes while its cluster is full"))
 
     @cached_property
     def _bucket(self) -> Bucket[bytes]:
@@ -119,6 +128,30 @@ class ShardraftCache(BaseCache):
     def _probe(self) -> None:
         """Raise unless every shard that may hold keys of this cache answers."""
         self._bucket.scan_page(prefix="#", limit=1)
+
+    def _probe_space(self, names: list[str]) -> None:
+        """Remove each of ``names`` once its shard accepts a put, or raise. The put's condition never holds."""
+        while names:
+            with suppress(Conflict):
+                self._bucket.put(names[-1], b"", if_revision=_UNREACHED_REVISION)
+            names.pop()
+
+    def _unless_full(self, names: Iterable[str], write: Callable[[], Result]) -> Result | None:
+        """Return the result of ``write``. With ``IGNORE_EXCEPTIONS``, return None instead of waiting for space."""
+        shortage = self._shortage
+        if shortage is None:
+            return write()
+        if shortage.is_active:
+            return None
+        try:
+            result = write()
+        except ShardraftError as error:
+            if not is_full(error):
+                raise
+            shortage.failed("write", error, partial(self._probe_space, list(names)))
+            return None
+        shortage.succeeded("write")
+        return result
 
     def _key(self, key: Any, version: int | None) -> str:
         return segment(self.make_and_validate_key(key, version=version))
@@ -155,8 +188,10 @@ class ShardraftCache(BaseCache):
         if (ttl := self.get_backend_timeout(timeout)) == 0:
             self.delete(key, version)
             return
+        name, data = self._key(key, version), self._dumps(value)
         try:
-            self._bucket.put(self._key(key, version), self._dumps(value), ttl_seconds=ttl)
+            if self._unless_full([name], lambda: self._bucket.put(name, data, ttl_seconds=ttl)) is None:
+                self.delete(key, version)
         except TooLarge:
             self.delete(key, version)  # The caller meant to replace the old value, so it is outdated.
             raise
@@ -170,7 +205,9 @@ class ShardraftCache(BaseCache):
             return []
         items = {self._key(key, version): self._dumps(value) for key, value in data.items()}
         try:
-            self._bucket.put_many(items, ttl_seconds=ttl)
+            if self._unless_full(items, lambda: self._bucket.put_many(items, ttl_seconds=ttl)) is None:
+                self.delete_many(list(data), version)
+                return list(data)
         except (TooLarge, PartialWrite) as error:
             if not is_outage(error):
                 self.delete_many(data, version)  # One refused value keeps the others from being written too.
@@ -181,20 +218,22 @@ class ShardraftCache(BaseCache):
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         if (ttl := self.get_backend_timeout(timeout)) == 0:
             return not self.has_key(key, version)
+        name = self._key(key, version)
+        put = partial(self._bucket.put, name, self._dumps(value), if_absent=True, ttl_seconds=ttl)
         try:
-            self._bucket.put(self._key(key, version), self._dumps(value), if_absent=True, ttl_seconds=ttl)
+            return self._unless_full([name], put) is not None  # An existing value is not outdated, so it stays.
         except Conflict:
             return False
-        return True
 
     @_returns_false
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         if (ttl := self.get_backend_timeout(timeout)) == 0:
             return self.delete(key, version)
+        name = self._key(key, version)
         if ttl is None:
-            return self._bucket.transact(partial(_remove_ttl, self._key(key, version)))
+            return bool(self._unless_full([name], lambda: self._bucket.transact(partial(_remove_ttl, name))))
         try:
-            self._bucket.keep(self._key(key, version), ttl)
+            self._bucket.keep(name, ttl)
         except Conflict:
             return False
         return True
@@ -203,7 +242,7 @@ class ShardraftCache(BaseCache):
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         name = self._key(key, version)
         try:
-            return self._bucket.add(name, delta, if_present=True)
+            total = self._unless_full([name], lambda: self._bucket.add(name, delta, if_present=True))
         except Conflict:
             raise ValueError(f"Key '{key}' not found") from None
         except InvalidArgument as error:
@@ -211,6 +250,9 @@ class ShardraftCache(BaseCache):
             if delta.bit_length() < 64:  # Otherwise ``delta`` itself was refused.
                 raise TypeError(f"the value of key '{key}' is not an integer") from error
             raise
+        if total is None:
+            self.delete(key, version)
+        return cast(int, total)
 
     @_returns_false
     def delete(self, key: Any, version: int | None = None) -> bool:

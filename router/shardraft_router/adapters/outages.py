@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Final
 
 from shardraft_router import DeadlineExceeded, PartialWrite, ShardraftError, Unavailable
+from shardraft_router.core.paused_puts import may_lack_space
 
 LOGGER: Final = logging.getLogger("shardraft_router")
 PROBE_PAUSE_SECONDS: Final = 0.25
@@ -20,10 +21,16 @@ def is_outage(error: BaseException | None) -> bool:
     return isinstance(error.__cause__ if isinstance(error, PartialWrite) else error, Unavailable | DeadlineExceeded)
 
 
-class Outage:
-    """Whether a router's cluster is considered down. A thread probes it meanwhile, so that no caller has to."""
+def is_full(error: BaseException | None) -> bool:
+    """Returns whether ``error`` is the timeout of a write that the cluster has refused for lack of space."""
+    return error is not None and (may_lack_space(error) or is_full(error.__cause__))
 
-    def __init__(self) -> None:
+
+class Outage:
+    """Whether a router's cluster is down, or full. A thread probes it meanwhile, so that no caller has to."""
+
+    def __init__(self, effect: str = "misses and drops writes until its cluster answers again") -> None:
+        self._effect = effect
         self._prober: threading.Thread | None = None
         self._locks: dict[int, threading.Lock] = {}
         """The lock of each process, by pid. An inherited one could be held by a thread that no longer exists."""
@@ -42,7 +49,7 @@ class Outage:
                 return
             if self._failed_call is None:
                 self._failed_call = call
-                LOGGER.error("the cache misses and drops writes until its cluster answers again: %s", error)
+                LOGGER.error("the cache %s: %s", self._effect, error)
             prober = threading.Thread(target=_probe_until_answered, args=(probe,), name="shardraft-probe", daemon=True)
             try:
                 prober.start()

@@ -56,6 +56,7 @@ Start with ``core``, then read ``calls``, ``lanes`` and ``writes``.
 - ``core``: ``RouterCore``, the entry point for all inputs and outputs.
 - ``calls``: the objects that callers wait for.
 - ``call_slots``: the limit on concurrent calls.
+- ``paused_puts``: the writes that wait for a shard to regain space.
 - ``earlier_writes``: the writes for which a release or a closing router waits.
 - ``overload``: which calls an overloaded host may refuse, and the backoff for new calls after a refusal.
 - ``page_starts``: applies that backoff to the first pages of scans.

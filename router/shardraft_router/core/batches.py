@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Protocol, TypeAlias
 
 from shardraft.errors import ShardraftError
-from shardraft.kv.commands import ANY_REVISION, CHECK_RANGE, DELETE, PUT, Batch, BatchCodec
+from shardraft.kv.commands import ANY_REVISION, CHECK_RANGE, DELETE, KEEP, PUT, Batch, BatchCodec
 from shardraft.requests import ClientReply
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import SessionId, ShardId
@@ -31,6 +31,8 @@ _KINDS: Final = tuple(bytes([kind]) for kind in range(256))
 """The column of kinds for a single operation, by its kind."""
 _PUTS: Final = bytes([PUT])
 
+PendingWrite: TypeAlias = WriteCall | PutsCall | AtomicCall
+"""A call that waits to become part of a batch."""
 BatchCalls: TypeAlias = Sequence[WriteCall | PutsCall] | Sequence[AtomicCall]
 """The calls in one batch: either coalesced puts and deletes, or atomic calls, but never both."""
 AtomicMember: TypeAlias = tuple[AtomicCall, Sequence[int]]
@@ -406,6 +408,25 @@ def divide_by_level(batch: FrozenBatch) -> list[FrozenBatch]:
         if not call.done:
             (plain if call.kind in (PUT, DELETE) else others).append(offset)
     return _pieces(batch, calls, [plain, others])
+
+
+def needs_space(call: PendingWrite) -> bool:
+    """Return whether a shard that takes only deletes and keeps refuses ``call``."""
+    if isinstance(call, AtomicCall):
+        return any(kind not in (DELETE, KEEP, CHECK_RANGE) for kind in call.kinds)
+    return isinstance(call, PutsCall) or call.kind not in (DELETE, KEEP)
+
+
+def divide_by_space(batch: FrozenBatch) -> list[FrozenBatch]:
+    """Divide the unfinished calls of ``batch`` into those that need no space, and the others."""
+    if isinstance(batch.calls[0], AtomicCall):
+        members = [member for member in atomic_members(batch) if not member[0].done]
+        parts = [[member for member in members if needs_space(member[0]) == needs] for needs in (False, True)]
+        return [atomic_piece(batch, part) for part in parts if part]
+    calls = batch.calls = singles(batch.calls)
+    live = [offset for offset, call in enumerate(calls) if not call.done]
+    offsets = [[offset for offset in live if needs_space(calls[offset]) == needs] for needs in (False, True)]
+    return _pieces(batch, calls, offsets)
 
 
 def atomic_members(batch: FrozenBatch) -> list[AtomicMember]:

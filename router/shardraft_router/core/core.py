@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Final
 
-from shardraft.errors import ErrorCode, InvalidArgument, NotLeader, ProtocolError, TooLarge, Unavailable
+from shardraft.errors import ErrorCode, InvalidArgument, NotLeader, ProtocolError, ShardraftError, TooLarge, Unavailable
 from shardraft.kv.commands import BatchCodec
 from shardraft.requests import ClientReply, Consistency, ErrorReply, LearnerAddress, MapReply, PollProgress
 from shardraft.requests.error_texts import ANOTHER_CLUSTER, Reason, has_reason
@@ -360,6 +360,11 @@ class RouterCore:
         """Return the write lane of the shard that owns ``routing_key``. The shard map must be known."""
         assert self._lanes is not None
         return self._lanes.writes[self._lanes.shard_map.shard_of(routing_key).shard]
+
+    def space_refusal(self, key: bytes, now_us: int) -> ShardraftError | None:
+        """Return the refusal that has paused the puts to the shard of the user key ``key``, if any."""
+        shard_map = self.shard_map
+        return None if shard_map is None else self.write_lane(shard_map.routing_key(key)).paused.cause(now_us)
 
     def commit_session(self, routing_key: bytes) -> bytes:
         """Return the session id of transactions that the shard of ``routing_key`` coordinates."""

@@ -43,6 +43,8 @@ class KeyAccess(Protocol):
 
     def submit_write(self, call: WriteCall) -> None: ...
 
+    def space_refusal(self, key: bytes, now_us: int) -> ShardraftError | None: ...
+
 
 class AddCall(Call):
     """One addition. ``total`` is the counter's value right after it.
@@ -136,12 +138,12 @@ class Additions:
     def expire(self, now_us: int, why: ShardraftError | None) -> int:
         """Fail the additions whose deadline has passed, and return the earliest remaining deadline."""
         earliest = NEVER_US
-        for calls in self._waiting.values():
+        for key, calls in self._waiting.items():
             for call in calls:
                 if call.done:
                     continue
                 if call.deadline_us <= now_us:
-                    self._exchange.fail(call, _timeout_error(call, why))
+                    self._exchange.fail(call, _timeout_error(call, why or self._core.space_refusal(key, now_us)))
                     self.abandoned(call)
                 else:
                     earliest = min(earliest, call.deadline_us)

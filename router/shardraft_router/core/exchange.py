@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from copy import copy
 from random import Random
 from typing import Final, Protocol, TypeAlias
 
@@ -14,6 +13,7 @@ from shardraft.errors import (
     ErrorCode,
     InvalidArgument,
     NotLeader,
+    Overloaded,
     PermissionDenied,
     ProtocolError,
     ShardraftError,
@@ -26,9 +26,9 @@ from shardraft.kv.commands import ADD, BatchCodec, BatchResult, Outcome
 from shardraft.octets.functions import is_all
 from shardraft.requests import ChangesRequest, ClientRequest, MapRequest
 from shardraft.requests.standing import STAND_MS, limit_periods, round_period_ms
-from shardraft.types import NEVER_US
+from shardraft.types import NEVER_US, NO_HOST
 from shardraft_router.core.batches import BatchCalls, FrozenBatch
-from shardraft_router.core.calls import AtomicCall, Call, Certainty, PutsCall, WriteCall
+from shardraft_router.core.calls import AtomicCall, Call, Certainty, PutsCall, WriteCall, detached
 from shardraft_router.core.freshness import Frontier
 from shardraft_router.core.limits import RouterLimits
 from shardraft_router.core.overload import Backoffs
@@ -340,6 +340,15 @@ def deadline_exceeded(applied: Certainty, shard: int | None, cause: Exception | 
     return error
 
 
+def better_cause(earlier: ShardraftError | None, latest: ShardraftError | None) -> ShardraftError | None:
+    """Return the failure that a timeout should name. ``NotLeader`` is often only the result of trying another host."""
+    if not isinstance(latest, NotLeader):
+        return latest or earlier
+    # A shard that has lost its leader is no longer merely overloaded.
+    is_better = isinstance(earlier, Unavailable) or (isinstance(earlier, Overloaded) and latest.leader != NO_HOST)
+    return earlier if is_better else latest
+
+
 def may_concern_one(error: ShardraftError) -> bool:
     """Returns whether dividing a refused request may help.
 
@@ -354,7 +363,7 @@ _OUTCOMES_UNLESS_ABORTED: Final = bytes(outcome for outcome in Outcome if outcom
 
 def refusal(error: ShardraftError, maybe_applied: bool) -> ShardraftError:
     """Return a copy of ``error`` for one call. The copy's ``applied`` covers all attempts, not only the last."""
-    own = copy(error)
+    own = detached(error)
     own.applied = "unknown" if maybe_applied or error.applied == "unknown" else "no"
     return own
 
@@ -395,8 +404,8 @@ def complete_all(calls: BatchCalls, revision: int, exchange: Exchange) -> None:
             revision += len(call.keys)
             continue
         assert isinstance(call, WriteCall)
+        call.revision = revision  # A cancelled put gets it too, so that its key can be deleted with a condition.
         if not call.done:
-            call.revision = revision
             if call.group is None:
                 call.done = True
                 completed.append(call)

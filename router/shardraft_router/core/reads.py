@@ -30,7 +30,14 @@ from shardraft.requests import (
 from shardraft.shards.splits import FIRST_EPOCH
 from shardraft.types import Index
 from shardraft_router.core.calls import UNPROVED_US, PageCall, ReadCall, ReadGroup
-from shardraft_router.core.exchange import FINAL_ERRORS, Exchange, deadline_exceeded, may_concern_one, refusal
+from shardraft_router.core.exchange import (
+    FINAL_ERRORS,
+    Exchange,
+    better_cause,
+    deadline_exceeded,
+    may_concern_one,
+    refusal,
+)
 from shardraft_router.core.freshness import FOREIGN_TOKEN, UNKNOWN_INDEX, Demand
 from shardraft_router.core.ordered_pages import OrderedPart, shared_request
 from shardraft_router.core.overload import Backoff, read_continues
@@ -491,7 +498,7 @@ class ReadLane:
                 self._target.refused(link, error, now_us)
             return
         self._ended(attempt)
-        self._cause = error
+        self._cause = better_cause(self._cause, error)
         live = [call for call in calls if not call.done]
         # A host that does not support an ordered page makes the scan fall back, whatever the other hosts support.
         if self._is_final(error) or (isinstance(error, Unimplemented) and isinstance(calls[0], OrderedPart)):
@@ -619,7 +626,7 @@ class ReadLane:
         if why is not None and self._cause is not None and self.consistency is not Consistency.LINEARIZABLE:
             why = Unavailable(f"{why}; the last attempt: {self._cause}")  # A learner could have answered.
         overload = self.backoff.cause or (self._exchange.page_starts.backoff.cause if self.pages else None)
-        return deadline_exceeded("no", self.route.shard.shard, why or self._cause or overload)
+        return deadline_exceeded("no", self.route.shard.shard, why or better_cause(overload, self._cause))
 
     def _calls_in_flight(self) -> Iterable[ReadCall | PageCall]:
         for attempt in self.in_flight:

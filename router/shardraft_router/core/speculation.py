@@ -345,6 +345,8 @@ class BatchWrite(Speculation):
     def _plan_batch(self, lane: WriteLane | None, calls: BatchCalls) -> bool:
         if lane is None or lane.has_unsent or lane.unsettled or lane._blocked.waiting or lane.retired.waiting:
             return False
+        if lane.paused.until_us:
+            return False
         link, session, exchange = _leader_link(lane._target, self.sent_us), lane.session, self.core._exchange
         if link is None or session.outstanding or lane.backoff.is_active or lane.must_open_session(self.sent_us):
             return False

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+from typing import Final
 
 from shardraft.errors import (
     Conflict,
@@ -24,13 +24,16 @@ from shardraft_router.core.batches import (
     AtomicMember,
     BatchCalls,
     FrozenBatch,
+    PendingWrite,
     Session,
     SessionSource,
     atomic_members,
     atomic_piece,
     divide_by_level,
+    divide_by_space,
     freeze,
     halve,
+    needs_space,
     singles,
     take_atomic_calls,
 )
@@ -40,6 +43,7 @@ from shardraft_router.core.exchange import (
     FINAL_ERRORS,
     Exchange,
     UnroutedCall,
+    better_cause,
     check_result,
     complete_all,
     expire_batch,
@@ -49,6 +53,7 @@ from shardraft_router.core.exchange import (
 )
 from shardraft_router.core.overload import Backoff, write_continues
 from shardraft_router.core.pacing import Pace
+from shardraft_router.core.paused_puts import PausedPuts, may_lack_space
 from shardraft_router.core.retired_sessions import UNCLOSED_SESSIONS_FEW, RetiredSessions, barrier, session_request
 from shardraft_router.core.routing.confirmation import confirm
 from shardraft_router.core.routing.links import Link
@@ -60,9 +65,6 @@ _LARGE_BYTES: Final = 64 << 10
 """A lost batch above this size gets a longer timeout when it is retried, because a slow link may be the cause."""
 _LOST_MAX: Final = 3
 """The most times that a large batch's timeout is extended; each lost attempt adds ``silence_ms_max``."""
-
-PendingWrite: TypeAlias = WriteCall | PutsCall | AtomicCall
-"""A call that waits to become part of a batch."""
 
 
 class WriteLane:
@@ -83,6 +85,7 @@ class WriteLane:
         "is_listed",
         "last_request_id",
         "pace",
+        "paused",
         "pending",
         "queued",
         "retired",
@@ -105,6 +108,7 @@ class WriteLane:
         self._exchange = exchange
         self._in_flight_max = exchange.limits.batches_in_flight_max
         self._blocked = BlockedCalls(exchange)
+        self.paused = PausedPuts()
         self.session: Session = sessions.fresh()
         self._is_opening = False
         """Whether a barrier is opening ``session``. Calls wait for its reply."""
@@ -264,8 +268,9 @@ class WriteLane:
         return bool(self.pending or self.waiting or self.urgent)
 
     def collect_calls(self, calls: list[Call]) -> None:
-        """Append the calls that are queued, blocked or in an unsettled batch to ``calls``, except for ``urgent``."""
+        """Append the calls that are queued, paused, blocked or in an unsettled batch, except for ``urgent``."""
         calls.extend(self.pending)
+        calls.extend(self.paused.calls)
         if self._blocked.waiting:
             calls.extend([item for item in self._blocked.waiting if not isinstance(item, FrozenBatch)])
         for batch in self.unsettled.values():
@@ -276,6 +281,8 @@ class WriteLane:
             return
         if self._blocked.waiting:
             self._retry_blocked(now_us)
+        if self.paused.until_us:
+            self._pause_or_resume_puts(now_us)
         if not self.has_unsent:
             return
         link = self._target.link(now_us)
@@ -299,6 +306,21 @@ class WriteLane:
             if self.retired.waiting:
                 self.retired.end_before(batch.keys(), link, now_us)
             self._send(batch, link, now_us)
+
+    def _pause_or_resume_puts(self, now_us: int) -> None:
+        if now_us >= self.paused.until_us:
+            self._resume_puts()
+            return
+        self.paused.take_from(self.urgent)
+        self.paused.take_from(self.pending)
+        self._exchange.wake_at(self.paused.until_us)
+
+    def _resume_puts(self) -> None:
+        paused = self.paused
+        self.urgent += [call for call in paused.calls if isinstance(call, UrgentWrite)]
+        self.pending[:0] = [call for call in paused.calls if not isinstance(call, UrgentWrite)]
+        self.waiting += paused.batches
+        paused.until_us, paused.calls, paused.batches = 0, [], []
 
     def _retry_blocked(self, now_us: int) -> None:
         due = self._blocked.take_due(now_us)
@@ -349,7 +371,7 @@ class WriteLane:
         if len(self.unsettled) < free:
             return False
         for batch in self.unsettled.values():
-            if _is_ordinary(batch) and batch not in blocked:
+            if _is_ordinary(batch) and batch not in blocked and batch not in self.paused.batches:
                 free -= 1
         return free <= 0
 
@@ -488,7 +510,7 @@ class WriteLane:
         self.pace.ended(batch.paced)
 
     def _refused(self, batch: FrozenBatch, link: Link, error: ShardraftError, now_us: int) -> None:
-        batch.cause = error
+        batch.cause = better_cause(batch.cause, error)
         if isinstance(error, SessionExpired):
             self._session_expired(batch, error)
             return
@@ -511,6 +533,8 @@ class WriteLane:
         elif self._is_blocked(error) and not self.closed:
             self._target.reached(link)
             self._set_aside(batch, error, now_us)
+        elif isinstance(error, Overloaded) and may_lack_space(error) and not self.closed:
+            self._refused_for_space(batch, link, error, now_us)
         else:
             waits_for_level = has_reason(error, Reason.LEVEL_NOT_IN_USE)
             if waits_for_level:
@@ -522,6 +546,26 @@ class WriteLane:
                 self._divide(batch, divide_by_level(batch))
             else:
                 self._queue_retry(batch)
+
+    def _refused_for_space(self, batch: FrozenBatch, link: Link, error: Overloaded, now_us: int) -> None:
+        """Pause the lane's puts, and retry the other calls of ``batch`` at once, because the shard may accept those."""
+        self.paused.begin(error, now_us + self._exchange.back_off_us(1))
+        needs = [needs_space(call) for call in batch.calls]
+        if not any(needs):  # The shard takes no writes at all.
+            self._target.refused(link, error, now_us)
+            self._queue_retry(batch)
+            return
+        self.route.try_another_host(link)
+        if not batch.maybe_applied:
+            self._settle(batch)
+            self._send_again(batch)
+        elif not all(needs):
+            self._divide(batch, divide_by_space(batch))
+        else:
+            self.paused.batches.append(batch)
+            self._exchange.queue(self)
+            if batch.session is self.session:
+                self.retire_session(now_us)  # Renewals and deletes would soon fill the window behind this batch.
 
     def _take_back(self, batch: FrozenBatch) -> None:
         """Queue the calls of a batch that overload has refused, so that they can share a later batch.
@@ -696,10 +740,14 @@ class WriteLane:
         ``why`` is the connection problem that prevents sending, if there is one.
         """
         shard = self.route.shard.shard
-        cause = why or self.backoff.cause
-        earliest = expire_calls([*self.urgent, *self.pending], now_us, shard, cause, self._exchange)
+        no_space = self.paused.cause(now_us)
+        cause = why or no_space or self.backoff.cause
+        earliest = expire_calls([*self.urgent, *self.pending, *self.paused.calls], now_us, shard, cause, self._exchange)
         earliest = min(earliest, self._blocked.expire(now_us, shard))
         for batch in list(self.unsettled.values()):
+            is_unexplained = batch.cause is None or isinstance(batch.cause, NotLeader)
+            if no_space is not None and is_unexplained and any(needs_space(call) for call in batch.calls):
+                batch.cause = no_space
             batch.cause = why or batch.cause
             earliest = min(earliest, expire_batch(batch, now_us, shard, self._exchange))
         self.sweep()
@@ -709,6 +757,7 @@ class WriteLane:
         """Remove finished and cancelled calls from the queues, and settle queued batches that no caller waits for."""
         self.pending = [call for call in self.pending if not call.done]
         self.urgent = [call for call in self.urgent if not call.done]
+        self.paused.calls = [call for call in self.paused.calls if not call.done]
         self._blocked.sweep()
         dead = [batch for batch in self.waiting if not batch.is_live]
         for batch in dead:
@@ -717,6 +766,7 @@ class WriteLane:
 
     def drain(self) -> list[UnroutedCall]:
         """Remove and return all calls and batches that are not in flight, to be rerouted under a new shard map."""
+        self._resume_puts()
         left: list[UnroutedCall] = [*self.waiting, *self._blocked.take_all(), *self.urgent, *self.pending]
         for item in left:
             if isinstance(item, FrozenBatch):
