@@ -113,9 +113,9 @@ class Tree:
         hello = self.feed.hello
         return None if hello is None else hello.directory
 
-    def is_cut_off_alone(self, now_us: int) -> bool:
-        """Returns whether watchers should try other learners. The calls make a cut-off learner ask its siblings."""
-        return self.learner is not None and self.learner.siblings.is_alone(self.directory, now_us)
+    def is_cut_off_alone(self) -> bool:
+        """Returns whether watchers should try other learners."""
+        return self.learner is not None and self.learner.siblings.is_alone
 
     # Events.
 

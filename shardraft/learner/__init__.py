@@ -13,7 +13,7 @@ uncommitted entry. It is pure: the host opens the connections and stores the ent
 - ``sources``: which parent feeds each shard of a learner, and when the shard switches to another.
 - ``parents``: a learner's connections to its parents, and reconnection backoff.
 - ``upstream``: whether a learner is cut off from the voters, or stranded after a restore.
-- ``siblings``: whether a learner is cut off alone, so that its watchers should try other learners.
+- ``siblings``: which other learners are current while this one is cut off.
 
 Start with ``messages``, then read ``feed`` and ``learner``.
 """

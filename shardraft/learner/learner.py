@@ -346,6 +346,8 @@ class Learner:
             self.siblings.collect()
             self._sources.arrange(now_us)
             self._update_position(now_us)
+            round_us = self.siblings.ask(None if self.hello is None else self.hello.directory, now_us)
+            self._sources.due_us = min(self._sources.due_us, round_us)
 
     @property
     def next_deadline_us(self) -> int | None:
@@ -524,7 +526,10 @@ class Learner:
 
     def _referral(self, link: Uplink, message: Referral, now_us: int) -> None:
         if message.reason is ReferralReason.FULL:
-            self._parents.referred = message.endpoints
+            if link.is_sibling:
+                self._parents.add_siblings(message.endpoints)
+            else:
+                self._parents.referred = message.endpoints
             self._close(link, "the parent has no capacity for another learner", now_us)
             self._parents.avoid(link.endpoint, now_us + self._avoid_us)
         elif message.reason is ReferralReason.LEADS:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from random import Random
+from typing import Final
 
 import attrs
 
@@ -12,6 +13,9 @@ from shardraft.learner.messages import ChildHello, LearnerMessage, ParentHello
 from shardraft.shards.parts import holds_founding, learner_id, part_endpoints, part_ids, part_index
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, NO_HOST, HostId, ShardId, Upstream
+
+SIBLINGS_MAX: Final = 3
+"""The most siblings that a learner keeps as candidates for a source."""
 
 
 @attrs.define(slots=True, eq=False)
@@ -34,6 +38,8 @@ class Uplink:
     """How long the first hello took to arrive, or proofs take if that is less. Either may include other waits."""
     has_new_map: bool = False
     """Whether the shard map in ``hello`` has yet to be compared with the learner's."""
+    is_sibling: bool = False
+    """Whether the other host was chosen from ``Parents.siblings``."""
     outbox: list[LearnerMessage] = attrs.field(factory=list)
 
     @property
@@ -49,6 +55,17 @@ class Uplink:
     def is_cut_off(self) -> bool:
         """Whether the other host has announced that it has no path to a voter host."""
         return self.upstream >= Upstream.CUT_OFF
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the other host has announced that it has no path to a majority of the voter hosts."""
+        directory = None if self.hello is None else self.hello.directory
+        return self.is_cut_off or (directory is not None and directory.is_outdated)
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the other host has announced that it has such a path. Without a directory, that is unknown."""
+        return self.hello is not None and self.hello.directory is not None and not self.is_outdated
 
     def may_hold(self, founding: ShardId) -> bool:
         """Returns False if the other host is a part that does not hold this founding shard and its descendants."""
@@ -80,6 +97,11 @@ class Reach:
     is_pending: bool = False
     """Whether a connection attempt is in progress, and the caller should wait for it."""
 
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether no endpoint is usable or worth waiting for."""
+        return self.link is None and not self.is_pending
+
 
 class Parents:
     """All links of one learner to its parents, and the attempts to open them."""
@@ -99,6 +121,8 @@ class Parents:
         """The alternative parents from the last ``FULL`` referral: the children of a host that had no capacity left."""
         self.ancestors: tuple[str, ...] = ()
         """The endpoints of the latest parent's ancestors, nearest first."""
+        self.siblings: tuple[str, ...] = ()
+        """The last resort: other learners that were current while this one was not, most recent first."""
         self.links: dict[int, Uplink] = {}
         self.dials: list[str] = []
         """The endpoints to connect to. The driver makes one attempt for each, and reports the result."""
@@ -133,6 +157,9 @@ class Parents:
             first = self._host % max(len(group), 1)
             endpoints += group[first:] + group[:first]
         return endpoints
+
+    def add_siblings(self, endpoints: tuple[str, ...]) -> None:
+        self.siblings = tuple(dict.fromkeys([*endpoints, *self.siblings]))[:SIBLINGS_MAX]
 
     def record_parts(self, hello: ParentHello) -> None:
         for host in (hello.parent, *part_ids(hello.parent, hello.parts)):

@@ -1,6 +1,6 @@
-"""Finds out whether a learner is cut off alone, or with all others (docs/protocol/tree.md, "Cut off alone").
+"""Finds other learners that are current while this one is not (docs/protocol/tree.md, "Replicating from a sibling").
 
-One learner asks on behalf of all its watchers. Otherwise each of them would dial other learners throughout an outage.
+The result gives the learner a source of last resort, and tells its watchers whether another learner may serve them.
 """
 
 from __future__ import annotations
@@ -9,14 +9,22 @@ from typing import Final
 
 from shardraft.learner.parents import Parents
 from shardraft.learner.sources import Sources
-from shardraft.shards.directory import Directory
+from shardraft.shards.directory import DIRECTORY_ENTRIES_MAX, Directory
 from shardraft.shards.parts import part_ids
-from shardraft.types import HostId
+from shardraft.types import NEVER_US, HostId
 
 ROUND_US: Final = 3_000_000
-"""The interval between two rounds. Each asks the next sibling in turn."""
+"""The interval between two rounds. Each asks the next sibling in turn.
+
+The first round waits as long. By then an ordinary failover has ended, and in an outage the siblings know of it too.
+"""
 ALONE_ROUNDS_MIN: Final = 2
 """After an outage, learners recover a few seconds apart. So one round must not send the watchers away."""
+DEPARTED_US_MAX: Final = 30_000_000
+"""A learner that left the directory at most this long before the path was lost still counts as a sibling.
+
+The directory of a host that is being cut off first loses exactly those learners that have found a better parent.
+"""
 
 
 class Siblings:
@@ -26,41 +34,63 @@ class Siblings:
         self._own = {host, *part_ids(host, parts)}
         self._parents = parents
         self._sources = sources
+        self._directory = Directory(())
+        """The last directory that this learner had. A parent that has restarted without a path offers none."""
+        self._departed_us: dict[str, int] = {}
+        """When each endpoint left the directory, oldest first. It has at most ``DIRECTORY_ENTRIES_MAX`` entries."""
         self._turn = host
-        self._began_us = -2 * ROUND_US
+        self._next_round_us = NEVER_US
+        """``NEVER_US`` while every shard has a path to the voters."""
         self._awaited: list[str] = []
         """The endpoints of this round whose hellos have not arrived."""
         self._witness = ""
         """The endpoint that answered last. One that has a path to the voters takes precedence."""
-        self._has_answer = False
+        self._is_unanswered = False
         self._has_seen_path = False
         self._alone_rounds = 0
 
-    def is_alone(self, directory: Directory | None, now_us: int) -> bool:
-        """Returns whether this learner is cut off, and either reaches no sibling or one that is not cut off.
+    @property
+    def is_alone(self) -> bool:
+        """Whether this learner is cut off, and either reaches no sibling or one that is not cut off."""
+        return self._directory.is_outdated and self._alone_rounds >= ALONE_ROUNDS_MIN
 
-        Call this at least once per ``ROUND_US`` while the answer matters, because only these calls start rounds.
-        """
-        if directory is None or not directory.is_outdated:
-            return False
-        if now_us >= self._began_us + ROUND_US:
-            others = [entry.endpoint for entry in directory.entries if entry.host not in self._own]
-            is_recent = now_us < self._began_us + 2 * ROUND_US
-            was_alone = bool(others) and is_recent and (self._has_seen_path or not self._has_answer)
-            self._alone_rounds = self._alone_rounds + 1 if was_alone else 0
-            self._begin_round(others, now_us)
-        return self._alone_rounds >= ALONE_ROUNDS_MIN
+    def ask(self, directory: Directory | None, now_us: int) -> int:
+        """Begin a round if some shard has no path to the voters, and a round is due. Returns when the next one is."""
+        if directory is not None and directory is not self._directory:
+            self._adopt(directory, now_us)
+        if not self._sources.lacks_path:
+            self._next_round_us, self._alone_rounds, self._parents.siblings = NEVER_US, 0, ()
+            self._is_unanswered = self._has_seen_path = False
+            self._awaited = []
+        elif self._next_round_us == NEVER_US:
+            self._next_round_us = now_us + ROUND_US
+            self._departed_us = {each: at for each, at in self._departed_us.items() if now_us - at <= DEPARTED_US_MAX}
+        elif now_us >= self._next_round_us:
+            self._next_round_us = now_us + ROUND_US
+            self._alone_rounds = self._alone_rounds + 1 if self._has_seen_path or self._is_unanswered else 0
+            self._begin_round(now_us)
+        return self._next_round_us
 
-    def _begin_round(self, others: list[str], now_us: int) -> None:
-        self._began_us, self._has_answer, self._has_seen_path = now_us, False, False
+    def _adopt(self, directory: Directory, now_us: int) -> None:
+        known = [*self._departed_us.items(), *[(endpoint, now_us) for endpoint in self._listed()]]
+        self._directory = directory
+        listed = set(self._listed())
+        self._departed_us = dict([each for each in known if each[0] not in listed][-DIRECTORY_ENTRIES_MAX:])
+
+    def _listed(self) -> list[str]:
+        return [entry.endpoint for entry in self._directory.entries if entry.host not in self._own]
+
+    def _begin_round(self, now_us: int) -> None:
+        others = [*self._listed(), *self._departed_us]
+        self._is_unanswered, self._has_seen_path = bool(others), False
         self._turn += 1
         self._awaited = [others[self._turn % len(others)]] if others else []
         # Each hello costs both learners a handshake, so the witness is asked only to confirm or refute a suspicion.
         if self._alone_rounds and self._witness in others and self._witness not in self._awaited:
             self._awaited.append(self._witness)
         for endpoint in self._awaited:
-            self._parents.reach((endpoint,), set(), 0, now_us, True)
-        self._sources.due_us = 0
+            if self._parents.reach((endpoint,), set(), 0, now_us, True).link is not None:
+                self._sources.due_us = 0  # No hello will arrive on a link that is already open.
 
     def collect(self) -> None:
         """Record the hellos that have arrived, and close the links that were only needed for them."""
@@ -70,8 +100,8 @@ class Siblings:
                 continue
             self._awaited.remove(endpoint)
             if not self._has_seen_path:
-                directory = link.hello.directory
-                self._witness, self._has_answer = endpoint, True
-                self._has_seen_path = directory is not None and not directory.is_outdated
-            if link.is_guest and link.connection not in self._sources.needed_connections():
+                self._witness, self._is_unanswered, self._has_seen_path = endpoint, False, link.is_current
+            if link.is_current:
+                self._parents.add_siblings((endpoint,))
+            elif link.is_guest and link.connection not in self._sources.needed_connections():
                 self._parents.release(link)

@@ -291,6 +291,35 @@ class Sources:
                 return reach
             tried.add(link.host)  # That host is a descendant of this learner, so following it would form a loop.
 
+    def _reach_sibling(self, followed: FollowedShard, tried: set[HostId], now_us: int) -> Reach:
+        """Return a link to a sibling that is still current. This learner is only its guest until that is known."""
+        parents = self._parents
+        for endpoint in parents.siblings:
+            reach = self._reach(parents.holders((endpoint,), followed.founding), tried, now_us, True)
+            link = reach.link
+            if link is not None and not link.is_current:
+                parents.siblings = tuple([each for each in parents.siblings if each != endpoint])
+            elif link is not None:
+                link.is_sibling = True
+                return reach
+            elif reach.is_pending:
+                return reach
+        return Reach()
+
+    @property
+    def lacks_path(self) -> bool:
+        """Whether some shard has no parent, or one that has no path to a majority of the voter hosts."""
+        for followed in self.shards.values():
+            parent = followed.parent
+            # A search keeps attaching to the hosts that lack the shard.
+            is_searching = followed.following is Following.ATTACHING or followed.following is Following.UNKNOWN
+            # A voter host may not have noticed yet that it is cut off.
+            is_unanswered = followed.trial is not None and followed.trial.reason is SwitchReason.UNANSWERED
+            is_unfed = parent is None or is_searching or is_unanswered or parent.is_outdated
+            if is_unfed and followed.following is not Following.DIVERGED and not self.is_undone(followed):
+                return True
+        return False
+
     def needed_connections(self) -> set[int]:
         needed: set[int] = set()
         for followed in self.shards.values():
@@ -328,9 +357,13 @@ class Sources:
         # learner that is not in tier 1 tries them only after a delay, or once a parent has replied that it lacks the
         # shard.
         widens_us = followed.searching_since_us + self._limits.parent_search_ms_max * 1000
-        is_wide = self.tier == 1 or bool(followed.lacking) or self._is_due(widens_us, now_us)
+        # Following one part of a sibling has raised the tier, which must not delay the shards of the other parts.
+        has_sibling = any(link.is_sibling for link in self._parents.links.values())
+        is_wide = self.tier == 1 or bool(followed.lacking) or has_sibling or self._is_due(widens_us, now_us)
         endpoints = self._parents.holders(self._candidates(followed, is_wide), followed.founding)
         reach = self._reach(endpoints, followed.lacking, now_us, False)
+        if is_wide and reach.is_exhausted:
+            reach = self._reach_sibling(followed, followed.lacking, now_us)
         if reach.link is not None:
             self._follow(followed, reach.link)
         elif followed.lacking and not reach.is_pending:
@@ -664,7 +697,9 @@ class Sources:
             endpoints = self._preferred_endpoints(followed, source, now_us)
         endpoints = self._parents.holders(endpoints, followed.founding)
         reach = self._reach(endpoints, trial.tried, now_us, True)
-        if is_unanswered and reach.link is None and not reach.is_pending:
+        if is_wide and reach.is_exhausted:
+            reach = self._reach_sibling(followed, trial.tried, now_us)
+        if is_unanswered and reach.is_exhausted:
             trial.tried = {source.host}
             reach = self._reach(endpoints, trial.tried, now_us, True)
         if reach.is_pending:

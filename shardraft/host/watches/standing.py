@@ -191,7 +191,7 @@ class StandingPolls:
         for group in period.groups.values():
             if group.awaits_proof:
                 self._measure_youngest(group, now_us)
-                group.is_cut_off_alone = self._tree.is_cut_off_alone(now_us)
+                group.is_cut_off_alone = self._tree.is_cut_off_alone()
             else:
                 self._measure(group, now_us)
         period.unreported = list(reversed(period.polls.values()))
