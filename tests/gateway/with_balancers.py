@@ -2,10 +2,11 @@
 
 import http.client
 import re
+import signal
 import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 import pytest
 
@@ -41,6 +42,14 @@ class Gateways:
         assert self._processes[index].wait(120) == 0
         self._processes[index] = self._start(index)
         self._await_ready(index)
+
+    @contextmanager
+    def paused(self, index):
+        self._processes[index].send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self._processes[index].send_signal(signal.SIGCONT)
 
     def example(self, name, replacements):
         """Return an example configuration, in which every address is one of these gateways."""
@@ -128,7 +137,8 @@ def test_haproxy_loses_no_request_with_two_gateways_if_each_is_marked_up_before_
             gateways.restart(1)
 
 
-def test_nginx_loses_no_request_if_each_gateway_is_marked_down_first(cluster, tmp_path):
+def nginx_setup(tmp_path):
+    """Return a caller of nginx, the path for its configuration, and the replacements for the example."""
     web = Authority.create(tmp_path / "web", "web").issue("nginx", "read", serves=["127.0.0.1"])
     call, config = Caller(reserve_port(), trusting(web)), tmp_path / "nginx.conf"
     replacements = {
@@ -138,6 +148,41 @@ def test_nginx_loses_no_request_if_each_gateway_is_marked_down_first(cluster, tm
         "/run/nginx.pid": str(tmp_path / "nginx.pid"),
         "/var/log/nginx/error.log": "stderr",
     }
+    return call, config, replacements
+
+
+@pytest.mark.parametrize("name", ["haproxy.cfg", "nginx.conf"])
+def test_a_proxy_ends_the_watch_of_a_silent_gateway_but_not_a_longer_wait_for_a_lock(name, cluster, tmp_path):
+    if name == "nginx.conf":
+        call, config, replacements = nginx_setup(tmp_path)
+        replacements["proxy_read_timeout 60s"] = "proxy_read_timeout 3s"
+        root, command = "/store", ("nginx", "-g", "daemon off;", "-c")
+    else:
+        call, config = Caller(reserve_port()), tmp_path / name
+        replacements = {"bind :7480": f"bind 127.0.0.1:{call.port}", "server 60s": "server 3s"}
+        root, command = "", ("haproxy", "-db", "-f")
+    with ThreadPoolExecutor() as pool, ExitStack() as stack:
+        gateways = Gateways(stack, [["gateway", "--endpoint", cluster.endpoint]])
+        config.write_text(gateways.example(name, replacements))
+        stack.enter_context(proxy(*command, str(config)))
+        eventually(lambda: status_of(call, f"{root}/readyz") == 200)
+        lock, direct = f"/v1/locks/{call.port}", Caller(gateways.ports[0])
+        fencing = direct("POST", f"{lock}?ttl=600").json["fencing"]
+        waiter = pool.submit(call, "POST", f"{root}{lock}?ttl=600&wait=600")
+        eventually(lambda: direct("GET", lock).json["waiting"] == 1)
+        tcp = call.connect(b"")
+        with call.tls.wrap_socket(tcp, server_hostname="127.0.0.1") if call.tls else tcp as stream:
+            stream.sendall(head("GET", f"{root}/v1/watch?prefix=silent/"))
+            assert stream.recv(4096).startswith(b"HTTP/1.1 200")
+            with gateways.paused(0), suppress(ConnectionError):
+                while stream.recv(4096):  # This times out unless the proxy ends the stream.
+                    pass
+        direct("DELETE", f"{lock}?fencing={fencing}")
+        assert waiter.result().status == 200
+
+
+def test_nginx_loses_no_request_if_each_gateway_is_marked_down_first(cluster, tmp_path):
+    call, config, replacements = nginx_setup(tmp_path)
 
     def reload(text):
         former = set(children_of(nginx.pid))
