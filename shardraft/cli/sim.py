@@ -108,6 +108,7 @@ def _modes(context: click.Context, option: click.Parameter, text: str | None) ->
 @click.option("--late-learners", type=click.IntRange(0, 64), default=0, help="Learners that join under load.")
 @click.option("--slowness", is_flag=True, help="Add slow disks, a throttled host and overload, and check progress.")
 @click.option("--parts", type=click.IntRange(0, 64), default=0, help="Divide learners into up to this many parts.")
+@click.option("--partial-healing", is_flag=True, help="At the end, first heal only a majority, and require progress.")
 @click.option("--disaster", is_flag=True, help="At the end, lose a majority permanently and force-recover the cluster.")
 @click.option("--locks", is_flag=True, help="Clients also take locks and keep keys that expire.")
 @click.option("--contention", is_flag=True, help="Clients also compete for keys with transact, add and delete_prefix.")

@@ -102,12 +102,16 @@ class SimulationOptions:
     """The number of parts of the first learner. Each further learner has one fewer, and after 1 the counts repeat."""
     slowness: bool = False
     """Whether faults include slowness, under which calls must complete in time (``sim.scenarios.slowness``)."""
+    partial_healing: bool = False
+    """Whether a connected majority must make progress before all hosts heal (``sim.scenarios.partial_healing``)."""
 
     def __attrs_post_init__(self) -> None:
         if not 0 <= self.seconds < float("inf"):
             raise InvalidArgument("--seconds must be a finite, positive number")
         if self.addresses and self.disaster:
             raise InvalidArgument("--addresses cannot be combined with --disaster: each has its own ending")
+        if self.partial_healing and self.disaster:
+            raise InvalidArgument("--partial-healing cannot be combined with --disaster: each has its own ending")
         if self.upgrade_from is not None and not (self.upgrades and 0 <= self.upgrade_from <= FEATURE_LEVEL):
             raise InvalidArgument(f"--upgrade-from needs --upgrades, and a feature level from 0 to {FEATURE_LEVEL}")
         for mode in self.modes or ():
@@ -119,11 +123,7 @@ class SimulationOptions:
         """The rare modes of this world. Half of the seeds choose some, unless the options dictate the faults."""
         if self.modes is not None:
             return tuple([mode for mode in MODES if mode in self.modes])
-        random = Random(f"modes {self.seed}")
-        if not self.faults or self.kinds is not None or self.only_faults == () or random.random() < 0.5:
-            return ()
-        # Overload is the most frequent, because it changes how a router sends every kind of call.
-        return tuple([mode for mode in MODES if random.random() < (0.7 if mode == OVERLOAD else 0.35)])
+        return () if not self.faults or self.kinds is not None or self.only_faults == () else draw_modes(self.seed)
 
     @property
     def initial_level(self) -> int:
@@ -160,6 +160,15 @@ class SimulationOptions:
         if self.only_faults is not None:
             command += f" --only-faults {','.join(map(str, self.only_faults)) or 'none'}"
         return command
+
+
+def draw_modes(seed: int) -> tuple[str, ...]:
+    """Return some rare modes for half of the seeds, and none for the others."""
+    random = Random(f"modes {seed}")
+    if random.random() < 0.5:
+        return ()
+    # Overload is the most frequent, because it changes how a router sends every kind of call.
+    return tuple([mode for mode in MODES if random.random() < (0.7 if mode == OVERLOAD else 0.35)])
 
 
 def feature_flags() -> dict[str, bool]:

@@ -26,6 +26,7 @@ from shardraft.sim.report import Report
 from shardraft.sim.scenarios.addresses import AddressChanges
 from shardraft.sim.scenarios.disaster import Disaster
 from shardraft.sim.scenarios.empty_disks import EmptyDisks
+from shardraft.sim.scenarios.partial_healing import Minority
 from shardraft.sim.scenarios.read_tree import ReadTree
 from shardraft.sim.scenarios.slowness import SlowEnding
 from shardraft.sim.trace import Listener
@@ -74,6 +75,7 @@ class Simulation:
         self.faults = Faults(self.world)
         self._scenario_checks: dict[str, int] = {}
         self._restore_points = 0
+        self._operations_linearized = 0
         self._workloads: list[ContentionWorkload | MachineWorkload | ReplicaWorkload | CrossShardWorkload] = []
         if options.contention:
             self._workloads.append(ContentionWorkload(self.world))
@@ -119,7 +121,7 @@ class Simulation:
             for workload in self._workloads:
                 workload.stop()
             self._check_archive()
-            compared = Disaster(world).run()
+            compared = Disaster(world).run(self._check_history)
             return self._report((world.agenda.now_us - end_us) // 1000, compared)
         recovery_ms = self._recover()
         for workload in self._workloads:
@@ -192,6 +194,8 @@ class Simulation:
             world.run(_SILENCE_SECONDS)
         world.agenda.after(0, world.heal)
         world.run_until(world.agenda.now_us)
+        if self.options.partial_healing:
+            self._require_progress_without(Minority(world))
         if self.options.slowness:
             ending = SlowEnding(world, self._recovery_us_max)
             ending.run()
@@ -205,6 +209,22 @@ class Simulation:
             self._require_recovery([])  # Replicas must catch up before a write wakes the quiescent groups.
         self._require_recovery([self._probe(shard.shard, self._recovery_us_max) for shard in world.shard_map.shards])
         return (world.agenda.now_us - healed_us) // 1000
+
+    def _require_progress_without(self, minority: Minority) -> None:
+        """Keep ``minority`` cut off until each shard that does not need it has accepted a write."""
+        world = self.world
+        if not minority.hosts:
+            return
+        world.record(f"hosts {minority.hosts} stay cut off")
+        world.cut(minority.directions)
+        probes = {shard.shard: self._probe(shard.shard, self._recovery_us_max) for shard in world.shard_map.shards}
+        while not all(probe.done for probe in probes.values()):
+            world.run_until(world.agenda.now_us + _STEP_US)
+        for shard, probe in probes.items():
+            if probe.error is not None and not minority.is_needed_by(shard):
+                raise world.failure(f"no progress in shard {shard} without hosts {minority.hosts}: {probe.error!r}")
+        self._scenario_checks["majority_writes"] = sum([probe.error is None for probe in probes.values()])
+        world.uncut(minority.directions)
 
     @property
     def _recovery_us_max(self) -> int:
@@ -300,11 +320,19 @@ class Simulation:
                     compared += world.invariants.check_contents(process)
         except AssertionError as error:
             raise world.failure(str(error)) from error
+        self._check_history()
+        return compared
+
+    def _check_history(self) -> None:
+        """Check all that the clients have seen. Writes that are still in flight have an unknown outcome."""
+        world = self.world
+        if world.locks is not None:
+            world.locks.check_history()
         self.check_refusals()
         finding = check(world.workload.finish())
         if not finding.good:
             raise world.failure(f"{finding.verdict.value} at key {finding.key!r}: {finding.reason}")
-        return compared
+        self._operations_linearized = len(world.workload.history.operations)
 
     def _check_archive(self) -> None:
         world = self.world
@@ -345,7 +373,7 @@ class Simulation:
         checked["deadlines"] = sum([client.deadlines.count for client in world.clients])
         checked["replicas_compared"] = compared
         checked["restore_points"] = self._restore_points
-        checked["operations_linearized"] = len(world.workload.history.operations)
+        checked["operations_linearized"] = self._operations_linearized
         return Report(
             seed=options.seed,
             hosts=options.hosts,

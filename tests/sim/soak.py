@@ -1,8 +1,8 @@
 """Runs simulations with new seeds on all cores for a given time (``make sim-soak MINUTES=30``).
 
-Each failure is shrunk and saved in ``regressions``, where the tests run it from then on. Exits with code 1 if any
-simulation failed. Ctrl-C stops the run early, prints the summary and exits with code 130, because a
-failure that is being shrunk is not counted yet.
+Half of the CPU time goes to small worlds, which find other bugs than large ones do. Each failure is saved at once in
+``regressions``, where the tests run it from then on, and is then shrunk. Exits with code 1 if any simulation failed.
+Ctrl-C stops the run early and prints the summary; without a failure, the exit code is then 130.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from itertools import islice
 from pathlib import Path
 from random import Random
@@ -23,29 +23,60 @@ from random import Random
 import attrs
 
 from shardraft.errors import InvalidArgument
+from shardraft.server.collector import tune_collector
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.faults.parents import KINDS as TREE
 from shardraft.sim.faults.schedule import name_of
-from shardraft.sim.options import SimulationOptions, feature_flags
+from shardraft.sim.options import SimulationOptions, draw_modes, feature_flags
 from shardraft.sim.run import Simulation, shrink, simulate
 from tests.sim.regression_files import DIRECTORY, save
 
 REPORT_SECONDS = 10.0
-POLL_SECONDS = 0.1
+POLL_SECONDS = 0.02
 MOVES = ("give number twice", "remove beside stopped", "replace all others", "return unheard")
 LINKS = ("forget connections", "narrow link", "half open link")
 """``MOVES`` and ``LINKS`` are kinds of faults that are injected only if a simulation's ``kinds`` names them."""
 MEANWHILE = ("crash any", "crash leader", "isolate", "cut one way", "flap", "pause")
 
-Failed = tuple[SimulationOptions, str]
+COSTLY_FLAGS = ("slowness", "empty_disks")
+COSTLY_KINDS = ("throttle host", "overload")
+NEED_LEARNERS = {"regions", "late_learners", "parts", "readers"}
+NEED_SHARDS = {"transactions", "parts"}
+CPU_SECONDS_MAX = 600.0
+"""The CPU time after which a simulation fails, and after which the shrinking of a failure ends."""
 
 
-def world_of(seed: int) -> SimulationOptions:
-    """Return a random combination of sizes, flags and kinds of faults. Retries until the simulator accepts one."""
+def world_of(seed: int, is_small: bool = False) -> SimulationOptions:
+    """Return a random combination of sizes, flags, modes and kinds of faults that the simulator accepts."""
     random = Random(seed)
     while True:
         with suppress(InvalidArgument):
-            return _draw(seed, random)
+            options = (_draw_small if is_small else _draw)(seed, random)
+            # Naming kinds would otherwise turn the modes off. A world without faults has checks that modes prevent.
+            return options if options.only_faults == () else attrs.evolve(options, modes=draw_modes(seed))
+
+
+def _available_kinds(options: SimulationOptions) -> list[str]:
+    return [name_of(kind) for kind in Simulation(options).faults.available()]
+
+
+def _draw_small(seed: int, random: Random) -> SimulationOptions:
+    flags = {name: is_switch or 2 for name, is_switch in feature_flags().items() if name not in COSTLY_FLAGS}
+    chosen = set(random.sample(list(flags), random.choice((0, 1, 2, 2, 3))))
+    options = SimulationOptions(
+        seed=seed,
+        hosts=random.choice((3, 3, 3, 3, 5)),
+        spares=random.choice((0, 0, 2)),
+        shards=2 if chosen & NEED_SHARDS else random.choice((1, 1, 2)),
+        learners=random.choice(((1,), (2,), (1, 1)) if chosen & NEED_LEARNERS else ((), (), (1,))),
+        seconds=random.choice((5.0, 8.0)),
+        **{name: flags[name] for name in chosen},
+    )
+    available = [name for name in _available_kinds(options) if name not in COSTLY_KINDS]
+    # Among so few kinds, those that aim at the chosen features would be rare.
+    aimed = sorted(set(available).difference(_available_kinds(SimulationOptions(seed=seed))))
+    kinds = {*random.sample(available, random.randint(1, 3)), *random.sample(aimed, min(1, len(aimed)))}
+    return attrs.evolve(options, kinds=tuple(sorted(kinds)))
 
 
 def _draw(seed: int, random: Random) -> SimulationOptions:
@@ -60,30 +91,65 @@ def _draw(seed: int, random: Random) -> SimulationOptions:
         only_faults=() if random.random() < 0.1 else None,
         **{name: True if is_switch else 2 for name, is_switch in feature_flags().items() if random.random() < share},
     )
-    available = [name_of(kind) for kind in Simulation(options).faults.available()]
+    available = _available_kinds(options)
     scenario_kinds = (*MOVES, *MEANWHILE, "transfer leadership") if options.spares else (*LINKS, *MEANWHILE)
     any_kinds = tuple(random.sample(available, random.randint(1, 8)))
-    options = attrs.evolve(options, kinds=random.choice((None, None, None, scenario_kinds, any_kinds, any_kinds, TREE)))
-    return Simulation(options).options
+    tree_kinds = TREE if options.learners else any_kinds
+    kinds = random.choice((None, None, None, scenario_kinds, any_kinds, any_kinds, tree_kinds))
+    return Simulation(attrs.evolve(options, kinds=kinds)).options
 
 
-def run(options: SimulationOptions) -> tuple[SimulationOptions, Failed | None]:
-    """Run one simulation in a worker process.
+class CpuTimeExceeded(BaseException):
+    """Not an ``Exception``, which the simulator would report as a failure of the code that it interrupts."""
 
-    Returns the options and the failure, if any. The failure is shrunk to the fewest faults that reproduce it.
-    """
+
+@contextmanager
+def cpu_limit(seconds: float) -> Iterator[None]:
+    def interrupt(*_):
+        raise CpuTimeExceeded
+
+    former = signal.signal(signal.SIGPROF, interrupt)
+    signal.setitimer(signal.ITIMER_PROF, seconds)
     try:
-        simulate(options)
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_PROF, 0)
+        signal.signal(signal.SIGPROF, former)
+
+
+@attrs.frozen
+class Outcome:
+    options: SimulationOptions
+    is_small: bool
+    cpu_seconds: float
+    reason: str = ""
+    """Why the simulation failed; empty if it passed."""
+    can_shrink: bool = False
+
+
+def run(options: SimulationOptions, is_small: bool, cpu_seconds_max: float = CPU_SECONDS_MAX) -> Outcome:
+    """Run one simulation in a worker process."""
+    began, reason, can_shrink = time.process_time(), "", False
+    try:
+        with cpu_limit(cpu_seconds_max):
+            simulate(options)
     except SimulationFailure as failure:
-        print(f"shrinking a failure, which can take minutes: {failure.reason}\n  {options.replay}", flush=True)
-        shrunk = shrink(options)
-        if shrunk is None:
-            return options, (options, failure.reason)
-        reason = shrunk.failure.reason
-        if reason != failure.reason:  # Shrinking may have led to a different failure, which must not hide the original.
-            reason += f"\n  with all faults: {failure.reason}"
-        return options, (shrunk.options, reason)
-    return options, None
+        reason, can_shrink = failure.reason, True
+    except CpuTimeExceeded:
+        reason = f"the simulation did not end within {cpu_seconds_max:g} s of CPU time"
+    except Exception as error:
+        reason = f"the simulator raised {error!r}"
+    return Outcome(options, is_small, time.process_time() - began, reason, can_shrink)
+
+
+def shrink_saved(failed: Outcome, directory: Path) -> None:
+    """Replace a saved failure by one with the fewest faults that reproduce it, if that is found in time."""
+    shrunk = None
+    with suppress(CpuTimeExceeded), cpu_limit(CPU_SECONDS_MAX):
+        shrunk = shrink(failed.options)
+    if shrunk is not None:
+        save(shrunk.options, shrunk.failure.reason, directory)
+        print(f"shrunk: {shrunk.failure.reason}\n  {shrunk.options.replay}", flush=True)
 
 
 class Soak:
@@ -91,59 +157,69 @@ class Soak:
 
     def __init__(self, directory: Path, report: Callable[[str], None]) -> None:
         self.done = 0
+        self.small = 0
         self.failed = 0
         self.is_interrupted = False
-        self.simulated_seconds = 0.0
+        self._cpu_seconds = 0.0
+        self._small_cpu_seconds = 0.0
         self._directory = directory
         self._report = report
         self._begun = time.monotonic()
 
-    def record(self, options: SimulationOptions, failed: Failed | None) -> None:
-        """Record the result of one simulation."""
+    @property
+    def needs_small_world(self) -> bool:
+        return 2 * self._small_cpu_seconds <= self._cpu_seconds
+
+    def record(self, outcome: Outcome) -> None:
         self.done += 1
-        self.simulated_seconds += options.seconds
-        if failed is not None:
+        self.small += outcome.is_small
+        self._cpu_seconds += outcome.cpu_seconds
+        self._small_cpu_seconds += outcome.cpu_seconds * outcome.is_small
+        if outcome.reason:
             self.failed += 1
-            path = save(*failed, self._directory)
-            self._report(f"FAILED: {failed[1]}\n  {failed[0].replay}\n  kept as {path}")
+            path = save(outcome.options, outcome.reason, self._directory)
+            self._report(f"FAILED: {outcome.reason}\n  {outcome.options.replay}\n  kept as {path}")
 
     def summary(self) -> str:
-        """Seeds, failures and rate so far."""
-        elapsed = time.monotonic() - self._begun
-        rate = self.simulated_seconds / elapsed if elapsed else 0.0
         seeds = f"{self.done} seeds, {self.failed} failed"
-        return f"{elapsed:5.0f} s: {seeds}, {rate:.1f} simulated seconds per second"
+        small = f"{self.small} small worlds took {self._small_cpu_seconds:.0f} of {self._cpu_seconds:.0f} CPU seconds"
+        return f"{time.monotonic() - self._begun:5.0f} s: {seeds}; {small}"
 
 
-def ignore_interrupts() -> None:
-    """Ignore Ctrl-C in a worker: the parent process handles it, and terminates the workers."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
+def prepare_worker() -> None:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent process handles Ctrl-C, and terminates the workers.
+    tune_collector()
 
 
-def worlds(first: int, end: float) -> Iterator[SimulationOptions]:
-    """Yield the options for consecutive seeds starting at ``first``, until ``time.monotonic()`` reaches ``end``."""
+def worlds(running: Soak, first: int, end: float, only_small: bool) -> Iterator[tuple[SimulationOptions, bool]]:
+    """Yield the arguments of ``run`` for the seeds from ``first`` on, until ``time.monotonic()`` reaches ``end``."""
     seed = first
     while time.monotonic() < end:
-        yield world_of(seed)
+        is_small = only_small or running.needs_small_world
+        yield world_of(seed, is_small), is_small
         seed += 1
 
 
-def soak(minutes: float, first: int, processes: int) -> Soak:
+def soak(minutes: float, first: int, processes: int, only_small: bool) -> Soak:
     """Run consecutive seeds starting at ``first``, for ``minutes``."""
     running = Soak(DIRECTORY, lambda line: print(line, flush=True))
     reported_at = time.monotonic()
-    source = worlds(first, reported_at + 60 * minutes)
-    with multiprocessing.Pool(processes, ignore_interrupts) as pool:
+    source = worlds(running, first, reported_at + 60 * minutes, only_small)
+    with multiprocessing.Pool(processes, prepare_worker) as pool:
         # Submit only one simulation per process at a time, because a pool would consume the entire generator at once.
-        waiting = deque(pool.apply_async(run, (world,)) for world in islice(source, processes))
+        waiting = deque(pool.apply_async(run, world) for world in islice(source, processes))
         try:
             while waiting:
                 waiting[0].wait(POLL_SECONDS)
                 if not waiting[0].ready():
                     waiting.rotate()  # A long simulation must not leave the other processes idle.
                     continue
-                running.record(*waiting.popleft().get())
-                waiting.extend(pool.apply_async(run, (world,)) for world in islice(source, 1))
+                if outcome := waiting.popleft().get():
+                    running.record(outcome)
+                if outcome and outcome.can_shrink:
+                    waiting.append(pool.apply_async(shrink_saved, (outcome, DIRECTORY)))
+                else:
+                    waiting.extend(pool.apply_async(run, world) for world in islice(source, 1))
                 if time.monotonic() - reported_at > REPORT_SECONDS:
                     reported_at = time.monotonic()
                     print(running.summary(), flush=True)
@@ -158,10 +234,11 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=30.0)
     parser.add_argument("--first", type=int, default=None, help="the first seed (default: drawn by lot)")
     parser.add_argument("--processes", type=int, default=os.cpu_count() or 1)
+    parser.add_argument("--small", action="store_true", help="run only small worlds")
     arguments = parser.parse_args()
     first = Random().randrange(10**9) * 1000 if arguments.first is None else arguments.first
     print(f"seeds from {first} on, {arguments.minutes:g} minutes, {arguments.processes} processes", flush=True)
-    ended = soak(arguments.minutes, first, arguments.processes)
+    ended = soak(arguments.minutes, first, arguments.processes, arguments.small)
     print(ended.summary())
     if ended.failed:
         return 1

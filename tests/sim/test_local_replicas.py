@@ -106,7 +106,7 @@ def test_foreign_tokens_and_tokens_from_before_a_recovery_are_not_served_locally
     replica, old = open_replica(cluster, client), token_of(client)
     assert is_local(client, replica, old)
     assert not is_local(client, replica, Demand(None, old.indexes, b"else"))
-    Disaster(world).run()
+    Disaster(world).run(lambda: None)
     world.invariants = Aftermath(world)
     world.absent.update(node for node, process in world.processes.items() if not process.is_up)
     cluster.heal()

@@ -13,7 +13,7 @@ from shardraft.cli.sim import sim_command
 from shardraft.sim.options import SimulationOptions, feature_flags
 from shardraft.sim.run import Simulation, simulate
 from tests.sim.regression_files import DIRECTORY, load, save
-from tests.sim.soak import Soak, world_of
+from tests.sim.soak import Outcome, Soak, run, world_of
 
 
 @pytest.mark.nightly
@@ -63,10 +63,30 @@ def test_the_replay_command_and_the_file_of_any_world_give_the_same_options(tmp_
         assert load(save(world, "a reason", tmp_path)) == world
 
 
+@pytest.mark.heavy
+@pytest.mark.parametrize("is_small", [False, True])
+def test_modes_meet_named_kinds_of_faults(is_small):
+    named = [world for seed in range(60) if (world := world_of(seed, is_small)).kinds]
+    assert 0.25 < sum(bool(world.chosen_modes) for world in named) / len(named) < 0.75
+
+
+def test_small_worlds_get_half_of_the_cpu_time(tmp_path):
+    soak = Soak(tmp_path, print)
+    for _ in range(110):
+        soak.record(Outcome(SimulationOptions(seed=1), soak.needs_small_world, 1 if soak.needs_small_world else 10))
+    assert soak.summary().endswith("100 small worlds took 100 of 200 CPU seconds")
+
+
+@pytest.mark.heavy
+def test_a_simulation_that_exceeds_its_cpu_time_fails_and_is_not_shrunk():
+    outcome = run(SimulationOptions(seed=1, seconds=1e6), False, cpu_seconds_max=0.2)
+    assert (outcome.reason, outcome.can_shrink) == ("the simulation did not end within 0.2 s of CPU time", False)
+
+
 def test_a_soak_counts_and_saves_failures(tmp_path: Path) -> None:
     soak = Soak(tmp_path, print)
-    soak.record(world_of(1), None)
-    soak.record(world_of(2), (world_of(2), "two leaders in term 3"))
+    soak.record(Outcome(world_of(1), False, 1.0))
+    soak.record(Outcome(world_of(2), False, 1.0, "two leaders in term 3"))
     assert (soak.done, soak.failed) == (2, 1)
     (path,) = tmp_path.glob("*.json")
     assert load(path) == world_of(2)

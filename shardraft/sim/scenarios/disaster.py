@@ -119,13 +119,15 @@ class Disaster:
         self._clients = RecoveryClients(world)
         self._pauses = None if world.splitter is None else RecoveryPauses(world, world.splitter, self._hosts)
 
-    def run(self) -> int:
+    def run(self, check_history: Callable[[], None]) -> int:
         """Lose a majority, recover, and check the result. Returns the number of replicas that were compared.
 
+        ``check_history`` is called before the recovery can discard any committed entry.
         Raises ``SimulationFailure`` if a check fails.
         """
         world = self._world
         self._lose_majority()
+        check_history()
         self._former_map = world.shard_map
         kept = {shard.shard: self._held_index(shard) for shard in world.shard_map.shards}
         led = [shard for shard in kept if self._has_majority(shard)]

@@ -315,6 +315,11 @@ class LockWorkload:
             raise world.failure("lock progress: every try for a free lock failed")
         if not all(claim.is_acquired for claim in self._rush(NEVER_US)):
             raise world.failure("lock progress: a waiter failed in a healthy cluster")
+
+    def check_history(self) -> None:
+        """Check the refusals and the writes so far. The world need not be healed."""
+        world = self._world
+        oracles = [world.invariants.oracle(shard.shard) for shard in world.shard_map.shards]
         try:
             self.checks.check_refusals()
             self.checks.check_writes(_LOCK, _GUARDED, are_guarded=True)
