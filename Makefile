@@ -216,9 +216,18 @@ ROUNDS ?= 10
 upgrade: $(VENV)/developing
 	UPGRADE_ROUNDS=$(ROUNDS) $(BIN)/python -m pytest -s tests/upgrade
 
-## 1,000 accounts keep their total in audits and backups while processes are killed; ROUNDS=N
-test-bank: $(VENV)/developing $(COMPILE)
-	BANK_ROUNDS=$(ROUNDS) $(AS_COMPILED) $(BIN)/python -m pytest -s $(if $(COMPILE),-o pythonpath=) tests/process/bank.py
+## the whole product under random calls, steps and faults, for 20 minutes or MINUTES=N; SEED=N, SYSTEM=--help
+test-system: $(VENV)/developing $(COMPILE)
+	$(AS_COMPILED) $(BIN)/python -m tests.system --minutes $(if $(filter file,$(origin MINUTES)),20,$(MINUTES)) \
+		$(if $(SEED),--seed $(SEED)) $(SYSTEM)
+
+## check that the system test finds its planted bugs; BUGS=NAME for a part
+test-system-bugs: $(VENV)/developing $(COMPILE)
+	$(AS_COMPILED) $(BIN)/python -m tests.system.planted $(BUGS)
+
+## install iproute2, without which the system test makes no partitions; needs root
+system-deps:
+	command -v ip || $(call APT_INSTALL,iproute2)
 
 ## scans, deletes and expiry on 1 GiB of uncached state cause no election; STATE_MIB=N; needs root
 test-cold: $(VENV)/developing $(COMPILE)
@@ -231,15 +240,6 @@ test-routers: $(VENV)/developing $(COMPILE)
 ## memory, descriptors and disk of real hosts level off under churn; 30 minutes or MINUTES=N, at least 3
 test-soak: $(VENV)/developing $(COMPILE)
 	MINUTES=$(MINUTES) $(AS_COMPILED) $(BIN)/python -m pytest -s $(if $(COMPILE),-o pythonpath=) tests/process/soak.py
-
-## one shard on three hosts grows to 16 or more on five, under load and with kill -9
-test-splits: $(VENV)/developing
-	$(BIN)/python -m pytest -s tests/process/splitting.py
-
-## hosts in network namespaces with cut links; reports the longest outages; needs root
-test-partitions: $(VENV)/developing
-	command -v ip || $(call APT_INSTALL,iproute2)
-	$(BIN)/python -m pytest tests/partitions/scenarios.py
 
 ## hosts on small and failing disks; needs root, and skips what cannot be mounted
 test-mounts: $(VENV)/developing

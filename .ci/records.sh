@@ -7,7 +7,7 @@ records=${CI_RECORDS:-${XDG_STATE_HOME:-~/.local/state}/shardraft/ci-stages.tsv}
 script=$(basename "$0")
 
 # With one of these variables, a stage may do only a part of its work.
-narrowing=(BANK_ROUNDS ENDS MINUTES PLAIN PYTEST_ADDOPTS ROUNDS ROUTERS STATE_MIB TESTS)
+narrowing=(BUGS ENDS MINUTES PLAIN PYTEST_ADDOPTS ROUNDS ROUTERS STATE_MIB SYSTEM TESTS)
 
 as_minutes() {
     printf '%3d:%02d' $(($1 / 60)) $(($1 % 60))

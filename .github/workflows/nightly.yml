@@ -29,10 +29,10 @@ jobs:
       matrix:
         stage: ${{ fromJSON(needs.list.outputs.stages) }}
     runs-on: ubuntu-24.04
-    # The stages need root and Debian's packages. Three of them create loop devices, namespaces or control groups.
+    # The stages need root and Debian's packages. Four of them create loop devices, namespaces or control groups.
     container:
       image: python:${{ matrix.stage == 'python3.15' && '3.15' || matrix.stage == 'python3.14' && '3.14' || matrix.stage == 'python3.13' && '3.13' || matrix.stage == 'python3.12' && '3.12' || '3.11' }}-bookworm
-      options: --init --shm-size=1g --cap-add SYS_NICE ${{ (matrix.stage == 'mounts' || matrix.stage == 'partitions' || matrix.stage == 'deploy') && '--privileged --volume /dev:/dev' || '' }}
+      options: --init --shm-size=1g --cap-add SYS_NICE ${{ (matrix.stage == 'mounts' || startsWith(matrix.stage, 'system') || matrix.stage == 'deploy') && '--privileged --volume /dev:/dev' || '' }}
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
@@ -49,10 +49,11 @@ jobs:
       - run: SHARDRAFT_CONFORMANCE_DIR="$PWD/build/conformance" .ci/nightly "$STAGE"
         env:
           STAGE: ${{ matrix.stage }}
-      - if: failure() && (matrix.stage == 'soak' || matrix.stage == 'ui')
+      - if: failure() && (matrix.stage == 'soak' || matrix.stage == 'ui' || matrix.stage == 'system')
         uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:
           name: ${{ matrix.stage }}
           path: |
             tests/sim/regressions
             build/screenshots
+            build/system

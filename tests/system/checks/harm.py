@@ -1,0 +1,180 @@
+"""Checks that nobody is hurt needlessly. Each bound is the manual's, with a margin."""
+
+import math
+from collections import defaultdict
+
+from tests.system import keyspace
+from tests.system.checks.conditions import Conditions
+from tests.system.checks.judgment import Judgment
+from tests.system.checks.locks import breaks
+from tests.system.checks.streams import Versions
+
+LATE_SECONDS_MAX = 3
+"""Beyond a call's timeout."""
+RELEASE_SECONDS = 2
+"""A release tells its caller of a broken lock if the shard answers within this time (docs/locks.md)."""
+CLEANUP_SECONDS_MAX = 6
+"""A release may wait for earlier writes, whose timeouts are at most 5 s."""
+NEW_ROUTER_STALE_SECONDS_MAX, STALE_SECONDS_MAX = 30, 100
+"""A new router finds a current replica within 15 s, and any other within 90 s. A learner may need 10 s for a parent."""
+OUTAGE_SECONDS_MAX = 20
+CUT_LINK_SECONDS_MAX, CUT_LINK_STALE_SECONDS_MAX = 5, 10
+"""Transactions resume within 5 s after a link between leaders fails (docs/transactions.md)."""
+WATCH_OUTAGE_SECONDS = 60
+"""The default of ``outage_seconds_max``."""
+
+
+def calls_meet_their_deadlines(history, world):
+    for call in history.calls:
+        end, limit = history.end_of(call), call.began + call.timeout + LATE_SECONDS_MAX
+        if not call.has_many_requests and Conditions(history, call.began, min(end, limit)).is_running(call.node):
+            # No stall explains a call that hangs for long, so the period grows with the delay.
+            yield Judgment(end <= limit, "the call outlasted its timeout", [call], (limit - LATE_SECONDS_MAX, end))
+
+
+def holders_keep_their_locks(history, world):
+    """This covers registrations too."""
+    broken = breaks(history)
+    for hold in history.of("hold"):
+        period = hold.ended - hold.ttl, hold.ended
+        is_judged = hold.ended < math.inf and (hold.lock, hold.fencing) not in broken
+        conditions = Conditions(history, *period)
+        # A lease begins when its put is first sent. So one that had to wait for space may have almost no time left.
+        is_entitled = conditions.can_write if hold.ended - hold.began < hold.ttl / 3 else conditions.reaches_majority
+        if is_judged and is_entitled(hold.node):
+            problem = f"{hold.lock or hold.key} was lost beside a healthy majority"
+            yield Judgment(bool(hold.is_kept), problem, [hold, *conditions.faults], period)
+
+
+def broken_locks_are_reported(history, world):
+    broken, blocks = breaks(history), history.grouped("block", "name")
+    for lease in history.of("lease"):
+        breaking, (block,) = broken.get((lease.lock, lease.fencing)), blocks[lease.name]
+        is_prompt = block.ended < min(lease.ended + RELEASE_SECONDS, lease.valid_until) and not block.closes_early
+        if breaking and breaking.is_done and breaking.ended < lease.ended and is_prompt:
+            yield Judgment(not block.is_ok, "the block of a broken lock ended normally", [block, lease, breaking])
+
+
+def ended_blocks_leave_nothing(history, world):
+    last_listings = {name: listing for listing in history.of("claims") for name in listing.names or ()}
+    for block in history.of("block"):
+        is_listed = block.lock in (None, *keyspace.CONTENDED_LOCKS)
+        # The manual lets a claim expire if its router closes, or if an HTTP caller has not learned the outcome.
+        is_exempt = block.closes_early or (block.node == "http" and block.error not in (None, "LockHeld"))
+        period = block.ended, block.ended + CLEANUP_SECONDS_MAX
+        if is_listed and not is_exempt and block.ended < math.inf and not _is_disturbed(history, block.node, period):
+            listing = last_listings.get(block.name, block)
+            yield Judgment(listing.began < period[1], "the block has left its key", [block, listing], period)
+
+
+def _is_disturbed(history, node, period):
+    conditions = Conditions(history, *period)
+    return not conditions.can_write(node) or "cut links" in conditions.names
+
+
+def _beat_delays(history):
+    """Yield (stream, beat, arrival) for each beat during each stream. A beat that never came arrives at the end."""
+    revisions, deliveries = Versions(history).revisions, history.grouped("changes", "stream")
+    beats = [write for write in history.of("write") if write.probe and write.is_ok]
+    for stream in history.of("stream"):
+        arrivals, end = defaultdict(list), history.end_of(stream)
+        for event in deliveries[stream.id]:
+            for key, value, _ in event.changes:
+                arrivals[key].append((revisions.get((key, value), 0), event.began))
+        for beat in beats:
+            if stream.began < beat.began and beat.ended < end:
+                times = [
+                    next((moment for revision, moment in arrivals[key] if revision >= needed), end)
+                    for key, needed in beat.revisions.items()
+                    if key.startswith(stream.prefix)
+                ]
+                yield stream, beat, max(times)
+
+
+def streams_become_current(history, world):
+    reported = set()
+    for stream, beat, arrival in _beat_delays(history):
+        # Whatever began shortly before the beat is the router's first fault, and not an earlier one.
+        since_opening = [each for each in history.of("fault") if each.overlaps(stream.router_opened, beat.ended - 5)]
+        is_new = stream.node != "http" and all(fault.name == "start" for fault in since_opening)
+        period = beat.ended, beat.ended + (NEW_ROUTER_STALE_SECONDS_MAX if is_new else STALE_SECONDS_MAX)
+        conditions = Conditions(history, beat.ended, min(arrival, period[1]))
+        if stream.id not in reported and conditions.reaches_current_replica(stream.node, world):
+            problem = f"the {stream.mode} was stale for {arrival - beat.ended:.0f} s beside a current replica"
+            yield Judgment(arrival <= period[1], problem, [stream, beat, *conditions.faults], period)
+            if arrival > period[1]:
+                reported.add(stream.id)
+
+
+def _discards_history(event):
+    return (event.name == "compact" and event.outcome) or "log_bytes_max" in (event.limits or ())
+
+
+def streams_continue(history, world):
+    """A stream that reaches a current replica raises no error, unless the changes that it needs were discarded."""
+    for stream in history.of("stream"):
+        period = stream.ended - WATCH_OUTAGE_SECONDS, stream.ended
+        conditions = Conditions(history, *period)
+        if stream.error == "Compacted":
+            # A restart shortens the history too, and a token cannot resume at a replica that has just moved.
+            is_discarded = any(_discards_history(e) for e in history.of("step", "fault") if e.began < stream.ended)
+            if is_discarded or stream.resumed or stream.node == "http" or len(conditions.impaired) > 1:
+                continue
+        if stream.ended < math.inf and conditions.reaches_current_replica(stream.node, world):
+            problem = f"the {stream.mode} raised {stream.error} beside a current replica"
+            yield Judgment(not stream.error, problem, [stream, *conditions.faults], period)
+
+
+def _judge_probes(history, seconds_max, is_judged):
+    for call in history.calls:
+        if call.probe:
+            period = call.began, min(call.ended, call.began + seconds_max)
+            conditions = Conditions(history, *period)
+            if is_judged(call, conditions):
+                problem = f"the probe's {call.probe} failed, or paused for over {seconds_max} s"
+                yield Judgment(call.is_ok and call.ended <= period[1], problem, [call, *conditions.faults], period)
+
+
+def outages_are_short(history, world):
+    return _judge_probes(history, OUTAGE_SECONDS_MAX, lambda call, conditions: conditions.can_write(call.node))
+
+
+def cut_links_are_bypassed(history, world):
+    def is_judged(call, conditions):
+        # Splits and backups pause transactions, and a contended audit takes seconds anyway.
+        is_paused = any(
+            step.outcome and step.overlaps(call.began, call.ended)
+            for step in history.of("step")
+            if step.name in ("split", "back_up", "revert", "rehearse_restore")
+        )
+        return conditions.names == {"cut links"} and call.probe != "audits" and not is_paused
+
+    yield from _judge_probes(history, CUT_LINK_SECONDS_MAX, is_judged)
+    for stream, beat, arrival in _beat_delays(history):
+        period = beat.ended, beat.ended + CUT_LINK_STALE_SECONDS_MAX
+        if stream.node == "leaf" and (conditions := Conditions(history, *period)).names == {"cut links"}:
+            problem = f"the watch at a learner was stale for {arrival - beat.ended:.0f} s"
+            yield Judgment(arrival <= period[1], problem, [stream, beat, *conditions.faults], period)
+
+
+def cut_connections_close(history, world):
+    """Hosts take an open connection as a sign of life, so both ends must close one that loses all packets."""
+    for fault in history.of("fault"):
+        period = fault.began, fault.ended
+        if fault.connected is not None and "pause" not in Conditions(history, *period).names:
+            yield Judgment(not fault.connected, "a connection has outlived its link", [fault], period)
+
+
+def backups_succeed(history, world):
+    for command in history.of("command"):
+        period = command.began, command.ended
+        conditions = Conditions(history, *period)
+        is_backup = command.words[0] == "backup" and "--check" not in command.words
+        if is_backup and ("--from" in command.words or conditions.can_write(command.node)):
+            yield Judgment(command.code == 0, "the backup failed", [command, *conditions.faults], period)
+
+
+def the_archive_has_no_gap(history, world):
+    if not any(map(_discards_history, history.of("step", "fault"))):
+        for event in history.of("archive"):
+            yield Judgment(len(event.periods) == 1, "the archive has a gap, although no log was compacted", [event])

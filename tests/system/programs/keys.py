@@ -1,0 +1,210 @@
+"""Calls on keys, counters, keys that expire and a state machine. Every written value is unique."""
+
+from shardraft_router import Bounded, Linearizable, Put, Stale, command
+from tests.system import keyspace
+from tests.system.clock import now
+from tests.system.history import UNKNOWN
+from tests.system.keyspace import text_of
+from tests.system.programs.caller import ERRORS, describe
+
+LARGE_VALUE_BYTES = 40_000
+"""Too large for the fast path, and for one TLS record."""
+
+
+def _some_keys(caller, count):
+    return [keyspace.current_key(tag) for tag in caller.random.sample(keyspace.TAGS, count)]
+
+
+def _condition(caller, key):
+    revision = caller.program.revisions.get(key)
+    return {"if_revision": revision} if revision and caller.random.random() < 0.25 else {}
+
+
+def _policy(caller):
+    """Return a read policy, and the age that it allows; None for any age."""
+    return caller.random.choice([(Linearizable(), 0)] * 3 + [(Bounded(0), 0), (Bounded(0.2), 0.2), (Stale(), None)])
+
+
+def _found(keys, items):
+    """Return the value and the revision of each key. ``items`` may lack the absent keys."""
+    return {key: (text_of(items[key].value), items[key].revision or 0) if key in items else (None, 0) for key in keys}
+
+
+async def put(caller, key=None):
+    key, value = key or _some_keys(caller, 1)[0], caller.recorder.unique()
+    condition, size = _condition(caller, key), LARGE_VALUE_BYTES * (caller.random.random() < 0.01)
+
+    async def call(**options):
+        revision = await caller.router.put(key, value.encode().ljust(size), **condition, **options)
+        caller.program.revisions[key] = revision
+        return {"revisions": {key: revision}}
+
+    return await caller.call("write", call, written={key: value}, **condition)
+
+
+async def delete(caller, key=None):
+    key = key or _some_keys(caller, 1)[0]
+    condition = _condition(caller, key)
+
+    async def call(**options):
+        return {"revisions": {key: await caller.router.delete(key, **condition, **options)}}
+
+    await caller.call("write", call, written={key: None}, **condition)
+
+
+async def batch(caller, key=None):
+    keys, value = [key] if key else _some_keys(caller, caller.random.randint(1, 3)), caller.recorder.unique()
+
+    async def call(**options):
+        revisions = await caller.router.batch([Put(key.encode(), value.encode()) for key in keys], **options)
+        return {"revisions": dict(zip(keys, revisions, strict=True))}
+
+    await caller.call("write", call, written=dict.fromkeys(keys, value), is_atomic=True)
+
+
+async def put_many(caller, keys=None, **fields):
+    keys, value = keys or _some_keys(caller, 3), caller.recorder.unique()
+
+    async def call(**options):
+        revisions = await caller.router.put_many(dict.fromkeys(keys, value.encode()), **options)
+        return {"revisions": {key.decode(): revision for key, revision in revisions.items()}}
+
+    await caller.call("write", call, written=dict.fromkeys(keys, value), **fields)
+
+
+async def read(caller, key=None):
+    key, (policy, age) = key or _some_keys(caller, 1)[0], _policy(caller)
+
+    async def call(**options):
+        reading = await caller.router.read(key, policy, **options)
+        caller.program.revisions[key] = reading.revision
+        return {"found": _found([key], {key: reading})}
+
+    await caller.call("read", call, age=age)
+
+
+async def read_own_write(caller):
+    (key,) = _some_keys(caller, 1)
+
+    async def call(**options):
+        return {"found": _found([key], {key: await caller.router.read(key, caller.router.causal(), **options)})}
+
+    if (write := await put(caller, key)).is_ok:
+        await caller.call("read", call, at_least=write.revisions)
+
+
+async def get_many(caller):
+    keys, (policy, age) = _some_keys(caller, 3), _policy(caller)
+
+    async def call(**options):
+        items = await caller.router.get_many(keys, policy, revisions=True, **options)
+        return {"found": _found(keys, {key.decode(): item for key, item in items.items()})}
+
+    await caller.call("read", call, age=age)
+
+
+async def scan(caller):
+    keys, (policy, age) = _some_keys(caller, len(keyspace.TAGS)), _policy(caller)
+    reverse = caller.random.random() < 0.5
+    query = {"prefix": keyspace.KEYS, "policy": policy, "reverse": reverse, "limit": caller.random.choice([20, 1000])}
+
+    async def call(**options):
+        pages = [await caller.router.scan_page(**query, **options)]
+        while pages[-1].cursor:
+            pages.append(await caller.router.scan_page(cursor=pages[-1].cursor, **query, **options))
+        items = [item for page in pages for item in page.items]
+        listed = [item.key for item in items]
+        caller.recorder.expect("scans_list_each_key_once", "a scan", listed, sorted(set(listed), reverse=reverse))
+        return {"found": _found(keys, {item.key.decode(): item for item in items})}
+
+    await caller.call("read", call, age=age, has_many_requests=True)
+
+
+async def count(caller):
+    async def call(**options):
+        found, expected = (
+            await caller.router.count(prefix=keyspace.ACCOUNTS, **options),
+            caller.program.settings.accounts,
+        )
+        caller.recorder.expect("scans_list_each_key_once", "the number of accounts", found, expected)
+
+    await caller.call("count", call, has_many_requests=True)
+
+
+async def burst(caller):
+    """Make calls on one key at once, so that they meet in the router's queues."""
+    (key,) = _some_keys(caller, 1)
+    for workload in caller.random.choices([put, batch, delete, read], [4, 3, 1, 1], k=caller.random.randint(3, 10)):
+        caller.spawn(workload, key)
+
+
+async def add(caller):
+    counter = keyspace.current_counter()
+
+    async def call(**options):
+        return {"total": await caller.router.add(counter, **options)}
+
+    await caller.call("add", call, counter=counter)
+
+
+async def expire(caller):
+    """Write a key with a TTL, perhaps renew it, and read it at about the time when it is due."""
+    router, key, ttl = caller.router, keyspace.EXPIRING + caller.recorder.unique(), caller.random.uniform(0.1, 0.6)
+
+    async def call(**options):
+        due = now() + ttl
+        await router.put(key, b"soon gone", ttl_seconds=ttl, **options)
+        if caller.random.random() < 0.5:
+            due = now() + 2 * ttl
+            await router.keep(key, 2 * ttl, **options)
+        await caller.pause_up_to(1.2 * max(due - now(), 0))
+        return {"due": due, "is_present": await router.get(key, **options) is not None}
+
+    await caller.call("expiry", call, key=key, has_many_requests=True)
+
+
+class Tally:
+    """A state machine of counters, so that the check of counters can judge it."""
+
+    def __init__(self):
+        self.totals = {}
+
+    @command
+    def add(self, counter):
+        self.totals[counter] = self.totals.get(counter, 0) + 1
+        return self.totals[counter]
+
+
+async def use_machine(caller):
+    try:
+        async with caller.router.machine("tally", Tally) as machine:
+            for _ in range(caller.random.randint(1, 40)):
+                if caller.program.is_running:
+                    await _call_machine(caller, machine)
+                    await caller.pause_up_to(1)
+    except ERRORS as error:
+        caller.recorder.note("machine", **describe(error))
+
+
+async def _call_machine(caller, machine):
+    counter, call_id = f"machine/{keyspace.current_counter()}", caller.recorder.unique()
+
+    async def do(**options):
+        return {"total": await machine.do(Tally.add, counter, **options)}
+
+    async def do_twice(**options):
+        try:
+            await do(call_id=call_id, **options)
+            return await do(call_id=call_id, **options)
+        except ERRORS as error:
+            return describe(error) | {"outcome": UNKNOWN}
+
+    async def query(**options):
+        return {"total": await machine.query(lambda tally: tally.totals.get(counter, 0), **options)}
+
+    async def snapshot(**options):
+        await machine.snapshot(**options)
+
+    calls = [("add", do), ("add", do_twice), ("total", query), ("machine", snapshot)]
+    ((kind, function),) = caller.random.choices(calls, [10, 4, 6, 1])
+    await caller.call(kind, function, counter=counter, has_many_requests=function is do_twice)

@@ -1,0 +1,207 @@
+"""Each check accepts a good history, and rejects one that differs in a single event."""
+
+import math
+
+import pytest
+
+from tests.system import checks
+from tests.system.histories import BEAT, KEY, OTHER_KEY, call, changes, event, fault, judged, read, stream, write
+from tests.system.history import NOT_APPLIED, UNKNOWN
+
+ANN, BOB = "accounts/{0}", "accounts/{1}"
+TWO_WRITES = [write(1, "a", 1), write(2, "b", 2)]
+A, B, C = (KEY, "a", 1), (KEY, "b", 2), (KEY, "c", 3)
+TRANSFERRED = {ANN: "990 1", BOB: "1010 1", "receipts/1": "1"}
+CUT = fault("cut links", 0, 99)
+
+
+def add(began, total, **fields):
+    return call("add", began, counter="counters/1", total=total, **fields)
+
+
+def transfer(began, version, **fields):
+    return call("transfer", began, versions={ANN: version, BOB: version}, receipt="receipts/1", **fields)
+
+
+def audit(began, version, total=2000):
+    return call("audit", began, versions={ANN: version, BOB: version}, accounts=2, total=total)
+
+
+def snapshot(contents):
+    return event("snapshot", 9, as_of=8, contents=contents)
+
+
+def copy(contents, **fields):
+    return event("copy", 9, contents=contents, **fields)
+
+
+def lease(began, ended, fencing, valid_until=10):
+    return event("lease", began, ended, lock="first", name="claim", fencing=fencing, valid_until=valid_until)
+
+
+def block(began, ended, **fields):
+    return call("block", began, ended, lock="first", name="claim", has_many_requests=True, **fields)
+
+
+def locked_write(kind, fencing, revision, **fields):
+    return call(f"{kind} write", fencing, lock="first", fencing=fencing, revision=revision, valid_until=10, **fields)
+
+
+def breaking(began):
+    return event("break", began, lock="first", fencing=1, is_done=True)
+
+
+def hold(**fields):
+    return event("hold", 0, 30, ttl=10, lock="held", fencing=1, **fields)
+
+
+def beat(began, **fields):
+    return write(began, "beat", 5, BEAT, probe="puts", **fields)
+
+
+def beat_arrives(moment):
+    return changes(moment, (BEAT, "beat", 5))
+
+
+def command(code, errors=""):
+    return event("command", 1, 2, words=["backup", "-"], code=code, errors=errors)
+
+
+# For each check: the events that both histories have, a good event, and a bad one.
+CASES = {
+    "every_call_ends": [
+        (
+            [call("count", 1, math.inf), call("count", 1)],
+            event("exit", 99, subject="trio.1", is_hung=False),
+            event("exit", 99, subject="trio.1", is_hung=True),
+        )
+    ],
+    "nothing_crashes": [
+        ([], call("count", 1, error="Unavailable"), call("count", 1, error="KeyError")),
+        ([], command(3), command(1, "Traceback")),
+    ],
+    "keys_are_linearizable": [
+        (TWO_WRITES, read(3, "b", 2), read(3, "a", 1)),
+        (TWO_WRITES, read(3, "a", 1, age=1), read(3, "a", 1, age=0.2)),
+        (TWO_WRITES, write(3, "c", 3, if_revision=2), write(3, "c", 3, if_revision=1)),
+        ([*TWO_WRITES, read(4, None, 0)], write(3, None, 3), write(3, None, None, outcome=NOT_APPLIED)),
+    ],
+    "writes_apply_once": [
+        (TWO_WRITES, changes(3, A, B), changes(3, A, B, (KEY, "a", 3))),
+        (TWO_WRITES, changes(3, A), changes(3, C)),
+        ([changes(3, A)], write(1, "a", None, outcome=UNKNOWN), write(1, "a", None, outcome=NOT_APPLIED)),
+    ],
+    "causal_reads_see_own_writes": [
+        (TWO_WRITES, read(3, "b", 2, None, at_least={KEY: 2}), read(3, "a", 1, None, at_least={KEY: 2})),
+        ([write(2, "b", 2), read(4, None, 0, None, at_least={KEY: 2})], write(3, None, 3), write(1, None, 1)),
+    ],
+    "additions_count_once": [
+        ([add(1, 1)], add(2, 2), add(2, 3)),
+        ([add(1, 1)], add(1, 2), add(1, 1)),
+        ([add(2, 2)], add(1, None, outcome=UNKNOWN), add(1, None, outcome=NOT_APPLIED)),
+        ([add(1, 1)], snapshot({"counters/1": "1"}), snapshot({})),
+    ],
+    "keys_never_expire_early": [([], call("expiry", 1, due=2, is_present=True), call("expiry", 1, due=2))],
+    "watches_miss_nothing": [
+        ([stream(0, 9), *TWO_WRITES], changes(3, A, B), changes(3, B)),
+        ([stream(0, 9), *TWO_WRITES], changes(3, A), changes(3, A, A)),
+        ([stream(3, 9), *TWO_WRITES, write(4, "c", 3)], changes(5, C), changes(5, A, C)),
+        ([stream(0, 9, "follow"), *TWO_WRITES], changes(3, B), changes(3, B, A)),
+        ([stream(9, 9, "archive"), *TWO_WRITES], changes(9, A, B), changes(9, A)),
+    ],
+    "copies_miss_nothing": [
+        ([*TWO_WRITES, beat(3)], copy({KEY: "a"}), copy({KEY: "a", BEAT: "beat"})),
+        (TWO_WRITES, copy({KEY: "a"}, as_of=2), copy({KEY: "a"}, as_of=3)),
+        (TWO_WRITES, snapshot({KEY: "b"}), snapshot({})),
+        ([*TWO_WRITES, write(3, None, 3)], snapshot({}), snapshot({KEY: "b"})),
+    ],
+    "transactions_are_atomic": [
+        ([], audit(1, 0), audit(1, 0, total=1990)),
+        (
+            [
+                stream(9, 9, "archive"),
+                call("write", 1, written={KEY: "a", OTHER_KEY: "a"}, is_atomic=True, outcome=UNKNOWN),
+            ],
+            changes(9, A, (OTHER_KEY, "a", 1)),
+            changes(9, A),
+        ),
+    ],
+    "transactions_are_serializable": [
+        ([transfer(1, 0)], transfer(1, 1), transfer(1, 0)),
+        ([transfer(1, 0)], audit(2, 1), audit(2, 0)),
+    ],
+    "restores_are_whole": [
+        ([transfer(1, 0)], snapshot(TRANSFERRED), snapshot(TRANSFERRED | {BOB: "1000 0"})),
+        ([transfer(1, 0)], snapshot(TRANSFERRED), snapshot({ANN: "980 2", BOB: "1020 2", "receipts/1": "2"})),
+        ([snapshot({ANN: "1000 0", BOB: "1000 0"})], transfer(8, 0), transfer(1, 0)),
+        ([snapshot(TRANSFERRED)], transfer(1, 0, outcome=UNKNOWN), transfer(1, 0, outcome=NOT_APPLIED)),
+    ],
+    "leases_never_overlap": [
+        ([block(0, 9), lease(1, 3, 1)], lease(3, 4, 2), lease(2, 4, 2)),
+        ([block(0, 9), lease(1, 3, 2)], lease(4, 5, 3), lease(4, 5, 1)),
+        ([block(0, 9), lease(5, 6, 2)], lease(1, math.inf, 1, valid_until=4), lease(1, math.inf, 1)),
+        ([block(0, 9), lease(1, 5, 1), lease(3, 4, 2)], breaking(2), breaking(4)),
+    ],
+    "holders_write_in_turn": [
+        (
+            [locked_write("guarded", 1, 5, number=1)],
+            locked_write("guarded", 2, 6, number=2),
+            locked_write("guarded", 2, 6, number=1),
+        ),
+        ([locked_write("guarded", 2, 6, number=1)], locked_write("covered", 1, 5), locked_write("covered", 1, 7)),
+    ],
+    "calls_meet_their_deadlines": [
+        ([], call("count", 1, 6), call("count", 1, 20)),
+        ([call("count", 1, 20), call("count", 50)], fault("pause", 2, 19, "trio"), fault("partition", 2, 19, "trio")),
+    ],
+    "holders_keep_their_locks": [
+        ([fault("small disk", 10, 40), fault("kill", 10, 40, "host-1")], hold(is_kept=True), hold()),
+        (
+            [hold(), event("hold", 60, 90, ttl=10, is_kept=True)],
+            fault("kill", 10, 40, "host-1", "host-2"),
+            fault("kill", 10, 40, "host-1", "learner-101"),
+        ),
+    ],
+    "broken_locks_are_reported": [([lease(1, 5, 1), breaking(2)], block(0, 5.1, outcome=NOT_APPLIED), block(0, 5.1))],
+    "ended_blocks_leave_nothing": [
+        ([block(0, 1)], call("claims", 2, names=["claim"]), call("claims", 9, names=["claim"]))
+    ],
+    "streams_become_current": [
+        (
+            [stream(0, 200, process="fleet.1"), fault("partition", 9, 200, "learner-201"), beat(10)],
+            *map(beat_arrives, (25, 50)),
+        ),
+        ([stream(0, 200), fault("kill", 1, 2, "host-1"), beat(10)], beat_arrives(90), changes(90)),
+    ],
+    "streams_continue": [
+        ([], stream(0, 99), stream(0, 99, error="Unavailable")),
+        ([], stream(0, 99), stream(0, 99, error="Compacted")),
+    ],
+    "outages_are_short": [([fault("kill", 0, 99, "host-1")], beat(1, ended=9), beat(1, ended=30))],
+    "cut_links_are_bypassed": [
+        ([CUT], beat(1, ended=5), beat(1, ended=7)),
+        ([CUT, stream(0, 99, process="leaf.1"), beat(1)], beat_arrives(9), beat_arrives(15)),
+    ],
+    "cut_connections_close": [
+        ([], fault("cut links", 0, 27, connected=[]), fault("cut links", 0, 27, connected=[("host-1", "host-2")]))
+    ],
+    "backups_succeed": [([fault("kill", 0, 9, "host-1")], command(0), command(3))],
+    "the_archive_has_no_gap": [
+        ([], event("archive", 9, periods=[(0, 9)]), event("archive", 9, periods=[(0, 4), (5, 9)]))
+    ],
+}
+
+
+@pytest.mark.parametrize(("check", "case"), [(check, case) for check, cases in CASES.items() for case in cases])
+def test_a_check_tells_a_good_history_from_a_bad_one(check, case):
+    common, good, bad = case
+    failures, report = judged(*common, good)
+    assert check not in failures
+    assert check not in report.idle_checks
+    failures, _ = judged(*common, bad)
+    assert check in failures
+    assert failures[check][0].events
+
+
+def test_every_check_has_a_case():
+    assert CASES.keys() == {name for name, function in (checks.SAFETY | checks.HARM).items() if function}
