@@ -6,12 +6,10 @@ import logging
 import os
 import weakref
 from collections.abc import Awaitable, Callable, Sequence
-from contextvars import ContextVar
-from copy import copy
 from math import inf
 from numbers import Real
 from types import TracebackType
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from shardraft.errors import InvalidArgument, LeaseLost, ShardraftError
 from shardraft.types import NEVER_US
@@ -20,23 +18,17 @@ from shardraft_router.core.arguments import Duration, check_callable, int_of, it
 from shardraft_router.core.calls import detached
 from shardraft_router.core.keys import Key
 from shardraft_router.core.limits import ttl_ms_of
-from shardraft_router.core.locks.claims import Claim
+from shardraft_router.core.locks.claims import Claim, Phase, Terms
 from shardraft_router.core.locks.repeatable import RepeatableClaim
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.process_exit import unless_finalizing
 from shardraft_router.runtime.waiting import Signal
-from shardraft_router.transaction import Result, Transaction, let_release_pass, transact
+from shardraft_router.transaction import ENTERED_LEASES, Result, Transaction, let_release_pass, transact
 from shardraft_router.values import Delete, Keep, Put, operation_of
 from shardraft_router.wrong_client import async_only
 
 if TYPE_CHECKING:
     from shardraft_router.runtime.driver import Driver, LeaseScope
-
-_ENTERED: Final[ContextVar[tuple[weakref.ref[Lease], ...]]] = ContextVar("shardraft leases", default=())
-"""The leases whose ``async with`` body encloses the running code, or enclosed the start of its task.
-
-The references are weak, so that an abandoned lease is garbage-collected.
-"""
 
 
 @async_only
@@ -118,10 +110,8 @@ class Lease:
     def _loss(self, claim: Claim) -> ShardraftError:
         if self._process != os.getpid():
             return claim.loss("it belongs to the parent process")
-        if claim.error is not None:
-            error = copy(claim.error)
-        else:
-            error = claim.loss("it was released") if claim.is_ended or self._is_released else claim.loss()
+        was_released = claim.error is None and (claim.is_ended or self._is_released)
+        error = claim.loss("it was released") if was_released else _error_of(claim)
         if (scope := self._scope) is not None:
             scope.record_raised(error)
         return error
@@ -206,9 +196,10 @@ class Lease:
             raise _error_of(claim)
 
     async def __aenter__(self) -> Lease:
-        await self._acquire()
+        claim = await self._acquire()
+        claim.block = weakref.ref(self)
         self._scope = self._driver.lease_scope()
-        _ENTERED.set(tuple(weakref.ref(lease) for lease in (*_entered(), self)))
+        ENTERED_LEASES.set(tuple(weakref.ref(lease) for lease in (*_entered(), self)))
         self._driver.dispatcher.check_leases = _check_entered
         return self
 
@@ -221,7 +212,7 @@ class Lease:
         # Skip this for a garbage-collected generator, because the collector may have interrupted another update of the
         # context variables.
         if kind is not GeneratorExit:
-            _ENTERED.set(tuple(weakref.ref(lease) for lease in _entered()))
+            ENTERED_LEASES.set(tuple(weakref.ref(lease) for lease in _entered()))
         claim = self._acquired()
         was_released = self._is_released
         was_valid = was_released or self._is_valid_at_release(claim)
@@ -276,12 +267,9 @@ class Lease:
         if driver.is_closing:
             raise driver.dispatcher.closed_error()
         observer = _ClaimObserver(self, driver.signal())
-        locks = driver.core.locks
-        arguments = self._lock, self._name, self._ttl_ms, timeout_us, now + self._wait_us, observer.changed
-        if acquisition_id is None:
-            claim = locks.claim(*arguments)
-        else:
-            claim = locks.start(RepeatableClaim(locks, *arguments, acquisition_id))
+        terms = Terms(self._lock, self._name, self._ttl_ms, timeout_us, now + self._wait_us)
+        arguments = driver.core.locks, terms, observer.changed
+        claim = Claim(*arguments) if acquisition_id is None else RepeatableClaim(*arguments, acquisition_id)
         self._claim = observer.claim = claim
         driver.dispatcher.flush_soon()
         waiting_transactions = let_release_pass(self._lock) if self._wait_us else []
@@ -293,7 +281,7 @@ class Lease:
             self.check()
             driver.run_until(observer.released, claim.renewal_due_us)
         except BaseException:
-            await self._release(claim)
+            await self._release(claim, claim.deadline_us)
             self._claim, self._is_released = None, False  # A failed attempt may be repeated.
             raise
         finally:
@@ -301,10 +289,10 @@ class Lease:
                 awaited_locks.remove(self._lock)
         return claim
 
-    async def _release(self, claim: Claim) -> None:
+    async def _release(self, claim: Claim, until_us: int = NEVER_US) -> None:
         """Release the lock, and wait up to ``release_ms_max`` for that, even if the caller is cancelled.
 
-        After that the release continues in the background, or the key expires.
+        After that, or after ``until_us``, the release continues in the background, or the key expires.
         """
         driver = self._driver
         if not driver.can_call():
@@ -316,11 +304,11 @@ class Lease:
         # before the generator is closed.
         claim.release()
         driver.dispatcher.flush_soon()
-        deadline_us = now_us() + 1000 * driver.limits.release_ms_max
+        deadline_us = min(now_us() + 1000 * driver.limits.release_ms_max, until_us)
         with driver.cancel_scope(shield=True):
             while not claim.is_released and await driver.wait_until(self._changed, deadline_us):
                 pass
-        if claim.awaits_earlier_writes() and not claim.is_released:
+        if claim.is_in(Phase.DRAINING):
             message = "the lock %r stays held until this router's earlier writes have ended, or until it expires"
             driver.log(logging.WARNING, message, self._lock)
 
@@ -361,12 +349,12 @@ class _ClaimObserver:
 
     def changed(self) -> None:
         claim, lease = self.claim, self._lease()
+        self._changed.set()
         if claim is None:
             return
         if claim.is_released:
             self.claim = None
             self.released.set()
-        self._changed.set()
         if lease is not None and claim.is_acquired and claim.error is not None and not self._is_lost:
             self._is_lost = True
             lease._driver.log(logging.WARNING, "%s", str(claim.error))
@@ -382,15 +370,15 @@ def _error_of(claim: Claim) -> ShardraftError:
 def _entered() -> list[Lease]:
     """Return the leases whose body is still running.
 
-    ``_ENTERED`` may also list leases that another context has left.
+    ``ENTERED_LEASES`` may also list leases that another context has left.
     """
-    leases = [reference() for reference in _ENTERED.get()]
+    leases = [reference() for reference in ENTERED_LEASES.get()]
     return [lease for lease in leases if lease is not None and lease._scope is not None and not lease._is_released]
 
 
 def _check_entered() -> None:
     """Raise ``LeaseLost`` if the caller is in the body of a lost lease, whose cancellation may not have arrived yet."""
-    if _ENTERED.get():
+    if ENTERED_LEASES.get():
         for lease in _entered():
             if lease._process == os.getpid():
                 lease.check()

@@ -8,9 +8,10 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, ShardraftError, Unavailable
-from shardraft.kv.commands import ABSENT
+from shardraft.kv.commands import ABSENT, ANY_REVISION, PUT_EXPIRING
 from shardraft_router.core.arguments import Duration
-from shardraft_router.core.limits import check_value, ttl_ms_of
+from shardraft_router.core.calls import detached
+from shardraft_router.core.limits import check_value, expiring, ttl_ms_of
 from shardraft_router.core.locks.renewals import KeyRenewal
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.wrong_client import async_only
@@ -66,15 +67,27 @@ class Registration:
         if self._renewal is not None:
             raise RuntimeError("a Registration starts once; call router.register again for another")
         driver, key, value, sent_us = self._driver, self._key, self._value, now_us()
-        revision = await self._router.put(
-            key, value, ttl_seconds=self._ttl_seconds, timeout_seconds=self._timeout_seconds
-        )
-        driver.begin(None)  # The router may have been closed meanwhile.
-        ttl_ms = ttl_ms_of(self._ttl_seconds)
-        self._renewal = KeyRenewal(driver.core.locks, key, value, ttl_ms, revision, sent_us, self._changed)
-        driver.renewals.add(self._renewal)
-        driver.dispatcher.flush_soon()
-        driver.run_until(self._finished, self._renewal.due_us)
+        ttl_ms, timeout = ttl_ms_of(self._ttl_seconds), self._timeout_seconds
+        encoded = expiring(value, ttl_ms)
+        deadline_us = driver.dispatcher.begin(timeout) or await driver.wait_to_write(timeout)
+        await self._router._learn_limits([encoded], deadline_us)
+        put = driver.core.write(PUT_EXPIRING, key, encoded, ANY_REVISION, deadline_us)
+        is_started = False
+        try:
+            await driver.wait(put)
+            is_started = put.error is None and not (driver.is_closing or driver.dispatcher.closed)
+        finally:
+            if driver.can_call() and not driver.dispatcher.closed:
+                renewal = KeyRenewal(driver.core.locks, key, value, ttl_ms, put, sent_us, self._changed)
+                driver.renewals.add(renewal)
+                driver.dispatcher.flush_soon()
+                if not is_started:  # Nobody will close this registration, so delete its key now.
+                    renewal.stop()
+                    await driver.wait_for_cleanup(lambda: renewal.is_finished or now_us() >= deadline_us)
+        if not is_started:
+            raise detached(put.error or Unavailable("the Router was closed during a registration", applied="unknown"))
+        self._renewal = renewal
+        driver.run_until(self._finished, renewal.due_us)
         return self
 
     async def update(self, value: bytes, *, timeout_seconds: Duration | None = None) -> None:
@@ -161,7 +174,8 @@ class Registration:
     def _changed(self, renewal: KeyRenewal) -> None:
         if renewal.is_finished:
             self._driver.renewals.discard(renewal)
-            self._finished.set()
+            if renewal is self._renewal:  # A failed start may have been repeated.
+                self._finished.set()
         elif renewal.problem:
             self._driver.log(logging.WARNING, "cannot renew the registered key %r: %s", self._key, renewal.problem)
         else:

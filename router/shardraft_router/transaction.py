@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Iterator
+from contextlib import nullcontext
 from contextvars import ContextVar
 from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
@@ -26,6 +28,7 @@ from shardraft_router.wrong_client import async_only, not_async_error
 
 if TYPE_CHECKING:
     from shardraft_router.bucket import Bucket, BucketTransaction
+    from shardraft_router.lock import Lease
     from shardraft_router.runtime.driver import Driver
 
 Result = TypeVar("Result")
@@ -34,6 +37,11 @@ Other = TypeVar("Other")
 
 _ENCLOSING: Final[ContextVar[Transaction | None]] = ContextVar("shardraft_transaction", default=None)
 """The attempt whose function is running in this task or thread, or started this task."""
+ENTERED_LEASES: Final[ContextVar[tuple[weakref.ref[Lease], ...]]] = ContextVar("shardraft leases", default=())
+"""The leases whose ``async with`` body encloses the running code, or enclosed the start of its task.
+
+The references are weak, so that an abandoned lease is garbage-collected.
+"""
 
 
 @async_only
@@ -212,12 +220,14 @@ class Transaction:
         if self._is_over:
             raise RuntimeError("this Transaction is over: use it only inside the function given to transact")
 
-    async def _perform(self, steps: Steps) -> None:
+    async def _perform(self, steps: Steps, is_write: bool = False) -> None:
         driver, left_seconds = self._driver, (self._run.deadline_us - now_us()) / 1e6
+        _check_not_closed(driver)
         if left_seconds <= 0:
             raise DeadlineExceeded("the deadline passed before the transaction could commit; it was not applied")
         if not driver.dispatcher.begin(left_seconds):
-            await driver.wait_for_slot(left_seconds)
+            with driver.waiting_write(self._run.deadline_us) if is_write else nullcontext():
+                await driver.wait_for_slot(left_seconds)
         try:
             await _wait_for(steps, driver, self._signal)
         except DeadlineExceeded as error:
@@ -239,7 +249,7 @@ class Transaction:
             return True
         if self._workspace.writes:
             self._write.begin()
-        await self._perform(self._run.commit(self._may_guard_other_reads()))
+        await self._perform(self._run.commit(self._may_guard_other_reads()), bool(self._workspace.writes))
         return self._run.committed
 
     def _is_single_read(self) -> bool:
@@ -304,7 +314,9 @@ def first_attempt(driver: Driver, deadline_us: int) -> Transaction:
     is_nested = enclosing is not None and not enclosing._is_over
     run = TransactionRun(driver.core.transactions, deadline_us, now_us, signal.set, is_nested)
     run.begin()
-    return Transaction(driver, run, signal, driver.compound_write())
+    write = driver.compound_write()
+    write.blocks = ENTERED_LEASES.get()
+    return Transaction(driver, run, signal, write)
 
 
 async def run_attempts(transaction: Transaction, function: Callable[[Transaction], Awaitable[Result]]) -> Result:
@@ -352,9 +364,15 @@ def _start(function: Callable[[Transaction], Awaitable[Result]], transaction: Tr
 async def _wait_for(steps: Steps, driver: Driver, signal: Signal) -> None:
     for call in steps:
         if isinstance(call, Pause):
+            _check_not_closed(driver)
             driver.dispatcher.flush_soon()
             await driver.wait_until(signal, call.deadline_us)
-            if driver.dispatcher.closed:
-                raise Unavailable("the Router was closed while the transaction was waiting to retry", applied="no")
+            _check_not_closed(driver)
         else:
             await driver.wait(call)
+
+
+def _check_not_closed(driver: Driver) -> None:
+    """Raise if the router was closed between two requests of a transaction, when no commit is in flight."""
+    if driver.dispatcher.closed:
+        raise Unavailable("the Router was closed before the transaction could commit", applied="no") from driver.fault

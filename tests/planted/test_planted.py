@@ -181,6 +181,7 @@ KNOWN = {
         "lock-lease-from-a-repeated-sending",
         "former-holder-writes-late",
         "release-overtakes-a-write",
+        "release-misses-a-paused-put",
         "release-overtakes-a-queued-write",
         "try-gives-up-at-the-front",
         "release-wakes-nobody",

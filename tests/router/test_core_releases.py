@@ -9,6 +9,7 @@ from shardraft.host.overload import overloaded_error
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.earlier_writes import CompoundWrite
+from shardraft_router.core.locks.claims import Phase
 from tests.router.cluster import FakeCluster, World, key_held, writes
 
 KEY = b"{job}/late"
@@ -154,7 +155,7 @@ def test_a_release_that_waits_for_a_write_reports_a_broken_lock_meanwhile(world,
     world.put(KEY)
     claim.release()
     world.pass_time(0.5)
-    assert (claim.awaits_earlier_writes(), isinstance(claim.error, LeaseLost)) == (True, is_broken)
+    assert (claim.is_in(Phase.DRAINING), isinstance(claim.error, LeaseLost)) == (True, is_broken)
 
 
 @pytest.mark.parametrize(("write", "waits"), [("put", True), ("other shard", False)])

@@ -1,12 +1,15 @@
 """How locks end in the async client: after earlier writes, when they were broken, and when the router closes."""
 
 import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 
 import anyio
 import pytest
 
 from shardraft.requests import WriteRequest
-from shardraft_router import LeaseLost, Put, open_router
+from shardraft_router import LeaseLost, Put, blocking, open_router
 from shardraft_router.core import RouterLimits
 from shardraft_router.runtime.driver import Driver
 from tests.router.server import serving
@@ -52,6 +55,79 @@ async def test_a_release_follows_a_write_that_waits_for_a_call_slot(write):
         assert not router._core.unqueued_writes
 
 
+async def test_the_end_of_a_block_follows_another_tasks_commit_that_waits_for_a_call_slot():
+    async def other_task():
+        await is_held.wait()
+        await router.transact(write_in)
+
+    async def answer_later():
+        await anyio.wait_all_tasks_blocked()
+        server.release()
+
+    is_held = anyio.Event()
+    async with serving(hosts=1, shards=1) as server, open_router(server.endpoints, in_flight_max=1) as router:
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(other_task)
+            async with router.lock("job", ttl_seconds=600) as lease:
+                server.hold()
+                tasks.start_soon(router.get, "key")
+                await anyio.wait_all_tasks_blocked()
+                is_held.set()
+                await anyio.wait_all_tasks_blocked()
+                tasks.start_soon(answer_later)
+        assert [batch.keys[0][2:] for batch in server.cluster.batches[-2:]] == [b"key", lease.key]
+
+
+@pytest.mark.parametrize("starter", ["body", "other task"])
+async def test_the_end_of_a_block_waits_only_for_the_retries_of_its_own_transactions(starter):
+    async def function(transaction):
+        await is_held.wait()
+        if await transaction.get("key") is None:
+            await router.put("key", b"conflict")
+        else:
+            is_retrying.set()
+            for _ in range(3):
+                await router.get("key")
+        transaction.put("key", b"done")
+
+    is_held, is_retrying = anyio.Event(), anyio.Event()
+    async with serving(hosts=1, shards=1) as server, open_router(server.endpoints) as router:
+        async with anyio.create_task_group() as tasks:
+            if starter == "other task":
+                tasks.start_soon(router.transact, function)
+            async with router.lock("job", ttl_seconds=600) as lease:
+                is_held.set()
+                if starter == "body":
+                    tasks.start_soon(router.transact, function)
+                await is_retrying.wait()
+        assert (server.cluster.batches[-1].keys[0][2:] == lease.key) == (starter == "body")
+
+
+async def test_the_end_of_a_blocking_block_does_not_wait_for_another_threads_retry():
+    def run():
+        def function(transaction):
+            is_held.wait()
+            if transaction.get("key") is None:
+                router.put("key", b"conflict")
+            else:
+                is_retrying.set()
+                has_left.wait()
+            transaction.put("key", b"done")
+
+        is_held, is_retrying, has_left = threading.Event(), threading.Event(), threading.Event()
+        with blocking.open_router(server.endpoints) as router, ThreadPoolExecutor(1) as pool:
+            pool.submit(router.transact, function)
+            with router.lock("job", ttl_seconds=600) as lease:
+                is_held.set()
+                is_retrying.wait()
+            stored = router.get(lease.key)
+            has_left.set()
+        assert stored is None
+
+    async with serving(hosts=1, shards=1) as server:
+        await anyio.to_thread.run_sync(run)
+
+
 async def test_a_transaction_that_runs_again_can_take_and_release_a_lock():
     async def function(transaction):
         if await transaction.get("key") is None:
@@ -65,9 +141,10 @@ async def test_a_transaction_that_runs_again_can_take_and_release_a_lock():
         assert await router.get("key") == b"done"
 
 
+@pytest.mark.parametrize("has_block", [False, True])
 @pytest.mark.parametrize("is_nested", [False, True])
 @pytest.mark.parametrize("wanted", ["job", "other"])
-async def test_only_the_lock_that_a_retrying_transaction_waits_for_is_released_before_it(wanted, is_nested):
+async def test_only_the_lock_that_a_retrying_transaction_waits_for_is_released_before_it(wanted, is_nested, has_block):
     async def take_lock(transaction):
         async with router.lock(wanted, ttl_seconds=600, wait_seconds=10):
             pass
@@ -84,8 +161,8 @@ async def test_only_the_lock_that_a_retrying_transaction_waits_for_is_released_b
         transaction.put("key", b"done")
 
     async with serving(hosts=1, shards=1) as server, open_router(server.endpoints) as router:
-        lease = await router.lock("job", ttl_seconds=600).acquire()
-        async with anyio.create_task_group() as tasks:
+        lease = router.lock("job", ttl_seconds=600)
+        async with lease if has_block else nullcontext(await lease.acquire()), anyio.create_task_group() as tasks:
             await router.transact(function)
         assert (server.cluster.batches[-1].keys[0][2:] == lease.key) == (wanted == "other")
 

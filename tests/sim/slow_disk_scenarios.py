@@ -75,7 +75,7 @@ class SlowCluster(Cluster):
         """Register ``key``, and return the list of its renewal's problems."""
         client, problems = self.new_client(), []
         sent_us, put = client.clock.now_us(), self.put_expiring(client, key, DEFAULT_TTL_MS)
-        KeyRenewal(client.core.locks, key, b"", DEFAULT_TTL_MS, put.revision, sent_us, problems.append)
+        KeyRenewal(client.core.locks, key, b"", DEFAULT_TTL_MS, put, sent_us, problems.append)
         client.pump()
         return problems
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shardraft.config import HostConfig, Limits
-from shardraft.errors import InvalidArgument, LockHeld, Unavailable
+from shardraft.errors import DeadlineExceeded, InvalidArgument, LockHeld, Unavailable
 from shardraft.host import lock_queues
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import ErrorReply, LockRequest, ScanRequest, WriteRequest
@@ -14,7 +14,7 @@ from shardraft.sim.network import LinkQuality
 from shardraft.sim.workloads.locks import refuse_lock_requests
 from shardraft.types import NEVER_US
 from shardraft_router.core import RouterLimits
-from shardraft_router.core.locks.claims import LATE_RETRIES_MAX, Locks
+from shardraft_router.core.locks.claims import Locks, Phase
 from tests.sim.cluster import Cluster
 from tests.sim.test_watches import requests_to
 
@@ -234,7 +234,7 @@ def test_a_claim_that_becomes_first_does_not_wait_for_its_withdrawal_to_fail():
     waiter = claim(client, client.clock.now_us() + 100_000)
     cluster.run(seconds=0.09)
     cluster.world.network.special[client.node, 1] = LinkQuality(delay_us=300_000)
-    cluster.run_until(lambda: waiter.is_withdrawing)
+    cluster.run_until(lambda: waiter.is_in(Phase.WITHDRAWING))
     release(cluster, holder)
     began_ms = cluster.now_ms
     cluster.run_until(lambda: waiter.is_acquired)
@@ -244,18 +244,18 @@ def test_a_claim_that_becomes_first_does_not_wait_for_its_withdrawal_to_fail():
     assert cluster.read(waiter.key) == b""
 
 
-def test_a_waiter_whose_withdrawal_times_out_fails_with_lock_held_and_leaves_no_key():
+def test_a_waiter_whose_withdrawal_is_undecided_at_its_deadline_times_out_and_leaves_no_key():
     cluster = started()
     holder, client = hold(cluster), cluster.world.add_client(RouterLimits())
     waiter = client.core.locks.claim(b"lock", b"", 600_000, 3_000_000, client.clock.now_us() + 500_000, lambda: None)
     client.pump()
     cluster.run_until(lambda: waiter.fencing)
     cluster.world.network.special[client.node, 1] = LinkQuality(delay_us=100_000)
-    cluster.run_until(lambda: waiter.is_withdrawing)
-    client.receives_from_us = cluster.world.agenda.now_us + 3_200_000
+    cluster.run_until(lambda: waiter.is_in(Phase.WITHDRAWING))
+    client.receives_from_us = cluster.world.agenda.now_us + 9_200_000
     release(cluster, holder)
     cluster.run_until(lambda: waiter.is_ended)
-    assert (type(waiter.error), waiter.is_withdrawn) == (LockHeld, False)
+    assert isinstance(waiter.error, DeadlineExceeded)
     waiter.release()
     client.pump()
     hold(cluster)
@@ -278,28 +278,21 @@ def test_a_steady_flow_of_renewals_does_not_starve_the_routers_other_writes():
 
 
 @pytest.mark.parametrize("wait_us", [0, 5_000_000])
-def test_a_claim_whose_key_keeps_expiring_stops_rejoining_after_its_wait(wait_us):
+def test_a_claim_whose_key_keeps_expiring_fails_three_timeouts_after_its_wait(wait_us):
     cluster = started()
     refuse_lock_requests(cluster.host(1))
     client = cluster.world.add_client(RouterLimits())
     cluster.world.network.special[client.node, 1] = LinkQuality(delay_us=300_000)
-    give_up_us, early_keys, keys = client.clock.now_us() + wait_us, set(), set()
+    give_up_us = client.clock.now_us() + wait_us
     waiter = client.core.locks.claim(b"lock", b"", 100, 3_000_000, give_up_us, lambda: None)
     client.pump()
-
-    def has_ended():
-        keys.add(waiter.key)
-        if client.clock.now_us() < give_up_us or len(early_keys - {b""}) == 0:
-            early_keys.add(waiter.key)
-        return waiter.is_ended
-
-    cluster.run_until(has_ended)
+    cluster.run_until(lambda: waiter.is_ended, seconds_max=20)
     assert isinstance(waiter.error, Unavailable)
     assert "ttl_seconds" in str(waiter.error)
-    assert len(keys - early_keys) == LATE_RETRIES_MAX
+    assert client.clock.now_us() - give_up_us == pytest.approx(9_000_000, abs=50_000)
 
 
-@pytest.mark.parametrize(("failures", "acquires"), [(LATE_RETRIES_MAX, True), (LATE_RETRIES_MAX + 1, False)])
+@pytest.mark.parametrize(("failures", "acquires"), [(5, True), (200, False)])
 def test_a_try_lock_stops_searching_for_the_leader_if_its_queries_keep_failing(failures, acquires):
     cluster = started()
     host, errors = cluster.host(1), [Unavailable("the query failed")] * failures
@@ -311,8 +304,8 @@ def test_a_try_lock_stops_searching_for_the_leader_if_its_queries_keep_failing(f
 
     host.clients.route(LockRequest, fail_query)
     waiter = claim(cluster.client(), 0)
-    cluster.run_until(lambda: waiter.is_acquired or waiter.is_ended)
-    assert (waiter.is_acquired, errors) == (acquires, [])
+    cluster.run_until(lambda: waiter.is_acquired or waiter.is_ended, seconds_max=31)
+    assert waiter.is_acquired == acquires == (not errors)
     assert acquires or "the query failed" in str(waiter.error)
 
 

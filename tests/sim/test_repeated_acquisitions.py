@@ -4,15 +4,17 @@ from random import Random
 
 import pytest
 
-from shardraft.errors import DeadlineExceeded, InvalidArgument, LeaseLost, LockHeld
+from shardraft.errors import DeadlineExceeded, InvalidArgument, LockHeld
 from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, with_ttl
-from shardraft.requests.locks import CLAIM_ID_BYTES, renewal_marker_of
+from shardraft.requests.locks import CLAIM_ID_BYTES, LockRequest, renewal_marker_of
 from shardraft.sim.network import LinkQuality
 from shardraft.sim.workloads.locks import refuse_lock_requests
 from shardraft.types import NEVER_US
 from shardraft_router.core import RouterLimits
+from shardraft_router.core.locks.claims import Phase, Terms
 from shardraft_router.core.locks.repeatable import RepeatableClaim
 from tests.sim.test_lock_contention import claim, hold, release, started
+from tests.sim.test_watches import requests_to
 
 LONG_MS = 600_000
 
@@ -26,8 +28,7 @@ def attempt(client, acquisition_id=b"id", ttl_ms=LONG_MS, give_up_us=NEVER_US, l
         elif made.error is not None:
             made.release()
 
-    locks = client.core.locks
-    made = locks.start(RepeatableClaim(locks, lock, b"", ttl_ms, 3_000_000, give_up_us, changed, acquisition_id))
+    made = RepeatableClaim(client.core.locks, Terms(lock, b"", ttl_ms, 3_000_000, give_up_us), changed, acquisition_id)
     client.pump()
     return made
 
@@ -90,30 +91,54 @@ def test_overlapping_attempts_keep_one_place_in_the_queue(is_old_host):
     assert not later.is_acquired
 
 
-def test_an_attempt_that_ends_withdraws_a_waiting_claim_and_the_other_attempt_fails():
+def disconnect(client, made):
+    made.release()
+    client.pump()
+
+
+def test_an_attempt_that_ends_withdraws_a_waiting_claim_after_five_seconds():
     cluster = started()
     hold(cluster)
     client = gateway(cluster)
-    first, repeat = queued(cluster, attempt(client)), queued(cluster, attempt(gateway(cluster)))
-    first.release()
-    client.pump()
-    assert isinstance(finished(cluster, repeat).error, LeaseLost)
+    first = queued(cluster, attempt(client))
+    disconnect(client, first)
+    cluster.run(seconds=4.5)
+    assert stored(cluster, first.key)[0] == first.fencing
     cluster.run(seconds=1)
+    assert stored(cluster, first.key) == stored(cluster, renewal_marker_of(first.key)) == (0, 0)
+
+
+@pytest.mark.parametrize("is_same_gateway", [False, True])
+@pytest.mark.parametrize("delay_seconds", [None, 0, 4])
+def test_a_repeat_before_or_after_a_disconnect_keeps_the_claim_until_it_ends_too(delay_seconds, is_same_gateway):
+    cluster = started()
+    hold(cluster)
+    client = gateway(cluster)
+    first, other = queued(cluster, attempt(client)), client if is_same_gateway else gateway(cluster)
+    if delay_seconds is not None:
+        disconnect(client, first)
+        cluster.run(seconds=delay_seconds)
+    repeat = queued(cluster, attempt(other))
+    disconnect(client, first)
+    cluster.run(seconds=7)
+    assert (repeat.error, stored(cluster, first.key)[0]) == (None, first.fencing)
+    disconnect(other, repeat)
+    cluster.run(seconds=6)
     assert stored(cluster, first.key) == (0, 0)
 
 
 def test_an_attempt_that_ends_leaves_a_claim_that_has_become_first():
     cluster = started()
     holder, client = hold(cluster), gateway(cluster)
-    first, repeat = queued(cluster, attempt(client)), queued(cluster, attempt(gateway(cluster)))
+    first = queued(cluster, attempt(client))
+    disconnect(client, first)
+    cluster.run(seconds=1)
     cluster.world.network.special[1, client.node] = LinkQuality(delay_us=200_000)
-    first.release()
-    client.pump()
-    cluster.run(seconds=0.1)  # The reply that names the claim ahead is on its way.
+    queries = requests_to(cluster, 1, LockRequest)
+    cluster.run_until(lambda: queries)  # The reply that names the claim ahead is on its way.
     release(cluster, holder)
-    assert finished(cluster, repeat).is_acquired
-    finished(cluster, first)
-    assert stored(cluster, first.key)[0] == repeat.fencing
+    cluster.run(seconds=2)
+    assert stored(cluster, first.key)[0] == first.fencing
 
 
 @pytest.mark.parametrize("renewal_ms", range(0, 900, 100))
@@ -213,8 +238,8 @@ def test_an_attempt_whose_withdrawal_times_out_can_be_repeated():
     holder, client = hold(cluster, lock=b"{lock}"), gateway(cluster)
     first = queued(cluster, attempt(client, give_up_us=client.clock.now_us() + 500_000))
     cluster.world.network.special[client.node, 1] = LinkQuality(delay_us=100_000)
-    cluster.run_until(lambda: first.is_withdrawing)
-    client.receives_from_us = cluster.world.agenda.now_us + 3_200_000
+    cluster.run_until(lambda: first.is_in(Phase.WITHDRAWING))
+    client.receives_from_us = cluster.world.agenda.now_us + 9_200_000
     release(cluster, holder)
     assert isinstance(finished(cluster, first).error, DeadlineExceeded)
     assert first.error.applied == "unknown"

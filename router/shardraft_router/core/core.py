@@ -458,6 +458,7 @@ class RouterCore:
             call.give_up()
         elif isinstance(call, AddCall):
             self.additions.abandoned(call)
+        self._exchange.unknown_outcomes += 1
         self._exchange.cancelled += len(call.keys) if isinstance(call, WriteGroup) else len(parts)
         if self._exchange.cancelled >= self.limits.cancelled_calls_max:
             self._sweep()

@@ -1,6 +1,7 @@
 """Finds the writes that a program has begun, wherever they wait. A lock's release and a closing router wait for them.
 
-Ordinary writes are not registered, because that would add to the cost of each. The queues are searched instead.
+Ordinary writes are not registered, because that would add to the cost of each. The queues are searched instead, and
+the simulator checks that the search finds every write.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from itertools import filterfalse
 from typing import Protocol
 
 from shardraft.types import NEVER_US
-from shardraft_router.core.calls import AtomicCall, Call, UrgentWrite, WriteCall, WriteGroup
+from shardraft_router.core.calls import AtomicCall, Call, UrgentWrite, WriteGroup
 from shardraft_router.core.counters import AddCall, SumWrite
 from shardraft_router.core.tasks import CoreTask
 from shardraft_router.core.writes import WriteLane
@@ -31,7 +32,7 @@ class CompoundWrite(Call):
     It is in ``registry`` from ``begin`` to ``end``, or during a ``with`` block.
     """
 
-    __slots__ = ("_registry", "awaited_locks", "has_failed")
+    __slots__ = ("_registry", "awaited_locks", "blocks", "has_failed")
 
     def __init__(self, registry: dict[Call, None]) -> None:
         super().__init__(NEVER_US)
@@ -40,6 +41,8 @@ class CompoundWrite(Call):
         """Whether the write ended with an exception, and so may have left one of its calls behind."""
         self.awaited_locks: list[bytes] = []
         """The locks that a transaction's function is waiting for. Their releases must pass it, or both would wait."""
+        self.blocks: Sequence[object] | None = None
+        """For a transaction, the blocks of locks that have started it. Other blocks wait only for its commit."""
 
     def begin(self) -> None:
         self.done = False
@@ -97,29 +100,28 @@ class UnrelatedWrites:
 class EarlierWrites:
     """The program's writes, to any shard, that were unfinished or in a live batch when this object was created.
 
-    For the release of ``lock``, it omits the ``unrelated`` ones, and those that wait for that lock.
+    For the release of ``lock``, it omits the ``unrelated`` ones, the transactions that wait for that lock, and the
+    transactions that its ``block``, if any, has not started.
     """
 
-    def __init__(self, queues: WriteQueues, unrelated: UnrelatedWrites | None = None, lock: bytes = b"") -> None:
+    def __init__(
+        self, queues: WriteQueues, unrelated: UnrelatedWrites | None = None, lock: bytes = b"", block: object = None
+    ) -> None:
         self._queues = queues
-        self._lock = lock
+        self._lock, self._block = lock, block
         calls = queues.queued_writes()
         if calls:
             calls = _served_by(calls) if unrelated is None else unrelated.other_calls(calls)
         self._calls = set(calls)
-        self._unfinished = [call for call in calls if not call.done]
+        self._unfinished = [call for call in calls if not call.done and not self._is_foreign_transaction(call)]
         self._slot_deadlines_us: set[int] = set()
         self._has_failed_compound = False
-        self.may_lack_result = False
-        """Whether ``have_ended`` has seen a write end with an outcome that may be unknown."""
 
     def have_ended(self) -> bool:
         """Return whether each write has returned, failed or been cancelled."""
         unfinished = self._unfinished
         while unfinished and (unfinished[-1].done or self._awaits_lock(unfinished[-1])):
             call = unfinished.pop()
-            if not _has_known_outcome(call):
-                self.may_lack_result = True
             if isinstance(call, SlotWait):
                 self._slot_deadlines_us.add(call.deadline_us)
             elif isinstance(call, CompoundWrite) and call.has_failed:
@@ -127,6 +129,10 @@ class EarlierWrites:
             if not unfinished and (self._slot_deadlines_us or self._has_failed_compound):
                 self._add_successors()
         return not unfinished
+
+    def _is_foreign_transaction(self, call: Call) -> bool:
+        blocks = call.blocks if isinstance(call, CompoundWrite) else None
+        return self._block is not None and blocks is not None and self._block not in blocks
 
     def _awaits_lock(self, call: Call) -> bool:
         return isinstance(call, CompoundWrite) and self._lock in call.awaited_locks
@@ -146,25 +152,6 @@ class EarlierWrites:
                 self._calls.add(call)
         self._slot_deadlines_us.clear()
         self._has_failed_compound = False
-
-
-def _has_known_outcome(call: Call) -> bool:
-    """Return whether ``call`` has certainly got its result, or was certainly not applied.
-
-    A cancelled call has no error. So a result that looks like none, such as a total of 0, counts as unknown.
-    """
-    if call.error is not None:
-        return call.error.applied == "no"
-    if isinstance(call, WriteCall):
-        return call.revision != 0 or not call.sent
-    if isinstance(call, AtomicCall):
-        return bool(call.revisions) or not call.sent
-    if isinstance(call, WriteGroup):
-        return not call.any_failed and None not in call.outcomes
-    if isinstance(call, AddCall):
-        return call.total != 0
-    # The write that follows a wait for a slot may have ended before any search found it.
-    return isinstance(call, CompoundWrite) and not call.has_failed
 
 
 def _served_by(parts: Sequence[Call]) -> list[Call]:

@@ -134,6 +134,7 @@ class Exchange:
         "requests",
         "shared_requests",
         "subscriptions",
+        "unknown_outcomes",
         "unrouted",
         "uses_unconfirmed_link",
         "wake_us",
@@ -169,6 +170,8 @@ class Exchange:
         """
         self.cancelled = 0
         """The number of calls that were cancelled since the queues were last swept."""
+        self.unknown_outcomes = 0
+        """Grows whenever a call is cancelled or fails with an unknown outcome. Such a write may still be applied."""
         self.writes_retried = 0
         self.are_writes_paused = False
         """Whether the write lanes send nothing, because a write would open a new session in an ending router."""
@@ -256,6 +259,7 @@ class Exchange:
     def fail(self, call: Call, error: ShardraftError) -> None:
         if not call.done:
             call.error = error
+            self.unknown_outcomes += error.applied == "unknown"
             self.complete(call)
 
     def queue(self, lane: Lane) -> None:

@@ -32,6 +32,7 @@ from shardraft_router.core import NEVER_US, Call, HostCall, Output, RouterCore, 
 from shardraft_router.core.arguments import Duration, plain, seconds_of, text_of
 from shardraft_router.core.calls import detached
 from shardraft_router.core.earlier_writes import CompoundWrite, EarlierWrites, SlotWait
+from shardraft_router.core.locks.claims import Phase
 from shardraft_router.core.locks.renewals import KeyRenewal
 from shardraft_router.runtime.certificates import CertificateMonitor
 from shardraft_router.runtime.cluster_choice import ClusterChoice
@@ -310,7 +311,7 @@ class Driver(ABC):
             if not has_slot:
                 dispatcher.grant_slots()
         if dispatcher.closed:
-            raise dispatcher.closed_error()
+            raise self._ended("no")
         if not has_slot:
             raise DeadlineExceeded(
                 f"timed out waiting for a call slot (in_flight_max={dispatcher.in_flight})", applied="no"
@@ -449,7 +450,8 @@ class Driver(ABC):
         )
 
     def _has_deleted_keys(self) -> bool:
-        return not self.renewals and not any(each.is_releasing for each in self.core.locks.claims)
+        claims = self.core.locks.claims
+        return not (self.renewals or any(each.is_in(Phase.DRAINING) or each.is_in(Phase.DELETING) for each in claims))
 
     @abstractmethod
     def prepare_exit(self) -> None:

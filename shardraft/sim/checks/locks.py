@@ -13,7 +13,9 @@ from shardraft.sim.checks.oracle import ShardOracle
 from shardraft.sim.clock import Agenda, DriftingClock
 from shardraft.sim.failure import SimulationFailure
 from shardraft.types import NEVER_US, Revision
-from shardraft_router.core.locks.claims import LATE_RETRIES_MAX, Claim
+from shardraft_router.core.calls import AtomicCall, Call, WriteCall
+from shardraft_router.core.core import RouterCore
+from shardraft_router.core.locks.claims import Claim
 
 
 class LockChecks:
@@ -77,33 +79,29 @@ class LockChecks:
 
     # Locks.
 
-    def record_claim(self, claim: Claim, clock: DriftingClock, deadline_us: int, timeout_us: int) -> None:
-        """Require that ``claim`` has acquired its lock or failed by ``deadline_us``.
-
-        Each retry after its wait adds ``timeout_us`` twice, for the repeated request and another query.
-        """
+    def record_claim(self, claim: Claim, clock: DriftingClock, deadline_us: int) -> None:
+        """Require that ``claim`` has acquired its lock or failed by ``deadline_us``."""
         self.claims.append(claim)
         if deadline_us < NEVER_US:
-            self._agenda.at(
-                clock.world_us(deadline_us) + GRACE_US, self._check_decided, claim, clock, deadline_us, timeout_us
-            )
+            self._agenda.at(clock.world_us(deadline_us) + GRACE_US, self._check_decided, claim)
 
     def record_release(self, claim: Claim, clock: DriftingClock, deadline_us: int) -> None:
         """Require that the release of ``claim`` has ended by ``deadline_us``."""
         self._agenda.at(clock.world_us(deadline_us) + GRACE_US, self._check_released, claim)
 
-    def _check_decided(self, claim: Claim, clock: DriftingClock, deadline_us: int, timeout_us: int) -> None:
-        if claim.is_acquired or claim.is_ended:
-            return
-        retries = min(claim.late_retries, LATE_RETRIES_MAX) + min(claim.refused_withdrawals, len(self.claims))
-        due_us = clock.world_us(deadline_us + 2 * retries * timeout_us) + GRACE_US
-        if self._agenda.now_us >= due_us:
+    def _check_decided(self, claim: Claim) -> None:
+        if not claim.is_acquired and not claim.is_ended:
             raise overdue(f"lock {claim.lock!r}: a claim")
-        self._agenda.at(due_us, self._check_decided, claim, clock, deadline_us, timeout_us)
 
     def _check_released(self, claim: Claim) -> None:
         if not claim.is_released:
             raise overdue(f"lock {claim.lock!r}: a release")
+
+    def check_search(self, core: RouterCore, begun: list[Call]) -> None:
+        """Check that a release would find each write among the unfinished calls that ``core`` has ``begun``."""
+        writes = [call for call in begun if type(call) is WriteCall or isinstance(call, AtomicCall)]
+        if writes and not set(writes).issubset(core.queued_writes()):
+            raise SimulationFailure("locks: a write waits in a queue that a release does not search")
 
     def check_lease(self, claim: Claim, clock: DriftingClock) -> None:
         """Check that the unexpired lease of a holder or waiter ends before its key can expire."""
@@ -130,7 +128,7 @@ class LockChecks:
 
     def check_refusals(self) -> None:
         """Check that whenever a claim failed with ``LockHeld``, the reported holder was not itself a refused claim."""
-        refused = {(claim.lock, claim.fencing) for claim in self.claims if claim.is_withdrawn}
+        refused = {(claim.lock, claim.fencing) for claim in self.claims if isinstance(claim.error, LockHeld)}
         for claim in self.claims:
             if isinstance(claim.error, LockHeld) and (claim.lock, claim.error.found_revision) in refused:
                 raise SimulationFailure(f"lock {claim.lock!r}: {claim.fencing} was refused although nobody held it")

@@ -22,7 +22,7 @@ from shardraft.sim.options import vary_router
 from shardraft.types import NEVER_US
 from shardraft_router.core.calls import Call
 from shardraft_router.core.earlier_writes import CompoundWrite, SlotWait
-from shardraft_router.core.locks.claims import Claim
+from shardraft_router.core.locks.claims import Claim, Phase
 from shardraft_router.core.tasks import Steps
 
 if TYPE_CHECKING:
@@ -35,8 +35,8 @@ _VISITS: Final = b"visits"
 _CONTENDERS: Final = 3
 _TTLS_MS: Final = (300, 900, 1_500, 2_500)
 _TIMEOUT_US: Final = 3_000_000
-_GIVE_UP_US_MAX: Final = 4 * _TIMEOUT_US
-"""A claim that never waits may need the shard map, put its key, query its position and withdraw."""
+_GIVE_UP_US_MAX: Final = 3 * _TIMEOUT_US
+"""How long a claim may take after its wait, as docs/locks.md promises."""
 _RELEASE_US_MAX: Final = 2 * _TIMEOUT_US + 300_000
 """A release has one timeout for earlier writes, which it may notice ``back_off_ms_max`` late, and one to delete."""
 _VISIT_TIMEOUTS_US: Final = (300, 3_000, 300_000, _TIMEOUT_US)
@@ -139,7 +139,7 @@ class LockWorkload:
         claim = self._claim(client, _LOCK, pick(_TTLS_MS), give_up_us, changed)
         unserved.append(claim)
         while not claim.is_acquired and not claim.is_ended and clock.now_us() < cancel_us:
-            if claim.fencing and not claim.is_withdrawing and clock.now_us() < claim.until_us:
+            if claim.is_in(Phase.WAITING) and clock.now_us() < claim.until_us:
                 self.checks.check_lease(claim, clock)
             self._maybe_stall(client, 0.05)
             yield client.core.tasks.sleep(min(_CHECK_US, cancel_us - clock.now_us()))
@@ -198,10 +198,11 @@ class LockWorkload:
 
     def _claim(self, client: SimClient, lock: bytes, ttl_ms: int, until_us: int, changed: Callable[[], None]) -> Claim:
         claim = client.core.locks.claim(lock, b"", ttl_ms, _TIMEOUT_US, until_us, changed)
-        self.checks.record_claim(claim, client.clock, until_us + _GIVE_UP_US_MAX, _TIMEOUT_US)
+        self.checks.record_claim(claim, client.clock, until_us + _GIVE_UP_US_MAX)
         return claim
 
     def _release(self, client: SimClient, claim: Claim) -> None:
+        self.checks.check_search(client.core, client.deadlines.unfinished())
         claim.release()
         self.checks.record_release(claim, client.clock, client.clock.now_us() + _RELEASE_US_MAX)
 

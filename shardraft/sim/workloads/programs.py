@@ -25,6 +25,7 @@ from shardraft.sim.workloads.transactions import SimTransaction, scan_into
 from shardraft.sim.world import World
 from shardraft.types import Revision, ShardId
 from shardraft_router.core.calls import HostCall
+from shardraft_router.core.locks.claims import Phase
 from shardraft_router.core.locks.renewals import KeyRenewal
 from shardraft_router.core.ordered_pages import ScanOptions
 from shardraft_router.core.scan_plans import plan_scan
@@ -104,7 +105,7 @@ class Programs:
     def _leave_lock_queues(self, client: SimClient) -> None:
         for claim in list(client.core.locks.claims):
             claim.stop_waiting()
-            if not claim.is_acquired and not claim.is_releasing:
+            if not claim.is_acquired and not claim.is_in(Phase.DELETING):
                 raise SimulationFailure(f"lock {_LOCK!r}: a claim of a closing router still waits")
         client.pump()
         self._world.agenda.after(self._random.randrange(_CLOSING_US_MAX), self._end_sessions, client)
@@ -292,7 +293,7 @@ class Programs:
         yield put
         if put.error is not None:
             return
-        renewal = KeyRenewal(core.locks, key, key, _TTL_MS, put.revision, sent_us, lambda _: None)
+        renewal = KeyRenewal(core.locks, key, key, _TTL_MS, put, sent_us, lambda _: None)
         if self._random.random() < 0.5:
             yield from _update(client, renewal, self._random.choice((1_000, timeout_us)))
         if self._random.random() < 0.5:

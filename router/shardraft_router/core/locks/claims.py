@@ -7,7 +7,10 @@ and the shard's leader notifies a waiter when its key is first. All of this runs
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
+from enum import IntEnum
 from typing import Final, Protocol
+
+import attrs
 
 from shardraft.errors import Conflict, InvalidArgument, LeaseLost, LockHeld, Overloaded, ShardraftError, Unavailable
 from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT_EXPIRING, with_ttl
@@ -16,7 +19,7 @@ from shardraft.requests import Consistency
 from shardraft.requests.locks import CLAIM_ID_BYTES, LockReply, LockRequest
 from shardraft.shards.keyspace import LOCKS, KeyRange, Partitioning, prefix_range
 from shardraft.shards.shard_map import ShardMap
-from shardraft.types import NEVER_US, HostId, Revision
+from shardraft.types import NEVER_US, Revision
 from shardraft_router.core.arguments import Given
 from shardraft_router.core.batches import Session, SessionSource
 from shardraft_router.core.calls import AtomicCall, Call, PageCall, ReadCall, UrgentWrite, WriteCall
@@ -32,14 +35,15 @@ from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.limits import check_value, not_bytes
 from shardraft_router.core.locks.queries import Contender, LocalWaiters, LockQuery, describe_holder, reply_from_scan
 from shardraft_router.core.tasks import CoreTasks, Steps
+from shardraft_router.core.transactions.workspace import Operation
 from shardraft_router.core.watches.start import Watches
 from shardraft_router.core.writes import WriteLane
 
 __all__ = ["Claim", "Contender", "Locks", "QueueCall"]
 
-LATE_RETRIES_MAX: Final = 3
-"""How often a claim whose wait is over may rejoin the queue or search for the leader, before it fails."""
-_RENEWALS_PER_TTL: Final = 3
+LATE_TIMEOUTS_MAX: Final = 3
+"""How many timeouts a claim may take after its wait: enough to join the queue, query its position and withdraw."""
+RENEWALS_PER_TTL: Final = 3
 """The number of times that a claim renews its key within one TTL."""
 _SLEEP_US_MAX: Final = 1_000_000
 """The longest sleep of a claim before it reads the clock again. Event loop timers stop while a machine is suspended."""
@@ -52,6 +56,44 @@ _POLLS_PER_WAIT: Final = 4
 _SLOW_RELEASE_US: Final = 100_000
 """A release that has waited this long checks whether the lock was broken, while its caller can still be told."""
 _MILLION: Final = 1_000_000
+
+
+class Phase(IntEnum):
+    """The phases of a claim. From ``ENDED`` on, it neither waits for the lock nor renews its key."""
+
+    JOINING = 0  # The key is not known to be in the lock's queue.
+    WAITING = 1
+    WITHDRAWING = 2  # The wait is over, and a conditional delete of the key is in flight.
+    HELD = 3
+    ENDED = 4  # The claim has failed or was stopped, and its key may remain.
+    DRAINING = 5  # The release waits for the router's earlier writes.
+    DELETING = 6
+    DETACHED = 7  # The key is left to another process, or to expire. It can still be released.
+    RELEASED = 8
+
+
+_TRANSITIONS: Final[dict[Phase, tuple[Phase, ...]]] = {
+    Phase.JOINING: (Phase.WAITING, Phase.ENDED),
+    Phase.WAITING: (Phase.JOINING, Phase.WITHDRAWING, Phase.HELD, Phase.ENDED),
+    Phase.WITHDRAWING: (Phase.JOINING, Phase.WAITING, Phase.ENDED),
+    Phase.HELD: (Phase.ENDED,),
+    Phase.ENDED: (Phase.DRAINING, Phase.DELETING, Phase.DETACHED, Phase.RELEASED),
+    Phase.DRAINING: (Phase.DELETING, Phase.RELEASED),
+    Phase.DELETING: (Phase.RELEASED,),
+    Phase.DETACHED: (Phase.DRAINING, Phase.DELETING, Phase.RELEASED),
+    Phase.RELEASED: (),
+}
+
+
+@attrs.frozen(slots=True)
+class Terms:
+    """A claim joins the queue of ``lock`` as ``name``, and waits until ``give_up_us``. Requests get ``timeout_us``."""
+
+    lock: bytes
+    name: Given
+    ttl_ms: int
+    timeout_us: int
+    give_up_us: int
 
 
 class LockCore(WriteQueues, Protocol):
@@ -105,23 +147,7 @@ class Locks:
     def claim(
         self, lock: Given, name: Given, ttl_ms: int, timeout_us: int, give_up_us: int, on_change: Callable[[], object]
     ) -> Claim:
-        """Join the queue of ``lock`` as ``name``, and wait until ``give_up_us``.
-
-        ``timeout_us`` applies to each request.
-        """
-        if not isinstance(name, bytes):
-            raise not_bytes("name", name)
-        return self.start(Claim(self, self.tagged(lock), name, ttl_ms, timeout_us, give_up_us, on_change))
-
-    def start(self, claim: Claim) -> Claim:
-        """Check the limits of a new ``claim``, and let it join its lock's queue."""
-        limits = self.exchange.limits
-        check_value(claim._name, limits)
-        if claim._ttl_ms < limits.lock_ttl_ms_min:
-            raise InvalidArgument(f"the ttl_seconds of a lock must be at least {limits.lock_ttl_ms_min / 1000:g}")
-        self.claims[claim] = None
-        self.tasks.spawn(claim.acquire())
-        return claim
+        return Claim(self, Terms(self.tagged(lock), name, ttl_ms, timeout_us, give_up_us), on_change)
 
     def tagged(self, lock: Given) -> bytes:
         """Return the lock's name with a ``{tag}``, which keeps its keys in one shard.
@@ -161,7 +187,9 @@ class Locks:
             yield known
             call.error = known.error
         if call.error is None and expected_holder:
-            yield from self._confirm_holder(lock, call, expected_holder)
+            reply = yield from self.read_position(lock, b"", 0, call.deadline_us)
+            if reply is not None and reply.holder_revision == expected_holder:
+                call.contenders.append(Contender(b"", expected_holder, self.claim_key(lock, reply.holder)))
         if call.error is None and not call.contenders:
             yield from self._read_pages(self._prefix(lock), call)
             if verify_first:
@@ -189,14 +217,16 @@ class Locks:
                 call.contenders, call.pages, call.revision = [], 0, 0
                 yield from self._read_pages(prefix, call)
 
-    def _confirm_holder(self, lock: bytes, call: QueueCall, fencing: Revision) -> Steps:
-        timeout = self.tasks.sleep(call.deadline_us - self.tasks.now_us)
-        query = self.query_leader(lock, b"", 0, False, lambda: self.exchange.complete(timeout))
+    def read_position(
+        self, lock: bytes, claim_id: bytes, fencing: Revision, deadline_us: int
+    ) -> Generator[Call, None, LockReply | None]:
+        """Query the presumed leader once, and return its reply, or None if the query fails."""
+        timer = self.tasks.timer(deadline_us)
+        query = self.query_leader(lock, claim_id, fencing, False, lambda: self.tasks.wake(timer))
         if not query.is_done:
-            yield timeout
-        timeout.done = True
-        if query.reply is not None and query.reply.holder_revision == fencing:
-            call.contenders.append(Contender(b"", fencing, self._prefix(lock) + query.reply.holder))
+            yield timer
+        timer.done = True
+        return query.reply
 
     def query_leader(
         self, lock: bytes, claim_id: bytes, fencing: Revision, until_first: bool, on_done: Callable[[], object]
@@ -225,9 +255,6 @@ class Locks:
     def lane_of(self, key: bytes) -> WriteLane:
         return self.core.write_lane(self._shard_map.routing_key(key))
 
-    def leader_of(self, key: bytes) -> HostId:
-        return self.lane_of(key).route.leader
-
     def _read_pages(self, prefix: bytes, call: QueueCall) -> Steps:
         shard_map, entries_max = self._shard_map, self.exchange.limits.page_entries_max
         keys = prefix_range(shard_map.routing_key(prefix))
@@ -244,7 +271,7 @@ class Locks:
             for key, name, revision in zip(page.found_keys, page.found_values, page.found_revisions, strict=True):
                 if len(key) == len(keys.start) + CLAIM_ID_BYTES:  # A longer key belongs to a lock with a longer name.
                     call.contenders.append(Contender(name, revision, key[shard_map.partitioning.slot_bytes :]))
-        call.contenders.sort(key=_fencing_of)
+        call.contenders.sort(key=lambda contender: contender.fencing)
 
     @property
     def _shard_map(self) -> ShardMap:
@@ -271,31 +298,24 @@ class Locks:
         self.core.write_lane(call.key).submit_urgent(call)
         return call
 
-    def remove(self, key: bytes, timeout_us: int) -> Steps:
+    def remove(self, key: bytes, timeout_us: int, revision: int = ANY_REVISION) -> Steps:
         """Delete a claim's key, once no earlier batch of this router to the key's shard can still be applied.
 
-        Otherwise a delayed write, such as the claim's own put, could be applied after the release. So this first waits
-        until all earlier batches are answered or abandoned. The delete's batch then reports that no lower sequence
-        number will be retried (``answered_below``), and the shard refuses delayed duplicates of those batches.
+        Otherwise a delayed write, such as the claim's own put, could be applied after the delete.
         """
         deadline_us = self.tasks.now_us + timeout_us
         if (yield from self.settle_writes(key, deadline_us)):  # Otherwise the key expires by its TTL.
-            yield self.write(DELETE, key, b"", ANY_REVISION, deadline_us)
+            yield self.write(DELETE, key, b"", revision, deadline_us)
 
     def outlast(self, earlier: EarlierWrites, key: bytes, deadline_us: int) -> Generator[Call, None, bool]:
-        """Wait until the ``earlier`` writes have ended, and none can be applied after the next write of ``key``.
-
-        Returns False on failure.
-        """
-        began_us = self.tasks.now_us
+        """Wait until no ``earlier`` write can be applied after the next write of ``key``. Returns False on failure."""
+        unknown_outcomes = self.exchange.unknown_outcomes
         # Settle now, while the lane has no batch of a later call.
         if self.may_apply_late(earlier, key) and not (yield from self.settle_writes(key, deadline_us)):
             return False
-        while not earlier.have_ended():
-            if self.tasks.now_us >= deadline_us:
-                return False
-            yield self._next_poll(began_us)
-        if not earlier.may_lack_result or not self.may_apply_late(earlier, key):
+        if not (yield from self._poll(earlier.have_ended, deadline_us)):
+            return False
+        if self.exchange.unknown_outcomes == unknown_outcomes or not self.may_apply_late(earlier, key):
             return True  # Waiting for the batches of later calls or of other waiters would leave the lock unused.
         return (yield from self.settle_writes(key, deadline_us))
 
@@ -337,21 +357,17 @@ class Locks:
         return True
 
     def _await_settled(self, session: Session, below: int, deadline_us: int) -> Generator[Call, None, bool]:
-        """Wait until all batches of ``session`` before sequence number ``below`` are settled.
+        return self._poll(lambda: session.answered_below >= below, deadline_us)
 
-        Returns False on timeout.
-        """
+    def _poll(self, is_done: Callable[[], bool], deadline_us: int) -> Generator[Call, None, bool]:
+        """Check ``is_done`` at growing intervals until it is true. Returns False on timeout."""
         began_us = self.tasks.now_us
-        while session.answered_below < below:
+        while not is_done():
             if self.tasks.now_us >= deadline_us:
                 return False
-            yield self._next_poll(began_us)
+            interval_us = max(_FIRST_POLL_US, (self.tasks.now_us - began_us) // _POLLS_PER_WAIT)
+            yield self.tasks.sleep(min(interval_us, 1000 * self.exchange.limits.back_off_ms_max))
         return True
-
-    def _next_poll(self, began_us: int) -> Call:
-        """Return the timer for the next check of a wait. The interval grows, up to ``back_off_ms_max``."""
-        interval_us = max(_FIRST_POLL_US, (self.tasks.now_us - began_us) // _POLLS_PER_WAIT)
-        return self.tasks.sleep(min(interval_us, 1000 * self.exchange.limits.back_off_ms_max))
 
     def close(self) -> None:
         """End all claims and queue reads, because the router is closing."""
@@ -362,23 +378,20 @@ class Locks:
 
 
 class Claim:
-    """One attempt to hold a lock, from joining its queue to the release.
+    """One attempt to hold a lock, from joining its queue to the release. It starts in the next flush.
 
     ``on_change`` is called inside the core when the lock is acquired, when the claim ends with an ``error``, and when
     it is released. The owner must call ``release`` or ``detach``, whatever the outcome.
     """
 
-    def __init__(
-        self,
-        locks: Locks,
-        lock: bytes,
-        name: bytes,
-        ttl_ms: int,
-        timeout_us: int,
-        give_up_us: int,
-        on_change: Callable[[], object],
-    ) -> None:
-        self.lock = lock
+    def __init__(self, locks: Locks, terms: Terms, on_change: Callable[[], object]) -> None:
+        limits = locks.exchange.limits
+        if not isinstance(terms.name, bytes):
+            raise not_bytes("name", terms.name)
+        check_value(terms.name, limits)
+        if terms.ttl_ms < limits.lock_ttl_ms_min:
+            raise InvalidArgument(f"the ttl_seconds of a lock must be at least {limits.lock_ttl_ms_min / 1000:g}")
+        self.lock = terms.lock
         self.key = b""
         self.fencing: Revision = 0
         """The revision of ``key``; 0 while the claim is not known to be in the lock's queue."""
@@ -387,23 +400,17 @@ class Claim:
         self.error: ShardraftError | None = None
         """Why the claim has failed. A release sets it too, if it finds that the lock was broken."""
         self.is_acquired = False
-        self.is_ended = False
-        self.is_releasing = False
-        self._is_outlasting = False
-        self.is_released = False
-        self.is_withdrawing = False
-        """Whether a conditional delete of ``key`` is in flight."""
+        """Whether the claim has ever held the lock."""
+        self.deadline_us = NEVER_US
+        """The time by which the claim has acquired the lock or failed."""
+        self.block: object = None
+        """Identifies the ``with`` block that holds the lock, if there is one; see ``CompoundWrite.blocks``."""
+        self._phase = Phase.JOINING
+        self._late_cause: ShardraftError | None = None
+        """The cause of the latest retry after the wait, which explains a failure at ``deadline_us``."""
         self._last_holder: Revision = 0
         """The fencing number of the holder at the latest attempt to withdraw; 0 before the first."""
         self._never_waits = False
-        self.is_withdrawn = False
-        self.late_retries = 0
-        """How often the claim has rejoined the queue or searched for the leader after its wait was over."""
-        self.refused_withdrawals = 0
-        """How many conditional deletes of ``key`` have failed because the claim ahead had gone.
-
-        They have no limit but the queue's length, because a claim must not fail with ``LockHeld`` once it is first.
-        """
         self._withdrawal: AtomicCall | None = None
         """The latest conditional delete of ``key``."""
         self._put: WriteCall | None = None
@@ -414,29 +421,42 @@ class Claim:
         self._unrelated_writes: UnrelatedWrites | None = None
         self._locks = locks
         self._tasks = locks.tasks
-        self._name = name
-        self._ttl_ms = ttl_ms
-        self._timeout_us = timeout_us
-        self._give_up_us = give_up_us
+        self._terms = terms
         self._on_change = on_change
         # Shorten the lease for clock drift: this clock may run slow while the leader's runs fast.
-        rho_ppm = locks.exchange.limits.rho_ppm
-        self._lease_us = 1000 * ttl_ms * (_MILLION - rho_ppm) // (_MILLION + rho_ppm)
+        self._lease_us = 1000 * terms.ttl_ms * (_MILLION - limits.rho_ppm) // (_MILLION + limits.rho_ppm)
         self._awaited: dict[Call, None] = {}
+        """The calls and timers that the claim's tasks wait for. They fail when the claim ends."""
         self._sleep = Call(0)
         self._sleep.done = True
-        self._renewal_sleep = self._sleep
+        locks.claims[self] = None
+        locks.tasks.spawn(self._acquire())
+
+    def is_in(self, phase: Phase) -> bool:
+        return self._phase is phase
+
+    def _enter(self, phase: Phase) -> None:
+        assert phase in _TRANSITIONS[self._phase], f"a claim cannot go from {self._phase.name} to {phase.name}"
+        self._phase = phase
 
     # --- used by the client API
 
+    @property
+    def is_ended(self) -> bool:
+        return self._phase >= Phase.ENDED
+
+    @property
+    def is_released(self) -> bool:
+        return self._phase >= Phase.DETACHED
+
     def holds(self, now_us: int) -> bool:
         """Returns whether this claim is guaranteed to hold the lock at ``now_us``."""
-        return self.is_acquired and not self.is_ended and now_us < self.until_us
+        return self.is_in(Phase.HELD) and now_us < self.until_us
 
     @property
     def renewal_due_us(self) -> int:
         """The time at which the next renewal must be sent. It is in the past while a renewal is unanswered."""
-        return self.until_us - self._lease_us + 1000 * self._ttl_ms // _RENEWALS_PER_TTL
+        return self.until_us - self._lease_us + 1000 * self._terms.ttl_ms // RENEWALS_PER_TTL
 
     def write(self, writes: Sequence[tuple[int, Given, Given, int]], deadline_us: int) -> AtomicCall:
         """Start an atomic batch that applies only while this claim holds the lock.
@@ -451,37 +471,28 @@ class Claim:
         return LeaseLost(f"the lease of the lock {shown(self.lock)} is lost: {why}")
 
     def key_is_gone(self) -> None:
-        """Handle a shard's report that ``key`` no longer exists.
-
-        A holder loses the lock; a waiter joins the queue again.
-        """
+        """Handle a report that ``key`` no longer exists. A holder loses the lock; a waiter joins the queue again."""
         if self.is_acquired:
             self._fail(self.loss("its key expired or was deleted"))
-        else:
+        elif self.fencing and not self.is_ended:
             self.fencing = 0
+            self._enter(Phase.JOINING)
             self._wake()
 
     def release(self) -> None:
         """Leave the lock's queue, whether this claim holds the lock or is waiting."""
-        if not self.is_releasing:
-            self.is_releasing = True
-            self._end()
+        self._end()
+        if self.is_in(Phase.ENDED) or self.is_in(Phase.DETACHED):
             if self.is_acquired:
-                self._is_outlasting = True
-                self._tasks.spawn(self._unlock(EarlierWrites(self._locks.core, self._unrelated_writes, self.lock)))
-                self._unrelated_writes = None
+                self._enter(Phase.DRAINING)
+                earlier = EarlierWrites(self._locks.core, self._unrelated_writes, self.lock, self.block)
+                self._tasks.spawn(self._unlock(earlier))
             else:
+                self._enter(Phase.DELETING)
                 self._tasks.spawn(self._leave_queue())
 
-    def awaits_earlier_writes(self) -> bool:
-        """Return whether the release has begun, but cannot delete the key yet."""
-        return self._is_outlasting
-
     def stop_waiting(self) -> None:
-        """Release a waiting claim before the router closes.
-
-        A holder keeps its key, as its critical section may still run.
-        """
+        """Release a waiting claim before the router closes. A holder keeps its key, as its body may still run."""
         if not self.is_acquired:
             self._fail(Unavailable("the Router was closed while it waited for a lock"))
             self.release()
@@ -489,98 +500,98 @@ class Claim:
     def detach(self) -> None:
         """Stop renewing without deleting the key, so that another process that knows the key can take it over."""
         self._end()
-        self._unrelated_writes = None
-        self._released()
+        if self.is_in(Phase.ENDED):
+            self._finish(Phase.DETACHED)
 
     def close(self) -> None:
         why = "the Router was closed"
         self._fail(self.loss(why) if self.is_acquired else Unavailable(f"{why} while it waited for a lock"))
-        self._released()
+        self._finish(Phase.RELEASED)
 
     # --- waiting in the queue
 
-    def acquire(self) -> Steps:
+    def _acquire(self) -> Steps:
         self._never_waits = not self._may_wait
+        self.deadline_us = max(self._terms.give_up_us, self._tasks.now_us) + LATE_TIMEOUTS_MAX * self._terms.timeout_us
         if self._locks.core.shard_map is None and not self.is_ended:
-            known = self._locks.core.await_map(self._tasks.now_us + self._timeout_us)
+            known = self._locks.core.await_map(self._request_deadline_us)
             yield from self._await(known)
             if known.error is not None:
                 self._fail(known.error)
         waiters = self._locks.waiters.setdefault(self.lock, LocalWaiters())
         waiters.count += 1
-        while not self.is_ended and not self.is_acquired:
+        while self._continues(Phase.JOINING):
             yield from self._enqueue(waiters)
-            if self._is_waiting:
+            if self.is_in(Phase.WAITING):
                 yield from self._wait_in_queue(waiters)
         waiters.count -= 1
         if not waiters.count:
             del self._locks.waiters[self.lock]
 
     @property
-    def _is_waiting(self) -> bool:
-        return self.fencing != 0 and not self.is_ended and not self.is_acquired
+    def _may_wait(self) -> bool:
+        return self._tasks.now_us < self._terms.give_up_us
 
     @property
-    def _may_wait(self) -> bool:
-        return self._tasks.now_us < self._give_up_us
+    def _request_deadline_us(self) -> int:
+        return min(self._tasks.now_us + self._terms.timeout_us, self.deadline_us)
 
-    def _retry_or_fail(self, error: ShardraftError) -> bool:
-        """Count a retry and return True, or fail with ``error`` if the wait is over and no late retry is left."""
-        if self._may_wait:
-            return True
-        if self.late_retries == LATE_RETRIES_MAX:
-            self._fail(error)
-            return False
-        self.late_retries += 1
-        return True
+    def _continues(self, phase: Phase) -> bool:
+        """Return whether the claim is still in ``phase``. It fails there once ``deadline_us`` has passed."""
+        if self.is_in(phase) and self._tasks.now_us >= self.deadline_us:
+            self._fail(deadline_exceeded("unknown", None, self._late_cause))
+        return self.is_in(phase)
 
     def _enqueue(self, waiters: LocalWaiters) -> Steps:
         locks, sent_us, is_first = self._locks, self._tasks.now_us, not self.key
         if not is_first:
             why = "the claim keeps leaving the lock's queue; answers probably take longer than its ttl_seconds"
-            if not self._retry_or_fail(Unavailable(why)):
-                return
-            self._tasks.spawn(locks.remove(self.key, self._timeout_us))
-        self.key = locks.fresh_key(self.lock)
-        value = with_ttl(self._ttl_ms, self._name)
-        put = self._put = locks.write(PUT_EXPIRING, self.key, value, ANY_REVISION, sent_us + self._timeout_us)
-        # Send the lock query together with the put, so that acquiring a free lock takes one round trip. Under
-        # overload the put may never be sent, and the query would only add to the load.
-        asks_early = (waiters.count == 1 or not self._may_wait) and not locks.core.write_lane(put.key).backoff.is_active
-        self._early_query = self._query_leader() if asks_early else None
+            self._late_cause = None if self._may_wait else Unavailable(why)
+            self._tasks.spawn(locks.remove(self.key, self._terms.timeout_us))
+        put = self._put_key(locks.fresh_key(self.lock), ANY_REVISION, waiters.count == 1 or not self._may_wait)
         yield from self._await(put)
-        if self.is_ended:
+        if not self._continues(Phase.JOINING):
             return
         if put.error is None:
-            self.fencing, self.until_us = put.revision, sent_us + self._lease_us
-            self._tasks.spawn(self._renew(put.revision, sent_us))
+            self._joined(put.revision, sent_us, sent_us + self._lease_us)
         elif is_first:
             self._fail(put.error)  # Fail at once: retrying a cluster that has never replied would hide a wrong address.
         else:
             yield from self._back_off_or_fail(put.error)
 
+    def _put_key(self, key: bytes, condition: int, may_be_next: bool) -> WriteCall:
+        self.key, value = key, with_ttl(self._terms.ttl_ms, self._terms.name)
+        put = self._put = self._locks.write(PUT_EXPIRING, key, value, condition, self._request_deadline_us)
+        # Send the lock query together with the put, so that acquiring a free lock takes one round trip. Under
+        # overload or without space, the put may never be sent, and the query would only add to the load.
+        lane = self._locks.core.write_lane(put.key)
+        asks_early = may_be_next and not lane.backoff.is_active and not lane.paused.until_us
+        self._early_query = self._query_leader(self._may_wait) if asks_early else None
+        return put
+
+    def _joined(self, fencing: Revision, sent_us: int, until_us: int) -> None:
+        self.fencing, self.until_us = fencing, until_us
+        self._enter(Phase.WAITING)
+        self._tasks.spawn(self._renew(fencing, sent_us))
+
     def _wait_in_queue(self, waiters: LocalWaiters) -> Steps:
         fencing = self.fencing
         waiters.add(fencing, self._wake)
-        while self._is_waiting:
+        while self._continues(Phase.WAITING):
             if self._may_wait and not waiters.is_first(fencing):
-                yield self._sleep_until(min(self._give_up_us, self._tasks.now_us + self._timeout_us))
+                yield self._sleep_until(min(self._terms.give_up_us, self._request_deadline_us))
             else:
                 yield from self._check_position()
         waiters.remove(fencing)
 
-    def _query_leader(self) -> LockQuery:
-        if self._may_wait:
-            return self._query_until_first()
-        return self._locks.query_leader(self.lock, self.key[-CLAIM_ID_BYTES:], self.fencing, False, self._wake)
-
-    def _query_until_first(self) -> LockQuery:
+    def _query_leader(self, until_first: bool) -> LockQuery:
         claim_id = self.key[-CLAIM_ID_BYTES:]
-        query = self._locks.query_leader(self.lock, claim_id, self.fencing, True, self._held_query_done)
-        self._held_query = query
+        query = self._locks.query_leader(self.lock, claim_id, self.fencing, until_first, self._query_done)
+        if until_first:
+            self._held_query = query
         return query
 
-    def _held_query_done(self) -> None:
+    def _query_done(self) -> None:
         """Wake this claim, and stop waiting for its withdrawal if the claim is first.
 
         No claim is ahead any longer, so the withdrawal can only fail. The lock would stay unused until that commit.
@@ -595,40 +606,42 @@ class Claim:
 
     def _check_position(self) -> Steps:
         query, self._early_query = self._early_query, None
-        if query is None or query.host != self._locks.leader_of(self.key):
-            query = self._query_leader()
-        is_held = query.sent_us < self._give_up_us
-        deadline_us = self._give_up_us if is_held else self._tasks.now_us + self._timeout_us
-        while self._is_waiting and not query.is_done and self._tasks.now_us < deadline_us:
+        if query is None or query.host != self._locks.lane_of(self.key).route.leader:
+            query = self._query_leader(self._may_wait)
+        is_held = query.sent_us < self._terms.give_up_us
+        deadline_us = self._terms.give_up_us if is_held else self._request_deadline_us
+        while self.is_in(Phase.WAITING) and not query.is_done and self._tasks.now_us < deadline_us:
             yield self._sleep_until(min(deadline_us, self._tasks.now_us + _SLEEP_US_MAX))
-        if not self._is_waiting:
+        if not self._continues(Phase.WAITING):
             return
         if query.reply is not None:
             yield from self._act_on(query.reply)
         elif isinstance(query.error, _NOT_INDEXED):
             yield from self._scan_queue()
         elif query.error is not None:
-            why = f"the queries of the lock's queue keep failing ({query.error})"
-            if self._retry_or_fail(Unavailable(why, shard=query.error.shard)):
-                yield from self._find_leader()
+            yield from self._find_leader(query.error)
         elif not is_held:
             self._fail(deadline_exceeded("no", None, Unavailable("the leader of the lock's shard did not answer")))
 
-    def _find_leader(self) -> Steps:
+    def _find_leader(self, error: ShardraftError) -> Steps:
         """Locate the leader with a linearizable read, which follows redirects and backs off, unlike a lock query."""
-        read = self._locks.core.read(self.key, Consistency.LINEARIZABLE, self._tasks.now_us + self._timeout_us)
+        read = self._locks.core.read(self.key, Consistency.LINEARIZABLE, self._request_deadline_us)
         yield from self._await(read)
-        if read.error is not None and not self.is_ended:
+        if read.error is not None:
             yield from self._back_off_or_fail(read.error)
+        elif self._late_cause is not None:
+            yield self._back_off()
+        elif not self._may_wait:
+            self._late_cause = Unavailable(f"the queries of the lock's queue keep failing ({error})")
 
     def _scan_queue(self) -> Steps:
         """Read the lock's whole queue, and watch the claim ahead of this one.
 
         This is the fallback for a leader that cannot answer lock queries, such as one of version 0.1.0.
         """
-        queue = self._locks.queue(self.lock, self._tasks.now_us + self._timeout_us)
+        queue = self._locks.queue(self.lock, self._request_deadline_us)
         yield from self._await(queue)
-        if not self._is_waiting:
+        if not self._continues(Phase.WAITING):
             return
         if queue.error is not None:
             yield from self._back_off_or_fail(queue.error)
@@ -640,19 +653,19 @@ class Claim:
             yield from self._act_on(reply)
 
     def _act_on(self, reply: LockReply) -> Steps:
-        """Acquire the lock, rejoin the queue, give up or keep waiting, depending on the position that ``reply``
-        reports.
+        """Acquire the lock, rejoin the queue, give up or keep waiting, depending on the position in ``reply``.
 
         A claim that was first once stays first while its key exists, so even a stale reply can grant the lock.
         """
         if reply.revision < self.fencing:
             return  # The host had not applied the claim's put yet.
         if reply.claim_revision != self.fencing:
-            self.fencing = 0
+            self.key_is_gone()
         elif reply.holder_revision != self.fencing:
             if not self._may_wait:
                 yield from self._withdraw(reply)
         elif self._tasks.now_us < self.until_us:
+            self._enter(Phase.HELD)
             self.is_acquired = True
             if parts := self._locks.core.queued_writes():
                 self._unrelated_writes = UnrelatedWrites(parts, self._locks.lane_of(self.key), self._locks.core)
@@ -676,53 +689,50 @@ class Claim:
         ahead, revision = reply.holder, reply.holder_revision
         if not holder_stays:
             ahead, revision = reply.previous, reply.previous_revision
-        delete = (DELETE, self.key, b"", self._withdrawal_condition())
-        writes = [(KEEP, self.key[:-CLAIM_ID_BYTES] + ahead, b"", revision), delete]
-        call = self._locks.core.write_atomic(writes, self._tasks.now_us + self._timeout_us)
-        self.is_withdrawing = True
-        call.is_withdrawal = True
-        self._withdrawal = call
+        longest_us = self._tasks.now_us + 1000 * self._locks.exchange.limits.timeout_ms_max
+        call = self._withdrawal = self._delete_behind(ahead, revision, min(self.deadline_us, longest_us), [])
+        self._enter(Phase.WITHDRAWING)
         if self._held_query is None or self._held_query.is_done:
-            self._query_until_first()
+            self._query_leader(True)
         yield from self._await(call)
-        self.is_withdrawing, self.is_withdrawn = False, call.error is None
-        if isinstance(call.error, Conflict):
-            self.refused_withdrawals += 1
-        elif call.error is not None and not self._always_leaves_queue():
-            self._fail(call.error)
-        else:  # After any other error, the release deletes the key.
-            holder = describe_holder(reply)
-            text = f"the lock {shown(self.lock)} is held by {holder}"
+        if call.error is None:
+            text = f"the lock {shown(self.lock)} is held by {describe_holder(reply)}"
             self._fail(LockHeld(text, found_revision=reply.holder_revision))
+        elif not isinstance(call.error, Conflict):
+            self._fail(call.error)
+        elif self.is_in(Phase.WITHDRAWING):
+            self._enter(Phase.WAITING)
 
-    def _always_leaves_queue(self) -> bool:
-        """Return whether the release deletes ``key`` even if the claim has become first."""
-        return True
-
-    def _withdrawal_condition(self) -> int:
-        return ANY_REVISION  # No other claim ever has this key.
+    def _delete_behind(self, ahead: bytes, revision: Revision, deadline_us: int, more: list[Operation]) -> AtomicCall:
+        """Delete ``key`` and apply ``more``, on the condition that the claim ``ahead`` exists with ``revision``."""
+        guard = (KEEP, self._locks.claim_key(self.lock, ahead), b"", revision)
+        call = self._locks.core.write_atomic([guard, (DELETE, self.key, b"", self.fencing), *more], deadline_us)
+        call.is_withdrawal = True
+        return call
 
     def _sleep_until(self, until_us: int) -> Call:
         """Return a timer for ``until_us`` that ``_wake`` can end early."""
-        self._sleep = self._tasks.sleep(until_us - self._tasks.now_us)
+        self._sleep = self._tasks.timer(until_us)
         return self._sleep
 
     def _wait_behind(self, key: bytes, after: Revision) -> Steps:
         watcher = self._locks.watches.open(KeyRange(key, key + b"\0"), self._wake, after=after)
-        while self.fencing and self._tasks.now_us < self._give_up_us:
-            if self.is_ended or watcher.backlog or watcher.error is not None:
-                break
-            yield self._sleep_until(min(self._give_up_us, self._tasks.now_us + _SLEEP_US_MAX))
+        while self.is_in(Phase.WAITING) and self._may_wait and not watcher.backlog and watcher.error is None:
+            yield self._sleep_until(min(self._terms.give_up_us, self._tasks.now_us + _SLEEP_US_MAX))
         watcher.close()
         if watcher.error is not None:
             yield from self._back_off_or_fail(watcher.error)
 
     def _back_off_or_fail(self, error: ShardraftError) -> Steps:
         """Back off before the next attempt, or fail the claim if ``error`` is final or the time to wait is over."""
-        if isinstance(error, FINAL_ERRORS) or self._tasks.now_us >= self._give_up_us:
+        if isinstance(error, FINAL_ERRORS) or not self._may_wait:
             self._fail(error)
-        else:
-            yield self._tasks.sleep(1000 * self._locks.exchange.limits.back_off_ms_max)
+        elif not self.is_ended:
+            yield self._back_off()
+
+    def _back_off(self) -> Call:
+        until_us = self._tasks.now_us + 1000 * self._locks.exchange.limits.back_off_ms_max
+        return self._tasks.timer(min(until_us, self.deadline_us))
 
     def _wake(self) -> None:
         self._locks.exchange.complete(self._sleep)
@@ -730,24 +740,23 @@ class Claim:
     # --- the lease
 
     def _renew(self, fencing: Revision, sent_us: int) -> Steps:
-        tasks, every_us = self._tasks, 1000 * self._ttl_ms // _RENEWALS_PER_TTL
+        tasks, every_us = self._tasks, 1000 * self._terms.ttl_ms // RENEWALS_PER_TTL
         while self._should_renew(fencing):
             now_us = tasks.now_us
             if now_us >= sent_us + every_us:
                 sent_us = now_us
                 tasks.spawn(self._keep(fencing))  # Do not wait for the previous renewal, which may be stuck.
             ends_us = self.until_us if now_us < self.until_us else NEVER_US
-            self._renewal_sleep = tasks.sleep(min(sent_us + every_us, ends_us, now_us + _SLEEP_US_MAX) - now_us)
-            yield self._renewal_sleep
-            if self._unrelated_writes is not None:
+            yield from self._await(tasks.timer(min(sent_us + every_us, ends_us, now_us + _SLEEP_US_MAX)))
+            if self._unrelated_writes is not None and not self.is_ended:
                 self._unrelated_writes.forget_ended()
 
     def _keep(self, fencing: Revision) -> Steps:
         # Measure the lease from the first send of this renewal. A retry of a renewal that was already applied is
         # answered from the session table, and does not extend the TTL again.
         sent_us = self._tasks.now_us
-        timeout_us = 1000 * min(self._ttl_ms, self._locks.exchange.limits.timeout_ms_max)
-        keep = self._locks.write(KEEP, self.key, with_ttl(self._ttl_ms), fencing, sent_us + timeout_us)
+        timeout_us = 1000 * min(self._terms.ttl_ms, self._locks.exchange.limits.timeout_ms_max)
+        keep = self._locks.write(KEEP, self.key, with_ttl(self._terms.ttl_ms), fencing, sent_us + timeout_us)
         yield from self._await(keep)
         if not self._should_renew(fencing):
             return
@@ -779,41 +788,39 @@ class Claim:
             self._on_change()
 
     def _end(self) -> None:
-        self.is_ended = True
-        self._wake()
-        self._locks.exchange.complete(self._renewal_sleep)
-        for call in self._awaited:
-            self._locks.exchange.fail(
-                call, Unavailable("the claim has ended", applied="unknown" if call.sent else "no")
-            )
+        if not self.is_ended:
+            self._enter(Phase.ENDED)
+            self._wake()
+            for call in self._awaited:
+                error = Unavailable("the claim has ended", applied="unknown" if call.sent else "no")
+                self._locks.exchange.fail(call, error)
 
     def _unlock(self, earlier: EarlierWrites) -> Steps:
         """Delete the holder's key after the ``earlier`` writes. If they take too long, the key expires by its TTL."""
         locks, tasks = self._locks, self._tasks
-        may_delete = True
-        if not earlier.have_ended() or locks.may_apply_late(earlier, self.key):
+        may_delete = earlier.have_ended() and not locks.may_apply_late(earlier, self.key)
+        if not may_delete:
             waiting = tasks.sleep(_SLOW_RELEASE_US)
-            tasks.spawn(self._check_key_after(waiting))
-            deadline_us = max(self.until_us, tasks.now_us + self._timeout_us)
+            deadline_us = max(self.until_us, tasks.now_us + self._terms.timeout_us)
+            tasks.spawn(self._check_key_after(waiting, waiting.deadline_us + self._terms.timeout_us))
             may_delete = yield from locks.outlast(earlier, self.key, deadline_us)
             tasks.wake(waiting)
-        self._is_outlasting = False
-        if may_delete:
-            delete = locks.write(DELETE, self.key, b"", ANY_REVISION, tasks.now_us + self._timeout_us)
+        if may_delete and self.is_in(Phase.DRAINING):  # A router that has closed meanwhile sends nothing.
+            self._enter(Phase.DELETING)
+            delete = locks.write(DELETE, self.key, b"", ANY_REVISION, tasks.now_us + self._terms.timeout_us)
             yield delete
             if delete.error is None and not delete.revision:
                 self._release_found_no_key()
-        self._released()
+        self._finish(Phase.RELEASED)
 
-    def _check_key_after(self, timer: Call) -> Steps:
+    def _check_key_after(self, timer: Call, deadline_us: int) -> Steps:
         yield timer
-        if not self.awaits_earlier_writes():
-            return
-        read = self._locks.core.read(self.key, Consistency.LINEARIZABLE, self._tasks.now_us + self._timeout_us)
-        yield read
-        # Once the wait is over, the read may have seen the release's own delete.
-        if self.awaits_earlier_writes() and read.error is None and not read.revisions[0]:
-            self._release_found_no_key()
+        if self.is_in(Phase.DRAINING):
+            read = self._locks.core.read(self.key, Consistency.LINEARIZABLE, deadline_us)
+            yield read
+            # In a later phase, the read may have seen the release's own delete.
+            if self.is_in(Phase.DRAINING) and read.error is None and not read.revisions[0]:
+                self._release_found_no_key()
 
     def _release_found_no_key(self) -> None:
         # After the end of the lease, a missing key proves nothing: it may have expired during this release.
@@ -821,21 +828,16 @@ class Claim:
             self.error = self.loss("its key was deleted")
 
     def _leave_queue(self) -> Steps:
-        if self.key and not self.is_withdrawn and self._may_have_key():
-            yield from self._locks.remove(self.key, self._timeout_us)
-        self._released()
-
-    def _may_have_key(self) -> bool:
-        """Return False if the put of ``key`` was certainly not applied. A needless delete would add to an overload."""
         put = self._put
-        return put is None or put.error is None or put.error.applied != "no"
+        may_have_key = put is not None and (put.error is None or put.error.applied != "no")
+        if may_have_key and not isinstance(self.error, LockHeld):  # A needless delete would add to an overload.
+            yield from self._locks.remove(self.key, self._terms.timeout_us, self.fencing or ANY_REVISION)
+        self._finish(Phase.RELEASED)
 
-    def _released(self) -> None:
-        self._locks.claims.pop(self, None)
-        self._early_query = self._held_query = None  # Their callbacks form reference cycles with this claim.
-        self.is_released = True
-        self._on_change()
-
-
-def _fencing_of(contender: Contender) -> Revision:
-    return contender.fencing
+    def _finish(self, phase: Phase) -> None:
+        if not self.is_in(Phase.RELEASED):
+            self._enter(phase)
+            self._locks.claims.pop(self, None)
+            self._unrelated_writes = None
+            self._early_query = self._held_query = None  # Their callbacks form reference cycles with this claim.
+            self._on_change()

@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from typing import Final
 
 from shardraft.errors import Applied, Conflict
 from shardraft.kv.commands import ABSENT, DELETE, KEEP, PUT_EXPIRING, with_ttl
 from shardraft.requests import Consistency
 from shardraft.types import Revision
-from shardraft_router.core.calls import Call
-from shardraft_router.core.locks.claims import Locks
+from shardraft_router.core.calls import Call, WriteCall
+from shardraft_router.core.locks.claims import RENEWALS_PER_TTL, Locks
 from shardraft_router.core.tasks import Steps
-
-_RENEWALS_PER_TTL: Final = 3
 
 
 class KeyRenewal:
-    """Renews a key whose put was sent at ``sent_us`` and got ``revision``. It never touches another writer's value.
+    """Renews a key whose first ``put`` was sent at ``sent_us``. It never touches another writer's value.
 
     ``on_change`` is called inside the core when ``problem`` or ``is_finished`` changes.
     """
@@ -28,7 +25,7 @@ class KeyRenewal:
         key: bytes,
         value: bytes,
         ttl_ms: int,
-        revision: Revision,
+        put: WriteCall,
         sent_us: int,
         on_change: Callable[[KeyRenewal], object],
     ) -> None:
@@ -37,7 +34,7 @@ class KeyRenewal:
         """Why the last renewal failed; empty if it succeeded."""
         self.until_us = sent_us + 1000 * ttl_ms
         """The time before which the key cannot expire; 0 while the key is known to be deleted or replaced."""
-        self.revision = revision
+        self.revision = put.revision
         """The revision of the last own write; ``ABSENT`` while the key is known to be deleted or replaced."""
         self.is_writing = False
         """Whether a put of the key is running. There is one at a time, and it is conditional on ``revision``."""
@@ -52,12 +49,12 @@ class KeyRenewal:
         """The hashes of the values whose puts have had an unknown outcome since ``revision`` was written."""
         self._sleep = Call(0)
         self._sleep.done = True
-        locks.tasks.spawn(self._run())
+        locks.tasks.spawn(self._run(put))
 
     @property
     def due_us(self) -> int:
         """When the next renewal must be sent."""
-        return self._sent_us + 1000 * self._ttl_ms // _RENEWALS_PER_TTL
+        return self._sent_us + 1000 * self._ttl_ms // RENEWALS_PER_TTL
 
     def stop(self) -> None:
         """Stop renewing, and delete the key."""
@@ -96,8 +93,11 @@ class KeyRenewal:
         self.is_writing = False
         self._locks.exchange.complete(self._sleep)
 
-    def _run(self) -> Steps:
+    def _run(self, first_put: WriteCall) -> Steps:
         tasks = self._locks.tasks
+        if first_put.sent and not self.revision:  # The start was interrupted, but the put may still get its reply.
+            yield from self._locks.settle_writes(self.key, self._deadline_us())
+            self.revision = first_put.revision
         while not self.is_stopped:
             if tasks.now_us < self.due_us:
                 self._sleep = tasks.sleep(self.due_us - tasks.now_us)
@@ -151,6 +151,7 @@ class KeyRenewal:
             self._sleep = self._locks.tasks.sleep(1000 * self._ttl_ms)
             yield self._sleep
         if self._unresolved:
+            yield from self._locks.settle_writes(self.key, self._deadline_us())  # The put may still be in flight.
             yield from self._find_own_write()
         if self.revision:
             yield self._locks.write(DELETE, self.key, b"", self.revision, self._deadline_us())

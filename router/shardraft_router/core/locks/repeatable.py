@@ -10,17 +10,21 @@ from collections.abc import Callable, Generator
 from hashlib import sha256
 from typing import Final
 
-from shardraft.errors import Conflict, InvalidArgument, ShardraftError
+from shardraft.errors import Conflict, InvalidArgument, LockHeld, ShardraftError
 from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, KEEP, PUT_EXPIRING, TTL_MS_MAX, with_ttl
 from shardraft.requests import Consistency
 from shardraft.requests.locks import CLAIM_ID_BYTES, REPEATABLE_ID_PREFIX, LockReply
 from shardraft.shards.keyspace import LOCKS, RENEWAL_MARKER_SUFFIX
 from shardraft.types import Revision
-from shardraft_router.core.calls import Call
-from shardraft_router.core.locks.claims import Claim, Locks
+from shardraft_router.core.calls import Call, WriteCall
+from shardraft_router.core.locks.claims import Claim, Locks, Phase, Terms
 from shardraft_router.core.locks.queries import LocalWaiters
 from shardraft_router.core.tasks import Steps
 
+REPEAT_US_MAX: Final = 5_000_000
+"""How long a waiting claim keeps its place for a repeat, after an attempt has ended without a decision."""
+_LEAVING: Final = b"leaving"
+"""The value of the marker during that time. The claim is withdrawn only if no other attempt changes the marker."""
 _FULL_LEASE_PERCENT: Final = 99
 """After a wait, a claim with less of its lease left is renewed before the grant, so that the caller gets it all."""
 
@@ -28,30 +32,19 @@ _FULL_LEASE_PERCENT: Final = 99
 class RepeatableClaim(Claim):
     """One attempt of the acquisition ``acquisition_id``. Its owner detaches it once it has acquired the lock."""
 
-    def __init__(
-        self,
-        locks: Locks,
-        lock: bytes,
-        name: bytes,
-        ttl_ms: int,
-        timeout_us: int,
-        give_up_us: int,
-        on_change: Callable[[], object],
-        acquisition_id: bytes,
-    ) -> None:
-        super().__init__(locks, lock, name, ttl_ms, timeout_us, give_up_us, on_change)
+    def __init__(self, locks: Locks, terms: Terms, on_change: Callable[[], object], acquisition_id: bytes) -> None:
         bytes_max = locks.exchange.limits.key_bytes_max - len(LOCKS + b"/" + RENEWAL_MARKER_SUFFIX) - CLAIM_ID_BYTES
-        if len(lock) > bytes_max:
+        if len(terms.lock) > bytes_max:
             raise InvalidArgument(f"with an id, the name of a lock has at most {bytes_max} bytes, with the braces")
+        super().__init__(locks, terms, on_change)
         self._claim_id = (REPEATABLE_ID_PREFIX + sha256(acquisition_id).hexdigest().encode())[:CLAIM_ID_BYTES]
         self._renewals_running = 0
 
     def release(self) -> None:
-        """Leave the lock's queue if another claim is ahead. Otherwise the key expires, unless a holder renews it."""
-        if not self.is_releasing:
-            self.is_releasing = True
-            self._end()
+        """End this attempt. Its caller does not wait for the withdrawal, which a repeat can still prevent."""
+        if self.fencing and not (self.is_released or self.is_acquired or isinstance(self.error, LockHeld)):
             self._tasks.spawn(self._leave_queue())
+        self.detach()
 
     # --- waiting in the queue
 
@@ -60,48 +53,45 @@ class RepeatableClaim(Claim):
             # The caller may have held and released the lock meanwhile. A new claim would then be for nobody.
             self._fail(self.loss("the claim of this id has expired, or was withdrawn or released"))
             return
-        locks, sent_us = self._locks, self._tasks.now_us
-        self.key = locks.claim_key(self.lock, self._claim_id)
-        put = locks.write(
-            PUT_EXPIRING, self.key, with_ttl(self._ttl_ms, self._name), ABSENT, sent_us + self._timeout_us
-        )
-        self._early_query = None if locks.core.write_lane(put.key).backoff.is_active else self._query_leader()
+        sent_us, put = self._tasks.now_us, self._put_key(self._locks.claim_key(self.lock, self._claim_id), ABSENT, True)
         yield from self._await(put)
-        error = put.error
         if self.is_ended:
             return
-        if error is None:
-            fencing = self.fencing = put.revision
-            self.until_us = sent_us + self._lease_us
-        elif isinstance(error, Conflict) and error.found_revision:
-            fencing = self.fencing = error.found_revision
-            yield from self._extend(fencing)
+        if put.error is None:
+            self._joined(put.revision, sent_us, sent_us + self._lease_us)
+        elif isinstance(put.error, Conflict) and put.error.found_revision:
+            self._joined(put.error.found_revision, sent_us, 0)  # The key may be about to expire.
+            yield from self._extend(self.fencing)
         else:
-            self._fail(error)
-            return
-        self._tasks.spawn(self._renew(fencing, sent_us))
+            self._fail(put.error)
 
     def _wait_in_queue(self, waiters: LocalWaiters) -> Steps:
+        self._tasks.spawn(self._prevent_withdrawals())
         # Attempts share a fencing number, which ``waiters`` cannot represent. So each one queries the leader itself.
-        while self._is_waiting:
+        while self._continues(Phase.WAITING):
             yield from self._check_position()
+
+    def _prevent_withdrawals(self) -> Steps:
+        """Delete the marker of any attempt that ends while this one waits. The next renewal could come too late."""
+        marker = self.key + RENEWAL_MARKER_SUFFIX
+        yield self._tasks.sleep(REPEAT_US_MAX // 3)
+        while not self.is_ended:
+            read = self._locks.core.read(marker, Consistency.LINEARIZABLE, self._request_deadline_us)
+            yield from self._await(read)
+            if read.error is None and read.values[0] == _LEAVING:
+                yield self._locks.write(DELETE, marker, b"", read.revisions[0], self._request_deadline_us)
+            yield self._tasks.sleep(REPEAT_US_MAX // 3)
 
     def _act_on(self, reply: LockReply) -> Steps:
         needed_us = 0 if self._never_waits else self._lease_us * _FULL_LEASE_PERCENT // 100
         if reply.holder_revision == self.fencing and self.until_us - self._tasks.now_us <= needed_us:
             error = yield from self._extend(self.fencing)
-            if not self._is_waiting:
+            if not self.is_in(Phase.WAITING):
                 return
             if error is not None:
                 yield from self._back_off_or_fail(error)
                 return
         yield from Claim._act_on(self, reply)
-
-    def _always_leaves_queue(self) -> bool:
-        return False
-
-    def _withdrawal_condition(self) -> int:
-        return self.fencing
 
     # --- the lease
 
@@ -112,11 +102,11 @@ class RepeatableClaim(Claim):
     def _extend(self, fencing: Revision) -> Generator[Call, None, ShardraftError | None]:
         """Renew the key, and retry while other renewals interfere. Returns the error of the last try, if any."""
         self._renewals_running += 1
-        deadline_us, conflicts = self._tasks.now_us + self._timeout_us, 0
+        deadline_us, conflicts = self._request_deadline_us, 0
         error = yield from self._try_to_extend(fencing, deadline_us)
         while isinstance(error, Conflict) and self._should_renew(fencing):
             conflicts += 1
-            yield self._tasks.sleep(self._tasks.conflict_wait_us(conflicts))
+            yield self._tasks.sleep(min(self._tasks.conflict_wait_us(conflicts), deadline_us - self._tasks.now_us))
             error = yield from self._try_to_extend(fencing, deadline_us)
         self._renewals_running -= 1
         return error
@@ -130,8 +120,7 @@ class RepeatableClaim(Claim):
         if not self._should_renew(fencing):
             return None
         core, marker = self._locks.core, self.key + RENEWAL_MARKER_SUFFIX
-        marker_ttl_ms = min(self._timeout_us // 1000 + 1, TTL_MS_MAX)
-        mark = self._locks.write(PUT_EXPIRING, marker, with_ttl(marker_ttl_ms), ANY_REVISION, deadline_us)
+        mark = self._put_marker(b"", deadline_us)
         yield from self._await(mark)
         if mark.error is not None or self.is_ended:
             return mark.error
@@ -140,7 +129,7 @@ class RepeatableClaim(Claim):
         yield from self._await(read)
         if read.error is not None or self.is_ended:
             return read.error
-        ttl_ms = min(max(self._ttl_ms, (read.ttl_ms or 0) + 1), TTL_MS_MAX)  # The read may have rounded down.
+        ttl_ms = min(max(self._terms.ttl_ms, (read.ttl_ms or 0) + 1), TTL_MS_MAX)  # The read may have rounded down.
         sent_us = self._tasks.now_us
         writes = [(KEEP, self.key, with_ttl(ttl_ms), fencing), (DELETE, marker, b"", mark.revision)]
         keep = core.write_atomic(writes, deadline_us)
@@ -151,29 +140,22 @@ class RepeatableClaim(Claim):
             self.key_is_gone()
         return keep.error
 
-    # --- ending the attempt
+    def _put_marker(self, value: bytes, deadline_us: int) -> WriteCall:
+        value = with_ttl((self._terms.timeout_us + REPEAT_US_MAX) // 1000, value)
+        return self._locks.write(PUT_EXPIRING, self.key + RENEWAL_MARKER_SUFFIX, value, ANY_REVISION, deadline_us)
 
     def _leave_queue(self) -> Steps:
-        deadline_us, conflicts = self._tasks.now_us + self._timeout_us, 0
-        is_due = self.fencing != 0 and not self.is_acquired and not self.is_withdrawn
-        while is_due and (yield from self._try_to_leave(deadline_us)):
-            conflicts += 1
-            yield self._tasks.sleep(self._tasks.conflict_wait_us(conflicts))
-        self._released()
-
-    def _try_to_leave(self, deadline_us: int) -> Generator[Call, None, bool]:
-        """Delete the key if the preceding claim still exists. Returns whether that claim has left first."""
-        locks, timer = self._locks, self._tasks.timer(deadline_us)
-        query = locks.query_leader(self.lock, self._claim_id, self.fencing, False, lambda: self._tasks.wake(timer))
-        if not query.is_done:
-            yield timer
-        timer.done = True
-        reply = query.reply
-        if reply is None or reply.claim_revision != self.fencing or not reply.previous:
-            return False
-        ahead = locks.claim_key(self.lock, reply.previous)
-        writes = [(KEEP, ahead, b"", reply.previous_revision), (DELETE, self.key, b"", self.fencing)]
-        withdrawal = locks.core.write_atomic(writes, deadline_us)
-        withdrawal.is_withdrawal = True
-        yield withdrawal
-        return withdrawal.conflict_at == 0
+        """Delete the key if no other attempt takes it over, and a claim is still ahead. Otherwise it may expire."""
+        mark = self._put_marker(_LEAVING, self._tasks.now_us + self._terms.timeout_us)
+        yield mark
+        yield self._tasks.sleep(REPEAT_US_MAX)
+        deadline_us, marker = self._tasks.now_us + self._terms.timeout_us, self.key + RENEWAL_MARKER_SUFFIX
+        yield self._locks.core.read(marker, Consistency.LINEARIZABLE, deadline_us)  # Unlike a query, finds the leader.
+        is_due, unmark = mark.error is None, (DELETE, marker, b"", mark.revision)
+        while is_due:
+            reply = yield from self._locks.read_position(self.lock, self._claim_id, self.fencing, deadline_us)
+            if reply is None or reply.claim_revision != self.fencing or not reply.previous:
+                return
+            withdrawal = self._delete_behind(reply.previous, reply.previous_revision, deadline_us, [unmark])
+            yield withdrawal
+            is_due = withdrawal.conflict_at == 0  # The preceding claim has left first.
