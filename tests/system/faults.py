@@ -28,7 +28,7 @@ class Faults:
         self._random = Random(f"{cluster.world.seed} faults")
         kinds = [self.kill, self.kill, self.kill_leader, self.suspend, self.overload]
         if self._network.is_private:
-            kinds += [self.isolate, self.isolate_learners, self.cut_links, self.shrink_disks]
+            kinds += [self.isolate, self.isolate_learners, self.cut_links, self.shrink_disks, self.shrink_disks]
         else:
             kinds.append(self.demand_space)
         self._kinds = [kind for kind in kinds if not only or kind.__name__ in only]
@@ -41,7 +41,7 @@ class Faults:
                 return
             durations = LASTING_SECONDS.get(first.__name__, (*BRIEF_SECONDS, 14))
             seconds = random.choice(BRIEF_SECONDS if self._are_brief else durations)
-            others = [kind for kind in self._kinds if kind not in (first, self.overload)]
+            others = [kind for kind in dict.fromkeys(self._kinds) if kind not in (first, self.overload)]
             with ExitStack() as episode:
                 episode.enter_context(first())
                 for kind in random.sample(others, min(len(others), random.choice([0, 0, 0, 1, 1, 2]))):

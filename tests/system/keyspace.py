@@ -12,8 +12,9 @@ BALANCE = 1000
 KEY_SECONDS, COUNTER_SECONDS = 10, 2
 
 
-def current_key(tag):
-    return f"{KEYS}{{{tag}}}/{now() // KEY_SECONDS:.0f}"
+def current_key(tag, random):
+    """Return one of the tag's three newest keys."""
+    return f"{KEYS}{{{tag}}}/{now() // KEY_SECONDS - random.randrange(3):.0f}"
 
 
 def current_counter():

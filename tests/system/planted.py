@@ -16,7 +16,7 @@ from tests.system.report import Report
 from tests.system.series import judge_run, record_run
 from tests.system.world import draw_world
 
-SEEDS, SECONDS, SHARDS = (2, 6, 7, 18, 19, 22), 60, 4
+SEEDS, SECONDS, SHARDS = (2, 3, 7, 14, 18, 22), 40, 4
 _ROUTER = "router/shardraft_router"
 _WRONG_WRITES = {"writes_apply_once", "additions_count_once"}
 

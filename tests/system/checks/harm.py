@@ -113,7 +113,7 @@ def _discards_history(event):
 def streams_continue(history, world):
     """A stream that reaches a current replica raises no error, unless the changes that it needs were discarded."""
     for stream in history.of("stream"):
-        period = stream.ended - WATCH_OUTAGE_SECONDS, stream.ended
+        period = max(stream.began, stream.ended - WATCH_OUTAGE_SECONDS), stream.ended
         conditions = Conditions(history, *period)
         if stream.error == "Compacted":
             # A restart shortens the history too, and a token cannot resume at a replica that has just moved.

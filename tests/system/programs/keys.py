@@ -12,7 +12,7 @@ LARGE_VALUE_BYTES = 40_000
 
 
 def _some_keys(caller, count):
-    return [keyspace.current_key(tag) for tag in caller.random.sample(keyspace.TAGS, count)]
+    return [keyspace.current_key(tag, caller.random) for tag in caller.random.sample(keyspace.TAGS, count)]
 
 
 def _condition(caller, key):
@@ -132,10 +132,10 @@ async def count(caller):
 
 
 async def burst(caller):
-    """Make calls on one key at once, so that they meet in the router's queues."""
-    (key,) = _some_keys(caller, 1)
-    for workload in caller.random.choices([put, batch, delete, read], [4, 3, 1, 1], k=caller.random.randint(3, 10)):
-        caller.spawn(workload, key)
+    """Make calls in one shard at once, so that they meet in the router's queues."""
+    tag = caller.random.choice(keyspace.TAGS)
+    for workload in caller.random.choices([put, batch, delete, read], [4, 3, 1, 1], k=caller.random.randint(3, 14)):
+        caller.spawn(workload, keyspace.current_key(tag, caller.random))
 
 
 async def add(caller):
