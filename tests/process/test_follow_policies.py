@@ -55,6 +55,16 @@ def test_only_an_explicit_outage_limit_ends_a_stale_follow(hosts):
         assert by_default.take() == []
 
 
+def test_a_stale_follow_shows_the_outage_in_its_age_and_in_the_log(hosts, caplog):
+    with open_router(hosts.endpoints) as router, router.follow(key="absent", policy=Stale()) as changes:
+        for _ in range(60):
+            assert changes.next(1) is None
+            if levels := [each.levelname for each in caplog.records if "no up-to-date replica" in each.getMessage()]:
+                break
+        assert levels == ["WARNING"]
+        assert changes.age_seconds is None or changes.age_seconds >= 10
+
+
 def test_the_command_takes_a_policy_only_with_follow(hosts):
     assert watch_command(hosts, "--follow", "--stale").stdout == "put\t{config}/workers\t8\n"
     assert "add --follow" in watch_command(hosts, "--stale").stderr

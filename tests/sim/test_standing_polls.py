@@ -290,6 +290,9 @@ def test_a_lock_waiter_asks_every_ten_seconds_where_the_leader_offers_it(is_offe
 
 @pytest.mark.heavy
 def test_the_simulator_checks_progress_reports_streamed_pages_and_denied_watches():
-    options = SimulationOptions(seed=1, watchers=2, local_replicas=True, shards=2, learners=(1,), seconds=3)
-    checked = simulate(options).checked
-    assert all(checked[name] for name in ("progress_reports", "streamed_pages", "shared_polls_denied"))
+    unchecked = {"progress_reports", "streamed_pages", "shared_polls_denied", "watch_ages"}
+    for seed in range(2, 8):  # One short run may lack some of these.
+        if unchecked:
+            options = SimulationOptions(seed=seed, watchers=2, local_replicas=True, shards=2, learners=(1,), seconds=3)
+            unchecked -= {name for name, count in simulate(options).checked.items() if count}
+    assert not unchecked

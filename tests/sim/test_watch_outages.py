@@ -7,15 +7,15 @@ import pytest
 
 from shardraft.errors import Unavailable
 from shardraft.learner.siblings import ALONE_ROUNDS_MIN
-from shardraft.requests import ChangesRequest, Consistency, LearnerAddress
+from shardraft.requests import ChangesRequest, Consistency, ScanRequest
+from shardraft.shards.directory import Directory
 from shardraft.shards.keyspace import prefix_range
 from shardraft.sim.network import both_ways
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft_router.core.freshness import Demand
-from shardraft_router.core.routing.ranking import UNREPORTED_LEARNERS_MAX, UNREPORTED_US_MAX
+from shardraft_router.core.routing.proof_search import CHECKS_MAX, SEARCH_PAUSE_US, VISITS_MAX
 from shardraft_router.core.watches.local_replica import ReplicaOptions
-from shardraft_router.core.watches.sources import BRIEF_TRIES_MAX, FIREWALLED_TRIES_MAX
 from tests.sim.cluster import Cluster
 from tests.sim.test_letting_go import RELEASE_SECONDS, dials_of
 from tests.sim.test_local_replicas import is_local, open_replica
@@ -73,12 +73,13 @@ def test_a_fleet_keeps_its_connections_through_an_outage_of_all_voters(parts, se
     clients, watchers = fleet(cluster, 12)
     before = connections(cluster, *clients)
     cluster.crash(*VOTERS)
-    assert most_connections(cluster, clients, 20) <= 1.5 * before.total()
-    assert connections(cluster, *clients) == before
+    assert most_connections(cluster, clients, 40) <= before.total() + VISITS_MAX * len(clients)
+    cluster.run_until(lambda: connections(cluster, *clients) == before)
     dials = [dials_of(client) for client in clients]
     polls = [requests_to(cluster, node, ChangesRequest) for node in cluster.learners()]
-    assert most_connections(cluster, clients, seconds) <= 1.5 * before.total()
-    assert sum(each[node] for each in dials for node in cluster.learners()) <= len(clients) * (seconds // 120)
+    assert most_connections(cluster, clients, seconds) <= 2 * before.total()
+    searches_max = 1 + seconds * 1e6 // (0.75 * SEARCH_PAUSE_US[1])
+    assert max(each[node] for each in dials for node in [*VOTERS, *cluster.learners()]) <= searches_max
     assert sum(map(len, polls)) <= before.total() * seconds / 5
     cluster.restart(*VOTERS)
     await_next_change(cluster, watchers, 3)
@@ -87,15 +88,22 @@ def test_a_fleet_keeps_its_connections_through_an_outage_of_all_voters(parts, se
 
 
 @pytest.mark.replaces_code
-def test_slow_connections_do_not_make_a_watcher_dial_more_learners():
-    cluster = tree(2, 2)
-    (client,), _ = fleet(cluster, 1)
+@pytest.mark.parametrize(("connect_seconds", "seconds_max"), [(0, 15), (3, 90)])
+def test_a_search_passes_silent_addresses_and_later_waits_for_a_slow_one(connect_seconds, seconds_max):
+    cluster = tree(12)
+    (client,), watchers = fleet_at_learners(cluster, 1, VOTERS, is_firewalled=True)
+    (own,) = connections(cluster, client)
+    last = [link.endpoint for link in client.core._replicas.ranking.order if link.tier and not link.up][-1]
     connect = client._connect
-    client._connect = lambda endpoint: cluster.world.agenda.after(1_500_000, connect, endpoint)
-    dials = dials_of(client)
-    cluster.crash(*VOTERS)
-    assert most_connections(cluster, [client], 30) == 1
-    assert sum(dials[learner] for learner in cluster.learners()) == 2
+    client._connect = lambda each: each == last and cluster.world.agenda.after(connect_seconds * 10**6, connect, each)
+    cluster.isolate(own)
+    cluster.write(b"w/a", b"2")
+
+    def has_change():
+        assert len(client.connections()) <= 1 + VISITS_MAX
+        return watchers[0].backlog
+
+    cluster.run_until(has_change, seconds_max=seconds_max)
 
 
 @pytest.mark.parametrize("is_firewalled", [False, True])
@@ -116,7 +124,9 @@ def test_a_fleet_does_not_stay_connected_to_a_voter_without_a_quorum(learners):
     clients, watchers = fleet(cluster, 6)
     cluster.crash(1, 2, 3)
     cluster.run(seconds=25)
-    assert most_connections(cluster, clients, 30) == len(clients)
+    for _ in range(6):
+        cluster.run(seconds=5)
+        cluster.run_until(lambda: connections(cluster, *clients).total() == len(clients), seconds_max=3)
     cluster.restart(1)
     await_next_change(cluster, watchers, 3)
 
@@ -154,21 +164,59 @@ def test_a_fleet_returns_after_all_learners_restart_during_an_outage():
     await_next_change(cluster, watchers, 3)
 
 
-def test_a_watcher_keeps_a_limited_number_of_unreported_learners_for_a_limited_time():
-    cluster = tree()
-    (client,), _ = fleet(cluster, 1)
-    ranking, now_us = client.core._replicas.ranking, client.clock.now_us()
-    voter = ranking.groups[0][0]
+def test_watchers_do_not_dial_the_learners_that_the_directory_omits():
+    cluster = tree(1, 5)
+    clients, watchers = fleet(cluster, 8)
+    _, last, *departed = cluster.learners()
+    cluster.crash(*departed)
+    cluster.run(seconds=45)
+    assert connections(cluster, *clients)[last]
+    dials = [dials_of(client) for client in clients]
+    cluster.crash(last)
+    await_next_change(cluster, watchers, 1)
+    cluster.crash(*VOTERS)
+    cluster.run(seconds=40)
+    assert not any(each[node] for each in dials for node in departed)
 
-    def ranked_after(learners, at_us):
-        ranking.report(voter, learners, 0)
-        ranking._rank(at_us)
-        return sum(link.tier for group in ranking.groups for link in group)
 
-    many = tuple(LearnerAddress(host=host, endpoint=f"learner:{host}", tier=1, parent=1) for host in range(100, 150))
-    assert ranked_after(many, now_us) == len(many)
-    assert ranked_after((), now_us) == UNREPORTED_LEARNERS_MAX
-    assert ranked_after((), now_us + UNREPORTED_US_MAX) == 0
+def test_a_search_includes_the_learners_that_a_list_omits_just_before_the_proofs_end():
+    cluster = tree(2)
+    client = client_in(cluster, seeds=[LEARNER])
+    cluster.world.cut(both_ways([client.node], VOTERS))
+    client.core.prefer(cluster.process(LEARNER).endpoint)
+    watcher = start_watch(client)
+    cluster.run(seconds=3)
+    # A voter that has not noticed its partition yet lists only the learners that are still below it.
+    link = client.core._replicas.preferred
+    link.map_reply = attrs.evolve(link.map_reply, directory=Directory(link.map_reply.directory.entries[:1]))
+    client.core._map_received(link, link.map_reply, client.clock.now_us())
+    client.pump()
+    cluster.isolate(LEARNER)
+    await_next_change(cluster, [watcher], 15)
+
+
+def test_a_watch_tries_all_learners_before_it_fails():
+    cluster = tree(8)
+    clients, _ = fleet_at_learners(cluster, 4, VOTERS, is_firewalled=True)
+    watchers = [start_watch(client, outage_us_max=1_000_000) for client in clients]
+    cluster.run(seconds=1)
+    for learner in cluster.learners()[1:]:
+        cluster.isolate(learner)
+    await_next_change(cluster, watchers, 15)
+    cluster.isolate(cluster.learners()[0])
+    cluster.run_until(lambda: all(isinstance(each.error, Unavailable) for each in watchers), seconds_max=15)
+
+
+def test_a_watch_searches_once_more_before_it_fails():
+    cluster = tree(1)
+    clients = [client_in(cluster) for _ in range(4)]
+    watchers = [start_watch(client, outage_us_max=60_000_000) for client in clients]
+    cluster.run(seconds=RELEASE_SECONDS)
+    cluster.crash(*VOTERS)
+    cluster.isolate(LEARNER)
+    cluster.run(seconds=53)
+    cluster.restart(*VOTERS)
+    await_next_change(cluster, watchers, 15)
 
 
 def test_a_watch_leaves_a_learner_that_hangs_during_an_outage():
@@ -206,10 +254,9 @@ def test_an_outage_counts_toward_the_limit_of_a_watch_until_a_proof_arrives(is_e
     assert patient.error is None
 
 
-def test_watchers_return_to_their_learners_after_a_rolling_restart_without_dialing_a_voter():
+def test_watchers_spread_evenly_after_a_rolling_restart_without_dialing_a_voter():
     cluster = tree(2, 2)
-    clients, watchers = fleet(cluster, 16)
-    before = connections(cluster, *clients)
+    clients, watchers = fleet(cluster, 40)
     for learner in cluster.learners():
         cluster.run(seconds=5)
         cluster.crash(learner)
@@ -217,7 +264,9 @@ def test_watchers_return_to_their_learners_after_a_rolling_restart_without_diali
         cluster.restart(learner)
     dials = [dials_of(client) for client in clients]
     cluster.run(seconds=60)
-    assert connections(cluster, *clients) == before
+    after = connections(cluster, *clients)
+    assert after.total() == len(clients)
+    assert all(3 <= after[learner] <= 18 for learner in cluster.learners()), after
     assert not any(each[voter] for each in dials for voter in VOTERS)
     await_next_change(cluster, watchers, 1)
 
@@ -292,7 +341,7 @@ def test_a_later_listing_of_a_stale_follow_is_current():
     assert take(cluster, watcher, 2) == [(b"w/a", b"1"), (b"w/a", None)]
 
 
-@pytest.mark.parametrize(("learners", "seconds_max"), [(3, 6.5), (7, 55)])
+@pytest.mark.parametrize(("learners", "seconds_max"), [(3, 6.5), (7, 6.5)])
 def test_watches_behind_a_firewall_find_the_last_learner_of_a_tier(learners, seconds_max):
     cluster = tree(learners)
     clients = [client_in(cluster, seeds=cluster.learners()) for _ in range(8)]
@@ -327,41 +376,93 @@ def fleet_at_learners(cluster, size, voter_seeds=(), is_firewalled=False):
     return clients, watchers
 
 
-@pytest.mark.parametrize(("voter_seeds", "tries_max"), [((1,), BRIEF_TRIES_MAX), ((), FIREWALLED_TRIES_MAX)])
-def test_the_first_search_of_an_outage_polls_few_of_many_learners(voter_seeds, tries_max):
-    cluster = tree(7, shards=1)
-    fleet_at_learners(cluster, 1, voter_seeds, is_firewalled=not voter_seeds)
-    polls = [requests_to(cluster, node, ChangesRequest) for node in cluster.learners()]
+def test_a_search_asks_a_replica_without_proofs_about_a_limited_number_of_shards():
+    cluster = tree(2, shards=CHECKS_MAX + 4)
+    (client,), (watcher,) = fleet_at_learners(cluster, 1, is_firewalled=True)
+    (own,) = connections(cluster, client)
+    (other,) = set(cluster.learners()) - {own}
+    cluster.isolate(own)
+    cut_us = client.clock.now_us()
+    cluster.run_until(lambda: watcher.as_of_us > cut_us, seconds_max=7)
+    checks = requests_to(cluster, own, ScanRequest)
+    cluster.isolate(other)
+    cluster.run(seconds=7)
+    assert len(checks) == CHECKS_MAX
+
+
+def test_a_watch_does_not_return_to_a_learner_that_is_still_cut_off():
+    cluster = tree(2)
+    (client,), watchers = fleet_at_learners(cluster, 1)
+    (own,) = connections(cluster, client)
+    cluster.isolate(own)
+    await_next_change(cluster, watchers, 6)
+    polls = requests_to(cluster, own, ChangesRequest)
+    cluster.run(seconds=50)
+    assert not polls
+    cluster.heal()
+    cluster.run_until(lambda: polls, seconds_max=45)
+
+
+def test_without_any_proof_a_watch_gets_the_changes_of_a_learner_that_is_ahead():
+    cluster = tree(2)
+    (client,), (watcher,) = fleet_at_learners(cluster, 1)
+    before = connections(cluster, client)
+    cluster.isolate(*before)
+    cluster.run(seconds=0.1)
+    cluster.write(b"w/a", b"2")
+    cluster.run(seconds=0.1)
+    cluster.crash(*VOTERS)
+    cluster.run_until(lambda: watcher.backlog, seconds_max=15)
+    cluster.run_until(lambda: connections(cluster, client) == before, seconds_max=20)
+
+
+def test_a_router_reports_a_long_outage_and_its_end_once():
+    cluster = tree(2, shards=2)
+    (client,), (watcher,) = fleet(cluster, 1)
+    replica, reports = open_replica(cluster, client), []
+    client.core.watches.report_outages(lambda *report: reports.append(report))
+    for seconds, expected in (5, []), (30, [True, False]):
+        cluster.crash(*VOTERS)
+        cluster.run(seconds=seconds)
+        cluster.restart(*VOTERS)
+        cluster.run(seconds=8)
+        assert [has_begun for has_begun, _ in reports] == expected
+    assert "again" in reports[1][1]
     cluster.crash(*VOTERS)
     cluster.run(seconds=15)
-    assert sum(map(bool, polls)) == tries_max
+    watcher.close()
+    replica.close()
+    client.pump()
+    dials = dials_of(client)
+    cluster.run(seconds=30)
+    assert (len(reports), "have ended" in reports[-1][1]) == (4, True)
+    assert not any(dials[node] for node in cluster.learners())
+
+
+@pytest.mark.parametrize("tiers", [(12,), (3, 9)])
+def test_a_watch_starts_behind_a_firewall_although_most_learners_are_cut_off(tiers):
+    cluster = tree(*tiers)
+    for learner in cluster.learners()[1:]:
+        cluster.isolate(learner)
+    clients = [client_in(cluster, seeds=cluster.learners()) for _ in range(8)]
+    cluster.world.cut(both_ways([client.node for client in clients], VOTERS))
+    watchers = [start_watch(client, follows=True) for client in clients]
+    cluster.run_until(lambda: all(watcher.backlog for watcher in watchers))
 
 
 @pytest.mark.parametrize(("parts", "survivors"), [(0, ()), (2, ()), (0, (1,))])
-def test_routers_that_are_given_only_learners_dial_none_during_an_outage(parts, survivors):
+def test_routers_that_are_given_only_learners_dial_them_rarely_during_an_outage(parts, survivors):
     cluster = tree(2, 1, shards=2, parts=parts)
     clients, watchers = fleet_at_learners(cluster, 4)
     cluster.crash(*VOTERS.difference(survivors))
     cluster.run(seconds=20)
     dials = [dials_of(client) for client in clients]
     cluster.run(seconds=45)
-    assert sum(each[node] for each in dials for node in cluster.learners()) == 0
+    assert max(each[node] for each in dials for node in cluster.learners()) <= 3
     cluster.restart(*VOTERS.difference(survivors))
     await_next_change(cluster, watchers, 3)
     cluster.run(seconds=10)
     assert not any(link.is_guest for node in cluster.learners() for link in parent_links(cluster, node))
-
-
-def test_a_watching_router_dials_each_dead_voter_once_per_check():
-    cluster = tree(2, shards=2)
-    (client,), watchers = fleet_at_learners(cluster, 1)
-    cluster.crash(*VOTERS)
-    cluster.run(seconds=15)
-    dials = dials_of(client)
-    cluster.run(seconds=30)
-    assert all(4 <= dials[voter] <= 12 for voter in VOTERS), dials
-    cluster.restart(*VOTERS)
-    await_next_change(cluster, watchers, 3)
 
 
 @pytest.mark.replaces_code

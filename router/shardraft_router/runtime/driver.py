@@ -198,6 +198,7 @@ class Driver(ABC):
         )
         self._choice = ClusterChoice(core, self._warn_of_restore, settings.timeout_seconds)
         core.on_stranded = self._choice.warn_of_stranded
+        core.watches.report_outages(self._log_watch_outage)
         self._waiting = waiting
         self._endpoints = settings.endpoints
         self._stale_reads_in_flight = 0
@@ -739,6 +740,10 @@ class Driver(ABC):
             self._forget_former_members()
             self._unreachable_since_us[endpoint] = now_us()
             self.log(logging.WARNING, "%s is unreachable, retrying: %s", endpoint, reason)
+
+    def _log_watch_outage(self, has_begun: bool, message: str) -> None:
+        if self.logs_outages and not self.is_closing:
+            self.log(logging.WARNING if has_begun else logging.INFO, "%s", message)
 
     def _forget_former_members(self) -> None:
         """Drop the outages of endpoints that have left the cluster, because no reconnection will end them."""

@@ -10,6 +10,7 @@ This package never opens a connection. It only computes the endpoints that the d
 - ``targets``: the replica for the reads of one lane, and the next one after a refusal.
 - ``ranking``: ordering replicas by distance, and deciding when to probe which.
 - ``discovery``: finding a near replica with few probes.
+- ``proof_search``: finding a replica with a freshness proof, for watches that have lost theirs.
 - ``covers``: a few voters that together hold all shards, for watches.
 - ``lag``: the learners whose answers show that they lag.
 - ``probes``: brief connections that measure a distance.

@@ -10,6 +10,8 @@ from shardraft_router.core.routing.links import Link, Links
 
 UNSAMPLED_MAX: Final = 100
 """A learner of a large tree counts as departed once this many samples in a row have omitted it."""
+DIRECTORY_LAG_US_MAX: Final = 5_000_000
+"""A directory may lack a new learner for this long. Older reports must not bring back the learners that it omits."""
 
 
 class KnownDirectory:
@@ -21,6 +23,8 @@ class KnownDirectory:
         """None beside hosts of an earlier version. The router must then ask every voter for its learners."""
         self.is_refreshed = False
         """Whether a connected process offers a directory, so that the refreshes of the shard map update it."""
+        self.confirmed_us = 0
+        """When a directory that is not outdated last arrived."""
         self.by_host: dict[HostId, Link] = {}
         self._listed_in: dict[HostId, int] = {}
         """For each learner, the number of the last directory that listed it."""
@@ -35,6 +39,8 @@ class KnownDirectory:
                 return False
             self.latest, self.by_host, self._listed_in, self._links.has_directory = None, {}, {}, False
             return True
+        if not received.is_outdated:
+            self.confirmed_us = max(self.confirmed_us, sender.probed_us)
         if received is latest or received == latest or (received.is_outdated and latest is not None):
             return False
         self.latest, self._number, self._links.has_directory = received, self._number + 1, True

@@ -8,7 +8,7 @@ from __future__ import annotations
 from shardraft.requests import LearnerAddress
 from shardraft.shards.parts import part_endpoints, part_ids
 from shardraft.types import NO_HOST, HostId, is_url
-from shardraft_router.core.routing.directory import KnownDirectory
+from shardraft_router.core.routing.directory import DIRECTORY_LAG_US_MAX, KnownDirectory
 from shardraft_router.core.routing.links import Link, Links
 
 
@@ -94,9 +94,10 @@ class LearnerReports:
             return {address.host: self._links.at(address.endpoint) for address in self.known()}
         by_host = dict(self.directory.by_host)
         for reporter, learners in self._reports.values():
+            is_superseded = reporter.probed_us + DIRECTORY_LAG_US_MAX < self.directory.confirmed_us
             for address in learners if reporter.up else ():
                 # Beside a sample, a reporter's own learners would be known to more routers than the others.
-                if address.parent == NO_HOST or not latest.is_sample:
+                if address.parent == NO_HOST or not (latest.is_sample or is_superseded):
                     by_host.setdefault(address.host, self._links.at(address.endpoint))
         return by_host
 

@@ -338,12 +338,6 @@ class Links:
             self._schedule_release(now_us)
             self.reactivate(link.endpoint)
 
-    def dial_once(self, link: Link, now_us: int) -> None:
-        """Like ``use`` for a watch, but a failed attempt is not repeated unless a call needs the link."""
-        if link not in self._used:
-            self.use(link, now_us, True)
-            link.used_us = now_us - FAILED_UNUSED_US_MAX
-
     def stop_using(self, link: Link, now_us: int) -> None:
         """Undo ``use`` at once."""
         self._release(link, True, False, now_us)

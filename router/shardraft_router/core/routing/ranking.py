@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from shardraft.requests import LearnerAddress
+from shardraft.shards.directory import DIRECTORY_ENTRIES_MAX
 from shardraft.shards.parts import learner_id
 from shardraft.types import NEVER_US
 from shardraft_router.core.exchange import Exchange
@@ -31,12 +32,6 @@ A new connection costs a voter as much as many reads, especially with TLS, and a
 """
 LOST_LEARNER_US_MAX: Final = 600_000_000
 """For this long after losing its nearest learners, a router without a directory asks all voters, with a backoff."""
-UNREPORTED_US_MAX: Final = 3_600_000_000
-UNREPORTED_LEARNERS_MAX: Final = 32
-"""A router with watches keeps this many learners in its order for this long after their last report.
-
-A learner that restarts is missing from the reports for a while. Its watchers must find it again without asking a voter.
-"""
 FIRST_PROBES_MAX: Final = 32
 """The most unmeasured learners that are probed in one burst. The allowance grows by ``LEARNERS_MIN`` per second."""
 PROBE_BACK_OFF_US_MAX: Final = 300_000_000
@@ -87,8 +82,10 @@ class Ranking:
         self.has_watches = False
         self.reads = 0
         """The reads that replicas other than the preferred one have answered in this refresh period."""
-        self._order: list[Link] = []
+        self.order: list[Link] = []
         """All replicas in a random order, which ``groups`` preserves, so that routers make different choices."""
+        self.omitted: dict[Link, int] = {}
+        """The learners that have just left ``order``, and when. The list that omits them may be of a cut-off branch."""
         self._nearest_learners: list[Link] = []
         self._surveyed: dict[Link, None] = {}
         """The links that the survey has probed. They stay connected until it ends, since reads may need them."""
@@ -114,10 +111,6 @@ class Ranking:
         """The end of the last refresh period with reads, or the beginning of the survey."""
         self._standby_learners: list[Link] = []
         """Those of ``_nearest_learners`` that stay connected while they are unused."""
-        self.released: set[Link] = set()
-        """The exceptions among ``_standby_learners``: watches have left them for another learner."""
-        self._unreported: dict[Link, int] = {}
-        """The learners in ``_order`` that nobody reports any more, each with the time when that began."""
 
     @property
     def mostly_watches(self) -> bool:
@@ -131,8 +124,7 @@ class Ranking:
 
     def wanted(self) -> list[Link]:
         """Return the links to stay connected to, apart from those that reads have used recently."""
-        standby = [link for link in self._standby_learners if link not in self.released]
-        return [*standby, *self.probes.running, *self._surveyed]
+        return [*self._standby_learners, *self.probes.running, *self._surveyed]
 
     def report(self, reporter: Link, learners: tuple[LearnerAddress, ...], parts: int) -> None:
         has_departures = self._directory.update(reporter)
@@ -141,7 +133,7 @@ class Ranking:
             self._shards = len(reporter.map_reply.shard_map.shards)
         self.reports.add_parts(reporter, parts)
         if has_departures:
-            self.reports.forget_departed([*self._order, *self.wanted()])
+            self.reports.forget_departed([*self.order, *self.omitted, *self.wanted()])
             # A restarted learner reports no children at first. Its returning watchers must not all dial the voters.
             if self.is_surveyed and not (self._directory.is_refreshed or (self.has_watches and reporter.tier)):
                 self._wants_all_reports = True  # The learner that has left may be below another voter now.
@@ -182,7 +174,7 @@ class Ranking:
         for seed in self._links.slow_seeds():
             if seed.host:
                 seed.futile_probes, seed.probed_us = 1, now_us  # The first reads must not wait for it a second time.
-        order, seeds = self._order, self._links.seeds
+        order, seeds = self.order, self._links.seeds
         usable = [link for link in order if not link.reason and (link.up or not link.futile_probes)]
         best = [link for link in usable if link.tier] or usable
         connected = [link for link in best if link.up and link in seeds]
@@ -222,6 +214,8 @@ class Ranking:
             self._first_probes = min(self._first_probes + LEARNERS_MIN, FIRST_PROBES_MAX)
             if self.is_surveyed and (self.reads or not uses_preferred):
                 self._probe_again(now_us)
+        if self.is_surveyed and self._awaits_learners:
+            self._exchange.wake_at(self._refresh_us)
         if self._survey_began_us >= 0:
             self._probe_unmeasured(now_us)
         if is_surveying:
@@ -231,7 +225,7 @@ class Ranking:
 
     def _review_latencies(self) -> None:
         # Judge load at the very nearest replicas. One that was admitted because of load must not keep itself admitted.
-        measured = [link for link in self._order if not link.reason and link.distance.us < UNMEASURED_US]
+        measured = [link for link in self.order if not link.reason and link.distance.us < UNMEASURED_US]
         limit_us = near_limit_us(_nearest_of(measured))
         delays_us = [_delay_us(link) for link in measured if link.distance.us <= limit_us]
         self._load_us = min(sum(delays_us) // max(1, len(delays_us)), QUEUEING_US_MAX)
@@ -245,12 +239,19 @@ class Ranking:
         reported = self.reports.reported()
         replicas = dict.fromkeys([*self.reports.links(reported), *self._links.voter_links()])
         if self.has_watches:
-            self._keep_unreported(replicas, now_us)
-        order = self._order = [link for link in self._order if link in replicas or link in self._unreported]
+            # A learner that changes its parent is missing from the directory for a moment. Its watchers must stay.
+            hosts = {link.host for link in replicas}
+            replicas.update({link: None for link in self.order if link.tier and link.up and link.host not in hosts})
+            for link in self.order:
+                if link.tier and link not in replicas and len(self.omitted) < DIRECTORY_ENTRIES_MAX:
+                    self.omitted[link] = now_us
+        order = self.order = [link for link in self.order if link in replicas]
         ordered = set(order)
         for link in replicas:
             if link not in ordered:
                 order.insert(self._random_position(link), link)
+                if link.reason:
+                    link.futile_probes = 0  # A learner that is listed again has probably restarted.
         seeds = self._links.seeds
         named = [seeds[0].endpoint, *seeds[0].part_endpoints] if len(seeds) == 1 else []  # The program's own choice.
         for link in order:
@@ -267,7 +268,6 @@ class Ranking:
         if standby != self._standby_learners:
             self._links.changed = True
         self._nearest_learners, self._standby_learners = nearest, standby
-        self.released.intersection_update(standby)
         is_forgotten = now_us > self._learner_seen_us + LOST_LEARNER_US_MAX
         if is_forgotten or not self._has_lost_learners():
             self._learner_distance_us, self._learner_seen_us, self._lost_search_us = _nearest_of(nearest), now_us, 0
@@ -280,7 +280,7 @@ class Ranking:
 
     def _random_position(self, new: Link) -> int:
         """Return a position in the order. The parts of a learner count once, or new learners would rarely be first."""
-        order, random = self._order, self._exchange.random
+        order, random = self.order, self._exchange.random
         if not new.parts:
             return random.randrange(len(order) + 1)
         firsts = [position for position, link in enumerate(order) if link.host == learner_id(link.host, link.parts)]
@@ -297,17 +297,13 @@ class Ranking:
             groups += [[link for link in near if link.tier], [link for link in near if not link.tier]]
         return groups
 
-    def _keep_unreported(self, reported: dict[Link, None], now_us: int) -> None:
-        hosts = {link.host for link in reported}  # A learner that is reported at another address has moved.
-        former, self._unreported = self._unreported, {}
-        for link in self._order:
-            if link.tier and link.host not in hosts and len(self._unreported) < UNREPORTED_LEARNERS_MAX:
-                since_us = former.get(link, now_us)
-                if now_us < since_us + UNREPORTED_US_MAX:
-                    self._unreported[link] = since_us
-
     def _has_lost_learners(self) -> bool:
         return _nearest_of(self._nearest_learners) > near_limit_us(self._learner_distance_us)
+
+    @property
+    def _awaits_learners(self) -> bool:
+        """Whether watches use a voter or a distant learner until the directory lists a near learner again."""
+        return self.has_watches and self._has_lost_learners()
 
     def _has_near_learner(self) -> bool:
         return any(link.least_distance_us <= NEAR_US for link in self._nearest_learners)
@@ -342,16 +338,16 @@ class Ranking:
         if self._links.has_directory:
             is_orphan = self.mostly_watches and self._has_lost_learners()
             is_found, lag_us = self._has_near_learner(), self._maps.lag_us(now_us)
-            factor, voters = self._discovery.widening(self._order, is_found, is_orphan, lag_us, now_us)
+            factor, voters = self._discovery.widening(self.order, is_found, is_orphan, lag_us, now_us)
             self._exchange.wake_at(self._discovery.next_step_us)
             places = factor * (1 if self.needs_one_replica else self.width)
         else:
             self._discovery.next_step_us = NEVER_US
             is_widened = not self._has_near_learner() and self._has_survey_widened(now_us)
-            places, voters = len(self._order) if is_widened else self.width, len(self._order)
-        places = len(self._order) if self._wants_all_learners else places
-        untried_voters = [link for link in self._order if link.is_untried and not (link.tier or link.reason)]
-        for link in untried_voters[:voters] + learners_to_probe(self._order, places, near_limit_us(self._nearest_us)):
+            places, voters = len(self.order) if is_widened else self.width, len(self.order)
+        places = len(self.order) if self._wants_all_learners else places
+        untried_voters = [link for link in self.order if link.is_untried and not (link.tier or link.reason)]
+        for link in untried_voters[:voters] + learners_to_probe(self.order, places, near_limit_us(self._nearest_us)):
             if self._first_probes and link not in self.probes.running:
                 self._first_probes -= 1
                 self.probes.start(link, now_us)
@@ -360,7 +356,7 @@ class Ranking:
         """Probe the most overdue of the replicas that are distant or have failed, since that may have changed."""
         limit_us, skips_voters = near_limit_us(self._nearest_us), self._has_near_learner()
         chosen, earliest_us = None, now_us
-        for link in self._order:
+        for link in self.order:
             is_near = link.distance.us <= limit_us
             is_settled = bool(self._nearest_learners) and not link.reason and link.futile_probes >= SETTLED_PROBES
             if link in self.probes.running or (not link.tier and (skips_voters or is_settled)):
@@ -383,10 +379,10 @@ class Ranking:
         """End a refresh period: measure the connected replicas again, and look for new learners."""
         periods = 1 + (now_us - self._refresh_us) / self._period_us
         self._refresh_us = now_us + self._period_us
-        by_age = sorted(self._order, key=lambda link: link.probed_us)
+        by_age = sorted(self.order, key=lambda link: link.probed_us)
         for link in by_age:
             # A router without reads relies on the rarer refreshes of the shard map, which also report learners.
-            if link.up and not link.maps_in_flight and self.reads:
+            if link.up and not link.maps_in_flight and (self.reads or self._awaits_learners):
                 self._maps.request_map(link, now_us)
         if (self.reads or not uses_preferred) and not self._directory.is_refreshed:
             self._search_for_lost_learners(now_us)
@@ -419,8 +415,8 @@ class Ranking:
     def _move_to_end(self, learners: list[Link]) -> None:
         """Move the first of ``learners``, with all its parts, to the end of the order."""
         for link in _first_learners(learners, 1):
-            self._order.remove(link)
-            self._order.append(link)
+            self.order.remove(link)
+            self.order.append(link)
 
 
 def _group_parts(order: list[Link]) -> None:

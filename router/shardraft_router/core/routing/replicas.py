@@ -10,13 +10,14 @@ from typing import Final
 
 from shardraft.shards.parts import founding_shard, holds_founding, learner_id, part_index
 from shardraft.shards.shard_map import ShardMap
-from shardraft.types import NEVER_US, NO_HOST, HostId, Index, ShardId
+from shardraft.types import NEVER_US, NO_HOST, HostId, Index, ShardId, is_url
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.limits import RouterLimits
 from shardraft_router.core.routing.covers import cover_first
 from shardraft_router.core.routing.lag import CURRENT_AGE_US_MAX, ShardLags
 from shardraft_router.core.routing.links import Link, Links, LinkState
 from shardraft_router.core.routing.maps import MapSource
+from shardraft_router.core.routing.proof_search import ProofSearch
 from shardraft_router.core.routing.ranking import Ranking
 from shardraft_router.core.routing.round_trips import NEAR_US, UNMEASURED_US
 
@@ -60,10 +61,6 @@ class Search:
         self.may_fall_back = True
         self.is_patient = False
         """Whether ``WATCH_CONNECT_WAIT_US`` applies, because the watch has started and leaves a replica."""
-        self.is_periodic = False
-        """Whether the search is repeated every few seconds, so that it dials each failed voter only once."""
-        self.tries_max = 0
-        """If set, this limit on the tries among equally near learners replaces ``TRIES_PER_TIER``."""
         self.is_waiting = False
         """Whether the last choice found no link only because a connection or a probe is in progress."""
 
@@ -87,6 +84,7 @@ class Replicas:
         self._covers: list[tuple[list[Link], list[Link]]] = []
         """A cache of ``cover_first`` for ``_shard_map``: groups of voters, each with the order for watches."""
         self.ranking = Ranking(links, maps, exchange)
+        self.proof_search = ProofSearch(links, exchange, self._all_candidates)
         self.needed = False
         """Whether the router has made a read that does not need the leader. Until then it connects to no learner."""
         self.preferred: Link | None = None
@@ -112,32 +110,38 @@ class Replicas:
             self._links.reactivate(endpoint)
 
     def wanted(self) -> list[Link]:
-        preferred = self.preferred
+        preferred, wanted = self.preferred, [*self.ranking.wanted(), *self.proof_search.visits]
         if preferred is None:
-            return self.ranking.wanted()
-        return [*self.ranking.wanted(), preferred, *[self._links.at(each) for each in preferred.part_endpoints]]
+            return wanted
+        return [*wanted, preferred, *[self._links.at(each) for each in preferred.part_endpoints]]
 
-    def release(self, learner: Link, now_us: int) -> None:
-        """Disconnect from a learner that watches have left, unless reads need it."""
-        if self.ranking.mostly_watches:
-            self.ranking.released.add(learner)
-            self._links.stop_using(learner, now_us)
+    def use_for_watch(self, link: Link, now_us: int) -> None:
+        self._links.use(link, now_us, True)
 
-    def restore_standby(self) -> None:
-        """Connect to the first learner again after ``release``, because watches keep trying to return to it."""
-        if self.ranking.released:
-            self.ranking.released.clear()
-            self._links.changed = True
+    def release(self, link: Link, now_us: int) -> None:
+        """Disconnect from a replica that a watch will not use, unless other requests need it."""
+        if self.ranking.mostly_watches and not link.pending:
+            self._links.stop_using(link, now_us)
 
-    def voters_of(self, search: Search) -> list[Link]:
-        return [link for link in self._links.voter_links() if self._may_hold(link, search)]
+    def holders_of(self, shard: ShardId) -> list[HostId]:
+        found = None if self._shard_map is None else self._shard_map.shard_by_id(shard)
+        return [] if found is None else [member.host for member in found.membership.members]
 
-    def expects_voters(self) -> bool:
-        """Returns whether the router has reached a voter, or was given one. Otherwise a firewall may hide them."""
-        return any(link.map_reply is not None or link in self._links.seeds for link in self._links.voter_links())
-
-    def failed_endpoints(self) -> set[str]:
-        return {link.endpoint for link in self._links.by_endpoint.values() if link.reason}
+    def _all_candidates(self, shard: ShardId) -> list[Link]:
+        """Return every replica that may serve ``shard``: the ranked ones, and then those that have failed."""
+        ranked = [link for group in self.ranking.groups for link in group]
+        reached = {link.host for link in ranked if link.map_reply is not None}
+        # A seed may be the only address at which this router can reach its host.
+        seeds = [seed for seed in self._links.seeds if seed.host not in reached and not is_url(seed.endpoint)]
+        preferred = self._preferred_holder(shard)
+        first = [] if preferred is None else [preferred]
+        links = dict.fromkeys([*first, *ranked, *self.ranking.order, *seeds, *self.ranking.omitted])
+        search = Search(shard)
+        search.holders = self.holders_of(shard)
+        found = [link for link in links if not link.host or self._may_hold(link, search)]
+        # The shard may have moved since this map. Any other voter would send a newer one.
+        others = [link for link in links if link not in found and not link.tier]
+        return found + others
 
     def _is_preferred(self, link: Link) -> bool:
         """Returns whether ``link`` is the preferred replica. A preference for a part applies to its whole learner."""
@@ -147,6 +151,7 @@ class Replicas:
     def follow_map(self, shard_map: ShardMap) -> None:
         if shard_map is not self._shard_map:
             self._shard_map, self._founding, self._covers = shard_map, {}, []
+            self.proof_search.shard_map = shard_map
 
     def _founding_of(self, shard: ShardId) -> ShardId:
         if shard not in self._founding:
@@ -169,11 +174,19 @@ class Replicas:
         return self._links.at(link.part_endpoints[part_index(self._founding_of(shard), len(link.part_endpoints))])
 
     def update(self, now_us: int) -> None:
+        has_news = self.ranking.is_outdated  # Each new or failed connection sets this.
         if now_us >= self._survey_due_us:
             self.ranking.begin_survey(now_us)
         else:
             self._exchange.wake_at(self._survey_due_us)
         self.ranking.update(now_us, self.preferred is not None and self.preferred.up)
+        if self.ranking.omitted:
+            trusted_us = self.proof_search.trusted_until_us(now_us)
+            self.ranking.omitted = {link: at_us for link, at_us in self.ranking.omitted.items() if at_us > trusted_us}
+        if now_us >= self.proof_search.due_us or (has_news and self.proof_search.visits):
+            self.proof_search.advance(now_us)
+        elif self.proof_search.needs:
+            self._exchange.wake_at(self.proof_search.due_us)
         if self._lags and now_us >= self._lags_review_us:
             self._forget_departed_lags(now_us)
 
@@ -327,11 +340,7 @@ class Replicas:
             tiers = [
                 link.tier for link in group if link.tier and link.endpoint in tried and self._may_hold(link, search)
             ]
-            if 0 < search.tries_max <= len(tiers):
-                return []
-            group = [link for link in group if link.endpoint not in tried]
-            if not search.tries_max:
-                group = [link for link in group if tiers.count(link.tier) < TRIES_PER_TIER]
+            group = [link for link in group if link.endpoint not in tried and tiers.count(link.tier) < TRIES_PER_TIER]
         if avoids and not search.is_watch:
             group = [link for link in group if not link.has_departed]
         lags = self._lags.get(search.shard) if self._lags and avoids else None
@@ -372,12 +381,10 @@ class Replicas:
         if not search.may_fall_back:
             return None
         voters = self._links.voter_links()
-        holders = self.voters_of(search)
+        holders = [link for link in voters if self._may_hold(link, search)]
         has_holder = any(link.up for link in holders)
         for link in holders if has_holder else voters:
-            if link.reason and search.is_periodic:
-                self._links.dial_once(link, now_us)
-            elif link.reason or not (search.is_watch and link.endpoint in search.tried):
+            if link.reason or not (search.is_watch and link.endpoint in search.tried):
                 self._links.use(link, now_us, search.is_watch)
         others = [] if has_holder else [*voters, *self._links.seeds]
         preferred = self._preferred_holder(search.shard)

@@ -148,7 +148,7 @@ class Poller:
         self._joining: dict[Watcher, None] = {}
         self._expiring: dict[PollAttempt, Link] = {}
         """The standing polls that the next flush extends."""
-        self._sources = ChangeSources(replicas, exchange, hold_us)
+        self._sources = ChangeSources(replicas, exchange, hold_us, PROOF_PERIODS * hold_us)
         self._ended: dict[str, list[int]] = {}
         """For each endpoint, the subscriptions of dissolved cohorts, which the next poll to it cancels."""
         self._holds = 0
@@ -178,6 +178,8 @@ class Poller:
             self._needs_review = True
             if not cohort.size:
                 self._dissolve(cohort)
+        if not self._cohorts:
+            self._sources.stop_searching()  # No further flush may follow.
 
     def _form(self, watchers: Sequence[Watcher]) -> None:
         shard_map = self._sources.shard_map
@@ -217,7 +219,7 @@ class Poller:
     def _follow_map(self, shard_map: ShardMap) -> None:
         former, self._sources.shard_map, self._needs_review = self._sources.shard_map, shard_map, True
         if former is not None and [s.key_range for s in former.shards] != [s.key_range for s in shard_map.shards]:
-            self._sources.by_shard.clear()  # Replicas that refused the old ranges may accept the new ones.
+            self._sources.keep_only([])  # Replicas that refused the old ranges may accept the new ones.
             for cohort in list(self._cohorts):
                 self._form(self._dissolve(cohort))
 
@@ -227,6 +229,8 @@ class Poller:
         if shard_map is not self._sources.shard_map:
             self._follow_map(shard_map)
         self._follow_ranking()
+        if self._sources.has_finds:
+            self._follow_finds(now_us)
         if self._expiring:
             self._extend_expiring()
         if now_us >= self._review_us and (self._needs_review or self._unsent):
@@ -240,8 +244,6 @@ class Poller:
         if self._unsent:
             for cohort in list(self._unsent):
                 self._poll(cohort, now_us)
-        if self._sources.left:
-            self._sources.release_left(now_us)
         if self._joining:
             self._exchange.wake_at(now_us)
         elif self._needs_review or self._unsent:
@@ -254,6 +256,13 @@ class Poller:
         if groups is not self._groups or preferred is not self._preferred:
             self._needs_review |= groups != self._groups or preferred is not self._preferred
             self._groups, self._preferred = groups, preferred
+
+    def _follow_finds(self, now_us: int) -> None:
+        """End the polls that await a proof at a replica that was left. Their next report may be a period away."""
+        for link in self._sources.take_finds(now_us):
+            for attempt in link.pending.values():
+                if isinstance(attempt, PollAttempt) and attempt.poller is self and attempt.awaits_proof:
+                    self._end_standing(attempt, link)
 
     def _extend_expiring(self) -> None:
         """Keep standing polls open. Unlike a new poll, this costs nothing for each shard."""
@@ -303,7 +312,7 @@ class Poller:
         stands = not is_to_be_merged and self._may_stand(link, now_us)
         stands = stands and all(cursor.answered_by == link.endpoint for cursor in cursors)
         is_current = all(cursor.is_current for cursor in cursors)
-        awaits_proof = stands and not is_current and all(self._is_resting(cursor) for cursor in cursors)
+        awaits_proof = stands and not is_current and all(self._is_unproved(cursor) for cursor in cursors)
         for cursor in cursors:
             cursor.request_id, cursor.is_standing = request_id, stands and is_current
         self._needs_review |= not (stands and is_current)
@@ -340,8 +349,8 @@ class Poller:
         limits = self._exchange.limits
         return max(self._hold_us, self._period_us - 1000 * min(limits.silence_ms_max, limits.unanswered_ms_max) // 8)
 
-    def _is_resting(self, cursor: CohortCursor) -> bool:
-        return self._sources.of(cursor.shard).is_resting and not cursor.without_history
+    def _is_unproved(self, cursor: CohortCursor) -> bool:
+        return self._sources.of(cursor.shard).is_unproved and not cursor.without_history
 
     def _link_for(self, cursor: CohortCursor, now_us: int) -> Link | None:
         if not cursor.without_history:
@@ -381,7 +390,8 @@ class Poller:
             self._end_standing(attempt, link)
         else:
             for cursor in attempt.cursors:
-                self._sources.of(cursor.shard).is_cut_off_alone = progress.age_us == CUT_OFF_ALONE
+                source = self._sources.of(cursor.shard)
+                self._sources.reported_without_proof(source, progress.age_us == CUT_OFF_ALONE, now_us)
         attempt.reports_left -= 1
         if not attempt.reports_left:
             self._expiring[attempt] = link
@@ -490,8 +500,7 @@ class Poller:
     def _check_freshness(
         self, attempt: PollAttempt, cursor: CohortCursor, page: ShardChanges, link: Link, now_us: int
     ) -> None:
-        """Update the failover state from a page, and switch away from a replica that cannot prove that it is up to
-        date.
+        """Update the failover state from a page.
 
         A partitioned replica also reports no changes. Only a freshness proof distinguishes it from a healthy one.
         """
@@ -508,7 +517,7 @@ class Poller:
             self._sources.proved(source, link, now_us)
         elif now_us - source.trusted_us >= self._hold_us // 2:
             cursor.cause, cursor.is_current = f"{link.endpoint} cannot prove that it is up to date", False
-            self._sources.unproved(source, link, page.revision > cursor.after, now_us)
+            self._sources.unproved(source, link, cursor.after, page.revision, now_us)
 
     def _fail_over(self, cursor: CohortCursor, link: Link, cause: str, now_us: int) -> None:
         cursor.cause, cursor.is_current = cause, False
@@ -545,8 +554,8 @@ class Poller:
 
     def _review(self, now_us: int) -> None:
         self._holds += 1
-        shards = [cursor.shard for cohort in self._cohorts for cursor in cohort.cursors]
-        self._needs_review = self._sources.review(shards, now_us)
+        self._sources.keep_only([cursor.shard for cohort in self._cohorts for cursor in cohort.cursors])
+        self._needs_review = self._sources.review(now_us)
         if not self._holds % _MERGE_PERIODS:
             self._merge(COHORT_WATCHERS_MAX)
             # Rebuild cohorts that have lost members, or hosts would keep sending changes that only those members
@@ -556,14 +565,14 @@ class Poller:
         for cohort in list(self._cohorts):
             for cursor in cohort.cursors:
                 if not cursor.is_standing:
-                    self._check_outage(cohort, cursor)
+                    self._check_outage(cohort, cursor, now_us)
                     cursor.unproved_holds += 1
                     self._needs_review |= cursor.request_id != 0  # ``flush`` sees to the unsent cursors.
         sizes = sorted([cohort.size for cohort in self._cohorts])
         self._needs_review |= len(sizes) > 1 and sizes[0] + sizes[1] <= COHORT_WATCHERS_MAX
         self._needs_review |= any(cohort.size < cohort.first_size for cohort in self._cohorts)
 
-    def _check_outage(self, cohort: Cohort, cursor: CohortCursor) -> None:
+    def _check_outage(self, cohort: Cohort, cursor: CohortCursor, now_us: int) -> None:
         if cursor.unproved_holds < PROOF_PERIODS:
             return
         outage_us = cursor.unproved_holds * self._hold_us
@@ -573,4 +582,6 @@ class Poller:
         )
         for watcher in cohort.watchers():
             if outage_us >= watcher.outage_us_max and watcher.floor.lowest(cursor.key_range) < UNWATCHED:
+                if not (cursor.without_history or self._sources.has_tried_all(cursor.shard, now_us)):
+                    return
                 watcher.fail(Unavailable(message, shard=cursor.shard))

@@ -105,6 +105,10 @@ class Watches:
         self._tasks.spawn(self._begin(watcher, token, after, timeout_us, _CURRENT if policy is None else policy))
         return watcher
 
+    def report_outages(self, on_outage: Callable[[bool, str], None]) -> None:
+        """Set ``ProofSearch.on_outage``, which also covers the in-memory replicas."""
+        self._replicas.proof_search.on_outage = on_outage
+
     def join(self, watcher: Watcher) -> None:
         if not watcher.is_ended:
             self.poller.join(watcher)
