@@ -252,7 +252,8 @@ class Lease:
             fencing = int(fencing)  # A fencing number that has passed through JSON or numpy may have another type.
         fencing = int_of(fencing, "fencing")
         dispatcher, timeout_seconds = self._driver.dispatcher, self._timeout_seconds
-        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_for_slot(timeout_seconds)
+        deadline_us = dispatcher.begin_without_puts(timeout_seconds)  # This is the first step of a renewal.
+        deadline_us = deadline_us or await self._driver.wait_for_slot(timeout_seconds)
         call = self._driver.core.locks.queue(self._lock, deadline_us, fencing)
         await dispatcher.wait(call)
         if call.error is not None:

@@ -188,7 +188,8 @@ class Router:
         key = encode_key(key)
         warn_if_unconditional(if_revision, False, if_unchanged)
         condition = condition_of(key, if_revision, False, if_unchanged)
-        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_to_write(timeout_seconds)
+        deadline_us = dispatcher.begin_without_puts(timeout_seconds)
+        deadline_us = deadline_us or await self._driver.wait_to_write(timeout_seconds)
         call = self._core.write(DELETE, key, b"", condition, deadline_us)
         await dispatcher.wait(call)
         if call.error is not None:
@@ -212,7 +213,8 @@ class Router:
         key = encode_key(key)
         warn_if_unconditional(if_revision, False, if_unchanged)
         condition, ttl = condition_of(key, if_revision, False, if_unchanged), with_ttl(ttl_ms_of(ttl_seconds))
-        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_to_write(timeout_seconds)
+        deadline_us = dispatcher.begin_without_puts(timeout_seconds)
+        deadline_us = deadline_us or await self._driver.wait_to_write(timeout_seconds)
         call = self._core.write(KEEP, key, ttl, condition, deadline_us)
         await dispatcher.wait(call)
         if call.error is not None:
@@ -310,7 +312,10 @@ class Router:
         """
         operations = [operation_of(write) for write in iterator_of(writes, "writes")]
         dispatcher = self._dispatcher
-        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_to_write(timeout_seconds)
+        deadline_us = dispatcher.begin(timeout_seconds)
+        if not deadline_us and all(kind in (DELETE, KEEP) for kind, _, _, _ in operations):
+            deadline_us = dispatcher.begin_without_puts(timeout_seconds)
+        deadline_us = deadline_us or await self._driver.wait_to_write(timeout_seconds)
         await self._learn_limits([value for _, _, value, _ in operations], deadline_us)
         call = self._core.write_atomic(operations, deadline_us)
         await dispatcher.wait(call)

@@ -195,7 +195,8 @@ async def delete_prefix(
     if not prefix:
         raise InvalidArgument("an empty prefix would delete every key")
     with driver.compound_write():
-        deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds)
+        deadline_us = driver.dispatcher.begin_without_puts(timeout_seconds)
+        deadline_us = deadline_us or await driver.wait_for_slot(timeout_seconds)
         await driver.await_map(deadline_us)
         deletion = PrefixDeletion(driver.core, prefix)
         deletion.on_count = on_count
@@ -207,7 +208,8 @@ async def delete_many(driver: Driver, keys: Sequence[bytes], timeout_seconds: Du
     for key in keys:
         check_key(key, driver.limits)
     with driver.compound_write():
-        deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds)
+        deadline_us = driver.dispatcher.begin_without_puts(timeout_seconds)
+        deadline_us = deadline_us or await driver.wait_for_slot(timeout_seconds)
         deletion = Deletion(driver.core)
         return await _run_deletion(driver, deletion, deletion.delete(keys, deadline_us))
 

@@ -361,6 +361,10 @@ class RouterCore:
         assert self._lanes is not None
         return self._lanes.writes[self._lanes.shard_map.shard_of(routing_key).shard]
 
+    def lacks_space(self, now_us: int) -> bool:
+        """Return whether any shard has just refused this router's puts for lack of space."""
+        return now_us < self._exchange.lacks_space_until_us
+
     def space_refusal(self, key: bytes, now_us: int) -> ShardraftError | None:
         """Return the refusal that has paused the puts to the shard of the user key ``key``, if any."""
         shard_map = self.shard_map

@@ -124,6 +124,7 @@ class Exchange:
         "drops",
         "expiry_us",
         "frontier",
+        "lacks_space_until_us",
         "lanes_to_flush",
         "limits",
         "map_is_stale",
@@ -172,6 +173,8 @@ class Exchange:
         """The number of calls that were cancelled since the queues were last swept."""
         self.unknown_outcomes = 0
         """Grows whenever a call is cancelled or fails with an unknown outcome. Such a write may still be applied."""
+        self.lacks_space_until_us = 0
+        """Until when the latest refusal for space, in any shard, counts as current."""
         self.writes_retried = 0
         self.are_writes_paused = False
         """Whether the write lanes send nothing, because a write would open a new session in an ending router."""

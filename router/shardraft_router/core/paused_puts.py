@@ -22,15 +22,15 @@ class PausedPuts:
         self.batches: list[FrozenBatch] = []
         """The batches that must keep their sequence numbers, because they may have been applied."""
         self._cause: ShardraftError | None = None
-        self._cause_until_us = 0
+        self.cause_until_us = 0
 
     def begin(self, refusal: Overloaded, from_us: int) -> None:
         self.until_us = max(self.until_us, from_us + 1000 * refusal.retry_after_ms)
-        self._cause, self._cause_until_us = refusal, self.until_us + 1000 * refusal.retry_after_ms
+        self._cause, self.cause_until_us = refusal, self.until_us + 1000 * refusal.retry_after_ms
 
     def cause(self, now_us: int) -> ShardraftError | None:
         """Return the refusal that explains a timeout during the pause, or during the retry that follows it."""
-        return self._cause if now_us < self._cause_until_us else None
+        return self._cause if now_us < self.cause_until_us else None
 
     def take_from(self, queue: list[PendingWrite]) -> None:
         self.calls += [call for call in queue if needs_space(call)]

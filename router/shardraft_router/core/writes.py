@@ -550,6 +550,7 @@ class WriteLane:
     def _refused_for_space(self, batch: FrozenBatch, link: Link, error: Overloaded, now_us: int) -> None:
         """Pause the lane's puts, and retry the other calls of ``batch`` at once, because the shard may accept those."""
         self.paused.begin(error, now_us + self._exchange.back_off_us(1))
+        self._exchange.lacks_space_until_us = self.paused.cause_until_us
         needs = [needs_space(call) for call in batch.calls]
         if not any(needs):  # The shard takes no writes at all.
             self._target.refused(link, error, now_us)

@@ -124,6 +124,11 @@ class Dispatcher:
         deadline_us = self.deadline_us(timeout_seconds)
         return deadline_us if self.call_slots.free > 0 else 0
 
+    def begin_without_puts(self, timeout_seconds: Given) -> int:
+        """Like ``begin``, for a delete or a renewal. It waits for no slot while refused puts may hold them all."""
+        deadline_us = self.deadline_us(timeout_seconds)
+        return deadline_us if self.call_slots.free > 0 or self.core.lacks_space(now_us()) else 0
+
     def deadline_us(self, timeout_seconds: Given) -> int:
         """Return the deadline of a call that starts now.
 
