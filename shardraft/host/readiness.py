@@ -87,8 +87,11 @@ class ReadinessCheck:
             return Readiness(False, DISK_STALLED, f"a write to its disk has not finished after {seconds} s")
         if self._learner is not None and self._learner.upstream.value is Upstream.STRANDED:
             return Readiness(False, REFUSED, f"it {STRANDED}; {STRANDED_REMEDY}")
-        if self.refusals and self._is_isolated():
-            endpoint = min(self.refusals)
+        # Another cluster may have reused a sibling's address, which says nothing about this learner.
+        learner = self._learner
+        refusing = [each for each in self.refusals if learner is None or not learner.siblings.is_only_sibling(each)]
+        if refusing and self._is_isolated():
+            endpoint = min(refusing)
             return Readiness(False, REFUSED, f"it is rejected by {endpoint}: {self.refusals[endpoint]}")
         if self._learner is not None:
             if self.has_had_all_shards():

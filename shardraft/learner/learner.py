@@ -475,7 +475,10 @@ class Learner:
 
         ``hello.path`` includes the ancestors of all these parents, so that a loop through any of them is detected.
         """
-        fed = {link.connection: 0 for link in self._links.values() if link.hello is not None and not link.is_guest}
+        # A sibling that is full or stuck feeds nothing, and must not make this learner look current.
+        accepting = {each.parent.connection for each in self._shards.values() if each.parent and each.is_accepted}
+        usable = [link for link in self._links.values() if not link.is_sibling or link.connection in accepting]
+        fed = {link.connection: 0 for link in usable if link.hello is not None and not link.is_guest}
         for followed in self._shards.values():
             if followed.parent is not None and followed.parent.connection in fed:
                 fed[followed.parent.connection] += 1
@@ -495,12 +498,15 @@ class Learner:
         hellos = [link.hello for link in links if link.hello is not None]
         tier = self._sources.tier = 1 + max([hello.tier for hello in hellos])
         path = dict.fromkeys([host for hello in hellos for host in hello.path])
-        self._parents.ancestors = hellos[0].ancestors
+        self._sources.follows_sibling = any(link.is_sibling for link in links)
+        if not links[0].is_sibling:
+            self._parents.ancestors = hellos[0].ancestors
         ancestors = (links[0].endpoint, *hellos[0].ancestors) if links[0].endpoint else ()
         directories = [hello.directory for hello in hellos if hello.directory is not None]
         self._announce(tier, tuple(path), tuple(dict.fromkeys(ancestors)), directories[0] if directories else None)
         if self.parent != former:
-            self._sources.log_event(WHOLE_LINK, links[0], f"attached at tier {tier}")
+            reason = ", to a sibling learner, because no parent or voter can feed it" if links[0].is_sibling else ""
+            self._sources.log_event(WHOLE_LINK, links[0], f"attached at tier {tier}{reason}")
 
     def _announce(
         self, tier: int, path: tuple[HostId, ...], ancestors: tuple[str, ...], directory: Directory | None

@@ -158,6 +158,10 @@ class Parents:
             endpoints += group[first:] + group[:first]
         return endpoints
 
+    def is_candidate(self, endpoint: str) -> bool:
+        """Returns whether ``endpoint`` is a configured parent, or one that a parent has named."""
+        return endpoint in self.configured or endpoint in self.referred or endpoint in self.ancestors
+
     def add_siblings(self, endpoints: tuple[str, ...]) -> None:
         self.siblings = tuple(dict.fromkeys([*endpoints, *self.siblings]))[:SIBLINGS_MAX]
 
@@ -226,8 +230,8 @@ class Parents:
                 address.is_dialing, address.as_guest, address.dialed_us = True, guest, now_us
                 self.dials.append(endpoint)
             # Do not wait for an endpoint that has failed repeatedly. Otherwise the search would never get to the end of
-            # a long list of dead hosts.
-            is_hopeless = address.failures > 1 and not guest
+            # a long list of dead hosts. A guest has time, unless a sibling is waiting at the end of that list.
+            is_hopeless = address.failures > 1 and (not guest or bool(self.siblings))
             if now_us < address.dialed_us + timeout_us and not is_hopeless:
                 return Reach(None, address.dialed_us + timeout_us, True)
         return Reach(None, due_us)

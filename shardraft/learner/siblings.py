@@ -54,6 +54,11 @@ class Siblings:
         """Whether this learner is cut off, and either reaches no sibling or one that is not cut off."""
         return self._directory.is_outdated and self._alone_rounds >= ALONE_ROUNDS_MIN
 
+    def is_only_sibling(self, endpoint: str) -> bool:
+        """Returns whether this learner knows ``endpoint`` only from the directory, which is merely a hint."""
+        is_known = endpoint in self._departed_us or endpoint in self._listed()
+        return is_known and not self._parents.is_candidate(endpoint)
+
     def ask(self, directory: Directory | None, now_us: int) -> int:
         """Begin a round if some shard has no path to the voters, and a round is due. Returns when the next one is."""
         if directory is not None and directory is not self._directory:
@@ -103,5 +108,5 @@ class Siblings:
                 self._witness, self._is_unanswered, self._has_seen_path = endpoint, False, link.is_current
             if link.is_current:
                 self._parents.add_siblings((endpoint,))
-            elif link.is_guest and link.connection not in self._sources.needed_connections():
+            if link.is_guest and link.connection not in self._sources.needed_connections():
                 self._parents.release(link)

@@ -39,6 +39,8 @@ _LINGER_US: Final = 2_000_000
 
 That applies to a link that is only for proofs or snapshots, and to all links while a shard is searching for a source.
 """
+_RETURN_VOTERS_MAX: Final = 5
+"""The most voter hosts that a shard dials in one attempt to leave a sibling. Its own members come first."""
 SENDER_WAIT_US_MAX: Final = 10_000_000
 """The longest wait for the sender of a partial snapshot while another parent is reachable."""
 NEIGHBOR_MARGIN_US: Final = 30_000
@@ -197,6 +199,11 @@ class FollowedShard:
         return self.source if self.peer_snapshot is None else self.peer_snapshot.parent
 
     @property
+    def is_accepted(self) -> bool:
+        """False while ``parent`` has not answered the ``Attach``, or has answered that it lacks the shard."""
+        return self.peer_snapshot is not None or self.following not in (Following.ATTACHING, Following.UNKNOWN)
+
+    @property
     def is_replicating(self) -> bool:
         """Whether the shard is receiving entries from its parent, or waiting for the parent to catch up with it."""
         return self.peer_snapshot is None and self.following in (Following.STREAMING, Following.PARKED)
@@ -209,6 +216,8 @@ class Sources:
         self.shard_map = shard_map
         self.tier = 0
         """This learner's tier; 0 until it has had a parent."""
+        self.follows_sibling = False
+        """Whether a sibling was among the latest parents. The higher tier must then not delay a search."""
         self.shards: dict[ShardId, FollowedShard] = {}
         self.due_us = 0
         """The time at which ``arrange`` must run. Code that changes the state of a shard or link sets it to 0."""
@@ -253,7 +262,9 @@ class Sources:
 
     def _keep_reporting(self, followed: FollowedShard, now_us: int) -> None:
         """Stay connected during the backoff after a storage failure, because operators may reach only the parent."""
-        if followed.storage_failure and all(link.hello is None for link in self._parents.links.values()):
+        if followed.storage_failure and all(
+            link.hello is None or link.is_guest for link in self._parents.links.values()
+        ):
             self._reach(self._candidates(followed, self.tier == 1), set(), now_us, False)
 
     def is_undone(self, followed: FollowedShard) -> bool:
@@ -300,23 +311,29 @@ class Sources:
             if link is not None and not link.is_current:
                 parents.siblings = tuple([each for each in parents.siblings if each != endpoint])
             elif link is not None:
-                link.is_sibling = True
-                return reach
+                link.is_sibling = not parents.is_configured(link)
+                return Reach(link)
             elif reach.is_pending:
                 return reach
         return Reach()
 
     @property
     def lacks_path(self) -> bool:
-        """Whether some shard has no parent, or one that has no path to a majority of the voter hosts."""
+        """Whether some shard has no path to a majority of the voter hosts, so that a sibling might help."""
+        # If a current parent only lacks a shard, that shard's hosts may be down. Learners would then follow each other.
+        has_parent = any(
+            not (link.is_guest or link.is_sibling or link.is_outdated or link.hello is None)
+            for link in self._parents.links.values()
+        )
         for followed in self.shards.values():
-            parent = followed.parent
-            # A search keeps attaching to the hosts that lack the shard.
-            is_searching = followed.following is Following.ATTACHING or followed.following is Following.UNKNOWN
-            # A voter host may not have noticed yet that it is cut off.
-            is_unanswered = followed.trial is not None and followed.trial.reason is SwitchReason.UNANSWERED
-            is_unfed = parent is None or is_searching or is_unanswered or parent.is_outdated
-            if is_unfed and followed.following is not Following.DIVERGED and not self.is_undone(followed):
+            if followed.following is Following.DIVERGED or followed.storage_failure or self.is_undone(followed):
+                continue
+            parent, trial = followed.parent, followed.trial
+            if parent is None or not followed.is_accepted:
+                if not has_parent:
+                    return True
+            # A voter host that proves nothing may not have noticed yet that it is cut off.
+            elif parent.is_outdated or (trial is not None and trial.reason is SwitchReason.UNANSWERED):
                 return True
         return False
 
@@ -348,7 +365,7 @@ class Sources:
         if followed.partial is not None and self._returns_to_sender(followed, followed.partial, now_us):
             return
         for link in (self._inherited_link(followed), *self._parents.links.values()):
-            if link is None or not link.may_hold(followed.founding):
+            if link is None or not link.may_hold(followed.founding) or (link.is_sibling and not link.is_current):
                 continue
             if link.hello is not None and not link.is_guest and link.host not in followed.lacking:
                 self._follow(followed, link)
@@ -357,9 +374,7 @@ class Sources:
         # learner that is not in tier 1 tries them only after a delay, or once a parent has replied that it lacks the
         # shard.
         widens_us = followed.searching_since_us + self._limits.parent_search_ms_max * 1000
-        # Following one part of a sibling has raised the tier, which must not delay the shards of the other parts.
-        has_sibling = any(link.is_sibling for link in self._parents.links.values())
-        is_wide = self.tier == 1 or bool(followed.lacking) or has_sibling or self._is_due(widens_us, now_us)
+        is_wide = self.tier == 1 or bool(followed.lacking) or self.follows_sibling or self._is_due(widens_us, now_us)
         endpoints = self._parents.holders(self._candidates(followed, is_wide), followed.founding)
         reach = self._reach(endpoints, followed.lacking, now_us, False)
         if is_wide and reach.is_exhausted:
@@ -634,7 +649,7 @@ class Sources:
                 return SwitchReason.STALLED
         if source.upstream is not followed.source_upstream:
             followed.source_upstream, followed.path_search_us, followed.path_searches = source.upstream, 0, 0
-        if source.is_cut_off:
+        if source.is_cut_off or (source.is_outdated and self._parents.siblings):
             if not self._is_due(followed.path_search_us, now_us):
                 return None
             followed.path_search_us = now_us + self._limits.parent_search_ms_max * 1000
@@ -660,6 +675,12 @@ class Sources:
         """
         parents, inherited = self._parents, self._inherited_link(followed)
         configured = [] if parents.is_configured(source) else list(parents.configured)
+        if source.is_sibling:
+            return [
+                *configured,
+                *parents.ancestors,
+                *parents.voters(self.shard_map, followed.replica.shard)[:_RETURN_VOTERS_MAX],
+            ]
         if inherited is None:
             return configured or parents.preferred_to(source, now_us)
         if inherited is source:
@@ -706,6 +727,8 @@ class Sources:
             return
         self.due_us = 0
         link = trial.link = reach.link
+        # A host without a majority is better only than a source that is cut off.
+        needs_majority = not source.is_cut_off and (source.is_sibling or trial.reason is SwitchReason.CUT_OFF)
         if is_unanswered:
             trial.due_us = now_us + (self._proof_timeout_us(followed) << min(trial.rounds, _DOUBLINGS_MAX))
             trial.rounds += int(link is not None)
@@ -714,7 +737,7 @@ class Sources:
             self._request_proof(followed, source)
         elif link is None:
             followed.trial = None
-        elif link.is_cut_off:
+        elif link.is_cut_off or (link.is_outdated and needs_majority):
             self._drop_candidate(followed, trial)
         else:
             trial.due_us = now_us + self._lacks_us

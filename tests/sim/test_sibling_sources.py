@@ -151,6 +151,35 @@ def test_a_learner_that_left_long_ago_is_no_sibling(seconds):
     assert parents(cluster, 102) == ({101} if seconds == 1 else {0})
 
 
+def test_a_learner_leaves_a_sibling_for_a_voter_although_its_parent_is_gone():
+    cluster = tree(1, 2)
+    cluster.crash(101)
+    cut(cluster, [103])
+    cluster.run_until(lambda: parents(cluster, 103) == {102}, seconds_max=20)
+    cluster.world.uncut(both_ways([103], VOTERS))
+    cluster.run_until(lambda: parents(cluster, 103) <= VOTERS, seconds_max=60)
+
+
+def test_a_paused_sibling_does_not_make_a_learner_look_current():
+    cluster = tree(2)
+    cluster.host(101).tree.learner.stuck = frozenset({1, 2})
+    cut(cluster, [102])
+    cluster.run(seconds=3)
+    for _ in range(50):
+        cluster.run(seconds=0.2)
+        assert cluster.host(102).tree.learner.upstream.value is Upstream.CUT_OFF
+
+
+def test_a_refusal_at_the_address_of_a_sibling_does_not_make_a_learner_unready():
+    cluster = tree(2)
+    cluster.isolate(102)
+    cluster.run(seconds=5)
+    readiness = cluster.host(102).readiness
+    for node, is_ready in ((101, True), (1, False)):
+        readiness.refusals[cluster.process(node).endpoint] = "another cluster"
+        assert readiness.status(cluster.process(102).clock.now_us()).is_ready == is_ready
+
+
 def test_a_learner_keeps_only_the_most_recent_siblings_as_candidates():
     candidates = tree(1).host(101).tree.learner._parents
     endpoints = [f"sibling:{port}" for port in range(SIBLINGS_MAX + 1)]
