@@ -6,6 +6,7 @@ import { bytesAsText, duration } from "./format.js";
 
 const CHANGES_SHOWN = 50;
 const RECONNECT_MS = 3000;
+const SILENCE_MS = 60_000; // An idle watch has a heartbeat every 25 s.
 // Above these rates the feed pauses, so that an open page cannot pull a whole bulk load through the gateway.
 const CHANGES_PER_SECOND_MAX = 1000;
 const BYTES_PER_SECOND_MAX = 8 << 20;
@@ -20,10 +21,11 @@ export class ChangeFeed {
   #isPaused = false;
   #isReady = false;
   #connectedAt;
+  #receivedAt;
   #token = null;
 
   constructor(prefix) {
-    this.#url = resolve(`../v1/watch?prefix=${prefix}`);
+    this.#url = resolve(`../v1/watch?prefix=${prefix}&heartbeat=event`);
   }
 
   /** Calls `onChange` at most once a second. After `close`, it continues where it stopped. */
@@ -32,6 +34,7 @@ export class ChangeFeed {
       if (this.#thisSecond.changes) onChange();
       this.#thisSecond = { changes: 0, bytes: 0 };
       const isClosed = this.#source.readyState === EventSource.CLOSED;
+      if (!isClosed && Date.now() - this.#receivedAt > SILENCE_MS) this.#interrupt("The watch is not connected", false);
       if (isClosed && !this.#isPaused && Date.now() - this.#connectedAt > RECONNECT_MS) this.#connect();
       this.#render();
     }, 1000);
@@ -46,7 +49,7 @@ export class ChangeFeed {
 
   #connect() {
     this.#isPaused = false;
-    this.#connectedAt = Date.now();
+    this.#connectedAt = this.#receivedAt = Date.now();
     this.#source = new EventSource(this.#token ? `${this.#url}&token=${this.#token}` : this.#url);
     this.#source.addEventListener("ready", ({ lastEventId }) => {
       this.#token = lastEventId;
@@ -57,6 +60,7 @@ export class ChangeFeed {
     });
     this.#source.addEventListener("error", ({ data }) =>
       this.#interrupt(data ? `The watch failed: ${parse(data).detail}` : "The watch is not connected", false));
+    this.#source.addEventListener("heartbeat", () => (this.#receivedAt = Date.now()));
     for (const kind of ["put", "delete"]) this.#source.addEventListener(kind, (event) => this.#receive(event));
     this.#render();
   }
@@ -71,6 +75,7 @@ export class ChangeFeed {
 
   #receive({ type, data, lastEventId }) {
     this.#token = lastEventId;
+    this.#receivedAt = Date.now();
     const change = parse(data);
     this.#add(type === "put" ? badge("moving", "Put") : badge("unavailable", "Delete"),
       html("strong", { class: "data" }, bytesAsText(change, "key")),
