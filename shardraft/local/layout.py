@@ -115,7 +115,7 @@ def ensure_layout(data_dir: Path, requested: LayoutOptions) -> Layout:
     path = data_dir / "cluster.json"
     stored = _load(path) if path.exists() else None
     layout = _make(requested) if stored is None else _adapt(stored, requested, data_dir)
-    _check_ports(layout)
+    _check_ports(layout, requested)
     if requested.reservations is not None:
         requested.reservations.keep_only([node.endpoint.port for node in layout.nodes])
     if layout != stored:
@@ -125,7 +125,7 @@ def ensure_layout(data_dir: Path, requested: LayoutOptions) -> Layout:
 
 def check_layout_options(requested: LayoutOptions) -> None:
     """Raise ``click.UsageError`` if a new cluster would need a port that is taken."""
-    _check_ports(_make(requested))
+    _check_ports(_make(requested), requested)
 
 
 def parts_of(data_dir: Path) -> set[Path]:
@@ -147,9 +147,9 @@ def remove(parts: set[Path]) -> None:
             path.unlink()
 
 
-def _check_ports(layout: Layout) -> None:
+def _check_ports(layout: Layout, requested: LayoutOptions) -> None:
     for node in layout.nodes:
-        if not port_is_free(node.endpoint.port):
+        if not _is_available(node.endpoint.port, requested.reservations):
             raise click.UsageError(f"{node.name} needs the address {node.endpoint}, but another program listens there")
 
 
@@ -296,11 +296,9 @@ class PortReservations:
         return True
 
     def keep_only(self, ports: Sequence[int]) -> None:
-        """Reserve ``ports`` as far as possible, and release all others."""
+        """Release all ports but ``ports``."""
         for port in self._locks.keys() - set(ports):
             self._locks.pop(port).close()
-        for port in ports:
-            self.reserve(port)
 
     def close(self) -> None:
         self.keep_only(())
