@@ -134,9 +134,10 @@ sim-soak: $(VENV)/developing $(COMPILE)
 test-slow: $(VENV)/developing
 	$(PYTEST) -m "$(ORDINARY) and slow"
 
+COMPILED_TIERS ?= not planted and not nightly
 ## unit tests, real clusters, heavy tests and seeds on the compiled build; TESTS=PATH; needs a C compiler
 test-compiled: $(VENV)/developing compiled
-	$(COMPILED_FIRST) $(PYTEST) -o pythonpath= --require-compiled -m "compiled and not planted and not nightly" $(TESTS)
+	$(COMPILED_FIRST) $(PYTEST) -o pythonpath= --require-compiled -m "compiled and $(COMPILED_TIERS)" $(TESTS)
 
 ## compare the compiled build with plain Python, check the generated C, and try a wheel
 test-builds: $(VENV)/developing compiled

@@ -194,7 +194,7 @@ class Simulation:
             world.run(_SILENCE_SECONDS)
         world.agenda.after(0, world.heal)
         world.run_until(world.agenda.now_us)
-        if self.options.partial_healing:
+        if self.options.partial_healing and not is_silent:  # Its writes would wake the quiescent groups.
             self._require_progress_without(Minority(world))
         if self.options.slowness:
             ending = SlowEnding(world, self._recovery_us_max)

@@ -12,11 +12,11 @@ from shardraft.sim.options import SimulationOptions
 DIRECTORY = Path(__file__).with_name("regressions")
 
 
-def save(options: SimulationOptions, reason: str, directory: Path = DIRECTORY) -> Path:
+def save(options: SimulationOptions, reason: str, directory: Path = DIRECTORY, suffix: str = "") -> Path:
     """Save the options of a simulation that failed with ``reason``, and return the file's path."""
     content = attrs.asdict(options, filter=lambda field, value: field.name not in ("config", "workload"))
     content["reason"] = reason.splitlines()[0]
-    path = directory / f"seed-{options.seed}-{options.hosts}-{options.shards}.json"
+    path = directory / f"seed-{options.seed}-{options.hosts}-{options.shards}{suffix}.json"
     path.write_text(json.dumps(content, indent=2) + "\n")
     return path
 

@@ -143,12 +143,14 @@ def run(options: SimulationOptions, is_small: bool, cpu_seconds_max: float = CPU
 
 
 def shrink_saved(failed: Outcome, directory: Path) -> None:
-    """Replace a saved failure by one with the fewest faults that reproduce it, if that is found in time."""
+    """Save the failure again with the fewest faults that reproduce it, if those are found in time."""
     shrunk = None
-    with suppress(CpuTimeExceeded), cpu_limit(CPU_SECONDS_MAX):
+    with suppress(CpuTimeExceeded, Exception), cpu_limit(CPU_SECONDS_MAX):
         shrunk = shrink(failed.options)
     if shrunk is not None:
-        save(shrunk.options, shrunk.failure.reason, directory)
+        # Shrinking may have led to a different failure, which must not replace the original.
+        is_same = shrunk.failure.reason == failed.reason
+        save(shrunk.options, shrunk.failure.reason, directory, suffix="" if is_same else "-shrunk")
         print(f"shrunk: {shrunk.failure.reason}\n  {shrunk.options.replay}", flush=True)
 
 
@@ -186,6 +188,26 @@ class Soak:
         return f"{time.monotonic() - self._begun:5.0f} s: {seeds}; {small}"
 
 
+class Job:
+    """A call in a worker. A loop in compiled code never runs the handler of ``cpu_limit``, so it has a deadline too."""
+
+    def __init__(self, pool, function, arguments) -> None:
+        self._result = pool.apply_async(function, arguments)
+        self._deadline = time.monotonic() + 3 * CPU_SECONDS_MAX
+        self._world = arguments if function is run else None
+        self.is_hung = False
+
+    def has_ended(self) -> bool:
+        self._result.wait(POLL_SECONDS)
+        self.is_hung = not self._result.ready() and time.monotonic() > self._deadline
+        return self.is_hung or self._result.ready()
+
+    def outcome(self) -> Outcome | None:
+        if self.is_hung:
+            return self._world and Outcome(*self._world, CPU_SECONDS_MAX, "the simulation hung, or its worker crashed")
+        return self._result.get()
+
+
 def prepare_worker() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent process handles Ctrl-C, and terminates the workers.
     tune_collector()
@@ -207,19 +229,21 @@ def soak(minutes: float, first: int, processes: int, only_small: bool) -> Soak:
     source = worlds(running, first, reported_at + 60 * minutes, only_small)
     with multiprocessing.Pool(processes, prepare_worker) as pool:
         # Submit only one simulation per process at a time, because a pool would consume the entire generator at once.
-        waiting = deque(pool.apply_async(run, world) for world in islice(source, processes))
+        waiting = deque(Job(pool, run, world) for world in islice(source, processes))
         try:
             while waiting:
-                waiting[0].wait(POLL_SECONDS)
-                if not waiting[0].ready():
+                if not waiting[0].has_ended():
                     waiting.rotate()  # A long simulation must not leave the other processes idle.
                     continue
-                if outcome := waiting.popleft().get():
+                is_hung = waiting[0].is_hung
+                if outcome := waiting.popleft().outcome():
                     running.record(outcome)
+                if is_hung:
+                    continue  # That worker is lost until the pool ends.
                 if outcome and outcome.can_shrink:
-                    waiting.append(pool.apply_async(shrink_saved, (outcome, DIRECTORY)))
+                    waiting.append(Job(pool, shrink_saved, (outcome, DIRECTORY)))
                 else:
-                    waiting.extend(pool.apply_async(run, world) for world in islice(source, 1))
+                    waiting.extend(Job(pool, run, world) for world in islice(source, 1))
                 if time.monotonic() - reported_at > REPORT_SECONDS:
                     reported_at = time.monotonic()
                     print(running.summary(), flush=True)
