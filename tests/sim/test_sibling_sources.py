@@ -177,7 +177,7 @@ def test_a_refusal_at_the_address_of_a_sibling_does_not_make_a_learner_unready()
     readiness = cluster.host(102).readiness
     for node, is_ready in ((101, True), (1, False)):
         readiness.refusals[cluster.process(node).endpoint] = "another cluster"
-        assert readiness.status(cluster.process(102).clock.now_us()).is_ready == is_ready
+        assert readiness.status(cluster.process(102).clock.now_us()).ready == is_ready
 
 
 def test_a_learner_keeps_only_the_most_recent_siblings_as_candidates():
