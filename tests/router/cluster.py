@@ -57,6 +57,7 @@ from shardraft.requests import (
 )
 from shardraft.requests.locks import LockReply, LockRequest
 from shardraft.requests.reservations import ReserveRequest
+from shardraft.shards.directory import Directory, DirectoryEntry
 from shardraft.shards.keyspace import KeyRange, Partitioning, prefix_range
 from shardraft.shards.shard_map import HostAddress, Shard, ShardMap
 from shardraft.sim.codec import PlainCodec
@@ -139,6 +140,8 @@ class FakeCluster:
     ) -> None:
         self.codec = codec or PlainCodec()
         self.limits = limits or Limits()
+        self.offers_directory = True
+        """False imitates hosts of 0.6.0, each of which reports only the learners below it."""
         addresses = addresses or {host: at(host) for host in range(1, hosts + 1)}
         self.shard_map = ShardMap.bootstrap(
             CLUSTER_ID,
@@ -233,7 +236,11 @@ class FakeCluster:
         try:
             if isinstance(request, MapRequest):
                 known = self.reporters.get(endpoint, self.learners)
-                return MapReply(request.request_id, self.shard_map, known, feature_level=self.feature_level)
+                entries = tuple(DirectoryEntry(each.host, each.endpoint, each.tier) for each in self.learners)
+                directory = Directory(entries) if self.offers_directory else None
+                return MapReply(
+                    request.request_id, self.shard_map, known, feature_level=self.feature_level, directory=directory
+                )
             if isinstance(request, StatusRequest):
                 return self._status(request, host, tier)
             if isinstance(request, OPERATORS_REQUESTS):

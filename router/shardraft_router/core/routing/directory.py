@@ -37,13 +37,13 @@ class KnownDirectory:
         if received is None:
             if sender.tier or self.is_refreshed or latest is None:
                 return False
-            self.latest, self.by_host, self._listed_in, self._links.has_directory = None, {}, {}, False
+            self.latest, self.by_host, self._listed_in = None, {}, {}
             return True
         if not received.is_outdated:
             self.confirmed_us = max(self.confirmed_us, sender.probed_us)
         if received is latest or received == latest or (received.is_outdated and latest is not None):
             return False
-        self.latest, self._number, self._links.has_directory = received, self._number + 1, True
+        self.latest, self._number = received, self._number + 1
         self._links.knows_all_learners = not received.is_sample
         former = self.by_host
         self.by_host = {entry.host: self._link_to(entry) for entry in received.entries}

@@ -205,7 +205,6 @@ class Links:
         self._undialed = random.sample(self.seeds, len(self.seeds))
         """The seeds that were not needed yet. The order is random, so that routers spread over the hosts."""
         self._next_seed_us = 0
-        self.has_directory = False
         self.knows_all_learners = True
         """False if the directory is only a sample."""
         self.keeps_all_voters = False
@@ -273,10 +272,6 @@ class Links:
     def up_voters(self) -> list[Link]:
         """Return the connected links to voter hosts, in order of host id."""
         return [link for host in self.voters if (link := self.of(host)) is not None and link.up]
-
-    def untried_seeds(self) -> list[Link]:
-        """Return the seeds that have neither sent a shard map nor failed."""
-        return [seed for seed in self.seeds if seed.map_reply is None and not seed.reason]
 
     def dial_seeds(self, lag_us: int, now_us: int) -> int:
         """Dial further seeds if that is due, and return when it is due next. Call this until the map is known.
@@ -565,7 +560,7 @@ class Links:
         links += [*self._used, *others]
         connected = [link for link in map(self.at, self._wanted) if link.up]
         # The ranking tries one replica after another, and each of them can tell where the cluster is now.
-        is_trying = self.has_directory and any(not link.reason for link in [*self._used, *others])
+        is_trying = any(not link.reason for link in [*self._used, *others])
         if self.voters and not connected and not is_trying and (links or self._redial_us == NEVER_US):
             links += [*voters, *self.seeds]  # Any of them may know where the cluster is now.
         if any(link.reason and not link.tier for link in links):

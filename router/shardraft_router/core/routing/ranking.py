@@ -21,21 +21,15 @@ LEARNERS_MIN: Final = 4
 READS_PER_LEARNER: Final = 32
 """A router uses one more learner, up to ``learners_max``, for this many reads per refresh period."""
 SINGLE_REPLICA_READS_MAX: Final = 4
-"""A router with a directory uses one replica for its first reads. Many programs only read their settings."""
+"""A router uses one replica for its first reads. Many programs only read their settings."""
 ROTATION_READS_MIN: Final = 10
 """A router replaces one of its learners in each refresh period, but only after this many reads."""
-VOTER_PROBE_PERIODS: Final = 60
-VOTER_PROBE_READS: Final = 10_000
-"""Without a directory, a router probes one voter per ``VOTER_PROBE_PERIODS`` periods, and one for this many reads.
-
-A new connection costs a voter as much as many reads, especially with TLS, and a large fleet must cost it little.
-"""
 LOST_LEARNER_US_MAX: Final = 600_000_000
-"""For this long after losing its nearest learners, a router without a directory asks all voters, with a backoff."""
+"""For this long after losing its nearest learners, a router expects them or others as near to return."""
 FIRST_PROBES_MAX: Final = 32
 """The most unmeasured learners that are probed in one burst. The allowance grows by ``LEARNERS_MIN`` per second."""
 PROBE_BACK_OFF_US_MAX: Final = 300_000_000
-"""The longest interval between two probes of a distant replica."""
+"""The longest interval between two probes of a distant replica, or of a voter that offers no directory."""
 SPARE_BACK_OFF_US_MAX: Final = 30_000_000
 """The same for a near replica that has failed, while the router has another that is as good."""
 SETTLED_PROBES: Final = 3
@@ -52,8 +46,7 @@ _REVIEW_US: Final = 1_000_000
 class Ranking:
     """Divides the replicas into ``groups`` of equally near learners or voters.
 
-    It starts with a *survey*, which ends when it finds a near replica. Without a directory, the survey must probe all
-    voters and seeds, and then the learners that they report.
+    It starts with a *survey*, which ends when it finds a near replica.
     """
 
     def __init__(self, links: Links, maps: MapSource, exchange: Exchange) -> None:
@@ -98,15 +91,11 @@ class Ranking:
         """The delay that load adds to reads. It delays probes as much, so it widens the range of equal distances."""
         self._refresh_us = 0
         self._first_probes = FIRST_PROBES_MAX
-        self._voter_probes = 0.0
         self._unrotated_reads = 0
         self._wants_all_learners = False
-        self._wants_all_reports = False
         self._learner_distance_us = UNMEASURED_US
         """The distance of the nearest learner that was reachable within the last ``LOST_LEARNER_US_MAX``."""
         self._learner_seen_us = 0
-        self._lost_search_us = 0
-        """When to ask all voters again, if the nearest learners are lost."""
         self._read_us = 0
         """The end of the last refresh period with reads, or the beginning of the survey."""
         self._standby_learners: list[Link] = []
@@ -118,9 +107,9 @@ class Ranking:
 
     @property
     def needs_one_replica(self) -> bool:
-        """Whether the reads are too few to justify further connections. A survey of all voters makes them anyway."""
+        """Whether the reads are too few to justify further connections."""
         is_quiet = self.mostly_watches if self.has_watches else self._all_reads < SINGLE_REPLICA_READS_MAX
-        return is_quiet and self._links.has_directory and not self._wants_all_learners
+        return is_quiet and not self._wants_all_learners
 
     def wanted(self) -> list[Link]:
         """Return the links to stay connected to, apart from those that reads have used recently."""
@@ -129,14 +118,11 @@ class Ranking:
     def report(self, reporter: Link, learners: tuple[LearnerAddress, ...], parts: int) -> None:
         has_departures = self._directory.update(reporter)
         has_departures |= self.reports.add(reporter, learners)
-        if reporter.map_reply is not None and self._links.has_directory:
+        if reporter.map_reply is not None:
             self._shards = len(reporter.map_reply.shard_map.shards)
         self.reports.add_parts(reporter, parts)
         if has_departures:
             self.reports.forget_departed([*self.order, *self.omitted, *self.wanted()])
-            # A restarted learner reports no children at first. Its returning watchers must not all dial the voters.
-            if self.is_surveyed and not (self._directory.is_refreshed or (self.has_watches and reporter.tier)):
-                self._wants_all_reports = True  # The learner that has left may be below another voter now.
 
     def count_reads(self, reads: int) -> None:
         needed_one = self.needs_one_replica
@@ -158,13 +144,8 @@ class Ranking:
             return
         self._survey_began_us, self._refresh_us = now_us, now_us + self._period_us
         self._earlier_lag_us, self._read_us = self._maps.lag_us(now_us), now_us
-        self._voter_probes = self._exchange.random.random() - 0.5  # Routers that start together must drift apart.
-        if self._links.has_directory:
-            self._begin_at_seed(now_us)
-        else:
-            for link in [*self._links.voter_links(), *self._links.untried_seeds()]:
-                if link.distance.us > NEAR_US or now_us > link.probed_us + _REVIEW_US:
-                    self.probes.start(link, now_us)
+        self._begin_at_seed(now_us)
+        self._ask_earlier_hosts(now_us)
         self.is_outdated = True
         self.update(now_us, False)
 
@@ -203,7 +184,7 @@ class Ranking:
             self._refresh(now_us, uses_preferred)
         if self._all_reads == SINGLE_REPLICA_READS_MAX and not self._has_spread:
             self._has_spread = True
-            if not self.has_watches and self._links.has_directory:
+            if not self.has_watches:
                 self._move_to_end(self._nearest_learners)  # The first learner has had its share of the first reads.
         self.width = max(self.width, self._width_for_reads())
         if now_us >= self._review_us:
@@ -270,8 +251,8 @@ class Ranking:
         self._nearest_learners, self._standby_learners = nearest, standby
         is_forgotten = now_us > self._learner_seen_us + LOST_LEARNER_US_MAX
         if is_forgotten or not self._has_lost_learners():
-            self._learner_distance_us, self._learner_seen_us, self._lost_search_us = _nearest_of(nearest), now_us, 0
-        if self._links.has_directory and any(link.is_untried for link in working):
+            self._learner_distance_us, self._learner_seen_us = _nearest_of(nearest), now_us
+        if any(link.is_untried for link in working):
             # Untried replicas are presumed to be near. So a router tries other learners before it turns to the voters.
             voter_us = min([link.least_distance_us for link in order if not link.tier], default=UNMEASURED_US)
             groups = self._group(working, self._learner_distance_us, voter_us if voter_us <= NEAR_US else UNMEASURED_US)
@@ -324,27 +305,13 @@ class Ranking:
             self._links.changed = True
             self._exchange.wake_at(now_us)
 
-    def _has_survey_widened(self, now_us: int) -> bool:
-        """Returns whether the first probes had time to find a near learner. More would only burden a busy program."""
-        lag_us = self._maps.lag_us(now_us) - self._earlier_lag_us
-        return now_us >= self._survey_began_us + _NEAR_PROBE_US + 2 * lag_us
-
     def _probe_unmeasured(self, now_us: int) -> None:
         """Probe the learners that would get reads if they were near, or all of them if none has proved to be near."""
-        if self._wants_all_reports:
-            self._wants_all_reports = False
-            for link in self._links.voter_links():
-                self.probes.start(link, now_us)
-        if self._links.has_directory:
-            is_orphan = self.mostly_watches and self._has_lost_learners()
-            is_found, lag_us = self._has_near_learner(), self._maps.lag_us(now_us)
-            factor, voters = self._discovery.widening(self.order, is_found, is_orphan, lag_us, now_us)
-            self._exchange.wake_at(self._discovery.next_step_us)
-            places = factor * (1 if self.needs_one_replica else self.width)
-        else:
-            self._discovery.next_step_us = NEVER_US
-            is_widened = not self._has_near_learner() and self._has_survey_widened(now_us)
-            places, voters = len(self.order) if is_widened else self.width, len(self.order)
+        is_orphan = self.mostly_watches and self._has_lost_learners()
+        is_found, lag_us = self._has_near_learner(), self._maps.lag_us(now_us)
+        factor, voters = self._discovery.widening(self.order, is_found, is_orphan, lag_us, now_us)
+        self._exchange.wake_at(self._discovery.next_step_us)
+        places = factor * (1 if self.needs_one_replica else self.width)
         places = len(self.order) if self._wants_all_learners else places
         untried_voters = [link for link in self.order if link.is_untried and not (link.tier or link.reason)]
         for link in untried_voters[:voters] + learners_to_probe(self.order, places, near_limit_us(self._nearest_us)):
@@ -377,31 +344,23 @@ class Ranking:
 
     def _refresh(self, now_us: int, uses_preferred: bool) -> None:
         """End a refresh period: measure the connected replicas again, and look for new learners."""
-        periods = 1 + (now_us - self._refresh_us) / self._period_us
         self._refresh_us = now_us + self._period_us
-        by_age = sorted(self.order, key=lambda link: link.probed_us)
-        for link in by_age:
+        for link in self.order:
             # A router without reads relies on the rarer refreshes of the shard map, which also report learners.
             if link.up and not link.maps_in_flight and (self.reads or self._awaits_learners):
                 self._maps.request_map(link, now_us)
-        if (self.reads or not uses_preferred) and not self._directory.is_refreshed:
-            self._search_for_lost_learners(now_us)
-            self._voter_probes += periods / VOTER_PROBE_PERIODS + self.reads / VOTER_PROBE_READS
-            count = int(self._voter_probes)
-            self._voter_probes -= count
-            for link in [link for link in by_age if not link.tier and not link.maps_in_flight][:count]:
-                self.probes.start(link, now_us)
+        if self.reads or not uses_preferred:
+            self._ask_earlier_hosts(now_us)
         self._rotate()
         if self.reads:
             self._read_us = now_us
         self.width, self.reads, self._wants_all_learners = self._width_for_reads(), 0, False
 
-    def _search_for_lost_learners(self, now_us: int) -> None:
-        """Ask all voters for learners, ever more rarely, because the voters now also serve the learners' clients."""
-        if self._has_lost_learners() and now_us >= self._lost_search_us:
-            self._wants_all_reports = True
-            lost_for_us = now_us - self._learner_seen_us
-            self._lost_search_us = now_us + int(lost_for_us * self._exchange.random.uniform(0.25, 0.5))
+    def _ask_earlier_hosts(self, now_us: int) -> None:
+        """Probe all voters if no host offers a directory, because each then reports only the learners below it."""
+        for link in [] if self._directory.is_refreshed else self._links.voter_links():
+            if not link.probed_us or now_us >= link.probed_us + PROBE_BACK_OFF_US_MAX:
+                self.probes.start(link, now_us)
 
     def _rotate(self) -> None:
         """Move a learner to the end of the order, so that the router visits all equally near learners over time."""

@@ -272,7 +272,7 @@ class Replicas:
 
     def _seed_for(self, search: Search, now_us: int) -> Link | None:
         seeds = [seed for seed in self._links.seeds if seed.up and seed.tier and seed.map_reply is not None]
-        if self._links.has_directory and len(self._links.seeds) > 1:  # Only one was dialed, and another may be nearer.
+        if len(self._links.seeds) > 1:  # Only one was dialed, and another may be nearer.
             seeds = [seed for seed in seeds if seed.least_distance_us <= NEAR_US]
         candidates = self._candidates(seeds, search, now_us, True)
         return min(candidates, key=lambda seed: seed.distance.us) if candidates else None
@@ -302,7 +302,7 @@ class Replicas:
 
     def _is_ready(self, link: Link) -> bool:
         """Returns whether ``link`` is connected, and not merely presumed to be near."""
-        return link.up and not (link.maps_in_flight and link.is_untried and self._links.has_directory)
+        return link.up and not (link.maps_in_flight and link.is_untried)
 
     def _awaits(self, link: Link, search: Search, now_us: int) -> bool:
         """Returns whether ``search`` still waits for the connection to ``link``."""
