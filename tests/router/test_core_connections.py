@@ -9,7 +9,7 @@ from shardraft_router.core import RouterLimits
 from shardraft_router.core.freshness import Demand
 from shardraft_router.core.routing.links import SLOW_LEADER_US
 from shardraft_router.core.routing.probes import PAUSED_WAIT_US
-from shardraft_router.core.routing.ranking import FIRST_PROBES_MAX
+from shardraft_router.core.routing.ranking import FIRST_PROBES_MAX, LEARNERS_MIN, SINGLE_REPLICA_READS_MAX
 from shardraft_router.core.routing.replicas import LACKING_AVOID_US_MAX
 from shardraft_router.core.routing.round_trips import QUEUEING_US_MAX, SLOW_REPLIES, RecentMinimum
 from shardraft_router.core.transactions.runs import TransactionRun
@@ -24,6 +24,12 @@ def stale_read(world):
     call = world.read(KEYS[0], stale=True)
     world.settle()
     return call
+
+
+def spread_reads(world):
+    """Make the first reads, after which a router uses several replicas."""
+    for _ in range(SINGLE_REPLICA_READS_MAX):
+        stale_read(world)
 
 
 def test_one_read_needs_one_endpoint_and_the_leader():
@@ -91,13 +97,15 @@ def test_probes_of_many_unreachable_learners_are_paced():
     call = stale_read(world)
     world.pass_time(0.5)
     assert call.served_by
-    assert len(world.unreachable.intersection(world.wanted)) == FIRST_PROBES_MAX
+    assert len(world.unreachable.intersection(world.wanted)) == 4, "the probes double without a further call"
+    world.pass_time(1.25)
+    assert len(world.unreachable.intersection(world.wanted)) == FIRST_PROBES_MAX + LEARNERS_MIN
 
 
 def test_after_a_pause_of_the_driver_a_read_waits_briefly_for_probes():
     world = World(FakeCluster(shards=1, learners={11: 1, 12: 1}))
     world.lose = lambda endpoint, request: endpoint == learner_at(12) and isinstance(request, MapRequest)
-    stale_read(world)
+    spread_reads(world)
     world.pass_time(0.5)
     world.core.resumed(world.now_us)
     call = stale_read(world)
@@ -133,7 +141,7 @@ def test_a_learner_that_a_busy_client_measures_late_still_replaces_the_voters(la
 def silent_tree(**limits):
     world = World(FakeCluster(learners={11: 1, 12: 1}), limits=RouterLimits(**limits)).ready()
     world.core.put_many(KEYS, KEYS, world.deadline())
-    stale_read(world)
+    spread_reads(world)
     world.holding = True
     return world
 

@@ -19,6 +19,7 @@ from shardraft.requests import (
 from shardraft_router.core import ReadCall, RouterLimits
 from shardraft_router.core.calls import PageCall
 from shardraft_router.core.freshness import TOKEN_CHARACTERS_MAX, Demand, decode_token, encode_token
+from shardraft_router.core.routing.ranking import SINGLE_REPLICA_READS_MAX
 from tests.router.cluster import FakeCluster, World, at, learner_at
 
 BOUNDED, CAUSAL = Demand(50_000), Demand(is_causal=True)
@@ -126,7 +127,7 @@ def test_the_preferred_replica_answers_as_long_as_it_can(endpoint: str) -> None:
 
 def test_a_replica_with_high_latency_is_soon_avoided() -> None:
     seen = world()
-    far = read(seen).served_by
+    *_, far = [read(seen).served_by for _ in range(SINGLE_REPLICA_READS_MAX + 1)]
 
     def travel(endpoint: str, request: ClientRequest) -> bool:
         seen.now_us += 40_000 if endpoint == far else 300

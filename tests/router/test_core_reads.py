@@ -9,6 +9,7 @@ import pytest
 from shardraft.errors import DeadlineExceeded, NotLeader, ProtocolError, Unavailable
 from shardraft.requests import Consistency, ReadReply, ReadRequest, StatusRequest
 from shardraft_router.core import RouterLimits
+from shardraft_router.core.routing.ranking import PROBE_BACK_OFF_US_MAX, SINGLE_REPLICA_READS_MAX
 from tests.router.cluster import FakeCluster, World, at, learner_at
 
 
@@ -184,7 +185,9 @@ def test_a_cancelled_read_is_not_reported_and_does_not_affect_its_request() -> N
 def test_no_learner_is_connected_to_before_the_first_stale_read() -> None:
     seen = world(learners={11: 1, 21: 2})
     assert seen.wanted == (at(1), at(2), at(3))
-    assert served_by(seen)[0] in (learner_at(11), learner_at(21))
+    (first,) = served_by(seen)
+    assert set(seen.wanted) - {at(1), at(2), at(3)} == {first}
+    served_by(seen, SINGLE_REPLICA_READS_MAX)
     assert set(seen.wanted) == {at(1), at(2), at(3), learner_at(11), learner_at(21)}
 
 
@@ -205,6 +208,7 @@ def test_a_stale_read_waits_to_reconnect_to_a_learner_that_was_just_released() -
 
 def test_stale_reads_go_round_robin_to_the_learners_of_all_tiers() -> None:
     seen = world(learners={11: 1, 21: 2, 22: 2})
+    served_by(seen, SINGLE_REPLICA_READS_MAX)
     served = served_by(seen, 6)
     assert sorted(set(served)) == [learner_at(11), learner_at(21), learner_at(22)]
     assert all(earlier != later for earlier, later in pairwise(served))
@@ -219,7 +223,7 @@ def test_a_stale_read_reports_its_tier_and_has_no_age_without_a_proof() -> None:
 
 def test_when_a_learner_dies_the_others_answer_and_then_the_voters() -> None:
     seen = world(learners={11: 1, 21: 2, 22: 2})
-    served_by(seen)
+    served_by(seen, SINGLE_REPLICA_READS_MAX)
     seen.kill(learner_at(22))
     assert set(served_by(seen, 3)) == {learner_at(11), learner_at(21)}
     seen.kill(learner_at(21))
@@ -262,6 +266,7 @@ def test_a_stale_read_backs_off_and_retries_when_all_replicas_refuse() -> None:
 
 def test_a_stale_read_waits_only_briefly_for_the_report_of_a_silent_voter() -> None:
     cluster = FakeCluster(shards=1, learners={11: 1, 21: 2})
+    cluster.offers_directory = False
     cluster.reporters = {at(1): (), learner_at(21): (), at(2): cluster.learners[:1], at(3): cluster.learners[1:]}
     seen = World(cluster)
     seen.unreachable = {at(2), at(3)}
@@ -276,13 +281,28 @@ def test_a_stale_read_waits_only_briefly_for_the_report_of_a_silent_voter() -> N
     assert call.served_by == learner_at(21)
 
 
+def test_without_a_directory_a_router_asks_all_voters_for_new_learners_after_a_pause() -> None:
+    cluster = FakeCluster(shards=1, learners={11: 1, 12: 1})
+    cluster.offers_directory = False
+    cluster.reporters = {at(1): (), at(2): cluster.learners[:1], at(3): (), learner_at(11): (), learner_at(12): ()}
+    seen = World(cluster)
+    assert served_by(seen) == [learner_at(11)]
+    seen.pass_time(20)
+    cluster.reporters[at(3)] = cluster.learners[1:]
+    assert set(served_by(seen, 8)) == {learner_at(11)}
+    seen.pass_time(PROBE_BACK_OFF_US_MAX / 1e6)
+    assert set(served_by(seen, 8)) == {learner_at(11), learner_at(12)}
+
+
 def test_without_learners_voters_answer_stale_reads() -> None:
     seen = world()
+    served_by(seen, SINGLE_REPLICA_READS_MAX)
     assert set(served_by(seen, 6)) == {at(1), at(2), at(3)}
 
 
 def test_a_learner_given_as_an_endpoint_is_used_even_if_no_host_reports_it() -> None:
     cluster = FakeCluster(shards=1, learners={21: 2})
+    cluster.offers_directory = False
     cluster.reporters = dict.fromkeys([at(1), at(2), at(3), learner_at(21)], ())
     seen = World(cluster, endpoints=[learner_at(21)])
     seen.put(b"key", b"value")
@@ -293,9 +313,11 @@ def test_a_learner_given_as_an_endpoint_is_used_even_if_no_host_reports_it() -> 
 
 def test_only_a_few_of_many_learners_are_connected_to() -> None:
     seen = world(learners={100 + number: 2 for number in range(50)}, learners_max=3)
+    served_by(seen, SINGLE_REPLICA_READS_MAX)
+    seen.pass_time(11)  # The learner of those reads makes way, and is released.
     served = set(served_by(seen, 9))
     assert len(served) == 3
-    assert len(seen.wanted) == 6
+    assert set(seen.wanted) == {at(1), *served}
 
 
 def test_routers_choose_different_learners() -> None:

@@ -6,8 +6,10 @@ import pytest
 
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft_router.core.routing import covers
+from shardraft_router.core.routing.confirmation import ConfirmationAttempt
 from shardraft_router.core.routing.covers import SECOND_HOSTS_MAX, cover_first
-from shardraft_router.core.routing.links import FAILED_UNUSED_US_MAX, IDLE_US_MAX, UNUSED_US_MAX, Links
+from shardraft_router.core.routing.holds import FAILED_UNUSED_US_MAX, IDLE_US_MAX, PROBE, SEARCH, UNUSED_US_MAX
+from shardraft_router.core.routing.links import Links
 
 START_US = 10 * IDLE_US_MAX
 
@@ -60,6 +62,30 @@ def test_a_failed_host_is_dialed_only_while_a_recent_call_has_needed_it(unused_u
     links.disconnected(leader, "refused")
     links.release_unused([], START_US + unused_us)
     assert (leader.endpoint in links.wanted([])) == is_dialed
+
+
+def test_a_link_is_wanted_exactly_while_it_has_a_hold_or_an_unanswered_request():
+    links = links_to(map_of(3))
+    links.use(links.of(1), 0)
+    link = links.connected("node2:7400", 2, 0, 0)
+    links.dial(link, PROBE)
+    links.dial(link, SEARCH)
+    links.holds.drop(link, PROBE)
+    assert link.endpoint in links.wanted([])
+    link.pending[1] = ConfirmationAttempt()
+    links.holds.drop(link, SEARCH)
+    assert link.endpoint in links.wanted([])
+    link.pending.clear()
+    assert link.endpoint not in links.wanted([])
+
+
+def test_the_holds_of_a_failover_follow_the_voters():
+    links = links_to(map_of(4))
+    keep(links, links.of(4), START_US)
+    links.keep_all_voters(START_US)
+    for hosts in 3, 5:
+        links.adopt(map_of(hosts))
+        assert set(links.wanted([])) == {address.endpoint for address in map_of(hosts).hosts}
 
 
 @pytest.mark.replaces_code

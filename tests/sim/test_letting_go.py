@@ -8,7 +8,8 @@ from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import Consistency
 from shardraft.sim.network import both_ways
 from shardraft_router.core.routing.covers import COVER_HOSTS_MAX
-from shardraft_router.core.routing.links import ISOLATED_BACK_OFF_US, UNUSED_US_MAX
+from shardraft_router.core.routing.holds import UNUSED_US_MAX
+from shardraft_router.core.routing.links import ISOLATED_BACK_OFF_US
 from shardraft_router.core.routing.ranking import SINGLE_REPLICA_READS_MAX, SPARE_BACK_OFF_US_MAX
 from tests.sim.cluster import Cluster
 from tests.sim.test_replica_choice import VOTERS, client_in, connections, read, tree, watch

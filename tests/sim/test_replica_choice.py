@@ -12,7 +12,7 @@ from shardraft.sim.run import Simulation
 from shardraft.types import NOT_CAUGHT_UP
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.freshness import Demand
-from shardraft_router.core.routing.links import UNUSED_US_MAX
+from shardraft_router.core.routing.holds import UNUSED_US_MAX
 from shardraft_router.core.routing.ranking import SINGLE_REPLICA_READS_MAX
 from shardraft_router.core.routing.replicas import PREFERRED_SURVEY_DELAY_US
 from tests.sim.cluster import Cluster

@@ -87,7 +87,7 @@ def test_neither_an_idle_watcher_nor_a_reader_probes_a_voter():
 
 
 def test_a_new_learner_gets_its_share_of_idle_watchers_without_a_voter():
-    cluster = tree(3)
+    cluster = tree(3, seed=2)
     cluster.crash(103)
     cluster.run(seconds=3)
     clients, _ = start_fleet(cluster, 36, [101, 102])

@@ -14,8 +14,15 @@ from shardraft.sim.network import both_ways
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft_router.core.freshness import Demand
-from shardraft_router.core.routing.proof_search import CHECKS_MAX, SEARCH_PAUSE_US, VISITS_MAX
+from shardraft_router.core.routing.proof_search import (
+    CHECKS_MAX,
+    LEARNERS_PER_PAUSE,
+    SEARCH_PAUSE_US,
+    VISITS_MAX,
+    ProofNeed,
+)
 from shardraft_router.core.watches.local_replica import ReplicaOptions
+from tests.router.cluster import FakeCluster, World
 from tests.sim.cluster import Cluster
 from tests.sim.test_letting_go import RELEASE_SECONDS, dials_of
 from tests.sim.test_local_replicas import is_local, open_replica
@@ -388,6 +395,18 @@ def test_a_search_asks_a_replica_without_proofs_about_a_limited_number_of_shards
     cluster.isolate(other)
     cluster.run(seconds=7)
     assert len(checks) == CHECKS_MAX
+
+
+def test_the_pause_between_searches_grows_in_a_large_tree():
+    learners = dict.fromkeys(range(100, 100 + 3 * LEARNERS_PER_PAUSE), 1)
+    world = World(FakeCluster(shards=1, learners=learners)).ready()
+    world.refuse = lambda endpoint, request: Unavailable("no proof") if isinstance(request, ScanRequest) else None
+    replicas, need = world.core._replicas, ProofNeed(1, 0)
+    replicas.need()
+    replicas.proof_search.add(need, world.now_us, world.now_us)
+    world.pass_time(1)
+    assert len(world.sent) == len(learners) + len(VOTERS)
+    assert need.search_us - need.searched_us == 3 * SEARCH_PAUSE_US[0]
 
 
 def test_a_watch_does_not_return_to_a_learner_that_is_still_cut_off():

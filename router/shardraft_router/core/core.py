@@ -345,7 +345,7 @@ class RouterCore:
 
     def unpin(self, endpoint: str) -> None:
         self._host_calls.pinned.remove(endpoint)
-        self._links.changed = True
+        self._links.holds.reconsider()
 
     @property
     def has_pins(self) -> bool:
@@ -578,7 +578,7 @@ class RouterCore:
         if len(self._exchange.unrouted) > unrouted_count:
             self._maps.prefer(link)
         if self._links.is_draining and not link.pending:
-            self._links.changed = True
+            self._links.holds.reconsider()
 
     def resumed(self, now_us: int) -> None:
         """Record that the driver has read no replies for a while, so that the pause is not mistaken for distance."""
@@ -674,8 +674,8 @@ class RouterCore:
         """Return the output that has accumulated since the last call, for the driver to execute."""
         exchange = self._exchange
         wanted = None
-        if self._links.changed:
-            wanted = self._links.wanted(self._replicas.wanted() + self._host_calls.links())
+        if self._links.holds.changed:
+            wanted = self._links.wanted(self._host_calls.links())
         stale_reads = self._stale_pace.in_flight
         reads = stale_reads + self._read_pace.in_flight
         output = Output(exchange.requests, exchange.completed, exchange.drops, wanted, stale_reads, reads)

@@ -3,6 +3,7 @@
 This package never opens a connection. It only computes the endpoints that the driver should be connected to.
 
 - ``links``: the state of each connection, and its requests in flight. Start here.
+- ``holds``: why each connection is open, and when that ends.
 - ``confirmation``: checking after a pause that connections still work.
 - ``send_window``: limits the large requests on a connection.
 - ``route``: finding and following the leader of a shard.

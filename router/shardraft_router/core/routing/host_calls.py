@@ -16,6 +16,7 @@ from shardraft.types import NEVER_US
 from shardraft_router.core.calls import Certainty, HostCall
 from shardraft_router.core.exchange import Exchange, deadline_exceeded, refusal
 from shardraft_router.core.routing.confirmation import confirm
+from shardraft_router.core.routing.holds import HOST_CALL
 from shardraft_router.core.routing.links import Link, Links, LinkState
 from shardraft_router.core.routing.maps import MapSource
 
@@ -90,7 +91,8 @@ class HostCalls:
         self._redialed_until_us: dict[str, int] = {}
 
     def submit(self, call: HostCall) -> None:
-        self._links.reactivate(call.endpoint)
+        self._links.dial(self._links.at(call.endpoint), HOST_CALL)
+        self._links.holds.reconsider()  # The earlier calls may have ended.
         self.waiting.append(call)
 
     def links(self) -> list[Link]:
@@ -145,7 +147,7 @@ class HostCalls:
         for endpoint, until_us in list(self._redialed_until_us.items()):
             if until_us <= now_us:
                 del self._redialed_until_us[endpoint]
-                self._links.changed = True
+                self._links.holds.reconsider()
             else:
                 earliest = min(earliest, until_us)
         return earliest
@@ -159,4 +161,4 @@ class HostCalls:
     def sweep(self) -> None:
         self.waiting = [call for call in self.waiting if not call.done]
         self._sent = [call for call in self._sent if not call.done]
-        self._links.changed = True
+        self._links.holds.reconsider()

@@ -39,7 +39,6 @@ class LearnerReports:
     def add_parts(self, reporter: Link, parts: int) -> None:
         """Record how many parts the learner of ``reporter`` has, on the links to all of them. Call ``add`` first."""
         hosts = part_ids(reporter.host, parts)
-        self._links.changed |= parts != len(reporter.part_endpoints)
         reporter.parts, reporter.part_endpoints = parts, part_endpoints(reporter.host, parts, reporter.endpoint)
         if not parts:
             return

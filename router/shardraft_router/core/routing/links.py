@@ -13,6 +13,7 @@ from shardraft.errors import ShardraftError, Unavailable
 from shardraft.requests import ClientReply, MapReply
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, HostId, ShardId, is_endpoint, is_url
+from shardraft_router.core.routing.holds import FAILOVER, HOST_CALL, IDLE_US_MAX, LEADER, REPLICA, SEED, Holds
 from shardraft_router.core.routing.round_trips import QUEUEING_US_MAX, UNMEASURED_US, RecentMinimum
 from shardraft_router.core.routing.send_window import SendWindow
 
@@ -25,12 +26,6 @@ SEED_LAG_US_MAX: Final = 2_000_000
 """The most by which a busy program postpones those dials. It would only become busier with more handshakes."""
 SLOW_LEADER_US: Final = 250_000
 """If a leader takes this long to connect or to answer, the router connects to all voters, to be ready for failover."""
-UNUSED_US_MAX: Final = 5_000_000
-"""A connection is closed once it has been unused for this long. The router checks that at the same interval."""
-IDLE_US_MAX: Final = 300_000_000
-"""The same for a connection that will probably be needed again. A host may evict a session after this long."""
-FAILED_UNUSED_US_MAX: Final = 500_000
-"""The router stops dialing a host if an attempt fails and no call has needed the host for this long."""
 ISOLATED_BACK_OFF_US: Final = (10_000_000, 30_000_000)
 """How long a router without calls fails to reach any host before it pauses its attempts, and the longest pause."""
 PAUSE_US: Final = 5_000_000
@@ -126,9 +121,9 @@ class Link:
         self.used_us = 0
         """When the link was last chosen for a call that needs no leader."""
         self.is_kept = False
-        """Whether the link stays connected because a recent call has presumed that its host is a leader."""
+        """Whether the link has a ``LEADER`` hold. Only ``Holds`` sets this copy, which saves each call a lookup."""
         self.kept_us = 0
-        """When the last such call was made."""
+        """When a call last presumed that the host is a leader."""
         self.released_us = -NEVER_US
         """When the router last stopped keeping or using the link."""
         self.expects_use = False
@@ -170,6 +165,10 @@ class Link:
         return self.stalled_us > self.last_received_us
 
     @property
+    def has_long_poll(self) -> bool:
+        return any(attempt.timeout_from_us > attempt.sent_us for attempt in self.pending.values())
+
+    @property
     def up(self) -> bool:
         return self.state is LinkState.UP
 
@@ -199,31 +198,17 @@ class Links:
         self.by_host: dict[HostId, Link] = {}
         """The best link to each host. A host may be reachable at a seed endpoint as well as at its advertised one."""
         self.voters: tuple[HostId, ...] = ()
-        self.changed = True
-        """Whether the wanted endpoints must be computed again."""
+        self.holds = Holds()
         self.seeds = tuple(self.at(endpoint) for endpoint in dict.fromkeys(seeds))
         self._undialed = random.sample(self.seeds, len(self.seeds))
         """The seeds that were not needed yet. The order is random, so that routers spread over the hosts."""
         self._next_seed_us = 0
         self.knows_all_learners = True
         """False if the directory is only a sample."""
-        self.keeps_all_voters = False
-        self._all_voters_needed_us = -NEVER_US
-        """When a call last had to search for a leader."""
-        self._all_voters_unused_us_max = UNUSED_US_MAX
         self.has_all_voters = False
         """Whether all voters are among the wanted endpoints."""
-        self._used: dict[Link, None] = {}
-        self._release_us = NEVER_US
-        self._release_timer_us = NEVER_US
-        """Like ``_release_us``, but it ignores links with a long poll, whose replies cause flushes anyway."""
-        self._polled: list[Link] = []
-        """The links that ``_release_timer_us`` ignores."""
-        self._has_released = False
         self._failed: dict[Link, None] = {}
         """The links that have failed since the last ``release_unused``."""
-        self._given_up: set[Link] = set()
-        """The failed voters that ``keeps_all_voters`` does not include, because no call has needed them since."""
         self._random = random
         self._isolated_us = NEVER_US
         """Since when no host has been reachable."""
@@ -247,7 +232,7 @@ class Links:
     def forget_learners(self, kept: set[Link]) -> None:
         """Delete the links to learners, except ``kept`` and those that the router uses or was configured with."""
         voters = [self.by_host[host] for host in self.voters]
-        kept = {*kept, *voters, *self.seeds, *self._used, *self._advertised.values()}
+        kept = {*kept, *voters, *self.seeds, *self.holds.links(), *self._advertised.values()}
         for link in list(self.by_endpoint.values()):
             is_unused = link.state in (LinkState.IDLE, LinkState.DOWN) and link.endpoint not in self._wanted
             if link.tier and is_unused and link not in kept:
@@ -281,11 +266,13 @@ class Links:
         lag_us = min(lag_us, SEED_LAG_US_MAX)
         if self._undialed and now_us - lag_us >= self._next_seed_us:
             del self._undialed[: max(1, (len(self.seeds) - len(self._undialed)) // 2)]
-            self._next_seed_us, self.changed = now_us - lag_us + NEXT_SEED_US, True
+            self._next_seed_us = now_us - lag_us + NEXT_SEED_US
+            self.holds.reconsider()
         return self._next_seed_us + lag_us if self._undialed else NEVER_US
 
     def dial_all_seeds(self) -> None:
-        self._undialed, self.changed = [], True
+        self._undialed = []
+        self.holds.reconsider()
 
     def slow_seeds(self) -> list[Link]:
         """Return the seeds that were dialed, but have not sent a shard map."""
@@ -293,28 +280,31 @@ class Links:
 
     def keep(self, link: Link, now_us: int) -> None:
         """Stay connected to the presumed leader at ``link`` until ``release_unused`` finds it unused."""
-        link.is_kept, link.needed_us = True, now_us
+        link.needed_us = now_us
         link.expects_use |= now_us < link.released_us + IDLE_US_MAX
-        self._schedule_release(now_us)
+        self.holds.schedule_check(now_us)
+        self.holds.add(link, LEADER)
         if link.reason:
             self.keep_all_voters(now_us)
-        self.changed = True
 
     def keep_all_voters(self, now_us: int) -> None:
         """Connect to all voters for a while, because a leader has failed or is slow."""
-        if not self.keeps_all_voters:
-            is_repeated = now_us < self._all_voters_needed_us + IDLE_US_MAX
-            self._all_voters_unused_us_max = IDLE_US_MAX if is_repeated else UNUSED_US_MAX
-        self._all_voters_needed_us = now_us
-        if not self.keeps_all_voters or self._given_up:
-            self.keeps_all_voters = self.changed = True
-            self._given_up.clear()
-            self._schedule_release(now_us)
+        self.holds.renew_failover(now_us)
+        for host in self.voters:
+            self.holds.add(self.by_host[host], FAILOVER)
+
+    def _follow_voters(self) -> None:
+        """Move the holds of voters after a change of ``voters`` or ``by_host``."""
+        holds, voters = self.holds, [self.by_host[host] for host in self.voters]
+        holds.replace(LEADER, [link for link in voters if link.is_kept])
+        if held := holds.of(FAILOVER):
+            holds.replace(FAILOVER, [link for link in voters if link in held or not link.reason])
+        holds.reconsider()
 
     def check_leaders(self, now_us: int) -> int:
         """Connect to all voters if a leader has been silent for ``SLOW_LEADER_US``. Returns when to check again."""
         due_us = NEVER_US
-        for link in [] if self.keeps_all_voters else self.voter_links():
+        for link in [] if self.holds.of(FAILOVER) else self.voter_links():
             if link.is_kept and link.pending:
                 for attempt in link.pending.values():
                     if attempt.timeout_from_us == attempt.sent_us:  # A long poll is slow on purpose.
@@ -327,16 +317,17 @@ class Links:
     def use(self, link: Link, now_us: int, is_watch: bool = False) -> None:
         """Stay connected to ``link`` until ``release_unused`` finds it unused."""
         link.used_us = now_us
-        if link not in self._used:
-            self._used[link], link.needed_us = None, now_us
+        if link not in self.holds.of(REPLICA):
+            link.needed_us = now_us
             link.expects_use |= not (is_watch or link.tier) and now_us < link.released_us + IDLE_US_MAX
-            self._schedule_release(now_us)
-            self.reactivate(link.endpoint)
+            self.holds.schedule_check(now_us)
+            self.dial(link, REPLICA)
 
-    def stop_using(self, link: Link, now_us: int) -> None:
-        """Undo ``use`` at once."""
-        self._release(link, True, False, now_us)
-        self.changed = True
+    def dial(self, link: Link, purpose: str) -> None:
+        """Hold ``link``. If it was not wanted, it becomes CONNECTING, because its last failure may be outdated."""
+        if link.endpoint not in self._wanted and not link.up:
+            link.state = LinkState.CONNECTING
+        self.holds.add(link, purpose)
 
     def release_unused(self, next_reads: list[Link], now_us: int) -> int:
         """Release the links that are not used any more, and return when to call this again.
@@ -344,62 +335,15 @@ class Links:
         ``next_reads`` are the links that the next reads will need. Call this after all waiting calls chose their links.
         """
         if self._failed:
-            self._release_failed(now_us)
+            failed, self._failed = self._failed, {}
+            for link in failed:
+                if not link.up:
+                    self.holds.expire(link, True, False, now_us)
             self._pause_if_isolated(now_us)
         if now_us >= self._redial_us:
-            self._redial_us, self.changed = NEVER_US, True
-        if now_us >= self._release_us:
-            due_us = min(self._release_all_voters(now_us), self._release_links(next_reads, now_us))
-            self._release_us = now_us + UNUSED_US_MAX
-            self._release_timer_us = max(due_us, self._release_us)
-            if not self._has_released:
-                self._has_released = self.changed = True
-        for link in self._polled:
-            if not link.pending:
-                self._release_timer_us = self._release_us
-        return min(self._release_timer_us, self._redial_us)
-
-    def _schedule_release(self, now_us: int) -> None:
-        self._release_us = min(self._release_us, now_us + UNUSED_US_MAX)
-        self._release_timer_us = min(self._release_timer_us, now_us + UNUSED_US_MAX)
-
-    def _release_all_voters(self, now_us: int) -> int:
-        """End ``keeps_all_voters`` if that is due. Returns when it will be due."""
-        until_us = self._all_voters_needed_us + self._all_voters_unused_us_max
-        if self.keeps_all_voters and now_us >= until_us:
-            self.keeps_all_voters, self.changed = False, True
-            self._given_up.clear()
-        return until_us if self.keeps_all_voters else NEVER_US
-
-    def _release_links(self, next_reads: list[Link], now_us: int) -> int:
-        """Release the links whose time has ended. Returns when the next one's time ends."""
-        due_us, self._polled = NEVER_US, []
-        for link in self.by_endpoint.values():
-            if not (link.is_kept or link in self._used):
-                continue
-            is_polled = any(attempt.timeout_from_us > attempt.sent_us for attempt in link.pending.values())
-            if is_polled:
-                link.used_us = now_us
-                self._polled.append(link)
-            used_until_us = link.used_us + (IDLE_US_MAX if link.expects_use or link in next_reads else UNUSED_US_MAX)
-            kept_until_us = link.kept_us + (IDLE_US_MAX if link.expects_use else UNUSED_US_MAX)
-            self._release(link, now_us >= used_until_us, now_us >= kept_until_us, now_us)
-            if link in self._used and not is_polled:
-                due_us = min(due_us, used_until_us)
-            if link.is_kept:
-                due_us = min(due_us, kept_until_us)
-        return due_us
-
-    def _release_failed(self, now_us: int) -> None:
-        """Stop dialing the hosts that have just failed, unless a call needs them. Probes find out when they return."""
-        failed, self._failed = self._failed, {}
-        since_us = now_us - FAILED_UNUSED_US_MAX
-        for link in failed:
-            if not link.up:
-                self._release(link, link.used_us <= since_us, link.kept_us <= since_us, now_us)
-                if self.keeps_all_voters and self._all_voters_needed_us <= since_us:
-                    self._given_up.add(link)
-                    self.changed = True
+            self._redial_us = NEVER_US
+            self.holds.reconsider()
+        return min(self.holds.expire_unused(next_reads, now_us), self._redial_us)
 
     def _pause_if_isolated(self, now_us: int) -> None:
         """Pause the search for any host once all attempts have failed. The links that a call needs are still dialed."""
@@ -409,29 +353,8 @@ class Links:
             least_us, most_us = ISOLATED_BACK_OFF_US
             if now_us >= self._isolated_us + least_us:
                 pause_us = min(now_us - self._isolated_us, most_us)
-                self._redial_us, self.changed = now_us + self._random.randrange(pause_us // 2, pause_us), True
-
-    def _release(self, link: Link, as_replica: bool, as_leader: bool, now_us: int) -> None:
-        ends_use, ends_keeping = as_replica and link in self._used, as_leader and link.is_kept
-        if ends_use:
-            del self._used[link]
-        if ends_keeping:
-            link.is_kept = False
-        if ends_use or ends_keeping:
-            self.changed = True
-            if not (link.is_kept or link in self._used):
-                link.released_us, link.expects_use = now_us, False
-
-    def reactivate(self, endpoint: str) -> None:
-        """Mark ``endpoint`` as needed again.
-
-        If the router had stopped connecting to it, its link becomes CONNECTING, because the last failure may be
-        outdated.
-        """
-        link = self.at(endpoint)
-        if endpoint not in self._wanted and not link.up:
-            link.state = LinkState.CONNECTING
-        self.changed = True
+                self._redial_us = now_us + self._random.randrange(pause_us // 2, pause_us)
+                self.holds.reconsider()
 
     def connected(self, endpoint: str, host: HostId, tier: int, now_us: int) -> Link:
         link = self.at(endpoint)
@@ -450,11 +373,12 @@ class Links:
         # by a URL, which serves only for discovery, because the next connection to it may reach another host.
         if (best is None or not best.up) and not is_url(endpoint):
             self.by_host[host] = link
-        self.changed = True
+        self._follow_voters()
         return link
 
     def disconnected(self, link: Link, reason: str) -> None:
-        self.changed, link.window = True, SendWindow()
+        link.window = SendWindow()
+        self.holds.reconsider()
         if link.endpoint not in self._wanted:  # The router has closed the connection itself.
             link.state = LinkState.DOWN if link.reason else LinkState.IDLE
             return
@@ -466,6 +390,7 @@ class Links:
             addressed = [other for other in self.by_endpoint.values() if not is_url(other.endpoint)]
             twins = (other for other in addressed if other.host == link.host and other.up)
             self.by_host[link.host] = next(twins, self._advertised.get(link.host, link))
+            self._follow_voters()
 
     def connectivity_error(self) -> Unavailable | None:
         """Return an error that explains why the cluster is unreachable, or None if enough hosts are connected.
@@ -521,7 +446,7 @@ class Links:
         addresses = {address.host: address for address in received.hosts}
         self._listed[source.endpoint] = set(addresses)
         if source in self.seeds:
-            self.changed = True  # The seed may have stayed connected only for this map.
+            self.holds.reconsider()  # The seed may have stayed connected only for this map.
         joined = known.joined_with(received)
         hosts = []
         for address in joined.hosts:
@@ -550,17 +475,39 @@ class Links:
                 self.by_host[address.host] = link
         # A seed that the map does not name may be the only address at which this client can reach a host.
         self._undialed = [seed for seed in self._undialed if seed.host or not self.knows_all_learners]
+        is_awaited = not self.voters and self.holds.failover_us > -NEVER_US
         self.voters = tuple(sorted(address.host for address in shard_map.hosts))
-        self.changed, self.has_all_voters = True, False
+        if is_awaited:
+            self.keep_all_voters(self.holds.failover_us)
+        self.has_all_voters = False
+        self._follow_voters()
 
-    def wanted(self, others: list[Link]) -> tuple[str, ...]:
-        """Return the endpoints to stay connected to: ``others``, and the voters and seeds that are needed."""
+    def wanted(self, host_calls: list[Link]) -> tuple[str, ...]:
+        """Return the endpoints to stay connected to. ``host_calls`` are the links that host calls still need."""
         voters = [self.by_host[host] for host in self.voters]
-        links = [link for link in voters if link.is_kept or (self.keeps_all_voters and link not in self._given_up)]
-        links += [*self._used, *others]
+        self.holds.replace(HOST_CALL, host_calls)
+        self.holds.replace(SEED, self._needed_seeds(voters))
+        wanted = self.holds.take()
+        self.is_draining = False
+        for link in [self.at(endpoint) for endpoint in self._wanted if endpoint not in wanted]:
+            if link.up and link.pending:
+                wanted[link.endpoint], self.is_draining = None, True
+            elif not link.up:
+                link.state = LinkState.DOWN if link.reason else LinkState.IDLE
+        for link in self.holds.links():
+            if link.endpoint not in self._wanted and not link.up:
+                link.state = LinkState.CONNECTING
+        self._wanted = wanted
+        self.has_all_voters = all(link.endpoint in wanted for link in voters)
+        return tuple(wanted)
+
+    def _needed_seeds(self, voters: list[Link]) -> list[Link]:
+        """Return the links that need a ``SEED`` hold, given all other holds."""
+        holds, links = self.holds, self.holds.links(SEED)
+        held_count = len(links)
         connected = [link for link in map(self.at, self._wanted) if link.up]
         # The ranking tries one replica after another, and each of them can tell where the cluster is now.
-        is_trying = any(not link.reason for link in [*self._used, *others])
+        is_trying = any(not link.reason for link in holds.links(SEED, LEADER, FAILOVER))
         if self.voters and not connected and not is_trying and (links or self._redial_us == NEVER_US):
             links += [*voters, *self.seeds]  # Any of them may know where the cluster is now.
         if any(link.reason and not link.tier for link in links):
@@ -568,34 +515,21 @@ class Links:
             # through a seed address. If those fail too, ``address_problem`` reports that the advertised addresses are
             # unreachable from this client, instead of that hosts are down.
             links += [self._advertised[host] for host in self.voters if self.by_host[host] in links]
-        needs_voter = any(link.is_kept for link in voters) or self.keeps_all_voters
+        needs_voter = bool(holds.of(LEADER) or holds.of(FAILOVER))
         is_served = any(link.up and not (needs_voter and link.tier) and not is_url(link.endpoint) for link in links)
-        is_served |= not links and self._has_released  # An idle router needs only one connection, for shard maps.
+        is_served |= not links and not holds.is_starting  # An idle router needs only one connection, for shard maps.
         links += [seed for seed in self.seeds if self._seed_is_wanted(seed, links, is_served, needs_voter)]
         if not any(link.up for link in links):
             links += connected[:1]  # The router needs some source of shard maps.
-        wanted = {link.endpoint: None for link in links}
-        self.is_draining = False
-        for link in [self.at(endpoint) for endpoint in self._wanted if endpoint not in wanted]:
-            if link.up and link.pending:
-                wanted[link.endpoint], self.is_draining = None, True
-            elif not link.up:
-                link.state = LinkState.DOWN if link.reason else LinkState.IDLE
-        for link in links:
-            if link.endpoint not in self._wanted and not link.up:
-                link.state = LinkState.CONNECTING
-        self._wanted = wanted
-        self.has_all_voters = all(link.endpoint in wanted for link in voters)
-        self.changed = False
-        return tuple(wanted)
+        return links[held_count:]
 
     def _seed_is_wanted(self, seed: Link, needed: list[Link], is_served: bool, needs_voter: bool) -> bool:
         if not self.voters or not (seed.host or seed.reason):
             return seed not in self._undialed
-        if not is_served and (seed.up or self.keeps_all_voters):
+        if not is_served and (seed.up or self.holds.of(FAILOVER)):
             return True
         best = self.by_host.get(seed.host)
         if best is seed:
             # The seed probably leads some shard, which the router's first calls will show.
-            return seed.up and needs_voter and not seed.tier and not self._has_released
+            return seed.up and needs_voter and not seed.tier and self.holds.is_starting
         return best is not None and bool(best.reason) and best in needed

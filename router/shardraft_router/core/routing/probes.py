@@ -5,6 +5,7 @@ from __future__ import annotations
 from random import Random
 from typing import Final
 
+from shardraft_router.core.routing.holds import PROBE
 from shardraft_router.core.routing.links import Link, Links, LinkState
 from shardraft_router.core.routing.maps import MapSource
 from shardraft_router.core.routing.round_trips import NEAR_US, QUEUEING_US_MAX, UNMEASURED_US
@@ -43,7 +44,7 @@ class Probes:
         if link not in self.running:
             self.running[link] = Probe(link, now_us)
             link.probed_us = now_us
-            self._links.reactivate(link.endpoint)
+            self._links.dial(link, PROBE)
             if link.up and not link.maps_in_flight:
                 self._maps.request_map(link, now_us)
 
@@ -61,7 +62,7 @@ class Probes:
             del self.running[link]
             link.probed_us, link.probe_jitter = now_us, self._random.uniform(0.5, 1)
             link.futile_probes = 0 if link.up and link.distance.us <= NEAR_US else link.futile_probes + 1
-            self._links.changed = True
+            self._links.holds.drop(link, PROBE)
 
     def may_find_near_replica(self) -> bool:
         """Returns whether a probe is running whose replica is not already known to be distant."""

@@ -16,6 +16,7 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, NO_HOST, Revision, ShardId
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.routing.discovery import STEP_US_MAX
+from shardraft_router.core.routing.holds import SEARCH
 from shardraft_router.core.routing.links import Link, Links, LinkState
 
 VISITS_MAX: Final = 3
@@ -24,8 +25,8 @@ VISIT_US: Final = (1_500_000, 4_000_000)
 """How long the first search, and each later one, waits for a connection or a reply. A replica may only be slow."""
 SEARCH_PAUSE_US: Final = (5_000_000, 40_000_000)
 """The shortest and the longest pause between two searches. Within these, a pause is as long as the outage so far."""
-REPLICAS_PER_PAUSE: Final = 20
-"""With more replicas, the pause grows in proportion, so that a router does not dial more often in a large tree."""
+LEARNERS_PER_PAUSE: Final = 20
+"""With more learners, the pause grows in proportion, so that a router does not dial more often in a large tree."""
 CHECKS_MAX: Final = 32
 """The most checks in flight at a replica. A visit ends after this many, unless the replica has passed one."""
 LONG_OUTAGE_US: Final = 10_000_000
@@ -70,7 +71,7 @@ class Visit:
 
 
 class CheckAttempt:
-    """A *check*: a scan of no keys. A bounded one asks for a proof, and a stale one for the replica's revision."""
+    """A *proof check*: a scan of no keys. A bounded one asks for a proof, and a stale one for the revision."""
 
     def __init__(self, search: ProofSearch, need: ProofNeed, visit: Visit | None, is_bounded: bool) -> None:
         self._search = search
@@ -160,7 +161,7 @@ class ProofSearch:
                     self._advance_at(widen_us)
                     break
                 self.visits[link] = Visit(now_us + _patience_us(unasked[link]))
-                self._links.reactivate(link.endpoint)
+                self._links.dial(link, SEARCH)
                 self._continue_visit(link, unasked[link], now_us)
         if searching and not self.visits:
             self._pause(searching, now_us)
@@ -183,14 +184,15 @@ class ProofSearch:
             self._advance_at(visit.until_us)
             return
         del self.visits[link]
-        self._links.changed = True
+        self._links.holds.drop(link, SEARCH)
         while unasked:
             unasked.pop().asked.add(link)
 
     def _pause(self, searched: list[ProofNeed], now_us: int) -> None:
         least_us, most_us = SEARCH_PAUSE_US
         outage_us = now_us - max([need.since_us for need in searched])
-        scale = max(1.0, max([len(need.asked) for need in searched]) / REPLICAS_PER_PAUSE)
+        learners = {_learner_of(link) for need in searched for link in need.asked if link.tier}
+        scale = max(1.0, len(learners) / LEARNERS_PER_PAUSE)
         pause_us = int(scale * max(1.0 * least_us, min(outage_us, most_us) * self._exchange.random.uniform(0.75, 1)))
         for need in searched:
             need.search_us, need.searched_us, need.asked = now_us + pause_us, now_us, set()

@@ -10,8 +10,9 @@ from shardraft.shards.parts import learner_id
 from shardraft.types import NEVER_US
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.routing.discovery import Discovery, learners_to_probe
+from shardraft_router.core.routing.holds import IDLE_US_MAX, STANDBY, SURVEY
 from shardraft_router.core.routing.learners import LearnerReports
-from shardraft_router.core.routing.links import IDLE_US_MAX, Link, Links
+from shardraft_router.core.routing.links import Link, Links
 from shardraft_router.core.routing.maps import LAG_TIMER_US, MapSource
 from shardraft_router.core.routing.probes import Probes
 from shardraft_router.core.routing.round_trips import NEAR_US, QUEUEING_US_MAX, UNMEASURED_US, near_limit_us
@@ -80,13 +81,13 @@ class Ranking:
         self.omitted: dict[Link, int] = {}
         """The learners that have just left ``order``, and when. The list that omits them may be of a cut-off branch."""
         self._nearest_learners: list[Link] = []
-        self._surveyed: dict[Link, None] = {}
-        """The links that the survey has probed. They stay connected until it ends, since reads may need them."""
         self._survey_began_us = -1
         self._earlier_lag_us = 0
         self._survey_lag_us = 0
         """How much longer the survey may take because the program is busy."""
         self._review_us = 0
+        self._wake_us = NEVER_US
+        """When ``update`` has work even if the program makes no call."""
         self._load_us = 0
         """The delay that load adds to reads. It delays probes as much, so it widens the range of equal distances."""
         self._refresh_us = 0
@@ -98,8 +99,6 @@ class Ranking:
         self._learner_seen_us = 0
         self._read_us = 0
         """The end of the last refresh period with reads, or the beginning of the survey."""
-        self._standby_learners: list[Link] = []
-        """Those of ``_nearest_learners`` that stay connected while they are unused."""
 
     @property
     def mostly_watches(self) -> bool:
@@ -111,10 +110,6 @@ class Ranking:
         is_quiet = self.mostly_watches if self.has_watches else self._all_reads < SINGLE_REPLICA_READS_MAX
         return is_quiet and not self._wants_all_learners
 
-    def wanted(self) -> list[Link]:
-        """Return the links to stay connected to, apart from those that reads have used recently."""
-        return [*self._standby_learners, *self.probes.running, *self._surveyed]
-
     def report(self, reporter: Link, learners: tuple[LearnerAddress, ...], parts: int) -> None:
         has_departures = self._directory.update(reporter)
         has_departures |= self.reports.add(reporter, learners)
@@ -122,7 +117,7 @@ class Ranking:
             self._shards = len(reporter.map_reply.shard_map.shards)
         self.reports.add_parts(reporter, parts)
         if has_departures:
-            self.reports.forget_departed([*self.order, *self.omitted, *self.wanted()])
+            self.reports.forget_departed([*self.order, *self.omitted])
 
     def count_reads(self, reads: int) -> None:
         needed_one = self.needs_one_replica
@@ -166,14 +161,15 @@ class Ranking:
             order[one], order[other] = order[other], order[one]
         for link in order:
             if link.up:
-                self._surveyed[link] = None
+                self._links.holds.add(link, SURVEY)
                 if link.least_distance_us > NEAR_US:  # One slow reply does not show that a replica is distant.
                     self.probes.start(link, now_us)
 
     def update(self, now_us: int, uses_preferred: bool) -> None:
         """Bring ``groups`` up to date, and start the probes that are due."""
         is_surveying = self._survey_began_us >= 0 and not self.is_surveyed
-        if not (self.is_outdated or is_surveying or now_us >= min(self._review_us, self._discovery.next_step_us)):
+        if not (self.is_outdated or is_surveying or now_us >= min(self._review_us, self._wake_us)):
+            self._exchange.wake_at(self._wake_us)  # The core has one timer, so an earlier wakeup has replaced this one.
             return
         self.is_outdated = False
         if is_surveying:
@@ -195,10 +191,11 @@ class Ranking:
             self._first_probes = min(self._first_probes + LEARNERS_MIN, FIRST_PROBES_MAX)
             if self.is_surveyed and (self.reads or not uses_preferred):
                 self._probe_again(now_us)
-        if self.is_surveyed and self._awaits_learners:
-            self._exchange.wake_at(self._refresh_us)
         if self._survey_began_us >= 0:
             self._probe_unmeasured(now_us)
+            refresh_us = self._refresh_us if self.is_surveyed and self._awaits_learners else NEVER_US
+            self._wake_us = min(self._discovery.next_step_us, refresh_us)
+            self._exchange.wake_at(self._wake_us)
         if is_surveying:
             self._advance_survey(now_us)
 
@@ -245,10 +242,8 @@ class Ranking:
         self._nearest_us = _nearest_of(working)
         nearest = _first_learners(groups[0], self.width) if groups else []
         is_reader = not self.has_watches and now_us < self._read_us + IDLE_US_MAX
-        standby = nearest if is_reader else _first_learners(nearest, 1)
-        if standby != self._standby_learners:
-            self._links.changed = True
-        self._nearest_learners, self._standby_learners = nearest, standby
+        self._links.holds.replace(STANDBY, nearest if is_reader else _first_learners(nearest, 1))
+        self._nearest_learners = nearest
         is_forgotten = now_us > self._learner_seen_us + LOST_LEARNER_US_MAX
         if is_forgotten or not self._has_lost_learners():
             self._learner_distance_us, self._learner_seen_us = _nearest_of(nearest), now_us
@@ -293,7 +288,7 @@ class Ranking:
 
     def _advance_survey(self, now_us: int) -> None:
         for link in self.probes.running:
-            self._surveyed[link] = None
+            self._links.holds.add(link, SURVEY)
         # Reaching a voter and then a learner takes three round trips each, and one more with TLS.
         wait_us = SURVEY_WAIT_US + min(8 * self._nearest_us, 2 * _REVIEW_US)
         end_us = self._survey_began_us + self._survey_lag_us + (_NEAR_PROBE_US if self._has_near_learner() else wait_us)
@@ -301,8 +296,8 @@ class Ranking:
             widen_us = self._survey_began_us + self._survey_lag_us + _NEAR_PROBE_US
             self._exchange.wake_at(widen_us if now_us < widen_us else end_us)
         else:
-            self.is_surveyed, self._surveyed = True, {}
-            self._links.changed = True
+            self.is_surveyed = True
+            self._links.holds.replace(SURVEY, [])
             self._exchange.wake_at(now_us)
 
     def _probe_unmeasured(self, now_us: int) -> None:
@@ -310,7 +305,6 @@ class Ranking:
         is_orphan = self.mostly_watches and self._has_lost_learners()
         is_found, lag_us = self._has_near_learner(), self._maps.lag_us(now_us)
         factor, voters = self._discovery.widening(self.order, is_found, is_orphan, lag_us, now_us)
-        self._exchange.wake_at(self._discovery.next_step_us)
         places = factor * (1 if self.needs_one_replica else self.width)
         places = len(self.order) if self._wants_all_learners else places
         untried_voters = [link for link in self.order if link.is_untried and not (link.tier or link.reason)]

@@ -14,10 +14,11 @@ from shardraft.types import NEVER_US, NO_HOST, HostId, Index, ShardId, is_url
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.limits import RouterLimits
 from shardraft_router.core.routing.covers import cover_first
+from shardraft_router.core.routing.holds import PREFERRED, REPLICA
 from shardraft_router.core.routing.lag import CURRENT_AGE_US_MAX, ShardLags
 from shardraft_router.core.routing.links import Link, Links, LinkState
 from shardraft_router.core.routing.maps import MapSource
-from shardraft_router.core.routing.proof_search import ProofSearch
+from shardraft_router.core.routing.proof_search import VISITS_MAX, ProofSearch
 from shardraft_router.core.routing.ranking import Ranking
 from shardraft_router.core.routing.round_trips import NEAR_US, UNMEASURED_US
 
@@ -105,23 +106,22 @@ class Replicas:
     def prefer(self, endpoint: str | None) -> None:
         """Try the host or learner at ``endpoint`` before all others. None removes the preference."""
         self.preferred = None if endpoint is None else self._links.at(endpoint)
-        self._links.changed = True
-        if endpoint is not None:
-            self._links.reactivate(endpoint)
+        if self.preferred is not None:
+            self._links.dial(self.preferred, PREFERRED)
+        self._hold_preferred()
 
-    def wanted(self) -> list[Link]:
-        preferred, wanted = self.preferred, [*self.ranking.wanted(), *self.proof_search.visits]
-        if preferred is None:
-            return wanted
-        return [*wanted, preferred, *[self._links.at(each) for each in preferred.part_endpoints]]
+    def _hold_preferred(self) -> None:
+        link = self.preferred
+        parts = [] if link is None else [link, *[self._links.at(each) for each in link.part_endpoints]]
+        self._links.holds.replace(PREFERRED, parts)
 
     def use_for_watch(self, link: Link, now_us: int) -> None:
         self._links.use(link, now_us, True)
 
-    def release(self, link: Link, now_us: int) -> None:
+    def release(self, link: Link) -> None:
         """Disconnect from a replica that a watch will not use, unless other requests need it."""
         if self.ranking.mostly_watches and not link.pending:
-            self._links.stop_using(link, now_us)
+            self._links.holds.drop(link, REPLICA)
 
     def holders_of(self, shard: ShardId) -> list[HostId]:
         found = None if self._shard_map is None else self._shard_map.shard_by_id(shard)
@@ -140,8 +140,8 @@ class Replicas:
         search.holders = self.holders_of(shard)
         found = [link for link in links if not link.host or self._may_hold(link, search)]
         # The shard may have moved since this map. Any other voter would send a newer one.
-        others = [link for link in links if link not in found and not link.tier]
-        return found + others
+        others = [link for link in links if not link.tier and link not in found]
+        return found + others[:VISITS_MAX]
 
     def _is_preferred(self, link: Link) -> bool:
         """Returns whether ``link`` is the preferred replica. A preference for a part applies to its whole learner."""
@@ -149,6 +149,7 @@ class Replicas:
         return preferred is not None and (link is preferred or link.endpoint in preferred.part_endpoints)
 
     def follow_map(self, shard_map: ShardMap) -> None:
+        self._hold_preferred()  # The same reply may have announced its parts.
         if shard_map is not self._shard_map:
             self._shard_map, self._founding, self._covers = shard_map, {}, []
             self.proof_search.shard_map = shard_map

@@ -385,6 +385,7 @@ class Poller:
     def _reported(self, attempt: PollAttempt, progress: PollProgress, link: Link, now_us: int) -> None:
         attempt.reported_us = now_us
         if not attempt.awaits_proof:
+            self._sources.reported_with_proof(attempt.cursors, link)
             self._advance(attempt, progress, link, now_us)
         elif progress.shards:  # A host before 0.7.0 reports progress instead of answering, once it has proofs.
             self._end_standing(attempt, link)

@@ -14,6 +14,7 @@ from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.routing.links import Link
 from shardraft_router.core.routing.proof_search import SEARCH_PAUSE_US, ProofNeed
 from shardraft_router.core.routing.replicas import WATCH_CONNECT_WAIT_US, Replicas, Search
+from shardraft_router.core.watches.cohorts import CohortCursor
 
 AVOID_PERIODS: Final = 30
 """The time, in poll periods, for which a replica that failed a shard's polls is tried last."""
@@ -148,6 +149,13 @@ class ChangeSources:
         source.need.asked.add(link)
         source.need.revision = max(after, revision, source.need.revision or 0)
 
+    def reported_with_proof(self, cursors: list[CohortCursor], link: Link) -> None:
+        """End the searches that another cohort's failure has started. A standing poll gets no reply that would."""
+        for cursor in cursors if self._proofs.needs else []:
+            source = self.of(cursor.shard)
+            if source.link is link:
+                self._proofs.remove(source.need, True)
+
     def reported_without_proof(self, source: ChangeSource, is_cut_off_alone: bool, now_us: int) -> None:
         if is_cut_off_alone and not source.is_cut_off_alone:
             self._proofs.hurry(source.need, now_us)
@@ -181,7 +189,7 @@ class ChangeSources:
         if refused is not None:
             # The short period of an in-memory replica must not cause a new connection many times a second.
             self._avoid(source, refused, self._exchange.limits.watch_hold_ms * 1000, now_us)
-            self._replicas.release(refused, now_us)
+            self._replicas.release(refused)
         is_idle = source.is_unproved and now_us >= source.advanced_us + self._age_us_max
         if is_idle:
             source.search.avoided.pop(source.left_endpoint, None)
