@@ -15,7 +15,7 @@ from tests.system.cluster import DISK_MIB
 from tests.system.world import HOSTS, MIXING_PROGRAMS, shuffled_forever
 
 BRIEF_SECONDS = (0.3, 1.5, 3, 6)
-LASTING_SECONDS = {"isolate_learners": (40, 40, 40, 105), "cut_links": (27,), "shrink_disks": (18,), "overload": (12,)}
+LASTING_SECONDS = {"isolate_learners": (40, 40, 40, 105), "cut_links": (27,), "shrink_disks": (22,), "overload": (12,)}
 """Long enough to exceed the bounds that the checks of harm set for each fault."""
 CONNECTION_SECONDS_MAX = 25
 """Under one-way loss, a connection may take twice ``unacknowledged_ms_max`` to close."""

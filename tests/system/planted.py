@@ -30,7 +30,8 @@ class Bug:
     checks: set
     """One of these must fail."""
     steps: list | None = None
-    """The operator's only steps, for a bug that needs many repetitions of one."""
+    faults: list | None = None
+    """The only steps and faults, for a bug that needs many repetitions of one. A long series has those anyway."""
 
 
 BUGS = {
@@ -39,6 +40,7 @@ BUGS = {
         ["asyncio", "trio", "threads"],
         [(f"{_ROUTER}/runtime/driver.py", "self._ended(call.error.applied)", 'self._ended("no")')],
         _WRONG_WRITES,
+        faults=["suspend", "overload"],
     ),
     "fast-path": Bug(
         "After the driver has taken a call over, the ordinary path makes it again.",
@@ -90,7 +92,7 @@ def is_found(bug, scratch):
         world = replace(draw_world(seed, has_release=False), shards=SHARDS, partitioning="hash")
         print(world)
         (directory := scratch / str(seed)).mkdir()
-        options = {"trees": dict.fromkeys(bug.nodes, scratch / "tree"), "steps": bug.steps}
+        options = {"trees": dict.fromkeys(bug.nodes, scratch / "tree"), "steps": bug.steps, "faults": bug.faults}
         record_run(directory, world, seconds=SECONDS, judges_harm=False, has_namespaces=has_namespaces(), **options)
         if judge_run(directory, Report(judges_harm=False)) & bug.checks:
             return True

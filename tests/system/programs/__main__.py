@@ -15,9 +15,9 @@ from tests.system.programs import bank, keys, locks, probe, streams
 from tests.system.programs.caller import ERRORS, Program
 from tests.system.programs.runtimes import Asyncio, Cancelled, Http, Threads, Trio
 
-SHARING_TASKS, FLEET_ROUTERS, FLOOD_TASKS = 4, 12, 200
-PAUSE_SECONDS_MAX = 1.2
-"""Between the calls of a task. It keeps a whole run below one core."""
+TASKS_MAX, FLEET_ROUTERS, FLOOD_TASKS = 50, 12, 200
+REQUESTS_PER_SECOND = 5
+"""For each service. It keeps a whole run below one core."""
 
 # The weight of each workload.
 COMMON = {keys.put: 10, keys.delete: 3, keys.batch: 4, keys.read: 12, keys.scan: 1, keys.count: 0.3, keys.add: 8}
@@ -25,7 +25,7 @@ COMMON |= {keys.expire: 1, bank.transfer: 5, locks.contend: 4, locks.challenge: 
 ROUTER_ONLY = {keys.put_many: 2, keys.get_many: 2, keys.read_own_write: 2, bank.audit: 0.3, locks.register: 2}
 
 
-async def repeat(caller, workload, *arguments, pause_seconds_max=PAUSE_SECONDS_MAX):
+async def repeat(caller, workload, *arguments, pause_seconds_max=1):
     while caller.program.is_running:
         await workload(caller, *arguments)
         await caller.pause_up_to(pause_seconds_max)
@@ -36,10 +36,19 @@ async def one_of(caller, weights):
     await workload(caller)
 
 
+async def serve_requests(caller, weights):
+    """Start a task per request, also while earlier ones wait. So calls pile up in an outage, as in a real service."""
+    while caller.program.is_running:
+        if len(caller.tasks) < TASKS_MAX:
+            caller.spawn(one_of, weights)
+        await caller.runtime.pause(caller.random.expovariate(REQUESTS_PER_SECOND))
+
+
 async def close_during_calls(caller):
     async with caller.program.open_caller(closes_early=True) as brief:
         if caller.random.random() < 0.7:  # Otherwise the router may close while it connects.
-            await keys.read(brief)
+            await keys.put_many(brief)
+            await caller.pause_up_to(5)  # A fault may begin meanwhile, so that calls are in flight at the close.
         for _ in range(5):
             brief.spawn(one_of, COMMON | ROUTER_ONLY)
         await caller.pause_up_to(caller.random.choice([0.003, 0.05]))
@@ -52,8 +61,7 @@ async def consume(caller, workloads):
 async def service(program, node):
     """Many tasks or threads share one router, and others briefly have their own."""
     async with program.open_caller(in_flight_max=program.random.choice([16, 4096, 4096])) as caller:
-        for _ in range(SHARING_TASKS):
-            caller.spawn(repeat, one_of, COMMON | ROUTER_ONLY | {keys.burst: 3, close_during_calls: 1})
+        caller.spawn(serve_requests, COMMON | ROUTER_ONLY | {keys.burst: 3, close_during_calls: 2})
         caller.spawn(repeat, locks.hold_lock, f"held-{node}", program.random.random() < 0.5)
         caller.spawn(repeat, locks.hold_registration)
         caller.spawn(repeat, keys.use_machine)
@@ -69,8 +77,7 @@ async def script(program, node):
 async def http(program, node):
     """Threads call the gateway, and so share its router."""
     async with program.open_caller() as caller:
-        for _ in range(SHARING_TASKS):
-            caller.spawn(repeat, one_of, COMMON | {keys.burst: 3})
+        caller.spawn(serve_requests, COMMON | {keys.burst: 3})
         caller.spawn(repeat, locks.hold_lock, f"held-{node}", False)
         caller.spawn(repeat, consume, [streams.watch])
         caller.spawn(repeat, consume, [streams.follow])
