@@ -33,6 +33,13 @@ def test_the_age_stays_low_until_an_outage_and_falls_after_it(writes):
     cluster.run_until(lambda: age_of(watcher, client) < HEALTHY_SECONDS_MAX)
 
 
+def test_the_margin_for_clock_drift_does_not_accumulate_in_a_quiet_watch():
+    cluster = tree(hosts=1, router=RouterLimits(rho_ppm=50_000))
+    watcher = start_watch(cluster.client())
+    cluster.run(seconds=100)
+    assert age_of(watcher, cluster.client()) < HEALTHY_SECONDS_MAX
+
+
 def test_the_age_is_unknown_at_a_learner_that_never_had_a_proof():
     cluster = tree(1)
     cluster.run(seconds=5)

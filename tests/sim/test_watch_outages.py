@@ -186,7 +186,8 @@ def test_watchers_do_not_dial_the_learners_that_the_directory_omits():
     assert not any(each[node] for each in dials for node in departed)
 
 
-def test_a_search_includes_the_learners_that_a_list_omits_just_before_the_proofs_end():
+@pytest.mark.parametrize("is_reopened", [False, True])
+def test_a_search_includes_the_learners_that_a_list_omits_just_before_the_proofs_end(is_reopened):
     cluster = tree(2)
     client = client_in(cluster, seeds=[LEARNER])
     cluster.world.cut(both_ways([client.node], VOTERS))
@@ -199,7 +200,36 @@ def test_a_search_includes_the_learners_that_a_list_omits_just_before_the_proofs
     client.core._map_received(link, link.map_reply, client.clock.now_us())
     client.pump()
     cluster.isolate(LEARNER)
+    if is_reopened:
+        watcher.close()
+        cluster.run(seconds=15)
+        watcher = start_watch(client, token=watcher.token)
     await_next_change(cluster, [watcher], 15)
+
+
+def test_watches_that_fail_one_after_another_do_not_each_cause_a_search():
+    cluster = tree(1)
+    client = client_in(cluster)
+    watchers = [start_watch(client, outage_us_max=seconds * 10**6) for seconds in range(60, 120, 3)]
+    cluster.run(seconds=2)
+    cluster.crash(*VOTERS)
+    cluster.run(seconds=60)
+    dials = dials_of(client)
+    cluster.run(seconds=65)
+    assert all(isinstance(watcher.error, Unavailable) for watcher in watchers)
+    assert dials[1] <= 4
+
+
+def test_a_search_begins_when_a_call_finds_that_a_voter_has_returned():
+    cluster = tree(1)
+    watcher = watch(cluster)
+    cluster.crash(*VOTERS)
+    cluster.isolate(LEARNER)
+    cluster.run(seconds=50)
+    (need,) = cluster.client().core._replicas.proof_search.needs
+    cluster.run_until(lambda: need.search_us > cluster.client().clock.now_us() + 25_000_000, seconds_max=45)
+    cluster.restart(*VOTERS)
+    await_next_change(cluster, [watcher], 12)
 
 
 def test_a_watch_tries_all_learners_before_it_fails():

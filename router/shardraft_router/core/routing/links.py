@@ -207,6 +207,8 @@ class Links:
         """False if the directory is only a sample."""
         self.has_all_voters = False
         """Whether all voters are among the wanted endpoints."""
+        self.has_recovered_link = False
+        """Whether a link that had failed has connected since the last ``Replicas.update``."""
         self._failed: dict[Link, None] = {}
         """The links that have failed since the last ``release_unused``."""
         self._random = random
@@ -365,6 +367,7 @@ class Links:
             link.distance, link.latency = RecentMinimum(QUEUEING_US_MAX), RecentMinimum(0)
             link.parts, link.part_endpoints = 0, []
         link.host, link.tier = host, tier
+        self.has_recovered_link |= bool(link.reason)
         link.state, link.reason, link.last_received_us = LinkState.UP, "", now_us
         link.confirming_id = 0
         self._isolated_us = self._redial_us = NEVER_US

@@ -24,11 +24,11 @@ VISITS_MAX: Final = 3
 VISIT_US: Final = (1_500_000, 4_000_000)
 """How long the first search, and each later one, waits for a connection or a reply. A replica may only be slow."""
 SEARCH_PAUSE_US: Final = (5_000_000, 40_000_000)
-"""The shortest and the longest pause between two searches. Within these, a pause is as long as the outage so far."""
+"""The shortest and the longest pause between two searches. Within these, a pause grows with the outage."""
 LEARNERS_PER_PAUSE: Final = 20
 """With more learners, the pause grows in proportion, so that a router does not dial more often in a large tree."""
 CHECKS_MAX: Final = 32
-"""The most checks in flight at a replica. A visit ends after this many, unless the replica has passed one."""
+"""The most checks that a visit has in flight. It ends after this many, unless the replica has passed one."""
 LONG_OUTAGE_US: Final = 10_000_000
 """An outage is reported once it has lasted this long. An election or an ordinary failover ends sooner."""
 
@@ -63,7 +63,8 @@ class ProofNeed:
 class Visit:
     """The checks of one replica in one search."""
 
-    def __init__(self, until_us: int) -> None:
+    def __init__(self, began_us: int, until_us: int) -> None:
+        self.began_us = began_us
         self.until_us = until_us
         self.in_flight = 0
         self.sent = 0
@@ -106,14 +107,20 @@ class ProofSearch:
         self.on_outage: Callable[[bool, str], None] | None = None
         """Called with True and a message when an outage has become long, and with False when that outage ends."""
         self._reported_since_us: int | None = None
-        self._has_proof = False
-        """Whether the last need was removed because of a proof, and not because its watches ended."""
+        self._outage_us = NEVER_US
+        """When the outage began. Only a proof ends it, so that a watch that is reopened continues the backoff."""
+        self.trusted_until_us = -NEVER_US
+        """A time at which all watches certainly had a current replica. They notice a cut some seconds late."""
+        self._scale = 1.0
+        """The factor of all pauses; see ``LEARNERS_PER_PAUSE``."""
+        self._final_us = -NEVER_US
+        """When a watch that was about to fail last shortened a pause."""
         self._found_learner = NO_HOST
 
     def add(self, need: ProofNeed, search_us: int, now_us: int) -> None:
         """Search for ``need`` from ``search_us`` on, or continue its search."""
         if need not in self.needs:
-            self.needs[need] = None
+            self.needs[need], self._outage_us = None, min(self._outage_us, now_us)
             need.since_us, need.search_us, need.searched_us, need.asked = now_us, search_us, -NEVER_US, set()
         elif search_us < need.search_us and not need.is_repeated:
             need.search_us = search_us
@@ -122,21 +129,36 @@ class ProofSearch:
         need.is_trying = False
         self._advance_at(max(now_us, need.search_us))
 
-    def remove(self, need: ProofNeed, has_proof: bool) -> None:
+    def remove(self, need: ProofNeed) -> None:
         if need in self.needs:
             del self.needs[need]
-            need.found, need.revision, self._has_proof = None, None, has_proof
+            need.found, need.revision = None, None
             if self.visits or self._reported_since_us is not None:
                 self._advance_at(0)
 
-    def hurry(self, need: ProofNeed, now_us: int) -> None:
-        """Shorten the pause of ``need`` to the minimum."""
-        need.search_us = min(need.search_us, max(now_us, need.searched_us + SEARCH_PAUSE_US[0]))
-        self._advance_at(max(now_us, need.search_us))
+    def record_proof(self, now_us: int) -> None:
+        if not self.needs:
+            self._outage_us, self.trusted_until_us = NEVER_US, now_us - LONG_OUTAGE_US
 
-    def trusted_until_us(self, now_us: int) -> int:
-        """Return a time at which all watches certainly had a current replica. They notice a cut some seconds late."""
-        return min([need.since_us for need in self.needs], default=now_us) - LONG_OUTAGE_US
+    def hurry(self, now_us: int) -> None:
+        """Shorten the current pause to the minimum."""
+        for need in self.needs:
+            if need.is_repeated:
+                earliest_us = max(now_us, need.searched_us + int(self._scale * SEARCH_PAUSE_US[0]))
+                need.search_us = min(need.search_us, earliest_us)
+                self._advance_at(max(now_us, need.search_us))
+
+    def has_tried_all(self, need: ProofNeed, now_us: int) -> bool:
+        """Returns whether a watch may fail: a recent search has failed, or none could help. Otherwise one follows."""
+        if need not in self.needs or now_us < need.searched_us + int(self._scale * SEARCH_PAUSE_US[0]):
+            return True
+        if not need.is_repeated:
+            return False
+        # The watches of a gateway reach their limits one after another, and must not keep the search running.
+        if now_us >= self._final_us + int(self._scale * SEARCH_PAUSE_US[1]):
+            self._final_us = now_us
+            self.hurry(now_us)
+        return need.searched_us >= self._final_us
 
     def _advance_at(self, time_us: int) -> None:
         self.due_us = min(self.due_us, time_us)
@@ -160,7 +182,7 @@ class ProofSearch:
                 if self.visits and now_us < widen_us:
                     self._advance_at(widen_us)
                     break
-                self.visits[link] = Visit(now_us + _patience_us(unasked[link]))
+                self.visits[link] = Visit(now_us, now_us + _patience_us(unasked[link]))
                 self._links.dial(link, SEARCH)
                 self._continue_visit(link, unasked[link], now_us)
         if searching and not self.visits:
@@ -180,7 +202,9 @@ class ProofSearch:
                 need.asked.add(link)
                 visit.sent += 1
                 self._send(CheckAttempt(self, need, visit, True), link, now_us)
-        if has_work and link.state is not LinkState.DOWN and now_us < visit.until_us:
+        # A late failure may be an overdue hello, for which the driver keeps waiting.
+        is_refused = link.state is LinkState.DOWN and now_us < visit.began_us + VISIT_US[0]
+        if has_work and not is_refused and now_us < visit.until_us:
             self._advance_at(visit.until_us)
             return
         del self.visits[link]
@@ -190,10 +214,11 @@ class ProofSearch:
 
     def _pause(self, searched: list[ProofNeed], now_us: int) -> None:
         least_us, most_us = SEARCH_PAUSE_US
-        outage_us = now_us - max([need.since_us for need in searched])
         learners = {_learner_of(link) for need in searched for link in need.asked if link.tier}
-        scale = max(1.0, len(learners) / LEARNERS_PER_PAUSE)
-        pause_us = int(scale * max(1.0 * least_us, min(outage_us, most_us) * self._exchange.random.uniform(0.75, 1)))
+        self._scale = max(1.0, len(learners) / LEARNERS_PER_PAUSE)
+        interval_us = int(min(now_us - self._outage_us, most_us) * self._exchange.random.uniform(0.75, 1))
+        took_us = now_us - min([need.search_us for need in searched])
+        pause_us = max(int(self._scale * least_us), int(self._scale * interval_us) - took_us)
         for need in searched:
             need.search_us, need.searched_us, need.asked = now_us + pause_us, now_us, set()
         # Needs that began at different times search together from now on, and so share their connections.
@@ -209,7 +234,9 @@ class ProofSearch:
         if since_us is not None and not self.needs:
             self._reported_since_us = None
             outcome = (
-                "have an up-to-date replica again" if self._has_proof else "without an up-to-date replica have ended"
+                "have an up-to-date replica again"
+                if self._outage_us == NEVER_US
+                else "without an up-to-date replica have ended"
             )
             on_outage(False, f"the watches {outcome}, after {(now_us - since_us) // 1_000_000} s")
         elif since_us is None and self.needs:

@@ -221,8 +221,10 @@ class Ranking:
             hosts = {link.host for link in replicas}
             replicas.update({link: None for link in self.order if link.tier and link.up and link.host not in hosts})
             for link in self.order:
-                if link.tier and link not in replicas and len(self.omitted) < DIRECTORY_ENTRIES_MAX:
+                if link.tier and link not in replicas:
                     self.omitted[link] = now_us
+            while len(self.omitted) > DIRECTORY_ENTRIES_MAX:
+                del self.omitted[next(iter(self.omitted))]
         order = self.order = [link for link in self.order if link in replicas]
         ordered = set(order)
         for link in replicas:
@@ -352,8 +354,9 @@ class Ranking:
 
     def _ask_earlier_hosts(self, now_us: int) -> None:
         """Probe all voters if no host offers a directory, because each then reports only the learners below it."""
+        pause_us = SPARE_BACK_OFF_US_MAX if self._has_lost_learners() else PROBE_BACK_OFF_US_MAX
         for link in [] if self._directory.is_refreshed else self._links.voter_links():
-            if not link.probed_us or now_us >= link.probed_us + PROBE_BACK_OFF_US_MAX:
+            if not link.probed_us or now_us >= link.probed_us + int(pause_us * link.probe_jitter):
                 self.probes.start(link, now_us)
 
     def _rotate(self) -> None:

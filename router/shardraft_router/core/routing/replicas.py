@@ -119,8 +119,8 @@ class Replicas:
         self._links.use(link, now_us, True)
 
     def release(self, link: Link) -> None:
-        """Disconnect from a replica that a watch will not use, unless other requests need it."""
-        if self.ranking.mostly_watches and not link.pending:
+        """Disconnect from a replica that a watch will not use, unless reads need it."""
+        if self.ranking.mostly_watches:
             self._links.holds.drop(link, REPLICA)
 
     def holders_of(self, shard: ShardId) -> list[HostId]:
@@ -181,10 +181,12 @@ class Replicas:
         else:
             self._exchange.wake_at(self._survey_due_us)
         self.ranking.update(now_us, self.preferred is not None and self.preferred.up)
-        if self.ranking.omitted:
-            trusted_us = self.proof_search.trusted_until_us(now_us)
+        if self._links.has_recovered_link:
+            self._links.has_recovered_link = False
+            self.proof_search.hurry(now_us)
+        if has_news or now_us >= self.proof_search.due_us:
+            trusted_us = self.proof_search.trusted_until_us
             self.ranking.omitted = {link: at_us for link, at_us in self.ranking.omitted.items() if at_us > trusted_us}
-        if now_us >= self.proof_search.due_us or (has_news and self.proof_search.visits):
             self.proof_search.advance(now_us)
         elif self.proof_search.needs:
             self._exchange.wake_at(self.proof_search.due_us)

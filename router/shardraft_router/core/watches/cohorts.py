@@ -199,7 +199,7 @@ class CohortCursor:
         """The lowest revision at which the history of any endpoint in ``without_history`` begins."""
         self.give_up_us = 0
         """When to stop waiting for another replica that might still have the missing changes."""
-        self.unproved_holds = 0
+        self.unproved_periods = 0
         """The number of poll periods since any replica replied with a freshness proof.
 
         Periods are counted rather than timed, so that a pause of this process is not mistaken for an outage.

@@ -149,9 +149,10 @@ class Poller:
         self._expiring: dict[PollAttempt, Link] = {}
         """The standing polls that the next flush extends."""
         self._sources = ChangeSources(replicas, exchange, hold_us, PROOF_PERIODS * hold_us)
+        self._shard_map: ShardMap | None = None
         self._ended: dict[str, list[int]] = {}
         """For each endpoint, the subscriptions of dissolved cohorts, which the next poll to it cancels."""
-        self._holds = 0
+        self._reviews = 0
         self._review_us = 0
         self._needs_review = False
         """Whether the review needs its timer. It does not while all polls stand at the best replicas."""
@@ -182,7 +183,7 @@ class Poller:
             self._sources.stop_searching()  # No further flush may follow.
 
     def _form(self, watchers: Sequence[Watcher]) -> None:
-        shard_map = self._sources.shard_map
+        shard_map = self._shard_map
         assert shard_map is not None, "the shard map must be known before watchers start"
         for first in range(0, len(watchers), COHORT_WATCHERS_MAX):
             self._exchange.subscriptions += 1
@@ -217,7 +218,7 @@ class Poller:
             self._form([watcher for cohort in merged for watcher in self._dissolve(cohort)])
 
     def _follow_map(self, shard_map: ShardMap) -> None:
-        former, self._sources.shard_map, self._needs_review = self._sources.shard_map, shard_map, True
+        former, self._shard_map, self._needs_review = self._shard_map, shard_map, True
         if former is not None and [s.key_range for s in former.shards] != [s.key_range for s in shard_map.shards]:
             self._sources.keep_only([])  # Replicas that refused the old ranges may accept the new ones.
             for cohort in list(self._cohorts):
@@ -226,13 +227,13 @@ class Poller:
     # --- sending
 
     def flush(self, shard_map: ShardMap, now_us: int) -> None:
-        if shard_map is not self._sources.shard_map:
+        if shard_map is not self._shard_map:
             self._follow_map(shard_map)
         self._follow_ranking()
         if self._sources.has_finds:
             self._follow_finds(now_us)
         if self._expiring:
-            self._extend_expiring()
+            self._extend_expiring(now_us)
         if now_us >= self._review_us and (self._needs_review or self._unsent):
             self._review_us = now_us + self._hold_us
             self._review(now_us)
@@ -264,10 +265,13 @@ class Poller:
                 if isinstance(attempt, PollAttempt) and attempt.poller is self and attempt.awaits_proof:
                     self._end_standing(attempt, link)
 
-    def _extend_expiring(self) -> None:
+    def _extend_expiring(self, now_us: int) -> None:
         """Keep standing polls open. Unlike a new poll, this costs nothing for each shard."""
+        limits = self._exchange.limits
         for attempt, link in self._expiring.items():
-            if attempt.request_id in link.pending and not attempt.is_ending:
+            # The host and the router each add a margin for clock drift to the age. Only a new poll resets it.
+            has_drifted = 2 * limits.rho_ppm * (now_us - attempt.sent_us) // 1_000_000 > 1000 * limits.watch_hold_ms
+            if attempt.request_id in link.pending and not (attempt.is_ending or has_drifted):
                 periods = self._exchange.stand_periods(self._period_us // 1000)
                 attempt.reports_left = periods - _SPARE_PERIODS
                 self._send_without_cursors(attempt.cohort, link, periods)
@@ -385,7 +389,7 @@ class Poller:
     def _reported(self, attempt: PollAttempt, progress: PollProgress, link: Link, now_us: int) -> None:
         attempt.reported_us = now_us
         if not attempt.awaits_proof:
-            self._sources.reported_with_proof(attempt.cursors, link)
+            self._sources.reported_with_proof(attempt.cursors, link, now_us)
             self._advance(attempt, progress, link, now_us)
         elif progress.shards:  # A host before 0.7.0 reports progress instead of answering, once it has proofs.
             self._end_standing(attempt, link)
@@ -464,7 +468,7 @@ class Poller:
             silent_us = min(now_us - attempt.reported_us, self._hold_us + 1000 * self._exchange.limits.silence_ms_max)
             for cursor in attempt.cursors:
                 if cursor.request_id == attempt.request_id:
-                    cursor.unproved_holds = silent_us // self._hold_us
+                    cursor.unproved_periods = silent_us // self._hold_us
         self.refused(attempt, link, error, now_us)
 
     def refused(self, attempt: PollAttempt, link: Link, error: ShardraftError, now_us: int) -> None:
@@ -507,7 +511,7 @@ class Poller:
         """
         source = self._sources.of(cursor.shard)
         if page.is_proved:
-            cursor.unproved_holds = 0
+            cursor.unproved_periods = 0
         if cursor.without_history:
             if page.revision >= cursor.history_start:
                 cursor.without_history.clear()
@@ -554,10 +558,10 @@ class Poller:
     # --- maintenance, at most once per poll period
 
     def _review(self, now_us: int) -> None:
-        self._holds += 1
+        self._reviews += 1
         self._sources.keep_only([cursor.shard for cohort in self._cohorts for cursor in cohort.cursors])
         self._needs_review = self._sources.review(now_us)
-        if not self._holds % _MERGE_PERIODS:
+        if not self._reviews % _MERGE_PERIODS:
             self._merge(COHORT_WATCHERS_MAX)
             # Rebuild cohorts that have lost members, or hosts would keep sending changes that only those members
             # watched.
@@ -567,16 +571,16 @@ class Poller:
             for cursor in cohort.cursors:
                 if not cursor.is_standing:
                     self._check_outage(cohort, cursor, now_us)
-                    cursor.unproved_holds += 1
+                    cursor.unproved_periods += 1
                     self._needs_review |= cursor.request_id != 0  # ``flush`` sees to the unsent cursors.
         sizes = sorted([cohort.size for cohort in self._cohorts])
         self._needs_review |= len(sizes) > 1 and sizes[0] + sizes[1] <= COHORT_WATCHERS_MAX
         self._needs_review |= any(cohort.size < cohort.first_size for cohort in self._cohorts)
 
     def _check_outage(self, cohort: Cohort, cursor: CohortCursor, now_us: int) -> None:
-        if cursor.unproved_holds < PROOF_PERIODS:
+        if cursor.unproved_periods < PROOF_PERIODS:
             return
-        outage_us = cursor.unproved_holds * self._hold_us
+        outage_us = cursor.unproved_periods * self._hold_us
         message = (
             f"the watch has had no up-to-date replica of shard {cursor.shard} for {outage_us / 1e6:g} s "
             f"({cursor.cause})"

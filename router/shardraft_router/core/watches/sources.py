@@ -8,11 +8,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from shardraft.shards.shard_map import ShardMap
 from shardraft.types import Revision, ShardId
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.routing.links import Link
-from shardraft_router.core.routing.proof_search import SEARCH_PAUSE_US, ProofNeed
+from shardraft_router.core.routing.proof_search import ProofNeed
 from shardraft_router.core.routing.replicas import WATCH_CONNECT_WAIT_US, Replicas, Search
 from shardraft_router.core.watches.cohorts import CohortCursor
 
@@ -52,7 +51,6 @@ class ChangeSources:
         self._exchange = exchange
         self._hold_us = hold_us
         self._age_us_max = age_us_max
-        self.shard_map: ShardMap | None = None
         self.by_shard: dict[ShardId, ChangeSource] = {}
         self.moves = 0
         """Counts the events after which a standing poll may have to end, such as a shard that leaves its replica."""
@@ -67,13 +65,13 @@ class ChangeSources:
         kept = {shard: self.of(shard) for shard in shards}
         for shard, source in self.by_shard.items():
             if shard not in kept:
-                self._proofs.remove(source.need, False)
+                self._proofs.remove(source.need)
         self.by_shard = kept
 
     def stop_searching(self) -> None:
         for source in self.by_shard.values():
             source.is_unproved = False
-            self._proofs.remove(source.need, False)
+            self._proofs.remove(source.need)
 
     def choose(self, search: Search, now_us: int) -> Link | None:
         search.holders = self._replicas.holders_of(search.shard)
@@ -118,15 +116,13 @@ class ChangeSources:
             source.link, source.trusted_us, source.is_unproved = found, now_us, False
             source.need.found = source.better = None
             self.moves += 1
+        for link in left:
+            if not any(source.link is link for source in self.by_shard.values()):
+                self._replicas.release(link)
         return list(left)
 
     def has_tried_all(self, shard: ShardId, now_us: int) -> bool:
-        """Returns whether a search has just failed, or none could help. Otherwise the next search begins now."""
-        need = self.of(shard).need
-        if need not in self._proofs.needs or now_us < need.searched_us + max(SEARCH_PAUSE_US[0], 2 * self._hold_us):
-            return True
-        self._proofs.hurry(need, now_us)
-        return False
+        return self._proofs.has_tried_all(self.of(shard).need, now_us)
 
     # --- outcomes of polls
 
@@ -135,7 +131,8 @@ class ChangeSources:
         source.is_unproved = source.is_cut_off_alone = False
         source.search.tried.clear()
         source.search.avoided.pop(link.endpoint, None)
-        self._proofs.remove(source.need, True)
+        self._proofs.remove(source.need)
+        self._proofs.record_proof(now_us)
 
     def unproved(self, source: ChangeSource, link: Link, after: Revision, revision: Revision, now_us: int) -> None:
         """Record a reply without a proof, with the changes from ``after`` up to ``revision``."""
@@ -146,19 +143,21 @@ class ChangeSources:
         if revision > after:
             source.advanced_us = now_us
         self._proofs.add(source.need, now_us, now_us)
-        source.need.asked.add(link)
+        if now_us >= source.need.search_us:
+            source.need.asked.add(link)
         source.need.revision = max(after, revision, source.need.revision or 0)
 
-    def reported_with_proof(self, cursors: list[CohortCursor], link: Link) -> None:
+    def reported_with_proof(self, cursors: list[CohortCursor], link: Link, now_us: int) -> None:
         """End the searches that another cohort's failure has started. A standing poll gets no reply that would."""
         for cursor in cursors if self._proofs.needs else []:
             source = self.of(cursor.shard)
             if source.link is link:
-                self._proofs.remove(source.need, True)
+                self._proofs.remove(source.need)
+        self._proofs.record_proof(now_us)
 
     def reported_without_proof(self, source: ChangeSource, is_cut_off_alone: bool, now_us: int) -> None:
         if is_cut_off_alone and not source.is_cut_off_alone:
-            self._proofs.hurry(source.need, now_us)
+            self._proofs.hurry(now_us)
         source.is_cut_off_alone = is_cut_off_alone
 
     def leave(self, source: ChangeSource, link: Link, now_us: int) -> None:
@@ -189,7 +188,8 @@ class ChangeSources:
         if refused is not None:
             # The short period of an in-memory replica must not cause a new connection many times a second.
             self._avoid(source, refused, self._exchange.limits.watch_hold_ms * 1000, now_us)
-            self._replicas.release(refused)
+            if not refused.pending:
+                self._replicas.release(refused)
         is_idle = source.is_unproved and now_us >= source.advanced_us + self._age_us_max
         if is_idle:
             source.search.avoided.pop(source.left_endpoint, None)
