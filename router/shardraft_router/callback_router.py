@@ -56,7 +56,10 @@ class _TasklessDispatcher:
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
         # A wait for a call slot needs a task, so these calls never wait for one. Their caller limits their number.
-        self.begin = dispatcher.deadline_us
+        self.begin = self.begin_without_puts = dispatcher.deadline_us
+
+    def begin_batch(self, operations: object, timeout_seconds: Duration | None) -> int:
+        return self.begin(timeout_seconds)
 
     def submit(self) -> None:
         dispatcher = self._dispatcher

@@ -140,7 +140,8 @@ class Lease:
         self.check()
         operations = [operation_of(write) for write in iterator_of(writes, "writes")]
         claim, dispatcher = self._acquired(), self._driver.dispatcher
-        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_to_write(timeout_seconds)
+        deadline_us = dispatcher.begin_batch(operations, timeout_seconds)
+        deadline_us = deadline_us or await self._driver.wait_to_write(timeout_seconds)
         call = claim.write(operations, deadline_us)
         await dispatcher.wait(call)
         if call.conflict_at == 0:
@@ -283,6 +284,8 @@ class Lease:
             driver.run_until(observer.released, claim.renewal_due_us)
         except BaseException:
             await self._release(claim, claim.deadline_us)
+            if not claim.is_released:  # A blocking program may make no further call that would finish the release.
+                driver.run_until(observer.released, now_us())
             self._claim, self._is_released = None, False  # A failed attempt may be repeated.
             raise
         finally:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, ShardraftError, Unavailable
@@ -14,6 +15,7 @@ from shardraft_router.core.calls import detached
 from shardraft_router.core.limits import check_value, expiring, ttl_ms_of
 from shardraft_router.core.locks.renewals import KeyRenewal
 from shardraft_router.runtime.dispatcher import now_us
+from shardraft_router.runtime.waiting import Signal
 from shardraft_router.wrong_client import async_only
 
 if TYPE_CHECKING:
@@ -46,7 +48,6 @@ class Registration:
         self._renewal: KeyRenewal | None = None
         self._updates: list[object] = []
         """A ticket for each running ``update``, in the order of the calls."""
-        self._finished = self._driver.signal()
         if ttl_ms_of(ttl_seconds) < (ttl_ms_min := self._driver.limits.lock_ttl_ms_min):
             raise InvalidArgument(f"the ttl_seconds of a registration must be at least {ttl_ms_min / 1000:g}")
 
@@ -72,22 +73,24 @@ class Registration:
         deadline_us = driver.dispatcher.begin(timeout) or await driver.wait_to_write(timeout)
         await self._router._learn_limits([encoded], deadline_us)
         put = driver.core.write(PUT_EXPIRING, key, encoded, ANY_REVISION, deadline_us)
-        is_started = False
+        is_started, finished = False, driver.signal()
         try:
             await driver.wait(put)
             is_started = put.error is None and not (driver.is_closing or driver.dispatcher.closed)
         finally:
             if driver.can_call() and not driver.dispatcher.closed:
-                renewal = KeyRenewal(driver.core.locks, key, value, ttl_ms, put, sent_us, self._changed)
+                renewal = KeyRenewal(
+                    driver.core.locks, key, value, ttl_ms, put, sent_us, partial(self._changed, finished)
+                )
                 driver.renewals.add(renewal)
                 driver.dispatcher.flush_soon()
+                driver.run_until(finished, renewal.due_us if is_started else sent_us)
                 if not is_started:  # Nobody will close this registration, so delete its key now.
                     renewal.stop()
                     await driver.wait_for_cleanup(lambda: renewal.is_finished or now_us() >= deadline_us)
         if not is_started:
             raise detached(put.error or Unavailable("the Router was closed during a registration", applied="unknown"))
         self._renewal = renewal
-        driver.run_until(self._finished, renewal.due_us)
         return self
 
     async def update(self, value: bytes, *, timeout_seconds: Duration | None = None) -> None:
@@ -153,13 +156,14 @@ class Registration:
 
     async def aclose(self) -> None:
         """Stop renewing and delete the key. In an outage it is left to expire. It may be called more than once."""
-        if self._renewal is None or self._process != os.getpid():
+        renewal = self._renewal
+        if renewal is None or self._process != os.getpid():
             return
         if not self._driver.can_call():
             self._close_soon()
             return
-        self._renewal.stop()
-        await self._driver.wait_for_cleanup(lambda: self._finished.is_set)
+        renewal.stop()
+        await self._driver.wait_for_cleanup(lambda: renewal.is_finished)
 
     async def __aenter__(self) -> Registration:
         return await self.start()
@@ -171,11 +175,10 @@ class Registration:
         if self._renewal is not None and not self._renewal.is_stopped:
             self._driver.call_soon(self._renewal.stop)
 
-    def _changed(self, renewal: KeyRenewal) -> None:
+    def _changed(self, finished: Signal, renewal: KeyRenewal) -> None:
         if renewal.is_finished:
             self._driver.renewals.discard(renewal)
-            if renewal is self._renewal:  # A failed start may have been repeated.
-                self._finished.set()
+            finished.set()
         elif renewal.problem:
             self._driver.log(logging.WARNING, "cannot renew the registered key %r: %s", self._key, renewal.problem)
         else:

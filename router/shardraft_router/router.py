@@ -312,9 +312,7 @@ class Router:
         """
         operations = [operation_of(write) for write in iterator_of(writes, "writes")]
         dispatcher = self._dispatcher
-        deadline_us = dispatcher.begin(timeout_seconds)
-        if not deadline_us and all(kind in (DELETE, KEEP) for kind, _, _, _ in operations):
-            deadline_us = dispatcher.begin_without_puts(timeout_seconds)
+        deadline_us = dispatcher.begin_batch(operations, timeout_seconds)
         deadline_us = deadline_us or await self._driver.wait_to_write(timeout_seconds)
         await self._learn_limits([value for _, _, value, _ in operations], deadline_us)
         call = self._core.write_atomic(operations, deadline_us)

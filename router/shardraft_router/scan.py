@@ -194,13 +194,18 @@ async def delete_prefix(
     check_scan(prefix, None, None, None)
     if not prefix:
         raise InvalidArgument("an empty prefix would delete every key")
+
+    def next_deadline_us() -> int:
+        # After a close, the wait for the next step raises ``Unavailable``, unlike the start of a new call.
+        return deadline_us if driver.dispatcher.closed else driver.begin(timeout_seconds)
+
     with driver.compound_write():
         deadline_us = driver.dispatcher.begin_without_puts(timeout_seconds)
         deadline_us = deadline_us or await driver.wait_for_slot(timeout_seconds)
         await driver.await_map(deadline_us)
         deletion = PrefixDeletion(driver.core, prefix)
         deletion.on_count = on_count
-        return await _run_deletion(driver, deletion, deletion.run(lambda: driver.begin(timeout_seconds)))
+        return await _run_deletion(driver, deletion, deletion.run(next_deadline_us))
 
 
 async def delete_many(driver: Driver, keys: Sequence[bytes], timeout_seconds: Duration | None) -> int:

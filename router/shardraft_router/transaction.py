@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Iterator
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
@@ -225,11 +225,14 @@ class Transaction:
         _check_not_closed(driver)
         if left_seconds <= 0:
             raise DeadlineExceeded("the deadline passed before the transaction could commit; it was not applied")
-        if not driver.dispatcher.begin(left_seconds):
+        try:
+            if driver.dispatcher.begin(left_seconds):
+                await _wait_for(steps, driver, self._signal)
+                return
+            # A commit may need a reservation between its slot and its write. A release must not pass in that gap.
             with driver.waiting_write(self._run.deadline_us) if is_write else nullcontext():
                 await driver.wait_for_slot(left_seconds)
-        try:
-            await _wait_for(steps, driver, self._signal)
+                await _wait_for(steps, driver, self._signal)
         except DeadlineExceeded as error:
             self._timeout = self._timeout or error
             raise
@@ -366,7 +369,8 @@ async def _wait_for(steps: Steps, driver: Driver, signal: Signal) -> None:
         if isinstance(call, Pause):
             _check_not_closed(driver)
             driver.dispatcher.flush_soon()
-            await driver.wait_until(signal, call.deadline_us)
+            with suppress(Unavailable):  # The blocking driver reports a close with an unknown outcome.
+                await driver.wait_until(signal, call.deadline_us)
             _check_not_closed(driver)
         else:
             await driver.wait(call)

@@ -26,7 +26,7 @@ _NOT_HELD: Final = "the lock is not held under this fencing number: it has expir
 
 
 async def acquire_lock(request: HttpRequest) -> HttpResponse:
-    """Acquire a lock. A caller that disconnects while it waits is removed from the lock's queue."""
+    """Acquire a lock. A caller that disconnects while it waits leaves the queue; with an id, after five seconds."""
     arguments, router, timeout = request.arguments, request.router, request.timeout_seconds
     ttl, wait = arguments.get("ttl", 10), arguments.get("wait", 0)
     lease = router.lock(

@@ -159,8 +159,9 @@ def test_with_ignore_exceptions_a_full_cache_drops_writes_and_serves_no_outdated
     def use(server):
         def refuse(machine, request):
             batch = server.cluster.codec.decode_batch(request.payload)
-            if not takes_deletes or set(batch.kinds) - {DELETE, KEEP}:
-                refused.update(key.rpartition(b":")[2] for key in batch.keys)
+            accepted = (DELETE, KEEP) if takes_deletes else ()
+            if keys := [key for kind, key in zip(batch.kinds, batch.keys, strict=True) if kind not in accepted]:
+                refused.update(key.rpartition(b":")[2] for key in keys)
                 raise Overloaded("the host is at its quota", retry_after_ms=1000)
             return apply(machine, request)
 
@@ -173,10 +174,10 @@ def test_with_ignore_exceptions_a_full_cache_drops_writes_and_serves_no_outdated
         assert (cache.add("kept", 2), cache.touch("kept", None)) == (False, False)
         assert cache.delete("deleted") == cache.touch("kept") == takes_deletes
         assert cache.get_many(old) == ({"kept": 1} if takes_deletes else {})
-        assert refused == {b"first"}, "only the first write waits for its timeout"
+        assert {key for key in refused if not key.isdigit()} == {b"first"}, "only the first write waits for its timeout"
         server.cluster._apply = apply
         eventually(lambda: not cache.set_many({"set": 3}))
-        assert cache.get_many(["first", "set"]) == {"set": 3}
+        assert cache.get_many(["first", "set"]) == {"set": 3} | ({} if takes_deletes else {"first": 1})
 
     async def main():
         async with serving(hosts=1, shards=1) as server:

@@ -4,7 +4,10 @@ import pytest
 
 from shardraft.errors import NotLeader, Overloaded, Unavailable
 from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT
+from shardraft.requests.locks import LockRequest
 from shardraft_router.core import RouterLimits
+from shardraft_router.core.locks.claims import Terms
+from shardraft_router.core.locks.repeatable import RepeatableClaim
 from tests.router.cluster import FakeCluster, World, at, writes
 from tests.router.test_core_releases import KEY, WRITES, acquire
 
@@ -109,3 +112,31 @@ def test_a_timeout_names_a_missing_leader_only_if_nothing_better_is_known(world,
     made = call(world, KEY, seconds=1)
     world.pass_time(2)
     assert type(made.error.__cause__) is type(first)
+
+
+def test_refused_puts_keep_their_order():
+    world, puts = World(FakeCluster(shards=1)).ready(), []
+    world.holding = True
+    for _ in range(3):
+        puts.append(world.put(KEY))
+        world.pass_time(0.05)
+    refuse_puts(world)
+    world.holding = False
+    world.settle()
+    puts.append(world.put(KEY))
+    refuse_puts(world, None)
+    world.pass_time(2)
+    assert [each.revision for each in puts] == [1, 2, 3, 4]
+
+
+def test_an_attempt_with_an_id_is_withdrawn_although_its_marker_is_refused(world):
+    acquire(world)
+    world.lose = lambda endpoint, request: isinstance(request, LockRequest) and not attempt.is_ended
+    attempt = RepeatableClaim(world.core.locks, Terms(b"{job}", b"", 60_000, 10**6, world.deadline()), list, b"id")
+    world.pass_time(0.1)
+    refuse_puts(world)
+    attempt.release()
+    world.pass_time(4)
+    assert world.cluster.stored(attempt.key)
+    world.pass_time(2)
+    assert world.cluster.stored(attempt.key) is None

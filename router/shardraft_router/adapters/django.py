@@ -33,6 +33,8 @@ TIMEOUT_SECONDS_MAX: Final = 99 * 365 * 86400
 IGNORING_TIMEOUT_SECONDS: Final = 1.0
 """The default of ``timeout_seconds`` with ``IGNORE_EXCEPTIONS``: the longest delay when an outage begins."""
 _UNREACHED_REVISION: Final = 1 << 62
+"""The condition of a probe, which never holds."""
+_PROBED_KEYS_MAX: Final = 16
 
 Result = TypeVar("Result")
 Method = TypeVar("Method", bound=Callable[..., Any])
@@ -60,8 +62,9 @@ def _during_an_outage(result: Callable[[Any], Any]) -> Callable[[Method], Method
                 except ShardraftError as error:
                     if not is_outage(error):
                         raise
-                    # A cluster that has no space even for a delete or a touch still answers the usual probe.
-                    probe = partial(method, cache, *arguments, **named) if is_full(error) else cache._probe
+                    probe: Callable[[], None] = cache._probe
+                    if is_full(error):  # A cluster that has no space even for a delete still answers reads.
+                        probe = partial(cache._probe_deletes, bind(cache, *arguments, **named).arguments)
                     outage.failed(method.__name__, error, probe)
                 else:
                     outage.succeeded(method.__name__)
@@ -130,11 +133,17 @@ class ShardraftCache(BaseCache):
         self._bucket.scan_page(prefix="#", limit=1)
 
     def _probe_space(self, names: list[str]) -> None:
-        """Remove each of ``names`` once its shard accepts a put, or raise. The put's condition never holds."""
-        while names:
+        """Raise unless the shards of ``names`` accept puts."""
+        for name in names:
             with suppress(Conflict):
-                self._bucket.put(names[-1], b"", if_revision=_UNREACHED_REVISION)
-            names.pop()
+                self._bucket.put(name, b"", if_revision=_UNREACHED_REVISION)
+
+    def _probe_deletes(self, arguments: Mapping[str, Any]) -> None:
+        """Raise unless the shard of a failed call's key accepts deletes. Without a key, probe a sample of shards."""
+        keys = [arguments["key"]] if "key" in arguments else [str(number) for number in range(_PROBED_KEYS_MAX)]
+        for key in keys:
+            with suppress(Conflict):
+                self._bucket.delete(self._key(key, arguments.get("version")), if_revision=_UNREACHED_REVISION)
 
     def _unless_full(self, names: Iterable[str], write: Callable[[], Result]) -> Result | None:
         """Return the result of ``write``. With ``IGNORE_EXCEPTIONS``, return None instead of waiting for space."""
@@ -148,7 +157,7 @@ class ShardraftCache(BaseCache):
         except ShardraftError as error:
             if not is_full(error):
                 raise
-            shortage.failed("write", error, partial(self._probe_space, list(names)))
+            shortage.failed("write", error, partial(self._probe_space, list(names)[:_PROBED_KEYS_MAX]))
             return None
         shortage.succeeded("write")
         return result

@@ -1,7 +1,6 @@
 """Finds the writes that a program has begun, wherever they wait. A lock's release and a closing router wait for them.
 
-Ordinary writes are not registered, because that would add to the cost of each. The queues are searched instead, and
-the simulator checks that the search finds every write.
+Ordinary writes are not registered, because that would add to the cost of each. The queues are searched instead.
 """
 
 from __future__ import annotations

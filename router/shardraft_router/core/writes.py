@@ -621,9 +621,11 @@ class WriteLane:
 
     def _send_again(self, batch: FrozenBatch) -> None:
         """Queue the calls of a settled batch, none of whose attempts was applied."""
-        unsent = [call for call in batch.calls if not call.done]
+        unsent: list[PendingWrite] = [call for call in batch.calls if not call.done]
         for call in unsent:
             call.sent = False
+        if self.paused.until_us and not self.closed:
+            self.paused.take_from(unsent, were_sent=True)
         if self.closed:
             self._exchange.unrouted += unsent
         elif not _is_ordinary(batch):
@@ -758,7 +760,7 @@ class WriteLane:
         """Remove finished and cancelled calls from the queues, and settle queued batches that no caller waits for."""
         self.pending = [call for call in self.pending if not call.done]
         self.urgent = [call for call in self.urgent if not call.done]
-        self.paused.calls = [call for call in self.paused.calls if not call.done]
+        self.paused.sweep()
         self._blocked.sweep()
         dead = [batch for batch in self.waiting if not batch.is_live]
         for batch in dead:

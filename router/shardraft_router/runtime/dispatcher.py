@@ -8,10 +8,11 @@ the task.
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from shardraft.errors import InvalidArgument
+from shardraft.kv.commands import DELETE, KEEP
 from shardraft.platform import clock
 from shardraft.platform.processes import after_fork_in_child
 from shardraft.requests import Consistency
@@ -128,6 +129,11 @@ class Dispatcher:
         """Like ``begin``, for a delete or a renewal. It waits for no slot while refused puts may hold them all."""
         deadline_us = self.deadline_us(timeout_seconds)
         return deadline_us if self.call_slots.free > 0 or self.core.lacks_space(now_us()) else 0
+
+    def begin_batch(self, operations: Sequence[tuple[int, Given, Given, Given]], timeout_seconds: Given) -> int:
+        if self.call_slots.free <= 0 and all(operation[0] in (DELETE, KEEP) for operation in operations):
+            return self.begin_without_puts(timeout_seconds)
+        return self.begin(timeout_seconds)
 
     def deadline_us(self, timeout_seconds: Given) -> int:
         """Return the deadline of a call that starts now.

@@ -19,6 +19,7 @@ from shardraft.types import Revision
 from shardraft_router.core.calls import Call, WriteCall
 from shardraft_router.core.locks.claims import Claim, Locks, Phase, Terms
 from shardraft_router.core.locks.queries import LocalWaiters
+from shardraft_router.core.paused_puts import may_lack_space
 from shardraft_router.core.tasks import Steps
 
 REPEAT_US_MAX: Final = 5_000_000
@@ -146,12 +147,16 @@ class RepeatableClaim(Claim):
 
     def _leave_queue(self) -> Steps:
         """Delete the key if no other attempt takes it over, and a claim is still ahead. Otherwise it may expire."""
-        mark = self._put_marker(_LEAVING, self._tasks.now_us + self._terms.timeout_us)
+        mark = self._put_marker(_LEAVING, self._tasks.now_us + max(self._terms.timeout_us, REPEAT_US_MAX))
         yield mark
-        yield self._tasks.sleep(REPEAT_US_MAX)
-        deadline_us, marker = self._tasks.now_us + self._terms.timeout_us, self.key + RENEWAL_MARKER_SUFFIX
+        marker, is_due = self.key + RENEWAL_MARKER_SUFFIX, True
+        if mark.error is None:
+            yield self._tasks.sleep(REPEAT_US_MAX)
+        elif not may_lack_space(mark.error.__cause__):  # A shard without space has refused all repeats meanwhile.
+            return
+        deadline_us = self._tasks.now_us + self._terms.timeout_us
+        unmark = (DELETE, marker, b"", mark.revision or ABSENT)
         yield self._locks.core.read(marker, Consistency.LINEARIZABLE, deadline_us)  # Unlike a query, finds the leader.
-        is_due, unmark = mark.error is None, (DELETE, marker, b"", mark.revision)
         while is_due:
             reply = yield from self._locks.read_position(self.lock, self._claim_id, self.fencing, deadline_us)
             if reply is None or reply.claim_revision != self.fencing or not reply.previous:
