@@ -7,9 +7,10 @@ import anyio
 import pytest
 
 from shardraft.requests import WriteRequest
-from shardraft_router import Unavailable, blocking, open_router
+from shardraft_router import DeadlineExceeded, Unavailable, blocking, open_router
 from shardraft_router.core import RouterLimits
 from shardraft_router.runtime.driver import Driver
+from tests.eventually import eventually
 from tests.router.server import serving
 
 pytestmark = pytest.mark.anyio
@@ -104,6 +105,21 @@ async def test_a_blocking_transaction_that_close_interrupts_raises_unavailable(r
         with pytest.raises(Unavailable) as raised:
             router.transact(function)
         assert raised.value.applied == "no"
+
+    async with serving(hosts=1, shards=1) as server:
+        await anyio.to_thread.run_sync(run)
+
+
+@pytest.mark.slow
+async def test_an_idle_blocking_router_deletes_the_key_of_a_registration_that_has_timed_out():
+    def run():
+        with blocking.open_router(server.endpoints) as router:
+            router.put("key", b"")
+            anyio.from_thread.run_sync(server.hold)
+            with pytest.raises(DeadlineExceeded):
+                router.register("service", b"", ttl_seconds=600, timeout_seconds=0.3).start()
+            anyio.from_thread.run_sync(server.release)
+            eventually(lambda: server.cluster.stored(b"service") is None)
 
     async with serving(hosts=1, shards=1) as server:
         await anyio.to_thread.run_sync(run)

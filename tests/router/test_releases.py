@@ -57,19 +57,24 @@ async def test_a_release_follows_a_write_that_waits_for_a_call_slot(write):
         assert not router._core.unqueued_writes
 
 
-async def test_the_end_of_a_block_follows_another_tasks_commit_that_waits_for_a_call_slot():
-    async def other_task():
+@pytest.mark.parametrize("reserves", [False, True])
+async def test_the_end_of_a_block_follows_another_tasks_commit_that_waits_for_a_call_slot(reserves):
+    async def function(transaction):
+        await transaction.get("key")
+        transaction._run._is_contended = reserves
+        has_read.set()
         await is_held.wait()
-        await router.transact(write_in)
+        transaction.put("key", b"1")
 
     async def answer_later():
         await anyio.wait_all_tasks_blocked()
         server.release()
 
-    is_held = anyio.Event()
+    has_read, is_held = anyio.Event(), anyio.Event()
     async with serving(hosts=1, shards=1) as server, open_router(server.endpoints, in_flight_max=1) as router:
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(other_task)
+            tasks.start_soon(router.transact, function)
+            await has_read.wait()
             async with router.lock("job", ttl_seconds=600) as lease:
                 server.hold()
                 tasks.start_soon(router.get, "key")
