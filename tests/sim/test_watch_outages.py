@@ -222,6 +222,7 @@ def test_watches_that_fail_one_after_another_do_not_each_cause_a_search():
 
 def test_a_search_begins_when_a_call_finds_that_a_voter_has_returned():
     cluster = tree(1)
+    cluster.client().core.prefer(cluster.process(LEARNER).endpoint)  # Otherwise the ranking might move the watch.
     watcher = watch(cluster)
     cluster.crash(*VOTERS)
     cluster.isolate(LEARNER)
