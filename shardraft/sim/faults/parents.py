@@ -68,7 +68,7 @@ class ParentFaults:
         self._chunks_before: dict[HostId, int] = {}
         """The snapshot chunks that each learner had received when the current fault began."""
         self._exempt: set[HostId] = set()
-        """The learners that copied a snapshot during the current fault, and their descendants."""
+        """The learners that paused or copied a snapshot during the current fault, and their descendants."""
         options = self._world.options
         self._round_trip_us = max(REGION_ROUND_TRIPS_US[: options.regions], default=0) * len(options.learners)
         """The most that distance adds to a round trip from the last tier to the voters."""
@@ -151,6 +151,7 @@ class ParentFaults:
         if not is_over:
             world.agenda.after(_READ_US, self._read, before, lost, end_us)
         self._exempt_copying_learners()
+        self._exempt_paused_learners(before)
         if not self._must_heal():
             return
         for node, sources in before.items():
@@ -167,6 +168,14 @@ class ParentFaults:
             has_copied = learner.disk.store.chunks_staged != self._chunks_before[learner.node]
             if has_copied or _is_copying(learner) or not self._exempt.isdisjoint(sources_of(learner).values()):
                 self._exempt.add(learner.node)
+
+    def _exempt_paused_learners(self, before: dict[HostId, dict[ShardId, HostId]]) -> None:
+        """A learner without space closes its links, and sends its children away."""
+        for process in self._world.learners():
+            learner = None if process.host is None else process.host.tree.learner
+            if learner is not None and learner.stuck:
+                children = [node for node, sources in before.items() if process.node in sources.values()]
+                self._exempt.update([process.node, *children])
 
     def _must_heal(self) -> bool:
         """Returns whether learners must find a working parent while the current fault still lasts.
