@@ -20,10 +20,14 @@ DATE_ERROR_SECONDS = 1
 def back_up(operator):
     """Return the file, and its contents."""
     cluster, file, began = operator.cluster, operator.new_file("backup"), now()
-    if operator.random.random() < 0.5:
-        cluster.command("backup", file)
-    else:
-        file.write_bytes(cluster.command("backup", "-").stdout)
+    (marker := cluster.directory / "backing-up").touch()
+    try:
+        if operator.random.random() < 0.5:
+            cluster.command("backup", file)
+        else:
+            file.write_bytes(cluster.command("backup", "-").stdout)
+    finally:
+        marker.unlink()
     checked = cluster.command("backup", "--check", file, accepted_codes=range(5))
     operator.expect_effect(f"the exit code of backup --check {file}", checked.returncode, 0)
     contents = operator.contents_of(file)

@@ -7,7 +7,7 @@ from shardraft_router.blocking import Stale
 from tests.system import cluster_steps, data_steps, keyspace
 from tests.system.clock import now, wait_until
 from tests.system.cluster import PATIENCE_SECONDS, CommandFailed
-from tests.system.history import UNKNOWN
+from tests.system.history import UNKNOWN, History
 from tests.system.world import GROWN_SHARDS, HOSTS_MAX, PROGRAMS
 
 PROGRAM_SECONDS_MAX = 120
@@ -19,7 +19,7 @@ def end_run(operator, *, judges_harm):
     steps = [stop_programs]
     if judges_harm:
         steps += [finish_growing] * operator.cluster.world.grows + [settle]
-    for step in [*steps, finish_archive, read_archive, restore_cluster]:
+    for step in [*steps, stop_learners, finish_archive, read_archive, restore_cluster]:
         deadline = now() + PATIENCE_SECONDS
         while not (event := operator.take(step)).is_ok and now() < deadline:
             pass
@@ -88,6 +88,11 @@ def settle(operator):
         _expect_eventually(operator, check, f"wrong keys at {learner}", lambda at=learner: differences_at(at), set())
 
 
+def stop_learners(operator):
+    for learner in operator.cluster.learners:
+        operator.cluster.stop(learner)
+
+
 def finish_archive(operator):
     """Record the final state, and stop the archiver once it has that state."""
     cluster, began, file = operator.cluster, now(), operator.new_file("backup")
@@ -114,8 +119,12 @@ def read_archive(operator):
     periods = before["periods"]
     recorder.note("archive", periods=periods)
     seconds = int(periods[-1][1] - periods[0][0])
+    # A time within a transfer is the hardest to restore.
+    offset = time.time() - now()
+    transfers = [(each.began + offset, each.ended + offset) for each in History.read(cluster.directory).of("transfer")]
+    archived = [each for each in transfers if any(start < each[0] and each[1] < end for start, end in periods)]
     for _ in range(seconds // SECONDS_PER_RESTORE_POINT):
-        data_steps.replay_archive(operator, periods)
+        data_steps.replay_archive(operator, archived or periods)
     if before["bases"] > 1:
         return
     lines = cluster.command(
@@ -133,6 +142,6 @@ def read_archive(operator):
 def restore_cluster(operator):
     cluster = operator.cluster
     file, contents = data_steps.back_up(operator)
-    for node in cluster.servers:
+    for node in cluster.processes.keys() & cluster.hosts:
         cluster.kill(node)
     data_steps.restore(operator, file, contents, {host: host for host in cluster.hosts[:3]})

@@ -18,6 +18,7 @@ from tests.system.world import draw_world
 
 SEEDS, SECONDS, SHARDS = (2, 3, 7, 14, 18, 22), 40, 4
 _ROUTER = "router/shardraft_router"
+_DELAYS = ["suspend", "overload"]
 _WRONG_WRITES = {"writes_apply_once", "additions_count_once"}
 
 
@@ -40,7 +41,7 @@ BUGS = {
         ["asyncio", "trio", "threads"],
         [(f"{_ROUTER}/runtime/driver.py", "self._ended(call.error.applied)", 'self._ended("no")')],
         _WRONG_WRITES,
-        faults=["suspend", "overload"],
+        faults=_DELAYS,
     ),
     "fast-path": Bug(
         "After the driver has taken a call over, the ordinary path makes it again.",
@@ -50,6 +51,7 @@ BUGS = {
             (f"{_ROUTER}/blocking/handover.py", "if not IS_ATOMIC or ", "if "),  # The copy is not compiled.
         ],
         _WRONG_WRITES,
+        faults=_DELAYS,
     ),
     "gateway": Bug(
         "A write with an unknown outcome gets the status 503, which means that it was not applied.",
@@ -66,6 +68,7 @@ BUGS = {
         ],
         {"restores_are_whole"},
         steps=["back_up"],
+        faults=["kill_leader"],
     ),
     "archiver": Bug(
         "The archiver dates entries three seconds late, and records no uncertainty.",

@@ -65,6 +65,7 @@ async def service(program, node):
         caller.spawn(repeat, locks.hold_lock, f"held-{node}", program.random.random() < 0.5)
         caller.spawn(repeat, locks.hold_registration)
         caller.spawn(repeat, keys.use_machine)
+        caller.spawn(partial(repeat, pause_seconds_max=0.3), bank.transfer_during_backup)
         caller.spawn(repeat, consume, streams.WORKLOADS)
 
 

@@ -26,6 +26,13 @@ async def transfer(caller):
     await caller.call("transfer", partial(caller.router.transact, function), receipt=receipt)
 
 
+async def transfer_during_backup(caller):
+    """A backup takes its snapshots within milliseconds, so at the usual rate it would seldom meet a transfer."""
+    while caller.program.is_backup_running:
+        await transfer(caller)
+        await caller.pause_up_to(0.08)
+
+
 async def audit(caller, **fields):
     keys = list(map(keyspace.account_key, range(caller.program.settings.accounts)))
     scans = caller.random.random() < 0.5

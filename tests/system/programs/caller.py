@@ -32,11 +32,15 @@ class Program:
         self.random = Random(f"{settings.seed} {process}")
         self.revisions = {}
         """The last revision of each key that this program has seen, for its conditions."""
-        self._stop_file = directory / "stop"
+        self._stop_file, self._backup_file = directory / "stop", directory / "backing-up"
 
     @property
     def is_running(self):
         return not self._stop_file.exists()
+
+    @property
+    def is_backup_running(self):
+        return self._backup_file.exists()
 
     @asynccontextmanager
     async def open_caller(self, *, closes_early=False, **options):
