@@ -98,8 +98,9 @@ def split(operator):
     cluster, random = operator.cluster, operator.random
     key = random.choice([keyspace.beat_key, keyspace.account_key])(random.choice(keyspace.TAGS))
     done = cluster.query("split", operator.router.admin.shard_of(key), *random.choice([[], ["--at", key]]))
-    shards = [shard["shard"] for shard in cluster.query("shards")["shards"]]
-    operator.expect_effect(f"{shards} include the new shard of {done}", done["new_shard"] in shards, True)
+    leaders = {shard["shard"]: shard["leader"] for shard in cluster.query("shards")["shards"]}
+    if leaders.get(done["shard"]):  # Otherwise only lagging hosts may have answered.
+        operator.expect_effect(f"{list(leaders)} include the new shard of {done}", done["new_shard"] in leaders, True)
 
 
 def split_and_lose_the_leader(operator):

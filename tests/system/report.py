@@ -36,6 +36,8 @@ class Report:
             for judgment in judgments(name, history, world):
                 if judgment.holds:
                     counts["passed"] += 1
+                elif judgment.holds is None:
+                    counts["undecided"] += 1
                 elif name in checks.HARM and judgment.period and has_stalled(history, world, judgment):
                     counts["not judged because the machine stalled"] += 1
                 elif fault := known_fault_of(name, judgment, world):

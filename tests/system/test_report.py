@@ -13,6 +13,7 @@ from tests.system.histories import WORLD, event, fault, judged, read, write
 from tests.system.history import History, Recorder
 from tests.system.planted import BUGS
 from tests.system.report import Report, describe_failures
+from tests.system.world import draw_world
 
 LOST_LOCK = event("hold", 0, 30, ttl=10, lock="held", fencing=1)
 STALE_READ = [write(21, "a", 1), write(22, "b", 2), read(23, "a", 1)]
@@ -77,6 +78,11 @@ def test_a_known_fault_is_excused_only_in_a_released_process_and_only_with_its_c
     assert "refused puts block renewals" in report.summary()
     assert judged(LOST_LOCK, world=released)[0]
     assert judged(LOST_LOCK, small_disk, world=replace(WORLD, released=["host-1", "gateway"]))[0]
+
+
+def test_the_world_of_a_landing_runs_only_this_version():
+    seed = int(re.search(r"test-system .*SEED=(\d+)", (ROOT / ".ci/run").read_text())[1])
+    assert draw_world(seed, has_release=True).released == []
 
 
 @pytest.mark.parametrize("name", BUGS)

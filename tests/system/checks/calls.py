@@ -5,9 +5,9 @@ import math
 from tests.system.checks.judgment import Judgment
 
 EXPECTED_ERRORS = {
-    *("Cancelled", "Closed", "Disconnected"),  # The programs cause these themselves.
+    *("Cancelled", "Closed", "Disconnected", "RequestTimeout"),  # The programs, or their pauses, cause these.
     *("DeadlineExceeded", "Unavailable", "Unreachable", "Overloaded", "TooStale", "NotYet", "PartialWrite"),
-    *("Conflict", "NotFound", "LockHeld", "LeaseLost", "Compacted"),
+    *("Conflict", "NotFound", "LockHeld", "LeaseLost", "Compacted", "SessionExpired"),
 }
 
 

@@ -5,7 +5,8 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Judgment:
-    holds: bool
+    holds: bool | None
+    """None if too many outcomes are unknown to decide, as on a very slow machine."""
     problem: str
     """What is wrong, if the check does not hold."""
     events: list

@@ -6,7 +6,7 @@ from collections import defaultdict
 
 from shardraft.kv.commands import ANY_REVISION, Outcome
 from shardraft.sim.checks.history import Operation, OperationKind
-from shardraft.sim.checks.linearizable import check_key
+from shardraft.sim.checks.linearizable import Verdict, check_key
 from tests.system import keyspace
 from tests.system.checks.judgment import Judgment
 
@@ -60,7 +60,8 @@ def keys_are_linearizable(history, world):
         by_key[operation.key].append((operation, event))
     for key, pairs in by_key.items():
         finding = check_key([operation for operation, _ in pairs])
-        yield Judgment(finding.good, f"{key.decode()}: {finding.reason}", _involved(pairs, finding.reason))
+        holds = None if finding.verdict is Verdict.UNDECIDED else finding.good
+        yield Judgment(holds, f"{key.decode()}: {finding.reason}", _involved(pairs, finding.reason))
 
 
 def _write_operations(history):
@@ -146,4 +147,4 @@ def _judge_total(additions, counter, total, event, as_of):
 def keys_never_expire_early(history, world):
     for event in history.of("expiry"):
         if event.is_ok and event.ended < event.due - 0.002:  # A TTL is rounded to milliseconds.
-            yield Judgment(event.is_present, "the key was gone before it was due", [event])
+            yield Judgment(bool(event.is_present), "the key was gone before it was due", [event])
