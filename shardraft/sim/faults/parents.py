@@ -67,6 +67,7 @@ class ParentFaults:
         self._began_us = 0
         self._chunks_before: dict[HostId, int] = {}
         """The snapshot chunks that each learner had received when the current fault began."""
+        self._children_of_lost: set[HostId] = set()
         self._exempt: set[HostId] = set()
         """The learners that paused or copied a snapshot during the current fault, and their descendants."""
         options = self._world.options
@@ -139,14 +140,14 @@ class ParentFaults:
         self._chunks_before = {learner.node: learner.disk.store.chunks_staged for learner in world.learners()}
         self._exempt.clear()
         before = {learner.node: sources_of(learner) for learner in world.learners() if learner is not lost}
+        self._children_of_lost = {node for node, sources in before.items() if lost and lost.node in sources.values()}
         self._read(before, 0 if lost is None else lost.node, end_us)
 
     def _read(self, before: dict[HostId, dict[ShardId, HostId]], lost: HostId, end_us: int) -> None:
         world = self._world
         if not self._schedule.is_running:
             return
-        age_us_max = _AGE_US_MAX + 2 * self._round_trip_us  # A proof ages on its own trip and on that of the next.
-        stale = [learner.node for learner in world.learners() if not read_at(learner, age_us_max)]
+        stale = [learner.node for learner in world.learners() if not read_at(learner, self._age_us_max(learner))]
         is_over = world.agenda.now_us >= end_us
         if not is_over:
             world.agenda.after(_READ_US, self._read, before, lost, end_us)
@@ -161,6 +162,13 @@ class ParentFaults:
                 self._check_healed(world.processes[node], lost, is_stale=node in stale)
             if is_over or not lost:  # A learner that left without need would have returned by the end.
                 self._check_stayed(world.processes[node], sources, lost)
+
+    def _age_us_max(self, process: Process) -> int:
+        """A proof ages on its own trip and on that of the next. A detour through a sibling adds tiers to both."""
+        learner = None if process.host is None else process.host.tree.learner
+        tiers = len(self._world.options.learners)
+        tier = tiers if learner is None else max(tiers, learner.tier or 0)
+        return _AGE_US_MAX + 2 * self._round_trip_us * tier // tiers
 
     def _exempt_copying_learners(self) -> None:
         """A snapshot transfer may take arbitrarily long, and the learner serves no reads or children meanwhile."""
@@ -190,9 +198,14 @@ class ParentFaults:
 
     def _check_healed(self, learner: Process, lost: HostId, *, is_stale: bool) -> None:
         after = sources_of(learner)
-        if lost in after.values() or is_stale:
+        if is_stale or (lost in after.values() and not self._is_fed_again(self._world.processes[lost])):
             raise SimulationFailure(f"the tree has not healed: learner {learner.node} follows {after}, and is behind")
         self._world.invariants.counts.healed_learners += 1
+
+    def _is_fed_again(self, lost: Process) -> bool:
+        """Returns whether a cut-off parent follows a former child as its sibling, so that its children may return."""
+        sources = sources_of(lost).values()
+        return is_following(lost) and all(each in self._children_of_lost for each in sources)
 
     def _check_stayed(self, learner: Process, before: dict[ShardId, HostId], lost: HostId) -> None:
         after = sources_of(learner)
