@@ -441,6 +441,8 @@ def test_a_damaged_delivery_of_a_reply_changes_no_result(rig: Rig, fault: str) -
 
         def deliver(peer: Any, data: bytes, rest: list[Any] = rest, is_sent: threading.Event = is_sent) -> None:
             cut = 0 if fault == "lost" else random.choice([1, 4, 8, random.randrange(1, len(data)), len(data) - 1])
+            if "pieces" in fault and rig.fast_path._flight is None:
+                cut = len(data)  # A due timer has left the call to the driver, so no step would send the rest.
             peer.socket.sendall(data[:cut])
             if fault in ("lost", "cut short"):
                 rig.server.disconnect(peer.host)

@@ -78,7 +78,8 @@ def find_release(options, scratch):
 
 def main():
     options = parse_options()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # So that the run's processes end too.
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.default_int_handler)  # So that the run's processes end too.
     sys.stdout.reconfigure(line_buffering=True)
     report = Report(judges_harm=not options.safety)
     if options.judge:

@@ -7,6 +7,7 @@ import json
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 from tests.system import cluster_steps, data_steps, keyspace
@@ -47,6 +48,8 @@ def start_clients(cluster):
     cluster.start("archiver")
     # The base precedes the programs, so that the archive has each of their writes.
     assert wait_until(lambda: any(cluster.archive.glob("*.base")), PATIENCE_SECONDS), "the archiver took no base"
+    check = partial(cluster.query, "archive", cluster.archive, "--check", accepted_codes=(0, 1))
+    assert wait_until(lambda: check()["periods"], PATIENCE_SECONDS), "the archive can restore no time"
     with cluster.recorder.during("fault", name="start", impaired=PROGRAMS):
         for program in PROGRAMS:
             cluster.start(program)

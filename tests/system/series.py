@@ -33,6 +33,9 @@ def record_run(directory, world, *, seconds, judges_harm, has_namespaces, trees,
     with subprocess.Popen(command, process_group=0, stdin=subprocess.DEVNULL) as process:
         try:
             return process.wait(seconds + OVERTIME_SECONDS_MAX) == 0
+        except subprocess.TimeoutExpired:
+            print(f"the run has not ended within {OVERTIME_SECONDS_MAX} s after its time")
+            return False
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
