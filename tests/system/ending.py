@@ -124,7 +124,10 @@ def read_archive(operator):
     transfers = [(each.began + offset, each.ended + offset) for each in History.read(cluster.directory).of("transfer")]
     archived = [each for each in transfers if any(start < each[0] and each[1] < end for start, end in periods)]
     for _ in range(seconds // SECONDS_PER_RESTORE_POINT):
-        data_steps.replay_archive(operator, archived or periods)
+        try:
+            data_steps.replay_archive(operator, archived or periods)
+        except CommandFailed as error:  # Repeating this step would draw another time, and hide the failure.
+            recorder.expect("restores_are_whole", "the error of a replay", str(error), None)
     if before["bases"] > 1:
         return
     lines = cluster.command(

@@ -127,11 +127,11 @@ class Faults:
             shapes["ring"] = [(one, other) for one, other in pairs if 1 < abs(one - other) < len(hosts) - 1]
         shape = self._random.choice(list(shapes))
         directions = [(hosts[source], hosts[target]) for source, target in shapes[shape]]
+        ends = {end for pair in directions for end in (pair, pair[::-1]) if self._network.is_connected(*end)}
         with self._recorded("cut links", [], shape=shape, directions=directions) as event:
             self._network.drop(directions)
             yield
-            if now() - event.began >= CONNECTION_SECONDS_MAX:
-                ends = {end for pair in directions for end in (pair, pair[::-1])}
+            if ends and now() - event.began >= CONNECTION_SECONDS_MAX:
                 self._cluster.recorder.update(
                     event, connected=[end for end in ends if self._network.is_connected(*end)]
                 )

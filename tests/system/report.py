@@ -8,6 +8,8 @@ from tests.system.checks.judgment import Judgment
 from tests.system.known_faults import known_fault_of
 
 FAILURES_SHOWN, EVENTS_SHOWN, FIELD_CHARACTERS_SHOWN = 2, 6, 700
+BROKEN_STEP_FAILURES_MIN = 3
+"""Faults can explain fewer failures of a step that has never succeeded."""
 _TIMES = ("valid_until", "as_of", "due", "router_opened", "resumed")
 _NOT_SHOWN = ("id", "kind", "process", "began", "ended", "contents", "has_many_requests")
 
@@ -27,7 +29,10 @@ class Report:
 
     @property
     def idle_checks(self):
-        return [name for name, counts in self.counts.items() if not counts["passed"] and not counts["FAILED"]]
+        idle = [name for name, counts in self.counts.items() if not counts["passed"] and not counts["FAILED"]]
+        completed, failed = self._totals["completed steps"], self._totals["failed steps"]
+        broken = [step for step, count in failed.items() if count >= BROKEN_STEP_FAILURES_MIN and not completed[step]]
+        return idle + [f"the effect of {step}, which always failed" for step in broken]
 
     def judge(self, history, world):
         """Count the history's cases, and return the failed judgments by the name of their check."""

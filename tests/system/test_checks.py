@@ -164,7 +164,11 @@ CASES = {
     ],
     "broken_locks_are_reported": [([lease(1, 5, 1), breaking(2)], block(0, 5.1, outcome=NOT_APPLIED), block(0, 5.1))],
     "ended_blocks_leave_nothing": [
-        ([block(0, 1)], call("claims", 2, names=["claim"]), call("claims", 9, names=["claim"]))
+        (
+            [block(0, 1), call("claims", 2, names=["claim"])],
+            call("claims", 9, names=[]),
+            call("claims", 9, names=["claim"]),
+        )
     ],
     "streams_become_current": [
         (

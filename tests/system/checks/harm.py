@@ -57,6 +57,7 @@ def broken_locks_are_reported(history, world):
 
 def ended_blocks_leave_nothing(history, world):
     last_listings = {name: listing for listing in history.of("claims") for name in listing.names or ()}
+    last_listed = max((listing.began for listing in history.of("claims") if listing.names is not None), default=0)
     for block in history.of("block"):
         is_listed = block.lock in (None, *keyspace.CONTENDED_LOCKS)
         # The manual lets a claim expire if its router closes, or if an HTTP caller has not learned the outcome.
@@ -64,7 +65,8 @@ def ended_blocks_leave_nothing(history, world):
         period = block.ended, block.ended + CLEANUP_SECONDS_MAX
         if is_listed and not is_exempt and block.ended < math.inf and not _is_disturbed(history, block.node, period):
             listing = last_listings.get(block.name, block)
-            yield Judgment(listing.began < period[1], "the block has left its key", [block, listing], period)
+            holds = listing.began < period[1] if last_listed >= period[1] else None
+            yield Judgment(holds, "the block has left its key", [block, listing], period)
 
 
 def _is_disturbed(history, node, period):
@@ -101,7 +103,9 @@ def streams_become_current(history, world):
         conditions = Conditions(history, beat.ended, min(arrival, period[1]))
         if stream.id not in reported and conditions.reaches_current_replica(stream.node, world):
             problem = f"the {stream.mode} was stale for {arrival - beat.ended:.0f} s beside a current replica"
-            yield Judgment(arrival <= period[1], problem, [stream, beat, *conditions.faults], period)
+            is_undecided = arrival == history.end_of(stream) <= period[1]
+            holds = None if is_undecided else arrival <= period[1]
+            yield Judgment(holds, problem, [stream, beat, *conditions.faults], period)
             if arrival > period[1]:
                 reported.add(stream.id)
 
