@@ -174,6 +174,7 @@ async def watching(watch: Watch) -> None:
     assert_type(await watch.next(1), Change | None)
     assert_type(watch.take(), list[Change])
     assert_type(watch.token, str)
+    assert_type(watch.age_seconds, float | None)
     assert_type(await watch.aclose(), None)
 
 
@@ -283,6 +284,7 @@ async def bucket_streams(scan: BucketScan[str], watch: BucketWatch[str]) -> None
     assert_type(await watch.next(), BucketChange[str] | None)
     assert_type(watch.take(), list[BucketChange[str]])
     assert_type(watch.token, str)
+    assert_type(watch.age_seconds, float | None)
     assert_type(await watch.aclose(), None)
 
 

@@ -173,6 +173,7 @@ def watching(watch: Watch) -> None:
     assert_type(watch.next(1), Change | None)
     assert_type(watch.take(), list[Change])
     assert_type(watch.token, str)
+    assert_type(watch.age_seconds, float | None)
     assert_type(watch.close(), None)
 
 
@@ -282,6 +283,7 @@ def bucket_streams(scan: BucketScan[str], watch: BucketWatch[str]) -> None:
     assert_type(watch.next(), BucketChange[str] | None)
     assert_type(watch.take(), list[BucketChange[str]])
     assert_type(watch.token, str)
+    assert_type(watch.age_seconds, float | None)
     assert_type(watch.close(), None)
 
 
