@@ -215,7 +215,10 @@ def test_the_reference_covers_every_module_that_exports_metrics() -> None:
 
 @pytest.mark.parametrize("page", generate.REFERENCES)
 def test_the_committed_reference_is_current(page: str) -> None:
-    is_current = (ROOT / "docs" / page).read_text(encoding="utf-8") == generate.reference(page)
+    # click caches each command's help option, which lacks -h once another test has invoked that command directly.
+    program = f"import sys; from docs import generate; sys.stdout.buffer.write(generate.reference({page!r}).encode())"
+    generated = subprocess.check_output([sys.executable, "-c", program], cwd=ROOT)
+    is_current = (ROOT / "docs" / page).read_bytes() == generated
     assert is_current, f"docs/{page} is out of date: run `{generate.COMMAND}`, and commit the result"
 
 
