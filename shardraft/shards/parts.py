@@ -13,6 +13,14 @@ from shardraft.types import HostId, ShardId, is_endpoint
 
 ID_STEP: Final = 1000
 """The difference between the ids of consecutive processes of a machine. The id of process 0 must be smaller."""
+DRAWN_ID_MIN: Final = 1_000_000_000
+DRAWN_ID_MAX: Final = 1_999_999_999
+"""A learner without ``--id`` draws its id from this range. Such a learner is never divided."""
+
+
+def is_drawn_id(host: HostId) -> bool:
+    """Returns whether a learner has drawn its id. Its successor draws another, so its departure is not recorded."""
+    return DRAWN_ID_MIN <= host <= DRAWN_ID_MAX
 
 
 def founding_shard(shard_map: ShardMap | None, shard: ShardId) -> ShardId:
