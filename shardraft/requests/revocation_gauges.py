@@ -1,14 +1,16 @@
-"""How a process reports the versions of its revocation lists among the named counters of a ``StatusReply``."""
+"""How a process reports its revocation lists and trusted CAs among the named counters of a ``StatusReply``."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 OF_GATEWAY: Final = "gateway_"
 """The prefix of the gauges that a host or learner reports for its own HTTP gateway."""
 _ISSUED: Final = "revocation_list_issued_"
 _NUMBER: Final = "revocation_list_number_"
+_TRUSTED: Final = "trusted_ca_"
+_FINGERPRINT_BYTES: Final = 8
 _NUMBER_MAX: Final = (1 << 63) - 1
 """A list's number can have 20 bytes. Numbers above this limit compare as equal, so that the dates decide."""
 
@@ -23,3 +25,14 @@ def versions_in(gauges: Mapping[str, int], prefix: str = "") -> dict[str, tuple[
     head = prefix + _ISSUED
     ids = [name.removeprefix(head) for name in gauges if name.startswith(head)]
     return {each: (gauges.get(prefix + _NUMBER + each, 0), gauges[head + each]) for each in ids}
+
+
+def trust_gauges(fingerprints: Iterable[bytes]) -> dict[str, int]:
+    """Return one gauge for each trusted CA, given the SHA-256 fingerprints of their certificates."""
+    return {_TRUSTED + each[:_FINGERPRINT_BYTES].hex(): 1 for each in sorted(fingerprints)}
+
+
+def trusted_in(gauges: Mapping[str, int], prefix: str = "") -> set[str]:
+    """Return the beginning of each trusted CA's fingerprint. Empty means unknown, as up to version 0.7.0."""
+    head = prefix + _TRUSTED
+    return {name.removeprefix(head) for name in gauges if name.startswith(head)}
