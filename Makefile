@@ -222,6 +222,11 @@ test-system: $(VENV)/developing $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m tests.system --minutes $(if $(filter file,$(origin MINUTES)),20,$(MINUTES)) \
 		$(if $(SEED),--seed $(SEED)) $(SYSTEM)
 
+# Two shapes need five hosts, which this seed has. A random series meets each shape only now and then.
+## the system test under each shape of partial partition: one link, one way, bridge and ring
+test-system-links:
+	$(MAKE) test-system MINUTES=2.7 SEED=17 SYSTEM='--faults cut_links --steps none'
+
 ## check that the system test finds its planted bugs; BUGS=NAME for a part
 test-system-bugs: $(VENV)/developing $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m tests.system.planted $(BUGS)

@@ -155,12 +155,12 @@ def break_lock(operator):
 
 def grow(operator):
     """Store a third of the data that ``GROWN_SHARDS`` cannot hold, unless it is all there."""
-    prefix, value_bytes = "growth/", 1000
+    prefix, value_bytes = keyspace.GROWTH, 1000
     needed, stored = (GROWN_SHARDS + 2) * SPLIT_BYTES // value_bytes, operator.router.count(prefix=prefix)
     if stored >= needed:
         raise NotPossible
     keys = [prefix + operator.recorder.unique() for _ in range(needed // 3)]
-    operator.router.put_many(dict.fromkeys(keys, b"." * value_bytes))
+    operator.store_resting(keys, value_bytes)
 
 
 STEPS = [add_host, remove_host, move_leader, add_learner, remove_learner, split, split_and_lose_the_leader]

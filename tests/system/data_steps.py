@@ -54,8 +54,9 @@ def replay_archive(operator, periods=None):
     done = operator.cluster.command("backup", file, "--from", operator.cluster.archive, "--at", _date(timestamp))
     uncertainty = float(re.search(r"uncertainty by the archiver's clock: ([\d.]+) s", done.stderr.decode())[1])
     contents = operator.contents_of(file)
-    as_of = now() - (time.time() - timestamp) - uncertainty - DATE_ERROR_SECONDS
-    operator.record_snapshot(f"the archive at {_date(timestamp)}", contents, as_of)
+    moment = now() - (time.time() - timestamp)
+    as_of, until = moment - uncertainty - DATE_ERROR_SECONDS, moment + DATE_ERROR_SECONDS  # A date is never early.
+    operator.record_snapshot(f"the archive at {_date(timestamp)}", contents, as_of, until)
     return file, contents
 
 

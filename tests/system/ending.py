@@ -7,19 +7,20 @@ from shardraft_router.blocking import Stale
 from tests.system import cluster_steps, data_steps, keyspace
 from tests.system.clock import now, wait_until
 from tests.system.cluster import PATIENCE_SECONDS, CommandFailed
-from tests.system.history import UNKNOWN, History
+from tests.system.history import OK, UNKNOWN, History
 from tests.system.world import GROWN_SHARDS, HOSTS_MAX, PROGRAMS
 
 PROGRAM_SECONDS_MAX = 120
 """Twice the longest timeout of a call. A program that has not ended by then hangs."""
 SECONDS_PER_RESTORE_POINT = 30
+LAST_BEAT_SECONDS = 20
 
 
 def end_run(operator, *, judges_harm):
     steps = [stop_programs]
     if judges_harm:
         steps += [finish_growing] * operator.cluster.world.grows + [settle]
-    for step in [*steps, stop_learners, finish_archive, read_archive, restore_cluster]:
+    for step in [*steps, stop_leaf, read_resting_keys, stop_learners, finish_archive, read_archive, restore_cluster]:
         deadline = now() + PATIENCE_SECONDS
         while not (event := operator.take(step)).is_ok and now() < deadline:
             pass
@@ -28,14 +29,42 @@ def end_run(operator, *, judges_harm):
             return
 
 
-def stop_programs(operator):
-    cluster = operator.cluster
-    (cluster.directory / "stop").touch()
-    deadline = now() + PROGRAM_SECONDS_MAX
-    for program in PROGRAMS:
+def _stop(operator, programs):
+    cluster, deadline = operator.cluster, now() + PROGRAM_SECONDS_MAX
+    for program in programs:
+        (cluster.directory / f"stop-{program}").touch()
+    for program in programs:
         if (code := cluster.await_exit(program, max(deadline - now(), 1))) is not None:
             operator.recorder.expect("nothing_crashes", f"the exit code of {program}", code, 0)
-    cluster.stop("gateway")
+
+
+def stop_programs(operator):
+    _stop(operator, [program for program in PROGRAMS if program != "leaf"])
+    operator.cluster.stop("gateway")
+
+
+def stop_leaf(operator):
+    """Wait until the leaf's watch has a last beat of each tag. Any earlier change that it lacks is then a gap."""
+    recorder, value = operator.recorder, operator.recorder.unique()
+    beats = dict.fromkeys(map(keyspace.beat_key, keyspace.TAGS), value)
+    with recorder.during("write", written=beats) as event:
+        revisions = operator.router.put_many(dict.fromkeys(beats, value.encode()))
+        recorder.update(event, outcome=OK, revisions={key.decode(): each for key, each in revisions.items()})
+
+    def has_arrived():
+        deliveries = History.read(operator.cluster.directory, "leaf").of("changes")
+        return beats.items() <= {(key, text) for each in deliveries for key, text, _ in each.changes}
+
+    if not wait_until(has_arrived, LAST_BEAT_SECONDS):  # A watch that is opening misses it, so the step is repeated.
+        raise CommandFailed("the last write does not reach the watch at the second tier")
+    _stop(operator, ["leaf"])
+
+
+def read_resting_keys(operator):
+    """These were written once, and have since gone through all splits, moves and restarts."""
+    found = operator.scanned(keyspace.BULK) | operator.scanned(keyspace.GROWTH)
+    acknowledged = {key: found.get(key) for key in operator.resting}
+    operator.recorder.expect("resting_keys_survive", "the keys that were written once", acknowledged, operator.resting)
 
 
 def _expect_eventually(operator, check, subject, function, expected):
@@ -128,7 +157,7 @@ def read_archive(operator):
             data_steps.replay_archive(operator, archived or periods)
         except CommandFailed as error:  # Repeating this step would draw another time, and hide the failure.
             recorder.expect("restores_are_whole", "the error of a replay", str(error), None)
-    if before["bases"] > 1:
+    if before["bases"] > 1:  # The archive has had a gap. A long series fails if that happens in each of its runs.
         return
     lines = cluster.command(
         "history", "--prefix", keyspace.KEYS, "--from", cluster.archive, "--json"
@@ -139,7 +168,7 @@ def read_archive(operator):
     recorder.note("changes", stream=recorder.note("stream", mode="archive", prefix=keyspace.KEYS).id, changes=changes)
     # A short --keep is also the interval between bases. The check then replays the first base up to the second.
     cluster.command("archive", cluster.archive, "--once", "--keep", f"{seconds - 1}s")
-    recorder.expect("restores_are_whole", "reproduced bases", data_steps.check_archive(operator)["bases_reproduced"], 1)
+    recorder.expect("bases_are_reproduced", "their number", data_steps.check_archive(operator)["bases_reproduced"], 1)
 
 
 def restore_cluster(operator):

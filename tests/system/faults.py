@@ -32,6 +32,7 @@ class Faults:
         else:
             kinds.append(self.demand_space)
         self._kinds = [kind for kind in kinds if not only or kind.__name__ in only]
+        self._shapes = shuffled_forever(self._random, ["one link", "one way", "bridge", "ring"])
 
     def inject_until(self, deadline):
         random = self._random
@@ -125,7 +126,7 @@ class Faults:
         if len(hosts) > 3:
             shapes["bridge"] = [pair for pair in pairs if min(pair) < middle < max(pair)]
             shapes["ring"] = [(one, other) for one, other in pairs if 1 < abs(one - other) < len(hosts) - 1]
-        shape = self._random.choice(list(shapes))
+        shape = next(each for each in self._shapes if each in shapes)
         directions = [(hosts[source], hosts[target]) for source, target in shapes[shape]]
         ends = {end for pair in directions for end in (pair, pair[::-1]) if self._network.is_connected(*end)}
         with self._recorded("cut links", [], shape=shape, directions=directions) as event:

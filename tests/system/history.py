@@ -100,9 +100,9 @@ class History:
         self._exits = {event.subject: event.began for event in self.of("exit")}
 
     @classmethod
-    def read(cls, directory):
+    def read(cls, directory, node="*"):
         events = defaultdict(Event)
-        for path in (directory / "history").glob("*.jsonl"):
+        for path in (directory / "history").glob(f"{node}.*.jsonl"):
             *lines, _cut_by_a_kill = path.read_text().split("\n")
             for fields in map(json.loads, lines):
                 events[fields["id"]].update(fields)

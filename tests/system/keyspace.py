@@ -3,7 +3,7 @@
 from tests.system.clock import now
 
 KEYS, COUNTERS, ACCOUNTS, RECEIPTS = "keys/", "counters/", "accounts/", "receipts/"
-EXPIRING, SERVICES, BULK = "expiring/", "services/", "bulk/"
+EXPIRING, SERVICES, BULK, GROWTH = "expiring/", "services/", "bulk/", "growth/"
 TAGS = range(6)
 CONTENDED_LOCKS = ("first", "second", "third")
 BALANCE = 1000

@@ -7,8 +7,11 @@ import ctypes
 import os
 import shutil
 import subprocess
+import sys
+import tempfile
 from collections import Counter
 from contextlib import contextmanager, nullcontext
+from pathlib import Path
 
 from tests.ports import reserve_port
 
@@ -22,8 +25,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def has_namespaces():
-    trial = f"{_IP} link add switch type bridge && {_IP} link add port type veth && ss && mount -t tmpfs none /tmp"
-    command = [*UNSHARE, "sh", "-c", trial]
+    command = [*UNSHARE, sys.executable, "-m", __name__]
     return bool(shutil.which("unshare")) and subprocess.run(command, capture_output=True, check=False).returncode == 0
 
 
@@ -112,3 +114,19 @@ class PrivateNetwork:
         """Make the directory ``disk`` a file system of its own, with that much free space."""
         flags, used_bytes = (_MS_REMOUNT, shutil.disk_usage(disk).used) if disk.is_mount() else (0, 0)
         _check(_libc.mount(b"none", bytes(disk), b"tmpfs", flags, b"size=%d" % (used_bytes + (mebibytes << 20))))
+
+
+def _try_each_operation():
+    """Sandboxes that allow namespaces often forbid something that a run does in them."""
+    network, link = PrivateNetwork(["first", "second"]), ("first", "second")
+    network.drop([link])
+    network.is_connected(*link)
+    network.restore([link])
+    with tempfile.TemporaryDirectory() as disk:
+        for mebibytes in (1, 2):
+            network.set_free_space(Path(disk), mebibytes)
+        _check(_libc.umount(os.fsencode(disk)))
+
+
+if __name__ == "__main__":
+    _try_each_operation()

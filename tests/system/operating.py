@@ -26,6 +26,8 @@ class Operator:
         self.unused_learners = list(ADDED_LEARNERS)
         self.leaving_host = None
         """The host whose removal has begun, and is not known to be complete."""
+        self.resting = {}
+        """The acknowledged keys of ``store_resting``, with their values."""
 
     def work_until(self, deadline, steps, only):
         for step in shuffled_forever(self.random, [step for step in steps if not only or step.__name__ in only]):
@@ -48,6 +50,11 @@ class Operator:
     def expect_effect(self, subject, found, expected):
         self.recorder.expect("commands_have_their_effect", subject, found, expected)
 
+    def store_resting(self, keys, value_bytes=0, **options):
+        """Store keys that nobody changes afterwards. The value of each is its name."""
+        self.router.put_many({key: key.encode().ljust(value_bytes) for key in keys}, **options)
+        self.resting |= {key: key for key in keys}
+
     def new_file(self, suffix):
         return self.cluster.directory / "files" / f"{self.recorder.unique()}.{suffix}"
 
@@ -68,6 +75,9 @@ class Operator:
             key: value for key, value in self.exported("--from", backup).items() if key.startswith(_JUDGED_PREFIXES)
         }
 
-    def record_snapshot(self, source, contents, as_of):
-        """Record a copy that must have whole transactions, and every write that was acknowledged before ``as_of``."""
-        self.recorder.note("snapshot", source=source, as_of=as_of, contents=contents)
+    def record_snapshot(self, source, contents, as_of, until=None):
+        """Record a copy that must have whole transactions, and every write that was acknowledged before ``as_of``.
+
+        It must have no transfer that began after ``until``.
+        """
+        self.recorder.note("snapshot", source=source, as_of=as_of, until=until or now(), contents=contents)

@@ -10,7 +10,7 @@ from tests.system.known_faults import known_fault_of
 FAILURES_SHOWN, EVENTS_SHOWN, FIELD_CHARACTERS_SHOWN = 2, 6, 700
 BROKEN_STEP_FAILURES_MIN = 3
 """Faults can explain fewer failures of a step that has never succeeded."""
-_TIMES = ("valid_until", "as_of", "due", "router_opened", "resumed")
+_TIMES = ("valid_until", "as_of", "until", "due", "router_opened", "resumed")
 _NOT_SHOWN = ("id", "kind", "process", "began", "ended", "contents", "has_many_requests")
 
 

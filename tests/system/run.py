@@ -38,8 +38,8 @@ def start_servers(cluster):
 def store_initial_keys(operator):
     accounts = map(keyspace.account_key, range(operator.cluster.world.accounts))
     initial = dict.fromkeys(accounts, keyspace.account_value(keyspace.BALANCE, 0))
-    bulk = {f"{keyspace.BULK}{number}": b"." for number in range(BULK_KEYS)}
-    operator.router.put_many(initial | bulk, timeout_seconds=60)
+    operator.router.put_many(initial, timeout_seconds=60)
+    operator.store_resting([f"{keyspace.BULK}{number}" for number in range(BULK_KEYS)], timeout_seconds=60)
     operator.router.admin.reshape(True)
 
 

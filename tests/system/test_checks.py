@@ -28,7 +28,7 @@ def audit(began, version, total=2000):
 
 
 def snapshot(contents):
-    return event("snapshot", 9, as_of=8, contents=contents)
+    return event("snapshot", 9, as_of=8, until=9, contents=contents)
 
 
 def copy(contents, **fields):
@@ -134,6 +134,7 @@ CASES = {
         ([transfer(1, 0)], snapshot(TRANSFERRED), snapshot(TRANSFERRED | {BOB: "1000 0"})),
         ([transfer(1, 0)], snapshot(TRANSFERRED), snapshot({ANN: "980 2", BOB: "1020 2", "receipts/1": "2"})),
         ([snapshot({ANN: "1000 0", BOB: "1000 0"})], transfer(8, 0), transfer(1, 0)),
+        ([snapshot(TRANSFERRED)], transfer(8, 0), transfer(10, 0)),
         ([snapshot(TRANSFERRED)], transfer(1, 0, outcome=UNKNOWN), transfer(1, 0, outcome=NOT_APPLIED)),
     ],
     "leases_never_overlap": [
@@ -153,6 +154,9 @@ CASES = {
     "calls_meet_their_deadlines": [
         ([], call("count", 1, 6), call("count", 1, 20)),
         ([call("count", 1, 20), call("count", 50)], fault("pause", 2, 19, "trio"), fault("partition", 2, 19, "trio")),
+    ],
+    "calls_succeed": [
+        ([call("count", 1, outcome=UNKNOWN)] * 10, call("count", 2), call("count", 2, process="http.1")),
     ],
     "holders_keep_their_locks": [
         ([fault("small disk", 10, 40), fault("kill", 10, 40, "host-1")], hold(is_kept=True), hold()),
@@ -183,7 +187,7 @@ CASES = {
     ],
     "outages_are_short": [([fault("kill", 0, 99, "host-1")], beat(1, ended=9), beat(1, ended=30))],
     "cut_links_are_bypassed": [
-        ([CUT], beat(1, ended=5), beat(1, ended=7)),
+        ([CUT, event("step", 0, 9, name="back_up", outcome=UNKNOWN)], beat(1, ended=5), beat(1, ended=7)),
         ([CUT, stream(0, 99, process="leaf.1"), beat(1)], beat_arrives(9), beat_arrives(15)),
     ],
     "cut_connections_close": [

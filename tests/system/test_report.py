@@ -85,6 +85,11 @@ def test_the_world_of_a_landing_runs_only_this_version():
     assert draw_world(seed, has_release=True).released == []
 
 
+def test_the_world_for_cut_links_has_enough_hosts_for_each_shape():
+    seed = int(re.search(r"SEED=(\d+) .*cut_links", (ROOT / "Makefile").read_text())[1])
+    assert len(draw_world(seed, has_release=True).hosts) == 5
+
+
 @pytest.mark.parametrize("name", BUGS)
 def test_a_planted_bug_fits_the_source(name):
     assert BUGS[name].checks <= checks.SAFETY.keys()

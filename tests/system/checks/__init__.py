@@ -23,12 +23,14 @@ SAFETY = _by_name(
     keys.causal_reads_see_own_writes,
     keys.additions_count_once,
     keys.keys_never_expire_early,
+    "resting_keys_survive",
     "scans_list_each_key_once",
     streams.watches_miss_nothing,
     streams.copies_miss_nothing,
     bank.transactions_are_atomic,
     bank.transactions_are_serializable,
     bank.restores_are_whole,
+    "bases_are_reproduced",
     locks.leases_never_overlap,
     locks.holders_write_in_turn,
     "registrations_have_their_value",
@@ -37,6 +39,7 @@ SAFETY = _by_name(
 )
 HARM = _by_name(
     harm.calls_meet_their_deadlines,
+    harm.calls_succeed,
     harm.holders_keep_their_locks,
     harm.broken_locks_are_reported,
     harm.ended_blocks_leave_nothing,

@@ -47,7 +47,7 @@ def restores_are_whole(history, world):
             times = int(contents.get(transfer.receipt, 0))
             transfers += times
             is_due = transfer.is_ok and transfer.ended < snapshot.as_of
-            if not is_due <= times <= transfer.may_have_applied:
+            if not is_due <= times <= (transfer.may_have_applied and transfer.began < snapshot.until):
                 yield Judgment(False, f"{snapshot.source} has the transfer {times} times", [transfer, snapshot])
         if (changes := sum(version for _, version in accounts)) != 2 * transfers:
             yield Judgment(False, f"{transfers} transfers have made {changes} changes to accounts", [snapshot])

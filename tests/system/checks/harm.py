@@ -11,6 +11,7 @@ from tests.system.checks.streams import Versions
 
 LATE_SECONDS_MAX = 3
 """Beyond a call's timeout."""
+PATIENT_SECONDS, FAILED_CALLS_MIN = 2, 10
 RELEASE_SECONDS = 2
 """A release tells its caller of a broken lock if the shard answers within this time (docs/locks.md)."""
 CLEANUP_SECONDS_MAX = 6
@@ -30,6 +31,18 @@ def calls_meet_their_deadlines(history, world):
         if not call.has_many_requests and Conditions(history, call.began, min(end, limit)).is_running(call.node):
             # No stall explains a call that hangs for long, so the period grows with the delay.
             yield Judgment(end <= limit, "the call outlasted its timeout", [call], (limit - LATE_SECONDS_MAX, end))
+
+
+def calls_succeed(history, world):
+    """Any single call may fail. But between faults, no kind of call may always fail in a program."""
+    by_kind = defaultdict(list)
+    for call in history.calls:
+        has_chance = call.timeout >= PATIENT_SECONDS and call.error not in ("Cancelled", "Closed", "LockHeld")
+        if has_chance and not Conditions(history, call.began, call.ended).faults:
+            by_kind[call.node, call.kind, call.is_atomic, None in (call.written or {}).values()].append(call)
+    for calls in by_kind.values():
+        if (holds := any(call.is_ok for call in calls)) or len(calls) >= FAILED_CALLS_MIN:
+            yield Judgment(holds, f"all {len(calls)} such calls failed", calls, (calls[0].began, calls[-1].began))
 
 
 def holders_keep_their_locks(history, world):
@@ -145,11 +158,12 @@ def outages_are_short(history, world):
 
 def cut_links_are_bypassed(history, world):
     def is_judged(call, conditions):
-        # Splits and backups pause transactions, and a contended audit takes seconds anyway.
+        # Splits pause writes, backups pause transactions, and a contended audit takes seconds anyway.
+        backups = ("back_up", "revert", "rehearse_restore") if call.probe == "transactions" else ()
         is_paused = any(
             step.outcome and step.overlaps(call.began, call.ended)
             for step in history.of("step")
-            if step.name in ("split", "back_up", "revert", "rehearse_restore")
+            if step.name in ("split", *backups)
         )
         return conditions.names == {"cut links"} and call.probe != "audits" and not is_paused
 

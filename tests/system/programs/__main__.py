@@ -1,4 +1,4 @@
-"""Runs one program until the run's file ``stop`` exists: ``python -m tests.system.programs DIRECTORY PROCESS JSON``."""
+"""Runs one program until the file ``stop-NODE`` exists: ``python -m tests.system.programs DIRECTORY PROCESS JSON``."""
 
 import json
 import logging

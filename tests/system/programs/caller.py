@@ -32,7 +32,7 @@ class Program:
         self.random = Random(f"{settings.seed} {process}")
         self.revisions = {}
         """The last revision of each key that this program has seen, for its conditions."""
-        self._stop_file, self._backup_file = directory / "stop", directory / "backing-up"
+        self._stop_file, self._backup_file = directory / f"stop-{process.partition('.')[0]}", directory / "backing-up"
 
     @property
     def is_running(self):

@@ -155,8 +155,14 @@ async def expire(caller):
         due = now() + ttl
         await router.put(key, b"soon gone", ttl_seconds=ttl, **options)
         if caller.random.random() < 0.5:
-            due = now() + 2 * ttl
-            await router.keep(key, 2 * ttl, **options)
+            renewed = now()
+            try:
+                await router.keep(key, 2 * ttl, **options)
+            except ERRORS as error:
+                if describe(error)["error"] == "NotFound":
+                    return {"due": due, "is_present": False}
+                raise
+            due = renewed + 2 * ttl
         await caller.pause_up_to(1.2 * max(due - now(), 0))
         return {"due": due, "is_present": await router.get(key, **options) is not None}
 
