@@ -1,6 +1,7 @@
 """A cancelled block leaves no key behind, and a transaction that ``close`` interrupts reports its outcome."""
 
 import asyncio
+import threading
 from itertools import count
 
 import anyio
@@ -8,8 +9,10 @@ import pytest
 
 from shardraft.requests import WriteRequest
 from shardraft_router import DeadlineExceeded, Unavailable, blocking, open_router
+from shardraft_router.blocking.driver import BlockingDriver
 from shardraft_router.core import RouterLimits
 from shardraft_router.runtime.driver import Driver
+from shardraft_router.scan import delete_prefix
 from tests.eventually import eventually
 from tests.router.server import serving
 
@@ -110,16 +113,56 @@ async def test_a_blocking_transaction_that_close_interrupts_raises_unavailable(r
         await anyio.to_thread.run_sync(run)
 
 
-@pytest.mark.slow
-async def test_an_idle_blocking_router_deletes_the_key_of_a_registration_that_has_timed_out():
+async def test_a_blocking_transaction_that_is_closed_between_two_attempts_was_not_applied(monkeypatch):
     def run():
-        with blocking.open_router(server.endpoints) as router:
-            router.put("key", b"")
+        def function(transaction):
+            transaction.put("key", transaction.get("key", default=b""))
+            router.put("key", b"conflict")
+            monkeypatch.setattr(BlockingDriver, "wait_until", close_and_wait)
+
+        async def close_and_wait(driver, signal, deadline_us):
+            monkeypatch.undo()
+            closing.start()
+            await driver.wait_until(driver.signal(), deadline_us + 60_000_000)
+
+        router = blocking.open_router(server.endpoints)
+        closing = threading.Thread(target=router.close)
+        with pytest.raises(Unavailable) as raised:
+            router.transact(function)
+        closing.join()
+        assert raised.value.applied == "no"
+
+    monkeypatch.setattr(Driver, "limits", RouterLimits(close_ms_max=1))
+    async with serving(hosts=1, shards=1) as server:
+        server.cluster.feature_level = 2  # Without reservations, a conflict is followed by a pause.
+        await anyio.to_thread.run_sync(run)
+
+
+async def test_a_deletion_of_a_prefix_that_is_closed_between_two_pages_raises_unavailable():
+    async with serving(hosts=1, shards=1) as server, open_router(server.endpoints) as router:
+        server.cluster.page_entries_max = 1
+        await router.put_many({f"old/{number}": b"" for number in range(3)})
+        # A real close cannot be timed to fall between a page's last reply and the next request.
+        with pytest.raises(Unavailable) as raised, pytest.MonkeyPatch.context() as patch:
+            await delete_prefix(
+                router._driver, b"old/", None, lambda _: patch.setattr(router._dispatcher, "closed", True)
+            )
+        assert raised.value.applied == "unknown"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("block", "anyio_backend"), [("lock", "trio"), ("registration", "trio")])
+async def test_an_idle_blocking_router_deletes_the_key_of_a_block_whose_start_has_timed_out(block, monkeypatch):
+    monkeypatch.setattr(Driver, "limits", RouterLimits(release_ms_max=1))
+
+    def run():
+        with blocking.open_router(server.endpoints, timeout_seconds=2) as router:
+            router.delete("key", timeout_seconds=60)
             anyio.from_thread.run_sync(server.hold)
-            with pytest.raises(DeadlineExceeded):
-                router.register("service", b"", ttl_seconds=600, timeout_seconds=0.3).start()
+            with pytest.raises(DeadlineExceeded), BLOCKS[block](router):
+                pass
             anyio.from_thread.run_sync(server.release)
-            eventually(lambda: server.cluster.stored(b"service") is None)
+            eventually(lambda: not server.cluster.machines[1].scan(b"", b"", 10, 1000).rows)
 
     async with serving(hosts=1, shards=1) as server:
         await anyio.to_thread.run_sync(run)

@@ -256,20 +256,24 @@ async def test_a_release_that_earlier_writes_delay_logs_the_cause(monkeypatch, c
         assert "stays held until this router's earlier writes have ended" in caplog.text
 
 
-async def test_deletes_and_renewals_succeed_while_refused_puts_hold_all_call_slots():
-    def refuse(endpoint, request):
-        is_put = isinstance(request, WriteRequest) and b"refused" in request.payload
-        return encode_reply(ErrorReply(request.request_id, Overloaded(retry_after_ms=60_000))) if is_put else None
+def refuse_marked_puts(endpoint, request, retry_after_ms=60_000):
+    is_put = isinstance(request, WriteRequest) and b"refused" in request.payload
+    return encode_reply(ErrorReply(request.request_id, Overloaded(retry_after_ms=retry_after_ms))) if is_put else None
 
+
+async def test_deletes_and_renewals_succeed_while_refused_puts_hold_all_call_slots():
     async with serving(hosts=1, shards=1) as server, open_router(server.endpoints, in_flight_max=1) as router:
         key, fencing = await router.lock("job", ttl_seconds=600).acquire_detached()
-        server.instead = refuse
+        lease = router.lock("other job", ttl_seconds=600)
+        await lease.acquire()
+        server.instead = refuse_marked_puts
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(lambda: router.put("key", b"refused", timeout_seconds=60))
             while not router._core.locks.lane_of(key).paused.calls:
                 await anyio.wait_all_tasks_blocked()
             assert await router.lock("job").find_detached(fencing) == key
             await router.batch([Keep(key, ttl_seconds=600), Delete("marker")])
+            await lease.batch([Delete("guarded")])
             for write in ("keep", "delete", "delete_many", "delete_prefix"):
                 await WRITES[write](router)
             tasks.cancel_scope.cancel()
