@@ -13,6 +13,7 @@ from shardraft_router.core.arguments import Duration, plain
 from shardraft_router.endpoints import Certificates, parse_endpoints
 from shardraft_router.router import Router
 from shardraft_router.runtime.async_driver import AsyncDriver
+from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.driver import Settings, cannot_pickle
 from shardraft_router.runtime.event_loops import current_loop
 from shardraft_router.runtime.process_exit import unless_finalizing
@@ -70,6 +71,11 @@ def use_gateway_reserve(router: SharedRouter, endpoint: str, *siblings: str) -> 
 def redial_unanswered(router: SharedRouter) -> None:
     """Make an unused router keep dialing silent processes, so that they do not delay each of its frequent views."""
     router._drivers.redials = True
+
+
+def lacks_space(router: Router) -> bool:
+    """Return whether any shard has just refused the router's puts for lack of space."""
+    return router._core.lacks_space(now_us())
 
 
 class LoopDrivers:

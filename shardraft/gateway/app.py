@@ -20,7 +20,7 @@ from shardraft.gateway.admission import AdmissionPolicy, authorize_locks
 from shardraft.gateway.asgi import AsgiRequest, path_of
 from shardraft.gateway.authentication import TokenFile
 from shardraft.gateway.exchange import Backend, HttpRequest, HttpResponse, Problem, Receive, Scope, Send
-from shardraft.gateway.limits import GatewayLimits, Usage
+from shardraft.gateway.limits import BESIDE_REFUSED_PUTS_FACTOR, ESSENTIAL_FACTOR, GatewayLimits, Usage
 from shardraft.gateway.listings import ListingSlots
 from shardraft.gateway.reconnection import for_event_source
 from shardraft.gateway.routes import Access, HttpRoute
@@ -30,7 +30,7 @@ from shardraft.gateway.unsupported import check_no_streamed_body
 from shardraft_router import open_router
 from shardraft_router.arguments import Duration
 from shardraft_router.endpoints import Certificates, find_credentials, parse_endpoints
-from shardraft_router.shared_router import SharedRouter, redial_unanswered
+from shardraft_router.shared_router import SharedRouter, lacks_space, redial_unanswered
 
 TOKEN_CHECK_SECONDS: Final = 2.0
 """How often an open stream checks that its access token is still valid."""
@@ -214,9 +214,17 @@ class Gateway:
             self.usage.server_errors += 1
         return for_event_source(problem.response, request.method, request.path, request.headers)
 
+    def _limit_factor(self, route: HttpRoute) -> float:
+        if route.is_essential:
+            return ESSENTIAL_FACTOR
+        # Refused puts wait for their timeout, and so a modest rate of them fills the gateway.
+        if not route.needs_space and self.usage.requests_left() <= 0 and lacks_space(self.router):
+            return BESIDE_REFUSED_PUTS_FACTOR
+        return 1.0
+
     async def _within_limits(self, request: HttpRequest, route: HttpRoute) -> None:
         began = time.monotonic()
-        self.usage.enter(is_stream=route.is_stream, is_essential=route.is_essential)
+        self.usage.enter(is_stream=route.is_stream, factor=self._limit_factor(route))
         try:
             if not route.takes_value:
                 await check_no_streamed_body(request)

@@ -41,12 +41,15 @@ _TYPES: Final = {"boolean": (bool,), "integer": (int,), "number": (int, float)}
 
 
 async def write_batch(request: HttpRequest) -> HttpResponse:
+    is_beyond_limit = request.backend.usage.requests_left() < 0
     media_type, *parameters = request.headers.get(b"content-type", b"").lower().replace(b'"', b"").split(b";")
     if media_type.strip() != JSON.encode() or {each.strip() for each in parameters} - {b"", b"charset=utf-8"}:
         raise Problem(415, "not_json", f"a batch must be JSON in UTF-8: send it with Content-Type: {JSON}")
     body = await request.body(BODY_BYTES_MAX)
     check_digests(request, body)
     writes = parse_batch(body)
+    if is_beyond_limit and any(isinstance(write, Put) for write in writes):
+        raise request.backend.usage.refusal()  # It was admitted only because it might have had no put.
     keys = [write.key for write in writes]
     await request.authorize(
         [write.key for write in writes if not _is_check(write)], [write.key for write in writes if _is_check(write)]

@@ -26,6 +26,9 @@ PIECE_BYTES: Final = 16 << 10
 
 Bodies up to this size do not count against ``held_bytes_max``, so large values never crowd out small values.
 """
+ESSENTIAL_FACTOR: Final = 2.0
+BESIDE_REFUSED_PUTS_FACTOR: Final = 1.5
+"""Multiples of ``requests_max``. They differ, so that reads and deletes never crowd out renewals."""
 
 
 @attrs.frozen(slots=True, kw_only=True)
@@ -39,7 +42,8 @@ class GatewayLimits:
     requests_max: int = 1024
     """The limit on requests in flight, not counting health probes and metrics; further requests get 503.
 
-    Renewals, releases, lock queries and ``/v1/health`` are accepted up to twice this number.
+    Renewals, releases, lock queries and ``/v1/health`` are accepted up to twice this number. While the cluster
+    refuses puts for lack of space, reads and deletes are accepted up to one and a half times this number.
     """
     streams_max: int = 4096
     """The limit on open watches plus requests that wait for a lock; further ones get 503."""
@@ -103,16 +107,23 @@ class Usage:
         self._row = self.table.own
         self.durations = self._row[DURATIONS.start : DURATIONS.stop]
 
-    def enter(self, *, is_stream: bool, is_essential: bool = False) -> None:
+    def enter(self, *, is_stream: bool, factor: float = 1.0) -> None:
         """Count a request that starts. Raises ``Overloaded`` if the limit of requests or streams is reached."""
         if is_stream:
             if self.streams >= self._limits.streams_max:
                 raise Overloaded(f"this gateway has {self.streams} watches and waiters, which is its limit")
             self.streams += 1
         else:
-            if self._row[REQUESTS] >= self._limits.requests_max * (2 if is_essential else 1):
-                raise Overloaded(f"this gateway has {self.requests} requests in flight, which is its limit")
+            if self._row[REQUESTS] >= self._limits.requests_max * factor:
+                raise self.refusal()
             self._row[REQUESTS] += 1
+
+    def requests_left(self) -> float:
+        """Return the distance to ``requests_max``. It is negative if requests were admitted beyond that."""
+        return self._limits.requests_max - self._row[REQUESTS]
+
+    def refusal(self) -> Overloaded:
+        return Overloaded(f"this gateway has {self.requests} requests in flight, which is its limit")
 
     def leave(self, seconds: float, *, is_stream: bool) -> None:
         if is_stream:

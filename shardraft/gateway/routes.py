@@ -69,6 +69,8 @@ class HttpRoute:
     """
     is_essential: bool = False
     """Whether the request is still accepted when other requests have reached ``requests_max``."""
+    needs_space: bool = False
+    """Whether a cluster that is low on space refuses every such request."""
 
     @cached_property
     def _in_query(self) -> dict[str, p.Parameter]:
@@ -117,7 +119,8 @@ ROUTES: Final = (
     HttpRoute("GET", "/v1/kv/{key}", Access.READ, Touches.KEY, keys.get_key,
               "Read a key", "Value", (p.KEY, *_FRESHNESS, p.IF_MATCH, p.IF_CHANGED, p.RANGE, p.IF_RANGE)),
     HttpRoute("PUT", "/v1/kv/{key}", Access.WRITE, Touches.KEY, keys.put_key,
-              "Store the body under a key", "Written", (p.KEY, p.TTL, *_CONDITIONS), takes_value=True),
+              "Store the body under a key", "Written", (p.KEY, p.TTL, *_CONDITIONS), takes_value=True,
+              needs_space=True),
     HttpRoute("DELETE", "/v1/kv/{key}", Access.WRITE, Touches.KEY, keys.delete_key,
               "Delete a key", "Deleted", (p.KEY, *_CONDITIONS)),
     HttpRoute("GET", "/v1/kv", Access.READ, Touches.PREFIX, keys.list_keys,
@@ -132,7 +135,7 @@ ROUTES: Final = (
               "Give a key a new time to live", "Kept", (p.KEY, p.NEW_TTL, p.IF_REVISION, p.IF_MATCH, p.TIMEOUT),
               is_essential=True),
     HttpRoute("POST", "/v1/add/{key}", Access.WRITE, Touches.KEY, keys.add_to_counter,
-              "Add to the number under a key", "Total", (p.KEY, p.BY, p.TTL, p.TIMEOUT)),
+              "Add to the number under a key", "Total", (p.KEY, p.BY, p.TTL, p.TIMEOUT), needs_space=True),
     HttpRoute("POST", "/v1/batch", Access.WRITE, Touches.BODY, batches.write_batch,
               "Apply conditional writes atomically", "Revisions", (p.LOCK, p.FENCING, p.TIMEOUT), takes_value=True),
     HttpRoute("GET", "/v1/watch/{key}", Access.READ, Touches.KEY, watches.watch_key,

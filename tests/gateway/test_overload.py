@@ -1,5 +1,9 @@
 """An overloaded gateway sheds new list requests, and still lets callers renew and release their locks."""
 
+import json
+from functools import partial
+
+import anyio
 import trio
 from trio.testing import MockClock
 
@@ -8,6 +12,8 @@ from shardraft.gateway import Gateway, GatewayLimits
 from shardraft.gateway.listings import CALM_SECONDS, ListingSlots
 from tests.eventually import eventually
 from tests.gateway.calling import head, served
+from tests.router.server import serving
+from tests.router.test_releases import refuse_marked_puts
 
 SECONDS_PER_LIST = 0.01
 
@@ -65,3 +71,33 @@ def test_a_full_gateway_still_serves_the_holder_of_a_lock_and_health(cluster):
             ]:
                 eventually(lambda: gateway.usage.requests == 1)
                 assert call(method, path).status == 200
+
+
+def test_refused_puts_that_fill_a_gateway_leave_room_for_reads_and_deletes():
+    def run(server):
+        def status(method, path, *body, **headers):
+            eventually(lambda: gateway.usage.requests == 1)
+            return call(method, path, *body, **headers).status
+
+        def batch(**operation):
+            body = json.dumps({"operations": [operation]}).encode()
+            return status("POST", "/v1/batch", body, Content_Type="application/json")
+
+        gateway = Gateway(server.endpoints, limits=GatewayLimits(requests_max=1))
+        with served(gateway) as call:
+            assert call("PUT", "/v1/kv/old", b"").status == 200
+            eventually(lambda: gateway.usage.requests == 0)
+            server.instead = partial(refuse_marked_puts, retry_after_ms=1000)
+            with call.connect(head("PUT", "/v1/kv/refused?timeout=60", "Content-Length: 0")):
+                eventually(lambda: status("GET", "/v1/kv/old") == 200)
+                eventually(lambda: status("DELETE", "/v1/kv/old") == 200)
+                eventually(lambda: batch(op="delete", key="old") == 200)
+                assert status("PUT", "/v1/kv/new", b"") == status("POST", "/v1/add/new") == 503
+                assert batch(op="put", key="new", value="") == 503
+                server.instead = lambda endpoint, request: None
+
+    async def main():
+        async with serving(hosts=1, shards=1) as server:
+            await anyio.to_thread.run_sync(run, server)
+
+    anyio.run(main)
