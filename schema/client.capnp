@@ -693,6 +693,8 @@ struct LevelStatus {
   # The limit that an operator has set with `holdLevel`; 65535 if there is none.
   awaited @4 :List(UInt32);
   # The voter hosts that, in this host's view, keep the level from rising.
+  unstartedFounders @5 :List(UInt32);
+  # The founders that the host has never met, while they keep a new cluster at level 0.
 }
 
 struct RoomStatus {
@@ -795,6 +797,10 @@ struct Readiness {
   conflict @4 :Text;
   # Describes a running host or learner with another founding id that this process has encountered. It may be set even
   # if this process is ready.
+  isStrictKnown @5 :Bool;
+  # Whether `strictReason` is set. False up to version 0.7.0.
+  strictReason @6 :Text;
+  # Why the strict readiness probe fails; empty if it passes.
 }
 
 struct Counter {

@@ -21,6 +21,12 @@ from shardraft.shards.parts import ID_STEP
 from shardraft.storage.siblings import process_ids
 from shardraft.tls.authority import CA_KEY, Authority, serial_text
 from shardraft.tls.credentials import CERTIFICATE, Credentials, date_of, sibling_certificate, sibling_certificates
+from shardraft.tls.kubernetes import gateway_names, issue_secrets
+from shardraft.tls.roles import ANY_ID
+
+RELEASE_CHARS_MAX = 40
+"""The name of a release becomes that of its cluster, which has this limit."""
+NAMESPACE_CHARS_MAX = 63
 
 _DAYS = click.IntRange(1, 36_500)
 _FOLDER = UserPath(file_okay=False, path_type=Path)
@@ -36,7 +42,12 @@ _folder_option = click.option(
 _days_option = click.option(
     "--days", type=_DAYS, default=365, show_default=True, help="How many days the certificate is valid."
 )
-_ids_argument = click.argument("hosts", type=click.IntRange(1, 2**32 - 1), nargs=-1, required=True, metavar="ID...")
+_ids_argument = click.argument("hosts", type=click.IntRange(1, 2**32 - 1), nargs=-1, metavar="[ID]...")
+_shared_option = click.option(
+    "--shared",
+    is_flag=True,
+    help="Instead of IDs: one certificate for all ids and processes. Members and clients need version 0.8.0 or later.",
+)
 _processes_option = click.option(
     "--processes",
     type=click.IntRange(1, PROCESSES_MAX),
@@ -78,26 +89,36 @@ def init_command(cluster: str, days: int, folder: Path) -> None:
 
 @certificates_command.command("host")
 @_ids_argument
+@_shared_option
 @click.option("--learner", is_flag=True, help="Create certificates for learners instead of voter hosts.")
 @_processes_option
 @_days_option
 @_folder_option
-def host_command(hosts: tuple[int, ...], learner: bool, processes: int, days: int, folder: Path) -> None:
+def host_command(hosts: tuple[int, ...], shared: bool, learner: bool, processes: int, days: int, folder: Path) -> None:
     """Create certificates for hosts or learners."""
-    _issue_for_machines(Authority(folder), "learner" if learner else "host", hosts, processes, days)
+    _issue_for_machines(folder, "learner" if learner else "host", hosts, shared, processes, days)
 
 
 @certificates_command.command("learner")
 @_ids_argument
+@_shared_option
 @_processes_option
 @_days_option
 @_folder_option
-def learner_command(hosts: tuple[int, ...], processes: int, days: int, folder: Path) -> None:
+def learner_command(hosts: tuple[int, ...], shared: bool, processes: int, days: int, folder: Path) -> None:
     """Create certificates for learners."""
-    _issue_for_machines(Authority(folder), "learner", hosts, processes, days)
+    _issue_for_machines(folder, "learner", hosts, shared, processes, days)
 
 
-def _issue_for_machines(authority: Authority, role: str, hosts: tuple[int, ...], processes: int, days: int) -> None:
+def _issue_for_machines(
+    folder: Path, role: str, hosts: tuple[int, ...], shared: bool, processes: int, days: int
+) -> None:
+    if bool(hosts) == shared:
+        raise click.UsageError("give either an ID or --shared")
+    authority = Authority(folder)
+    if shared:
+        issued = authority.issue(f"{role}-any", role, host=ANY_ID, days=days)
+        print_done(_line_of(issued, Credentials(issued)))
     for host, *wanted in [process_ids(each, processes) for each in hosts]:
         name = f"{role}-{host}"
         # A renewal replaces the shared key, which would make the certificate of an omitted process unusable.
@@ -143,10 +164,59 @@ def client_command(name: str, role: str, prefix: str | None, serves: tuple[str, 
     """Create a certificate for a program, a person or a gateway."""
     if prefix == "":
         raise click.UsageError("--prefix is empty; leave it out to allow all keys")
-    if re.fullmatch(r"(host|learner)-\d+", name):
+    if re.fullmatch(r"(host|learner)-(\d+|any)", name):
         raise click.UsageError(f"{name} is the folder of a host's certificate; choose another name")
     issued = Authority(folder).issue(name, role, prefix=os.fsencode(prefix or ""), serves=serves, days=days)
     print_done(_line_of(issued, Credentials(issued)))
+
+
+def _kubernetes_name(text: str, chars_max: int) -> str:
+    if len(text) > chars_max or not re.fullmatch(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?", text):
+        raise click.BadParameter(f"give 1 to {chars_max} lowercase letters, digits and inner dashes, not {text!r}")
+    return text
+
+
+@certificates_command.command("secrets")
+@click.argument("release", type=lambda text: _kubernetes_name(text, RELEASE_CHARS_MAX))
+@click.option(
+    "--namespace",
+    type=lambda text: _kubernetes_name(text, NAMESPACE_CHARS_MAX),
+    required=True,
+    metavar="NAME",
+    help="The namespace of the release.",
+)
+@click.option("--init", is_flag=True, help="Create a CA if --dir has none. Leave this out when you renew.")
+@click.option(
+    "--cluster-domain", default="cluster.local", show_default=True, metavar="NAME", help="Kubernetes' DNS domain."
+)
+@click.option(
+    "--serves", multiple=True, metavar="NAME", help="A further DNS name or address of the gateways; may be repeated."
+)
+@_days_option
+@_folder_option
+def secrets_command(
+    release: str, namespace: str, init: bool, cluster_domain: str, serves: tuple[str, ...], days: int, folder: Path
+) -> None:
+    """Print the Kubernetes Secrets for a Helm release.
+
+    They are RELEASE-hosts, RELEASE-learners, RELEASE-gateway, RELEASE-admin and RELEASE-client. Each is also stored as
+    a directory in --dir, and none has the CA's key. Run the command again to renew them.
+
+    \b
+    shardraft certificates secrets prod --namespace db --init | kubectl apply -f -
+    """
+    if not (folder / CA_KEY).exists():
+        # A renewal from the wrong directory must not replace the CA, which would disconnect the running pods.
+        if not init:
+            raise InvalidArgument(
+                f"there is no CA in {folder}: name the release's CA with --dir, or add --init for a new release"
+            )
+        Authority.create(folder, release)
+        print(
+            f"made the CA of cluster {release}; keep {folder / CA_KEY} safe, because renewals need it", file=sys.stderr
+        )
+    names = [*gateway_names(release, namespace, cluster_domain), *serves]
+    print_json(issue_secrets(Authority(folder), release, namespace, names, days))
 
 
 def _serial_of(text: str) -> int:

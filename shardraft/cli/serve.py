@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from random import SystemRandom
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
@@ -178,9 +179,9 @@ def serve_options(command: Decorated) -> Decorated:
             "--id",
             "host",
             type=click.IntRange(1, 2**32 - 1),
-            required=True,
             metavar="N",
-            help="This process's id, unique among all past and present hosts and learners of the cluster.",
+            help="This process's id, unique among all past and present hosts and learners of the cluster. A learner "
+            "without it draws one. A host without --id, --peer and --join is a cluster of one.",
         ),
     ):
         command = option(command)
@@ -204,8 +205,9 @@ def serve_options(command: Decorated) -> Decorated:
     type=peer,
     multiple=True,
     metavar="ID=HOST:PORT",
-    help="A founding host of the cluster. Repeat for each, including this one. Use the same list on every host, even "
-    "after hosts were added or removed. The addresses differ only while hosts move to new ones.  [1, 3 or 5]",
+    help="A founding host of the cluster. Repeat for each. Use the same list on every host, even after hosts were "
+    "added or removed: a host that is not in it joins those that are. The addresses differ only while hosts move to "
+    "new ones.  [1, 3 or 5]",
 )
 @click.option(
     "--join",
@@ -242,7 +244,7 @@ def serve_options(command: Decorated) -> Decorated:
     "--rejoin-if-empty",
     is_flag=True,
     help="If the data directory was emptied, rejoin the cluster under the same id and copy the data from the other "
-    "hosts, instead of exiting.",
+    "hosts, instead of exiting. Founding then waits for every --peer.",
 )
 @click.option("--empty", is_flag=True, help="Start without shards; implied by --join.")
 @click.option(
@@ -269,7 +271,7 @@ def serve_options(command: Decorated) -> Decorated:
     help="A name that keeps clusters apart; the same on each host.",
 )
 def host_command(
-    host: HostId,
+    host: HostId | None,
     listen: Endpoint,
     peers: tuple[tuple[HostId, Endpoint], ...],
     join: tuple[Endpoint, ...],
@@ -292,21 +294,34 @@ def host_command(
     """
     if empty and not join:
         raise click.UsageError("an --empty host must join a running cluster: name one of its hosts with --join")
+    address = options["advertise"] or listen
+    if host is None:
+        if peers or join:
+            raise click.UsageError("a host with --peer or --join needs an --id")
+        loopback = Endpoint("::1" if ":" in address.host else "127.0.0.1", address.port)
+        host, peers = 1, ((1, loopback if address.is_wildcard else address),)
     if bool(peers) == bool(join):
         raise click.UsageError("give either --peer, for a founding host, or --join")
     if join:
-        check_reachable(options["advertise"] or listen)
+        check_reachable(address)
         return _serve(host=host, listen=listen, join=join, **options)
     ids = sorted(number for number, _ in peers)
     if len(set(ids)) != len(ids):
         raise click.UsageError(f"--peer names a host twice: {', '.join(map(str, ids))}")
+    if host not in ids:
+        founders = tuple(founder for _, founder in sorted(peers))
+        if address in founders:
+            raise click.UsageError(
+                f"--peer gives the address {address} to host {ids[founders.index(address)]}, and this is host {host}. "
+                "For a founder, --peer must name this host too; a replacement at a founder's address needs --join"
+            )
+        check_reachable(address)
+        return _serve(host=host, listen=listen, join=founders, joins_founders=True, **options)
     # Only founding restricts the number of hosts. A restore accepts any number.
     if not options["no_bootstrap"] and not _is_restored(options["data_dir"]):
         check_host_count(len(ids))
     if options["voters"] > max(len(ids), min(FOUNDING_VOTERS)) and not options["no_bootstrap"]:
         _refuse_too_few_founders(options["data_dir"], options["voters"], len(ids))
-    if host not in ids:
-        raise click.UsageError(f"--peer must name this host too: --peer {host}={options['advertise'] or listen}")
     return _serve(
         host=host, listen=listen, peers=tuple(sorted(peers)), partitioning=Partitioning[partitioning.upper()], **options
     )
@@ -362,6 +377,12 @@ def learner_command(processes: int | None, part: tuple[int, int] | None, **optio
     number, count = part or (0, processes or 1)
     if processes not in (None, count):
         raise click.UsageError(f"--part {number}/{count} contradicts --processes {processes}: give only one of them")
+    if options["host"] is None:
+        if count > 1:
+            raise click.UsageError("a learner with several parts needs an --id, from which their ids are derived")
+        from shardraft.server.boot import stored_or_drawn_id
+
+        options["host"] = stored_or_drawn_id(options["data_dir"], SystemRandom())
     return _serve(processes=count, parts=count if count > 1 else 0, only_part=number, **options)
 
 

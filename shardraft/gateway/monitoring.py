@@ -39,7 +39,8 @@ async def readiness(request: HttpRequest) -> HttpResponse:
 
     A rolling restart must wait for all hosts, because they form quorums. A learner's parts do not, and a load balancer
     would stop sending to those that run.
-    A shard without a majority is reported but does not fail the probe: that would take every gateway out of service.
+    A shard without a majority is reported but does not fail the plain probe: that would take every gateway out of
+    service.
     """
     if request.backend.is_stopping():
         raise Problem(503, "unavailable", "this gateway is stopping")
@@ -54,7 +55,9 @@ async def readiness(request: HttpRequest) -> HttpResponse:
     silent = [f"{each.endpoint} does not answer: {each.reason}" for each in view.unreachable]
     if not replies or (needs_all and silent):
         raise Problem(503, "unavailable", "; ".join(silent))
-    reasons = [f"{_name(reply)} is not ready: {reason}" for reply in replies if (reason := _why_not_ready(reply))]
+    is_strict = request.backend.near is not None and request.arguments.get("strict")
+    why_not = _why_not_strictly_ready if is_strict else _why_not_ready
+    reasons = [f"{_name(reply)} is not ready: {reason}" for reply in replies if (reason := why_not(reply))]
     if len(reasons) == len(replies) or (needs_all and reasons):
         raise Problem(503, "unavailable", "; ".join(reasons))
     lines = ["ready"] if request.backend.near is None else ["ready", *silent]
@@ -121,6 +124,13 @@ def _is_on_former_cluster(view: ClusterView) -> bool:
 
 def _name(reply: StatusReply) -> str:
     return f"{'learner' if reply.tier else 'host'} {reply.host}"
+
+
+def _why_not_strictly_ready(reply: StatusReply) -> str:
+    reason = reply.readiness.strict_reason
+    if reason is None and not reply.tier:
+        return "its version does not report strict readiness: upgrade it, or leave out strict"
+    return reason or _why_not_ready(reply)
 
 
 def _why_not_ready(reply: StatusReply) -> str:

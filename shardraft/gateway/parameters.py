@@ -139,6 +139,9 @@ CAN_STOP: Final = Parameter(
     _SELECTION,
     "Also check whether these hosts, failure domains or machines can be stopped together, as in `1,4` or `machine:1`.",
 )
+STRICT: Final = Parameter(
+    "strict", _FLAG, "On a host's gateway, also fail until the host has caught up, and while it is cut off."
+)
 WAIT: Final = Parameter("wait", _seconds(0, 86_400), "Seconds to wait in line; by default not at all.")
 HOLDER: Final = Parameter("holder", _BYTES, "What others are told of who holds the lock.")
 _ACQUISITION_ID: Final = Syntax(

@@ -159,7 +159,7 @@ ROUTES: Final = (
     HttpRoute("GET", "/healthz", Access.PROBE, Touches.NOTHING, monitoring.health,
               "Liveness of the gateway", "Text"),
     HttpRoute("GET", "/readyz", Access.PROBE, Touches.NOTHING, monitoring.readiness,
-              "Whether this host or learner can serve", "Text"),
+              "Whether this host or learner can serve", "Text", (p.STRICT,)),
     HttpRoute("GET", "/metrics", Access.PROBE, Touches.NOTHING, monitoring.metrics,
               "Metrics in Prometheus' format", "Text"),
     HttpRoute("GET", "/openapi.json", Access.READ, Touches.NOTHING, openapi,

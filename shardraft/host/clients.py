@@ -216,7 +216,7 @@ class Clients:
         If the level is about to rise, the error is ``Overloaded``. Clients retry that, so their calls to a new cluster
         do not fail.
         """
-        status = self._levels.status()
+        status, text = self._levels.status(), self._levels.explain(text)
         may_rise_soon = (
             min(status.known, status.hold) >= needed and now_us - self._peer_connected_us < _LEVEL_AGREEMENT_US
         )

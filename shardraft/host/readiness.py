@@ -20,7 +20,8 @@ from shardraft.requests.admin import (
     StatusReply,
     named,
 )
-from shardraft.types import NO_HOST, ShardId, Upstream
+from shardraft.shards.machines import processes_beside
+from shardraft.types import NO_HOST, HostId, ShardId, Upstream
 
 LOG_WRITE_US_MAX: Final = 3_000_000
 """The process is unready while a log write has taken longer than this.
@@ -29,6 +30,8 @@ Leaders cannot detect such a slow disk, since the process still answers their he
 """
 LOG_WRITE_SYNCS_MAX: Final = 3
 """On a slow disk, a log write gets the time of this many syncs more. It may wait for others, or need a new segment."""
+CUT_OFF_US_MAX: Final = 30_000_000
+"""The strict probe fails once a host has had no contact with any of its peers for this long."""
 
 _READY: Final = Readiness(True)
 _CONFIRM_TIMEOUT_MS: Final = 1_000
@@ -47,6 +50,9 @@ class ReadinessCheck:
         self._learner = context.tree.learner
         self._peers = context.addresses.linked
         """The connected voter hosts. ``AddressBook`` updates this set in place."""
+        self._host = context.host
+        self._addresses = context.addresses
+        self._reporter = context.reporter
         self._proofs = context.proofs
         self._commits = context.commits
         self._disk_space = context.disk_space
@@ -57,7 +63,11 @@ class ReadinessCheck:
         self._confirming: set[ShardId] = set()
         self._led_us: dict[ShardId, int] = {}
         """When a peer last reported a leader for each shard in which a local voter was behind."""
+        self._unconfirmed: set[ShardId] = set()
+        """The shards that are not known to have caught up since the strict probe found this host cut off."""
         self._had_all_shards = False
+        self.why_pending = ""
+        """Set by the driver: what this host waits for while it belongs to no cluster, or empty."""
         self.refusals: dict[str, str] = {}
         """Set by the driver: the endpoints that reject this process for a lasting reason, with that reason."""
         self.conflict = ""
@@ -129,13 +139,59 @@ class ReadinessCheck:
         leader leases, neither may happen. Heartbeats are no evidence, because a follower that needs a snapshot gets the
         same heartbeats.
         """
+        strict_reason = self._strict_reason(now_us)
         for shard, voter in self._voters.items():
             is_idle = voter.raft.clock.passed_us >= voter.raft.election_timeout_us
-            if is_idle and voter.raft.leader and shard not in self._confirming and self._is_awaited(voter, now_us):
+            needs_proof = (is_idle and self._is_behind(voter)) or shard in self._unconfirmed
+            if needs_proof and voter.raft.leader and shard not in self._confirming:
                 self._confirming.add(shard)
                 self._proofs.wait(voter, 0, 0, _CONFIRM_TIMEOUT_MS, now_us, partial(self._confirmed, voter))
         status = self.status(now_us)
-        return Readiness(status.ready, status.code, status.reason, self.conflict)
+        return Readiness(status.ready, status.code, status.reason, self.conflict, status.reason or strict_reason)
+
+    def _strict_reason(self, now_us: int) -> str:
+        """Return why a disruption budget must not count on this host even if ``status`` is ready, or "".
+
+        Unlike in ``status``, a shard without a leader is never excused.
+        """
+        if self._learner is not None:
+            return ""
+        if self.why_pending:
+            return self.why_pending
+        voting = {shard for shard, voter in self._voters.items() if voter.raft.is_voter and not voter.stopped}
+        if peers := self._peers_if_cut_off(now_us):
+            if self._proofs.can_ask and self._reporter.heard_us:
+                self._unconfirmed = voting
+            return f"it is cut off from {named('host', peers)}: check that they run, and their addresses"
+        self._unconfirmed &= voting
+        behind = self._unconfirmed | {shard for shard, voter in self._voters.items() if self._is_behind(voter)}
+        return f"it has not caught up with a leader of {named('shard', behind)}" if behind else ""
+
+    def _peers_if_cut_off(self, now_us: int) -> list[HostId]:
+        """Return the other hosts if this host has had no recent contact with any of them, and otherwise none.
+
+        The other processes of its own command do not count, because they are cut off with it.
+        """
+        shard_map = self._addresses.present
+        assert shard_map is not None, "a voter host must have a shard map"
+        own = processes_beside(self._host, {each.host: each.endpoint for each in shard_map.hosts})
+        if all(member.host in own for shard in shard_map.shards for member in shard.membership.members):
+            return []  # A cluster of one needs no peer, even if its map lists drained hosts.
+        running = [voter for voter in self._voters.values() if not voter.stopped]
+        # A follower hears only from its leader, which may be one of those processes.
+        running = [
+            each for each in running if each.raft.leading is not None or each.host_of(each.raft.leader) not in own
+        ]
+        sharing = {member.host for voter in running for member in voter.raft.membership.members}
+        peers = [host for host in self._addresses.others if host not in own]
+        return [] if any(self._has_contact(host, host in sharing, now_us) for host in peers) else peers
+
+    def _has_contact(self, peer: HostId, shares_shard: bool, now_us: int) -> bool:
+        is_linked = peer in self._peers
+        if is_linked and not shares_shard:
+            return True  # Such hosts exchange no messages, so the link is the only evidence.
+        times_us = self._reporter.heard_before_close_us if shares_shard and not is_linked else self._reporter.heard_us
+        return peer in times_us and now_us - times_us[peer] < CUT_OFF_US_MAX
 
     def needs_peer_status(self, now_us: int) -> bool:
         """Returns whether the driver should pass the peers' status to ``peer_reported``.
@@ -162,6 +218,7 @@ class ReadinessCheck:
     def _confirmed(self, voter: Voter, age_us: int | None, error: ShardraftError | None) -> None:
         self._confirming.discard(voter.shard)
         if error is None:
+            self._unconfirmed.discard(voter.shard)
             voter.raft.record_caught_up(voter.machine.last_applied)
 
     def _diverged(self) -> list[ShardId]:

@@ -2,7 +2,8 @@
 
 ``getaddrinfo`` cannot be cancelled, and takes 5 s or more for every name when the first name server is down. So the
 attempts of a process share one lookup per name, and use the last slow answer while the next lookup runs. A fast answer
-is never reused: a restarted peer may have a new address.
+does not replace the next lookup: a restarted peer may have a new address. Only if that lookup fails or is slow is the
+last answer used, whatever its age. The hello then checks who answers there.
 """
 
 from __future__ import annotations
@@ -22,6 +23,10 @@ SLOW_ANSWER_SECONDS_MAX: Final = 60.0
 """How long the answer of a slow lookup may be reused."""
 NEXT_ADDRESS_SECONDS: Final = 0.25
 """How long an address of a name may stay silent before the next one is tried as well (RFC 8305)."""
+LAST_ANSWER_WAIT_SECONDS: Final = 0.5
+"""How long a lookup may take before the attempts that wait for it use the name's last answer."""
+LAST_ANSWERS_MAX: Final = 4096
+"""The number of names whose last answer is kept. The name that was resolved longest ago is forgotten first."""
 
 Addresses: TypeAlias = list[Any]
 """The result of ``socket.getaddrinfo`` for TCP, with port 0."""
@@ -29,6 +34,7 @@ Addresses: TypeAlias = list[Any]
 _RUNNING: Final[dict[str, NameLookup]] = {}
 _SLOW_ANSWERS: Final[dict[str, tuple[float, Addresses]]] = {}
 """For each name whose last lookup was slow: when the answer expires, and the answer."""
+_LAST_ANSWERS: Final[dict[str, Addresses]] = {}
 after_fork_in_child(_RUNNING.clear)  # The child does not inherit the threads.
 
 
@@ -39,9 +45,14 @@ class NameLookup:
         self._name = name
         self._found: Addresses | OSError = OSError(f"cannot look up {name}")
         self._finished = threading.Event()
+        self._last_answer_due = time.monotonic() + LAST_ANSWER_WAIT_SECONDS
 
     def wait(self, seconds_max: float | None = None) -> Addresses:
-        """Block until the lookup has finished, and return its answer. Raises ``OSError``, also on a timeout."""
+        """Block until there is an answer, and return it. Raises ``OSError``, also on a timeout."""
+        if last := _LAST_ANSWERS.get(self._name):
+            seconds = max(0.0, self._last_answer_due - time.monotonic())
+            self._finished.wait(seconds if seconds_max is None else min(seconds, seconds_max))
+            return last if isinstance(self._found, OSError) else self._found
         self._finished.wait(seconds_max)
         if isinstance(self._found, OSError):
             raise self._found
@@ -64,8 +75,20 @@ class NameLookup:
                 _SLOW_ANSWERS.pop(name, None)
         if now - began > SLOW_LOOKUP_SECONDS and not isinstance(self._found, OSError):
             _SLOW_ANSWERS[self._name] = now + SLOW_ANSWER_SECONDS_MAX, self._found
+        self._found = or_last_answer(self._name, self._found)
         _RUNNING.pop(self._name, None)
         self._finished.set()
+
+
+def or_last_answer(name: str, found: Addresses | OSError) -> Addresses | OSError:
+    """Remember and return the result of a lookup. If it has failed, return the last answer instead, if there is one."""
+    if isinstance(found, OSError):
+        return _LAST_ANSWERS.get(name, found)
+    _LAST_ANSWERS.pop(name, None)
+    _LAST_ANSWERS[name] = found
+    for oldest in list(_LAST_ANSWERS)[:-LAST_ANSWERS_MAX]:
+        _LAST_ANSWERS.pop(oldest, None)
+    return found
 
 
 def look_up(name: str) -> Addresses | NameLookup:

@@ -310,6 +310,8 @@ class LevelStatus:
     in_use: int = 0
     hold: int = LEVEL_NOT_HELD
     awaited: tuple[HostId, ...] = ()
+    unstarted_founders: tuple[HostId, ...] = ()
+    """The founders that the host has never met, while they keep a new cluster at level 0. Empty up to version 0.7.0."""
 
 
 UNKNOWN_LEVELS = LevelStatus()
@@ -365,6 +367,8 @@ class Readiness:
     code: str = ""
     reason: str = ""
     conflict: str = ""
+    strict_reason: str | None = None
+    """Why ``/readyz?strict=true`` fails, or empty if it passes. None up to version 0.7.0."""
 
 
 @attrs.frozen(slots=True)

@@ -228,6 +228,9 @@ class ServerProcess:
 
     async def _fetch_map_to_join(self) -> ShardMap:
         options = self._options
+        if options.joins_founders and not options.process_index:
+            reason = f"--peer does not name host {options.host}, so it joins those hosts and never founds a cluster"
+            self._telemetry.log("joining-founders", reason=reason)
         shard_map = await fetch_shard_map(options, self._telemetry)
         if options.process_index:
             is_new = shard_map.host_by_id(options.host) is None

@@ -20,9 +20,16 @@ from shardraft.server.options import ServerOptions
 from shardraft.server.peer_book import PeerBook
 from shardraft.server.permits import consume_permit
 from shardraft.shards.founding import FOUNDING_VOTERS
+from shardraft.shards.parts import DRAWN_ID_MAX, DRAWN_ID_MIN
 from shardraft.shards.shard_map import HostAddress, ShardMap
-from shardraft.storage.directory import DataDirectory
-from shardraft.storage.identity import check_directory, create_data_directory, discard_unused, has_identity
+from shardraft.storage.directory import DataDirectory, DirectoryLock
+from shardraft.storage.identity import (
+    check_directory,
+    create_data_directory,
+    discard_unused,
+    has_identity,
+    read_identity_file,
+)
 from shardraft.storage.identity_record import read_record, write_record
 from shardraft.storage.state.pages import OnChecked
 from shardraft.storage.store import DiskStore, open_store
@@ -131,12 +138,15 @@ async def open_joining_store(
 ) -> tuple[DiskStore, Recovered]:
     """Open the data directory of a voter host that joins a running cluster.
 
-    ``fetch_map`` requests the cluster's shard map, and is called only if none is stored. Raises ``StorageError`` if the
+    ``fetch_map`` requests the cluster's shard map, and is called only if none is in use. Raises ``StorageError`` if the
     directory belongs to another host, or if it is empty although this host id is already a voter.
     """
     fetched = None
-    if is_first_start(options.data_dir):
+    if not is_first_start(options.data_dir) and _is_unused_founder(options.data_dir):
         fetched = await fetch_map()
+        _discard_other_founding(options, fetched.cluster_id)
+    if is_first_start(options.data_dir):
+        fetched = fetched or await fetch_map()
         _lost_its_disk(options, fetched)
         create_data_directory(options.data_dir, fetched.cluster_id, options.host)
     store = open_store(
@@ -158,6 +168,29 @@ async def open_joining_store(
         )
     moved = _with_addresses(shard_map, {options.host: str(options.address)})
     return store, (recovered if moved == recovered.shard_map else _persist_map(store, moved))
+
+
+def _is_unused_founder(data_dir: Path) -> bool:
+    """Returns whether the directory was created with ``--peer``, and has never belonged to a cluster."""
+    record, book = read_record(data_dir), PeerBook(data_dir)
+    if record is None or record.founding_id or record.emptied_from is not None or book.is_restored:
+        return False
+    return len(book.peer_list or ()) > 1 and not book.incarnations.sorted_starts()
+
+
+def _discard_other_founding(options: ServerOptions, cluster_id: bytes) -> None:
+    """Discard an unused directory with another cluster id, so that a host with a wrong ``--peer`` list can join."""
+    directory = DataDirectory(options.data_dir)
+    lock = DirectoryLock(directory)
+    try:
+        # Check again under the lock, because another process may have used the directory meanwhile.
+        if (
+            _is_unused_founder(options.data_dir)
+            and check_directory(directory, None, options.host).cluster_id != cluster_id
+        ):
+            discard_unused(options.data_dir)
+    finally:
+        lock.release()
 
 
 def _lost_its_disk(options: ServerOptions, shard_map: ShardMap) -> bool:
@@ -202,10 +235,32 @@ def _stored_cluster_id(options: ServerOptions) -> bytes:
             f"{directory.path} was created with --voters {voters}, and has no data yet: empty the directory if the "
             f"other founders have --voters {options.voters}, and otherwise give --voters {voters} again"
         )
+    if record is not None and not record.founding_id and record.emptied_from is None:
+        remedy = "It has no data yet, so you can also empty it"
+    else:
+        remedy = (
+            "To add hosts, restore the original --peer list here, and start the new hosts with --join. Stop those "
+            "that have a longer list, because they may found a second cluster"
+        )
     raise StorageError(
         f"{directory.path} belongs to another cluster than these options describe: it was made with other --peer ids, "
-        "--shards, --partitioning or --cluster; give those again (addresses may change), or another --data-dir"
+        "--shards, --partitioning or --cluster; give those again (addresses may change), or another --data-dir. "
+        f"{remedy}"
     )
+
+
+def stored_or_drawn_id(data_dir: Path, random: Random) -> HostId:
+    """Return the id of a learner without ``--id``. A drawn id is stored when the directory is created.
+
+    Raises ``StorageError``.
+    """
+    identity = read_identity_file(DataDirectory(data_dir).identity)
+    if identity is None:
+        return random.randint(DRAWN_ID_MIN, DRAWN_ID_MAX)
+    book = PeerBook(data_dir)
+    if book.peer_list or book.is_restored or book.incarnations.sorted_starts():
+        raise StorageError(f"{data_dir} belongs to voter host {identity.host}: give the learner another --data-dir")
+    return identity.host
 
 
 def open_learner_store(

@@ -11,6 +11,7 @@ from shardraft.requests.revocation_gauges import OF_GATEWAY
 from shardraft.server.options import ServerOptions
 from shardraft.server.saved_lists import GATEWAY_LISTS, OWN_LISTS, SavedLists
 from shardraft.server.telemetry import Telemetry
+from shardraft.shards.parts import is_drawn_id
 from shardraft.tls.credentials import WARNING_REPEATS_SECONDS, Credentials, date_of, joined_warnings
 
 
@@ -22,8 +23,11 @@ def check_certificates(options: ServerOptions) -> Credentials | None:
     if options.credentials is None:
         return None
     principal, role = options.credentials.certificate.principal, "learner" if options.parents else "host"
-    if (principal.role, principal.host) != (role, options.host):
-        raise InvalidArgument(f"--certificates: the certificate {principal} is not that of {role} {options.host}")
+    if not principal.serves(role, options.host):
+        problem = f"--certificates: the certificate {principal} is not that of {role} {options.host}"
+        if is_drawn_id(options.host):
+            problem += f": give --id, or use a certificate from shardraft certificates {role} --shared"
+        raise InvalidArgument(problem)
     if options.http is None or options.dialing is None:
         return None
     folder = options.http_certificates

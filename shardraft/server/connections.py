@@ -120,7 +120,7 @@ class Connections:
             self._inbox.wake()
         if hello.role is Role.PEER and not hello.is_probe:
             self._admit_peer(hello)
-        elif hello.role is Role.LEARNER and (not hello.host or self._host.addresses.knows(hello.host)):
+        elif hello.role is Role.LEARNER and (not hello.host or self._is_voter_id(hello.host)):
             text = f"a learner needs an id that no voter host has, not {hello.host}"
             raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
         elif hello.role is Role.LEARNER:
@@ -139,6 +139,11 @@ class Connections:
             is_stranded=self.after_restore.is_stranded,
             is_cut_off=self._host.tier > 0 and self._host.tree.upstream is not Upstream.CONNECTED,
         )
+
+    def _is_voter_id(self, host: HostId) -> bool:
+        """Unlike ``AddressBook.knows``, this also works on a learner."""
+        shard_map = self._host.addresses.shard_map
+        return shard_map is not None and shard_map.host_by_id(host) is not None
 
     def _is_restored(self) -> bool:
         """Returns whether this cluster was restored from a backup, even before this process joined it."""
@@ -171,6 +176,8 @@ class Connections:
         if not addresses.accepts_host(host, hello.endpoint):
             guard.check_fenced(host, hello.identity)
             text = f"host {host} is not a voter host of this cluster other than host {self._identity.host}"
+            if addresses.shard_map is not None and host in addresses.shard_map.removed_hosts():
+                text += ". It was removed: to add it again, start it on an empty data directory with --rejoin-if-empty"
             raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
         if hello.identity is None and not guard.may_dial(host) and addresses.lacks_address(host):
             # Record the peer's address so that it can be probed. The peer is admitted only after that probe.
@@ -357,7 +364,9 @@ class Connections:
 
     async def _serve_child(self, connection: Connection, number: int, hello: Hello) -> None:
         heartbeat_ms = self._host.config.raft.heartbeat_ms
-        put = self._inbox.put if connection.tls is None else partial(self._put_permitted, connection.tls.principal)
+        # Bind a shared certificate to the id that ``admit`` has checked.
+        child = None if connection.tls is None else attrs.evolve(connection.tls.principal, host=hello.host)
+        put = self._inbox.put if child is None else partial(self._put_permitted, child)
         intake = LinkIntake(put, number, heartbeat_ms, _keepalive_sender(connection, hello))
         await connection.serve_frames(intake.take, self._inbox, intake.take_partial)
 
@@ -383,6 +392,9 @@ class Connections:
         if reply.host == self._identity.host and reply.boot_nonce != self._identity.boot_nonce:
             text = f"this learner and its parent have the same id {reply.host}: {ID_CONFLICT_REMEDY}"
             raise ProtocolError(ErrorCode.INVALID_ARGUMENT, text)
+        if reply.tier and self._is_voter_id(reply.host):
+            text = f"a learner answers there with the id of voter host {reply.host}: give it another --id"
+            raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
         self._guard.admit_parent(reply.host, reply.identity, self._host.levels.in_use)
 
     # Feature levels (``host.control.levels``).

@@ -20,9 +20,11 @@ from shardraft.host.identity.guard import IdentityGuard
 from shardraft.host.identity.incarnations import Start
 from shardraft.host.identity.rejoin import RejoinPlan, plan_rejoin, replacement_steps
 from shardraft.host.identity.upgrade import acquire_founding_id
+from shardraft.levels import FOUNDING_LEVEL
 from shardraft.reporting import counted
 from shardraft.requests import ClientRequest
 from shardraft.requests.admin import PeerStatus
+from shardraft.requests.error_texts import Reason
 from shardraft.requests.placement import REJOIN_REPORT_REQUEST, HostReport, map_of
 from shardraft.server.host_client import reply_in
 from shardraft.server.joining import request_once
@@ -35,7 +37,8 @@ from shardraft.transport.handshake import shake_hands_as_client
 from shardraft.transport.log_events import ConnectFailed, ConnectionRefused
 from shardraft.transport.via import why_not_dialed
 from shardraft.types import Endpoint, HostId, is_endpoint
-from shardraft.wire.hello import HELLO_BYTES_MAX, HelloReply
+from shardraft.wire.errors import reason_in
+from shardraft.wire.hello import HELLO_BYTES_MAX, Hello, HelloReply, Role
 
 AskAll: TypeAlias = Callable[[ShardMap, Sequence[tuple[HostId, ClientRequest]]], Awaitable[list[bytes]]]
 
@@ -80,6 +83,7 @@ class Enrollment:
         self._seen = guard.record
         self._logged: set[HostId] = set()
         self._rejoin_waits = ""
+        self._founding_waits = ""
         host.lifecycle.may_be_lost = guard.may_be_lost
         self._decide()  # A cluster of one host is founded before it serves.
 
@@ -127,6 +131,7 @@ class Enrollment:
         if dialed != self._dialed:
             self._dialed = dialed
             self._peer_links.connect_to(dialed)
+        self._host.levels.unmet_founders = self._guard.unmet_founders(self._addresses)
         self._report_readiness()
         self._log_changes()
         # Enable automatic splits by default only in a newly founded cluster. Only the founding id distinguishes that
@@ -152,6 +157,7 @@ class Enrollment:
         else:
             conflict = "" if host.tree.learner.parent else next(iter(guard.conflicts.values()), "")
         host.readiness.conflict = conflict or guard.current_conflict()
+        host.readiness.why_pending = guard.why_pending() if guard.is_pending else ""
         rejoining = ""
         if guard.record.lost:
             replicas = counted(len(guard.record.lost), "replica")
@@ -176,6 +182,9 @@ class Enrollment:
             raise StorageError(self._guard.failure)
         if self._guard.awaits_founders:
             self._log_wait(self._guard.why_pending())
+        elif self._guard.delays_founding and self._guard.why_pending() != self._founding_waits:
+            self._founding_waits = self._guard.why_pending()
+            self._context.telemetry.warn("founding-waits", reason=self._founding_waits)
         self.refresh()
 
     async def _keep_probing(self, peer: HostId) -> None:
@@ -201,8 +210,13 @@ class Enrollment:
             record(ConnectionRefused(address.endpoint, error.code, str(error)))
             if error.code in (ErrorCode.PERMISSION_DENIED, ErrorCode.UNIMPLEMENTED):
                 refusals[address.endpoint] = str(error)
+            is_mismatch = reason_in(str(error)) in (Reason.OTHER_CLUSTER_ID, Reason.CLUSTER_MISMATCH)
+            if is_mismatch and guard.is_pending and guard.may_found:
+                guard.answers.pop(address.host, None)  # The other probes must not lead to a decision meanwhile.
+                guard.other_cluster_answered(address.host, is_founded=await self._may_have_cluster(address))
             guard.probe_failed(address.host, error.code)
-            self._report_absence(address.host, "")
+            is_other_id = reason_in(str(error)) is Reason.OTHER_CLUSTER_ID
+            self._report_absence(address.host, f"{address.endpoint}: {error}" if is_other_id else "")
             return None
         except (OSError, trio.TooSlowError) as error:
             reason = str(error)
@@ -220,6 +234,22 @@ class Enrollment:
         start = Start(reply.incarnation, reply.boot_nonce)
         guard.probe_answered(address.host, start, reply.identity, is_restored=is_restored)
         return reply
+
+    async def _may_have_cluster(self, address: HostAddress) -> bool:
+        """Returns False if the host that has refused a probe is empty too, and only has other options.
+
+        A refusal does not show that. But every version answers a client that names no cluster.
+        """
+        context, endpoint = self._context, Endpoint.of(address.endpoint)
+
+        async def ask(connection: Connection) -> HelloReply:
+            return await shake_hands_as_client(connection, Hello(role=Role.CLIENT, host=self._guard.host))
+
+        try:
+            reply = await request_once(endpoint, HELLO_BYTES_MAX, ask, context.config, context.credentials, context.via)
+        except (ProtocolError, OSError, trio.TooSlowError):
+            return True
+        return bool(reply.founding_id) or reply.feature_level < FOUNDING_LEVEL
 
     def _report_absence(self, peer: HostId, error: str) -> None:
         """Report the ``error`` of a probe as the state of the link to ``peer``, if that has never had a link.

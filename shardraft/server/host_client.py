@@ -67,7 +67,8 @@ class _Channel:
         self.close()
 
     async def _is_expected_host(self, connection: Connection) -> bool:
-        return (await shake_hands_as_client(connection, self.hello)).host == self._host
+        reply = await shake_hands_as_client(connection, self.hello)
+        return reply.host == self._host and not reply.tier  # The learners' shared certificate is valid for any id.
 
     async def _receive(self, connection: Connection) -> None:
         if not await self._is_expected_host(connection):

@@ -76,8 +76,9 @@ async def fetch_shard_map(options: ServerOptions, telemetry: Telemetry) -> Shard
 
     async def ask(connection: Connection) -> ShardMap:
         reply = await shake_hands_as_client(connection, Hello(role=Role.CLIENT, host=options.host))
-        # Process 0 may be as empty as its sibling. Its map then describes a cluster that may never be founded.
-        if options.join and options.processes > 1 and not reply.founding_id:
+        # Process 0, or a founder that starts together with this host, may be empty too. Its map then describes a
+        # cluster that may never be founded.
+        if options.join and (options.processes > 1 or options.joins_founders) and not reply.founding_id:
             raise ProtocolError(ErrorCode.UNAVAILABLE, f"host {reply.host} has not joined a cluster yet")
         return await request_map(connection)
 

@@ -42,6 +42,8 @@ from shardraft.wire.peer import KEEPALIVE_FRAME, encode_peer_frame
 
 RESOLVE_SECONDS: Final = 10
 """The interval at which a learner looks up the names of its configured parents."""
+FAILED_PARENTS_MAX: Final = 64
+"""How many failed parents keep their count of attempts. Learners that come and go leave ever new addresses."""
 _SIGNS_OF_LOAD: Final = (ErrorCode.DEADLINE_EXCEEDED, ErrorCode.OVERLOADED)
 _LASTING_REFUSALS: Final = (ErrorCode.PERMISSION_DENIED, ErrorCode.UNIMPLEMENTED)
 """Rejections that a retry cannot fix: a wrong host id, cluster or certificate, or a version that is too old."""
@@ -468,6 +470,8 @@ class ParentLinks:
             if was_connected:
                 return
             self._failed[endpoint], is_restored = link, link.is_restored
+            if len(self._failed) > FAILED_PARENTS_MAX:
+                del self._failed[next(iter(self._failed))]
         context.inbox.put(ParentUnreachable(now_us(), endpoint, is_restored))
 
     def poll(self) -> None:

@@ -42,6 +42,8 @@ class ServerOptions:
     """All voter hosts that the cluster was created with, including this one."""
     join: tuple[Endpoint, ...] = ()
     """The hosts from which a voter host that is added later fetches the shard map on its first start."""
+    joins_founders: bool = False
+    """Whether ``join`` has the addresses of a ``--peer`` list that does not name this host."""
     parents: tuple[Endpoint, ...] = ()
     """The parents that a learner may attach to, in order of preference."""
     shards: int = 8

@@ -126,6 +126,12 @@ def _commands(endpoints: Mapping[HostId, str], domains: Mapping[HostId, str]) ->
     return commands
 
 
+def processes_beside(host: HostId, endpoints: Mapping[HostId, str]) -> list[HostId]:
+    """Return the hosts that the ``--processes`` command of ``host`` runs, including ``host``."""
+    domains = dict.fromkeys([host, *endpoints], "")
+    return next(hosts for hosts in _commands(endpoints, domains) if host in hosts)
+
+
 def _is_ip(address: str) -> bool:
     return address.startswith("[") or address.replace(".", "").isdecimal()
 

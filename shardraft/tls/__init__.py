@@ -16,5 +16,6 @@ Start reading at ``roles`` for authorization, or at ``session`` for encryption.
 - ``standard_context``: an ``SSLContext`` that other libraries cannot make trust the system's CAs.
 - ``self_check``: tests a process's own certificate in both directions.
 - ``authority``: creates a CA, and issues and revokes certificates.
+- ``kubernetes``: issues the certificates of a Helm release as Secrets.
 - ``key_directories``: creates directories for private keys, with a ``.gitignore``.
 """

@@ -24,6 +24,7 @@ from shardraft.errors import Conflict, InvalidArgument
 from shardraft.platform.files import sync
 from shardraft.tls.credentials import CERTIFICATE, KEY, TRUSTED, sibling_certificate, sibling_certificates
 from shardraft.tls.crl_format import decode_lists
+from shardraft.tls.key_directories import create_key_directory
 from shardraft.tls.revocation import REVOKED
 from shardraft.tls.roles import CLUSTER_NAME, Principal
 from shardraft.types import NO_HOST, HostId
@@ -317,7 +318,7 @@ def _write(path: Path, data: bytes, mode: int) -> None:
 
     The file keeps its owner, so that a renewal by root does not lock out the process that uses the certificate.
     """
-    path.parent.mkdir(parents=True, exist_ok=True)
+    create_key_directory(path.parent)
     with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as file:
         file.write(data)
         file.flush()

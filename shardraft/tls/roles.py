@@ -25,8 +25,10 @@ from shardraft.wire.hello import Hello, HelloReply, Role
 SCHEME: Final = "shardraft://"
 CLUSTER_NAME: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,39}"
 _URI: Final = re.compile(
-    rf"{SCHEME}({CLUSTER_NAME})/(?:(host|learner)/([1-9][0-9]{{0,9}})|(read|write|admin)(?:\?prefix=([^&#\s]+))?)"
+    rf"{SCHEME}({CLUSTER_NAME})/(?:(host|learner)/([1-9][0-9]{{0,9}}|any)|(read|write|admin)(?:\?prefix=([^&#\s]+))?)"
 )
+ANY_ID: Final = -1
+"""The ``host`` of a *shared certificate*, which serves all hosts or all learners of a cluster."""
 _CODEC: Final = CapnpBatchCodec()
 
 
@@ -66,11 +68,17 @@ class Principal:
         prefix = unquote_to_bytes(found[5] or "")
         if prefix and LOCKS.startswith(prefix):
             raise InvalidArgument(f"the prefix {prefix!r} would include the locks of all clients")
-        return cls(found[1], found[2] or found[4], int(found[3] or NO_HOST), prefix)
+        host = ANY_ID if found[3] == "any" else int(found[3] or NO_HOST)
+        return cls(found[1], found[2] or found[4], host, prefix)
 
     def __str__(self) -> str:
-        tail = f"/{self.host}" if self.host else f"?prefix={quote(self.prefix)}" if self.prefix else ""
+        host = "any" if self.host == ANY_ID else str(self.host)
+        tail = f"/{host}" if self.host else f"?prefix={quote(self.prefix)}" if self.prefix else ""
         return f"{SCHEME}{self.cluster}/{self.role}{tail}"
+
+    def serves(self, role: str, host: HostId) -> bool:
+        """Returns whether the certificate is valid for this host or learner."""
+        return role == self.role and self.host in (host, ANY_ID)
 
     def check(self, right: Right, keys: Iterable[KeyRange] = ()) -> None:
         """Raise ``PermissionDenied`` unless this principal has ``right`` on these ranges of user keys.
@@ -106,7 +114,7 @@ class Principal:
         if (
             isinstance(request, requests.AddressRequest)
             and self.host
-            and request.host == self.host
+            and self.serves(self.role, request.host)
             and request.endpoint
         ):
             right = Right.VOTE
@@ -135,7 +143,7 @@ class Principal:
         voter host.
         """
         if asked_as is Role.PEER:
-            self._check_is("host", self.host)
+            self._check_is("host", reply.host if self.host == ANY_ID else self.host)
         if reply.error is None:
             self._check_is("learner" if reply.tier else "host", reply.host)
 
@@ -150,7 +158,7 @@ class Principal:
         self._check_is("learner", getattr(message, "child", self.host))
 
     def _check_is(self, role: str, host: HostId) -> None:
-        if (role, host) != (self.role, self.host):
+        if not self.serves(role, host):
             raise ProtocolError(ErrorCode.PERMISSION_DENIED, f"the certificate {self} is not that of {role} {host}")
 
 

@@ -203,9 +203,10 @@ def _encode_status(reply: StatusReply) -> bytes:
     address_bytes = sum(48 + 4 * len(child.endpoint) for child in reply.children)
     members = sum(32 * len(shard.membership.members) + 32 * len(shard.followers) for shard in reply.shards)
     members += 4 * (len(reply.level.awaited) + len(reply.former_learners) + len(reply.descendants) + len(reply.fenced))
+    members += 4 * len(reply.level.unstarted_founders)
     texts = [reply.version, reply.room.reason, *[name for name, _ in reply.counters]]
     texts += [reply.build, reply.domain, reply.readiness.code, reply.readiness.reason, reply.readiness.conflict]
-    texts += [reply.certificate_warning, *[peer.error for peer in reply.peers]]
+    texts += [reply.readiness.strict_reason or "", reply.certificate_warning, *[peer.error for peer in reply.peers]]
     texts += [event.kind + event.text for event in reply.events]
     texts += [shard.role + shard.following for shard in reply.shards]
     size = address_bytes + members + 16 * len(reply.events) + sum([32 + 4 * len(text) for text in texts])
@@ -227,17 +228,15 @@ def _encode_status(reply: StatusReply) -> bytes:
     level.known, level.raised, level.inUse = reply.level.known, reply.level.raised, reply.level.in_use
     level.hold = reply.level.hold
     level.awaited = reply.level.awaited
+    if reply.level.unstarted_founders:
+        level.unstartedFounders = reply.level.unstarted_founders
     disk = status.init("room")
     if reply.room.free_bytes is not None:
         disk.freeBytes = reply.room.free_bytes
     disk.refused = int(reply.room.refused)
     disk.reason = reply.room.reason
     status.build, status.domain = reply.build, reply.domain
-    readiness = status.init("readiness")
-    readiness.isKnown, readiness.isReady = reply.readiness.ready is not None, bool(reply.readiness.ready)
-    readiness.code, readiness.reason = reply.readiness.code, reply.readiness.reason
-    if reply.readiness.conflict:
-        readiness.conflict = reply.readiness.conflict
+    _write_readiness(status.init("readiness"), reply.readiness)
     if reply.former_learners:
         status.formerLearners = reply.former_learners
     if reply.descendants:
@@ -350,12 +349,25 @@ def _decode_status(request_id: int, reader: Any) -> ClientReply:
     )
 
 
+def _write_readiness(builder: Any, readiness: Readiness) -> None:
+    builder.isKnown, builder.isReady = readiness.ready is not None, bool(readiness.ready)
+    builder.code, builder.reason = readiness.code, readiness.reason
+    if readiness.conflict:
+        builder.conflict = readiness.conflict
+    if readiness.strict_reason is not None:
+        builder.isStrictKnown, builder.strictReason = True, readiness.strict_reason
+
+
 def _read_readiness(reader: Any) -> Readiness:
-    return Readiness(reader.isReady if reader.isKnown else None, reader.code, reader.reason, reader.conflict)
+    ready = reader.isReady if reader.isKnown else None
+    strict_reason = reader.strictReason if reader.isStrictKnown else None
+    return Readiness(ready, reader.code, reader.reason, reader.conflict, strict_reason)
 
 
 def _read_level_status(reader: Any) -> LevelStatus:
-    return LevelStatus(reader.known, reader.raised, reader.inUse, reader.hold, tuple(reader.awaited))
+    return LevelStatus(
+        reader.known, reader.raised, reader.inUse, reader.hold, tuple(reader.awaited), tuple(reader.unstartedFounders)
+    )
 
 
 def _read_disk_status(reader: Any) -> DiskStatus:

@@ -71,7 +71,11 @@ def test_a_wildcard_address_is_never_advertised(arguments: list[str], told: str,
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["--id", "4", *PEERS], "--peer must name this host too: --peer 4=10.0.0.9:7400"),
+        (["--id", "4", *PEERS, "--advertise", "10.0.0.3:7400"], "gives the address 10.0.0.3:7400 to host 3"),
+        (["--id", "4", *PEERS, "--advertise", "0.0.0.0:7400"], "others cannot connect to 0.0.0.0:7400"),
+        (PEERS, "needs an --id"),
+        (["--join", "a:1"], "needs an --id"),
+        (["--id", "1"], "give either --peer"),
         (["--id", "1", *PEERS[:4]], "a group has 1, 3 or 5 voters, so a cluster has 1, 3 or 5 hosts, not 2"),
         (["--id", "1", *PEERS, "--peer", "1=10.0.0.7:7400"], "--peer names a host twice: 1, 1, 2, 3"),
         (["--id", "1", "--peer", "10.0.0.1:7400"], "not of the form ID=HOST:PORT"),
@@ -88,6 +92,25 @@ def test_invalid_host_options_are_refused(
     assert main.run(["host", "--listen", "10.0.0.9:7400", "--data-dir", "/data", *arguments]) == 2
     assert said in capsys.readouterr().err
     assert started == []
+
+
+def test_a_host_that_is_not_in_its_peers_joins_them(started):
+    assert main.run(["host", "--id", "4", "--listen", "10.0.0.4:7400", "--data-dir", "/data", *PEERS]) == 0
+    assert (started[0].peers, started[0].join) == ((), tuple(Endpoint(f"10.0.0.{n}", 7400) for n in (1, 2, 3)))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "address"),
+    [(["0.0.0.0:7"], "127.0.0.1:7"), (["[::]:7"], "[::1]:7"), (["a:7"], "a:7"), (["a:7", "--advertise=b:8"], "b:8")],
+)
+def test_a_host_without_id_peers_and_join_is_a_cluster_of_one(started, arguments, address):
+    assert main.run(["host", "--data-dir", "/data", "--listen", *arguments]) == 0
+    assert (started[0].host, started[0].peers, started[0].insecure) == (1, ((1, Endpoint.of(address)),), False)
+
+
+def test_a_learner_with_parts_cannot_draw_its_id(started, capsys):
+    assert main.run(["learner", "--listen", "a:1", "--data-dir", "/data", "--parent", "b:1", "--processes", "2"]) == 2
+    assert "needs an --id" in capsys.readouterr().err
 
 
 def test_a_learner_without_a_parent_is_refused(started: list[ServerOptions], capsys: Captured) -> None:

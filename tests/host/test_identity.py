@@ -222,3 +222,50 @@ def test_founding_finishes_when_probes_take_longer_than_a_first_ballot():
                 guard.decide((), step * 3_000_000)
     (founding_id,) = {guard.record.founding_id for guard in guards}
     assert is_complete(founding_id)
+
+
+def probe_each_other(*guards):
+    for _ in range(6):
+        for guard in guards:
+            probe(guard, *(other for other in guards if other is not guard))
+
+
+@pytest.mark.parametrize("may_both_rejoin", [True, False])
+def test_a_host_that_may_rejoin_founds_only_once_every_founder_has_answered(may_both_rejoin):
+    one, two, three = member(1, b"", may_rejoin=True), member(2, b"", may_rejoin=may_both_rejoin), member(3, b"")
+    probe_each_other(one, two)
+    assert (one.is_pending, two.is_pending) == (True, True)
+    assert "every --peer host" in one.why_pending()
+    assert one.why_pending().endswith("these hosts: 3")
+    probe_each_other(one, two, three)
+    (founding_id,) = {each.record.founding_id for each in (one, two, three)}
+    assert is_complete(founding_id)
+
+
+@pytest.mark.parametrize("has_same_options", [True, False])
+def test_a_peer_in_another_cluster_prevents_the_founding_until_it_answers_as_an_empty_host(has_same_options):
+    two, three = member(2, b""), member(3, b"")
+    two.other_cluster_answered(1, is_founded=True)
+    probe_each_other(two, three)  # Host 1 is silent, as during a restart.
+    assert (two.is_pending, three.is_pending) == (True, True)
+    assert "address of host 1. To add this host to that cluster, start it with --join" in two.why_pending()
+    if has_same_options:
+        probe(two, member(1, b""))
+    else:
+        two.other_cluster_answered(1, is_founded=False)
+    probe_each_other(two, three)
+    assert (two.is_pending, three.is_pending) == (False, False)
+
+
+def test_a_peer_in_another_cluster_does_not_keep_a_late_founder_from_joining():
+    late = member(3, b"")
+    late.other_cluster_answered(2, is_founded=True)
+    probe(late, member(1))
+    assert late.record.founding_id == OURS
+
+
+def test_only_a_new_cluster_has_unmet_founders():
+    one = member(1)
+    link(one, member(2))
+    assert (one.unmet_founders([2, 3, 4]), one.unmet_founders([2])) == ((3,), ())
+    assert member(1, UPGRADED).unmet_founders([2, 3]) == member(1, b"").unmet_founders([2, 3]) == ()

@@ -32,6 +32,8 @@ class NameServer:
         if host in (NAME, NAME.encode()) and not flags & socket.AI_NUMERICHOST:
             self.lookups += 1
             assert self.answers.acquire(timeout=60)
+            if not self.address:
+                raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
             host = self.address
         return self.resolve(host, port, family, type, proto, flags)
 
@@ -39,7 +41,7 @@ class NameServer:
         lookup = names._RUNNING.get(NAME)
         self.answers.release()
         if lookup is not None:
-            lookup.wait()
+            lookup._finished.wait()
 
 
 @pytest.fixture
@@ -47,6 +49,7 @@ def server(monkeypatch):
     server = NameServer(socket.getaddrinfo)
     monkeypatch.setattr(socket, "getaddrinfo", server)
     monkeypatch.setattr(names, "_SLOW_ANSWERS", {})
+    monkeypatch.setattr(names, "_LAST_ANSWERS", {})
     for module in (names, async_driver, connection):
         monkeypatch.setattr(module, "SLOW_LOOKUP_SECONDS", 0)
     yield server
@@ -118,3 +121,40 @@ async def test_every_address_of_a_name_is_tried():
         await (await connect_to_any(["127.0.0.2", "127.0.0.1"], port)).aclose()
         with pytest.raises(OSError, match="attempts failed"):
             await connect_to_any(["127.0.0.2", "127.0.0.3"], port)
+
+
+@pytest.mark.trio
+async def test_the_last_address_is_used_only_while_the_name_cannot_be_resolved(server, monkeypatch):
+    async def resolve(address):
+        server.address = address
+        server.answers.release()
+        return (await find_addresses(Endpoint(NAME, 1)))[0].host
+
+    monkeypatch.setattr(names, "SLOW_LOOKUP_SECONDS", 3600)
+    monkeypatch.setattr(names, "LAST_ANSWER_WAIT_SECONDS", 3600)
+    with pytest.raises(socket.gaierror):
+        await resolve("")
+    found = [await resolve(address) for address in ("127.0.0.1", "", "127.0.0.2", "")]
+    assert found == ["127.0.0.1", "127.0.0.1", "127.0.0.2", "127.0.0.2"]
+    monkeypatch.setattr(names, "LAST_ANSWER_WAIT_SECONDS", 0)
+    assert await find_addresses(Endpoint(NAME, 1)) == [Endpoint("127.0.0.2", 1)]  # This lookup hangs.
+
+
+@pytest.mark.trio
+async def test_a_blocking_router_dials_the_last_address(server):
+    def get(endpoint):
+        with blocking.open_router(endpoint) as router:
+            return router.get(b"key")
+
+    server.answers.release(100)
+    async with serving(hosts=1, shards=1) as hosts:
+        for server.address in ("127.0.0.1", ""):
+            assert await trio.to_thread.run_sync(get, hosts.endpoints[0].replace("127.0.0.1", NAME)) is None
+
+
+def test_the_number_of_last_answers_is_limited(server, monkeypatch):
+    monkeypatch.setattr(names, "LAST_ANSWERS_MAX", 2)
+    for name in "abac":
+        names.or_last_answer(name, [name])
+    failure = OSError()
+    assert [names.or_last_answer(name, failure) for name in "abc"] == [["a"], failure, ["c"]]

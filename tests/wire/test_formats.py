@@ -232,3 +232,9 @@ def test_messages_from_before_feature_level_3_are_understood(name: str) -> None:
 def test_a_map_from_before_removal_records_has_none(name: str) -> None:
     older = (GOLDEN / "older" / f"{name}_without_removals.bin").read_bytes()
     assert FORMATS[name].decode(older) == FORMATS[name].sample
+
+
+def test_strict_readiness_of_version_0_7_0_is_unknown() -> None:
+    decoded = decode_reply((GOLDEN / "older" / "reply_status_0_7_0.bin").read_bytes())
+    assert decoded == samples.REPLIES["status"]
+    assert (decoded.readiness.strict_reason, decoded.level.unstarted_founders) == (None, ())

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from shardraft.config import CLIENT_FRAME_BYTES_MAX
 from shardraft.errors import ProtocolError
-from shardraft.platform.names import NEXT_ADDRESS_SECONDS, SLOW_LOOKUP_SECONDS, most_specific
+from shardraft.platform.names import NEXT_ADDRESS_SECONDS, SLOW_LOOKUP_SECONDS, most_specific, or_last_answer
 from shardraft.platform.polling import READABLE, WRITABLE, unpatched
 from shardraft.platform.tcp import NO_SIGPIPE, unsent_bytes
 from shardraft.tls.session import TlsSession
@@ -59,7 +59,8 @@ class _NameLookup:
             return
 
         def look_up() -> None:
-            self.found = self._resolve(socket.getaddrinfo, endpoint, 0)
+            # These answers include the port, so they are kept by endpoint.
+            self.found = or_last_answer(str(endpoint), self._resolve(socket.getaddrinfo, endpoint, 0))
             done()
 
         driver.start_thread("shardraft-lookup", look_up, otherwise=look_up)

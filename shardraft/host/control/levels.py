@@ -45,6 +45,8 @@ from shardraft.host.events import LevelHeld, LevelRaised, LinkFrameReceived
 from shardraft.host.messages import LevelNotice
 from shardraft.host.turn import HoldLevel, LevelChanged, LevelCommand, LevelTurn, RaiseLevel
 from shardraft.requests import ErrorReply, HoldLevelReply, HoldLevelRequest, LevelStatus
+from shardraft.requests.admin import named
+from shardraft.requests.error_texts import LEVEL_NOT_IN_USE
 from shardraft.types import NEVER_US, NO_HOST, HostId
 
 POLL_US: Final = 250_000
@@ -72,6 +74,8 @@ class Levels:
         """The highest level whose features may be used. It never exceeds ``raised``, and changes only in ``turn``."""
         self.blocked_until_level: dict[HostId, int] = {}
         """The voter hosts whose messages are dropped, each with the level to which this host must first be raised."""
+        self.unmet_founders: tuple[HostId, ...] = ()
+        """The founders that this host has never met. Set by the driver."""
         self._host = context.host
         self._hold = hold
         """The highest feature level to which an operator allows this host to be raised."""
@@ -239,4 +243,24 @@ class Levels:
         if self.in_use < self.known:
             hosts = self._sharing() | self._linked() - {NO_HOST}
             awaited = {host for host in hosts if self._notices.get(host, _NO_NOTICE).able < self.known}
-        return LevelStatus(self.known, self.raised, self.in_use, self._hold, tuple(sorted(awaited)))
+        return LevelStatus(
+            self.known, self.raised, self.in_use, self._hold, tuple(sorted(awaited)), self._unstarted_founders()
+        )
+
+    def _unstarted_founders(self) -> tuple[HostId, ...]:
+        return () if self.raised else self.unmet_founders
+
+    def explain(self, refusal: str) -> str:
+        """Return the text ``refusal`` of a feature, with the true cause if that is a founder and not an upgrade.
+
+        ``refusal`` has the form "problem: remedy".
+        """
+        founders = self._unstarted_founders()
+        if not founders:
+            return refusal
+        # Routers recognize LEVEL_NOT_IN_USE by its whole text.
+        problem = refusal if refusal == LEVEL_NOT_IN_USE else refusal.partition(": ")[0]
+        return (
+            f"{problem}. A new cluster has that feature once every founder has run: "
+            f"start {named('host', founders)}, which host {self._host} has never reached"
+        )

@@ -62,6 +62,8 @@ class HostReporter:
         self.coordinator = Coordinator(context.host, context.config.planner)
         self.heard_us: dict[HostId, int] = {}
         """When this host last had a message or a connection event from each other host."""
+        self.heard_before_close_us: dict[HostId, int] = {}
+        """``heard_us`` before each host's link last closed. A dead link closes long after it fell silent."""
         self._host = context.host
         self._config = context.config
         self._sizes = ShardSizes(context)
@@ -95,10 +97,11 @@ class HostReporter:
         Hosts that share no shard exchange no messages, so the link is the only evidence that such a host is alive.
         """
         self._link_changes += 1
+        if not is_open and host in self._addresses.linked:
+            self.heard_before_close_us[host] = self.heard_us[host]
+            self.events.peer_disconnected(host, now_us)
         if is_open or host in self._addresses.linked:
             self.heard_us[host] = now_us
-        if not is_open and host in self._addresses.linked:
-            self.events.peer_disconnected(host, now_us)
         if is_open:
             self._addresses.linked.add(host)
         else:

@@ -14,6 +14,7 @@ from shardraft.host.identity.founding import next_vote, supporters, with_new_bal
 from shardraft.host.identity.incarnations import FENCED, KnownIncarnations, Start
 from shardraft.host.identity.record import IdentityRecord
 from shardraft.levels import FOUNDING_LEVEL
+from shardraft.requests.admin import named
 from shardraft.requests.error_texts import DIFFERENT_CLUSTER
 from shardraft.shards.founding import (
     FOUNDERS_MAX,
@@ -99,6 +100,13 @@ class IdentityGuard:
         """Whether this empty host delays joining, because an unreachable founder may know it by an earlier data
         directory.
         """
+        self.delays_founding = False
+        """Whether this empty host takes no part in a founding for now, because a peer may have a cluster's data."""
+        self._in_other_cluster: set[HostId] = set()
+        """The peers at whose address another running cluster has answered since this process started.
+
+        Silence does not remove a peer, because it may only be restarting.
+        """
         self._recent_conflicts: dict[HostId, tuple[str, int]] = {}
         """The description of each recent conflict, with the number of seconds for which it is still reported."""
         self._restored: set[HostId] = set()
@@ -148,6 +156,12 @@ class IdentityGuard:
     def founder_ids(self) -> frozenset[HostId]:
         """Return the hosts that founded the cluster: those of ``--peer``, and those that other hosts have named."""
         return frozenset([*self._policy.founders, *self.record.founders])
+
+    def unmet_founders(self, peers: Collection[HostId]) -> tuple[HostId, ...]:
+        """Return the founders among ``peers`` that this member of a newly founded cluster has never met."""
+        if self.is_pending:
+            return ()
+        return tuple([host for host in self._policy.founders if host in peers and not self.may_dial(host)])
 
     def _founders(self) -> dict[HostId, int]:
         record = self.record
@@ -289,8 +303,7 @@ class IdentityGuard:
         # that founder's directory id, so keep probing while such an id is unknown.
         if peer not in self.record.peers or peer in self._outdated:
             return False
-        unmet = [host for host in self._policy.founders if host in peers and not self.may_dial(host)]
-        return any(host not in self.record.founders for host in unmet)
+        return any(host not in self.record.founders for host in self.unmet_founders(peers))
 
     @property
     def probe_start(self) -> Start:
@@ -310,6 +323,7 @@ class IdentityGuard:
         backup.
         """
         if self.is_pending:
+            self._in_other_cluster.discard(peer)
             self._restored = self._restored | {peer} if is_restored else self._restored - {peer}
             self.answers[peer] = theirs or PeerIdentity(founding_id=UPGRADED)
             return
@@ -326,6 +340,10 @@ class IdentityGuard:
             self.answers[peer] = PeerIdentity(founding_id=UPGRADED, met_incarnation=1) if is_remembered else None
         elif is_remembered and not self.may_dial(peer):
             self.record_conflict(peer, f"{self._difference(f'host {peer}', UPGRADED)}. {_REMEDY}")
+
+    def other_cluster_answered(self, peer: HostId, *, is_founded: bool) -> None:
+        """Record that a probe has failed because a host with another cluster id has the address of ``peer``."""
+        self._in_other_cluster = self._in_other_cluster | {peer} if is_founded else self._in_other_cluster - {peer}
 
     # Joining and founding.
 
@@ -345,7 +363,7 @@ class IdentityGuard:
         members = {peer: answer for peer, answer in answers.items() if answer.founding_id}
         witnesses = {peer: answer for peer, answer in members.items() if self._knew_another_directory(peer, answer)}
         joinable = {peer: answer for peer, answer in members.items() if peer not in self._restored}
-        self.rejoin_through, self.awaits_founders = [], False
+        self.rejoin_through, self.awaits_founders, self.delays_founding = [], False, False
         if witnesses:
             self._was_emptied(witnesses)
         elif joinable:
@@ -356,7 +374,12 @@ class IdentityGuard:
                 f"address: check --peer and --advertise, or {_NEW_ID}"
             )
         elif self.may_found:
-            self._found({peer: answers[peer] for peer in answers if peer in self._policy.founders}, now_us)
+            founders = {peer: answers[peer] for peer in answers if peer in self._policy.founders}
+            # Where disks may be emptied, a silent founder may be the only one that still has the data.
+            lacks_founder = self._policy.may_rejoin and len(founders) + 1 < len(self._policy.founders)
+            self.delays_founding = lacks_founder or bool(self._in_other_cluster)
+            if not self.delays_founding:
+                self._found(founders, now_us)
         elif not peers:
             self.failure = (
                 f"the data directory of host {self.host} is empty, there is no other host to join, and --no-bootstrap "
@@ -454,6 +477,19 @@ class IdentityGuard:
             waits = (
                 "it joins once every --peer host has confirmed that it held no data before (if it has never run, "
                 "you can start it once without --no-bootstrap and --rejoin-if-empty instead)"
+            )
+        elif self.may_found and self._in_other_cluster:
+            # Avoid the texts by which routers recognize that they themselves have reached the wrong cluster.
+            return (
+                f"host {self.host} is empty, and founds no cluster, because one is already running at the address of "
+                f"{named('host', self._in_other_cluster)}. To add this host to that cluster, start it with --join "
+                "instead of --peer. Otherwise correct --peer, --shards, --voters, --partitioning and --cluster, or "
+                "stop that cluster, and then restart this host"
+            )
+        elif self.may_found and self._policy.may_rejoin:
+            waits = (
+                "with --rejoin-if-empty it founds a cluster only once every --peer host has answered, "
+                "because any of them may have the data of an earlier one"
             )
         elif self.may_found:
             waits = "it waits for a majority of the --peer hosts to found the cluster"

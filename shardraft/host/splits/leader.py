@@ -121,7 +121,8 @@ class SplitLeader:
         if voter is None or voter.stopped or voter.raft.leading is None:
             raise NotLeader(leader=0 if voter is None else voter.raft.leader_host)
         if self._levels.in_use < SPLITS_LEVEL:
-            raise Conflict(f"splits need feature level {SPLITS_LEVEL}: finish the upgrade (see `shardraft level`)")
+            text = f"splits need feature level {SPLITS_LEVEL}: finish the upgrade (see `shardraft level`)"
+            raise Conflict(self._levels.explain(text))
         return voter
 
     def _checked(self, intent: bytes) -> Split:

@@ -201,6 +201,7 @@ class Polls:
     def __init__(self, context: HostContext) -> None:
         self._replicas = context.replicas
         self._proofs = context.proofs
+        self._levels = context.levels
         self._flusher = context.flusher
         self._outbox = context.outbox
         self._limits = context.config.limits
@@ -314,7 +315,7 @@ class Polls:
 
     def _subscribe(self, connection: int, request: ChangesRequest, now_us: int) -> Subscription:
         if not self._proofs.can_ask:
-            raise Unavailable("watches need feature level 1: upgrade all voter hosts")
+            raise Unavailable(self._levels.explain("watches need feature level 1: start and upgrade all voter hosts"))
         if request.limit <= 0 or not 0 < len({cursor.shard for cursor in request.cursors}) == len(request.cursors):
             raise InvalidArgument("a poll needs a positive limit, and names each of its shards once")
         if not request.bounds:

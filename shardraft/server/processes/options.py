@@ -22,6 +22,7 @@ from shardraft.storage.siblings import (
     sibling_directory,
 )
 from shardraft.tls.credentials import Credentials, sibling_certificate
+from shardraft.tls.roles import ANY_ID
 from shardraft.types import Endpoint, HostId
 
 
@@ -93,6 +94,8 @@ def _sibling_credentials(machine: ServerOptions, host: HostId, data_dir: Path) -
     if machine.credentials is None:
         return None
     folder, name = machine.credentials.folder, sibling_certificate(host)
+    if machine.credentials.certificate.principal.host == ANY_ID:
+        return Credentials(folder, saved_lists=data_dir / OWN_LISTS)
     if not (folder / name).exists():
         raise InvalidArgument(
             f"{folder} has no {name} for {machine.role} {host}: run shardraft certificates {machine.role} "

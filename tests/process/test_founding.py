@@ -1,0 +1,174 @@
+"""Real processes that found a cluster or wait, and that share one command line."""
+
+import base64
+import json
+import os
+import shutil
+import signal
+import ssl
+import subprocess
+import sys
+from contextlib import ExitStack, closing, suppress
+from http.client import HTTPSConnection
+
+import pytest
+
+from shardraft.cli.main import run
+from shardraft.errors import ShardraftError
+from shardraft.shards.parts import is_drawn_id
+from shardraft.types import Endpoint
+from shardraft_router.blocking import command, open_router
+from tests.eventually import eventually
+from tests.process.cluster import ProcessCluster, ServerProcess, free_endpoint
+
+pytestmark = pytest.mark.slow
+
+
+class Counter:
+    def __init__(self):
+        self.count = 0
+
+    @command
+    def add(self):
+        self.count += 1
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    cluster = ProcessCluster(tmp_path, shards=1)
+    yield cluster
+    cluster.destroy()
+
+
+def restart_with(cluster, host, *arguments, kind="host"):
+    if host in cluster.processes:
+        cluster.processes[host].destroy()
+    endpoint = cluster.endpoints.setdefault(host, free_endpoint())
+    process = cluster.processes[host] = ServerProcess(kind, host, endpoint, cluster.directory / str(host), *arguments)
+    process.start()
+    return process
+
+
+def test_two_emptied_hosts_wait_for_the_third_instead_of_founding(cluster):
+    for process in cluster.processes.values():
+        process.more_arguments = ("--rejoin-if-empty",)
+    cluster.start()
+    cluster.wait_until_ready()
+    cluster.destroy()
+    for host in (1, 2):
+        shutil.rmtree(cluster.processes[host].data_dir)
+        cluster.start(host)
+    for host in (1, 2):
+        cluster.processes[host].wait_for_event("founding-waits", reason="these hosts: 3")
+        assert "every --peer host" in eventually(lambda host=host: cluster.status(host)).readiness.strict_reason
+    cluster.start(3)
+    cluster.processes[1].wait_for_event("rejoin-waits", reason="was emptied")
+
+
+def test_a_longer_peer_list_founds_nothing_and_its_advice_works(cluster):
+    first, longer = cluster.voter_endpoints[0], cluster.processes[1]
+    restart_with(cluster, 1, f"--peer=1={first}", "--shards=1")
+    with open_router(first, timeout_seconds=30) as router:
+        router.put("seat", b"ann")
+    cluster.start(2, 3)
+    for host in (2, 3):
+        cluster.processes[host].wait_for_event("founding-waits", reason="--join")
+    cluster.processes[1].kill()
+    cluster.processes[1] = longer
+    longer.start()
+    assert longer.exit_code() == 1
+    assert "restore the original --peer list here, and start the new hosts with --join" in str(longer.events)
+
+    restart_with(cluster, 1, f"--peer=1={first}", "--shards=1")
+    for host, option in ((2, f"--join={first}"), (3, f"--peer=1={first}")):
+        restart_with(cluster, host, option).wait_for_event("founding-id-stored")
+        with open_router(str(cluster.endpoints[host]), timeout_seconds=30) as router:
+            assert router.get("seat") == b"ann"
+    cluster.processes[3].wait_for_event("joining-founders")
+
+
+def test_an_empty_founder_with_other_options_does_not_stop_the_majority(cluster):
+    cluster.processes[3].more_arguments = ("--shards=2",)
+    cluster.start(3)
+    cluster.processes[3].wait_for_event("started")
+    cluster.start(1, 2)
+    cluster.processes[1].wait_for_event("founding-id-stored")
+
+
+def test_errors_name_the_founder_that_has_not_started(cluster):
+    def names_founder(call):
+        with pytest.raises(ShardraftError) as refused:
+            call()
+        return "every founder has run: start host 3" in str(refused.value)
+
+    def watch():
+        with one.watch("key", outage_seconds_max=0.1) as changes:
+            next(iter(changes))
+
+    cluster.start(1, 2)
+    with ExitStack() as stack:
+        one, two = (stack.enter_context(open_router(each, timeout_seconds=30)) for each in cluster.voter_endpoints[:2])
+        one.put("key", b"value")
+        first, second = (stack.enter_context(each.machine("counter", Counter)) for each in (one, two))
+        first.do(Counter.add)
+        assert cluster.status(1).level.unstarted_founders == (3,)
+        eventually(lambda: names_founder(watch))
+        assert names_founder(lambda: one.put("key", b"value", ttl_seconds=60))
+        assert names_founder(lambda: one.lock("job", ttl_seconds=60).acquire())
+        eventually(lambda: names_founder(lambda: second.do(Counter.add, timeout_seconds=1)))
+        cluster.start(3)
+        eventually(lambda: all(cluster.status(host).level.in_use for host in (1, 2)))
+        one.lock("job", ttl_seconds=60).acquire().release()
+        assert cluster.status(1).level.unstarted_founders == ()
+
+
+def test_pods_with_one_command_line_and_one_secret_serve_before_and_after_a_renewal(cluster, tmp_path, capsys):
+    def mount_secrets(*options):
+        assert run(["certificates", "secrets", "db", "--namespace=prod", f"--dir={tmp_path / 'ca'}", *options]) == 0
+        for secret in json.loads(capsys.readouterr().out)["items"]:
+            (folder := tmp_path / secret["metadata"]["name"]).mkdir(exist_ok=True)
+            for name, content in secret["data"].items():
+                (folder / name).write_bytes(base64.b64decode(content))
+
+    def probe(path):
+        context = ssl.create_default_context(cafile=tmp_path / "db-client" / "ca.crt")
+        with suppress(OSError), closing(HTTPSConnection(str(http), context=context, timeout=10)) as connection:
+            connection.request("GET", path)
+            return connection.getresponse().status
+
+    def id_of_new_learner():
+        address = str(free_endpoint())
+        options = [f"--listen={address}", f"--data-dir={tmp_path / 'learner'}", *of_learners]
+        with subprocess.Popen([sys.executable, "-m", "shardraft", "learner", *options]) as learner:
+            try:
+                return eventually(lambda: getattr(router.status_of(address), "parent", 0) and router.status_of(address), within_seconds=60).host
+            finally:
+                learner.kill()
+
+    mount_secrets("--init")
+    first, http = cluster.voter_endpoints[0], free_endpoint()
+    of_hosts = [f"--peer=1={first}", "--shards=1", "--rejoin-if-empty", f"--certificates={tmp_path / 'db-hosts'}"]
+    of_learners = [f"--parent={first}", f"--certificates={tmp_path / 'db-learners'}"]
+    of_gateway = [f"--http={http}", f"--http-certificates={tmp_path / 'db-gateway'}"]
+    restart_with(cluster, 2, *of_hosts, *of_gateway)
+    restart_with(cluster, 1, *of_hosts)
+    eventually(lambda: probe("/readyz?strict=true") == 200, within_seconds=60)
+    with open_router(first, certificates=tmp_path / "db-client", timeout_seconds=30) as router:
+        router.put("key", b"value")
+        drawn = id_of_new_learner()
+        mount_secrets()
+        assert is_drawn_id(drawn)
+        assert id_of_new_learner() == drawn
+    learner = ServerProcess("learner", 2, free_endpoint(), tmp_path / "mistaken", *of_learners)
+    cluster.processes[101] = learner
+    learner.start()
+    learner.wait_for_event("connection-refused", text="an id that no voter host has")
+    assert run(["learner", f"--listen={free_endpoint()}", f"--data-dir={tmp_path / '2'}", *of_learners]) != 0
+    assert "belongs to voter host 2" in capsys.readouterr().err
+
+    cluster.destroy()
+    http = free_endpoint()
+    (config := tmp_path / "short.toml").write_text("[limits]\nready_grace_ms = 100\n")
+    restart_with(cluster, 2, *of_hosts, *of_gateway, f"--http={http}", f"--config={config}")
+    eventually(lambda: probe("/readyz") == 200, within_seconds=60)
+    assert probe("/readyz?strict=true") == 503
