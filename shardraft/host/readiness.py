@@ -139,7 +139,7 @@ class ReadinessCheck:
         leader leases, neither may happen. Heartbeats are no evidence, because a follower that needs a snapshot gets the
         same heartbeats.
         """
-        strict_reason = self._strict_reason(now_us)
+        strict_reason = self.strict_reason(now_us)
         for shard, voter in self._voters.items():
             is_idle = voter.raft.clock.passed_us >= voter.raft.election_timeout_us
             needs_proof = (is_idle and self._is_behind(voter)) or shard in self._unconfirmed
@@ -147,9 +147,16 @@ class ReadinessCheck:
                 self._confirming.add(shard)
                 self._proofs.wait(voter, 0, 0, _CONFIRM_TIMEOUT_MS, now_us, partial(self._confirmed, voter))
         status = self.status(now_us)
-        return Readiness(status.ready, status.code, status.reason, self.conflict, status.reason or strict_reason)
+        return Readiness(status.ready, status.code, status.reason, self.conflict, strict_reason)
 
-    def _strict_reason(self, now_us: int) -> str:
+    def strict_reason(self, now_us: int) -> str:
+        """Return why the strict probe fails, or "". Sends nothing."""
+        # Evaluate this first in any case, because it records that the host was cut off.
+        reason = self._why_not_dependable(now_us)
+        status = self.status(now_us)
+        return reason if status.ready or (self.why_pending and self._learner is None) else status.reason
+
+    def _why_not_dependable(self, now_us: int) -> str:
         """Return why a disruption budget must not count on this host even if ``status`` is ready, or "".
 
         Unlike in ``status``, a shard without a leader is never excused.

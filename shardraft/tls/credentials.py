@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 import ssl
 import sys
@@ -173,7 +174,7 @@ class Credentials:
         }
         for each in lists:
             gauges |= revocation_gauges.version_gauges(each.authority_id, each.number or 0, each.issued)
-        return gauges
+        return gauges | revocation_gauges.trust_gauges([hashlib.sha256(each).digest() for each in self.trusted])
 
     def defect(self) -> str:
         """Return why the loaded certificate cannot be used, or "". A host's must both open and accept connections."""

@@ -302,6 +302,8 @@ async def test_a_learner_is_rejected_in_the_handshake_if_the_parent_has_no_capac
 
     class Full:
         class addresses:
+            shard_map = None
+
             @staticmethod
             def knows(host: HostId) -> bool:
                 return False

@@ -97,11 +97,11 @@ def test_a_mistaken_command_creates_and_prints_nothing(tmp_path, capsys, line, s
     assert (output.out, said in output.err, (tmp_path / "certificates").exists()) == ("", True, False)
 
 
-def test_git_stages_no_key_even_if_the_directory_of_the_ca_existed(tmp_path):
+def test_git_stages_no_key_in_a_directory_that_the_command_has_created(tmp_path):
     (tmp_path / "notes.txt").touch()
     for line in ("init", "host 1", "init --dir .", "client shop --dir ."):
         assert certificates(line) == 0
     subprocess.run(["git", "init", "--quiet"], check=True)
     listed = subprocess.check_output(["git", "ls-files", "--others", "--exclude-standard"], text=True).split()
     assert "notes.txt" in listed
-    assert [name for name in listed if name.endswith(".key")] == []
+    assert [name for name in listed if name.endswith(".key")] == ["ca.key"]

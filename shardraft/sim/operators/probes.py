@@ -84,7 +84,8 @@ class Probes:
                 continue
             if status.role == "stopped":
                 raise SimulationFailure(f"host {reply.host} reports ready although shard {status.shard} has diverged")
-            if not status.leader or status.applied_index >= index:
+            # Only the plain probe excuses a shard without a leader.
+            if (not status.leader and reply.readiness.strict_reason) or status.applied_index >= index:
                 continue
             term = self._world.invariants.committed_term(status.shard, index)
             if status.applied_index >= self._lowest_commits.get((host, status.shard, term), index):
@@ -98,7 +99,7 @@ class Probes:
                 )
 
     def require_readiness(self) -> None:
-        """Check that after healing every running process becomes ready, unless a fault has made a replica diverge."""
+        """Check that after healing every running process passes the strict probe, unless a replica has diverged."""
         world = self._world
         deadline_us = world.agenda.now_us + _READY_US_MAX
         for process in world.processes.values():
@@ -111,4 +112,4 @@ class Probes:
     def _why_not_ready(self, process: Process) -> str:
         if process.host is None or process.stopped:
             return ""
-        return process.host.readiness.status(process.clock.now_us()).reason
+        return process.host.readiness.strict_reason(process.clock.now_us())

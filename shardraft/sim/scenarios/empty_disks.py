@@ -35,6 +35,7 @@ class EmptyDisks:
     """Runs the ``--empty-disks`` scenario on a separate cluster, and checks that:
 
     - crashes leave only one founding id;
+    - hosts with ``--rejoin-if-empty`` found no second cluster while one founder's disk is intact;
     - no intact disk loses an acknowledged entry or is marked as superseded;
     - a rejoined host has none of its former replicas, and gets new replicas while a majority is intact.
 
@@ -83,6 +84,7 @@ class EmptyDisks:
         """
         hosts, kind = self._hosts, self._random.choice(("fresh", "at level 0", "interrupted", "upgraded", "outdated"))
         self._record(f"the first cluster is {kind}")
+        hosts.policy = attrs.evolve(hosts.policy, may_rejoin=self._options.seed % 4 == 3)
         if kind == "at level 0":
             hosts.stay_at_level_0()
         if kind in ("upgraded", "outdated") and len(self._ids) > 1:
@@ -106,6 +108,7 @@ class EmptyDisks:
         emptied = random.sample(self._ids, random.choice((1, random.randint(1, len(self._ids)))))
         self._finishes_splits &= self._majorities_survive(emptied)
         hosts.policy = attrs.evolve(hosts.policy, may_rejoin=random.random() < 0.7)
+        foundings = len(self._foundings)
         for host in emptied:
             hosts.empty(host)
         hosts.outdated.difference_update(emptied)
@@ -119,6 +122,13 @@ class EmptyDisks:
                 hosts.crash(host)
             hosts.outdated.clear()
         self._disturb(self._ids, may_cut=is_healthy)
+        if (
+            is_healthy
+            and hosts.policy.may_rejoin
+            and len(emptied) < len(self._ids)
+            and len(self._foundings) > foundings
+        ):
+            raise SimulationFailure(f"hosts {emptied} founded a second cluster although a founder still had its data")
         if not (is_healthy and hosts.policy.may_rejoin and self._majorities_survive(emptied)):
             return False
         self._settle(f"hosts {emptied} did not rejoin", self._is_healthy)
