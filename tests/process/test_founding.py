@@ -2,9 +2,7 @@
 
 import base64
 import json
-import os
 import shutil
-import signal
 import ssl
 import subprocess
 import sys
@@ -16,7 +14,6 @@ import pytest
 from shardraft.cli.main import run
 from shardraft.errors import ShardraftError
 from shardraft.shards.parts import is_drawn_id
-from shardraft.types import Endpoint
 from shardraft_router.blocking import command, open_router
 from tests.eventually import eventually
 from tests.process.cluster import ProcessCluster, ServerProcess, free_endpoint
@@ -109,13 +106,12 @@ def test_errors_name_the_founder_that_has_not_started(cluster):
     with ExitStack() as stack:
         one, two = (stack.enter_context(open_router(each, timeout_seconds=30)) for each in cluster.voter_endpoints[:2])
         one.put("key", b"value")
-        first, second = (stack.enter_context(each.machine("counter", Counter)) for each in (one, two))
-        first.do(Counter.add)
+        counter = stack.enter_context(two.machine("counter", Counter))
         assert cluster.status(1).level.unstarted_founders == (3,)
         eventually(lambda: names_founder(watch))
         assert names_founder(lambda: one.put("key", b"value", ttl_seconds=60))
         assert names_founder(lambda: one.lock("job", ttl_seconds=60).acquire())
-        eventually(lambda: names_founder(lambda: second.do(Counter.add, timeout_seconds=1)))
+        eventually(lambda: names_founder(lambda: counter.do(Counter.add, timeout_seconds=1)))
         cluster.start(3)
         eventually(lambda: all(cluster.status(host).level.in_use for host in (1, 2)))
         one.lock("job", ttl_seconds=60).acquire().release()
@@ -141,7 +137,10 @@ def test_pods_with_one_command_line_and_one_secret_serve_before_and_after_a_rene
         options = [f"--listen={address}", f"--data-dir={tmp_path / 'learner'}", *of_learners]
         with subprocess.Popen([sys.executable, "-m", "shardraft", "learner", *options]) as learner:
             try:
-                return eventually(lambda: getattr(router.status_of(address), "parent", 0) and router.status_of(address), within_seconds=60).host
+                return eventually(
+                    lambda: getattr(router.status_of(address), "parent", 0) and router.status_of(address),
+                    within_seconds=60,
+                ).host
             finally:
                 learner.kill()
 
@@ -171,4 +170,4 @@ def test_pods_with_one_command_line_and_one_secret_serve_before_and_after_a_rene
     (config := tmp_path / "short.toml").write_text("[limits]\nready_grace_ms = 100\n")
     restart_with(cluster, 2, *of_hosts, *of_gateway, f"--http={http}", f"--config={config}")
     eventually(lambda: probe("/readyz") == 200, within_seconds=60)
-    assert probe("/readyz?strict=true") == 503
+    assert probe("/readyz?strict=true") == 503, cluster.status(2)
