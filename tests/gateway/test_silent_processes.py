@@ -9,7 +9,7 @@ import pytest
 from shardraft import testing
 from shardraft.gateway import Gateway, monitoring
 from shardraft.requests import MapRequest
-from shardraft_router.core.routing.host_calls import REDIAL_US
+from shardraft_router.core.routing.holds import IDLE_US_MAX, REDIAL
 from tests.eventually import eventually
 from tests.gateway.calling import served
 from tests.sim.cluster import Cluster
@@ -46,8 +46,10 @@ def test_a_router_that_redials_fails_further_calls_at_once_until_nobody_has_aske
     cluster.wait(ask(client, endpoint))
     cluster.run(seconds=30)
     assert ask(client, endpoint).error is not None
-    client.core._host_calls.expire(client.clock.now_us() + REDIAL_US)
-    assert not client.core._host_calls.links()
+    links = client.core._links
+    assert links.holds.of(REDIAL)
+    links.release_unused([], client.clock.now_us() + IDLE_US_MAX)
+    assert not links.holds.of(REDIAL)
 
 
 def ask(client, endpoint):

@@ -20,6 +20,7 @@ from shardraft.requests import (
 from shardraft.shards.shard_map import HostAddress
 from shardraft.types import Membership
 from shardraft_router.core import RouterLimits
+from shardraft_router.core.routing.holds import UNUSED_US_MAX
 from shardraft_router.core.routing.links import NEXT_SEED_US, SEED_LAG_US_MAX
 from shardraft_router.core.routing.maps import LAG_TIMER_US
 from tests.router.cluster import FakeCluster, World, at, learner_at, writes
@@ -334,9 +335,18 @@ def test_the_connection_to_a_learner_is_released_after_a_status_request() -> Non
     seen.settle()
     assert call.done
     assert learner_at(21) in seen.connected
-    seen.cut(at(2))
-    seen.settle()
+    seen.pass_time(2 * UNUSED_US_MAX / 1e6)
     assert learner_at(21) not in seen.wanted
+
+
+def test_a_connection_stays_open_until_its_last_pin_ends() -> None:
+    seen = world(FakeCluster(shards=1, learners={21: 2}))
+    seen.core.pin(learner_at(21))
+    seen.core.pin(learner_at(21))
+    for is_open in True, False:
+        seen.core.unpin(learner_at(21))
+        seen.pass_time(2 * UNUSED_US_MAX / 1e6)
+        assert (learner_at(21) in seen.connected) == is_open
 
 
 def test_an_unanswered_status_request_times_out() -> None:

@@ -9,6 +9,7 @@ import pytest
 from shardraft.errors import DeadlineExceeded, NotLeader, ProtocolError, Unavailable
 from shardraft.requests import Consistency, ReadReply, ReadRequest, StatusRequest
 from shardraft_router.core import RouterLimits
+from shardraft_router.core.routing.holds import UNUSED_US_MAX
 from shardraft_router.core.routing.ranking import PROBE_BACK_OFF_US_MAX, SINGLE_REPLICA_READS_MAX
 from tests.router.cluster import FakeCluster, World, at, learner_at
 
@@ -197,8 +198,7 @@ def test_a_stale_read_waits_to_reconnect_to_a_learner_that_was_just_released() -
     status_call = seen.core.call_host(learner_at(11), StatusRequest, seen.deadline())
     seen.settle()
     assert status_call.done
-    seen.cut(at(2))
-    seen.settle()
+    seen.pass_time(2 * UNUSED_US_MAX / 1e6)
     assert learner_at(11) not in seen.wanted
     seen.cut(learner_at(11))
     calls = [seen.read(b"key %d" % number, stale=True) for number in range(5)]

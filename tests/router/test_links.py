@@ -8,7 +8,16 @@ from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft_router.core.routing import covers
 from shardraft_router.core.routing.confirmation import ConfirmationAttempt
 from shardraft_router.core.routing.covers import SECOND_HOSTS_MAX, cover_first
-from shardraft_router.core.routing.holds import FAILED_UNUSED_US_MAX, IDLE_US_MAX, PROBE, SEARCH, UNUSED_US_MAX
+from shardraft_router.core.routing.holds import (
+    FAILED_UNUSED_US_MAX,
+    IDLE_US_MAX,
+    MAPS,
+    PROBE,
+    RECONNECT,
+    SEARCH,
+    SEED,
+    UNUSED_US_MAX,
+)
 from shardraft_router.core.routing.links import Links
 
 START_US = 10 * IDLE_US_MAX
@@ -47,10 +56,10 @@ def test_a_link_that_was_needed_again_is_kept_until_the_idle_limit(idle_us, is_k
     leader, again_us = links.of(2), START_US + UNUSED_US_MAX
     keep(links, leader, START_US)
     links.release_unused([], again_us)
-    assert not leader.is_kept
+    assert leader not in links.holds.leaders
     keep(links, leader, again_us)
     links.release_unused([], again_us + idle_us)
-    assert leader.is_kept == is_kept
+    assert (leader in links.holds.leaders) == is_kept
 
 
 @pytest.mark.parametrize(("unused_us", "is_dialed"), [(FAILED_UNUSED_US_MAX - 1, True), (FAILED_UNUSED_US_MAX, False)])
@@ -58,10 +67,10 @@ def test_a_failed_host_is_dialed_only_while_a_recent_call_has_needed_it(unused_u
     links = links_to(map_of(3))
     leader = links.of(2)
     keep(links, leader, START_US)
-    assert leader.endpoint in links.wanted([])
+    assert leader.endpoint in links.wanted()
     links.disconnected(leader, "refused")
     links.release_unused([], START_US + unused_us)
-    assert (leader.endpoint in links.wanted([])) == is_dialed
+    assert (leader.endpoint in links.wanted()) == is_dialed
 
 
 def test_a_link_is_wanted_exactly_while_it_has_a_hold_or_an_unanswered_request():
@@ -71,12 +80,33 @@ def test_a_link_is_wanted_exactly_while_it_has_a_hold_or_an_unanswered_request()
     links.dial(link, PROBE)
     links.dial(link, SEARCH)
     links.holds.drop(link, PROBE)
-    assert link.endpoint in links.wanted([])
+    assert link.endpoint in links.wanted()
     link.pending[1] = ConfirmationAttempt()
     links.holds.drop(link, SEARCH)
-    assert link.endpoint in links.wanted([])
+    assert link.endpoint in links.wanted()
     link.pending.clear()
-    assert link.endpoint not in links.wanted([])
+    assert link.endpoint not in links.wanted()
+
+
+def test_a_seed_is_held_for_the_start_then_for_maps_and_then_to_reconnect():
+    links = Links(["node1:7400"], Random(0))
+    (seed,) = links.seeds
+
+    def purposes():
+        links.wanted()
+        return [purpose for purpose in (SEED, MAPS, RECONNECT) if seed in links.holds.of(purpose)]
+
+    links.dial_seeds(0, 0)
+    assert seed in links.holds.of(SEED)
+    links.connected(seed.endpoint, 1, 0, 0)
+    links.adopt(map_of(3))
+    assert purposes() == [SEED]
+    links.use(seed, 0)
+    assert purposes() == []
+    links.release_unused([], UNUSED_US_MAX)
+    assert purposes() == [MAPS]
+    links.disconnected(seed, "reset")
+    assert purposes() == [RECONNECT]
 
 
 def test_the_holds_of_a_failover_follow_the_voters():
@@ -85,7 +115,7 @@ def test_the_holds_of_a_failover_follow_the_voters():
     links.keep_all_voters(START_US)
     for hosts in 3, 5:
         links.adopt(map_of(hosts))
-        assert set(links.wanted([])) == {address.endpoint for address in map_of(hosts).hosts}
+        assert set(links.wanted()) == {address.endpoint for address in map_of(hosts).hosts}
 
 
 @pytest.mark.replaces_code

@@ -341,11 +341,10 @@ class RouterCore:
 
         A snapshot download needs this, because the host discards the snapshot when the connection closes.
         """
-        self._host_calls.pinned.append(endpoint)
+        self._host_calls.pin(endpoint)
 
     def unpin(self, endpoint: str) -> None:
-        self._host_calls.pinned.remove(endpoint)
-        self._links.holds.reconsider()
+        self._host_calls.unpin(endpoint)
 
     @property
     def has_pins(self) -> bool:
@@ -577,7 +576,7 @@ class RouterCore:
             raise
         if len(self._exchange.unrouted) > unrouted_count:
             self._maps.prefer(link)
-        if self._links.is_draining and not link.pending:
+        if self._links.holds.awaiting_replies and not link.pending:
             self._links.holds.reconsider()
 
     def resumed(self, now_us: int) -> None:
@@ -675,7 +674,7 @@ class RouterCore:
         exchange = self._exchange
         wanted = None
         if self._links.holds.changed:
-            wanted = self._links.wanted(self._host_calls.links())
+            wanted = self._links.wanted()
         stale_reads = self._stale_pace.in_flight
         reads = stale_reads + self._read_pace.in_flight
         output = Output(exchange.requests, exchange.completed, exchange.drops, wanted, stale_reads, reads)

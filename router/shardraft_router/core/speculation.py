@@ -105,7 +105,7 @@ def _leader_link(target: LeaderTarget, now_us: int) -> Link | None:
     if target._resume_us > now_us or route.failures or route.redirects or route.resume_us:
         return None
     link = route._links.of(route.leader)
-    if link is None or not link.up or not link.is_kept or link.pending:
+    if link is None or not link.up or link not in route._links.holds.leaders or link.pending:
         return None
     link.kept_us = now_us
     link.expects_use |= target.has_session

@@ -1,7 +1,7 @@
 """The table that says why each connection is open (docs/protocol/routing.md, "Why a connection is open").
 
-A link is wanted exactly while it has a *hold* or an unanswered request. Each hold has one of the purposes below. They
-are not an enum, because hashing one runs Python code.
+A link is wanted exactly while it has a *hold*. Each hold has one of the purposes below. They are not an enum, because
+hashing one runs Python code.
 """
 
 from __future__ import annotations
@@ -27,11 +27,27 @@ SURVEY: Final = "survey"
 SEARCH: Final = "search"
 PREFERRED: Final = "preferred"
 HOST_CALL: Final = "host call"
+"""A recent call has named the endpoint. ``Link.called_us`` renews this hold."""
+REDIAL: Final = "redial"
+"""The endpoint has not answered a host call; see ``HostCalls.redials``. ``Link.called_us`` renews this hold."""
+PIN: Final = "pin"
+"""The host keeps state for this connection, such as a snapshot."""
 SEED: Final = "seed"
-"""The router needs a source of shard maps, or another address of a host that has failed."""
-_PURPOSES: Final = (FAILOVER, LEADER, REPLICA, STANDBY, PROBE, SURVEY, SEARCH, PREFERRED, HOST_CALL, SEED)
-_EXPIRING: Final = (FAILOVER, LEADER, REPLICA)
-"""The other holds last until their owner drops them."""
+"""The router has dialed the seed at its start, and does not know yet whether its first calls need it."""
+RECONNECT: Final = "reconnect"
+"""The router has no connection, and any voter or seed may know where the cluster is now."""
+ADDRESS: Final = "address"
+"""A host has failed, and this is a second address of that host or of another voter."""
+MAPS: Final = "maps"
+"""No connection that calls use can supply shard maps."""
+REPLY: Final = "reply"
+"""All other holds have ended, but a request is unanswered."""
+
+_FOR_CALLS: Final = (FAILOVER, LEADER, REPLICA, STANDBY, PROBE, SURVEY, SEARCH, PREFERRED, HOST_CALL, PIN, REDIAL)
+AUXILIARY: Final = (RECONNECT, ADDRESS, SEED, MAPS, REPLY)
+"""The holds that ``Links`` owns. They last only while the other holds do not suffice."""
+_EXPIRING: Final = (FAILOVER, LEADER, REPLICA, HOST_CALL, REDIAL)
+"""The holds that need renewal."""
 
 UNUSED_US_MAX: Final = 5_000_000
 """A hold expires once it has not been renewed for this long. The router checks that at the same interval."""
@@ -45,11 +61,13 @@ class Holds:
     """The holds of all links, and their expiry."""
 
     def __init__(self) -> None:
-        self._by_purpose: dict[str, dict[Link, None]] = {purpose: {} for purpose in _PURPOSES}
+        self._by_purpose: dict[str, dict[Link, None]] = {purpose: {} for purpose in [*_FOR_CALLS, *AUXILIARY]}
+        self.leaders = self._by_purpose[LEADER]
+        """The table's own row, not a copy. Each call reads it."""
+        self.awaiting_replies = self._by_purpose[REPLY]
+        """The same for each reply."""
         self.changed = True
         """Whether the wanted endpoints must be computed again."""
-        self.is_starting = True
-        """Whether the first periodic check is still to come."""
         self.failover_us = -NEVER_US
         """When a call last had to search for a leader."""
         self._is_failover_repeated = False
@@ -72,14 +90,12 @@ class Holds:
         if link not in held:
             assert purpose not in _EXPIRING or self._check_us < NEVER_US, "an expiring hold needs a scheduled check"
             held[link], self.changed = None, True
-            link.is_kept |= purpose == LEADER
 
     def drop(self, link: Link, purpose: str) -> None:
         held = self._by_purpose[purpose]
         if link in held:
             del held[link]
             self.changed = True
-            link.is_kept &= purpose != LEADER
 
     def replace(self, purpose: str, links: list[Link]) -> None:
         """Hold exactly ``links`` for ``purpose``."""
@@ -89,7 +105,7 @@ class Holds:
             self.add(link, purpose)
 
     def reconsider(self) -> None:
-        """Have ``Links.wanted`` called, which updates the ``SEED`` and ``HOST_CALL`` holds."""
+        """Have ``Links.wanted`` called, because the need for ``AUXILIARY`` holds may have changed."""
         self.changed = True
 
     def take(self) -> dict[str, None]:
@@ -121,8 +137,6 @@ class Holds:
             )
             self._check_us = now_us + UNUSED_US_MAX
             self._timer_us = max(due_us, self._check_us)
-            self.changed |= self.is_starting
-            self.is_starting = False
         for link in self._polled:
             if not link.pending:
                 self._timer_us = self._check_us
@@ -131,19 +145,27 @@ class Holds:
     def expire(self, link: Link, has_failed: bool, is_read_next: bool, now_us: int) -> int:
         """Drop the holds of ``link`` whose time has ended. Returns when that of the next one ends."""
         due_us = NEVER_US
+        if link.up and link.map_reply is not None:
+            self.drop(link, SEED)  # The first calls have taken their own holds by now.
         for purpose, renewed_us, is_expected in [
             (FAILOVER, self.failover_us, self._is_failover_repeated),
             (LEADER, link.kept_us, link.expects_use),
             (REPLICA, link.used_us, link.expects_use or is_read_next),
+            (HOST_CALL, link.called_us, False),
+            (REDIAL, link.called_us, not link.up or bool(link.pending)),
         ]:
             if link not in self._by_purpose[purpose]:
                 continue
             until_us = renewed_us + (
-                FAILED_UNUSED_US_MAX if has_failed else IDLE_US_MAX if is_expected else UNUSED_US_MAX
+                FAILED_UNUSED_US_MAX
+                if has_failed and purpose != REDIAL
+                else IDLE_US_MAX
+                if is_expected
+                else UNUSED_US_MAX
             )
             if now_us >= until_us:
                 self.drop(link, purpose)
-                if purpose != FAILOVER and not (link.is_kept or link in self._by_purpose[REPLICA]):
+                if purpose in (LEADER, REPLICA) and not (link in self.leaders or link in self._by_purpose[REPLICA]):
                     link.released_us, link.expects_use = now_us, False
             elif purpose != REPLICA or link not in self._polled:
                 due_us = min(due_us, until_us)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from shardraft.errors import DeadlineExceeded, ErrorCode, ProtocolError, ShardraftError, Unavailable
 from shardraft.requests import (
     ClientReply,
@@ -16,20 +14,18 @@ from shardraft.types import NEVER_US
 from shardraft_router.core.calls import Certainty, HostCall
 from shardraft_router.core.exchange import Exchange, deadline_exceeded, refusal
 from shardraft_router.core.routing.confirmation import confirm
-from shardraft_router.core.routing.holds import HOST_CALL
+from shardraft_router.core.routing.holds import HOST_CALL, PIN, REDIAL, Holds
 from shardraft_router.core.routing.links import Link, Links, LinkState
 from shardraft_router.core.routing.maps import MapSource
-
-REDIAL_US: Final = 300_000_000
-"""With ``HostCalls.redials``, how long after its last call an endpoint that has not answered is still dialed."""
 
 
 class HostAttempt:
     """The request of a ``HostCall``, while it is in flight."""
 
-    __slots__ = ("_call", "_exchange", "_kind", "_maps", "_probed_us", "sent_us", "timeout_from_us")
+    __slots__ = ("_call", "_exchange", "_holds", "_kind", "_maps", "_probed_us", "sent_us", "timeout_from_us")
 
-    def __init__(self, call: HostCall, kind: RequestKind, exchange: Exchange, maps: MapSource) -> None:
+    def __init__(self, call: HostCall, kind: RequestKind, exchange: Exchange, maps: MapSource, holds: Holds) -> None:
+        self._holds = holds
         self._maps = maps
         self._kind = kind
         self._call = call
@@ -58,6 +54,7 @@ class HostAttempt:
         return True
 
     def answered(self, link: Link, reply: ClientReply, now_us: int) -> None:
+        self._holds.drop(link, REDIAL)
         if isinstance(reply, ErrorReply):
             self._exchange.fail(self._call, refusal(reply.error, maybe_applied=False))
         elif type(reply) is self._kind.reply or type(reply) in self._kind.other_replies:
@@ -82,31 +79,31 @@ class HostCalls:
         self.waiting: list[HostCall] = []
         self._sent: list[HostCall] = []
         self.pinned: list[str] = []
-        """Endpoints that stay connected between calls."""
+        """Endpoints that stay connected between calls, once for each ``pin``."""
         self.redials = False
-        """Whether to keep dialing the endpoints that do not answer.
+        """Whether to keep dialing the endpoints that do not answer, for ``IDLE_US_MAX`` after their last call.
 
         Their links then stay DOWN, so further calls fail at once instead of each waiting for a new connection.
         """
-        self._redialed_until_us: dict[str, int] = {}
 
     def submit(self, call: HostCall) -> None:
-        self._links.dial(self._links.at(call.endpoint), HOST_CALL)
-        self._links.holds.reconsider()  # The earlier calls may have ended.
         self.waiting.append(call)
 
-    def links(self) -> list[Link]:
-        """Return the links that must stay connected for unfinished calls and pinned endpoints."""
-        endpoints = [call.endpoint for call in [*self.waiting, *self._sent] if not call.done]
-        return [self._links.at(endpoint) for endpoint in [*endpoints, *self.pinned, *self._unanswered()]]
+    def pin(self, endpoint: str) -> None:
+        self.pinned.append(endpoint)
+        self._links.dial(self._links.at(endpoint), PIN)
 
-    def _unanswered(self) -> list[str]:
-        """Return the endpoints to keep dialing, and forget those that have answered."""
-        for endpoint in list(self._redialed_until_us):
-            link = self._links.at(endpoint)
-            if link.up and not link.pending:
-                del self._redialed_until_us[endpoint]
-        return list(self._redialed_until_us)
+    def unpin(self, endpoint: str) -> None:
+        self.pinned.remove(endpoint)
+        if endpoint not in self.pinned:
+            self._links.holds.drop(self._links.at(endpoint), PIN)
+
+    def _hold(self, link: Link, now_us: int) -> None:
+        link.called_us = now_us
+        self._links.holds.schedule_check(now_us)
+        self._links.dial(link, HOST_CALL)
+        if self.redials:
+            self._links.holds.add(link, REDIAL)
 
     def flush(self, now_us: int) -> None:
         waiting, self.waiting = self.waiting, []
@@ -114,8 +111,7 @@ class HostCalls:
             link = self._links.at(call.endpoint)
             if call.done:
                 continue
-            if self.redials:
-                self._redialed_until_us[call.endpoint] = now_us + REDIAL_US
+            self._hold(link, now_us)
             if link.up and call.needs_confirmed_link and not link.is_confirmed(now_us):
                 confirm(link, self._exchange, now_us)
                 self.waiting.append(call)
@@ -125,10 +121,11 @@ class HostCalls:
                 call.sent = True
                 self._sent.append(call)
                 request = call.make_request(self._exchange.take_request_id())
-                attempt = HostAttempt(call, kind_of(request), self._exchange, self._maps)
+                attempt = HostAttempt(call, kind_of(request), self._exchange, self._maps, self._links.holds)
                 self._exchange.send(link, attempt, request, now_us)
             elif link.state is LinkState.DOWN and not link.broke_in_pause:
                 self._fail(call, Unavailable(f"{link.endpoint}: {link.reason}"))
+                self._links.holds.drop(link, HOST_CALL)  # The next call must dial again instead of failing at once.
             else:
                 self.waiting.append(call)
         self._sent = [call for call in self._sent if not call.done]
@@ -144,12 +141,6 @@ class HostCalls:
                 self._fail(call, DeadlineExceeded(f"{error}: {reason}", applied="no") if reason else error)
             elif not call.done and call.deadline_us < earliest:
                 earliest = call.deadline_us
-        for endpoint, until_us in list(self._redialed_until_us.items()):
-            if until_us <= now_us:
-                del self._redialed_until_us[endpoint]
-                self._links.holds.reconsider()
-            else:
-                earliest = min(earliest, until_us)
         return earliest
 
     def _fail(self, call: HostCall, error: ShardraftError) -> None:
@@ -161,4 +152,3 @@ class HostCalls:
     def sweep(self) -> None:
         self.waiting = [call for call in self.waiting if not call.done]
         self._sent = [call for call in self._sent if not call.done]
-        self._links.holds.reconsider()

@@ -13,7 +13,19 @@ from shardraft.errors import ShardraftError, Unavailable
 from shardraft.requests import ClientReply, MapReply
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, HostId, ShardId, is_endpoint, is_url
-from shardraft_router.core.routing.holds import FAILOVER, HOST_CALL, IDLE_US_MAX, LEADER, REPLICA, SEED, Holds
+from shardraft_router.core.routing.holds import (
+    ADDRESS,
+    AUXILIARY,
+    FAILOVER,
+    IDLE_US_MAX,
+    LEADER,
+    MAPS,
+    RECONNECT,
+    REPLICA,
+    REPLY,
+    SEED,
+    Holds,
+)
 from shardraft_router.core.routing.round_trips import QUEUEING_US_MAX, UNMEASURED_US, RecentMinimum
 from shardraft_router.core.routing.send_window import SendWindow
 
@@ -120,8 +132,8 @@ class Link:
         """When a call began to wait for this connection."""
         self.used_us = 0
         """When the link was last chosen for a call that needs no leader."""
-        self.is_kept = False
-        """Whether the link has a ``LEADER`` hold. Only ``Holds`` sets this copy, which saves each call a lookup."""
+        self.called_us = 0
+        """When a host call last used or awaited the link."""
         self.kept_us = 0
         """When a call last presumed that the host is a leader."""
         self.released_us = -NEVER_US
@@ -216,8 +228,6 @@ class Links:
         """Since when no host has been reachable."""
         self._redial_us = NEVER_US
         """While an isolated router pauses between its attempts, the end of that pause."""
-        self.is_draining = False
-        """Whether a link is wanted only until its requests are answered."""
         self._wanted: dict[str, None] = {}
         self._listed: dict[str, set[HostId]] = {}
         """For each endpoint, the hosts in the last shard map that was received from it."""
@@ -267,14 +277,17 @@ class Links:
         """
         lag_us = min(lag_us, SEED_LAG_US_MAX)
         if self._undialed and now_us - lag_us >= self._next_seed_us:
-            del self._undialed[: max(1, (len(self.seeds) - len(self._undialed)) // 2)]
+            self._hold_seeds(self._undialed[: max(1, (len(self.seeds) - len(self._undialed)) // 2)])
             self._next_seed_us = now_us - lag_us + NEXT_SEED_US
-            self.holds.reconsider()
         return self._next_seed_us + lag_us if self._undialed else NEVER_US
 
     def dial_all_seeds(self) -> None:
-        self._undialed = []
-        self.holds.reconsider()
+        self._hold_seeds(self._undialed)
+
+    def _hold_seeds(self, seeds: list[Link]) -> None:
+        self._undialed = [seed for seed in self._undialed if seed not in seeds]
+        for seed in seeds:
+            self.holds.add(seed, SEED)
 
     def slow_seeds(self) -> list[Link]:
         """Return the seeds that were dialed, but have not sent a shard map."""
@@ -298,7 +311,7 @@ class Links:
     def _follow_voters(self) -> None:
         """Move the holds of voters after a change of ``voters`` or ``by_host``."""
         holds, voters = self.holds, [self.by_host[host] for host in self.voters]
-        holds.replace(LEADER, [link for link in voters if link.is_kept])
+        holds.replace(LEADER, [link for link in voters if link in holds.leaders])
         if held := holds.of(FAILOVER):
             holds.replace(FAILOVER, [link for link in voters if link in held or not link.reason])
         holds.reconsider()
@@ -307,7 +320,7 @@ class Links:
         """Connect to all voters if a leader has been silent for ``SLOW_LEADER_US``. Returns when to check again."""
         due_us = NEVER_US
         for link in [] if self.holds.of(FAILOVER) else self.voter_links():
-            if link.is_kept and link.pending:
+            if link in self.holds.leaders and link.pending:
                 for attempt in link.pending.values():
                     if attempt.timeout_from_us == attempt.sent_us:  # A long poll is slow on purpose.
                         due_us = min(due_us, attempt.sent_us + SLOW_LEADER_US)
@@ -387,7 +400,7 @@ class Links:
             return
         link.state, link.reason = LinkState.DOWN, reason
         if not self.voters:
-            del self._undialed[:1]
+            self._hold_seeds(self._undialed[:1])
         self._failed[link] = None
         if self.by_host.get(link.host) is link:
             addressed = [other for other in self.by_endpoint.values() if not is_url(other.endpoint)]
@@ -477,7 +490,7 @@ class Links:
             if best is None or not (best.up or (best in self.seeds and best.map_reply is not None and not best.reason)):
                 self.by_host[address.host] = link
         # A seed that the map does not name may be the only address at which this client can reach a host.
-        self._undialed = [seed for seed in self._undialed if seed.host or not self.knows_all_learners]
+        self._hold_seeds([seed for seed in self._undialed if not seed.host and self.knows_all_learners])
         is_awaited = not self.voters and self.holds.failover_us > -NEVER_US
         self.voters = tuple(sorted(address.host for address in shard_map.hosts))
         if is_awaited:
@@ -485,54 +498,62 @@ class Links:
         self.has_all_voters = False
         self._follow_voters()
 
-    def wanted(self, host_calls: list[Link]) -> tuple[str, ...]:
-        """Return the endpoints to stay connected to. ``host_calls`` are the links that host calls still need."""
-        voters = [self.by_host[host] for host in self.voters]
-        self.holds.replace(HOST_CALL, host_calls)
-        self.holds.replace(SEED, self._needed_seeds(voters))
+    def wanted(self) -> tuple[str, ...]:
+        """Return the endpoints to stay connected to, which are those with a hold."""
+        former = [self.at(endpoint) for endpoint in self._wanted]
+        self._review_auxiliary_holds([link for link in former if link.up])
         wanted = self.holds.take()
-        self.is_draining = False
-        for link in [self.at(endpoint) for endpoint in self._wanted if endpoint not in wanted]:
-            if link.up and link.pending:
-                wanted[link.endpoint], self.is_draining = None, True
-            elif not link.up:
+        for link in former:
+            if link.endpoint not in wanted and not link.up:
                 link.state = LinkState.DOWN if link.reason else LinkState.IDLE
         for link in self.holds.links():
             if link.endpoint not in self._wanted and not link.up:
                 link.state = LinkState.CONNECTING
         self._wanted = wanted
-        self.has_all_voters = all(link.endpoint in wanted for link in voters)
+        self.has_all_voters = all(self.by_host[host].endpoint in wanted for host in self.voters)
         return tuple(wanted)
 
-    def _needed_seeds(self, voters: list[Link]) -> list[Link]:
-        """Return the links that need a ``SEED`` hold, given all other holds."""
-        holds, links = self.holds, self.holds.links(SEED)
-        held_count = len(links)
-        connected = [link for link in map(self.at, self._wanted) if link.up]
+    def _review_auxiliary_holds(self, connected: list[Link]) -> None:
+        """This runs once after all changes of a flush, so that a hold that only moves causes no dials."""
+        holds = self.holds
+        if self.voters:
+            needed = holds.links(*AUXILIARY)
+            holds.replace(RECONNECT, [] if connected else self._links_to_reconnect(needed))
+            needed.extend(holds.of(RECONNECT))
+            holds.replace(ADDRESS, self._second_addresses(needed))
+            self._review_map_sources(needed, connected)
+        held = set(holds.links(REPLY))
+        holds.replace(REPLY, [link for link in connected if link.pending and link not in held])
+
+    def _links_to_reconnect(self, needed: list[Link]) -> list[Link]:
         # The ranking tries one replica after another, and each of them can tell where the cluster is now.
-        is_trying = any(not link.reason for link in holds.links(SEED, LEADER, FAILOVER))
-        if self.voters and not connected and not is_trying and (links or self._redial_us == NEVER_US):
-            links += [*voters, *self.seeds]  # Any of them may know where the cluster is now.
-        if any(link.reason and not link.tier for link in links):
+        is_trying = any(not link.reason for link in self.holds.links(LEADER, FAILOVER, *AUXILIARY))
+        is_pausing = not needed and self._redial_us < NEVER_US
+        return [] if is_trying or is_pausing else [*[self.by_host[host] for host in self.voters], *self.seeds]
+
+    def _second_addresses(self, needed: list[Link]) -> list[Link]:
+        failed = [link for link in needed if link.reason]
+        links = [seed for seed in self.seeds if self.by_host.get(seed.host) in failed]
+        if any(not link.tier for link in failed):
             # Some voter host is unreachable. Also connect to the advertised addresses of the hosts that are reached
             # through a seed address. If those fail too, ``address_problem`` reports that the advertised addresses are
             # unreachable from this client, instead of that hosts are down.
-            links += [self._advertised[host] for host in self.voters if self.by_host[host] in links]
-        needs_voter = bool(holds.of(LEADER) or holds.of(FAILOVER))
-        is_served = any(link.up and not (needs_voter and link.tier) and not is_url(link.endpoint) for link in links)
-        is_served |= not links and not holds.is_starting  # An idle router needs only one connection, for shard maps.
-        links += [seed for seed in self.seeds if self._seed_is_wanted(seed, links, is_served, needs_voter)]
-        if not any(link.up for link in links):
-            links += connected[:1]  # The router needs some source of shard maps.
-        return links[held_count:]
+            links += [self._advertised[host] for host in self.voters if self.by_host[host] in needed]
+        return [link for link in links if link not in needed]
 
-    def _seed_is_wanted(self, seed: Link, needed: list[Link], is_served: bool, needs_voter: bool) -> bool:
-        if not self.voters or not (seed.host or seed.reason):
-            return seed not in self._undialed
-        if not is_served and (seed.up or self.holds.of(FAILOVER)):
-            return True
-        best = self.by_host.get(seed.host)
-        if best is seed:
-            # The seed probably leads some shard, which the router's first calls will show.
-            return seed.up and needs_voter and not seed.tier and self.holds.is_starting
-        return best is not None and bool(best.reason) and best in needed
+    def _review_map_sources(self, needed: list[Link], connected: list[Link]) -> None:
+        """Drop the ``SEED`` holds that have served their purpose, but keep some source of shard maps."""
+        holds = self.holds
+        needs_voter = bool(holds.leaders or holds.of(FAILOVER))
+        is_served = any(link.up and not (needs_voter and link.tier) and not is_url(link.endpoint) for link in needed)
+        for seed in list(holds.of(SEED)):
+            # A voter probably leads some shard, which the router's first calls will show.
+            may_lead = needs_voter and not seed.tier and self.by_host.get(seed.host) is seed
+            if (seed.host or seed.reason) and not (seed.up and (may_lead or not is_served)):
+                holds.drop(seed, SEED)
+        sources: list[Link] = []
+        if needed and not is_served:
+            sources = [seed for seed in self.seeds if seed.up or (holds.of(FAILOVER) and (seed.host or seed.reason))]
+        if not any(link.up for link in [*sources, *holds.links(MAPS, REPLY)]):
+            sources += connected[:1]
+        holds.replace(MAPS, sources)

@@ -94,7 +94,7 @@ class ShardRoute:
         link = self._links.of(self.leader)
         if link is not None:
             link.kept_us = now_us
-            if not link.is_kept:
+            if link not in self._links.holds.leaders:
                 self._links.keep(link, now_us)
         if link is None or (not link.up and self._is_unreachable(link, now_us)):
             self._links.keep_all_voters(now_us)
