@@ -50,7 +50,7 @@ from shardraft.learner.ready import (
 )
 from shardraft.learner.shard_feed import Cursor, CursorState, HashAt, Link, ShardFeed
 from shardraft.levels import HEALING_LEVEL
-from shardraft.shards.parts import learner_id
+from shardraft.shards.parts import is_drawn_id, learner_id
 from shardraft.types import HostId, Index, ShardId
 
 _IDLE_HEARTBEAT: Final = FeedHeartbeat(())
@@ -449,7 +449,7 @@ class Feed:
         descendants = tuple(found[host] for host in sorted(found))
         if descendants != self.descendants:
             known = [*self.former_descendants, *[descendant.host for descendant in self.descendants]]
-            former = [host for host in known if host not in found]
+            former = [host for host in known if host not in found and not is_drawn_id(host)]
             self.former_descendants = tuple(former[max(0, len(former) - self._limits.descendants_max) :])
             self.descendants = descendants
 

@@ -16,6 +16,8 @@ from shardraft.types import NEVER_US, NO_HOST, HostId, ShardId, Upstream
 
 SIBLINGS_MAX: Final = 3
 """The most siblings that a learner keeps as candidates for a source."""
+ADDRESSES_MAX: Final = 1024
+"""The most unused endpoints whose state a learner remembers. Autoscaling brings new ones for as long as it runs."""
 
 
 @attrs.define(slots=True, eq=False)
@@ -167,7 +169,10 @@ class Parents:
 
     def record_parts(self, hello: ParentHello) -> None:
         for host in (hello.parent, *part_ids(hello.parent, hello.parts)):
-            self._parts[host] = hello.parts
+            if hello.parts:
+                self._parts[host] = hello.parts
+            else:
+                self._parts.pop(host, None)
 
     def holders(self, endpoints: Sequence[str], founding: ShardId) -> list[str]:
         """Return ``endpoints``, with each known part replaced by the part of its learner that holds ``founding``."""
@@ -239,8 +244,17 @@ class Parents:
     def _address(self, endpoint: str) -> _Address:
         address = self._addresses.get(endpoint)
         if address is None:
+            if len(self._addresses) >= ADDRESSES_MAX:
+                self._forget_oldest_address()
             address = self._addresses[endpoint] = _Address()
         return address
+
+    def _forget_oldest_address(self) -> None:
+        used = {*self.configured, *[link.endpoint for link in self.links.values()]}
+        for endpoint, address in self._addresses.items():
+            if not address.is_dialing and endpoint not in used:
+                del self._addresses[endpoint]
+                return
 
     def link_at(self, endpoint: str) -> Uplink | None:
         host = self._address(endpoint).host

@@ -4,7 +4,7 @@ import attrs
 import pytest
 
 from shardraft.config import HostConfig, Limits
-from shardraft.learner.parents import SIBLINGS_MAX
+from shardraft.learner.parents import ADDRESSES_MAX, SIBLINGS_MAX
 from shardraft.learner.siblings import DEPARTED_US_MAX
 from shardraft.sim.faults.parents import read_at, sources_of
 from shardraft.sim.network import both_ways
@@ -186,3 +186,12 @@ def test_a_learner_keeps_only_the_most_recent_siblings_as_candidates():
     for endpoint in endpoints:
         candidates.add_siblings((endpoint,))
     assert list(candidates.siblings) == endpoints[:0:-1]
+
+
+def test_a_learner_forgets_the_oldest_unused_addresses():
+    candidates = tree(1).host(101).tree.learner._parents
+    for port in range(ADDRESSES_MAX):
+        candidates.failed(f"departed:{port}", 0)
+    assert len(candidates._addresses) == ADDRESSES_MAX
+    assert "departed:0" not in candidates._addresses
+    assert candidates.configured[0] in candidates._addresses

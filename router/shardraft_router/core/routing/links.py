@@ -260,7 +260,8 @@ class Links:
         address.
         """
         link = self.by_host.get(host)
-        return link if link is not None and link.host == host else None
+        # A learner's shared certificate is valid for any id, even a voter's.
+        return None if link is None or link.host != host or (link.tier and host in self.voters) else link
 
     def voter_links(self) -> list[Link]:
         """Return the links to voter hosts, in order of host id."""
@@ -387,7 +388,7 @@ class Links:
         best = self.of(host)
         # Keep a working link to this host: a seed endpoint and the advertised endpoint may both reach it. Never route
         # by a URL, which serves only for discovery, because the next connection to it may reach another host.
-        if (best is None or not best.up) and not is_url(endpoint):
+        if (best is None or not best.up) and not is_url(endpoint) and not (tier and host in self.voters):
             self.by_host[host] = link
         self._follow_voters()
         return link
@@ -404,7 +405,8 @@ class Links:
         self._failed[link] = None
         if self.by_host.get(link.host) is link:
             addressed = [other for other in self.by_endpoint.values() if not is_url(other.endpoint)]
-            twins = (other for other in addressed if other.host == link.host and other.up)
+            alike = [other for other in addressed if bool(other.tier) == bool(link.tier)]
+            twins = (other for other in alike if other.host == link.host and other.up)
             self.by_host[link.host] = next(twins, self._advertised.get(link.host, link))
             self._follow_voters()
 
@@ -487,7 +489,11 @@ class Links:
             if not link.up:
                 link.host, link.tier = address.host, 0
             best = self.of(address.host)
-            if best is None or not (best.up or (best in self.seeds and best.map_reply is not None and not best.reason)):
+            if (
+                best is None
+                or best.tier
+                or not (best.up or (best in self.seeds and best.map_reply is not None and not best.reason))
+            ):
                 self.by_host[address.host] = link
         # A seed that the map does not name may be the only address at which this client can reach a host.
         self._hold_seeds([seed for seed in self._undialed if not seed.host and self.knows_all_learners])
