@@ -341,6 +341,7 @@ def test_the_connection_to_a_learner_is_released_after_a_status_request() -> Non
 
 def test_a_connection_stays_open_until_its_last_pin_ends() -> None:
     seen = world(FakeCluster(shards=1, learners={21: 2}))
+    seen.core.pin(at(1))  # A router never closes its last connection.
     seen.core.pin(learner_at(21))
     seen.core.pin(learner_at(21))
     for is_open in True, False:

@@ -97,7 +97,7 @@ def test_a_seed_is_held_for_the_start_then_for_maps_and_then_to_reconnect():
         return [purpose for purpose in (SEED, MAPS, RECONNECT) if seed in links.holds.of(purpose)]
 
     links.dial_seeds(0, 0)
-    assert seed in links.holds.of(SEED)
+    assert purposes() == [SEED]
     links.connected(seed.endpoint, 1, 0, 0)
     links.adopt(map_of(3))
     assert purposes() == [SEED]
