@@ -417,6 +417,11 @@ class Learner:
         return self.hello.tier if self.hello is not None else None
 
     @property
+    def follows_sibling(self) -> bool:
+        """Whether this learner replicates from a substitute parent."""
+        return self._sources.follows_sibling and any(link.is_sibling for link in self._links.values())
+
+    @property
     def is_following(self) -> bool:
         """Whether every held shard is present, and is receiving entries or waiting for its parent to catch up."""
         shard_map = self.shard_map
