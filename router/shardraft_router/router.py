@@ -340,14 +340,13 @@ class Router:
         either way. With ``keys_only``, values are not transferred, and each is ``b""``. ``ordered=False`` allows any
         order, which is faster for a scan of all keys.
         """
+        # The blocking client calls this without the driver's mutex, so only ``plan`` may use the core's state.
         prefix, start, end = encode_range(prefix, start, end)
         limit = check_scan(prefix, start, end, limit)
         consistency = consistency_of(policy, self._core)
         self._driver.begin(timeout_seconds)
         core, wanted = self._core, wanted_range(prefix, start, end)
-        options = ScanOptions(
-            consistency, limit, ordered=bool(ordered), reverse=bool(reverse), keys_only=bool(keys_only)
-        )
+        options = ScanOptions(consistency, limit, bool(ordered), bool(reverse), bool(keys_only), allows_one_voter=True)
 
         def plan(shard_map: ShardMap) -> ScanCursor:
             return plan_scan(core, shard_map, wanted, options)

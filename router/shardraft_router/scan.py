@@ -101,12 +101,13 @@ class Scan:
         timeout_seconds = self._timeout_seconds
         deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds)
         if self._cursor is None:
-            self._cursor = self._plan(await _shard_map(driver, deadline_us))
+            self._cursor = self._plan(driver.core.shard_map or await _shard_map(driver, deadline_us))
             if self._continues:
                 self._cursor.mark_continuing()
         while (call := self._cursor.step(deadline_us)) is not None:
             await driver.wait(call)
-        driver.dispatcher.flush_soon()  # Send the prefetch requests that the cursor has queued.
+        if not self._cursor.finished:
+            driver.dispatcher.flush_soon()  # Send the prefetch requests that the cursor has queued.
         rows = self._cursor.take_rows()
         self._closed = self._cursor.finished or not rows
         return rows

@@ -26,10 +26,10 @@ def heartbeat_us_for(groups: int, config: RaftConfig) -> int:
     """Return the heartbeat interval for each of a host's ``groups``: at most a third of the election timeout.
 
     A thousand groups that are not quiescent would keep a core busy with heartbeats, and a host that answers them late
-    keeps its groups from becoming quiescent. A lease depends on the configured interval, so it disables this.
+    keeps its groups from becoming quiescent.
     """
     configured_us = 1000 * config.heartbeat_ms
-    if config.lease_ms or groups <= HEARTBEAT_GROUPS_MAX:
+    if groups <= HEARTBEAT_GROUPS_MAX:
         return configured_us
     return min(configured_us * groups // HEARTBEAT_GROUPS_MAX, 1000 * config.election_timeout_ms // 3)
 

@@ -282,13 +282,12 @@ class Quiescence:
     def _is_possible(self) -> bool:
         """Returns whether the leader has no work that needs the group's own rounds.
 
-        Leases, reads, membership changes, commit notifications and late writes prevent quiescence. So does a possible
+        Pending reads, membership changes, commit notifications and late writes prevent quiescence. So does a possible
         leadership transfer, to a live preferred replica or away from a host that is low on disk space.
         """
         leader, raft = self._leader, self._leader.raft
         if (
             raft.contact_of is None
-            or raft.lease_us
             or leader.change_in_progress
             or leader.reads.count
             or leader.push.is_pending
@@ -481,7 +480,11 @@ class Leader(RoleState):
         raft = self.raft
         if self.reads.count >= raft.config.read_indexes_max:
             raise Overloaded(f"{self.reads.count} reads wait for a round", shard=raft.shard)
-        self.quiescence.end()
+        # Reads renew the lease, so an unused one lapses. A group may stay quiescent during the lease's first half.
+        if not self.lease.holds(raft.now_us + raft.lease_us // 2):
+            self.quiescence.end()
+            if self.lease.holds(raft.now_us) and not self.lease.is_renewing:
+                self.heartbeat_timer.round_wanted = True
         if self.committed_own_term:
             self._add_read(context)
         else:

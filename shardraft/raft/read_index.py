@@ -109,6 +109,11 @@ class LeaderLease:
         """Returns whether the lease is valid at ``now_us``, so that no other replica can be the leader."""
         return now_us < self._expires_us
 
+    @property
+    def is_renewing(self) -> bool:
+        """Whether a round that would extend the lease awaits a quorum."""
+        return bool(self._rounds)
+
     def round_sent(self, number: int, now_us: int) -> None:
         """Record the send time of round ``number``. ``now_us`` must not be later than the actual send time."""
         if not self._ended:

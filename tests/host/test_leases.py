@@ -21,6 +21,8 @@ def test_a_linearizable_read_skips_the_heartbeat_round_only_under_a_lease(lease_
     found = cluster.shard_map.shard_by_id(SHARD)
     assert found is not None
     key = (found.key_range.start or b"\0\0") + b"k"
+    cluster.send_request(leader, ReadRequest(2, SHARD, 1, 5_000, Consistency.LINEARIZABLE, (key,)))
+    cluster.settle()  # The lease had lapsed, and this read has renewed it.
     cluster.send_request(leader, ReadRequest(1, SHARD, 1, 5_000, Consistency.LINEARIZABLE, (key,)))
     cluster.turn(leader)  # No follower takes a turn, so none of the leader's messages is acknowledged.
     assert isinstance(cluster.reply_to(leader, 1), ReadReply) == bool(lease_ms)

@@ -168,7 +168,7 @@ def test_a_watch_of_many_shards_does_not_report_a_shard_as_current_after_its_spl
 
 def test_the_heartbeat_interval_grows_with_the_groups_up_to_a_third_of_the_election_timeout() -> None:
     assert [heartbeat_us_for(groups, RaftConfig()) for groups in (128, 256, 1024)] == [50_000, 100_000, 166_666]
-    assert heartbeat_us_for(1024, RaftConfig(lease_ms=100)) == 50_000
+    assert heartbeat_us_for(1024, RaftConfig(lease_ms=100)) == 166_666
     assert {voter.raft.heartbeat_us for voter in OneHost(192).replicas} == {75_000}
 
 

@@ -272,6 +272,8 @@ def test_the_leader_uses_a_request_for_no_other_read_or_request(chain: Chain) ->
 
 def test_requests_keep_neither_a_lease_nor_a_leadership_alive() -> None:
     chain = Chain(config=HostConfig(raft=RaftConfig(lease_ms=400)))
+    chain.read(chain.leader, 0)  # Only reads renew a lease.
+    chain.cluster.run(0.05)
     raft = chain.leader.host.voters[chain.shard].raft
     term, leases = raft.term, []
     while ask_leader(chain, term):

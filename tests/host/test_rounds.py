@@ -148,11 +148,20 @@ def test_a_linearizable_read_needs_a_heartbeat_round_of_its_own_group(cluster: C
     assert isinstance(cluster.reply_to(leader, 1), ReadReply)
 
 
-def test_with_leases_on_no_group_becomes_quiescent() -> None:
+def test_an_unused_lease_lapses_and_reads_renew_it_in_time() -> None:
     cluster = CountingCluster(config=HostConfig(raft=RaftConfig(lease_ms=300)))
     cluster.run(3)
-    assert cluster.sent[Round] == 0
-    assert cluster.sent[Heartbeat] > 0
+    leader, answered_at_once = cluster.leader_of(SHARD), []
+    for request_id in range(1, 13):
+        read(leader, cluster, request_id, b"k", Consistency.LINEARIZABLE)
+        cluster.turn(leader)
+        answered_at_once.append(cluster.reply_to(leader, request_id) is not None)
+        cluster.run(0.13)
+    assert answered_at_once == [False] + [True] * 11
+    cluster.run(0.5)
+    cluster.forget()
+    cluster.run(2)
+    assert cluster.sent[Heartbeat] == 0
 
 
 @pytest.mark.heavy

@@ -119,6 +119,8 @@ KNOWN = {
         "lease-from-the-answer",
         "lease-forgotten-at-start",
         "lease-kept-while-handing-over",
+        "lapsed-lease-answers",
+        "short-list-accepts-an-earlier-proof",
         "lease-not-shortened-by-rho",
         "read-joins-an-earlier-round",
     ),

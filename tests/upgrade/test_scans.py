@@ -8,6 +8,7 @@ import pytest
 
 from shardraft_router import Stale
 from shardraft_router.blocking import Router, open_router
+from shardraft_router.core.first_pages import PAGES_AFTER_LONG
 from tests.process.cluster import ProcessCluster
 from tests.upgrade.conftest import in_tiers
 from tests.upgrade.released import LEVELS
@@ -24,6 +25,10 @@ def check_scans(router: Router) -> None:
         (b"list/0099", b"")
     ]
     assert router.count(prefix="list/", start="list/0020") == 380
+    for number in range(2 * PAGES_AFTER_LONG):  # One voter answers the later ones, if the feature level allows that.
+        written = {b"short/%d" % each: b"%d" % number for each in range(6)}
+        router.put_many(written)
+        assert dict(router.scan(prefix="short/")) == written
 
 
 # Only releases. The router has one fallback, so development versions would only repeat it.

@@ -406,9 +406,12 @@ class BlockingDriver(Driver):
             self.core.tick(now)
             self._pump(now)
 
-    def _read_arrived(self) -> None:
+    def _read_arrived(self) -> bool:
+        """Read from the sockets without waiting, and return whether any was ready."""
         poller, polled = self._poller(new_immediate_poll())
-        self._read(polled, poller.poll(0))
+        events = poller.poll(0)
+        self._read(polled, events)
+        return bool(events)
 
     def _catch_up(self) -> None:
         now = self._driven_us = now_us()
@@ -416,8 +419,8 @@ class BlockingDriver(Driver):
         self._poll_certificates(now)
         for connection in self._connections.values():
             connection.resume(now)
-        self._read_arrived()
-        self._read_arrived()  # Read twice, because the end of the stream may follow a last reply.
+        if self._read_arrived():
+            self._read_arrived()  # Read twice, because the end of the stream may follow a last reply.
 
     # --- the ``Driver`` interface
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from itertools import compress
 from types import FrameType
 from typing import Any, Final
 
@@ -46,7 +47,8 @@ class HeldSignals:
         if threading.get_ident() != threading.main_thread().ident:
             return
         self._holder = threading.get_ident()
-        for number in STANDARD_SIGNALS:
+        # Few signals have a Python handler. Finding them without a Python loop is faster.
+        for number in compress(STANDARD_SIGNALS, map(callable, map(get_handler, STANDARD_SIGNALS))):
             handler = get_handler(number)
             if callable(handler) and handler is not self._stand_in:
                 self._handlers[number] = handler

@@ -93,6 +93,13 @@ class BlockingScan(Stream[tuple[bytes, bytes]]):
             raise StopIteration
         return super().__next__()
 
+    def close(self) -> None:
+        """End the iteration and drop prefetched items. It may be called more than once."""
+        if self._scan._closed:  # No page is in flight, so the driver has nothing to cancel.
+            self._scan._rows = iter(())
+        else:
+            super().close()
+
     @property
     def age_seconds(self) -> float | None:
         """An upper bound on the age of everything read so far; None before the first page, or if unknown."""
@@ -104,10 +111,10 @@ class BlockingScan(Stream[tuple[bytes, bytes]]):
         items = scan.items()
         stream = Stream[original.ScanItem](self._opened, lambda: (driver, items))
 
-        def next_item() -> original.ScanItem:
+        def next_item() -> original.ScanItem | None:
             for row in scan._rows:  # Rows that are already fetched do not need the driver.
                 return item_of(row)
-            return next(stream)
+            return None if scan._closed else next(stream)
 
         return BlockingItems(iter(next_item, None))
 
@@ -352,7 +359,7 @@ class BlockingRouter(Twin[original.Router]):
     keep = blocking(original.Router.keep)
     put_many = blocking(original.Router.put_many)
     batch = blocking(original.Router.batch)
-    scan = wrapping_result(BlockingScan, original.Router.scan)
+    scan = wrapping_result(BlockingScan, original.Router.scan, needs_mutex=False)
     scan_page = blocking(original.Router.scan_page)
     count = blocking(original.Router.count)
     children = blocking(original.Router.children)

@@ -25,7 +25,7 @@ Result = TypeVar("Result")
 Arguments = ParamSpec("Arguments")
 
 _PLAIN: Final = (bytes, str, int, float, dict, list, tuple)
-_PLAIN_TYPES: Final = frozenset(_PLAIN)
+_PLAIN_TYPES: Final = frozenset((*_PLAIN, bool, type(None)))
 
 
 class Twin(Generic[Inner]):
@@ -103,14 +103,21 @@ def buffering(method: Callable[Concatenate[Any, Arguments], None]) -> Callable[C
 def wrapping_result(
     kind: Callable[[DriverOwner, Callable[[], tuple[BlockingDriver, Inner]]], Result],
     method: Callable[Concatenate[Any, Arguments], Inner],
+    *,
+    needs_mutex: bool = True,
 ) -> Callable[Concatenate[Any, Arguments], Result]:
-    """Wrap a plain method that returns an async object, so that it returns the blocking wrapper ``kind``."""
+    """Wrap a plain method that returns an async object, so that it returns the blocking wrapper ``kind``.
+
+    A method that uses no shared state does not need the mutex, and saves the cost of deferring signals.
+    """
 
     @wraps(method)
     def twin(self: Twin[Any], /, *arguments: Any, **named: Any) -> Result:
         refuse_await(method.__name__)
         driver, inner = self._find()
-        made = driver.call(method, inner, *arguments, **{name: evaluated(named[name]) for name in named})
+        if not _PLAIN_TYPES.issuperset(map(type, named.values())):
+            named = {name: evaluated(named[name]) for name in named}
+        made = driver.call(method, inner, *arguments, **named) if needs_mutex else method(inner, *arguments, **named)
         return kind(self._opened, lambda: (driver, made))
 
     return twin

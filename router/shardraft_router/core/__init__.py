@@ -73,6 +73,7 @@ Start with ``core``, then read ``calls``, ``lanes`` and ``writes``.
 - ``scans``: ordered and unordered scans, and counts.
 - ``scan_plans``: choosing the cursor for a scan or a count.
 - ``scan_fallbacks``: scans and counts for hosts of earlier versions.
+- ``first_pages``: reading the first page of a linearizable scan from one voter.
 - ``ordered_pages``: one page of an ordered scan, with a request per host.
 - ``counters``: ``add``.
 - ``prefix_deletion``: ``delete_prefix`` and ``delete_many``.

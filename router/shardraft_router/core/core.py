@@ -31,12 +31,14 @@ from shardraft_router.core.calls import (
 )
 from shardraft_router.core.counters import AddCall, Additions
 from shardraft_router.core.exchange import Exchange, Output, expire_batch, expire_calls
+from shardraft_router.core.first_pages import FirstPages
 from shardraft_router.core.freshness import Demand, Freshness
 from shardraft_router.core.hedging import hedge_overdue_reads
 from shardraft_router.core.lanes import Lanes, to_routing_keys
 from shardraft_router.core.limits import RouterLimits, check_key, check_keys, check_puts, check_value
 from shardraft_router.core.locks.claims import Locks
 from shardraft_router.core.locks.queries import LockQuery
+from shardraft_router.core.ordered_pages import OrderedPart
 from shardraft_router.core.pacing import Pacing
 from shardraft_router.core.reads import ReadWave
 from shardraft_router.core.routing.confirmation import confirm_idle_links
@@ -106,6 +108,7 @@ class RouterCore:
         self._maps = MapSource(self._links, self._exchange, self._map_received)
         self._replicas = Replicas(self._links, self._maps, self._exchange)
         self._host_calls = HostCalls(self._links, self._exchange, self._maps)
+        self.first_pages = FirstPages(self._exchange)
         self.tasks = CoreTasks(self._exchange)
         self.watches = Watches(self, self.tasks, self._replicas, self._exchange)
         self.additions = Additions(self, self.tasks, self._exchange)
@@ -312,7 +315,11 @@ class RouterCore:
 
     def submit_page(self, call: PageCall) -> None:
         """Read one page of a scan."""
-        self._start(call)
+        if isinstance(call, OrderedPart) and call.page.allows_one_voter and self._lanes is not None:
+            self._track_deadline(call.deadline_us)
+            self.first_pages.waiting.append(call)
+        else:
+            self._start(call)
 
     def open_replica(self, options: ReplicaOptions, on_change: Callable[[], object]) -> LocalReplica:
         """Start loading an in-memory replica."""
@@ -645,6 +652,8 @@ class RouterCore:
             self._local_replicas = [replica for replica in self._local_replicas if not replica.is_closed]
             for replica in self._local_replicas:
                 replica.flush(now_us)
+        if self.first_pages.waiting and self._lanes is not None:
+            self.first_pages.flush(self._lanes, now_us)
         self._exchange.flush_lanes(now_us)
         if self.tasks.ready:
             self._exchange.wake_at(now_us)
@@ -667,7 +676,7 @@ class RouterCore:
             return True
         if self._local_replicas and any(replica.wants_flush for replica in self._local_replicas):
             return True
-        return bool(self._unmapped or self._host_calls.waiting or self._exchange.has_unsent)
+        return bool(self._unmapped or self._host_calls.waiting or self.first_pages.waiting or self._exchange.has_unsent)
 
     def take(self) -> Output:
         """Return the output that has accumulated since the last call, for the driver to execute."""
@@ -754,6 +763,7 @@ class RouterCore:
             exchange.check_us = now_us + _LATE_TICK_US
             return
         exchange.check_us = min(due_us, self._links.check_leaders(now_us))
+        self.first_pages.check_overdue(now_us)
         if self._replicas.needed:
             for link in self._links.by_endpoint.values():
                 if link.pending:
@@ -835,6 +845,8 @@ class RouterCore:
         earliest = expire_calls([*self._unmapped, *self._level_waits, *calls], now_us, None, why, exchange)
         for batch in self._unrouted_batches():
             earliest = min(earliest, expire_batch(batch, now_us, None, exchange))
+        if self._lanes is not None:
+            earliest = self.first_pages.expire(self._lanes, now_us, earliest)
         for lane in self._lanes.all() if self._lanes is not None else ():
             earliest = min(earliest, lane.expire(now_us, why))
         earliest = min(earliest, self._host_calls.expire(now_us))

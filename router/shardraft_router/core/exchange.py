@@ -328,6 +328,10 @@ class Exchange:
         longest = min(self.limits.back_off_ms_min << min(failures - 1, 16), self.limits.back_off_ms_max) * 1000
         return longest // 2 + self.random.randrange(longest // 2 + 1)
 
+    def elapsed_us_max(self, since_us: int, now_us: int) -> int:
+        """Return an upper bound on the real time since ``since_us``, allowing for clock drift and one clock tick."""
+        return (now_us - since_us + 1) * 1_000_000 // (1_000_000 - self.limits.rho_ppm) + 1
+
     def remaining_ms(self, deadline_us: int, now_us: int) -> int:
         """Return the timeout to put in a request: the time until ``deadline_us``, from 1 ms to ``timeout_ms_max``."""
         return max(1, min((deadline_us - now_us) // 1000, self.limits.timeout_ms_max))

@@ -6,6 +6,7 @@ retries. Only the request is shared. A part that a host refuses is sent again, p
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from math import isqrt
 from typing import Final, Protocol
 
@@ -45,6 +46,8 @@ class ScanOptions:
     count_only: bool = False
     continues: bool = False
     """Whether the scan is a later step of a call, so that an overloaded host does not refuse even its first page."""
+    allows_one_voter: bool = False
+    """Whether one voter may answer the first page of a linearizable scan; see ``first_pages``."""
 
     def with_limit(self, limit: int | None) -> ScanOptions:
         return attrs.evolve(self, limit=limit)
@@ -83,7 +86,10 @@ class OrderedPage(Group):
     Once it has succeeded, the spans of ``replies`` together are exactly ``spans``.
     """
 
-    __slots__ = ("as_of_us", "keys", "limit", "links", "options", "replies", "rows_wanted", "slots", "spans")
+    __slots__ = (
+        "allows_one_voter", "as_of_us", "keys", "limit", "links", "on_answered", "options", "replies", "rows_wanted",
+        "slots", "spans",
+    )  # fmt: skip
 
     def __init__(
         self, keys: KeyRange, spans: list[KeyRange], limit: int, options: ScanOptions, deadline_us: int
@@ -102,6 +108,10 @@ class OrderedPage(Group):
         self.replies: list[HostPage] = []
         self.as_of_us = NEVER_US
         """The earliest ``as_of_us`` of any part."""
+        self.allows_one_voter = False
+        """Whether ``FirstPages`` routes the page, which then covers all slots."""
+        self.on_answered: Callable[[OrderedPage, int, int], None] | None = None
+        """Called with the complete page, and with the times at which its last request was sent and answered."""
         self.adopt([OrderedPart(self, span.start, span.end, options.consistency) for span in spans])
 
     def part_done(self, part: Call) -> bool:
@@ -120,6 +130,31 @@ class OrderedPage(Group):
                 assert isinstance(part, OrderedPart)
                 part.continues = True
         self.replies.append(reply)
+
+    def request(
+        self, parts: list[ScanPart], limit: int, epoch: int, exchange: Exchange, now_us: int
+    ) -> OrderedScanRequest:
+        return OrderedScanRequest(
+            exchange.take_request_id(),
+            epoch,
+            exchange.remaining_ms(self.deadline_us, now_us),
+            parts,
+            self.keys.start,
+            self.keys.end,
+            limit,
+            self.options.reverse,
+            self.options.keys_only,
+            self.options.count_only,
+            self.options.continues or bool(self.replies),
+        )
+
+    def fits(self, reply: OrderedScanReply, parts: list[ScanPart]) -> bool:
+        """Returns whether ``reply`` has a result for each part and the requested columns, and advances the scan."""
+        rows = 0 if self.options.count_only else reply.count
+        if reply.boundary and not (self.keys.start < reply.boundary and self.keys.holds(reply.boundary)):
+            return False
+        has_columns = len(reply.keys) == rows and len(reply.values) == (0 if self.options.keys_only else rows)
+        return has_columns and len(reply.parts) == len(parts)
 
     def limit_for(self, parts: list[ScanPart]) -> int:
         """Return the limit of a request for ``parts``.
@@ -192,26 +227,14 @@ class SharedRequest:
 
     def send(self, now_us: int) -> None:
         exchange, page = self._exchange, self.page
-        request = OrderedScanRequest(
-            exchange.take_request_id(),
-            self._epoch,
-            exchange.remaining_ms(page.deadline_us, now_us),
-            self.parts,
-            page.keys.start,
-            page.keys.end,
-            page.limit_for(self.parts),
-            page.options.reverse,
-            page.options.keys_only,
-            page.options.count_only,
-            page.options.continues or bool(page.replies),
-        )
+        request = page.request(self.parts, page.limit_for(self.parts), self._epoch, exchange, now_us)
         exchange.send(self.link, self, request, now_us)
 
     def answered(self, link: Link, reply: ClientReply, now_us: int) -> None:
         if isinstance(reply, ErrorReply):
             self.lost(link, now_us, reply.error)
             return
-        if not isinstance(reply, OrderedScanReply) or not self._fits(reply):
+        if not isinstance(reply, OrderedScanReply) or not self.page.fits(reply, self.parts):
             raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "a page that does not fit its request")
         if any(attempt.is_superseded for attempt in self.attempts):
             # The rows of all parts are merged, so the reply would duplicate those that another replica has sent.
@@ -229,15 +252,11 @@ class SharedRequest:
                 attempt.part_answered(link, result, now_us)
             else:
                 attempt.lost(link, now_us, result.error)
-
-    def _fits(self, reply: OrderedScanReply) -> bool:
-        """Returns whether ``reply`` has a result for each part and the requested columns, and advances the scan."""
         page = self.page
-        rows = 0 if page.options.count_only else reply.count
-        if reply.boundary and not (page.keys.start < reply.boundary and page.keys.holds(reply.boundary)):
-            return False
-        has_columns = len(reply.keys) == rows and len(reply.values) == (0 if page.options.keys_only else rows)
-        return has_columns and len(reply.parts) == len(self.parts)
+        if page.on_answered is not None:
+            link.distance.lower_to(now_us - self.sent_us)  # One slow map reply must not make a leader seem distant.
+            if page.done and page.error is None:
+                page.on_answered(page, self.sent_us, now_us)
 
     def lost(self, link: Link, now_us: int, reason: ShardraftError) -> None:
         for attempt in self.attempts:

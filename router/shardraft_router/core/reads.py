@@ -442,7 +442,7 @@ class ReadLane:
         """
         if age_us is None:
             return None
-        return age_us + (now_us - sent_us + 1) * 1_000_000 // (1_000_000 - self._exchange.limits.rho_ppm) + 1
+        return age_us + self._exchange.elapsed_us_max(sent_us, now_us)
 
     def page_answered(self, attempt: PageAttempt, link: Link, reply: ScanReply, now_us: int) -> None:
         call = attempt.call

@@ -14,7 +14,7 @@ from typing import Final, Protocol, TypeAlias
 import attrs
 
 from shardraft.errors import InvalidArgument, Unimplemented
-from shardraft.requests import OrderedScanReply
+from shardraft.requests import Consistency, OrderedScanReply
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange, Partitioning, prefix_range, slot_of
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, Revision
@@ -372,6 +372,8 @@ class MergedScan(ScanCursor):
         page = OrderedPage(stream.unread, stream.spans, limit, self._page_options(), deadline_us)
         if stream.is_first and self._remaining is not None:
             page.rows_wanted, page.slots = self._remaining, self._shard_map.slots
+        if stream.is_first and self._options.consistency is Consistency.LINEARIZABLE:
+            page.allows_one_voter = self._options.allows_one_voter
         _submit_parts(self._core, page)
         return page
 

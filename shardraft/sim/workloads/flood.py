@@ -95,7 +95,7 @@ class Flood:
             _check(put.error)
             self._world.result_checks.check_write_result(keys[0], put.revision, value)
         elif name == "list":
-            options = ScanOptions(Consistency.LINEARIZABLE, _LISTED_KEYS)
+            options = ScanOptions(Consistency.LINEARIZABLE, _LISTED_KEYS, allows_one_voter=True)
             yield from _read_all(plan_scan(core, shard_map, wanted, options), deadline_us)
         elif name == "count":
             yield from _read_all(plan_count(core, shard_map, wanted, Consistency.LINEARIZABLE), deadline_us)

@@ -230,7 +230,8 @@ class Programs:
         floors, shard_map = dict(self._acknowledged), client.core.shard_map
         if shard_map is None:
             return
-        cursor = plan_scan(client.core, shard_map, prefix_range(_PREFIX), ScanOptions(Consistency.LINEARIZABLE))
+        options = ScanOptions(Consistency.LINEARIZABLE, allows_one_voter=True)
+        cursor = plan_scan(client.core, shard_map, prefix_range(_PREFIX), options)
         rows: list[tuple[bytes, bytes, Revision]] = []
         try:
             while not cursor.finished:

@@ -139,7 +139,8 @@ class ReplicaReaders:
 
     def checked(self) -> dict[str, int]:
         """Return the number of checks of each kind, for the simulation report."""
-        return {"ages": self.observer.ages, **self.counts}
+        pages = sum([program.client.core.first_pages.answered_count for program in self._programs])
+        return {"ages": self.observer.ages, "pages_from_one_voter": pages, **self.counts}
 
     def require_proofs(self) -> None:
         """Check that after healing every learner can serve a linearizable read itself."""
@@ -302,7 +303,8 @@ class _ReplicaReader:
         if random.random() < 0.25:
             scan = plan_count(core, shard_map, wanted, policy)
         else:
-            scan = plan_scan(core, shard_map, wanted, ScanOptions(policy, limit, reverse=reverse, keys_only=keys_only))
+            options = ScanOptions(policy, limit, reverse=reverse, keys_only=keys_only, allows_one_voter=True)
+            scan = plan_scan(core, shard_map, wanted, options)
         check = ScanCheck(self._world, wanted, None if is_linearizable else floors)
         self._continue_scan(_Scanning(scan, check, limit, reverse, keys_only, deadline_us))
 
