@@ -24,6 +24,7 @@ The other modules are separate programs (``python -m bench.NAME``):
 - ``local_store``: puts and gets of ``open_local``, compared with sqlite3.
 - ``machines``: throughput of ``router.machine``.
 - ``overload``: the calls that succeed in time when more are offered than the cluster can serve, beside etcd.
+- ``peers``: everyday blocking calls beside etcd, ZooKeeper, Consul, NATS, Valkey and PostgreSQL.
 - ``profile_puts``: a CPU profile of puts.
 - ``publish``: writes the tables of docs/performance.md from the saved results in ``results``.
 - ``read_tree``: replication delay at each tier of learners.

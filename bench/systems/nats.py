@@ -19,7 +19,7 @@ POLL_SECONDS = 0.2
 _CONFIGURATION = """
 server_name: "{name}"
 listen: "{client}"
-jetstream {{ store_dir: "{store}" }}
+jetstream {{ store_dir: "{store}"{sync} }}
 cluster {{ name: "bench", listen: "{route}", routes: [{routes}] }}
 """
 
@@ -27,7 +27,7 @@ cluster {{ name: "bench", listen: "{route}", routes: [{routes}] }}
 class NatsServers(Processes):
     """The server processes ``nats-N``, each configured with the routes to all servers."""
 
-    def __init__(self, directory: Path, cluster: Cluster) -> None:
+    def __init__(self, directory: Path, cluster: Cluster, *, syncs: bool = False) -> None:
         super().__init__(directory)
         ports = free_ports(2 * cluster.members)
         self.members = cluster.members
@@ -35,13 +35,14 @@ class NatsServers(Processes):
         routes = ", ".join(f'"nats://{LOOPBACK}:{port}"' for port in ports[cluster.members :])
         program = find_program("nats-server")
         assert program is not None, "a system that is missing is not started"
+        sync = ", sync_interval: always" if syncs else ""
         for number in range(cluster.members):
             name = f"nats-{number}"
             configuration = directory / f"{name}.conf"
             client, route = (f"{LOOPBACK}:{ports[index]}" for index in (number, cluster.members + number))
             store = directory / f"{name}.data"
             configuration.write_text(
-                _CONFIGURATION.format(name=name, client=client, route=route, routes=routes, store=store)
+                _CONFIGURATION.format(name=name, client=client, route=route, routes=routes, store=store, sync=sync)
             )
             self.start(name, [program, "-c", str(configuration)])
 
