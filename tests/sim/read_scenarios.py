@@ -80,7 +80,7 @@ def lists_at_a_lagging_voter(seed):
     lister = Lister(cluster)
     voter = lister.voter()
     shard = next(shard for shard in (1, 2, 3) if cluster.leader(shard) != voter)
-    cluster.world.network.special[cluster.leader(shard), voter] = LinkQuality(delay_us=30_000)
+    cluster.world.network.special[cluster.leader(shard), voter] = LinkQuality(delay_us=15_000)
     cluster.write(next(key for key in KEYS if cluster.world.shard_map.locate(key)[0].shard == shard), b"new")
     assert lister.voter() == voter
 

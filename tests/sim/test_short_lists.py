@@ -119,6 +119,7 @@ def test_a_failed_follower_delays_one_list(cluster, lister, fault):
     assert voter in lister.read(cursor)
     # The route of the transferred shard still names the paused host, because no leader was asked since.
     assert cluster.now_ms - began_ms < 2 * WAIT_MS + (RouterLimits().silence_ms_max if fault == "paused" else 0)
+    cluster.run(seconds=0.5)  # An isolated voter refuses the abandoned request meanwhile.
     assert voter not in lister.list()
 
 
