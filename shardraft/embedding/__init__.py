@@ -11,6 +11,8 @@ This module must import nothing, so that the supervisor stays small and starts q
 - ``host``: ``open_host`` and ``EmbeddedHost``.
 - ``local``: ``open_local`` and ``LocalStore``.
 - ``attachment``: the application's side of the locking protocol.
+- ``sharing``: one attachment for all of a process's handles on a directory.
+- ``config_copy``: the copy of the configuration file with which the host started.
 - ``connector``: how the router of a local store reaches its host.
 - ``ports``: reserving the TLS port of a local store.
 - ``reaping``: reaping the supervisor in an application that is PID 1.

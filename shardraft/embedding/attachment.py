@@ -12,17 +12,19 @@ import shlex
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 from shardraft import __version__
+from shardraft.embedding.config_copy import describe_difference, path_for_restart
 from shardraft.embedding.directory import (
     CANNOT_START,
+    CONFIG_FLAG,
     PORT_VARIABLE,
     SUPERVISOR_MODULE,
+    DescriptorMark,
     Directory,
     Status,
     can_lock,
@@ -58,9 +60,9 @@ The host needs assertions, must not notify systemd on the application's behalf, 
 _TOO_OLD: Final = "is raised to feature level"
 """Part of the error of a host that is older than its data. A user of an earlier version may have started it."""
 
-_NO_FORK: Final = threading.RLock()
+NO_FORK: Final = threading.RLock()
 """Blocks ``fork`` while lock files are open. A child forked by another thread would inherit the locks forever."""
-os.register_at_fork(before=_NO_FORK.acquire, after_in_parent=_NO_FORK.release, after_in_child=_NO_FORK.release)
+os.register_at_fork(before=NO_FORK.acquire, after_in_parent=NO_FORK.release, after_in_child=NO_FORK.release)
 
 
 class HostFailed(Unavailable):
@@ -68,9 +70,10 @@ class HostFailed(Unavailable):
 
 
 class Attachment:
-    """Keeps an embedded host running for one ``EmbeddedHost`` handle, from ``try_attach`` to ``detach``.
+    """Keeps an embedded host running for this process, from ``try_attach`` to ``detach``.
 
-    A forked child inherits the attachment, and so also keeps the host running.
+    A forked child inherits the attachment, and so also keeps the host running. If the child closes its descriptors, the
+    attachment is *lost* until ``try_attach`` succeeds again.
     """
 
     def __init__(self, path: Path, options: Options) -> None:
@@ -79,6 +82,9 @@ class Attachment:
         self._options = options
         self._users: int | None = None
         """The descriptor that holds a shared lock on ``users.lock``, which keeps the host running. None if detached."""
+        self._users_mark: DescriptorMark | None = None
+        self._is_lost = False
+        self._has_seen_host = False
         self._port: int | None = None
         """The listening socket for a new supervisor. It is None between steps, so that no forked child inherits it."""
         self._is_open = False
@@ -98,7 +104,7 @@ class Attachment:
         with self._step():
             if self._is_detached:  # The caller was cancelled before its worker thread got here.
                 return False
-            if not self._is_open:
+            if not self._is_open and not directory.why_replaced():
                 _prepare(directory)
                 self._is_open = True
             if reason := directory.why_replaced():
@@ -110,7 +116,18 @@ class Attachment:
                 if status.state != "running":
                     return False
                 directory.remember_data()
-                StoredOptions.read(directory).confirm(directory)
+                stored = StoredOptions.read(directory)
+                stored.confirm(directory)
+                self._is_lost, self._has_seen_host = False, True
+            difference = describe_difference(
+                directory, status, stored.current.get("config"), self._options.get("config")
+            )
+        if difference:
+            logging.getLogger("shardraft").warning(
+                "the host in %s keeps the configuration with which it started, but %s: to apply a new configuration, "
+                "close the directory in every process and open it again",
+                *(directory.name, difference),
+            )
         if status.version != __version__:
             logging.getLogger("shardraft").warning(
                 "the host in %s runs shardraft %s, but this process has %s: close it in every process to upgrade it",
@@ -118,8 +135,39 @@ class Attachment:
             )
         return True
 
+    def absorb(self, newer: Attachment) -> None:
+        """Close another attachment to the same host, and restart the host with that one's ``config`` from now on."""
+        self._options, self._has_launched = newer._options, False
+        newer.detach()
+        self._children.ids |= newer._children.ids
+        newer._children.ids.clear()
+        newer.close()
+
+    def is_lost(self) -> bool:
+        """Returns whether the program has closed the descriptors, and this process has not attached again."""
+        self._forget_closed_descriptors()
+        return self._is_lost
+
+    def _forget_closed_descriptors(self) -> None:
+        """This must precede each use of a descriptor, including the directory's paths, which contain one."""
+        mark = self._users_mark
+        if mark is None or (mark.is_intact() and self.directory.has_descriptor()):
+            return
+        with NO_FORK:
+            if mark is self._users_mark:
+                if self._users is not None and mark.is_intact():
+                    os.close(self._users)
+                self._users = self._users_mark = None
+                self._is_lost, self._is_open, self._has_joined, self._has_launched = True, False, False, False
+                self.directory.forget_descriptor()
+
+    def read_status(self) -> Status:
+        self._forget_closed_descriptors()
+        return self.directory.read_status()
+
     def why_unusable(self) -> str:
         """Return why this process must no longer start or reach a host in the directory, or "" if it may."""
+        self._forget_closed_descriptors()
         users, directory = self._users, self.directory
         if users is None:
             return f"{directory.path} is closed"
@@ -133,6 +181,8 @@ class Attachment:
 
     def check(self) -> None:
         """Raise if the host has failed, and restart it if it has no supervisor."""
+        if self.is_lost():
+            self.try_attach()
         with self._step():
             if self._users is None:
                 return
@@ -142,26 +192,18 @@ class Attachment:
                 if start is not None:
                     self._ensure_supervisor()
 
-    def check_in_background(self) -> None:
-        """Call ``check`` periodically in a thread until ``detach``.
-
-        If the host and its supervisor are both killed, only an application process can restart them.
-        """
-
-        def run() -> None:
-            while not self._is_detached:
-                time.sleep(CHECK_SECONDS)
-                # Skip the check once the host has failed. The host would not be restarted, and taking ``start.lock``
-                # here could make a concurrent ``check`` return without raising the failure.
-                with suppress(ShardraftError):
-                    if not self._is_final(self.directory.read_status()):
-                        self.check()
-
-        threading.Thread(target=run, name="shardraft host check", daemon=True).start()
+    def check_unless_failed(self) -> None:
+        """Restart the host if it has no supervisor, and raise nothing."""
+        # A failed host would not be restarted, and taking ``start.lock`` here could make a concurrent ``check`` return
+        # without raising the failure.
+        with suppress(ShardraftError):
+            if not self._is_final(self.read_status()):
+                self.check()
 
     def detach(self) -> None:
-        with _NO_FORK:
-            users, self._users, self._is_detached = self._users, None, True
+        with NO_FORK:
+            self._forget_closed_descriptors()
+            users, self._users, self._users_mark, self._is_detached = self._users, None, None, True
             if users is not None:
                 self._children.add_supervisor(self.directory.read_status().supervisor_pid)
                 os.close(users)  # Do not unlock explicitly: that would also release the lock of forked children.
@@ -169,7 +211,7 @@ class Attachment:
     def is_released(self) -> bool:
         """Returns whether the host has stopped, or keeps running for other handles. Call this after ``detach``."""
         directory = self.directory
-        with _NO_FORK, suppress(OSError):
+        with NO_FORK, suppress(OSError):
             # A deleted directory has no locks to test, and creating them could touch another store.
             if self._has_joined and directory.is_reachable() and directory.start_lock.exists():
                 with locked(directory.start_lock) as start:
@@ -182,7 +224,7 @@ class Attachment:
 
     def close(self) -> None:
         """Free what ``is_released`` needed."""
-        with _NO_FORK:
+        with NO_FORK:
             self._has_joined = False
             self.directory.close()
         BACKGROUND_REAPER.take(self._children)
@@ -190,7 +232,8 @@ class Attachment:
     @contextmanager
     def _step(self) -> Iterator[None]:
         try:
-            with _NO_FORK:
+            with NO_FORK:
+                self._forget_closed_descriptors()
                 try:
                     yield
                 finally:
@@ -226,6 +269,7 @@ class Attachment:
             os.close(users)
             return False
         self._users, self._has_joined = users, True
+        self._users_mark = DescriptorMark(users)
         if not is_in_use:
             endpoint = self._choose_endpoint(stored.endpoint)
             if (stored.current, stored.endpoint) != (self._options, endpoint):
@@ -248,6 +292,8 @@ class Attachment:
         """Returns whether the host has failed in a way that a start from this process would not fix."""
         if status.state == "failed" and (status.reason.startswith(CANNOT_START) or _TOO_OLD in status.reason):
             return self._has_launched
+        if status.state == "invalid" and CONFIG_FLAG in status.reason:
+            return self._has_launched
         return status.state in ("failed", "invalid")
 
     def _ensure_supervisor(self) -> Status:
@@ -260,16 +306,19 @@ class Attachment:
                     self._has_launched = False
                 return status
             reason = status.reason and describe_failure(status, self._options)
-            if status.state == "invalid":
-                raise InvalidArgument(f"cannot start the host in {directory.path}: {reason}")
             if self._is_final(status):
+                if status.state == "invalid":
+                    raise InvalidArgument(f"cannot start the host in {directory.path}: {reason}")
                 raise HostFailed(f"the host in {directory.path} failed: {reason} (see {directory.log})")
             directory.write_status(Status("starting"))
             if self._options["kind"] == "local" and self._port is None:
                 self._port = reserve_port(self.endpoint)  # The port stays the same while there are users.
             self._has_launched = True
             _warn_of_other_owner(directory)
-            arguments = command_line(Directory(directory.name), self._options, self.endpoint)
+            options = self._options
+            if self._has_seen_host:  # At a first start, a missing file is the caller's mistake.
+                options = options | {"config": path_for_restart(directory, options.get("config"))}
+            arguments = command_line(Directory(directory.name), options, self.endpoint)
             self._children.ids.add(_start_supervisor(directory.name, alive, self._port, arguments))
             return Status("starting")
 

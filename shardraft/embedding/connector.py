@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 from contextlib import suppress
+from pathlib import Path
 
 from shardraft.embedding.attachment import Attachment
 from shardraft.embedding.directory import Directory
@@ -23,6 +24,7 @@ class Connector:
     def __init__(self, attachment: Attachment) -> None:
         self._attachment = attachment
         self._credentials: Credentials | None = None
+        self._certificates: Path | None = None
 
     def connect(self) -> socket.socket | None:
         directory = self._directory()
@@ -54,9 +56,10 @@ class Connector:
         return connected
 
     def credentials(self) -> Credentials:
-        if self._credentials is None:
+        certificates = self._directory().certificates  # The path changes when this process attaches again.
+        if self._credentials is None or certificates != self._certificates:
             try:
-                self._credentials = Credentials(self._directory().certificates / "admin")
+                self._credentials, self._certificates = Credentials(certificates / "admin"), certificates
             except InvalidArgument as error:
                 raise OSError(str(error)) from None
         return self._credentials

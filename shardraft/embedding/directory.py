@@ -28,6 +28,8 @@ PORT_VARIABLE: Final = "SHARDRAFT_EMBEDDED_PORT_DESCRIPTOR"
 """The environment variable with which the supervisor and its host find the listening socket that they inherit."""
 CANNOT_START: Final = "cannot start the host process"
 """Begins the reason of a failure that lies in the supervisor's release. A process of another release may succeed."""
+CONFIG_FLAG: Final = "--config"
+"""Part of the reason of a host that rejects its configuration file. A process with another file may succeed."""
 
 
 class Status(NamedTuple):
@@ -52,6 +54,8 @@ class Directory:
         self.name = path
         """The path that the application gave. Unlike the other paths, it is valid in other processes."""
         self._pinned: PinnedDirectory | None = None
+        self._lost: PinnedDirectory | None = None
+        """The directory whose descriptor the program has closed. Only that directory may be opened again."""
         self._data_status: os.stat_result | None = None
         self._set_paths(path)
 
@@ -62,6 +66,7 @@ class Directory:
         self.certificates = path / "certificates"
         self.log = path / "host.log"
         self.options = path / "options.json"
+        self.config_copy = path / "started-config.toml"
         self.status = path / "status.json"
         self.users_lock = path / "users.lock"
         self.alive_lock = path / "alive.lock"
@@ -87,6 +92,14 @@ class Directory:
         if pinned is not None:
             pinned.close()
 
+    def has_descriptor(self) -> bool:
+        return self._pinned is not None and self._pinned.is_open()
+
+    def forget_descriptor(self) -> None:
+        """Stop using the descriptor without closing it, because its number may now belong to the program."""
+        self._lost, self._pinned = self._lost or self._pinned, None
+        self._set_paths(self.name)
+
     def is_reachable(self) -> bool:
         """Returns whether the paths lead to the directory. Where /proc is not mounted, they do not after a rename."""
         return self._pinned is None or self._pinned.is_at(self.path)
@@ -100,7 +113,7 @@ class Directory:
     def why_replaced(self) -> str:
         """Return an error message if the directory or its ``data`` is no longer at its path, or else ""."""
         advice = "was moved or replaced while it was open: close it and open it again"
-        if self._pinned is not None and not self._pinned.is_at(self.name):
+        if not all(each.is_at(self.name) for each in (self._pinned, self._lost) if each is not None):
             return f"{self.name} {advice}"
         with suppress(FileNotFoundError):
             if self._data_status is None or os.path.samestat(self.data.stat(), self._data_status):
@@ -143,6 +156,23 @@ def open_lock(path: Path) -> int:
 def duplicate(descriptor: int) -> int:
     # Avoid descriptors 0 to 2: a daemon that closed its standard streams overwrites them when it redirects them.
     return fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, 3)
+
+
+class DescriptorMark:
+    """Recognizes an open lock file after the program may have closed its descriptor and reused the number.
+
+    The number may even refer to the same file again, for another handle. So the mark includes a random file offset.
+    """
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor, self._status = descriptor, os.fstat(descriptor)
+        self._offset = os.lseek(descriptor, 1 + (int.from_bytes(os.urandom(4)) >> 2), os.SEEK_SET)
+
+    def is_intact(self) -> bool:
+        with suppress(OSError):
+            is_same_file = os.path.samestat(os.fstat(self._descriptor), self._status)
+            return is_same_file and os.lseek(self._descriptor, 0, os.SEEK_CUR) == self._offset
+        return False
 
 
 def is_file_at(descriptor: int, path: Path) -> bool:

@@ -11,6 +11,7 @@ from typing import Final, Literal, Self, TypeAlias
 from shardraft.embedding.attachment import Attachment, HostFailed, describe_failure
 from shardraft.embedding.directory import STOP_SECONDS_MAX, Directory, Status
 from shardraft.embedding.options import Options
+from shardraft.embedding.sharing import SharedAttachment, share
 from shardraft.errors import DeadlineExceeded, InvalidArgument, Unavailable
 from shardraft.platform.processes import process_exists
 from shardraft_router.arguments import Duration, iterator_of, path_of, plain, seconds_of, text_of
@@ -138,6 +139,9 @@ class EmbeddedHost:
         self._options = {name: _option_of(option, name) for name, option in options.items()}
         self._start_timeout_seconds = start_timeout_seconds
         self._attachment: Attachment | None = None
+        self._shared: SharedAttachment | None = None
+        """None while the handle is closed or starting. A starting handle has an attachment of its own."""
+        self._is_checked = False
 
     @property
     def path(self) -> Path:
@@ -147,7 +151,7 @@ class EmbeddedHost:
     @property
     def endpoint(self) -> str:
         """The "HOST:PORT" at which this machine reaches the host, for ``open_router``."""
-        return self._attached().endpoint
+        return self._reattached().endpoint
 
     @property
     def pid(self) -> int | None:
@@ -160,44 +164,49 @@ class EmbeddedHost:
 
         It is also raised if the directory was moved, replaced or deleted.
 
-        If the host and its supervisor were both killed, this starts them again without waiting for the host.
+        If the host and its supervisor were both killed, this starts them again without waiting for the host. In a
+        forked child that has closed its descriptors, it opens the directory again.
         """
-        self._attached().check()
+        self._reattached().check()
 
     def start(self) -> Self:
         """Start the host, or share the running one, until ``close`` or the end of this process."""
-        self._attach().check_in_background()
+        self._attach(is_checked=True)
         return self
 
-    def _attach(self) -> Attachment:
+    def _attach(self, *, is_checked: bool) -> SharedAttachment:
         attachment = self._new_attachment()
         try:
             if not _poll(attachment.try_attach, self._start_timeout_seconds):
                 raise self._timeout_error()
+            return self._share(attachment, is_checked=is_checked)
         except BaseException:
             self.close()
             raise
-        return attachment
+
+    def _share(self, attachment: Attachment, *, is_checked: bool) -> SharedAttachment:
+        shared = share(attachment, self, is_checked=is_checked)
+        self._shared, self._attachment, self._is_checked = shared, shared.attachment, is_checked
+        return shared
+
+    def _leave(self) -> Attachment | None:
+        """Mark this handle as closed, and return its attachment unless another handle uses it."""
+        attachment, shared, self._attachment, self._shared = self._attachment, self._shared, None, None
+        return attachment if shared is None or shared.remove(self, is_checked=self._is_checked) else None
 
     def close(self) -> None:
         """Stop using the host. If this is the last handle, wait until the host has stopped.
 
         Closing twice does nothing.
         """
-        attachment, self._attachment = self._attachment, None
-        if attachment is not None:
-            attachment.detach()
-            try:
-                _poll(attachment.is_released, _CLOSE_SECONDS)
-            finally:
-                attachment.close()
+        if (attachment := self._leave()) is not None:
+            release(attachment)
 
     async def aclose(self) -> None:
         """The asynchronous form of ``close``, for trio and asyncio."""
         import anyio
 
-        attachment, self._attachment = self._attachment, None
-        if attachment is not None:
+        if (attachment := self._leave()) is not None:
             attachment.detach()
             try:
                 with anyio.CancelScope(shield=True):
@@ -217,10 +226,10 @@ class EmbeddedHost:
         try:
             if not await _poll_async(attachment.try_attach, self._start_timeout_seconds):
                 raise self._timeout_error()
+            self._share(attachment, is_checked=True)
         except BaseException:
             await self.aclose()
             raise
-        attachment.check_in_background()
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -235,6 +244,12 @@ class EmbeddedHost:
             raise RuntimeError(f"the host in {self.path} is not open: use `with`, `async with` or start()")
         return self._attachment
 
+    def _reattached(self) -> Attachment:
+        attachment = self._attached()
+        if attachment.is_lost() and not _poll(attachment.try_attach, self._start_timeout_seconds):
+            raise self._timeout_error()
+        return attachment
+
     def _new_attachment(self) -> Attachment:
         if self._attachment is not None:
             raise RuntimeError(f"this handle on {self.path} is already open: call open_host or open_local for another")
@@ -242,7 +257,7 @@ class EmbeddedHost:
         return self._attachment
 
     def _read_status(self) -> Status:
-        return (self._directory if self._attachment is None else self._attachment.directory).read_status()
+        return (self._attachment or self._directory).read_status()
 
     def _timeout_error(self) -> HostFailed:
         reason = self._read_status().reason
@@ -257,6 +272,15 @@ class EmbeddedHost:
             status = self._read_status()
             if status.state in ("failed", "invalid"):
                 error.add_note(f"the host in {self.path} failed: {describe_failure(status, self._options)}")
+
+
+def release(attachment: Attachment) -> None:
+    """Detach, and wait until the host has stopped unless it has other users."""
+    attachment.detach()
+    try:
+        _poll(attachment.is_released, _CLOSE_SECONDS)
+    finally:
+        attachment.close()
 
 
 def _poll(step: Callable[[], bool], seconds: float) -> bool:

@@ -14,6 +14,7 @@ from importlib import import_module
 from pathlib import Path
 
 from shardraft import __version__
+from shardraft.embedding.config_copy import save_copy
 from shardraft.embedding.directory import SUPERVISOR_MODULE, Directory
 from shardraft.embedding.supervisor import announce
 
@@ -22,6 +23,7 @@ def main() -> None:
     path, alive, kind, *arguments = sys.argv[1:]
     announce("info", f"starting version={__version__}")
     directory = Directory.open_locked(Path(path), int(alive))
+    save_copy(directory, arguments)
     if kind == "local":
         # Imports create many objects and little garbage, so collections would only delay the opening of the store.
         gc.disable()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 import weakref
 from contextlib import AsyncExitStack
@@ -13,7 +14,7 @@ import attrs
 import shardraft_router.blocking  # noqa: F401 - Before its modules; shardraft_router.__getattr__ says why.
 from shardraft.embedding.attachment import CHECK_SECONDS, HostFailed
 from shardraft.embedding.connector import Connector
-from shardraft.embedding.host import EmbeddedHost, StrPath, absolute
+from shardraft.embedding.host import EmbeddedHost, StrPath, absolute, release
 from shardraft_router import Router
 from shardraft_router.arguments import Duration
 from shardraft_router.blocking.driver import BlockingDriver
@@ -60,7 +61,7 @@ class _OwnerWithHost(DriverOwner):
         super().__init__(settings)
         self._host = host
         self._check_due = 0.0
-        self._at_exit: weakref.finalize[..., EmbeddedHost] | None = None
+        self._at_exit: weakref.finalize[..., _OwnerWithHost] | None = None
         self.is_async = False
 
     def current(self) -> tuple[BlockingDriver, Router]:
@@ -77,6 +78,11 @@ class _OwnerWithHost(DriverOwner):
         except HostFailed:
             return super().current()
 
+    def notice_fork(self) -> None:
+        if self._pid != os.getpid():
+            self._check_due = 0.0  # The child may close its descriptors before its first call.
+        super().notice_fork()
+
     def _start_or_check(self) -> None:
         if self.is_async:
             raise RuntimeError("this store was opened with `async with`: use the router that it returned")
@@ -85,14 +91,17 @@ class _OwnerWithHost(DriverOwner):
             self._host.close()
             # Avoid ``start``, which would check the host from a background thread. Router calls check the host instead,
             # so that a forking server has no extra thread.
-            self._host._attach()
+            self._host._attach(is_checked=False).release_at_exit(release)
             self.settings = _connected_to(self._host, self.settings)
             # Close the host at exit. Unlike an atexit handler, this finalizer is sure to run after the router's own
             # finalizer, which needs the host.
-            # It refers to this owner weakly, so that a dropped store releases its session and connection.
-            self._at_exit = weakref.finalize(self._host, _close_host_at_exit, self._host, weakref.ref(self))
+            # It refers to this owner weakly, so that a dropped store releases its session and connection. Python 3.15
+            # clears a weak reference without a callback only after the finalizers of a cycle.
+            self._at_exit = weakref.finalize(self, _close_host_at_exit, weakref.ref(self, lambda _: None))
         else:
             self._host.check()
+            if self.settings.endpoints != (self._host.endpoint,):  # The host has restarted while it had no users.
+                self.settings = _connected_to(self._host, self.settings)
         self._check_due = time.monotonic() + CHECK_SECONDS
 
     def close(self) -> None:
@@ -108,10 +117,8 @@ class _OwnerWithHost(DriverOwner):
         self._host.close()
 
 
-def _close_host_at_exit(host: EmbeddedHost, reference: weakref.ref[_OwnerWithHost]) -> None:
-    if (owner := reference()) is None:
-        host.close()
-    else:
+def _close_host_at_exit(reference: weakref.ref[_OwnerWithHost]) -> None:
+    if (owner := reference()) is not None:  # A dropped store keeps its host running.
         owner._close_host()
 
 

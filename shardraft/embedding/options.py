@@ -71,7 +71,9 @@ class StoredOptions:
             raise InvalidArgument(
                 f"{directory.path} was created with {difference}: use the original options or another directory"
             )
-        if is_in_use and (difference := _difference(self.current, wanted, list(wanted | self.current))):
+        # Each release of an application may have its own ``config``, and releases overlap during a reload.
+        names = [name for name in wanted | self.current if name != "config"]
+        if is_in_use and (difference := _difference(self.current, wanted, names)):
             raise InvalidArgument(
                 f"{directory.path} is already open with {difference}: use the same options, or first close it in "
                 "every process"

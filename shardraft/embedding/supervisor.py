@@ -24,6 +24,7 @@ from typing import IO, Final
 
 from shardraft.embedding.directory import (
     CANNOT_START,
+    CONFIG_FLAG,
     STOP_SECONDS_MAX,
     Directory,
     Status,
@@ -102,7 +103,8 @@ class Supervisor:
             ending = f"killed by signal {-code}" if code < 0 else f"exit code {code}"
             if code > 0 and self._status.state != "running":
                 is_other_version = self._served_version not in (None, self._status.version)
-                if not self._failure or is_other_version:
+                has_lost_config = self._served_version is not None and CONFIG_FLAG in self._failure
+                if not self._failure or is_other_version or has_lost_config:
                     return self._cannot_start(f"{ending}: {self._last_line}")
             # A host that reports a failure reason, such as a failed disk, has a problem that a restart would hide or
             # repeat.

@@ -50,6 +50,12 @@ class PinnedDirectory:
             return os.path.samestat(path.stat(), self._status)
         return False
 
+    def is_open(self) -> bool:
+        """Returns False if the program has closed the descriptor, as a daemon does. ``close`` must then be omitted."""
+        with suppress(OSError):
+            return os.path.samestat(os.fstat(self._descriptor), self._status)
+        return False
+
     def close(self) -> None:
         os.close(self._descriptor)
 

@@ -65,8 +65,6 @@ def test_conflicting_options_are_refused(store, address):
     path = store.host.path
     with pytest.raises(InvalidArgument, match="created with shards=1, not shards=2"):
         open_local(path, shards=2).get(b"key")
-    with pytest.raises(InvalidArgument, match="already open with config=None, not config='/other'"):
-        open_local(path, config="/other").start()
     with pytest.raises(InvalidArgument, match="created with open_local, not open_host as a voter"):
         open_host(path, id=1, listen=address, peers={1: address}).start()
     with pytest.raises(InvalidArgument, match="standalone host"):

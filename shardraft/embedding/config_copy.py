@@ -1,0 +1,53 @@
+"""The copy of the configuration file with which an embedded host last started.
+
+The file itself often belongs to one release of the application, which is deleted while the host keeps running.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from shardraft import __version__
+from shardraft.embedding.directory import Directory, Status
+
+
+def save_copy(directory: Directory, arguments: list[str]) -> None:
+    """Copy the file that the host's ``arguments`` name. Without such an argument, the copy is empty."""
+    path = next((each.removeprefix("--config=") for each in arguments if each.startswith("--config=")), None)
+    contents = _contents(path)
+    if contents is not None and contents != _contents(directory.config_copy):
+        with suppress(OSError):  # A host must also start on a full disk.
+            temporary = directory.config_copy.with_suffix(".tmp")
+            temporary.write_bytes(contents)
+            temporary.replace(directory.config_copy)
+
+
+def path_for_restart(directory: Directory, path: str | None) -> str | None:
+    """Return ``path``, or the path of the copy if that file has been deleted."""
+    if path is not None and not os.path.exists(path) and directory.config_copy.exists():
+        return str(directory.name / directory.config_copy.name)
+    return path
+
+
+def describe_difference(directory: Directory, status: Status, first_path: str | None, path: str | None) -> str:
+    """Return how the file at ``path`` differs from the running host's configuration, or "" if it does not.
+
+    A host of an earlier version saves no copy, so the file of the first user, at ``first_path``, stands in for it.
+    """
+    has_copy = status.version == __version__ and directory.config_copy.exists()
+    if (contents := _contents(path)) is None:
+        return f"config={path!r} cannot be read"
+    if contents != _contents(directory.config_copy if has_copy else first_path):
+        return f"config={path!r} has other contents"
+    return ""
+
+
+def _contents(path: str | Path | None) -> bytes | None:
+    if path is None:
+        return b""
+    with suppress(OSError):
+        if os.path.isfile(path):  # Reading a pipe would take its contents from the host.
+            return Path(path).read_bytes()
+    return b"" if path == os.devnull else None
