@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from copy import deepcopy
 from types import CoroutineType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, overload
 
-from shardraft.errors import DeadlineExceeded, InvalidArgument, TooStale, Unavailable
+from shardraft.errors import DeadlineExceeded, InvalidArgument, ShardraftError, TooStale, Unavailable
 from shardraft_router.core.arguments import Duration, plain
 from shardraft_router.core.calls import detached
 from shardraft_router.core.keys import encode_key
@@ -97,10 +97,18 @@ class Machine(Generic[State]):
         await self.aclose()
 
     async def aclose(self) -> None:
-        """Close this copy; calls in flight raise ``Unavailable``. The stored machine is not affected."""
-        self._local.close()
-        self._closed.set()
-        self._driver.dispatcher.flush_soon()
+        """Close this copy; calls in flight raise ``Unavailable``. The stored machine is not affected.
+
+        If this copy is storing a snapshot, it finishes that first.
+        """
+        try:
+            if self._writer is not None and self._writer.is_taking_snapshot:
+                with self._driver.cancel_scope(shield=True):
+                    await self._finish_snapshot(self._writer)
+        finally:
+            self._local.close()
+            self._closed.set()
+            self._driver.dispatcher.flush_soon()
 
     @overload
     async def do(
@@ -158,6 +166,8 @@ class Machine(Generic[State]):
             deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds)
             pending = writer.submit(text, deadline_us, shape)
             await driver.wait(pending.call)
+            if pending.outcome is None:
+                await self._finish_snapshot(writer, deadline_us)
             return writer.result_of(pending)
 
     async def query(
@@ -232,6 +242,8 @@ class Machine(Generic[State]):
         pending = writer.request_snapshot(deadline_us)
         await driver.wait(pending.call)
         if pending.outcome is None:
+            await self._finish_snapshot(writer, deadline_us)
+        if pending.outcome is None:
             if pending.error is not None:
                 raise pending.take_error()
             raise local.failure(pending.call.error or DeadlineExceeded("timed out storing a snapshot"))
@@ -242,6 +254,11 @@ class Machine(Generic[State]):
         if self._writer is None or not self._local.loads:
             raise RuntimeError(f"{self._local.keys.label} is not open: use a with statement or call open()")
         return self._writer
+
+    async def _finish_snapshot(self, writer: LogWriter, deadline_us: int = 0) -> None:
+        if not self._driver.dispatcher.closed:
+            with suppress(ShardraftError):  # The router was closed meanwhile.
+                await self._run(writer.finish_snapshot(deadline_us))
 
     async def _run(self, steps: Steps) -> None:
         with closing(steps):

@@ -1,5 +1,6 @@
 """The comparison of an application's state with its restored copy."""
 
+import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from copy import deepcopy
 from dataclasses import dataclass
@@ -71,3 +72,33 @@ def test_deep_nesting_does_not_overflow_the_stack():
     for _ in range(2000):
         original, restored = [original], [restored]
     assert difference(original, restored) == ""
+
+
+@dataclass(slots=True)
+class Slotted:
+    done: object
+
+
+@pytest.mark.parametrize(
+    "record", [Job, Slotted, Price, lambda value: {"a": 0, "b": value}, lambda value: deque([value])]
+)
+@pytest.mark.parametrize(
+    ("last", "message"), [([1], ""), ([True], "as bool"), ([2], "another value"), (None, "as one")]
+)
+def test_one_difference_among_many_records_is_found(record, last, message):
+    values = [[1] for _ in range(9)]
+    found = difference([record([1]) for _ in range(10)], list(map(record, [*values, last or values[0]])))
+    assert message in found
+    assert bool(found) == bool(message)
+
+
+@pytest.mark.parametrize("record", [Job, Slotted])
+def test_ordinary_records_need_no_python_call_each(record):
+    original, calls, before = {str(number): record([number]) for number in range(1000)}, [], sys.getprofile()
+    restored = deepcopy(original)
+    sys.setprofile(lambda frame, event, _: calls.append(event))
+    try:
+        assert difference(original, restored) == ""
+    finally:
+        sys.setprofile(before)
+    assert calls.count("call") < len(original)

@@ -365,3 +365,37 @@ def test_a_result_with_too_many_or_too_long_keys_is_hashed_as_a_whole(names, is_
     data = dict.fromkeys(names)
     cls = type("Wide", (Table,), {"snapshot": lambda self: data, "restore": lambda self, data: None})
     assert (WHOLE in Definition(cls).snapshots.initial_hashes) == is_whole
+
+
+# --- correcting a command
+
+
+class Corrected(Table):
+    @command
+    def set(self, key, value):
+        return -super().set(key, value.upper())
+
+
+def test_the_first_advice_after_a_changed_command_keeps_the_results(cluster):
+    former = Copy(cluster)
+    for key in "ab":
+        former.do(Table.set, key, key, call_id=key)
+    with pytest.raises(Diverged, match=r"snapshot\(\) with the former release.*repair=True"):
+        Copy(cluster, Corrected)
+    former.run([former.writer.request_snapshot(1 << 60).call])
+    corrected = Copy(cluster, Corrected)
+    assert [corrected.do(Corrected.set, key, key, call_id=key) for key in "bc"] == [2, -3]
+    assert (corrected.state().rows, corrected.warnings) == ({"a": "a", "b": "b", "c": "C"}, [])
+
+
+def test_a_repair_warns_once_at_the_first_checksum_that_differs(cluster):
+    former = Copy(cluster)
+    for key in "abcd":
+        former.do(Table.set, key, key)
+    (warning,) = Copy(cluster, Corrected, repair=True).warnings
+    assert "changes results that callers were given" in warning
+    assert f"{former.local.writer}-2'" in warning
+    corrected = Copy(cluster, Corrected)
+    for key in "ef":
+        corrected.do(Corrected.set, key, key)
+    assert not Copy(cluster, Corrected, repair=True).warnings

@@ -12,9 +12,10 @@ from contextlib import ExitStack
 import pytest
 
 from shardraft import testing
-from shardraft_router.blocking import Diverged, open_router
+from shardraft_router.blocking import Diverged, TooLarge, open_router
 from tests.upgrade import machine_program
-from tests.upgrade.machine_program import Second
+from tests.upgrade.conftest import in_tiers
+from tests.upgrade.machine_program import First, Second
 from tests.upgrade.released import LEVELS
 
 pytestmark = pytest.mark.slow
@@ -159,3 +160,23 @@ def test_0_2_0_stops_at_a_call_that_it_cannot_run(released, router, stack, relea
     assert late.attempt("machine.open()")["error"] == error
     with router.machine("orders", Second) as new:
         assert new.query(Second.snapshot) == {"orders": ["paid"], "urgent": ["paid"]}
+
+
+@pytest.mark.parametrize(
+    "commit", in_tiers([each for each, level in LEVELS.items() if level >= 2]), ids=lambda each: each[:7]
+)
+def test_a_machine_of_an_earlier_version_opens_and_its_copies_run_beside_new_ones(released, router, stack, caplog):
+    old = Program(stack, router.endpoint, "First", released).open()
+    placed = old.run("place_until_snapshot('before')")
+    with router.machine("orders", First) as new:
+        assert new.query(First.snapshot) == {"orders": placed}
+        with router.machine("orders", First, state_bytes_max=1) as refused, pytest.raises(TooLarge):
+            refused.snapshot()  # This leaves a checkpoint and a confirmation with labels in the log.
+        late = Program(stack, router.endpoint, "First", released).open()
+        for name, program in enumerate((late, old)):
+            placed += [*program.run(f"place_until_snapshot({name})"), "new"]
+            new.do(First.place, "new")
+            new.snapshot()
+        last = Program(stack, router.endpoint, "First", released).open()
+        assert old.run("state()") == last.run("state()") == new.query(First.snapshot) == {"orders": placed}
+    assert "machine 'orders'" not in caplog.text

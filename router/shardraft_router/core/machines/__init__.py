@@ -9,6 +9,7 @@ These modules are not compiled, so their classes must not inherit from other cla
 - ``signatures``: checks a call against the parameters of its command.
 - ``snapshots``: saves and restores an instance, also across releases of the class.
 - ``comparison``: finds state that a snapshot would lose.
+- ``class_attributes``: finds state that is kept in the class instead of the instance.
 - ``storage``: reads and writes the machine's keys.
 - ``format``: the stored keys and records.
 - ``values``: Python values as JSON.

@@ -50,7 +50,7 @@ class Definition:
         if not has_hooks and issubclass(cls, dict | list | set | bytearray):
             raise TypeError(f"{cls.__name__} has state outside its attributes: define snapshot() and restore()")
         self.signatures = {name: CommandSignature(cls, method) for name, method in self.commands.items()}
-        self.snapshots = SnapshotCodec(cls, has_hooks)
+        self.snapshots = SnapshotCodec(cls, has_hooks, self.commands.values())
 
     def encode_command(
         self, method: Any, arguments: tuple[Any, ...], call_id: str | None, keywords: Mapping[str, Any] | None = None

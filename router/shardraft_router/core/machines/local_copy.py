@@ -18,9 +18,19 @@ from shardraft_router.core.exchange import FINAL_ERRORS
 from shardraft_router.core.freshness import Demand, Freshness
 from shardraft_router.core.machines.definition import Definition
 from shardraft_router.core.machines.errors import Diverged, Outdated
-from shardraft_router.core.machines.format import CHECKED, WRITER_ID_BYTES, MachineKeys, Manifest, has_no_commands
+from shardraft_router.core.machines.format import (
+    CHECKED,
+    LOSSY,
+    REFUSED,
+    WRITER_ID_BYTES,
+    MachineKeys,
+    Manifest,
+    has_no_commands,
+    label_of,
+)
 from shardraft_router.core.machines.state import MachineState
 from shardraft_router.core.machines.storage import MachineStorage, finished
+from shardraft_router.core.scans import Row
 from shardraft_router.core.tasks import Steps
 from shardraft_router.core.watches.cohorts import Watcher
 
@@ -56,7 +66,9 @@ class LocalCopy:
         self.loads = 0
         self.is_closed = False
         self.is_repairing = repair
+        self.fingerprint = definition.snapshots.fingerprint
         self._definition = definition
+        self._followed_entries = 0
         self._timeout_us = timeout_us
         self._watcher: Watcher | None = None
         self._idle = Call(NEVER_US)
@@ -90,7 +102,13 @@ class LocalCopy:
     def failure(self, error: ShardraftError, applied: Applied = "no") -> ShardraftError:
         """Return a copy of ``error`` for one caller, with the machine's name in its message."""
         own, label = copy(error), f"{self.keys.label}: "
-        own.args, own.applied, own.__cause__ = (label + str(error).removeprefix(label),), applied, error.__cause__
+        message = str(error).removeprefix(label)
+        cohort = None if self._watcher is None else self._watcher.cohort
+        if isinstance(error, DeadlineExceeded) and cohort is not None:
+            causes = [each.cause for each in cohort.cursors if not each.answered_by]
+            if causes and causes[0] not in message:
+                message += f" (the watch of its log has not started: {causes[0]})"
+        own.args, own.applied, own.__cause__ = (label + message,), applied, error.__cause__
         return own
 
     def warn(self, problem: str) -> None:
@@ -163,7 +181,7 @@ class LocalCopy:
         """
         if not self._is_loading and self.error is None and revision == self.state.position + 2:
             try:
-                self.state.apply(key, value, revision)
+                self._apply_and_warn(self.state, key, value, revision)
             except ShardraftError as error:
                 self.stop(error)
             self.notify()
@@ -232,24 +250,50 @@ class LocalCopy:
         self._repairs = stored.manifest.repairs
         state = MachineState(self._definition, self.writer, stored.manifest, stored.snapshot)
         state.is_repairing = is_repairing
-        checkpoints = [revision for _, value, revision, _ in stored.entries if has_no_commands(value)]
-        state.hashes_from = min(checkpoints[-_HASHED_CHECKPOINTS:], default=0)
+        state.hashes_from = self._first_hashed_revision(stored.entries)
         if state.restored.problem:
             self.warn_of_loss(state.restored.problem)
         for key, value, revision, _ in stored.entries:
             yield from self._apply(state, key, value, revision)
+        if stored.entries:
+            self._check_class_attributes(state)
         self.state, self.error, self._is_loading, self.is_repairing = state, None, False, is_repairing
         state.writer = self.writer  # The id may have been replaced during the load.
         self.loads += 1
         self.notify()
 
+    def _first_hashed_revision(self, entries: list[Row]) -> int:
+        labels = {revision: label_of(key) for key, value, revision, _ in entries if has_no_commands(value)}
+        last = max((revision for revision, label in labels.items() if label), default=0)
+        # Unless the last attempt is known to have been quick, hashing it could pause every new program for long.
+        first = last + 1 if last and not self.loads and not labels[last].endswith(LOSSY) else 0
+        checkpoints = [revision for revision, label in labels.items() if not label.endswith((LOSSY, REFUSED))]
+        return max(first, min(checkpoints[-_HASHED_CHECKPOINTS:], default=0))
+
     def _apply(self, state: MachineState, key: bytes, value: bytes, revision: int) -> Steps:
-        state.apply(key, value, revision)
+        self._apply_and_warn(state, key, value, revision)
         self._slice_bytes += len(value)
         if self._slice_bytes > _SLICE_BYTES:
             self._slice_bytes = 0
             self.notify()
             yield self.core.tasks.sleep(1)
+
+    def _apply_and_warn(self, state: MachineState, key: bytes, value: bytes, revision: int) -> None:
+        state.apply(key, value, revision)
+        if state.first_mismatch == key:
+            self.warn(
+                f"this repair changes results that callers were given: the first checksum that differs is in {key!r}, "
+                "and covers the commands before that entry. Compare the state with what those callers were told"
+            )
+        if not self._is_loading:
+            self._followed_entries += 1
+            # The check reads every table of the class, so its interval doubles. Each snapshot is checked as well.
+            if self._followed_entries.bit_count() == 1:
+                self._check_class_attributes(state)
+
+    def _check_class_attributes(self, state: MachineState) -> None:
+        if loss := self._definition.snapshots.find_unsaved_class_attribute(state.instance):
+            self.warn_of_loss(loss)
 
     def _wait_for_watch(self) -> Call:
         self._idle = Call(NEVER_US)

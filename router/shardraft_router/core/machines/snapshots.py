@@ -10,13 +10,15 @@ import inspect
 from collections import deque
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from types import CodeType
 from typing import Any, Final
 from zlib import crc32
 
 import attrs
 
+from shardraft_router.core.machines.class_attributes import ClassAttributes, differ
 from shardraft_router.core.machines.comparison import Comparison
-from shardraft_router.core.machines.values import encode_state, from_json, is_tag, to_json
+from shardraft_router.core.machines.values import IMMUTABLE_SCALARS, decode_state, encode_state, is_tag, to_json
 
 FIELDS_MAX: Final = 256
 FIELD_NAME_CHARACTERS_MAX: Final = 200
@@ -25,6 +27,9 @@ WHOLE: Final = "snapshot()"
 """The name of the hash of a whole result of ``snapshot()``. Version 0.2.0 stores no other for such a class."""
 CARRIED: Final = " (carried)"
 """Ends the name of the hash of a field that the snapshot's writer copied from an earlier snapshot."""
+
+_NOT_SAVED: Final = "and a snapshot would lose it"
+_NOT_RESET: Final = "and the log is replayed onto the changed value, so this copy's state may be wrong"
 
 
 @attrs.frozen(slots=True)
@@ -41,16 +46,22 @@ class Restored:
 class SnapshotCodec:
     """Converts instances of ``cls`` to JSON and back. Raises TypeError for a class whose state cannot be saved."""
 
-    def __init__(self, cls: type[Any], has_hooks: bool) -> None:
+    def __init__(self, cls: type[Any], has_hooks: bool, commands: Iterable[Any] = ()) -> None:
         self._cls = cls
         self._has_hooks = has_hooks
         self._excluded, self._stored_names = _declarations(cls)
-        initial = cls()
-        data = initial.snapshot() if has_hooks else self._fields_of(initial)
-        # A dictionary that starts empty is a collection, whose keys are data rather than fields.
-        self._initial_fields = list(data) if not has_hooks or _has_fields(data) else []
-        text, self.initial_hashes = self.save(initial)
-        self._checked_restore(text, text)
+        self.fingerprint = _fingerprint(cls, [sorted(self._excluded), self._stored_names])
+        """A hash of the class's methods and declarations, which tells a corrected class from the one that failed."""
+        initial = cls()  # This comes first, because ``__init__`` may fill a constant table of the class.
+        self._class_attributes = ClassAttributes(cls, self._excluded, _assigned_in(_code_of(commands)))
+        self._aliased = self._class_attributes.among(self._kept_attributes(initial).values())
+        """The class's containers that ``__init__`` assigns to the instance, with which they are saved."""
+        with self._class_attributes.as_in_a_new_process(self._class_attributes.changed() if has_hooks else ()):
+            data = initial.snapshot() if has_hooks else self._fields_of(initial)
+            # A dictionary that starts empty is a collection, whose keys are data rather than fields.
+            self._initial_fields = list(data) if not has_hooks or _has_fields(data) else []
+            text, self.initial_hashes = self.save(initial)
+            self._check_saves_as(self._instance_from(decode_state(text)), text)
 
     # --- saving
 
@@ -84,7 +95,7 @@ class SnapshotCodec:
 
     def hashes_of(self, text: str) -> dict[str, int]:
         """Return the hashes of a stored result of ``snapshot()``."""
-        return self._encode_result(from_json(text))[1]
+        return self._encode_result(decode_state(text))[1]
 
     def _fields_of(self, instance: Any) -> dict[str, Any]:
         attributes = self._kept_attributes(instance)
@@ -108,8 +119,13 @@ class SnapshotCodec:
         reproduce that.
         """
         if not self._has_hooks:
-            return ""
-        restored = self._checked_restore(saved, stored)
+            return self.find_unsaved_class_attribute(instance)
+        changed = self._changed_class_attributes(instance)
+        with self._class_attributes.as_in_a_new_process(changed):
+            restored = self._instance_from(decode_state(stored))
+            if lost := _differing_attributes(restored, changed):
+                return self._class_attribute_problem(lost, _NOT_SAVED)
+            self._check_saves_as(restored, saved)
         before, after = self._parts_of(instance), self._parts_of(restored)
         comparison = Comparison(instance, restored)
         for name, value in before.items():
@@ -120,11 +136,9 @@ class SnapshotCodec:
                 )
         return ""
 
-    def _checked_restore(self, saved: str, stored: str) -> Any:
-        restored = self._instance_from(from_json(stored))
+    def _check_saves_as(self, restored: Any, saved: str) -> None:
         if self._has_hooks and self.save(restored)[0] != saved:
             raise TypeError(f"{self._cls.__name__}.restore() does not reproduce the state that snapshot() returned")
-        return restored
 
     def _parts_of(self, instance: Any) -> dict[str, Any]:
         parts = self._kept_attributes(instance)
@@ -134,10 +148,45 @@ class SnapshotCodec:
                 parts[f"<{container.__name__} items>"] = container(instance)
         return parts
 
+    # --- state in class attributes
+
+    def find_unsaved_class_attribute(self, instance: Any) -> str:
+        """Return the loss of a class attribute, as far as it is certain without taking a snapshot, or else ""."""
+        changed = {} if self._has_hooks else self._changed_class_attributes(instance)
+        return self._class_attribute_problem(list(changed), _NOT_SAVED)
+
+    def _changed_class_attributes(self, instance: Any) -> dict[str, Any]:
+        """Return the changed class attributes, except those that are also attributes of ``instance`` itself."""
+        own, attributes = self._aliased | self._kept_attributes(instance).keys(), self._class_attributes
+        return {name: attributes.value_of(name) for name in attributes.changed() if name not in own}
+
+    def _class_attribute_problem(self, names: list[str], consequence: str) -> str:
+        if not names:
+            return ""
+        return (
+            f"the class attribute {self._cls.__name__}.{names[0]} has changed, {consequence}. Assign it to self in "
+            "__init__, or list it in snapshot_excludes if it need not survive, and restart the program"
+        )
+
     # --- restoring
 
+    def create(self) -> Restored:
+        """Return the instance of a machine that has no snapshot."""
+        instance = self._cls()
+        return Restored(instance, problem=self._class_attribute_problem(self._class_attributes.changed(), _NOT_RESET))
+
     def restore(self, text: str, is_same_version: bool) -> Restored:
-        data = from_json(text)
+        changed_before = self._class_attributes.changed()
+        restored = self._restore_fields(text, is_same_version)
+        changed = self._changed_class_attributes(restored.instance) if changed_before else {}
+        not_reset = list(changed)
+        if changed and self._has_hooks:
+            with self._class_attributes.as_in_a_new_process(changed):
+                not_reset = _differing_attributes(self._instance_from(decode_state(text)), changed)
+        return attrs.evolve(restored, problem=self._class_attribute_problem(not_reset, _NOT_RESET) or restored.problem)
+
+    def _restore_fields(self, text: str, is_same_version: bool) -> Restored:
+        data = decode_state(text)
         if not self._has_hooks:
             return Restored(self._instance_from(data), problem=self._find_renamed_attribute(data))
         names = set(data) if self._initial_fields and _has_fields(data) else set()
@@ -173,7 +222,7 @@ class SnapshotCodec:
         produced = instance.snapshot()
         if not isinstance(produced, dict) or names <= produced.keys():
             return {}
-        data = _RecordingDict(from_json(text))
+        data = _RecordingDict(decode_state(text))
         fields = {name: encode_state(value) for name, value in data.items() if name in names and name not in produced}
         with suppress(Exception):
             self._instance_from(data)
@@ -244,16 +293,40 @@ def _declarations(cls: type[Any]) -> tuple[frozenset[str], dict[str, str]]:
 
 def _assigned_attributes(cls: type[Any]) -> set[str] | None:
     """Return the attributes that the methods of ``cls`` assign, or None if they compute names with ``setattr``."""
-    members = [member for base in cls.__mro__ for member in vars(base).values() if inspect.isfunction(member)]
-    codes = [getattr(each, "__code__", None) for member in members for each in (member, inspect.unwrap(member))]
-    names: set[str] = set()
-    while codes:
-        if inspect.iscode(code := codes.pop()):
-            if "setattr" in code.co_names:
-                return None
-            names.update(each.argval for each in dis.get_instructions(code) if each.opname == "STORE_ATTR")
-            codes += code.co_consts
-    return names
+    codes = _code_of(_methods_of(cls))
+    return None if any("setattr" in code.co_names for code in codes) else _assigned_in(codes)
+
+
+def _assigned_in(codes: list[CodeType]) -> set[str]:
+    return {each.argval for code in codes for each in dis.get_instructions(code) if each.opname == "STORE_ATTR"}
+
+
+def _methods_of(cls: type[Any]) -> list[Any]:
+    return [member for base in cls.__mro__ for member in vars(base).values() if inspect.isfunction(member)]
+
+
+def _code_of(methods: Iterable[Any]) -> list[CodeType]:
+    """Return the code of ``methods``, of the functions that they wrap, and of the functions that they define."""
+    pending = [getattr(each, "__code__", None) for method in methods for each in (method, inspect.unwrap(method))]
+    codes = []
+    while pending:
+        if inspect.iscode(code := pending.pop()):
+            codes.append(code)
+            pending += code.co_consts
+    return codes
+
+
+def _fingerprint(cls: type[Any], declarations: list[Any]) -> int:
+    # Only scalar constants count, because the text of the others differs between processes.
+    methods = [
+        [code.co_code, code.co_names, [each for each in code.co_consts if type(each) in IMMUTABLE_SCALARS]]
+        for code in _code_of(_methods_of(cls))
+    ]
+    return crc32(ascii([declarations, methods]).encode())
+
+
+def _differing_attributes(instance: Any, expected: dict[str, Any]) -> list[str]:
+    return [name for name, value in expected.items() if differ(value, getattr(instance, name, None))]
 
 
 def _has_fields(data: Any) -> bool:

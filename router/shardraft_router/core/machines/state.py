@@ -11,7 +11,15 @@ import attrs
 
 from shardraft_router.core.machines.definition import Definition
 from shardraft_router.core.machines.errors import Diverged, Outdated
-from shardraft_router.core.machines.format import CHECKED, CONFIRMATION, KEYWORDS, LogEntry, Manifest, decode_entry
+from shardraft_router.core.machines.format import (
+    CHECKED,
+    CONFIRMATION,
+    KEYWORDS,
+    LogEntry,
+    Manifest,
+    decode_entry,
+    label_of,
+)
 from shardraft_router.core.machines.snapshots import CARRIED, WHOLE, Restored, with_carried
 from shardraft_router.core.machines.values import pack, pack_exception, to_json
 
@@ -30,7 +38,9 @@ SAVED_RESULTS_BYTES_MAX: Final = 4 << 20
 _CHECKSUMS_KEPT: Final = 4_096
 _NOT_DETERMINISTIC: Final = (
     "A command is not deterministic or was changed, or a query modified the state. "
-    "Fix the class, then open the machine once with repair=True"
+    "If a command was changed, stop all commands and call snapshot() with the former release before you start this "
+    "one; that keeps the results which callers were given (docs/machine-corrections.md). "
+    "Otherwise fix the class, then open the machine once with repair=True, which can change those results"
 )
 
 Outcome: TypeAlias = list[Any]
@@ -63,19 +73,25 @@ class MachineState:
         self.captured: Capture | Exception | None = None
         """The snapshot taken at this process's last checkpoint entry, or the exception raised while taking it."""
         self.is_repairing = False
+        self.first_mismatch: bytes | None = None
+        """During a repair, the key of the first entry whose writer got other results than this copy."""
+        self.labels: dict[str, int] = {}
+        """The revision of the last entry with each label; see ``format.LABEL``."""
+        self.snapshot_bytes_max: int | None = None
+        """A larger snapshot is not checked, because it will be refused."""
         self.is_checkpoint_checked = True
         """False if the last checkpoint's writer runs version 0.2.0, which may have skipped a call."""
         self.repeated_calls = 0
         """The number of commands that were not run because their call id was known."""
         self.hashes_from = 0
-        """Other writers' checkpoints before this revision are not hashed, because later ones supersede them."""
+        """Other writers' checkpoints before this revision are not hashed; see ``LocalCopy._first_hashed_revision``."""
         self._definition = definition
         self.writer = writer
         self._calls: OrderedDict[str, Outcome] = OrderedDict()
         self._hashes: dict[str, int] = {}
         self._confirmed = -1
         """The position whose checksum the last confirmation has."""
-        self.restored = self._restore(snapshot) if manifest.position else Restored(definition.cls())
+        self.restored = self._restore(snapshot) if manifest.position else definition.snapshots.create()
         self.instance = self.restored.instance
         self._checksums = OrderedDict({self.position: self.checksum})
 
@@ -85,6 +101,8 @@ class MachineState:
         self.position = revision
         self.bytes_since_checkpoint += len(key) + len(value)
         self.entries_since_checkpoint += 1
+        if not entry.commands:
+            self.labels[label_of(key)] = revision
         # An entry that timed out may arrive after its successor. Skipping it keeps each writer's commands in order.
         if entry.number > self.writers.get(entry.writer, (0, None))[0]:
             _remember(self.writers, entry.writer, (entry.number, self._run_all(key, entry)), WRITERS_MAX)
@@ -95,13 +113,16 @@ class MachineState:
 
     def _compare(self, key: bytes, entry: LogEntry) -> None:
         """Raise ``Diverged`` if the entry's writer got other results than this copy."""
-        if entry.repairs != self.manifest.repairs or self.is_repairing:
+        if entry.repairs != self.manifest.repairs or self.first_mismatch is not None:
             return
         # A copy of 0.2.0 that could not run a call may write before it receives the confirmation. It then stops at the
         # confirmation and returns no result of that entry, so its wrong checksum need not stop the other copies.
         if entry.position <= self._confirmed and not entry.writer.endswith(CHECKED):
             return
         if self._checksums.get(entry.position, entry.checksum) != entry.checksum:
+            if self.is_repairing:
+                self.first_mismatch = key
+                return
             raise Diverged(f"the writer of {key!r} got different results than this copy. {_NOT_DETERMINISTIC}")
         if entry.number == CONFIRMATION:
             self._confirmed = max(self._confirmed, entry.position)
@@ -174,7 +195,6 @@ class MachineState:
 
     def _capture(self, saved: str) -> Capture:
         text, hashes = with_carried(saved, self._hashes, self.restored.carried)
-        loss = self._definition.snapshots.find_loss(self.instance, saved, text)
         writers, bytes_left = [], SAVED_RESULTS_BYTES_MAX
         for writer, (number, outcomes) in reversed(self.writers.items()):
             size = len(to_json(outcomes))
@@ -193,6 +213,8 @@ class MachineState:
             version=self._definition.version,
             hashes=hashes,
         )
+        is_too_large = self.snapshot_bytes_max is not None and manifest.size > self.snapshot_bytes_max
+        loss = "" if is_too_large else self._definition.snapshots.find_loss(self.instance, saved, text)
         return Capture(manifest, snapshot, self.restored.problem or loss)
 
     def _restore(self, snapshot: bytes) -> Restored:

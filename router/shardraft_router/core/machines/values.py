@@ -85,6 +85,11 @@ def encode_state(value: Any, seen: set[int] | None = None) -> str:
     return to_json(value if _is_plain_json(value, set() if seen is None else seen) else pack(value, seen))
 
 
+def decode_state(text: str) -> Any:
+    """Return ``from_json(text)``, without a Python call for each dictionary if the text has no tags."""
+    return from_json(text) if '{"$' in text else json.loads(text)
+
+
 def _is_plain_json(value: Any, seen: set[int]) -> bool:
     """Returns whether ``pack`` would accept the value and change nothing. If so, its containers are added to ``seen``.
 
@@ -92,18 +97,20 @@ def _is_plain_json(value: Any, seen: set[int]) -> bool:
     """
     level, found = [value], set[int]()
     for _ in range(NESTING_MAX):
-        if not set(map(type, level)) <= _UNCHANGED | {int, list, dict}:
+        kinds = set(map(type, level))
+        if not kinds <= _UNCHANGED | {int, list, dict}:
             return False
-        integers = [item for item in level if type(item) is int]
-        lists = [item for item in level if type(item) is list]
-        dicts = [item for item in level if type(item) is dict]
+        integers = [item for item in level if type(item) is int] if int in kinds else []
+        lists = [item for item in level if type(item) is list] if list in kinds else []
+        dicts = [item for item in level if type(item) is dict] if dict in kinds else []
+        keys = list(chain.from_iterable(dicts))
         expected = len(found) + len(lists) + len(dicts)
         found.update(map(id, lists), map(id, dicts))
         if (
             len(found) != expected
             or max(map(int.bit_length, integers), default=0) > _DECIMAL_BITS_MAX
-            or not set(map(type, chain.from_iterable(dicts))) <= {str}
-            or not frozenset(_TAGS).isdisjoint(chain.from_iterable(dicts))
+            or not set(map(type, keys)) <= {str}
+            or not frozenset(_TAGS).isdisjoint(keys)
         ):
             return False
         level = [*chain.from_iterable(lists), *chain.from_iterable(map(dict.values, dicts))]

@@ -6,15 +6,24 @@ from collections import deque
 from collections.abc import Generator
 from contextlib import suppress
 from typing import Any, Final
+from zlib import crc32
 
 from shardraft.errors import Compacted, Conflict, DeadlineExceeded, InvalidArgument, ShardraftError, TooLarge
 from shardraft.requests import Consistency
 from shardraft.types import NEVER_US
 from shardraft_router.core.calls import Call, detached
 from shardraft_router.core.exchange import FINAL_ERRORS
-from shardraft_router.core.machines.format import CONFIRMATION, ENTRY_HEADER_BYTES_MAX, LogEntry, Manifest
+from shardraft_router.core.machines.format import (
+    CONFIRMATION,
+    ENTRY_HEADER_BYTES_MAX,
+    LABEL,
+    LOSSY,
+    REFUSED,
+    LogEntry,
+    Manifest,
+)
 from shardraft_router.core.machines.local_copy import LocalCopy
-from shardraft_router.core.machines.state import Outcome
+from shardraft_router.core.machines.state import Capture, Outcome
 from shardraft_router.core.machines.storage import finished
 from shardraft_router.core.machines.values import unpack, unpack_exception
 from shardraft_router.core.tasks import Steps
@@ -24,6 +33,8 @@ _TRIM_WAIT_US: Final = 500_000
 
 Deletion then continues in the background.
 """
+REPEATED_ATTEMPT_US_MAX: Final = 500_000
+"""If a snapshot is found to lose state within this time, each new process repeats the attempt, and so warns too."""
 _FIRST_INTERVAL_BYTES: Final = 1 << 10
 _INTERVAL_BYTES: Final = 4 << 20
 """The maximum interval between snapshots, in bytes of log.
@@ -84,6 +95,10 @@ class LogWriter:
         self._refusal: tuple[int, ShardraftError] | None = None
         """The position at which the state could not be saved, and why."""
         self._snapshot_requests: list[PendingCommand] = []
+        self._label = f"{crc32(hex(state_bytes_max).encode(), local.fingerprint):08x}"
+        self.is_taking_snapshot = False
+        self._pause_ended_us: int | None = None
+        """When the snapshot in progress had been encoded and checked; ``NEVER_US`` until the core's time is updated."""
         local.on_change = self._copy_changed
         local.spawn(self._run())
 
@@ -117,6 +132,19 @@ class LogWriter:
         if len(pending.outcome) > 1:
             raise unpack_exception(pending.outcome)
         return unpack(pending.outcome[0])
+
+    def finish_snapshot(self, deadline_us: int = 0) -> Steps:
+        """Wait until a snapshot that is already encoded has been stored or has failed.
+
+        Otherwise short programs would discard every snapshot whose pause outlasts their timeouts or locks, and the log
+        would grow without a bound. It does not wait if the pause ended before ``deadline_us``, because a caller's
+        deadline that can be met must be met. Each request that stores the snapshot has its own timeout.
+        """
+        if self.is_taking_snapshot:
+            ended_us = NEVER_US if self._local.state.captured is not None else self._pause_ended_us
+            if ended_us is not None and deadline_us <= ended_us:
+                with suppress(ShardraftError):
+                    yield from self._local.wait_until(lambda: not self.is_taking_snapshot, NEVER_US)
 
     def _bytes_max(self) -> int:
         return self._local.core.limits.value_bytes_max - ENTRY_HEADER_BYTES_MAX
@@ -158,10 +186,10 @@ class LogWriter:
             # snapshot.
             if self._refusal is None and self._is_snapshot_due():
                 yield from self._try_snapshot()
-            commands = self._take_commands()
             if self._refusal is not None:
-                self._fail(commands, self._refusal[1])
-            elif commands:
+                refused, self._queue = list(self._queue), deque()
+                self._fail(refused, self._refusal[1])
+            elif commands := self._take_commands():
                 yield from self._send(commands)
 
     def _is_id_current(self) -> bool:
@@ -235,17 +263,22 @@ class LogWriter:
         Such a copy takes the TypeError for the call's result. It raises ``Diverged`` at an entry with the checksum of
         the real results. One confirmation per shape and checkpoint reaches every copy that replays such a call.
         """
+        local = self._local
+        confirmation = yield from self._append_confirmation("-confirmation", deadline_us)
+        checkpoint = local.state.checkpoint
+        if revision < checkpoint < confirmation and not local.state.is_checkpoint_checked:
+            # Such a copy took a snapshot before the confirmation. The snapshot's hashes show whether it has the call.
+            yield from local.wait_until(lambda: local.state.manifest.position >= checkpoint, deadline_us)
+
+    def _append_confirmation(self, suffix: str, deadline_us: int) -> Generator[Call, None, int]:
         local, state = self._local, self._local.state
-        name = f"{local.writer}-{self._number}-confirmation".encode()
+        name = f"{local.writer}-{self._number}{suffix}".encode()
         entry = LogEntry(local.writer, CONFIRMATION, state.manifest.repairs, state.position, state.checksum, [])
         value = entry.encode([])
         write = yield from finished(local.storage.append(name, value, deadline_us))
         local.appended(local.keys.log + name, value, write.revisions[0])
         yield from local.wait_until(lambda: local.state.position >= write.revisions[0], deadline_us)
-        checkpoint = local.state.checkpoint
-        if revision < checkpoint < write.revisions[0] and not local.state.is_checkpoint_checked:
-            # Such a copy took a snapshot before the confirmation. The snapshot's hashes show whether it has the call.
-            yield from local.wait_until(lambda: local.state.manifest.position >= checkpoint, deadline_us)
+        return write.revisions[0]
 
     def _append(self, commands: list[PendingCommand], deadline_us: int) -> Generator[Call, None, int]:
         """Write an entry, wait until it is applied here, and return its revision.
@@ -254,7 +287,7 @@ class LogWriter:
         """
         local, state = self._local, self._local.state
         self._number += 1
-        name = f"{local.writer}-{self._number}".encode()
+        name = f"{local.writer}-{self._number}{'' if commands else LABEL + self._label}".encode()
         header = LogEntry(local.writer, self._number, state.manifest.repairs, state.position, state.checksum, [])
         value = header.encode([pending.text for pending in commands])
         write = local.storage.append(name, value, deadline_us)
@@ -275,11 +308,21 @@ class LogWriter:
 
     def _is_snapshot_due(self) -> bool:
         state = self._local.state
-        if not self._number and state.checkpoint > state.manifest.position:
-            return True  # The last snapshot failed, perhaps for a reason that this process has fixed.
+        if not self._number and state.checkpoint > state.manifest.position and self._should_repeat_attempt():
+            return True
         interval = min(self._interval_bytes, max(_FIRST_INTERVAL_BYTES, state.bytes_before_checkpoint))
         is_long = state.bytes_since_checkpoint > interval or state.entries_since_checkpoint > _INTERVAL_ENTRIES
         return is_long and state.bytes_since_checkpoint > state.manifest.size
+
+    def _should_repeat_attempt(self) -> bool:
+        """Returns whether a new process repeats a snapshot that was not stored, before its first command.
+
+        It does if it may have corrected the cause, or must report it. An attempt of the same class that recorded no
+        failure is in progress, slow or abandoned. Repeating that one could keep every short program from writing.
+        """
+        state = self._local.state
+        attempted, refused, lossy = (state.labels.get(self._label + each, 0) for each in ("", REFUSED, LOSSY))
+        return attempted <= state.manifest.position or refused > state.manifest.position or lossy > attempted
 
     def _try_snapshot(self) -> Steps:
         try:
@@ -306,11 +349,45 @@ class LogWriter:
 
     def _snapshot(self) -> Generator[Call, None, str]:
         """Take a checkpoint and store its snapshot. If that would lose state, return the loss and store nothing."""
+        local, began_us = self._local, self._tasks.now_us
+        local.state.snapshot_bytes_max, local.state.captured = self._state_bytes_max, None
+        self.is_taking_snapshot = True
+        try:
+            loss = yield from self._store((yield from self._capture()))
+        except ShardraftError as error:
+            if isinstance(error, FINAL_ERRORS) and self._pause_ended_us is not None:
+                yield from self._record_failure(REFUSED)
+            self._end_snapshot()
+            raise
+        is_quick = self._tasks.now_us - began_us <= REPEATED_ATTEMPT_US_MAX
+        if loss and is_quick and not any(pending.call.done for pending in self._queue):
+            yield from self._record_failure(LOSSY)
+        self._end_snapshot()
+        return loss
+
+    def _end_snapshot(self) -> None:
+        self.is_taking_snapshot, self._pause_ended_us = False, None
+        self._local.notify()
+
+    def _record_failure(self, kind: str) -> Steps:
+        local = self._local
+        if local.error is None and not local.is_repairing:  # Otherwise its checksum could stop the other copies.
+            with suppress(ShardraftError):  # New processes then find the failure when the next snapshot is due.
+                yield from self._append_confirmation(LABEL + self._label + kind, local.storage.deadline_us())
+
+    def _capture(self) -> Generator[Call, None, Capture | Exception]:
         local = self._local
         yield from self._append([], local.storage.deadline_us())
         captured, local.state.captured = local.state.captured, None
         if captured is None:
             raise Conflict("another copy is storing a snapshot")
+        self._pause_ended_us = NEVER_US
+        yield self._tasks.sleep(1)  # Updates the core's time, so that encoding does not count towards timeouts.
+        self._pause_ended_us = self._tasks.now_us
+        return captured
+
+    def _store(self, captured: Capture | Exception) -> Generator[Call, None, str]:
+        local = self._local
         if isinstance(captured, Exception):
             problem = f"{type(captured).__name__}: {captured}"
             raise InvalidArgument(f"commands are refused because the state cannot be saved ({problem})") from captured
@@ -322,7 +399,6 @@ class LogWriter:
             )
         if captured.loss:
             return captured.loss
-        yield self._tasks.sleep(1)  # Updates the core's time, so that encoding does not count towards timeouts.
         yield from local.storage.store_snapshot(manifest, snapshot)
         trimmed = self._tasks.sleep(_TRIM_WAIT_US)
         local.spawn(self._trim(manifest, trimmed))
