@@ -1,6 +1,7 @@
 """Embedded hosts in complete applications. Run by ``make test-frameworks``."""
 
 import asyncio
+import itertools
 import json
 import os
 import shutil
@@ -51,9 +52,9 @@ def addresses(count):
     return [f"127.0.0.1:{port}" for port in reserve_ports(count)]
 
 
-def request(address, method="GET", path="/"):
+def request(address):
     with closing(HTTPConnection(address, timeout=90)) as http:
-        http.request(method, path)
+        http.request("GET", "/")
         response = http.getresponse()
         assert response.status == 200, response.read()
         return json.load(response)
@@ -96,35 +97,49 @@ def test_four_gunicorn_workers_through_a_reload_and_a_killed_host(options):
         assert int(store.get(b"visits")) == len(visits)
 
 
-def test_three_instances_of_the_example_survive_the_loss_of_any_one():
-    endpoints = addresses(6)
-    peers, sites, instances, votes = endpoints[:3], dict(enumerate(endpoints[3:], start=1)), {}, 0
+MEMBER = """
+import sys, shardraft
+from shardraft_router.blocking import open_router
+
+number, peers = int(sys.argv[1]), dict(enumerate(sys.argv[2:], start=1))
+with shardraft.open_host(f"data/{number}", id=number, listen=peers[number], peers=peers):
+    router = open_router(sys.argv[2:], timeout_seconds=60)
+    print("serving", flush=True)
+    for _ in sys.stdin:
+        print(router.add("votes"), flush=True)
+"""
+
+
+def test_three_founders_survive_the_loss_of_any_one():
+    peers, instances, votes = addresses(3), {}, itertools.count(1)
 
     def start(number):
-        command = [sys.executable, ROOT / "examples/embedded_cluster.py", str(number), "--peers", *peers]
-        command += ["--port", sites[number].split(":")[1]]
-        instances[number] = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
-        stack.callback(instances[number].kill)
-        assert instances[number].stdout.readline().startswith(b"serving")
+        command = [sys.executable, "-c", MEMBER, str(number), *peers]
+        process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
+        instances[number] = stack.enter_context(process)
+        stack.callback(process.kill)
+        assert process.stdout.readline().startswith(b"serving")
+
+    def vote(*numbers):
+        for number in numbers:
+            instances[number].stdin.write(b"\n")
+            assert int(instances[number].stdout.readline()) == next(votes)
 
     with ExitStack() as stack:
-        for number in sites:
+        for number in (1, 2, 3):
             start(number)  # Starting them in sequence shows that opening does not wait for a majority.
-        assert [request(site) for site in sites.values()] == [{}] * 3
-        for with_host in (False, True):
-            for victim in sites:
-                path = Path("votes-data", str(victim))
-                if with_host:
-                    kill_host_and_supervisor(path)
-                instances[victim].kill()
-                if not with_host:
-                    eventually(lambda path=path: status(path).state == "stopped")
-                for survivor in sites.keys() - {victim}:
-                    votes += 1
-                    assert request(sites[survivor], "POST", "/tea") == {"tea": votes}
-                start(victim)
-                assert request(sites[victim]) == {"tea": votes}
-    eventually(lambda: all(status(path).state == "stopped" for path in Path("votes-data").iterdir()))
+        vote(1, 2, 3)
+        for with_host, victim in itertools.product((False, True), (1, 2, 3)):
+            path = Path("data", str(victim))
+            if with_host:
+                kill_host_and_supervisor(path)
+            instances[victim].kill()
+            if not with_host:
+                eventually(lambda path=path: status(path).state == "stopped")
+            vote(*instances.keys() - {victim})
+            start(victim)
+            vote(victim)
+    eventually(lambda: all(status(path).state == "stopped" for path in Path("data").iterdir()))
 
 
 def test_the_first_example_of_the_readme_needs_nothing_else():
