@@ -43,6 +43,8 @@ INTERNALS = re.findall(r"\]\((.+?)\)", PAGES["index.md"].split("## Internals")[1
 GUIDE = {name: text for name, text in PAGES.items() if name not in (*INTERNALS, *generate.REFERENCES)}
 GUIDE_PAGE_LINES_MAX = 260
 TUTORIAL = PAGES["tutorial.md"]
+EMBEDDED_CLUSTER = PAGES["embedded-cluster.md"]
+"""This page starts its own cluster; tests/embedding/test_manual.py runs it."""
 NOT_RUN = {
     "import shardraft_router.adapters.limits  # Registers shardraft://": "needs an extra; see make test-adapters",
     "from shardraft_router.adapters.key_value import ShardraftStore": "needs an extra; see make test-adapters",
@@ -98,7 +100,9 @@ def blocks_of(page: str) -> list[Block]:
 
 
 # The tutorial kills a host, so it gets its own cluster.
-BLOCKS = [block for page in (README, *PAGES.values()) if page is not TUTORIAL for block in blocks_of(page)]
+BLOCKS = [
+    block for page in (README, *PAGES.values()) if page not in (TUTORIAL, EMBEDDED_CLUSTER) for block in blocks_of(page)
+]
 
 FILE_ENDINGS = (".json", ".md", ".py", ".toml", ".capnp", ".crl")
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
