@@ -83,6 +83,10 @@ class HttpRoute:
     def bind(self, request: HttpRequest, tail: bytes) -> None:
         """Fill in the request's arguments and key. Raises ``InvalidArgument``."""
         if self.access is Access.PROBE:
+            # Ignore unknown parameters, which load balancers and scrapers may add.
+            pairs = request.query.split(b"&")
+            known = [pair for pair in pairs if pair.partition(b"=")[0].decode("latin-1") in self._in_query]
+            request.arguments = p.read_query(b"&".join(known), self._in_query)
             return
         arguments = request.arguments = p.read_query(request.query, self._in_query)
         unsupported.check_headers(request, self._in_headers)

@@ -170,4 +170,5 @@ def test_pods_with_one_command_line_and_one_secret_serve_before_and_after_a_rene
     (config := tmp_path / "short.toml").write_text("[limits]\nready_grace_ms = 100\n")
     restart_with(cluster, 2, *of_hosts, *of_gateway, f"--http={http}", f"--config={config}")
     eventually(lambda: probe("/readyz") == 200, within_seconds=60)
-    assert probe("/readyz?strict=true") == 503, cluster.status(2)
+    assert probe("/readyz?strict=true") == 503
+    assert (probe("/readyz?strict=false&other=1"), probe("/readyz?strict=maybe")) == (200, 400)
