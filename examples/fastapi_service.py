@@ -5,7 +5,7 @@ With ``shardraft dev`` running, or SHARDRAFT_ENDPOINT set::
     pip install fastapi uvicorn
     uvicorn --app-dir examples fastapi_service:app --workers 3
 
-    shardraft put flags/shout true
+    shardraft put '{flags}/shout' true
     curl localhost:8000/greet/Ada
     shardraft get '{report}/latest'
 """
@@ -25,7 +25,7 @@ OUTAGE_SECONDS = 3
 COUNT_TIMEOUT_SECONDS = 0.2  # Short, because requests wait for their counters until an outage is noticed.
 
 router = open_router()
-flags = router.bucket("flags/").open_replica(Stale())  # In memory, so it answers during an outage.
+flags = router.bucket("{flags}/").open_replica(Stale())  # In memory, so it answers during an outage.
 
 
 async def report_forever() -> None:

@@ -301,7 +301,7 @@ async def test_two_workers_of_the_fastapi_example_share_flags_limit_and_job(clus
             await wait_for_contenders(router, b"report", 2)
             assert await http_get(first, "/greet/Ada") == (200, b'"Hello, Ada"')
             version = flags.version
-            await router.put("flags/shout", b"true")
+            await router.put("{flags}/shout", b"true")
             await flags.wait_for_change(version)
             assert await http_get(second, "/greet/Ada") == (200, b'"HELLO, ADA!"')
             assert [(await http_get(app, "/greet/Ada"))[0] for app in [first, second] * 5] == [200] * 8 + [429] * 2
