@@ -69,7 +69,7 @@ def test_a_program_run_in_the_checkout_does_not_mix_it_with_the_installed_packag
 
 def test_the_console_script_is_the_commands_entry_point(installed: Path) -> None:
     entry_points = (installed / f"shardraft-{VERSION}.dist-info" / "entry_points.txt").read_text()
-    assert "shardraft = shardraft.cli.main:main" in entry_points
+    assert "shardraft = shardraft.__main__:main" in entry_points
 
 
 def test_a_compiled_wheel_has_a_version_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,7 +3,6 @@
 One supervisor restarts all of them by the same rules, and ``shardraft dev`` builds on it. Start with ``supervisor``.
 
 - ``supervisor``: starts, restarts and stops children.
-- ``orphans``: reaps the processes that a supervisor inherits as process 1.
 - ``supervised``: stops a child when its supervisor exits.
 - ``gateway``: supervises the HTTP gateway, and holds its port.
 - ``service``: runs the processes of a command with ``--processes`` as one service.

@@ -19,7 +19,6 @@ import attrs
 import trio
 
 from shardraft.platform.tcp import is_listening
-from shardraft.server.processes.orphans import REAPER
 from shardraft.types import Endpoint
 
 STOP_SECONDS_MAX: Final = 10.0
@@ -93,12 +92,9 @@ class BaseSupervisor(ABC):
 
     async def run(self) -> None:
         """Run all children until ``stop`` is called. Cancelling this call kills them."""
-        async with trio.open_nursery() as background:
-            background.start_soon(REAPER.run)
-            async with trio.open_nursery() as nursery:
-                for child in self.children.values():
-                    nursery.start_soon(self._keep_running, child)
-            background.cancel_scope.cancel()
+        async with trio.open_nursery() as nursery:
+            for child in self.children.values():
+                nursery.start_soon(self._keep_running, child)
 
     def find_failed_child(self) -> Child | None:
         """Return a child that cannot start, or None.
@@ -156,7 +152,7 @@ class BaseSupervisor(ABC):
         self, child: Child, *, stdout: int, inherited: Sequence[int], environment: Mapping[str, str]
     ) -> AsyncIterator[trio.Process]:
         """Start the child's command, and kill it if it outlives the block. Raises ``OSError`` if it cannot start."""
-        starting = trio.lowlevel.open_process(
+        process = await trio.lowlevel.open_process(
             child.command.command,
             stdin=subprocess.PIPE,
             stdout=stdout,
@@ -164,7 +160,6 @@ class BaseSupervisor(ABC):
             start_new_session=True,  # Otherwise Ctrl-C would reach a child twice, and cut its stop short.
             env=environment,
         )
-        process = await REAPER.register(starting)
         child.process, child.pid, child.ended = process, process.pid, trio.Event()
         try:
             if self._stopping:
