@@ -68,7 +68,7 @@ def find_endpoints(given: str | Sequence[str] | None, certificates: Certificates
 
 
 def default_endpoints(certificates: Certificates = None) -> tuple[str, ...]:
-    """Return the endpoints in the directory of the certificates, else those of ``shardraft dev``, else none.
+    """Return the endpoints in the directory of the certificates, else the ``_fallback_endpoints``.
 
     ``certificates`` is as for ``find_credentials``. An unusable file raises ``InvalidArgument``, because the fallback
     would be another cluster.
@@ -76,14 +76,25 @@ def default_endpoints(certificates: Certificates = None) -> tuple[str, ...]:
     if certificates is None:
         certificates = os.environ.get(CERTIFICATES_VARIABLE) or False
     if certificates is False:
-        return local_endpoints()
+        return _fallback_endpoints()
     path = Path(os.path.expanduser(certificates), ENDPOINTS_FILE)
+    if not os.path.lexists(path):
+        return _fallback_endpoints()
     try:
-        return _read_endpoints(path) if os.path.lexists(path) else local_endpoints()
+        return _read_endpoints(path)
     except OSError as error:
         raise InvalidArgument(f"{path} cannot be read: {error.strerror}") from None
     except ValueError as error:
         raise InvalidArgument(f"{path}: {error}") from None
+
+
+def _fallback_endpoints() -> tuple[str, ...]:
+    """Return the endpoints of ``shardraft dev``, else the default that the container image sets, else none."""
+    named = os.environ.get("SHARDRAFT_DEFAULT_ENDPOINT", "").split()
+    try:
+        return local_endpoints() or (parse_endpoints(named) if named else ())
+    except InvalidArgument as error:
+        raise InvalidArgument(f"SHARDRAFT_DEFAULT_ENDPOINT: {error}") from None
 
 
 def _read_endpoints(path: Path) -> tuple[str, ...]:

@@ -14,7 +14,7 @@ from shardraft.tls.credentials import Credentials
 from shardraft.tls.session import TlsSession
 from shardraft.tunnel.headers import TunnelHeaders
 from shardraft.tunnel.urls import HOST_PLACEHOLDER, TunnelUrl
-from shardraft.types import Endpoint, HostId, is_url
+from shardraft.types import Endpoint, HostId, is_loopback, is_url
 from shardraft_router.runtime.dispatcher import now_us
 
 if TYPE_CHECKING:
@@ -139,6 +139,8 @@ class Destinations:
         """The host or learner that last answered a discovery connection to each URL."""
         self._host_urls: set[TunnelUrl] = set()
         """The URLs that name a host's own port. They remain here after the host has left the cluster."""
+        self._seed_hosts: dict[str, HostId] = {}
+        """The host or learner that last answered at each seed that is not a URL, unless the seed has failed since."""
         self._spares: dict[str, SpareBudget] = {}
         self.local = local
         self.seeds = tuple(each for each in endpoints if HOST_PLACEHOLDER not in each)
@@ -165,10 +167,23 @@ class Destinations:
         url = self._url_for(endpoint)
         if url is not None:
             return Destination(url.proxy_for(member), member, url, self._credentials)
+        if (published := self._published_address(endpoint, member)) is not None:
+            return Destination(published, member, None, self._credentials)
         if endpoint not in self.seeds or self._hosts_at(endpoint) or len(self.seeds) > BALANCED_SEEDS_MAX:
             return Destination(member, member, None, self._credentials)
         spares = self._spares.setdefault(endpoint, SpareBudget(SPARES_MAX))
         return Destination(member, member, None, self._credentials, spares=spares)
+
+    def _published_address(self, endpoint: str, member: Endpoint) -> Endpoint | None:
+        """Return the seed that replaces ``endpoint``, if that is the loopback address of a cluster's only host.
+
+        Outside the host's container, that address leads nowhere, or to another store.
+        """
+        shard_map = self._shard_map()
+        if shard_map is None or len(shard_map.hosts) != 1 or endpoint in self.seeds or not is_loopback(member.host):
+            return None
+        seeds = [seed for seed, host in self._seed_hosts.items() if host in self._hosts_at(endpoint)]
+        return Endpoint.of(seeds[0]) if seeds else None
 
     def _url_for(self, endpoint: str) -> TunnelUrl | None:
         url = None if endpoint in self.seeds else self._template or self._current
@@ -189,6 +204,8 @@ class Destinations:
         """
         if endpoint in self._urls:
             self._discovered[self._urls[endpoint]] = host
+        elif endpoint in self.seeds:
+            self._seed_hosts[endpoint] = host
         elif (url := self._url_for(endpoint)) is not None and self._discovered.get(url) == host:
             expected = self._hosts_at(endpoint)
             if expected and host not in expected:
@@ -202,6 +219,10 @@ class Destinations:
         """Add the tunnel's URL to ``reason``, so that a proxy failure does not look like a failure of the host."""
         url = self._url_for(endpoint)
         return reason if url is None or url.authority in reason else f"{reason} (via {url})"
+
+    def failed(self, endpoint: str) -> None:
+        """Record a failed connection. A failed seed replaces no advertised address, because that may still work."""
+        self._seed_hosts.pop(endpoint, None)
 
     def connected(self, endpoint: str) -> None:
         """Record a successful connection. If ``endpoint`` is a URL, later connections go through that URL.

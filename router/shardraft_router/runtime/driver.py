@@ -730,6 +730,7 @@ class Driver(ABC):
             self._restored.add(connection.endpoint)
         else:
             self._restored.discard(connection.endpoint)
+        self.destinations.failed(connection.endpoint)
         reason = self.destinations.describe(connection.endpoint, reason)
         self._log_outage(connection.endpoint, reason)
         self.core.host_disconnected(connection.endpoint, now_us(), reason)
