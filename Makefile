@@ -287,6 +287,23 @@ test-deploy: $(VENV)/developing
 	$(BIN)/python -m pytest tests/deploying.py tests/deploy/under_systemd.py \
 		tests/deploy/credentials_under_systemd.py tests/deploy/procedures_under_systemd.py
 
+export LAB_CACHE ?= $(CURDIR)/build/containers
+
+## install Kubernetes' control plane, Helm, Compose and buildah; needs root and micromamba
+container-deps:
+	command -v buildah && command -v debootstrap && command -v nft && command -v ip \
+		|| $(call APT_INSTALL,buildah debootstrap nftables iproute2)
+	test -x $(LAB_CACHE)/tools/bin/helm || micromamba create --yes --prefix $(LAB_CACHE)/tools --override-channels \
+		--channel conda-forge kubernetes-server=1.34.3 kubernetes-client=1.34.3 etcd=3.4.16 kubernetes-helm=4.2.0 \
+		docker-compose=5.5.1
+
+# PLAIN=1 tests the image as the Dockerfile built it. REUSE=1 keeps the last such build.
+## the image, Compose and the Helm chart; STORIES=WORD selects tests, TREE=DIR takes prebuilt code; needs root
+test-containers: $(VENV)/developing $(if $(TREE),,$(COMPILE))
+	$(BIN)/python -m tests.containers images $(if $(REUSE),--reuse) $(if $(TREE)$(COMPILE),--tree $(or $(TREE),$(COMPILED)))
+	$(BIN)/python -m pytest tests/containers/rendering.py tests/containers/docker_stories.py \
+		tests/containers/kubernetes_stories.py $(if $(STORIES),-k "$(STORIES)")
+
 ## clusters, clients, REST and the status page behind examples/deploy/nginx.conf; needs root
 test-nginx: $(VENV)/developing
 	test -e /usr/lib/nginx/modules/ngx_stream_module.so || $(call APT_INSTALL,nginx libnginx-mod-stream)

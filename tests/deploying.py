@@ -67,7 +67,7 @@ def environment_file(host):
 def installation():
     with tempfile.TemporaryDirectory() as folder:
         os.chmod(folder, 0o755)
-        (command,) = re.findall(r"^RUN (python3 .*)", DOCKERFILE, re.M)
+        (command,) = re.findall(r"^ +(python3 -m venv .*)", DOCKERFILE, re.M)
         command = command.replace("/opt/shardraft", folder).replace("/src", shlex.quote(str(ROOT)))
         # Root's own Python may be in a home directory that other users cannot read.
         path = os.defpath if UNPRIVILEGED else f"{Path(sys.executable).parent}:{os.defpath}"
@@ -86,7 +86,7 @@ class Site:
     def localize(self, text, host):
         text = text.replace("/opt/shardraft", self.installation).replace("/etc/shardraft", str(self.etc))
         text = text.replace("/var/lib/shardraft", f"{self.folder}/volume-{host}").replace("%i", str(host))
-        address = r"(?:10\.0\.0\.(\d)|shardraft-(\d)\.shardraft\.default\.svc|0\.0\.0\.0):(\d+)"
+        address = r"(?:10\.0\.0\.(\d)|shardraft-(\d)\.default\.svc|0\.0\.0\.0):(\d+)"
         text = re.sub(address, lambda at: f"127.0.0.1:{self.ports[int(at[1] or at[2] or host), int(at[3])]}", text)
         assert not re.search(r":74\d\d\b", text), f"an address was not replaced: {text}"
         return text
@@ -455,7 +455,7 @@ def test_a_pod_returns_from_an_emptied_volume(site, processes):
 
     def start(host):
         words = [word.replace("$(ORDINAL)", str(host)).replace("$(NAMESPACE)", "default") for word in container["args"]]
-        # Real pods have different addresses, and so different failure domains. Here they share one address.
+        # A real pod takes its failure domain from the name of its node.
         return site.start(host, [*ENTRYPOINT, *words, f"--domain=pod-{host}"], variables)
 
     pods = {host: start(host) for host in (1, 2, 3)}

@@ -25,6 +25,7 @@ TOO_LONG: dict[str, str] = {}
 """The files and functions (``file:function``) that may exceed the length limits, each with the reason."""
 
 MAY_SLEEP = {
+    "tests/containers/api.py": "paces the imitated kubelet's probes and polls in real time",
     "tests/eventually.py": "waits for other processes, whose progress nothing here can be woken by",
     "tests/process/churn.py": "limits the rate of the soak's load",
     "tests/process/soak.py": "samples the resources of processes over real time",

@@ -98,10 +98,49 @@ jobs:
           path: dist/*
           if-no-files-found: error
 
+  image:
+    if: github.event_name == 'push' && github.ref_type == 'tag'
+    needs: [wheels, portable]
+    strategy:
+      matrix:
+        include:
+          - {runner: ubuntu-24.04, architecture: amd64}
+          - {runner: ubuntu-24.04-arm, architecture: arm64}
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    permissions:
+      contents: read
+      packages: write
+    steps:
+      - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
+        with:
+          persist-credentials: false
+      - run: .ci/publish-containers "$GITHUB_REF_NAME" image ${{ matrix.architecture }}
+        env:
+          GH_TOKEN: ${{ github.token }}
+
+  chart:
+    needs: image
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    outputs:
+      notes: ${{ steps.publish.outputs.notes }}
+    permissions:
+      contents: read
+      packages: write
+    steps:
+      - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
+        with:
+          persist-credentials: false
+      - id: publish
+        run: .ci/publish-containers "$GITHUB_REF_NAME" chart amd64 arm64
+        env:
+          GH_TOKEN: ${{ github.token }}
+
   # Only this job may write to the repository, so it builds nothing and installs nothing.
   release:
     if: github.event_name == 'push' && github.ref_type == 'tag'
-    needs: [wheels, portable]
+    needs: [wheels, portable, chart]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
@@ -117,3 +156,4 @@ jobs:
       - run: .ci/release "$GITHUB_REF_NAME"
         env:
           GH_TOKEN: ${{ github.token }}
+          CONTAINER_NOTES: ${{ needs.chart.outputs.notes }}

@@ -29,10 +29,10 @@ jobs:
       matrix:
         stage: ${{ fromJSON(needs.list.outputs.stages) }}
     runs-on: ubuntu-24.04
-    # The stages need root and Debian's packages. Four of them create loop devices, namespaces or control groups.
+    # The stages need root and Debian's packages. Five of them create loop devices, namespaces or control groups.
     container:
       image: python:${{ matrix.stage == 'python3.15' && '3.15' || matrix.stage == 'python3.14' && '3.14' || matrix.stage == 'python3.13' && '3.13' || matrix.stage == 'python3.12' && '3.12' || '3.11' }}-bookworm
-      options: --init --shm-size=1g --cap-add SYS_NICE ${{ (matrix.stage == 'mounts' || startsWith(matrix.stage, 'system') || matrix.stage == 'deploy') && '--privileged --volume /dev:/dev' || '' }}
+      options: --init --shm-size=1g --cap-add SYS_NICE ${{ (matrix.stage == 'mounts' || startsWith(matrix.stage, 'system') || matrix.stage == 'deploy' || matrix.stage == 'containers') && '--privileged --volume /dev:/dev' || '' }}
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
@@ -45,6 +45,10 @@ jobs:
           ref: cdfbeed3149e6dd1c7881853d8ed5993ffcd6be2
           path: build/conformance/etcd-raft
           persist-credentials: false
+      - if: matrix.stage == 'containers'
+        uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+        with:
+          init-shell: none
       - run: git config --system safe.directory '*' # The workspace belongs to a user outside the container.
       - run: SHARDRAFT_CONFORMANCE_DIR="$PWD/build/conformance" .ci/nightly "$STAGE"
         env:

@@ -1,10 +1,12 @@
-"""``.ci/release`` publishes only a complete release whose files and notes match the tag."""
+"""The release scripts publish only a complete release whose files and notes match the tag."""
 
 import os
+import shutil
 import subprocess
 
 import pytest
 
+from shardraft import RELEASE
 from tests.rules import ROOT
 
 FILES = [
@@ -46,3 +48,35 @@ def test_nothing_is_published_after_a_mistake(tmp_path, mistake, cause):
     result = release(tmp_path, **mistake)
     assert (result.returncode, result.stdout) == (1, "")
     assert cause in result.stderr
+
+
+def publish_containers(directory, *arguments, failing="none"):
+    """Run the script with substitutes for docker and helm, which print their arguments."""
+    shutil.copytree(ROOT / "examples/deploy/chart", directory / "examples/deploy/chart")
+    (directory / "CHANGELOG.md").write_text(f"## {RELEASE}\n## 0.0.1\n")
+    for name in ("docker", "helm"):
+        (directory / name).write_text(f'#!/bin/sh\necho {name} "$@"\n[ $1 != {failing} ]\n')
+        (directory / name).chmod(0o755)
+    environment = {"PATH": f"{directory}:{os.environ['PATH']}", "GITHUB_REPOSITORY": "Owner/Name"}
+    environment |= {name: name for name in ("GITHUB_ACTOR", "GITHUB_SERVER_URL", "GITHUB_OUTPUT", "GH_TOKEN")}
+    command = ["bash", ROOT / ".ci/publish-containers", *arguments]
+    return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True)
+
+
+def test_the_published_chart_has_the_version_of_the_release_and_names_the_published_image(tmp_path):
+    result = publish_containers(tmp_path, f"v{RELEASE}", "chart", "amd64", "arm64")
+    image = f"ghcr.io/owner/name:{RELEASE}"
+    assert result.returncode == 0, result.stderr
+    assert f"--tag {image} {image}-amd64 {image}-arm64\n" in result.stdout
+    assert f"helm push build/shardraft-{RELEASE}.tgz " in result.stdout
+    assert f"\nimage: {image}\n" in (tmp_path / "build/chart/values.yaml").read_text()
+    assert f"\nappVersion: {RELEASE}\n" in (tmp_path / "build/chart/Chart.yaml").read_text()
+    assert image in (tmp_path / "GITHUB_OUTPUT").read_text()
+
+
+@pytest.mark.parametrize(
+    ("version", "failing", "is_pushed"), [(RELEASE, "none", True), (RELEASE, "exec", False), ("0.0.1", "none", False)]
+)
+def test_only_a_working_image_of_the_tagged_version_is_pushed(tmp_path, version, failing, is_pushed):
+    result = publish_containers(tmp_path, f"v{version}", "image", "amd64", failing=failing)
+    assert ("docker push" in result.stdout) == (result.returncode == 0) == is_pushed

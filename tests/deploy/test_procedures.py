@@ -18,8 +18,8 @@ SECTIONS = {
 }
 NOT_RUN = {
     ("addresses.md", "First prepare the clients"): "a list of addresses",
-    ("deployment.md", "Docker"): "needs Docker; tests/deploying.py runs the image's command line",
-    ("deployment.md", "Kubernetes"): "needs Kubernetes; tests/deploying.py runs the manifest's command line",
+    ("docker.md", "Building the image"): "needs Docker; tests/containers builds the image with buildah",
+    ("docker.md", "A host of a real cluster"): "needs Docker; tests/deploying.py runs the image's command line",
     ("large-hosts.md", "A long start"): "settings",
     ("large-hosts.md", "Data larger than memory"): "a query for Prometheus",
     ("rollout.md", "Rolling out"): "the script that the other procedures run; test_rollout.py compares it",
@@ -34,7 +34,7 @@ CONTINUED_ELSEWHERE = {("many-cores.md", "One damaged process")}
 def blocks_run_by(source):
     """Yield the section and, for each of its blocks, whether the source uses the name that it unpacks it into."""
     tree = ast.parse(source)
-    for scope in (tree, *(node for node in tree.body if isinstance(node, ast.FunctionDef))):
+    for scope in (tree, *(node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef))):
         used = {node.id for node in ast.walk(scope) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load)}
         for node in scope.body:
             match node:
@@ -44,7 +44,8 @@ def blocks_run_by(source):
 
 def test_every_block_of_a_procedure_is_run_by_a_test():
     run = defaultdict(set)
-    for path in (ROOT / "tests" / "deploying.py", *ROOT.glob("tests/deploy/*under_systemd.py")):
+    patterns = ("tests/deploying.py", "tests/deploy/*under_systemd.py", "tests/containers/*_stories.py")
+    for path in [path for pattern in patterns for path in ROOT.glob(pattern)]:
         for section, uses in blocks_run_by(path.read_text()):
             assert len(uses) == len(SECTIONS[section]), f"{path.name} expects other blocks in {section}"
             run[section].update(index for index, is_used in enumerate(uses) if is_used)

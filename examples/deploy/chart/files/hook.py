@@ -1,0 +1,144 @@
+"""The chart's hooks: they refuse an unsafe upgrade or rollback, and finish a change of the number of hosts.
+
+This script uses only the JSON output of commands, because the image may have another version than the chart.
+"""
+
+import argparse
+import json
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterable
+from typing import Any
+
+ID_STEP = 1000
+"""The id of each host in a pod is the pod's ordinal plus a multiple of this."""
+CHECK_SECONDS = 10
+"""How long a problem must last to refuse an upgrade. An election is shorter."""
+SCALING_SECONDS = 240
+"""How long pods may take to start or stop. Helm gives up after five minutes, and would print no reason."""
+
+Host = dict[str, Any]
+
+
+class NotYet(Exception):
+    """A problem that may end by itself."""
+
+
+def shardraft(*arguments: str) -> Any:
+    """Run a command, and return its JSON output."""
+    result = subprocess.run(["shardraft", *arguments, "--json"], capture_output=True, text=True, check=False)
+    if not result.stdout or (result.returncode and arguments[0] != "health"):
+        raise NotYet(f"shardraft {' '.join(arguments)} failed: {result.stderr.strip()}")
+    return json.loads(result.stdout)
+
+
+def ordinals_of(hosts: Iterable[Host]) -> list[int]:
+    return sorted({host["id"] % ID_STEP for host in hosts})
+
+
+def answers(host: Host) -> bool:
+    return host["free_bytes"] is not None
+
+
+class Release:
+    def __init__(self, options: argparse.Namespace) -> None:
+        self.name: str = options.name
+        self.kubectl = f"kubectl -n {options.namespace}"
+        self.ordinals = range(1, options.replicas + 1)
+        self.added = range(options.former_replicas + 1, options.replicas + 1)
+        self.processes: int = options.processes
+        self.kept_volumes: list[int] = options.kept_volume
+        self.certificates = "" if options.insecure else " --certificates /etc/shardraft/host"
+
+    def pods(self, ordinals: Iterable[int]) -> str:
+        return ", ".join(f"{self.name}-{ordinal}" for ordinal in ordinals)
+
+    def drain_command(self, ordinals: Iterable[int]) -> str:
+        machines = " ".join(f"machine:{ordinal}" for ordinal in ordinals)
+        return f"{self.kubectl} exec {self.name}-1 -- shardraft drain {machines}{self.certificates}"
+
+    def hosts(self) -> tuple[list[Host], list[Host]]:
+        """Return the hosts that stay, and those that leave. Exits if one that leaves is not drained."""
+        hosts = shardraft("hosts")["hosts"]
+        leaving = [host for host in hosts if host["id"] % ID_STEP not in self.ordinals]
+        if used := ordinals_of(host for host in leaving if host["state"] != "drained"):
+            sys.exit(f"Refused: the cluster still uses {self.pods(used)}. First run:\n  {self.drain_command(used)}")
+        return [host for host in hosts if host not in leaving], leaving
+
+    def before_upgrade(self) -> None:
+        staying, _ = self.hosts()
+        members = ordinals_of(staying)
+        if removed := [ordinal for ordinal in self.kept_volumes if ordinal not in members]:
+            claims = " ".join(f"data-{self.name}-{ordinal}" for ordinal in removed)
+            sys.exit(
+                f"Refused: the hosts of {self.pods(removed)} have left the cluster, and can return only on empty "
+                f"volumes. First run:\n  {self.kubectl} delete pvc {claims}"
+            )
+        staying = [host for host in staying if host["replicas"] or host["id"] % ID_STEP not in self.added]
+        if down := ordinals_of(host for host in staying if not answers(host)):
+            raise NotYet(f"a host is down in {self.pods(down)}, so restarting another pod could lose a quorum")
+        for ordinal in ordinals_of(staying):
+            verdict = shardraft("health", f"--can-stop=machine:{ordinal}")["can_stop"]
+            # No amount of waiting lets a shard with one voter restart without an outage.
+            reasons = [each["reason"] for each in verdict["findings"] if each["code"] != "too-few-voters"]
+            if reasons and not verdict["safe"]:
+                raise NotYet(f"{self.pods([ordinal])} cannot be restarted now: {'; '.join(reasons)}")
+
+    def before_rollback(self) -> None:
+        """Check only the numbers of hosts, because a host that is down is the usual reason for a rollback."""
+        staying, _ = self.hosts()
+        if missing := sorted(set(self.ordinals) - set(ordinals_of(staying))):
+            sys.exit(f"Refused: this revision would add {self.pods(missing)}. Add hosts with helm upgrade.")
+        if any(host["id"] // ID_STEP >= self.processes for host in staying):
+            sys.exit("Refused: this revision would lower hosts.processes. Change other values with helm upgrade.")
+
+    def after_upgrade(self) -> None:
+        staying, leaving = self.hosts()
+        # A removed host that still ran would fail the calls that reach its gateway.
+        if running := ordinals_of(filter(answers, leaving)):
+            raise NotYet(f"a host still runs in {self.pods(running)}. Repeat the upgrade when it has stopped")
+        for host in leaving:
+            shardraft("member", "remove", f"--host={host['id']}")
+        added = [host for host in staying if host["id"] % ID_STEP in self.added and answers(host)]
+        if len(added) < len(self.added) * self.processes:
+            raise NotYet(
+                f"not all hosts of {self.pods(self.added)} have joined. See why with {self.kubectl} describe pod. "
+                f"When they are ready, run:\n  {self.drain_command(self.added)} --undo"
+            )
+        # A host that returns under a former id is still drained.
+        if drained := [str(host["id"]) for host in added if host["state"] == "drained"]:
+            shardraft("drain", "--undo", *drained)
+
+
+def retry(step: Callable[[], None], seconds: float, message: str) -> None:
+    deadline = time.monotonic() + seconds
+    while True:
+        try:
+            return step()
+        except NotYet as problem:
+            if time.monotonic() >= deadline:
+                sys.exit(message.format(problem))
+        time.sleep(2)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    for name in ("event", "name", "namespace"):
+        parser.add_argument(name)
+    for name in ("--replicas", "--former-replicas", "--processes"):
+        parser.add_argument(name, type=int, required=True)
+    parser.add_argument("--kept-volume", type=int, action="append", default=[])
+    parser.add_argument("--insecure", action="store_true")
+    options = parser.parse_args()
+    release = Release(options)
+    if options.event.startswith("post-"):
+        retry(release.after_upgrade, SCALING_SECONDS, "The change was applied, but {}")
+    else:
+        check = release.before_upgrade if options.event == "pre-upgrade" else release.before_rollback
+        advice = 'Repair that first, or see "Upgrading while a host is down" in docs/kubernetes-operations.md.'
+        retry(check, CHECK_SECONDS, "Refused: {}.\n" + advice)
+
+
+if __name__ == "__main__":
+    main()

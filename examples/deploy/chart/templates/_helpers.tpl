@@ -1,0 +1,158 @@
+{{/* The founders' addresses, separated by commas. They are ClusterIP Services, so a cached name never goes stale. */}}
+{{- define "shardraft.endpoints" -}}
+{{- range $index := until (int .Values.founders) -}}
+{{ if $index }},{{ end }}{{ $.Release.Name }}-{{ add1 $index }}.{{ $.Release.Namespace }}.svc:7400
+{{- end -}}
+{{- end }}
+
+{{/* The fields that every pod's spec has. */}}
+{{- define "shardraft.pod" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false
+securityContext:
+  {{- toYaml .Values.podSecurityContext | nindent 2 }}
+{{- with .Values.imagePullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ quote . }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Takes .Values.hosts or .Values.learners. */}}
+{{- define "shardraft.nodes" -}}
+nodeSelector: {{ toJson .nodeSelector }}
+tolerations: {{ toJson .tolerations }}
+{{- end }}
+
+{{/* The fields that every container has. */}}
+{{- define "shardraft.container" -}}
+image: {{ .Values.image }}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+{{- end }}
+
+{{/* The annotations of a host's or learner's pod. Only a restart applies settings, so a change must alter the pod. */}}
+{{- define "shardraft.annotations" -}}
+{{- $all := deepCopy (.Values.podAnnotations | default dict) }}
+{{- with .Values.settings }}{{ $_ := set $all "shardraft/settings" (sha256sum .) }}{{ end -}}
+annotations: {{ toJson $all }}
+{{- end }}
+
+{{/* The options that hosts and learners share. Takes the root, the Service for HTTP, and the certificate's volume. */}}
+{{- define "shardraft.options" -}}
+{{- $root := index . 0 }}{{ $service := index . 1 }}{{ $values := $root.Values -}}
+- --log-format=json
+- --http=0.0.0.0:7480
+# A Service still sends requests to a pod for a moment after that has begun to stop.
+- --http-drain=5
+- --http-allow-host={{ $service }}
+{{- if $values.tunnel }}
+- --http-tunnel
+{{- end }}
+{{- if $values.settings }}
+- --config=/etc/shardraft/files/settings.toml
+{{- end }}
+{{- if ne $values.tls.mode "none" }}
+- --certificates=/etc/shardraft/{{ index . 2 }}
+- --http-certificates=/etc/shardraft/gateway
+{{- else }}
+- --insecure
+{{- range list "" ".svc" ".svc.cluster.local" }}
+- --http-allow-host={{ $service }}.{{ $root.Release.Namespace }}{{ . }}
+{{- end }}
+{{- if $values.tunnel }}
+{{- /* The list names at least nine pods, so that scaling within that number restarts none. */}}
+{{- range $pod := until (int (max 9 $values.hosts.replicas)) }}
+{{- range until (int $values.hosts.processes) }}
+- --http-tunnel-allow={{ $root.Release.Name }}-{{ add1 $pod }}.{{ $root.Release.Namespace }}.svc:{{ add 7400 . }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The name of the HTTP port, from which proxies and meshes infer its protocol. */}}
+{{- define "shardraft.scheme" }}{{ eq .Values.tls.mode "none" | ternary "http" "https" }}{{ end }}
+
+{{/* Takes the root and the path of the readiness probe. */}}
+{{- define "shardraft.probes" -}}
+{{- $scheme := include "shardraft.scheme" (first .) -}}
+ports:
+  - {name: shardraft, containerPort: 7400}
+  - {name: {{ $scheme }}, containerPort: 7480}
+readinessProbe:
+  httpGet: {path: {{ last . | quote }}, port: 7480, scheme: {{ upper $scheme }}}
+  periodSeconds: 5
+  timeoutSeconds: 5
+# /healthz answers while a starting host checks its data, however long that takes. A liveness or startup
+# probe of /readyz would kill a large host at every start.
+livenessProbe:
+  httpGet: {path: /healthz, port: 7480, scheme: {{ upper $scheme }}}
+  timeoutSeconds: 5
+  failureThreshold: 6
+{{- end }}
+
+{{/* This and the next template take the root, and a map from the name of a volume to the suffix of its Secret. */}}
+{{- define "shardraft.mounts" -}}
+{{- $values := (first .).Values -}}
+- {name: data, mountPath: /var/lib/shardraft}
+- {name: tmp, mountPath: /tmp}
+{{- if ne $values.tls.mode "none" }}
+# No subPath: such a mount would not receive renewed certificates.
+{{- range $volume, $_ := last . }}
+- {name: {{ $volume }}, mountPath: /etc/shardraft/{{ $volume }}, readOnly: true}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- define "shardraft.volumes" -}}
+{{- $root := first . -}}
+- {name: tmp, emptyDir: {}}
+{{- if ne $root.Values.tls.mode "none" }}
+# Each volume has all files of a Secret, and the revocation list once there is one. See docs/revocation.md.
+# The list comes last, so that it replaces an older ca.crl in the first Secret.
+{{- range $volume, $suffix := last . }}
+- name: {{ $volume }}
+  projected:
+    sources:
+      - secret: {name: {{ $root.Release.Name }}-{{ $suffix }}}
+      - secret: {name: {{ $root.Release.Name }}-revocations, optional: true, items: [{key: ca.crl, path: ca.crl}]}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The spec of a pod that runs a command as an administrator. Takes the root, the command, and a claim or "". */}}
+{{- define "shardraft.adminPod" -}}
+{{- $root := first . }}{{ $secrets := list $root (dict "admin" "admin") -}}
+restartPolicy: Never
+{{ include "shardraft.pod" $root }}
+{{ include "shardraft.nodes" $root.Values.hosts }}
+containers:
+  - name: admin
+    {{- include "shardraft.container" $root | nindent 4 }}
+    command:
+      {{- index . 1 | toYaml | nindent 6 }}
+    terminationMessagePolicy: FallbackToLogsOnError
+    env:
+      - {name: SHARDRAFT_ENDPOINT, value: {{ include "shardraft.endpoints" $root | quote }}}
+      {{- if ne $root.Values.tls.mode "none" }}
+      - {name: SHARDRAFT_CERTIFICATES, value: /etc/shardraft/admin}
+      {{- end }}
+    resources:
+      requests: {cpu: 100m, memory: 128Mi}
+    volumeMounts:
+      {{- include "shardraft.mounts" $secrets | nindent 6 }}
+volumes:
+  {{- with last . }}
+  - {name: data, persistentVolumeClaim: {claimName: {{ quote . }}}}
+  {{- else }}
+  - {name: data, emptyDir: {}}
+  {{- end }}
+  {{- include "shardraft.volumes" $secrets | nindent 2 }}
+{{- end }}
+
+{{/* A shell script that waits until its pod is deleted. */}}
+{{- define "shardraft.idle" }}trap 'exit 0' TERM; sleep infinity & wait{{ end }}

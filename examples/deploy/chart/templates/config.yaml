@@ -1,0 +1,49 @@
+{{- $name := .Release.Name }}
+{{- if not (regexMatch "^[a-z][a-z0-9-]{0,39}$" $name) }}
+{{- fail "the release's name is part of DNS names: begin it with a letter, and use at most 40 letters, digits and dashes" }}
+{{- end }}
+{{- if lt (int .Values.hosts.replicas) (int .Values.founders) }}
+{{- fail (printf "hosts.replicas cannot be lower than founders, which is %v. A new cluster of one host needs founders=1" .Values.founders) }}
+{{- end }}
+{{- $installed := (lookup "v1" "ConfigMap" .Release.Namespace $name).data | default dict }}
+{{- $fixed := merge (pick .Values "founders" "shards" "partitioning") (dict
+      "tls" (eq .Values.tls.mode "none" | ternary "off" "on")
+      "hosts.storage" .Values.hosts.storage "hosts.storageClass" (.Values.hosts.storageClass | default "")) }}
+{{- range $key, $value := $fixed }}
+{{- if and (hasKey $installed $key) (ne (get $installed $key) (toString $value)) }}
+{{- fail (printf "%s is fixed at installation, and cannot change from %q to %q. To keep your earlier values, add --reset-then-reuse-values" $key (get $installed $key) (toString $value)) }}
+{{- end }}
+{{- end }}
+{{- if lt (int .Values.hosts.processes) (int $installed.processes) }}
+{{- fail (printf "hosts.processes cannot be lowered from %s, because each process holds replicas" $installed.processes) }}
+{{- end -}}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}
+data:
+  # The next upgrade compares its values with these.
+  {{- range $key, $value := $fixed }}
+  {{ $key }}: {{ quote $value }}
+  {{- end }}
+  processes: {{ quote .Values.hosts.processes }}
+  learners: {{ quote .Values.learners.replicas }}
+  settings.toml: {{ .Values.settings | default "" | quote }}
+  {{- if .Values.restoring }}
+  restore.sh: |
+    # restore.sh [TICKET] restores this pod's hosts from standard input, and prints the ticket for the next pod.
+    set -eu
+    cd /var/lib/shardraft
+    # The former data stays in place until the restore has succeeded.
+    rm -rf restored
+    result=$(shardraft restore - --json --data-dir restored --id "$ORDINAL" ${1:+--ticket "$1"} \
+      {{- range until (int .Values.hosts.replicas) }}
+      --peer {{ add1 . }}={{ $name }}-{{ add1 . }}.{{ $.Release.Namespace }}.svc:7400 \
+      {{- end }}
+      --processes {{ .Values.hosts.processes }} --config /etc/shardraft/files/settings.toml)
+    [ ! -e data ] || mv -T data "data.old-$(date +%s)"
+    mv -T restored data
+    sync .
+    echo "restored {{ $name }}-$ORDINAL" >&2
+    echo "$result" | python3 -c 'import json, sys; print(json.load(sys.stdin)["ticket"])'
+  {{- end }}

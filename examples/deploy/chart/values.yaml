@@ -1,0 +1,71 @@
+# See docs/kubernetes.md.
+image: shardraft:local
+# The names of Secrets for a private registry.
+imagePullSecrets: []
+
+# These three values are fixed at installation. The founders are the first 1, 3 or 5 hosts.
+founders: 3
+shards: 8
+partitioning: hash
+
+tls:
+  # secrets:     the Secrets that "shardraft certificates secrets" prints.
+  # certManager: cert-manager issues those Secrets.
+  # none:        no TLS. Anyone who reaches a pod can read, write and administer the store.
+  # The mode cannot change to or from none after installation.
+  mode: secrets
+  # For certManager: an issuer that provides ca.crt, such as {name: shardraft-ca, kind: Issuer}.
+  issuerRef: {}
+  # For certManager: further DNS names of the HTTP interface.
+  dnsNames: []
+
+hosts:
+  # Each pod needs a node of its own.
+  replicas: 3
+  # The hosts in each pod. Request one CPU and 1Gi for each. This value cannot be lowered.
+  processes: 1
+  # The size and class of each volume are fixed at installation. An empty class is the default one.
+  storage: 20Gi
+  storageClass: ""
+  # With OnDelete, an upgrade restarts no pod: you evict them yourself.
+  updateStrategy: RollingUpdate
+  resources:
+    requests: {cpu: "1", memory: 1Gi}
+  nodeSelector: {}
+  tolerations: []
+  # Further options, such as {SHARDRAFT_HOST_VOTERS: "5"}.
+  env: {}
+
+learners:
+  # A Deployment has "replicas" learners. A DaemonSet has one on each selected node.
+  kind: Deployment
+  # An upgrade keeps the count that kubectl scale has set, unless it changes this value.
+  replicas: 0
+  resources:
+    requests: {cpu: 500m, memory: 1Gi}
+  nodeSelector: {}
+  tolerations: []
+  env: {}
+
+# Whether clients may reach the whole cluster through the HTTP port, as kubectl port-forward requires.
+tunnel: true
+# The TOML file of --config, for hosts and learners: --set-file settings=shardraft.toml
+settings: ""
+
+backup:
+  # The name of an existing PersistentVolumeClaim. Without one, no backups are taken.
+  claim: ""
+  schedule: "0 3 * * *"
+  # The number of backups on the volume.
+  keep: 7
+
+# Stops the store: the hosts' pods only wait for a restore. See docs/kubernetes-operations.md.
+restoring: false
+
+podAnnotations: {}
+# Where the platform assigns users and groups, set fsGroup to null.
+podSecurityContext:
+  runAsNonRoot: true
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}

@@ -1,0 +1,294 @@
+"""Runs the Kubernetes pages of the manual in the lab, beside a checked load. Each story also works alone."""
+
+import json
+import re
+import subprocess
+import textwrap
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import pytest
+
+from tests.containers import lab, network
+from tests.containers.images import RELEASE_0_7
+from tests.containers.lab import HOME, ROOT, RUN, refusal, shell, until
+from tests.deploy.manual import blocks
+
+UPGRADE = "helm upgrade shardraft examples/deploy/chart --reset-then-reuse-values --wait"
+HEALTH = "kubectl exec shardraft-1 -- shardraft health"
+HOSTS = "kubectl exec shardraft-1 -- shardraft hosts --json --certificates /etc/shardraft/host"
+APPLICATION = "kubectl exec application -- shardraft"
+NODES = "-l kubernetes.io/hostname"
+
+
+def listed(selection):
+    """Return the objects that ``kubectl get`` selects, by name."""
+    output = subprocess.check_output(lab.inside("kubectl", "get", "--output=json", *selection.split()))
+    return {each["metadata"]["name"]: each for each in json.loads(output)["items"]}
+
+
+def uids(selection="pods -l app=shardraft"):
+    return {each["metadata"]["uid"] for each in listed(selection).values()}
+
+
+def node_of(pod):
+    return listed("pods")[pod]["spec"]["nodeName"]
+
+
+def await_ready(count):
+    until(f"[ $(kubectl get pods -l app=shardraft | grep -c '1/1 *Running') = {count} ]")
+
+
+def await_replicas_on(count):
+    """Wait until the cluster has exactly ``count`` hosts, and the planner has given replicas to each."""
+    check = f"import json, sys; sys.exit([h['replicas'] > 0 for h in json.load(sys.stdin)['hosts']] != [1] * {count})"
+    until(f'{HOSTS} | python -c "{check}"')
+    until(HEALTH)
+
+
+def forwarded(forward, script):
+    """Run ``script`` while the command ``forward`` runs in the background."""
+    return shell(f"{forward.strip()} >/dev/null 2>&1 &\ntrap 'kill $!' EXIT\n{script}")
+
+
+def start_application(image="local"):
+    (application,) = blocks("kubernetes.md", "Connecting an application")
+    shell(application.replace("shardraft:local", f"shardraft:{image}"))
+
+
+@contextmanager
+def checked_load(*http_names):
+    """Run the application during the block. No call may fail, and no lock may be lost."""
+    program = (ROOT / "tests/containers/load.py").read_text()
+    command = lab.inside("kubectl", "exec", "-i", "application", "--", "python3", "-c", program, *http_names)
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout.readline() == "running\n"
+        try:
+            yield
+        finally:
+            print("load:", output := process.communicate(timeout=120)[0])
+    report = json.loads(output)
+    assert report["failures"] == []
+    assert report["calls"]["add"] > 0
+
+
+@pytest.fixture
+def empty_lab():
+    with lab.running():
+        yield
+
+
+@pytest.fixture(scope="class")
+def installed():
+    certify, install, check = blocks("kubernetes.md", "Installing")
+    with lab.running():
+        # Without the planner's usual pauses, scaling takes minutes less.
+        (HOME / "quick.toml").write_text("[planner]\nsettle_ms = 1000\nmanual_ms = 1000\n")
+        shell("kubectl label namespace default pod-security.kubernetes.io/warn=restricted")
+        result = lab.attempt(f"{certify}{install.strip()} --set-file settings=quick.toml\n{check}")
+        assert result.returncode == 0
+        assert "PodSecurity" not in result.stderr
+        start_application()
+        yield
+
+
+@pytest.mark.usefixtures("installed")
+class TestRelease:
+    def test_a_laptop_connects_as_the_manual_and_the_notes_say(self):
+        forward, use = blocks("kubernetes.md", "Connecting from your computer")
+        domains = re.findall(r"svc:7400 .*?(node-\d)", forwarded(forward, use))
+        assert domains == [node_of(f"shardraft-{number}") for number in (1, 2, 3)]
+        assert len(set(domains)) == 3
+        notes = shell("helm get notes shardraft")
+        assert "0.8.0" in notes
+        *_, forward, use = map(textwrap.dedent, re.findall(r"(?m)(?:^  .*\n)+", notes))
+        forwarded(forward, use + "shardraft backup laptop.backup")
+
+    def test_fixed_values_cannot_change(self):
+        for value in ("founders=1", "shards=9", "partitioning=range", "tls.mode=none", "hosts.storage=1Gi"):
+            assert "fixed at installation" in refusal(f"{UPGRADE} --set {value}")
+
+    def test_a_renewal_and_an_upgrade_with_cached_names(self):
+        (renew,) = blocks("kubernetes-operations.md", "Renewing certificates")
+        (upgrade,) = blocks("kubernetes-operations.md", "Upgrading")
+        pods = uids()
+        network.CACHE_SECONDS_FILE.write_text("600")  # No answer expires, so a slow start cannot hide a stale one.
+        with checked_load("shardraft-http"):
+            shell(renew)
+            until("[ $(kubectl logs shardraft-1 | grep -c certificates-loaded) -gt 1 ]")
+            shell(upgrade + HEALTH)
+        network.CACHE_SECONDS_FILE.write_text("30")
+        assert not pods & uids()
+        assert "killed" not in (RUN / "events.log").read_text()
+
+    def test_two_nodes_drain_at_once(self):
+        (drain,) = blocks("kubernetes-operations.md", "Draining a node")
+        nodes = sorted({node_of(f"shardraft-{number}") for number in (1, 2, 3)} - {node_of("application")})[:2]
+        pods = uids()
+        with checked_load("shardraft-http"), ThreadPoolExecutor() as pool:
+            list(pool.map(shell, [drain.replace("node-1", node) for node in nodes]))
+            await_ready(3)
+        shell(f"kubectl uncordon {NODES}; {HEALTH}")
+        assert len(pods & uids()) == 1
+
+    def test_a_lost_volume_is_refilled(self):
+        (replace,) = blocks("kubernetes-operations.md", "A lost volume")
+        claims = uids("pvc")
+        with checked_load("shardraft-http"):
+            shell(replace)
+            await_replicas_on(3)
+        assert len(claims - uids("pvc")) == 1
+
+    def test_a_host_that_is_down_needs_the_override(self):
+        correct, replace, finish = blocks("kubernetes-operations.md", "Upgrading while a host is down")
+        with checked_load("shardraft-http"):
+            shell(f"{UPGRADE} --no-hooks --set hosts.updateStrategy=OnDelete,hosts.resources.requests.memory=1Ti")
+            shell("kubectl delete pod shardraft-1; kubectl wait --for=create pod/shardraft-1")
+            pods = uids()
+            assert "a host is down in shardraft-1" in refusal(finish)
+            shell(correct)
+            assert uids() == pods
+            shell(replace + finish + HEALTH)
+        assert not pods & uids()
+
+    def test_the_last_survivor_is_not_evicted(self):
+        shell(f"kubectl cordon {NODES}; kubectl delete pod shardraft-2 shardraft-3")
+        drain = f"kubectl drain {node_of('shardraft-1')} --pod-selector app=shardraft --delete-emptydir-data"
+        for ready in (1, 0):
+            await_ready(ready)
+            assert "disruption budget" in refusal(f"{drain} --timeout=3s")
+        shell(f"kubectl uncordon {NODES}")
+        await_ready(3)
+
+    def test_learners_scale_0_3_1(self):
+        (scale,) = blocks("kubernetes-operations.md", "Scaling reads")
+        with checked_load("shardraft-http"):
+            shell(scale)
+            with checked_load("shardraft-learner-http"):
+                shell(scale.replace("=3", "=1") + UPGRADE)
+                until("[ $(kubectl get pods -l app=shardraft-learner -o name | wc -l) = 1 ]")
+        assert listed("deployments")["shardraft-learner"]["spec"]["replicas"] == 1
+        until(HEALTH)
+
+    def test_hosts_scale_3_5_3_5(self):
+        (grow,) = blocks("kubernetes-operations.md", "Adding hosts")
+        drain, shrink = blocks("kubernetes-operations.md", "Removing hosts")
+        founders = uids()
+        with checked_load("shardraft-http"):
+            shell(grow)
+            await_replicas_on(5)
+            claims = uids("pvc")
+            assert " ".join(drain.replace("\\", "").split()[1:]) in refusal(shrink)
+            assert "still uses shardraft-4" in refusal("helm rollback shardraft 1")
+            shell(drain + shrink)
+            await_replicas_on(3)
+            assert uids("pvc") == claims
+            shell(re.search(r"kubectl -n default delete pvc [\w -]+", refusal(grow))[0])
+            shell(grow)
+            await_replicas_on(5)
+        assert founders < uids()
+
+    def test_a_daily_backup_is_restored(self):
+        claim, enable, take = blocks("kubernetes-operations.md", "Daily backups")
+        stop, fetch, restore, start = blocks("kubernetes-operations.md", "Restoring")
+        shell(f"{claim}{enable}{take}{APPLICATION} put color red")
+        shell(stop + fetch)
+        refusal("head -c 100 monday.backup | kubectl exec -i shardraft-1 -- sh /etc/shardraft/files/restore.sh")
+        assert "data" in shell("kubectl exec shardraft-1 -- ls").split()
+        shell(restore + start + "kubectl rollout status deployment/shardraft-learner")
+        assert until(f"{APPLICATION} get color").strip() == "blue"
+
+
+@pytest.mark.usefixtures("empty_lab")
+def test_a_trial_in_another_namespace_gains_a_process_and_a_daemon_set_and_is_reinstalled():
+    (trial,) = blocks("kubernetes.md", "A trial without TLS")
+    (uninstall,) = blocks("kubernetes.md", "Uninstalling")
+    shell("kubectl create namespace shop; kubectl config set-context --current --namespace=shop")
+    assert "TLS is off" in shell(trial + "kubectl exec trial-1 -- shardraft put color blue")
+    shell(uninstall.replace("shardraft", "trial") + trial)
+    upgrade = UPGRADE.replace("shardraft", "trial")
+    shell("kubectl label node node-1 role=reader")
+    shell(f"{upgrade} --set hosts.processes=2,learners.kind=DaemonSet,learners.nodeSelector.role=reader")
+    assert shell("kubectl exec daemonset/trial-learner -- shardraft get color --stale").strip() == "blue"
+    hosts = "shardraft hosts --json --endpoint http://localhost:7480"
+    output = forwarded("kubectl port-forward service/trial-http 7480", hosts)
+    assert [host["state"] for host in json.loads(output)["hosts"]] == ["up", "up"]
+    assert "cannot be lowered" in refusal(f"{upgrade} --set hosts.processes=1")
+
+
+CERTIFICATE_KIND = """
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: certificates.cert-manager.io}
+spec:
+  group: cert-manager.io
+  scope: Namespaced
+  names: {kind: Certificate, plural: certificates}
+  versions:
+    - name: v1
+      served: true
+      storage: true
+      schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}
+"""
+NEW_CERTIFICATE = "openssl req -config /dev/null -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 90"
+
+
+def issue(spec):
+    """Create the Secret of a Certificate, as cert-manager's CA issuer would."""
+    fields = {"URI": "uris", "DNS": "dnsNames", "IP": "ipAddresses"}
+    names = ",".join(f"{kind}:{name}" for kind, field in fields.items() for name in spec.get(field, []))
+    usages = ",".join(usage.replace(" auth", "Auth") for usage in spec["usages"] if usage.endswith(" auth"))
+    shell(f"""
+        {NEW_CERTIFICATE} -CA ca.crt -CAkey ca.key -keyout tls.key -out tls.crt -subj /CN={spec["commonName"]} \\
+          -addext basicConstraints=critical,CA:FALSE -addext keyUsage=critical,digitalSignature \\
+          -addext extendedKeyUsage={usages} -addext subjectAltName={names}
+        kubectl create secret generic {spec["secretName"]} --from-file=ca.crt,tls.crt,tls.key
+    """)
+
+
+@pytest.mark.usefixtures("empty_lab")
+def test_certificates_come_from_cert_manager():
+    (install,) = blocks("kubernetes.md", "Certificates from cert-manager")
+    shell("kubectl apply -f -", CERTIFICATE_KIND)
+    until("kubectl get certificates")
+    extensions = "-addext basicConstraints=critical,CA:TRUE -addext keyUsage=critical,keyCertSign"
+    shell(f"{NEW_CERTIFICATE} -subj /CN=issuer -keyout ca.key -out ca.crt {extensions}")
+    shell(install.replace("--wait", "--set learners.replicas=1"))
+    for certificate in listed("certificates").values():
+        issue(certificate["spec"])
+    await_ready(3)
+    shell("kubectl rollout status deployment/shardraft-learner")
+    start_application()
+    with checked_load("shardraft-learner-http.default.svc"):
+        shell(UPGRADE)
+
+
+@pytest.mark.usefixtures("empty_lab")
+@pytest.mark.parametrize("processes", [1, 2])
+def test_the_manifest_replaces_that_of_0_7_0(processes):
+    certify, apply, check = blocks("kubernetes.md", "Without Helm")
+    (evict,) = blocks("kubernetes.md", "Applying a changed manifest")
+    path = "examples/deploy/statefulset.yaml"
+
+    def apply_edited(text):
+        shell(apply.replace(path, "-"), text.replace('PROCESSES, value: "1"', f'PROCESSES, value: "{processes}"'))
+
+    shell(certify.replace("--processes 1", f"--processes {processes}"))
+    former = subprocess.check_output(["git", "show", f"{RELEASE_0_7}:{path}"], cwd=ROOT, text=True)
+    apply_edited(former.replace("shardraft:local", "shardraft:0.7.0"))
+    await_ready(3)
+    start_application("0.7.0")
+    until(f"{APPLICATION} health")
+    pods = uids()
+    with checked_load():  # Without HTTP, because the former pods stop without draining it.
+        apply_edited((ROOT / path).read_text())
+        assert uids() == pods
+        shell(evict)
+        await_ready(3)
+        until(HEALTH)
+    shell(check)
+    cluster = json.loads(shell(f"{HOSTS}-1"))
+    expected = {f"shardraft-{pod}.default.svc:{7400 + index}" for pod in (1, 2, 3) for index in range(processes)}
+    assert {host["endpoint"] for host in cluster["hosts"]} == expected
+    assert len(cluster["machines"]) == 3
+    assert shell(f"{APPLICATION} get color").strip() == "blue"

@@ -1,0 +1,57 @@
+"""What Helm and Compose make of the chart and the Compose file. These tests need the tools, but no lab."""
+
+import json
+import subprocess
+
+import pytest
+
+from tests.containers.lab import ENVIRONMENT, ROOT
+
+EXAMPLES = ROOT / "examples/deploy"
+
+
+def run(command):
+    path = {"PATH": ENVIRONMENT["PATH"]}
+    return subprocess.run(command.split(), cwd=EXAMPLES, env=path, capture_output=True, text=True, check=False)
+
+
+def test_the_manifest_is_generated_from_the_chart():
+    assert run("bash generate-statefulset.sh").stdout == (EXAMPLES / "statefulset.yaml").read_text()
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        "founders=5,hosts.replicas=7,hosts.processes=3,hosts.storageClass=fast,imagePullSecrets={registry}",
+        "tls.mode=none,tunnel=false,learners.kind=DaemonSet,podSecurityContext.fsGroup=null",
+        "backup.claim=backups,restoring=true,hosts.env.SHARDRAFT_HOST_NO_BOOTSTRAP=true",
+    ],
+)
+def test_valid_values_pass_the_linter(values):
+    result = run(f"helm lint --strict chart --set {values}")
+    assert result.returncode == 0, result.stdout
+
+
+@pytest.mark.parametrize(
+    ("arguments", "cause"),
+    [
+        ("store --set replicas=5", "replicas"),
+        ("store --set founders=2", "founders"),
+        ("store --set hosts.replicas=1", "founders=1"),
+        ("store --set tls.mode=off", "mode"),
+        ("store --set tls.mode=certManager", "tls.issuerRef.name"),
+        ("store --set backup.keep=1", "keep"),
+        ("store --set hosts.env.SHARDRAFT_HOST_PROCESSES=2", "SHARDRAFT_HOST_PROCESSES"),
+        ("my.store", "DNS names"),
+        ("s" * 41, "at most 40"),
+    ],
+)
+def test_invalid_values_are_refused(arguments, cause):
+    result = run(f"helm template {arguments} chart")
+    assert result.returncode == 1
+    assert cause in result.stderr
+
+
+def test_compose_publishes_ports_on_loopback_only():
+    services = json.loads(run("docker-compose config --format=json").stdout)["services"]
+    assert [port["host_ip"] for service in services.values() for port in service["ports"]] == ["127.0.0.1"] * 4
