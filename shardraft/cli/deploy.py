@@ -13,6 +13,7 @@ import click
 from shardraft.cli.common import Decorated, json_flag, json_of, print_done
 from shardraft.cli.deploy_install import install_command
 from shardraft.cli.deploy_procedures import adopt_command, move_command
+from shardraft.cli.deploy_rollout import rollout_command
 from shardraft.cli.paths import UserPath
 from shardraft.cli.selecting import single_option
 from shardraft.cli.voters import voters_option
@@ -162,12 +163,13 @@ def deploy_command() -> None:
 
     \b
     shardraft deploy init prod --host 10.0.0.1,10.0.0.2,10.0.0.3
-    sudo shardraft deploy install 10.0.0.1 --found
+    shardraft deploy rollout prod --found --wheel dist/shardraft-*.whl
     shardraft deploy update prod --learner 10.0.0.4
     """
 
 
 deploy_command.add_command(install_command)
+deploy_command.add_command(rollout_command)
 deploy_command.add_command(adopt_command)
 deploy_command.add_command(move_command)
 
@@ -266,7 +268,7 @@ def update_command(
     shardraft deploy update prod --processes 8
 
     Every run renews the certificates that expire soon or are revoked, and keeps your changes to the environment files.
-    It changes only DIR, and lists the machines that need shardraft deploy install. Adding a machine or a client again,
+    It changes only DIR, and lists the machines that need shardraft deploy rollout. Adding a machine or a client again,
     with the same settings, changes nothing.
     """
     if force and not (forget or rotate_ca):
@@ -348,7 +350,7 @@ def _init_lines(directory: Path, outcome: Outcome) -> Iterator[str]:
         yield f"Each shard has {description.voters} voters, and the cluster can lose {counted(losses, 'machine')}."
     if description.voters < max(FOUNDING_VOTERS) <= len(description.hosts):
         yield "To survive the loss of two, run init with --voters 5 and a new directory, before any install."
-    yield f"Keep {directory / AUTHORITY} secret and off the machines, and back up {directory}."
+    yield f"Keep {directory / AUTHORITY} secret and off the machines, and back up {directory} with its keys."
     yield from _directory_lines(directory, outcome, is_founding=True)
     yield "\nCheck the cluster:"
     yield f"  SHARDRAFT_CERTIFICATES={quote(str(directory / OPERATOR))} shardraft health"
@@ -372,7 +374,7 @@ def _update_lines(directory: Path, outcome: Outcome) -> Iterator[str]:
 def _rebuild_lines(directory: Path, outcome: Outcome) -> Iterator[str]:
     machines = counted(len(outcome.description.machines), "machine")
     yield f"Rebuilt the cluster {outcome.description.name}, with {machines}, in {directory}."
-    yield f"Keep {directory / AUTHORITY} secret and off the machines, and back up {directory}."
+    yield f"Keep {directory / AUTHORITY} secret and off the machines, and back up {directory} with its keys."
     yield from _directory_lines(directory, outcome, is_founding=False)
     yield "\nAfter the installs, add each other client again, and give it its new directory:"
     yield f"  shardraft deploy update {quote(str(directory))} --client NAME=ROLE"
@@ -392,8 +394,8 @@ def _expect_lines(directory: Path, outcome: Outcome) -> Iterator[str]:
 
 
 def _expect_commands(directory: Path, outcome: Outcome) -> list[str]:
-    admins = [client.name for client in outcome.description.clients if client.role == "admin" and not client.prefix]
-    variable = f"SHARDRAFT_CERTIFICATES={quote(str(directory / admins[0]))} " if admins else ""
+    operator = outcome.description.operator
+    variable = f"SHARDRAFT_CERTIFICATES={quote(str(directory / operator.name))} " if operator else ""
     return [f"{variable}shardraft expect {arguments}" for arguments in outcome.expect_arguments]
 
 
@@ -404,7 +406,9 @@ def _directory_lines(directory: Path, outcome: Outcome, *, is_founding: bool) ->
         yield from _table([_machine_row(directory, description, machine) for machine in outcome.machines])
         is_mixed = len({machine.name in outcome.renewed for machine in outcome.machines}) > 1
         order = ", in this order, so that a replaced certificate arrives before its revocation" if is_mixed else ""
-        yield f"\nCopy each directory to its machine, and run there{order}:"
+        yield "\nInstall them over SSH:"
+        yield from _rollout_lines(directory, outcome, is_founding)
+        yield f"\nWithout SSH, copy each directory to its machine, and run there{order}:"
         yield from (f"  {_install_line(description, machine, is_founding)}" for machine in outcome.machines)
     if not (is_founding or outcome.rotation_step) and any(map(description.is_founder, outcome.machines)):
         yield "If the cluster has not been founded yet, add --found on the machines for which init printed it."
@@ -415,6 +419,19 @@ def _directory_lines(directory: Path, outcome: Outcome, *, is_founding: bool) ->
             for client in outcome.clients
         ]
         yield from _table(rows)
+
+
+def _rollout_lines(directory: Path, outcome: Outcome, is_founding: bool) -> Iterator[str]:
+    command, wheel = f"  shardraft deploy rollout {quote(str(directory))}", "--wheel dist/shardraft-*.whl"
+    if is_founding:
+        yield f"{command} --found {wheel}"
+        return
+    # Only the added machines get the wheel, so that adding one upgrades no other.
+    added = [machine.address for machine in outcome.machines if machine.revision == 1]
+    if added:
+        yield f"{command} {' '.join(added)} {wheel}"
+    if len(added) < len(outcome.machines):
+        yield command
 
 
 def _machine_row(directory: Path, description: Description, machine: Machine) -> list[str]:

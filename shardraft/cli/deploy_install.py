@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -47,7 +48,7 @@ from shardraft.errors import InvalidArgument
 )
 @json_flag("Print the steps and the outcome as JSON.")
 def install_command(directory: Path, as_json: bool, **options: Any) -> None:
-    """Install the directory that deploy init or deploy update wrote for this machine, and start its service.
+    """Install this machine's directory, and start its service.
 
     \b
     sudo shardraft deploy install 10.0.0.1 --found
@@ -65,10 +66,11 @@ def install_command(directory: Path, as_json: bool, **options: Any) -> None:
 
     def report(line: str) -> None:
         steps.append(line)
-        if as_json or line.startswith("warning:"):
-            click.echo(line, err=True)
-        else:
-            print_done(line)
+        with suppress(OSError):  # A lost connection must not stop the command between two files that belong together.
+            if as_json or line.startswith("warning:"):
+                click.echo(line, err=True)
+            else:
+                print_done(line)
 
     installation = Installation(directory, InstallOptions(program=running_program(), **options), System(), report)
     options_error = ""
@@ -84,6 +86,12 @@ def install_command(directory: Path, as_json: bool, **options: Any) -> None:
         print_done(outcome)
 
 
+def _before_installation(value: str, directory: Path) -> str:
+    """Return where the file that an option names is now: in ``directory``, unless only the machine has it."""
+    copied = value.replace(f"{CONFIG_DIR}/", f"{directory.absolute()}/")
+    return value if os.path.exists(value) and not os.path.exists(copied) else copied
+
+
 def _check_service_options(directory: Path, manifest: Manifest) -> list[str]:
     """Parse the service's options and settings as the service will, so that a typing error stops no running host.
 
@@ -92,10 +100,7 @@ def _check_service_options(directory: Path, manifest: Manifest) -> list[str]:
     from shardraft.cli.serve import config_of, host_command, learner_command
 
     path, command = directory / manifest.environment_file, host_command if manifest.role == "host" else learner_command
-    variables = {
-        name: value.replace(f"{CONFIG_DIR}/", f"{directory.absolute()}/")
-        for name, value in read_environment(path).items()
-    }
+    variables = {name: _before_installation(value, directory) for name, value in read_environment(path).items()}
     own = dict(os.environ)
     os.environ.clear()
     try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
+from shlex import quote
 
 import click
 
@@ -37,9 +38,10 @@ def adopt_command(directory: Path, authority: Path, files: tuple[Path, ...], as_
     outcome = adopt_deployment(directory, authority, files)
     summary = (
         f"Wrote the cluster {outcome.description.name} to {directory}.\n"
-        f"From now on, use only the CA in {directory / AUTHORITY}. Keep it secret, and back up {directory}."
+        f"From now on, use only the CA in {directory / AUTHORITY}. Keep it secret, and back up {directory} with its keys."
     )
-    _report(directory, outcome, summary, as_json=as_json)
+    # An earlier version on the machines would not check that the gateways keep their rights.
+    _report(directory, outcome, summary, as_json=as_json, rollout_options=" --wheel dist/shardraft-*.whl")
 
 
 @click.command("move")
@@ -54,13 +56,13 @@ def move_command(directory: Path, old: str, new: str, as_json: bool) -> None:
     shardraft deploy move prod 10.0.0.3 10.0.0.13
 
     The machine keeps its id, its data and your settings, and by default its port.
-    The command changes only DIR, and lists the machines that need shardraft deploy install.
+    The command changes only DIR, and lists the machines that need shardraft deploy rollout.
     """
     outcome = move_machine(directory, old, new)
     _report(directory, outcome, f"The machine has the address {new} in {directory}.", as_json=as_json)
 
 
-def _report(directory: Path, outcome: Outcome, summary: str, *, as_json: bool) -> None:
+def _report(directory: Path, outcome: Outcome, summary: str, *, as_json: bool, rollout_options: str = "") -> None:
     machines = [
         {"address": each.address, "role": each.role, "id": each.id, "directory": str(directory / each.directory)}
         for each in outcome.machines
@@ -76,6 +78,7 @@ def _report(directory: Path, outcome: Outcome, summary: str, *, as_json: bool) -
         if machines:
             lines.append("\nInstall these directories on their machines, in this order and without --found:")
             lines += [f"  {each['directory']}  {each['role']} {each['id']}" for each in machines]
+            lines.append(f"\nTo do that over SSH:\n  shardraft deploy rollout {quote(str(directory))}{rollout_options}")
         if clients:
             lines.append("\nGive each client its directory, as SHARDRAFT_CERTIFICATES:")
             lines += [f"  {each['directory']}" for each in clients]

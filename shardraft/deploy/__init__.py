@@ -9,10 +9,17 @@ To write them, start with ``directory``:
 - ``rendering``: the variables, certificates and manifest that follow from a description.
 - ``moving``: changes the address of a machine.
 - ``adoption``: describes a cluster that was set up by hand.
+- ``adopted_certificates``: the rights that its gateways and clients keep.
 - ``writing``: writes them, and keeps the operator's edits.
 - ``issuing``: issues, renews and revokes the certificates.
 - ``rotation``: the three steps that replace the CA.
 - ``rebuilding``: derives a lost deployment directory from its machines' files.
+
+To install all machines over SSH, start with ``rollout``:
+
+- ``rollout``: the steps of ``deploy rollout``.
+- ``rollout_order``: the order of the machines.
+- ``ssh``: uploads the files, and runs the script on_machine.sh, which installs the wheel.
 
 To install a machine's directory, start with ``install``:
 
@@ -22,6 +29,7 @@ To install a machine's directory, start with ``install``:
 - ``installed_credentials``: installs the certificates, and refuses a second copy of the deployment.
 - ``installed_tokens``: installs the token file without its revoked access tokens.
 - ``service_files``: writes a service's unit and options, and puts the former ones back.
+- ``interruptions``: replaces files that belong together.
 - ``start_check``: runs the start checks of a host or learner on the new files.
 - ``forwarding``: the options of a machine whose address is on no interface.
 - ``machine_directories``: chooses and prepares the directories of the data and the archive.

@@ -10,28 +10,28 @@ import re
 import secrets
 import shutil
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
 import attrs
 
+from shardraft.deploy import issuing
 from shardraft.deploy.addresses import parse_address
+from shardraft.deploy.adopted_certificates import IssuedCertificates
 from shardraft.deploy.description import (
     AUTHORITY,
     DESCRIPTION,
     HTTP_PORT_DEFAULT,
-    OPERATOR,
     VOTERS_DEFAULT,
-    Client,
     Description,
     Machine,
 )
 from shardraft.deploy.directory import Outcome, update_deployment
 from shardraft.deploy.environment_file import read_lines, variables_of, with_variables
 from shardraft.deploy.files import PRIVATE, TEMPORARY_PREFIX, write_file
-from shardraft.deploy.manifest import TOKENS
-from shardraft.deploy.rendering import service_variables
+from shardraft.deploy.manifest import CONFIG_DIR, GATEWAY, TOKENS
+from shardraft.deploy.rendering import machine_holders, service_variables
 from shardraft.deploy.takeover import ORIGINAL
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.tls.authority import Authority
@@ -40,8 +40,20 @@ _FILE_NAME: Final = re.compile(r"(host|learner)-([1-9][0-9]{0,9})\.env")
 _SHARDS_DEFAULT: Final = 8
 _TOKEN_DEFAULT: Final = "shardraft"
 """The defaults of ``--shards`` and ``--cluster`` in ``shardraft host``. The cluster's id is derived from both."""
-_ALWAYS_GENERATED: Final = ("ID", "PEER", "JOIN", "PROCESSES", "CERTIFICATES", "NO_BOOTSTRAP", "REQUIRE_PERMIT")
-"""The options in which the deployment's value replaces the operator's."""
+_ALWAYS_GENERATED: Final = (
+    "ID",
+    "PEER",
+    "JOIN",
+    "PROCESSES",
+    "CERTIFICATES",
+    "HTTP_CERTIFICATES",
+    "NO_BOOTSTRAP",
+    "REQUIRE_PERMIT",
+)
+"""The options in which the deployment's value replaces the operator's.
+
+A process with another directory of certificates would get no revocation list and no new CA.
+"""
 
 
 @attrs.frozen(slots=True)
@@ -83,7 +95,15 @@ def adopt_deployment(directory: Path, authority_folder: Path, environment_files:
     """
     authority = Authority(authority_folder)
     services = sorted(map(_read_service, environment_files), key=lambda each: (each.role, each.id))
-    description = _describe(authority.cluster, services)
+    description, issued = _describe(authority.cluster, services), IssuedCertificates(authority)
+    issued.check_machines(description)
+    gateways = {
+        service.id: issued.gateway_directory(service.id, service.value("HTTP_CERTIFICATES"))
+        for service in services
+        if service.value("HTTP") and service.value("HTTP_CERTIFICATES")
+    }
+    machines = tuple(issued.with_gateway(machine, gateways.get(machine.id)) for machine in description.machines)
+    description = issued.with_clients(attrs.evolve(description, machines=machines))
     if directory.exists() and any(directory.iterdir()):
         raise Conflict(f"{directory} is not empty: choose a new directory")
     if directory.resolve().is_relative_to(authority_folder.resolve()):
@@ -95,13 +115,36 @@ def adopt_deployment(directory: Path, authority_folder: Path, environment_files:
         draft.mkdir(mode=0o700)
         shutil.copytree(authority_folder, draft / AUTHORITY)
         write_file(draft / DESCRIPTION, description.encode())
+        _issue_gateways(Authority(draft / AUTHORITY), description, gateways)
         clients = update_deployment(draft).clients
         for service, machine in zip(services, description.machines, strict=True):
             _keep_variables(draft / machine.directory, service, service_variables(description, machine))
         os.replace(draft, directory.resolve())
     outcome = update_deployment(directory)
-    warnings = (*outcome.warnings, *_warnings(directory, description, services))
+    warnings = (
+        *outcome.warnings,
+        *_warnings(directory, description, services),
+        *issued.warnings(description),
+        *_gateway_warnings(directory, description, gateways.values()),
+    )
     return attrs.evolve(outcome, clients=clients, warnings=warnings)
+
+
+def _issue_gateways(authority: Authority, description: Description, originals: Mapping[int, Path]) -> None:
+    """Give each gateway its own certificate, with all the names by which its callers may know it."""
+    for machine in description.machines:
+        if machine.id in originals:
+            names = sorted({machine.address, *issuing.served_names(originals[machine.id])})
+            holder = attrs.evolve(machine_holders(description, machine)[GATEWAY], serves=tuple(names))
+            issuing.issue(authority, holder, description.certificate_days)
+
+
+def _gateway_warnings(directory: Path, description: Description, originals: Iterable[Path]) -> Iterator[str]:
+    for name in sorted({path.name for path in originals} & {client.name for client in description.clients}):
+        yield (
+            f"each gateway gets its own certificate with the rights of {name}, which stays valid as a client: unless "
+            f"another program uses it, run shardraft deploy update {directory} --forget {name} after the rollout"
+        )
 
 
 def _read_service(path: Path) -> _Service:
@@ -136,7 +179,6 @@ def _describe(name: str, services: Sequence[_Service]) -> Description:
         peers=tuple(current.get(host, f"{host}={endpoint}") for host, endpoint in first.peers().items()),
         http_port=_port_of(gateways[0]) if gateways else HTTP_PORT_DEFAULT,
         machines=tuple(_with_parents(*pair, machines) for pair in zip(machines, services, strict=True)),
-        clients=(Client(OPERATOR, "admin"),),
         retired_ids=tuple(host for host in first.peers() if host not in current),
     )
 
@@ -195,7 +237,7 @@ def _warnings(directory: Path, description: Description, services: Sequence[_Ser
         yield (
             f"the access tokens in {path} are only on the machines: copy that file to {directory / TOKENS} before you "
             "run shardraft deploy update --tokens, or an empty file will replace it"
-        )
+        ) + ("" if Path(path) == CONFIG_DIR / TOKENS else f". Then also change that path to {CONFIG_DIR / TOKENS}")
     for host in description.retired_ids:
         yield (
             f"the founder {host} counts as removed, because host-{host}.env was not given: "

@@ -14,7 +14,7 @@ from typing import Final, TypeVar
 import attrs
 
 from shardraft.deploy.addresses import PORT_DEFAULT, canonical_address, directory_name
-from shardraft.deploy.documents import encode_document, read_document
+from shardraft.deploy.documents import OPTIONAL, encode_document, read_document
 from shardraft.deploy.locations import check_locations
 from shardraft.deploy.manifest import TOKENS
 from shardraft.errors import InvalidArgument
@@ -31,6 +31,7 @@ DESCRIPTION: Final = "cluster.json"
 AUTHORITY: Final = "ca"
 """The directory of the CA, as ``shardraft certificates --dir`` takes it."""
 OPERATOR: Final = "ops"
+CLIENT_ROLES: Final = ("read", "write", "admin")
 HTTP_PORT_DEFAULT: Final = 7480
 VOTERS_DEFAULT: Final = FOUNDING_VOTERS[0]
 SHARDS_MAX: Final = 1024
@@ -55,6 +56,9 @@ class Machine:
     zone: str = ""
     parents: tuple[str, ...] = ()
     """The addresses of a learner's parents, in order of preference. If there are none, hosts are its parents."""
+    gateway_role: str = attrs.field(default="write", metadata=OPTIONAL)
+    gateway_prefix: str = attrs.field(default="", metadata=OPTIONAL)
+    """The role and the prefix of the gateway's certificate limit the rights of all its callers."""
     revision: int = 0
     digest: str = ""
     """The digest of the machine's directory at ``revision``. A different digest means that it needs an install."""
@@ -74,6 +78,19 @@ class Machine:
             )
         if self.parents and self.role == "host":
             raise InvalidArgument(f"{self.address} is a host, and only a learner has parents")
+        if self.gateway_role not in CLIENT_ROLES:
+            raise InvalidArgument(
+                f"the role of the gateway of {self.address} must be read, write or admin, not {self.gateway_role!r}"
+            )
+        Principal.named([str(Principal("any", self.gateway_role, prefix=self.gateway_prefix_bytes))])
+
+    def with_gateway_rights(self, principal: Principal) -> Machine:
+        prefix = principal.prefix.decode(errors="surrogateescape")
+        return attrs.evolve(self, gateway_role=principal.role, gateway_prefix=prefix)
+
+    @property
+    def gateway_prefix_bytes(self) -> bytes:
+        return self.gateway_prefix.encode(errors="surrogateescape")
 
     @property
     def name(self) -> str:
@@ -117,7 +134,7 @@ class Client:
                 f"the client name {self.name[:80]!r} is invalid: use up to 64 letters, digits, dots and dashes, "
                 "but not the name of a machine's certificate, such as host-1"
             )
-        if self.role not in ("read", "write", "admin"):
+        if self.role not in CLIENT_ROLES:
             raise InvalidArgument(f"the role of the client {self.name} must be read, write or admin, not {self.role!r}")
         Principal.named([str(Principal("any", self.role, prefix=self.prefix_bytes))])
 
@@ -182,6 +199,11 @@ class Description:
     def oldest_hosts(self) -> list[Machine]:
         """The hosts that other machines contact first. Later hosts are left out, so that adding one restarts none."""
         return self.hosts[: max(3, len(self.peers))]
+
+    @property
+    def operator(self) -> Client | None:
+        """The first client that has all rights."""
+        return next((client for client in self.clients if client.role == "admin" and not client.prefix), None)
 
     def is_founder(self, machine: Machine) -> bool:
         return machine.peer in self.peers

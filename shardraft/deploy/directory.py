@@ -25,8 +25,15 @@ from shardraft.deploy.description import (
 )
 from shardraft.deploy.files import locked_directory, write_file
 from shardraft.deploy.manifest import GATEWAY
-from shardraft.deploy.rebuilding import InstalledCopy, describe, rebuilding_warnings, restore_files
+from shardraft.deploy.rebuilding import (
+    InstalledCopy,
+    describe,
+    directories_to_renew,
+    rebuilding_warnings,
+    restore_files,
+)
 from shardraft.deploy.rendering import holder_names
+from shardraft.deploy.rollout_order import mark_urgent_machines
 from shardraft.deploy.rotation import START, STEPS, SWITCH, Rotation
 from shardraft.deploy.writing import Writer, delete_directory
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable
@@ -97,7 +104,7 @@ def rebuild_deployment(directory: Path, copies: Sequence[Path]) -> Outcome:
         raise Conflict(f"{directory} already describes a cluster: move it away, or choose a new directory")
     with _new_directory(directory, description):
         restore_files(directory, description, installed)
-        outcome = _write(directory, description)
+        outcome = _write(directory, description, directories_to_renew(description, installed))
     return attrs.evolve(outcome, warnings=(*outcome.warnings, *rebuilding_warnings(description, installed)))
 
 
@@ -174,6 +181,7 @@ def _write(directory: Path, description: Description, renew: set[str] | None = N
     # The ids are stored before any file uses them. The digests are stored last, so that the update after an
     # interruption still lists every changed directory.
     write_file(directory / DESCRIPTION, description.encode())
+    mark_urgent_machines(directory, description, authority)
     writer = Writer(directory, description, authority, renew or ())
     written = writer.write()
     write_file(directory / DESCRIPTION, written.encode())

@@ -13,11 +13,14 @@ from shardraft.errors import InvalidArgument
 
 Document = TypeVar("Document")
 
+OPTIONAL: Final = {"is_optional": True}
+"""The metadata of a field that is omitted while it has its default, because earlier versions refuse unknown fields."""
 _KINDS: Final = {str: "a string", int: "a whole number", float: "a number", bool: "true or false"}
 
 
 def encode_document(document: attrs.AttrsInstance, version: int, omitted: Collection[str] = ()) -> bytes:
-    fields = {name: value for name, value in attrs.asdict(document).items() if name not in omitted}
+    stored = attrs.asdict(document, filter=lambda field, value: field.metadata != OPTIONAL or value != field.default)
+    fields = {name: value for name, value in stored.items() if name not in omitted}
     return (json.dumps({"format": version, **fields}, indent=2) + "\n").encode()
 
 

@@ -20,19 +20,20 @@ import attrs
 from shardraft.deploy import installed_files as installed
 from shardraft.deploy import machine_directories as directories
 from shardraft.deploy.environment_file import read_environment, read_lines, variables_of, with_variables
-from shardraft.deploy.files import PRIVATE, write_file
+from shardraft.deploy.files import PRIVATE, TEMPORARY_PREFIX, write_file
 from shardraft.deploy.forwarding import forwarded_variables, is_forwarded
 from shardraft.deploy.install_record import InstallRecord, read_install_record
 from shardraft.deploy.installed_credentials import CredentialUpdate, is_credential
+from shardraft.deploy.interruptions import deferred_signals
 from shardraft.deploy.locations import variable_warnings
 from shardraft.deploy.manifest import ARCHIVER, ARCHIVER_ENVIRONMENT, MANIFEST, TOKENS, read_manifest
 from shardraft.deploy.observer import Observer
 from shardraft.deploy.service_files import ServiceFiles
 from shardraft.deploy.services import Services
-from shardraft.deploy.start_check import why_not_start
+from shardraft.deploy.start_check import STAGING_PREFIX, why_not_start
 from shardraft.deploy.supervisors import advice_without_systemd
 from shardraft.deploy.system import USER, Account, System
-from shardraft.deploy.takeover import is_adopted
+from shardraft.deploy.takeover import check_rights, is_adopted
 from shardraft.deploy.units import ARCHIVE_UNIT, main_unit, read_overrides, settings_of
 from shardraft.deploy.verdicts import State, Verdict
 from shardraft.errors import Conflict, InvalidArgument
@@ -86,6 +87,7 @@ class Installation:
             if not options.dry_run:
                 system.check_root()
                 cleanup.enter_context(_locked(system.lock_path))
+                _delete_leftovers(system)
             return self._install(options_error)
 
     def _advise(self) -> str:
@@ -118,7 +120,8 @@ class Installation:
         archive = directories.archive_place(manifest, system, self._warn) if "archive" in manifest.services else None
         credentials = CredentialUpdate(self._directory, self._files, system.config_dir, manifest, force=options.force)
         if system.account() is None:
-            self._command(*_ADD_USER, USER)
+            with deferred_signals():
+                self._command(*_ADD_USER, USER)
         self._make_directory(system.config_dir)
         read_at_start = {name: data for name, data in self._files.items() if installed.needs_restart(name, manifest)}
         files = self._service_files(self._unit, self._place, read_at_start, self._record.started)
@@ -168,6 +171,8 @@ class Installation:
                 f"disable the services that use it, and move {config_dir} away. "
                 "To keep a cluster that was set up by hand, use shardraft deploy adopt"
             )
+        if foreign:
+            check_rights(self._directory, config_dir, self._system.unit_dir, manifest)
         if self._options.found and self._has_data():
             raise Conflict(
                 f"{self._data_dir} has the data of an existing cluster: omit --found if it is that of "
@@ -217,7 +222,10 @@ class Installation:
     def _replace(self, files: ServiceFiles) -> None:
         if not self._options.dry_run:
             files.save_former()
-        files.write(self._step, self._account.group)
+        with deferred_signals():
+            files.write(self._step, self._account.group)
+            if files.changes_program:  # The former version may refuse the new options.
+                self._command("systemctl", "daemon-reload")
 
     def _confirm(self, files: ServiceFiles, verdict: Verdict) -> None:
         if verdict.state in (State.UP, State.AWAITS_PEERS) and not self._options.dry_run:
@@ -368,7 +376,9 @@ class Installation:
         if verdict.state is State.STRANDED:
             raise Conflict(f"{verdict.reason}: run this command again with --rejoin, which moves its data aside")
         failure = self._services.explain_failure(unit, verdict)
-        if verdict.state is not State.STARTING and files.can_restore and (state.is_running or self._has_data()):
+        # A new version that runs may have raised the feature level, and the former version would then refuse the data.
+        may_go_back = verdict.state is State.STOPPED or (verdict.state is State.FAULTY and not files.changes_program)
+        if may_go_back and files.can_restore and (state.is_running or self._has_data()):
             raise Conflict(f"{failure}. {self._roll_back(files, former_start)}")
         raise Conflict(
             failure + (self._empty_disk_advice() if verdict.state is State.STOPPED else ". It keeps running")
@@ -517,6 +527,16 @@ class Installation:
     def _restart(self, unit: str) -> None:
         self._command("systemctl", "daemon-reload")
         self._step(f"run systemctl restart --no-block {unit}", partial(self._services.restart, unit))
+
+
+def _delete_leftovers(system: System) -> None:
+    """Delete the temporary files of a killed installation, which may hold keys."""
+    staged = system.lock_path.parent.glob(f"{STAGING_PREFIX}*")
+    for path in [*staged, *system.config_dir.rglob(f"{TEMPORARY_PREFIX}*")]:
+        if path.is_dir():
+            shutil.rmtree(path, ignore_errors=True)
+        else:
+            path.unlink(missing_ok=True)
 
 
 def _unchecked(unit: str, *, was_started: bool) -> str:

@@ -22,14 +22,14 @@ class AuthorityChange:
         names = [holder / TRUSTED for holder in holders]
         offered = [each for name in names for each in x509.load_pem_x509_certificates(files[name])]
         held = [each for name in names for each in _read_usable(config_dir / name)]
-        self._added, self._removed = _without(offered, held), _without(held, offered)
+        self._added, self._removed = without_authorities(offered, held), without_authorities(held, offered)
         self._record = config_dir / RETIRED_AUTHORITIES
         self._retired = _read_usable(self._record)
 
     def check_none_returns(self, directory: Path) -> None:
         """Raise ``Conflict`` if ``directory`` adds a CA that this machine has retired."""
-        unseen = _without(self._added, self._retired)
-        if returning := _without(self._added, unseen):
+        unseen = without_authorities(self._added, self._retired)
+        if returning := without_authorities(self._added, unseen):
             raise Conflict(
                 f"{directory} trusts the CA {_name_of(returning[0])}, which this machine has retired, perhaps because "
                 "its key has leaked: install the copy of the deployment that was installed last. "
@@ -45,7 +45,7 @@ class AuthorityChange:
             yield Step(f"remove the CA {_name_of(each)}")
         if self._removed and not is_descendant:
             yield Step("warning: machines and clients with certificates of a removed CA are cut off from this machine")
-        if new := _without(self._removed, self._retired):
+        if new := without_authorities(self._removed, self._retired):
             data = b"".join(each.public_bytes(Encoding.PEM) for each in (*self._retired, *new))
             yield Step(f"write {self._record}", partial(write_file, self._record, data))
 
@@ -58,7 +58,7 @@ def _read_usable(path: Path) -> list[x509.Certificate]:
         return []
 
 
-def _without(authorities: list[x509.Certificate], others: list[x509.Certificate]) -> list[x509.Certificate]:
+def without_authorities(authorities: list[x509.Certificate], others: list[x509.Certificate]) -> list[x509.Certificate]:
     """Return each CA once, unless it is among ``others``. The key identifies a CA, because a renewal keeps it."""
     keys = [each.public_key() for each in others]
     return [each for each in dict.fromkeys(authorities) if each.public_key() not in keys]

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import nullcontext
-from functools import partial
 from pathlib import Path
 
 from cryptography import x509
@@ -18,6 +17,7 @@ from shardraft.deploy.history import HISTORY, read_history
 from shardraft.deploy.installed_authorities import AuthorityChange
 from shardraft.deploy.installed_files import Step
 from shardraft.deploy.installed_tokens import token_steps
+from shardraft.deploy.interruptions import changed_atomically
 from shardraft.deploy.manifest import ARCHIVER, GATEWAY, TOKENS, Manifest
 from shardraft.deploy.revocation_lists import MergedLists, lists_in, merge_lists, serials_of
 from shardraft.errors import Conflict
@@ -66,13 +66,14 @@ class CredentialUpdate:
                     step(each.text, each.action)
         for each in self._authorities.steps(is_descendant=self._is_descendant):
             step(each.text, each.action)
-        has_new_certificates = False
-        for name, each in self._file_steps(group):
-            step(each.text, each.action)
-            has_new_certificates |= name.suffix in (".crt", ".key", ".crl")
+        changes = dict(self._changed_files(group))
+        for holder in sorted({name.parts[0] for name in changes}):
+            own = {name.relative_to(holder): data for name, data in changes.items() if name.parts[0] == holder}
+            for each in _holder_steps(self._config_dir / holder, own, group):
+                step(each.text, each.action)
         if warning := self._kept_list_warning():
             step(f"warning: {warning}", lambda: None)
-        return has_new_certificates
+        return any(name.suffix in (".crt", ".key", ".crl") for name in changes)
 
     def _merge_lists(self, holder: Path) -> MergedLists:
         path = self._config_dir / holder / REVOKED
@@ -106,7 +107,8 @@ class CredentialUpdate:
             if crl.issuer == certificate.issuer and certificate.serial_number in serials_of(crl):
                 raise Conflict(f"{self._directory / path} is revoked on this machine: {self._merge_advice(name)}")
 
-    def _file_steps(self, group: int) -> Iterator[tuple[Path, Step]]:
+    def _changed_files(self, group: int) -> Iterator[tuple[Path, bytes | None]]:
+        """Yield each file that must change, with its new content, or with None to delete it."""
         # A list follows ca.crt, so that it is neither missing while its CA is trusted, nor present before that.
         contents = {name: data for name, data in self._files.items() if name not in (*self._lists, Path(TOKENS))}
         contents |= {name: merged.data for name, merged in self._lists.items()}
@@ -115,9 +117,9 @@ class CredentialUpdate:
             path = self._config_dir / name
             if not data and name not in self._files:
                 if path.exists():
-                    yield name, Step(f"delete {path}", path.unlink)
+                    yield name, None
             elif not installed.is_current(path, data, group):
-                yield name, Step(installed.writing(path), partial(installed.copy_file, path, data, group))
+                yield name, data
 
     def _kept_list_warning(self) -> str:
         kept = [name for name, merged in self._lists.items() if merged.keeps_installed]
@@ -134,3 +136,19 @@ class CredentialUpdate:
             f"append {self._config_dir / name} to ca/{REVOKED} in the deployment, run shardraft deploy update, "
             "and install again"
         )
+
+
+def _holder_steps(directory: Path, changes: Mapping[Path, bytes | None], group: int) -> list[Step]:
+    """Return a step for each file. The last changes them all, because no service starts with half of a renewal."""
+
+    def change_all() -> None:
+        with changed_atomically(directory) as target:
+            for name, data in changes.items():
+                if data is None:
+                    (target / name).unlink()
+                else:
+                    installed.copy_file(target / name, data, group)
+
+    paths = {directory / name: data for name, data in changes.items()}
+    *earlier, last = (f"delete {path}" if data is None else installed.writing(path) for path, data in paths.items())
+    return [*map(Step, earlier), Step(last, change_all)]

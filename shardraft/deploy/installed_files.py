@@ -64,7 +64,8 @@ def read_files(directory: Path, manifest: Manifest) -> dict[Path, bytes]:
 
 def directory_files(directory: Path) -> Iterator[Path]:
     """Yield the relative path of each file, except a machine's records and the remains of interrupted writes."""
-    for parent, _, names in os.walk(directory, onerror=_raise):
+    for parent, children, names in os.walk(directory, onerror=_raise):
+        children[:] = [name for name in children if not name.startswith(TEMPORARY_PREFIX)]
         for name in names:
             if name not in _RECORDS and not name.startswith(TEMPORARY_PREFIX):
                 yield Path(parent, name).relative_to(directory)

@@ -12,7 +12,7 @@ from cryptography import x509
 
 from shardraft.deploy.files import PRIVATE, PUBLIC, write_file
 from shardraft.deploy.rendering import Holder
-from shardraft.deploy.revocation_lists import lists_in
+from shardraft.deploy.revocation_lists import lists_in, serials_of
 from shardraft.errors import InvalidArgument
 from shardraft.tls.authority import Authority
 from shardraft.tls.chain import authorities_in
@@ -28,7 +28,7 @@ def is_current(authority: Authority, holder: Holder, *, keeps_former: bool = Fal
     """
     folder = authority.folder / holder.name
     is_own = authority.current_serial(holder.name) is not None
-    if not (is_own or keeps_former) or not _served_names(folder).issuperset(holder.serves):
+    if not (is_own or keeps_former) or not served_names(folder).issuperset(holder.serves):
         return False
     hosts = {CERTIFICATE: holder.host} | {sibling_certificate(each): each for each in holder.siblings}
     # ``Credentials`` would wait for a missing file, as during a renewal.
@@ -49,7 +49,7 @@ def is_current(authority: Authority, holder: Holder, *, keeps_former: bool = Fal
     return True
 
 
-def _served_names(folder: Path) -> set[str]:
+def served_names(folder: Path) -> set[str]:
     """Return the DNS names and addresses of the certificate in ``folder``. A missing or damaged one has none."""
     try:
         certificate = x509.load_pem_x509_certificate((folder / CERTIFICATE).read_bytes())
@@ -59,9 +59,27 @@ def _served_names(folder: Path) -> set[str]:
     return {str(name.value) for name in names if isinstance(name, x509.DNSName | x509.IPAddress)}
 
 
+def principal_in(folder: Path) -> Principal:
+    """Return the holder that the certificate in ``folder`` names. Raises ``InvalidArgument``."""
+    try:
+        certificate = x509.load_pem_x509_certificate((folder / CERTIFICATE).read_bytes())
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        return Principal.named(names.get_values_for_type(x509.UniformResourceIdentifier))
+    except (FileNotFoundError, ValueError, x509.ExtensionNotFound):
+        raise InvalidArgument(
+            f"{folder / CERTIFICATE} is missing or names no role, so its holder's rights are unknown: restore that file"
+        ) from None
+
+
+def revoked_serials(folder: Path) -> set[int]:
+    """Return the serial numbers in the revocation lists in ``folder``."""
+    path = folder / REVOKED
+    return {serial for crl in lists_in(path.read_bytes()) for serial in serials_of(crl)} if path.exists() else set()
+
+
 def issue(authority: Authority, holder: Holder, days: int, *, dropped: Collection[str] = ()) -> None:
     """Issue the holder's certificates. They keep added names, such as a load balancer's, except those ``dropped``."""
-    added = _served_names(authority.folder / holder.name).difference(holder.serves, dropped)
+    added = served_names(authority.folder / holder.name).difference(holder.serves, dropped)
     authority.issue(
         holder.name,
         holder.role,

@@ -16,6 +16,7 @@ from shardraft.deploy.environment_file import read_environment
 from shardraft.deploy.files import locked_directory, write_file
 from shardraft.deploy.manifest import GATEWAY
 from shardraft.deploy.rendering import machine_holders
+from shardraft.deploy.rollout_order import mark_urgent
 from shardraft.deploy.writing import GENERATED
 from shardraft.errors import Conflict
 from shardraft.tls.authority import Authority
@@ -44,6 +45,7 @@ def move_machine(directory: Path, old: str, new: str) -> Outcome:
                 _rename_directories(directory, machine, moved)
                 gateway = machine_holders(after, moved)[GATEWAY]
                 issuing.issue(authority, gateway, after.certificate_days, dropped=[machine.address])
+            mark_urgent(directory / moved.directory)
             write_file(directory / DESCRIPTION, after.encode())
     outcome = update_deployment(directory)
     # While the machine is unreachable at its listed address, no other host can be stopped safely.

@@ -16,6 +16,8 @@ from shardraft.errors import InvalidArgument
 
 HIDDEN: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")
 """The directories that ProtectHome and PrivateTmp in the units hide from a service."""
+ENVIRONMENTS: Final = "/opt/shardraft"
+"""The directory in which ``deploy rollout`` creates a virtual environment for each wheel."""
 _REMEDY: Final = "install shardraft into /opt/shardraft with /usr/bin/python3 -m venv, and run it from there"
 _TRIAL_SECONDS_MAX: Final = 120
 
@@ -24,7 +26,9 @@ def running_program() -> tuple[str, ...]:
     """Return the command that runs this installation of shardraft."""
     script = Path(os.path.abspath(sys.argv[0]))
     if script.name == "shardraft" and script.is_file():
-        return (str(script),)
+        # A rollout writes its environment into the unit. The path of a link would change the unit, and cause a restart.
+        is_rolled_out = script.resolve().match(f"{ENVIRONMENTS}/*-????????/bin/shardraft")
+        return (str(script.resolve() if is_rolled_out else script),)
     return (os.path.abspath(sys.executable), "-m", "shardraft")
 
 

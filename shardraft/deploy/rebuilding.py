@@ -12,14 +12,15 @@ import attrs
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
-from shardraft.deploy import rendering
+from shardraft.deploy import issuing, rendering
 from shardraft.deploy.addresses import PORT_DEFAULT, parse_address
 from shardraft.deploy.description import AUTHORITY, OPERATOR, SHARDS_MAX, VOTERS_DEFAULT, Client, Description, Machine
 from shardraft.deploy.environment_file import assignment, read_environment
 from shardraft.deploy.files import PRIVATE, write_file
-from shardraft.deploy.installed_files import directory_files
-from shardraft.deploy.manifest import ARCHIVER_ENVIRONMENT, MANIFEST, TOKENS, Manifest, read_manifest
-from shardraft.deploy.revocation_lists import merge_lists
+from shardraft.deploy.installed_authorities import without_authorities
+from shardraft.deploy.installed_files import RETIRED_AUTHORITIES, directory_files
+from shardraft.deploy.manifest import ARCHIVER_ENVIRONMENT, GATEWAY, MANIFEST, TOKENS, Manifest, read_manifest
+from shardraft.deploy.revocation_lists import encode_lists, lists_in, merge_lists
 from shardraft.deploy.rotation import Rotation
 from shardraft.deploy.writing import GENERATED
 from shardraft.errors import InvalidArgument
@@ -38,8 +39,10 @@ class InstalledCopy:
         self.manifest: Manifest = read_manifest(path)
         self.files = {name: (path / name).read_bytes() for name in directory_files(path)}
         self._variables = read_environment(path / self.manifest.environment_file)
-        self.trusted = self._certificates(TRUSTED)
-        certificate = self._certificates(CERTIFICATE)[0]
+        self.trusted = self._certificates(Path(self.manifest.name, TRUSTED))
+        self.retired = self._certificates(Path(RETIRED_AUTHORITIES)) if (path / RETIRED_AUTHORITIES).exists() else []
+        certificate = self._certificates(Path(self.manifest.name, CERTIFICATE))[0]
+        self.issuers = {certificate.issuer, self._certificates(Path(GATEWAY, CERTIFICATE))[0].issuer}
         self.certificate_days = max(1, (certificate.not_valid_after_utc - certificate.not_valid_before_utc).days)
         self.tokens: list[AccessToken] | None = None
         if self.manifest.tokens_modified:
@@ -61,10 +64,10 @@ class InstalledCopy:
             processes=manifest.processes,
             zone="" if domain.startswith("machine-") else domain,
             revision=manifest.revision,
-        )
+        ).with_gateway_rights(issuing.principal_in(self.path / GATEWAY))
 
-    def _certificates(self, name: str) -> list[x509.Certificate]:
-        path = self.path / self.manifest.name / name
+    def _certificates(self, name: Path) -> list[x509.Certificate]:
+        path = self.path / name
         try:
             return x509.load_pem_x509_certificates(path.read_bytes())
         except ValueError:
@@ -80,6 +83,11 @@ def describe(copies: Sequence[InstalledCopy]) -> Description:
     for copy in copies:
         if copy.manifest.cluster_id != first.cluster_id:
             raise InvalidArgument(f"{copies[0].path} and {copy.path} belong to different clusters")
+    if not any(_cluster_of(each) == first.cluster for each in _trusted_authorities(copies)):
+        raise InvalidArgument(
+            "every CA that a machine trusts has been retired by one of them: copy /etc/shardraft from all machines "
+            f"again. Only if a retired CA must be trusted again, delete {RETIRED_AUTHORITIES} from the copies"
+        )
     # Only founders have the options of the founding. Once all have left, no file depends on those options.
     founder = next((copy for copy in copies if copy.manifest.is_founder), copies[0])
     unknown_peers = [f"{number}=unknown:{PORT_DEFAULT}" for number in range(1, first.founders + 1)]
@@ -126,14 +134,39 @@ def _with_parents(description: Description, machine: Machine, copy: InstalledCop
     return machine if is_default or not is_known else attrs.evolve(machine, parents=tuple(parents))
 
 
+def _trusted_authorities(copies: Sequence[InstalledCopy]) -> list[x509.Certificate]:
+    """Return the CAs that a machine trusts and none has retired. A machine may have missed the end of a rotation."""
+    retired = [each for copy in copies for each in copy.retired]
+    return without_authorities([each for copy in copies for each in copy.trusted], retired)
+
+
+def _retired_names(copies: Sequence[InstalledCopy]) -> set[x509.Name]:
+    return {each.subject for copy in copies for each in copy.retired}
+
+
+def directories_to_renew(description: Description, copies: Sequence[InstalledCopy]) -> set[str]:
+    """Return the directories of the machines whose certificates are from a retired CA."""
+    retired = _retired_names(copies)
+    return {description.machine(copy.manifest.address).directory for copy in copies if copy.issuers & retired}
+
+
+def _usable_files(copy: InstalledCopy, retired: set[x509.Name]) -> Iterator[tuple[Path, bytes]]:
+    """Yield a machine's files without the revocation lists of retired CAs, with which no process would start."""
+    for name, data in copy.files.items():
+        if name.name != REVOKED:
+            yield name, data
+        elif lists := encode_lists(crl for crl in lists_in(data) if crl.issuer not in retired):
+            yield name, lists
+
+
 def restore_files(directory: Path, description: Description, copies: Sequence[InstalledCopy]) -> None:
     """Write the machines' files into ``directory``, whose CA is new, and start to replace the machines' CA."""
     folder, lists = directory / AUTHORITY, b""
-    trusted = list(dict.fromkeys(each for copy in copies for each in copy.trusted))
+    trusted, retired = _trusted_authorities(copies), _retired_names(copies)
     for copy in copies:
         machine = description.machine(copy.manifest.address)
         holders = rendering.machine_holders(description, machine)
-        for name, data in copy.files.items():
+        for name, data in _usable_files(copy, retired):
             write_file(directory / machine.directory / name, data, PRIVATE)
             if holder := holders.get(str(name.parent)):
                 write_file(folder / holder.name / name.name, data, PRIVATE)
@@ -175,6 +208,10 @@ def rebuilding_warnings(description: Description, copies: Sequence[InstalledCopy
     known = {str(machine.endpoint) for machine in description.machines}
     for endpoint in sorted({each for copy in copies for each in copy.manifest.endpoints} - known):
         yield f"no copy is from the host {endpoint}: if it still runs, rebuild again with its copy, before any install"
+    trusted = _trusted_authorities(copies)
+    for copy in copies:
+        if without_authorities(copy.trusted, trusted):
+            yield f"{copy.manifest.address} still trusts a CA that was retired: the next rollout removes that CA"
     common = _common_tokens(copies)
     for name in sorted({token.name for copy in copies for token in copy.tokens or () if token not in common}):
         yield f"the access token {name} differs between the machines, and was left out: create it again if you need it"

@@ -30,7 +30,12 @@ def machine_holders(description: Description, machine: Machine) -> dict[str, Hol
     siblings = tuple(process_ids(machine.id, machine.processes)[1:])
     holders = {
         machine.name: Holder(machine.name, machine.role, machine.id, siblings),
-        GATEWAY: Holder(f"{GATEWAY}-{machine.id}", "write", serves=(machine.address,)),
+        GATEWAY: Holder(
+            f"{GATEWAY}-{machine.id}",
+            machine.gateway_role,
+            prefix=machine.gateway_prefix_bytes,
+            serves=(machine.address,),
+        ),
     }
     if description.archiver == machine.address:
         holders[ARCHIVER] = Holder(f"{ARCHIVER}-{machine.id}", "admin")

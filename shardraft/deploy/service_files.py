@@ -14,7 +14,7 @@ from shardraft.deploy.files import PRIVATE, write_file
 from shardraft.deploy.machine_directories import Place
 from shardraft.deploy.program import installation_stamp
 from shardraft.deploy.system import System
-from shardraft.deploy.units import file_name, unit_text
+from shardraft.deploy.units import file_name, program_of, unit_text
 
 RunStep = Callable[[str, Callable[[], object]], None]
 """Reports a step, and performs it unless the run is a dry run."""
@@ -49,6 +49,8 @@ class ServiceFiles:
         """The former content by path, or None for a file that did not exist."""
         self.former_options = {name: data for name in options if (data := self._former[self._path(name)]) is not None}
         self._former_unit = self._former[self._unit_path] or b""
+        former_program = program_of(self._former_unit.decode(errors="replace"))
+        self.changes_program = former_program not in ("", program_of(self.unit_text))
         differs = any(self._former[path] != data for path, data in wanted.items())
         self.can_restore = differs and bool(self._former_unit and self.former_options) and not place.has_moved
         inputs = [__version__, installation_stamp(), self.unit_text, [(str(name), options[name]) for name in options]]

@@ -20,6 +20,7 @@ from shardraft.deploy.system import System
 from shardraft.errors import Conflict
 
 CHECK_SECONDS_MAX: Final = 120
+STAGING_PREFIX: Final = "shardraft-check-"
 _ACCESS_SETTINGS: Final = re.compile(
     r"User|Group|SupplementaryGroups|AmbientCapabilities|NoNewPrivileges|Environment|EnvironmentFile|WorkingDirectory"
     r"|Private(Devices|Tmp)|Protect(Home|System)|(Bind|BindReadOnly|Inaccessible)Paths|LoadCredential"
@@ -31,7 +32,7 @@ def why_not_start(
     system: System, command: Sequence[str], settings: Iterable[tuple[str, str]], files: Mapping[Path, bytes], group: int
 ) -> str:
     """Return why ``command`` would not start in a unit with ``settings`` once ``files`` are installed, or ""."""
-    with tempfile.TemporaryDirectory(prefix="shardraft-check-", dir=system.lock_path.parent) as folder:
+    with tempfile.TemporaryDirectory(prefix=STAGING_PREFIX, dir=system.lock_path.parent) as folder:
         copy, output = Path(folder, "config"), Path(folder, "output")
         _stage(system.config_dir, copy, files, group)
         output.touch()

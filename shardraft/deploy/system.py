@@ -109,7 +109,13 @@ class System:
         """Run a command, and return its output. Raises ``Conflict`` if it fails."""
         path = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
         result = subprocess.run(
-            command, env=os.environ | {"PATH": path}, capture_output=True, text=True, errors="replace", check=False
+            command,
+            env=os.environ | {"PATH": path},
+            capture_output=True,
+            text=True,
+            errors="replace",
+            check=False,
+            start_new_session=True,  # Ctrl-C or a hangup must not stop useradd between two of its files.
         )
         if result.returncode:
             raise Conflict(f"{shlex.join(command)} failed: {result.stderr.strip()}")

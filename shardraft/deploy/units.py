@@ -50,6 +50,12 @@ def _quoted(word: str) -> str:
     return word if re.fullmatch(r"[\w/.%+-]+", word, re.ASCII) else f'"{word}"'
 
 
+def program_of(text: str) -> str:
+    """Return the first word of the command in a unit's text, or "" if it has none."""
+    match = re.search(r'^ExecStart=("[^"]*"|\S+)', text, re.M)
+    return match[1] if match else ""
+
+
 def installed_location(unit_dir: Path, unit: str) -> Path | None:
     """Return the ``location`` with which ``unit`` was installed, or None if that is the default."""
     path = unit_dir / file_name(unit)
