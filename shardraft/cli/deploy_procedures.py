@@ -38,7 +38,8 @@ def adopt_command(directory: Path, authority: Path, files: tuple[Path, ...], as_
     outcome = adopt_deployment(directory, authority, files)
     summary = (
         f"Wrote the cluster {outcome.description.name} to {directory}.\n"
-        f"From now on, use only the CA in {directory / AUTHORITY}. Keep it secret, and back up {directory} with its keys."
+        f"From now on, use only the CA in {directory / AUTHORITY}. "
+        f"Keep it secret, and back up {directory} with its keys."
     )
     # An earlier version on the machines would not check that the gateways keep their rights.
     _report(directory, outcome, summary, as_json=as_json, rollout_options=" --wheel dist/shardraft-*.whl")

@@ -35,6 +35,7 @@ from shardraft.deploy.rendering import machine_holders, service_variables
 from shardraft.deploy.takeover import ORIGINAL
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.tls.authority import Authority
+from shardraft.tls.key_directories import create_key_directory
 
 _FILE_NAME: Final = re.compile(r"(host|learner)-([1-9][0-9]{0,9})\.env")
 _SHARDS_DEFAULT: Final = 8
@@ -112,7 +113,7 @@ def adopt_deployment(directory: Path, authority_folder: Path, environment_files:
     # The generated files alone describe another cluster, so the directory gets its name only with the kept variables.
     with tempfile.TemporaryDirectory(prefix=TEMPORARY_PREFIX, dir=directory.parent) as scratch:
         draft = Path(scratch, "deployment")
-        draft.mkdir(mode=0o700)
+        create_key_directory(draft, 0o700)
         shutil.copytree(authority_folder, draft / AUTHORITY)
         write_file(draft / DESCRIPTION, description.encode())
         _issue_gateways(Authority(draft / AUTHORITY), description, gateways)

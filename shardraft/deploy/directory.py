@@ -40,6 +40,7 @@ from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavaila
 from shardraft.shards.parts import ID_STEP
 from shardraft.tls.authority import CA_KEY, Authority
 from shardraft.tls.credentials import CERTIFICATE
+from shardraft.tls.key_directories import GITIGNORE
 from shardraft.tls.roles import CLUSTER_NAME
 from shardraft_router.blocking import open_router
 
@@ -117,6 +118,8 @@ def _new_directory(directory: Path, description: Description) -> Iterator[None]:
             raise Conflict(f"{directory} already describes a cluster: change it with shardraft deploy update")
         if any(directory.iterdir()):
             raise Conflict(f"{directory} is not empty: choose a new directory")
+        # The directory may have existed, empty. It gets the keys all the same.
+        write_file(directory / GITIGNORE, b"# This directory has private keys. Back it up outside Git.\n*\n")
         Authority.create(directory / AUTHORITY, description.name, _authority_days(description))
         yield
 

@@ -1,4 +1,4 @@
-"""Keeps an interruption from separating files that a service can use only together, such as a key and its certificate."""
+"""Keeps an interruption from separating files that belong together, such as a key and its certificate."""
 
 from __future__ import annotations
 

@@ -54,7 +54,7 @@ class Upload:
             raise Conflict(f"the files could not be copied to {self._address}; see the lines above")
 
     def install(self, role: str, environment: str, lock_seconds: int, arguments: Sequence[str]) -> None:
-        """Run ``deploy install`` with ``arguments``. The uploaded wheel goes into ``environment``, unless that is ""."""
+        """Run ``deploy install`` with ``arguments``. The wheel goes into ``environment``, unless that is ""."""
         words = shlex.join([_SCRIPT, role, environment or "-", self._all_uploads, str(lock_seconds), *arguments])
         # If another rollout has deleted the directory, any user can create it again. Root must not run that script.
         command = f"cd {self._path}; test -O .; {self._delete_at_exit}; $(command -v sudo || :) sh {words}"

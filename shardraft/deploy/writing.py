@@ -65,6 +65,7 @@ class Writer:
         self.warnings += [
             f"{path}: {each}" for each in variable_warnings(read_environment(path), machine.role, machine.id)
         ]
+        self.warnings += _certificate_warnings(path, variables)
         if ARCHIVER in holders:
             variables = rendering.archiver_variables(self._description)
             self._write_environment(Path(machine.directory, ARCHIVER_ENVIRONMENT), variables)
@@ -178,6 +179,15 @@ def delete_directory(root: Path, name: str) -> None:
     for path in (root / name, root / GENERATED / name):
         if path.exists():
             shutil.rmtree(path)
+
+
+def _certificate_warnings(path: Path, generated: Mapping[str, str]) -> list[str]:
+    """Return a warning for each variable in ``path`` that names certificates which no installation updates."""
+    return [
+        f"{path}: the certificates in {value} get no renewal, revocation list or new CA: set {name}={generated[name]}"
+        for name, value in read_environment(path).items()
+        if name.endswith("_CERTIFICATES") and value and Path(value) != Path(generated.get(name, value))
+    ]
 
 
 def _is_edited(copy: Path, source: Path) -> bool:

@@ -11,7 +11,7 @@ from tests.eventually import eventually
 
 BOOT = Path(__file__).with_name("boot.sh")
 NAMESPACES = ("--mount", "--pid", "--net", "--uts", "--ipc", "--cgroup")
-ENVIRONMENT = {"PATH": "/opt/shardraft/bin:/usr/sbin:/usr/bin", "LANG": "C.UTF-8"}
+ENVIRONMENT = {"PATH": "/opt/shardraft/bin:/usr/sbin:/usr/bin", "LANG": "C.UTF-8", "HOME": "/root"}
 
 
 def unified_cgroup():

@@ -5,13 +5,15 @@ import re
 import shutil
 import subprocess
 
+import pytest
+
 from tests.deploy import ssh_site
 from tests.deploy.manual import blocks, fenced_lines
-from tests.deploy.ssh_site import HOSTS, MACHINES, PYTHON
+from tests.deploy.ssh_site import HOSTS, LOGIN, MACHINES, PYTHON
 from tests.eventually import eventually
 from tests.upgrade.released import unpack
 
-FIRST_WITH_DEPLOY = "374e0b9f48b87d61c14b64af6ecfbc98f97ffb0e"  # 0.6.0
+RELEASES = {"0.6.0": "374e0b9f48b87d61c14b64af6ecfbc98f97ffb0e", "0.7.0": "6ad524526301ad6c9e4f032d2d869e40d174b393"}
 (INIT,) = fenced_lines("deployment.md", "shardraft deploy init")
 FOUNDING, DECLARING = blocks("deployment.md", "Deployment")
 QUICK_PLANNER = "[planner]\nsettle_ms = 1000\nmanual_ms = 1000\n"
@@ -30,8 +32,8 @@ def found(site):
     assert building == "make wheel"  # The fixture has done that.
     for number in (1, 3, 4):
         site.boot(number)
-    assert "No route to host" in site.with_ssh(rollout, expected=255)
-    assert not (site.network[3].root / "opt/shardraft").exists(), "the loop went on after a failure"
+    assert "No route to host" in site.with_ssh(rollout, expected=3)
+    assert not (site.network[3].root / "opt/shardraft").exists(), "the rollout went on after a failure"
     site.boot(2)
     site.with_ssh(rollout)
     site.await_health()
@@ -45,7 +47,6 @@ def move(site):
     (set_address,) = blocks("addresses.md", "Setting an address by hand")
     site.await_success(check)
     site.network[3].run("ip address del 10.0.0.3/24 dev eth0; ip address add 10.0.0.13/24 dev eth0")
-    site.set_address(site.network[3], "10.0.0.13")
     site.follow(change)
     hosts = site.follow(result, set_address)
     assert "10.0.0.13:7400" in hosts
@@ -72,10 +73,10 @@ def test_a_cluster_is_rolled_out_a_founder_moves_and_the_machines_are_uninstalle
     uninstall(site.network[3], "3")
 
 
-def released_environment(built, folder):
-    """Return an environment for /opt/shardraft with the first version that had ``shardraft deploy``."""
+def released_environment(built, folder, version):
+    """Return an environment for /opt/shardraft with an earlier version."""
     venv = shutil.copytree(built / "venv", folder / "venv", symlinks=True)
-    assert unpack(folder / "source", FIRST_WITH_DEPLOY) == ""
+    assert unpack(folder / "source", RELEASES[version]) == ""
     (packages,) = venv.glob("lib/*/site-packages")
     for path in packages.glob("shardraft*"):
         shutil.rmtree(path)
@@ -86,11 +87,12 @@ def released_environment(built, folder):
     return venv
 
 
-def test_a_deployment_of_an_earlier_version_is_upgraded_under_load(site, built, tmp_path):
-    released = released_environment(built, tmp_path)
+@pytest.mark.parametrize("version", RELEASES)
+def test_a_deployment_of_an_earlier_version_is_upgraded_under_load(site, built, tmp_path, version):
+    released = released_environment(built, tmp_path, version)
     shutil.copytree(released, site.operator.root / "opt/released", symlinks=True)
     old = "/opt/released/bin/python3"
-    assert "0.6.0" in site.operator.run(f"{old} -m shardraft --version")
+    assert version in site.operator.run(f"{old} -m shardraft --version")
     site.operator.run(f"{old} -m {init_command()}")
     for number in MACHINES:
         machine = site.boot(number, released)
@@ -101,14 +103,17 @@ def test_a_deployment_of_an_earlier_version_is_upgraded_under_load(site, built, 
     steps, check = blocks("upgrading.md", "Rolling upgrades")
     *building, update, rollout = steps.splitlines()
     assert building == ["pip install .", "make wheel"]  # The fixture has done both.
-    assert "0.6.0" in site.await_success(check)
+    assert version in site.await_success(check)
     with site.checked_load(python=old):
+        before = site.invocations()
         site.operator.run(update)
-        site.with_ssh(rollout)
+        site.with_ssh("shardraft deploy rollout prod")
+        assert site.invocations() == before, "without a wheel, each machine keeps its version"
+        assert re.findall(r"^== 10.0.0.(\d)", site.with_ssh(rollout), re.M) == list("4123")
         site.await_success(check)
     status = site.await_success(check)
     assert site.version in status
-    assert "0.6.0" not in status
+    assert version not in status
     for number in MACHINES:
         programs = re.findall(r"^(/opt/\S+)", site.network[number].run("ps -e -ww -o args"), re.M)
         assert len(programs) >= (1 if number in HOSTS else 2)  # The learner's machine also has the archiver.
@@ -170,7 +175,7 @@ def test_a_cluster_that_was_set_up_by_hand_is_adopted_under_load(site, built):
         before, path = site.invocations(), site.network[1].root / "etc/shardraft/host-1.env"
         original = path.read_text()
         path.write_text(original + "SHARDRAFT_HOST_LEADER_PRIORITY=2\n")
-        assert "differs from the file" in site.with_ssh(rollout, expected=1)
+        assert "differs from the file" in site.with_ssh(f"{rollout} 10.0.0.1", expected=1)
         assert site.invocations() == before
         path.write_text(original)
         site.with_ssh(rollout)
@@ -178,7 +183,7 @@ def test_a_cluster_that_was_set_up_by_hand_is_adopted_under_load(site, built):
         site.await_success(check)
         # The deployment now manages the cluster.
         before = site.invocations()
-        site.operator.run("shardraft deploy update prod --renew all")
+        site.operator.run("shardraft deploy update prod --renew all --forget gateway")
         site.with_ssh(rollout)
         assert site.invocations() == before
         site.await_success(check)
@@ -326,22 +331,22 @@ def reinstall_without_a_cluster(site, number):
     for each in HOSTS:
         site.network[each].run(f"systemctl stop shardraft-host@{each}")
     uninstall(site.network[number], str(number))
-    rollout = f"sh examples/deploy/rollout.sh dist/shardraft-*.whl prod/10.0.0.{number}"
-    assert "for a new cluster" in site.with_ssh(rollout)
+    _, _, rollout, _, _, _ = blocks("restore.md", "Steps")
+    assert "for a new cluster" in site.with_ssh(rollout.replace("10.0.0.3", f"10.0.0.{number}"))
 
 
 def restore(site, machines):
     """Restore the hosts in ``machines``, which maps the id of each current host to the number of its machine."""
-    stopping, restoring, emptying, check = blocks("backup.md", "Restore")
+    copying, stopping, _, restoring, emptying, check = blocks("restore.md", "Steps")
     if set(machines) != set(HOSTS):
         peers = " ".join(f"--peer {host}=10.0.0.{number}:7400" for host, number in machines.items())
         restoring = restoring.replace("monday.backup", f"monday.backup {peers}")
     ticket = ""
+    site.follow(copying.replace("10.0.0.1 10.0.0.2 10.0.0.3", " ".join(f"10.0.0.{each}" for each in machines.values())))
+    for number in machines.values():
+        site.network[number].run(stopping)
     for host, number in machines.items():
-        site.network.copy("monday.backup", number)
-        site.network[number].run(f"id={host}\n{stopping}")
-    for host, number in machines.items():
-        output = site.network[number].run(f"id={host} ticket={ticket}\n{restoring}")
+        output = site.network[number].run(f"cd ~{LOGIN}; id={host} ticket={ticket}\n{restoring}")
         ticket = ticket or re.findall(r"--ticket (\w+)", output)[0]
     moved = re.findall(r"/var/lib/(\S+)\.stranded-1", site.follow(emptying))
     assert set(moved) == {"shardraft/101", "shardraft/102", "shardraft-archive"}

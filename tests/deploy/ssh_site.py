@@ -1,6 +1,8 @@
 """An operator's machine that reaches machines with real systemd over ``ssh``, and follows procedures. Needs root.
 
 WHEELS may name a directory with a wheel of shardraft and those of its dependencies, which saves building a plain one.
+To try the manual by hand, ``python -m tests.deploy.ssh_site 1 2 3`` boots the empty machines 10.0.0.1 to 10.0.0.3, and
+opens a shell on the operator's machine. They are deleted when that shell exits.
 """
 
 import hashlib
@@ -8,14 +10,14 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 import tempfile
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
-from tests.deploy.containers import Network
-from tests.deploy.ssh_stand_ins import SCP, SSH, SUDO, write_program
+from tests.deploy.containers import ENVIRONMENT, NAMESPACES, Network
 from tests.eventually import eventually
 from tests.rules import ROOT
 
@@ -23,6 +25,37 @@ PYTHON = "/usr/bin/python3"
 HOSTS, MACHINES = (1, 2, 3), (1, 2, 3, 4)
 AS_OPERATOR = "export SHARDRAFT_CERTIFICATES=prod/ops\n"
 _CHECK = re.compile(r"shardraft (health|hosts|shards|status)\b")
+LOGIN, PASSWORD = "admin", "open-sesame"
+_SSH_CLIENT = f"""
+mkdir -m 700 .ssh
+ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519
+printf '%s\\n' 'User {LOGIN}' 'StrictHostKeyChecking accept-new' > .ssh/config
+"""
+# A strict umask shows whether the service can read what a rollout installs.
+_SSH_SERVER = f"""
+mkdir -p /etc/ssh /etc/pam.d /etc/systemd/system /run/sshd
+echo "127.0.0.1 $(uname -n)" >> /etc/hosts
+useradd --system sshd
+useradd --create-home --shell /bin/bash --password "$(openssl passwd -6 {PASSWORD})" {LOGIN}
+printf '%s required pam_unix.so\\n' auth account session > /etc/pam.d/other
+printf '%s\\n' 'Defaults use_pty, umask=077, secure_path=/usr/local/bin:/usr/sbin:/usr/bin' \\
+    '{LOGIN} ALL=(ALL) NOPASSWD: ALL' > /etc/sudoers
+ssh-keygen -q -t ed25519 -N '' -f /etc/ssh/key
+printf '%s\\n' 'HostKey /etc/ssh/key' 'AuthorizedKeysFile /etc/operator.pub' 'PermitRootLogin no' \\
+    'PasswordAuthentication no' 'Subsystem sftp internal-sftp' > /etc/ssh/sshd_config
+systemd-run --quiet --unit test-sshd --service-type notify --property Restart=always /usr/sbin/sshd -D
+"""
+
+
+def write_program(path, text):
+    path.write_text(text)
+    path.chmod(0o755)
+
+
+def key_copies(machine):
+    """Return the temporary directories of rollouts and installations on a machine."""
+    find = "find /tmp /run /etc/shardraft -maxdepth 1 -type d '(' -name 'shardraft-*' -o -name '.partial-*' ')'"
+    return machine.attempt(f"{find} 2> /dev/null").stdout.split()
 
 
 def create_environment(venv, wheels):
@@ -40,27 +73,33 @@ def relocate(venv, path):
         write_program(script, f"#!{path}/bin/python3\n{text}")
 
 
-@pytest.fixture(scope="module")
-def built():
-    """A directory with the wheels, and with an environment that has them installed."""
+@contextmanager
+def build():
+    """Yield a directory with the wheels, and with an environment that has them installed."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         if given := os.environ.get("WHEELS"):
             shutil.copytree(given, folder / "wheels")
         else:
             subprocess.run([PYTHON, "-m", "venv", folder / "builder"], check=True)
-            build = [folder / "builder/bin/pip", "wheel", "--quiet", "--wheel-dir", folder / "wheels", ROOT]
-            subprocess.run(build, check=True, env=os.environ | {"SHARDRAFT_PLAIN": "1"})
+            command = [folder / "builder/bin/pip", "wheel", "--quiet", "--wheel-dir", folder / "wheels", ROOT]
+            subprocess.run(command, check=True, env=os.environ | {"SHARDRAFT_PLAIN": "1"})
         create_environment(folder / "venv", folder / "wheels")
+        yield folder
+
+
+@pytest.fixture(scope="module")
+def built():
+    with build() as folder:
         yield folder
 
 
 class Site:
     """The operator's machine, with a checkout in which ``make wheel`` has run, and the machines that it can reach."""
 
-    def __init__(self, network, built, folder):
+    def __init__(self, network, built):
         self.network, self.operator, self._built = network, network.operator, built
-        self.home, self._programs = self.operator.root / "root", folder / "programs"
+        self.home = self.operator.root / "root"
         shutil.copytree(ROOT / "examples" / "deploy", self.home / "examples" / "deploy")
         shutil.copy(Path(__file__).with_name("load.py"), self.home)
         (wheel,) = built.glob("wheels/shardraft-*.whl")
@@ -68,9 +107,7 @@ class Site:
         shutil.copy(wheel, self.home / "dist")
         self.version = wheel.name.split("-")[1]
         self._environment = f"opt/shardraft/{self.version}-{hashlib.sha256(wheel.read_bytes()).hexdigest()[:8]}"
-        write_program(self._programs / "ssh", SSH)
-        write_program(self._programs / "scp", SCP)
-        (self._programs / "addresses").mkdir()
+        self.operator.run(_SSH_CLIENT)
 
     def boot(self, number, installation=None):
         """Boot a machine whose /opt/shardraft is missing, or a copy of ``installation``."""
@@ -78,14 +115,13 @@ class Site:
         machine.run("umount /opt/shardraft; rmdir /opt/shardraft; mount -t tmpfs -o mode=755 none /usr/local/bin")
         if installation:
             shutil.copytree(installation, machine.root / "opt/shardraft", symlinks=True)
-        write_program(machine.root / "root/sudo", SUDO)
-        machine.run("mv sudo /usr/local/bin/; mkdir -p /etc/systemd/system")
+        shutil.copy(self.home / ".ssh/id_ed25519.pub", machine.root / "etc/operator.pub")
+        machine.run(_SSH_SERVER)
         # The machines reach no package index.
         shutil.copytree(
             self._built / "wheels", machine.root / "srv/wheels", ignore=shutil.ignore_patterns("shardraft-*")
         )
         (machine.root / "etc/pip.conf").write_text("[global]\nno-index = true\nfind-links = /srv/wheels\n")
-        self.set_address(machine, f"10.0.0.{number}")
         return machine
 
     def boot_with_wheel(self, *numbers):
@@ -95,29 +131,17 @@ class Site:
             shutil.copytree(self._built / "venv", venv, symlinks=True, copy_function=os.link)
             relocate(venv, f"/{self._environment}")
 
-    def set_address(self, machine, address):
-        for path in (self._programs / "addresses").iterdir():
-            if path.read_text() == str(machine.pid):
-                path.unlink()
-        (self._programs / "addresses" / address).write_text(str(machine.pid))
-
     def with_ssh(self, script, expected=0):
-        """Run a script in the operator's directory and network. Only from outside can ssh enter other containers."""
-        command = ["nsenter", "--target", str(self.operator.pid), "--net", "sh", "-ec", script]
-        pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-        environment = {"PATH": f"{self._programs}:/usr/bin"}
-        result = subprocess.run(command, cwd=self.home, env=environment, text=True, check=False, **pipes)
-        print(f"[operator] $ {script}\n{result.stdout}", end="", flush=True)
-        assert result.returncode == expected, result.stdout
-        for machine in self.network.machines.values():
-            assert not list(machine.root.glob("tmp/shardraft-*")), "a copy of the machine's keys is left"
-        return result.stdout
+        """Run a script on the operator's machine, and check that it leaves no copy of a key on the others."""
+        output = self.operator.run(script, expected)
+        assert [path for machine in self.network.machines.values() for path in key_copies(machine)] == []
+        return output
 
     def follow(self, *blocks):
         """Run blocks of the manual on the operator's machine, and return the output. A check may take time to pass."""
         output = ""
-        for line in "".join(blocks).splitlines():
-            if "rollout.sh" in line:
+        for line in "".join(blocks).replace("\\\n", "").splitlines():
+            if "rollout" in line:
                 output += self.with_ssh(line)
             elif _CHECK.match(line):
                 output += self.await_success(line)
@@ -142,8 +166,8 @@ class Site:
     def await_health(self):
         self.await_success("shardraft health")
 
-    def invocations(self):
-        units = {number: f"shardraft-{'host' if number in HOSTS else 'learner'}@*" for number in MACHINES}
+    def invocations(self, numbers=MACHINES):
+        units = {number: f"shardraft-{'host' if number in HOSTS else 'learner'}@*" for number in numbers}
         invocations = [self.network[number].unit(f"'{unit}'", "InvocationID") for number, unit in units.items()]
         assert all(invocations)
         return invocations
@@ -162,8 +186,22 @@ class Site:
 def site(built, monkeypatch):
     monkeypatch.setattr("tests.eventually.POLL_SECONDS", 0.5)  # Each poll runs a program.
     with tempfile.TemporaryDirectory() as folder, Network(Path(folder), built / "venv") as network:
-        yield Site(network, built, Path(folder))
+        yield Site(network, built)
         for machine in network.machines.values():
             log = machine.attempt("journalctl --output=short-precise").stdout
             print(log)
             assert not re.search("unknown-variable|Unknown key|Unknown section|Failed to parse|Traceback", log)
+
+
+def open_shell(numbers):
+    with build() as wheels, tempfile.TemporaryDirectory() as folder, Network(Path(folder), wheels / "venv") as network:
+        machines = Site(network, wheels)
+        for number in numbers:
+            machines.boot(number)
+        print(f"The wheel is in dist/. The login is {LOGIN}, and its password is {PASSWORD}.", flush=True)
+        enter = ["nsenter", "--target", str(network.operator.pid), *NAMESPACES]
+        return subprocess.call([*enter, "sh", "-c", "cd /root; exec bash"], env=ENVIRONMENT)
+
+
+if __name__ == "__main__":
+    sys.exit(open_shell([int(each) for each in sys.argv[1:]] or HOSTS))

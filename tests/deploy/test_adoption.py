@@ -1,18 +1,23 @@
 """``deploy adopt`` keeps what identifies a cluster, and ``install`` takes over only the machines that it describes."""
 
+import json
+import re
 import shutil
+import subprocess
 
 import pytest
 
+from shardraft.cli import deploy_install
 from shardraft.cli.main import run
 from shardraft.cli.serve import host_command
 from shardraft.deploy import adoption
 from shardraft.deploy.adoption import adopt_deployment
 from shardraft.deploy.changes import Changes
-from shardraft.deploy.directory import update_deployment
+from shardraft.deploy.directory import init_deployment, rebuild_deployment, update_deployment
 from shardraft.deploy.environment_file import read_environment
+from shardraft.deploy.issuing import principal_in, served_names
 from shardraft.deploy.manifest import read_manifest
-from shardraft.deploy.takeover import is_adopted
+from shardraft.deploy.takeover import check_rights, is_adopted
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.tls.authority import Authority
 
@@ -166,3 +171,115 @@ def test_only_the_described_machine_is_taken_over(cluster):
         check()
     (directory / "adopted.env").unlink()
     assert not check()
+
+
+def add_gateway(cluster):
+    """Give host 2 a gateway that may only read one prefix, and return the directory of its certificates."""
+    original = Authority(cluster.pki).issue("web", "read", prefix=b"public/", serves=["kv.example"])
+    held = shutil.copytree(original, cluster.folder / "tls/web")
+    cluster.append("host-2.env", f"SHARDRAFT_HOST_HTTP=10.0.0.2:7480\nSHARDRAFT_HOST_HTTP_CERTIFICATES={held}")
+    return held
+
+
+def rights_in(folder):
+    return principal_in(folder).role, principal_in(folder).prefix
+
+
+@pytest.mark.slow
+def test_a_gateway_keeps_its_rights_and_names_through_renewals_and_a_rebuild(cluster):
+    add_gateway(cluster)
+    assert "--forget web" in cluster.adopt().warnings[0]
+    update_deployment(cluster.prod, renew_all=True, forget=["web"])
+    rebuild_deployment(cluster.folder / "rebuilt", [path.parent for path in cluster.prod.glob("*/machine.json")])
+    for root in (cluster.prod, cluster.folder / "rebuilt"):
+        assert rights_in(root / "10.0.0.2/gateway") == ("read", b"public/")
+        assert served_names(root / "10.0.0.2/gateway") == {"kv.example", "10.0.0.2"}
+        assert options_in(root / "10.0.0.2/host-2.env")["HTTP_CERTIFICATES"] == "/etc/shardraft/gateway"
+        assert rights_in(root / "d.example/gateway") == ("read", b"")
+    cluster.append("prod/10.0.0.2/host-2.env", "SHARDRAFT_HOST_HTTP_CERTIFICATES=/srv/web")
+    assert "/srv/web get no renewal" in update_deployment(cluster.prod).warnings[0]
+
+
+@pytest.mark.slow
+def test_an_unknown_gateway_and_an_omitted_learner_are_refused_until_the_advice_is_followed(cluster):
+    held = add_gateway(cluster)
+    shutil.rmtree(cluster.pki / "web")
+    Authority(cluster.pki).issue("learner-21", "learner", host=21)
+    with pytest.raises(InvalidArgument, match=r"learner-21\.env") as refusal:
+        cluster.adopt()
+    assert run(str(refusal.value).rpartition("run shardraft ")[2].split()) == 0
+    with pytest.raises(InvalidArgument, match=f"{held} to {cluster.pki}/gateway-2"):
+        cluster.adopt()
+    shutil.copytree(held, cluster.pki / "gateway-2")
+    cluster.adopt()
+    assert rights_in(cluster.prod / "10.0.0.2/gateway") == ("read", b"public/")
+
+
+@pytest.mark.slow
+def test_clients_keep_their_rights_and_a_revoked_one_gets_no_certificate(cluster):
+    authority = Authority(cluster.pki)
+    for name in ("ops", "leaked", "elsewhere"):
+        authority.issue(name, "write", prefix=b"shop/")
+    authority.revoke([authority.current_serial("leaked")])
+    shutil.rmtree(cluster.pki / "elsewhere")
+    outcome = cluster.adopt()
+    rights = {client.name: rights_in(cluster.prod / client.name) for client in outcome.clients}
+    assert rights == {"ops-admin": ("admin", b""), "ops": ("write", b"shop/")}
+    assert [each.split()[2] for each in outcome.warnings] == ["elsewhere"]
+
+
+@pytest.mark.slow
+def test_install_refuses_what_adopt_could_not_see_until_the_advice_is_followed(cluster):
+    held, etc, directory = add_gateway(cluster), cluster.folder / "etc", cluster.prod / "10.0.0.2"
+    Authority(cluster.pki).issue("web", "write")  # The machine never got this renewal.
+    cluster.adopt()
+    etc.mkdir()
+    shutil.copy(cluster.folder / "host-2.env", etc)
+
+    def refusal():
+        update_deployment(cluster.prod)
+        try:
+            check_rights(directory, etc, etc, read_manifest(directory))
+        except Conflict as error:
+            return str(error)
+        return ""
+
+    description = json.loads((cluster.prod / "cluster.json").read_text())
+    description["machines"][0] |= json.loads("{" + re.search("set (.*) for", refusal())[1] + "}")
+    (cluster.prod / "cluster.json").write_text(json.dumps(description))
+    assert refusal() == ""
+    revocations = Authority(cluster.pki).revoke([7])
+    assert "has revocations that the deployment lacks" in refusal()
+    shutil.copy(revocations, cluster.prod / "ca")
+    (etc / "backup.env").write_text(f"SHARDRAFT_CERTIFICATES={etc}/ops")
+    assert "would miss revocations" in refusal()
+    shutil.copytree(cluster.prod / "ops", etc / "ops")
+    assert refusal() == ""
+    shutil.copy(Authority.create(cluster.folder / "other", "shop").folder / "ca.crt", held)
+    assert "lists other CAs" in refusal()
+    (etc / "shardraft-host@.service").write_text("ExecStart=shardraft host --id %i --http-certificates /srv/tls")
+    assert "sets --http-certificates" in refusal()
+
+
+def test_a_settings_file_of_the_machine_is_accepted_unless_the_directory_replaces_it(cluster, monkeypatch):
+    monkeypatch.setattr(deploy_install, "CONFIG_DIR", cluster.folder)
+    directory = cluster.prod / "10.0.0.2"
+    init_deployment(cluster.prod, Changes(hosts=["10.0.0.2"]))
+    path = directory / "host-1.env"
+    text = f"{path.read_text()}SHARDRAFT_HOST_CONFIG=/etc/shardraft/settings.toml"
+    path.write_text(text.replace("/etc/shardraft", str(cluster.folder)))
+    cluster.append("settings.toml", "[limits]")
+    assert deploy_install._check_service_options(directory, read_manifest(directory)) == []
+    (directory / "settings.toml").write_text("[limmits]")
+    with pytest.raises(InvalidArgument, match="limmits"):
+        deploy_install._check_service_options(directory, read_manifest(directory))
+
+
+@pytest.mark.slow
+def test_git_stages_nothing_of_a_new_an_adopted_or_a_rebuilt_deployment(cluster):
+    cluster.adopt()
+    (cluster.folder / "new").mkdir()
+    init_deployment(cluster.folder / "new", Changes(hosts=["10.0.0.1"]))
+    rebuild_deployment(cluster.folder / "rebuilt", [cluster.folder / "new/10.0.0.1"])
+    script = "git init --quiet && git add . && git ls-files prod new rebuilt host-2.env"
+    assert subprocess.check_output(["sh", "-c", script], cwd=cluster.folder) == b"host-2.env\n"

@@ -22,11 +22,10 @@ NOT_RUN = {
     ("docker.md", "A host of a real cluster"): "needs Docker; tests/deploying.py runs the image's command line",
     ("large-hosts.md", "A long start"): "settings",
     ("large-hosts.md", "Data larger than memory"): "a query for Prometheus",
-    ("rollout.md", "Rolling out"): "the script that the other procedures run; test_rollout.py compares it",
     ("tls.md", "Another CA"): "names in certificates",
     ("undo.md", "Undeleting keys"): "output",
 }
-_CHANGES_SERVICES = re.compile(r"rollout\.sh|systemctl|shardraft recover")
+_CHANGES_SERVICES = re.compile(r"deploy rollout|systemctl|shardraft recover")
 _CHECK = re.compile(r"shardraft (health|status|tree)|^(curl|df|ls) |^find /etc ", re.MULTILINE)
 CONTINUED_ELSEWHERE = {("many-cores.md", "One damaged process")}
 

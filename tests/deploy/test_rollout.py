@@ -1,82 +1,150 @@
-"""The manual's loop, with stand-ins that only record. ``procedures_under_systemd`` runs it on machines."""
+"""``deploy rollout`` with local stand-ins for ssh and sudo. ``rollouts_under_systemd`` runs it on machines."""
 
+import os
 import re
+import shlex
+import shutil
 import subprocess
-import textwrap
+import sys
+from pathlib import Path
 
 import pytest
 
-from shardraft.deploy import Changes, init_deployment
-from tests.deploy.ssh_stand_ins import write_program
+from shardraft.cli import deploy_rollout
+from shardraft.cli.main import run
+from shardraft.deploy import Changes, init_deployment, ssh, update_deployment
+from shardraft.deploy.moving import move_machine
+from tests.deploy.ssh_site import write_program
 from tests.rules import ROOT
 
-SCRIPT = ROOT / "examples" / "deploy" / "rollout.sh"
-RECORDER = """#!/bin/sh
-echo "$(basename "$0") $*" >> calls
+pytestmark = pytest.mark.slow
+
+WHEEL = "shardraft-1.0-py3-none-any.whl"
+SSH = """#!/bin/sh
+echo "$*" >> "$SITE/calls"
 echo "*** PRODUCTION ***"
-case "$(basename "$0") $*" in $FAILING) exit 1;; esac
+shift $(($# - 2))
+case "$*" in $UNREACHABLE) exit 255;; $HANGING) exec tail -f /dev/null;; esac
+exec sh -c "$2"
+"""
+# It records the arguments of "deploy install", and installs nothing.
+SUDO = """#!/bin/sh
+shift 6
+[ "$(stat -c %a .)" = 700 ] && tar -tf files.tar >> "$SITE/files" || exit 99
+echo "$*" >> "$SITE/installs"
+[ "$1" != "$FAILING" ] || exit "$CODE"
 """
 
 
 @pytest.fixture(scope="module")
-def prod(tmp_path_factory):
-    directory = tmp_path_factory.mktemp("rollout") / "my prod"
-    init_deployment(
-        directory,
-        Changes(hosts=["fd00::1", "b_1.example", "c.example", "d.example"], learners=["e.example"]),
-        name="prod",
-    )
+def original(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("rollout") / "prod"
+    hosts, learners = ["fd00::1", "b", "c", "d"], ["child", "parent"]
+    init_deployment(directory, Changes(hosts=hosts, learners=learners, parents=[("child", "parent")]))
     return directory
 
 
-def roll_out(prod, folder, *options, failing="nothing", wheel=b"one build"):
-    """Return the exit code, the address and the arguments of each install, and all calls."""
-    for name in ("ssh", "scp"):
-        write_program(folder / name, RECORDER)
-    (folder / "shardraft-1.0-py3-none-any.whl").write_bytes(wheel)
-    directories = [f"{prod}/fd00__1/", *sorted(prod.glob("*.example"))]
-    command = ["sh", SCRIPT, *options, "shardraft-1.0-py3-none-any.whl", *directories]
-    environment = {"PATH": f"{folder}:/usr/bin:/bin", "FAILING": failing}
-    code = subprocess.run(command, cwd=folder, env=environment, check=False).returncode
-    calls = re.sub(r"/tmp/shardraft-[0-9a-f]{24}", "/tmp/copy", (folder / "calls").read_text())
-    return code, re.findall(r"ssh -t (\S+) .*?deploy install /tmp/copy/(.*?) ?'", calls, re.S), calls
+@pytest.fixture(autouse=True)
+def prod(original, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_program(tmp_path / "ssh", SSH)
+    write_program(tmp_path / "sudo", SUDO)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{Path(sys.executable).parent}:{os.environ['PATH']}")
+    monkeypatch.setenv("SITE", str(tmp_path))
+    monkeypatch.setattr(ssh, "UPLOAD_PREFIX", f"{tmp_path}/upload-")
+    monkeypatch.setattr(deploy_rollout, "_print_health", lambda _: None)  # These machines do not exist.
+    Path(WHEEL).write_text("one build")
+    return shutil.copytree(original, Path("my prod"))
 
 
-def test_the_manual_prints_the_script():
-    assert textwrap.indent(SCRIPT.read_text(), "    ") in (ROOT / "docs" / "rollout.md").read_text()
+def roll_out(*arguments, expected=0):
+    """Return the arguments of each installation."""
+    Path("installs").write_text("")
+    assert run(["deploy", "rollout", "my prod", *arguments]) == expected
+    return Path("installs").read_text().splitlines()
 
 
-def test_only_founders_get_found(prod, tmp_path):
-    code, installs, calls = roll_out(prod, tmp_path, "--found")
-    assert (code, installs[0]) == (0, ("fd00::1", "fd00__1 --found"))
-    assert [each for _, each in installs[1:]] == ["b_1.example --found", "c.example --found", "d.example", "e.example"]
-    assert " [fd00::1]:/tmp/copy\n" in calls
+def uploads():
+    return list(Path().glob("upload-*"))
 
 
-@pytest.mark.parametrize("failing", ["nothing", "scp*", "ssh -t*"])
-def test_the_greeting_of_a_login_becomes_part_of_no_command(prod, tmp_path, failing):
-    _, _, calls = roll_out(prod, tmp_path, failing=failing)
-    assert "PRODUCTION" not in calls
-    assert set(re.findall(r'rm -rf? ([^"\n]*)', calls)) == {"/tmp/copy"}
+def test_hosts_come_first_except_in_an_upgrade_and_only_founders_get_found():
+    assert roll_out() == ["fd00__1", "b", "c", "d", "parent", "child"]
+    assert roll_out("--wheel", WHEEL) == ["parent", "child", "fd00__1", "b", "c", "d"]
+    founding = roll_out("--found", "--wheel", WHEEL)
+    assert founding == ["fd00__1 --found", "b --found", "c --found", "d", "parent", "child"]
+    assert ("PRODUCTION" in Path("calls").read_text(), uploads()) == (False, [])
 
 
-def test_a_directory_that_the_script_could_not_create_is_neither_used_nor_deleted(prod, tmp_path):
-    assert roll_out(prod, tmp_path, failing="*mkdir -m*") == (1, [], "ssh fd00::1 mkdir -m 700 /tmp/copy\n")
+def test_named_machines_keep_their_order_and_get_only_their_own_files():
+    assert roll_out("c", "--rejoin", "--force", "--timeout=5") == ["c --rejoin --force --timeout=5"]
+    assert {name.split("/")[0] for name in Path("files").read_text().split()} == {"c"}
+    assert roll_out("child", "my prod/c/", "FD00::1", "c") == ["child", "c", "fd00__1"]
 
 
-def test_nothing_is_founded_unasked(prod, tmp_path):
-    code, installs, calls = roll_out(prod, tmp_path)
-    assert (code, len(installs), "--found" in calls) == (0, 5, False)
+@pytest.mark.parametrize(("change", "first"), [("revoke", "c"), ("move", "moved"), ("add", "added")])
+def test_a_machine_that_the_others_need_comes_first_until_it_is_installed(prod, change, first):
+    if change == "revoke":
+        assert run(["certificates", "revoke", f"--dir={prod}/ca", "host-3"]) == 0
+    elif change == "move":
+        move_machine(prod, "c", "moved")
+    update_deployment(prod, Changes(hosts=["added"] if change == "add" else []), renew_all=True)
+    update_deployment(prod)
+    assert (roll_out()[0], roll_out()[0]) == (first, "fd00__1")
 
 
-def test_only_a_different_wheel_gets_another_environment(prod, tmp_path):
-    for wheel, count in ((b"one build", 1), (b"one build", 1), (b"another build of the same version", 2)):
-        _, _, calls = roll_out(prod, tmp_path, wheel=wheel)
-        assert len(set(re.findall(r"-m venv (\S+)", calls))) == count
+@pytest.mark.parametrize("code", [1, 2, 130])
+def test_the_first_failure_stops_the_rollout_and_the_printed_command_does_the_rest(monkeypatch, capsys, code):
+    monkeypatch.setenv("FAILING", "c")
+    monkeypatch.setenv("CODE", str(code))
+    assert roll_out("--found", "--wheel", WHEEL, expected=code) == ["fd00__1 --found", "b --found", "c --found"]
+    rest = shlex.split(re.search("  shardraft deploy rollout 'my prod' (.*)", capsys.readouterr().err)[1])
+    assert (uploads(), roll_out(expected=code)) == ([], ["c"])
+    monkeypatch.delenv("FAILING")
+    assert (WHEEL in rest, roll_out(*rest)) == (True, ["c --found", "d", "parent", "child"])
 
 
-@pytest.mark.parametrize(("failing", "installed"), [("scp*b_1*", 1), ("ssh -t b_1*", 2)])
-def test_the_first_failure_stops_the_loop_and_the_copy_is_deleted(prod, tmp_path, failing, installed):
-    code, installs, calls = roll_out(prod, tmp_path, failing=failing)
-    assert (code, len(installs), "c.example" in calls) == (1, installed, False)
-    assert re.search(r"\nssh b_1.example rm -rf? /tmp/copy\n$", calls)
+def test_an_upload_that_a_lost_connection_leaves_is_deleted_at_the_latest_by_the_next_rollout(monkeypatch):
+    monkeypatch.setenv("UNREACHABLE", "*sudo*")
+    assert (roll_out("b", expected=3), uploads()) == ([], [])
+    monkeypatch.setenv("HANGING", "b sh -ec 'rm *")
+    monkeypatch.setattr(ssh, "CLEANUP_SECONDS_MAX", 0.1)
+    assert (roll_out("b", expected=3), len(uploads())) == ([], 1)
+    monkeypatch.delenv("UNREACHABLE")
+    Path("upload-of-the-user").touch()
+    assert (roll_out("b"), uploads()) == (["b"], [Path("upload-of-the-user")])
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["--rejoin"], "name the machines"),
+        (["--force"], "name the machines"),
+        (["b", "--found", "--rejoin"], "give only one"),
+        (["b", "ops"], "give one of fd00::1, b"),
+        (["other/b"], "is not a machine"),
+        (["--wheel", WHEEL, WHEEL], "exactly one wheel"),
+        (["--wheel", "sudo"], "not a wheel of shardraft"),
+        ([], "the key of a CA"),
+    ],
+)
+def test_bad_input_is_refused_before_any_connection(prod, capsys, arguments, message):
+    shutil.copy(prod / "ca/ca.key", prod / "child")
+    roll_out(*arguments, expected=2)
+    assert message in capsys.readouterr().err
+    assert not Path("calls").exists()
+
+
+def test_a_dry_run_contacts_no_machine_and_only_another_wheel_gets_another_environment(capsys):
+    for content in ("one build", "one build", "another build"):
+        Path(WHEEL).write_text(content)
+        roll_out("b", "--dry-run", "--wheel", WHEEL)
+    first, second, third = re.findall(r"/opt/shardraft/1\.0-\w{8}", capsys.readouterr().out)
+    assert first == second != third
+    assert not Path("calls").exists()
+
+
+def test_the_script_passes_its_arguments_on_and_needs_only_the_machines_directories(prod):
+    (prod / "cluster.json").unlink()
+    command = ["sh", ROOT / "examples/deploy/rollout.sh", "--dry-run", WHEEL, "my prod/c/", "my prod/fd00__1"]
+    assert re.findall("deploy install (.*)", subprocess.check_output(command, text=True)) == ["c", "fd00__1"]

@@ -2,13 +2,14 @@
 
 import json
 import shutil
+import signal
 from datetime import UTC, datetime, timedelta
 
 import attrs
 import pytest
 
 from shardraft.cli.main import run
-from shardraft.deploy import rotation, writing
+from shardraft.deploy import installed_files, interruptions, rotation, writing
 from shardraft.deploy.changes import Changes
 from shardraft.deploy.description import Client, read_description
 from shardraft.deploy.directory import init_deployment, rebuild_deployment, update_deployment
@@ -281,3 +282,52 @@ def test_rebuild_refuses_unsuitable_copies_and_a_used_directory(prod, tmp_path):
     assert not new.exists()
     with pytest.raises(Conflict, match=r"already describes.*choose a new directory"):
         rebuild_deployment(other, [prod / HOST])
+
+
+@pytest.mark.parametrize("steps_installed", [0, 1, 2])
+def test_rebuild_does_not_bring_back_a_ca_that_one_machine_has_retired(prod, tmp_path, steps_installed):
+    update_deployment(prod, Changes(learners=["10.0.0.2"]), forget=["former"])
+    retired, rebuilt = (prod / "ca/ca.crt").read_bytes(), tmp_path / "rebuilt"
+    copies = [shutil.copytree(prod / name, tmp_path / name) for name in (HOST, "10.0.0.2")]
+    for number, step in enumerate(rotation.STEPS):
+        rotate(prod, step)
+        for etc in copies if number < steps_installed else copies[:1]:
+            install(prod / etc.name, etc)
+    assert "10.0.0.2 still trusts a CA that was retired" in rebuild_deployment(rebuilt, copies).warnings[-1]
+    assert not any(retired in data for data in contents(rebuilt).values())
+    for etc in copies:
+        install(rebuilt / etc.name, etc)
+    assert connects(copies[1] / "learner-101", copies[0] / "host-1")
+
+
+@pytest.mark.parametrize("writes", range(5))
+def test_a_crash_during_a_renewal_leaves_each_key_with_its_certificates(prod, tmp_path, monkeypatch, writes):
+    etc, copy_file, allowed = (
+        shutil.copytree(prod / HOST, tmp_path / "etc"),
+        installed_files.copy_file,
+        [1] * (writes + 1),
+    )
+    install(prod / HOST, etc)
+    update_deployment(prod, renew_all=True)
+    with monkeypatch.context() as patch:
+        patch.setattr(installed_files, "copy_file", lambda *arguments: allowed.pop() and copy_file(*arguments))
+        with pytest.raises(IndexError):
+            install(prod / HOST, etc)
+    assert connects(etc / "gateway", etc / "host-1")
+    assert Credentials(etc / "host-1", certificate_name="tls-1001.crt").defect() == ""
+    inode = (etc / "host-1").stat().st_ino
+    install(prod / HOST, etc)
+    assert contents(etc / "host-1") == contents(prod / HOST / "host-1")
+    assert ((etc / "host-1").stat().st_ino, list(etc.glob(".partial-*"))) == (inode, [])
+
+
+def test_a_signal_waits_for_the_end_of_a_change():
+    events = []
+    former = signal.signal(signal.SIGHUP, lambda *_: events.append("signal"))
+    try:
+        with interruptions.deferred_signals():
+            signal.raise_signal(signal.SIGHUP)
+            events.append("change")
+    finally:
+        signal.signal(signal.SIGHUP, former)
+    assert events == ["change", "signal"]
