@@ -96,6 +96,8 @@ def test_a_deployment_of_an_earlier_version_is_upgraded_under_load(site, built, 
     site.operator.run(f"{old} -m {init_command()}")
     for number in MACHINES:
         machine = site.boot(number, released)
+        if number in HOSTS:  # One machine is enough to test the slow pip.
+            site.add_environment(machine, site.wheel)
         site.network.copy(f"prod/10.0.0.{number}", number)
         machine.run("ln -s /opt/shardraft/bin/shardraft /usr/local/bin/")
         machine.run(f"/usr/local/bin/shardraft deploy install 10.0.0.{number} {'--found' * (number in HOSTS)}")
@@ -107,7 +109,7 @@ def test_a_deployment_of_an_earlier_version_is_upgraded_under_load(site, built, 
     with site.checked_load(python=old):
         before = site.invocations()
         site.operator.run(update)
-        site.with_ssh("shardraft deploy rollout prod")
+        site.with_ssh("shardraft deploy rollout prod 10.0.0.1 10.0.0.4")
         assert site.invocations() == before, "without a wheel, each machine keeps its version"
         assert re.findall(r"^== 10.0.0.(\d)", site.with_ssh(rollout), re.M) == list("4123")
         site.await_success(check)

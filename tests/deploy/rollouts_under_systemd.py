@@ -1,6 +1,6 @@
 """Part of ``make test-deploy``: rollouts through a real sshd and sudo, also interrupted ones. Needs root.
 
-SEED chooses other moments for the interruptions.
+SEED chooses other moments for the interruptions, and ROUNDS says how often each kind occurs.
 """
 
 import os
@@ -93,10 +93,16 @@ def replace_dead_machine(site):
     assert ("10.0.0.6:" in hosts, "10.0.0.3:" in hosts) == (True, False)
 
 
-def test_three_machines_are_set_up_a_setting_is_changed_and_a_dead_machine_is_replaced(site):
+def test_three_machines_are_set_up_and_a_repeat_restarts_nothing(site):
     set_up(site)
     with site.checked_load():
         change_nothing(site)
+
+
+def test_a_setting_is_changed_and_a_dead_machine_is_replaced_under_load(site):
+    site.boot_with_wheel(*HOSTS)
+    site.follow(INIT, FOUND)
+    with site.checked_load():
         change_setting(site)
         replace_dead_machine(site)
 
@@ -142,11 +148,15 @@ def test_rollouts_are_interrupted_at_random_moments_under_load(site):
     site.follow(INIT)
     assert interrupt(site, FOUND, "hangup", chance, 40)
     site.follow(FOUND, CHECK)
-    with zipfile.ZipFile(shutil.copy(*site.home.glob("dist/*.whl"), site.home), "a") as wheel:
+    with zipfile.ZipFile(shutil.copy(site.wheel, site.home), "a") as wheel:
         wheel.comment = b"another build"
+    for number in HOSTS[1:]:  # One machine is enough to test the slow pip.
+        site.add_environment(site.network[number], site.home / site.wheel.name)
     upgrade, former = f"{ROLLOUT} --wheel shardraft-*.whl", site.network[1].run("realpath /usr/local/bin/shardraft")
     # The first rounds end while the wheel is being installed.
-    rounds = [(kind, 4) for kind in INTERRUPTIONS[:2]] + [(kind, 22) for kind in chance.sample(INTERRUPTIONS * 2, 10)]
+    rounds = [(kind, 4) for kind in INTERRUPTIONS[:2]]
+    for _ in range(int(os.environ.get("ROUNDS", "3"))):
+        rounds += [(kind, 30) for kind in chance.sample(INTERRUPTIONS, len(INTERRUPTIONS))]
     with site.checked_load():
         for index, (kind, lines_max) in enumerate(rounds):
             site.operator.run(f"""for file in prod/*/host-*.env; do echo '# Round {index}' >> $file; done

@@ -1,6 +1,7 @@
 """An operator's machine that reaches machines with real systemd over ``ssh``, and follows procedures. Needs root.
 
 WHEELS may name a directory with a wheel of shardraft and those of its dependencies, which saves building a plain one.
+If it has a subdirectory venv from ``create_environment``, that saves installing them too.
 To try the manual by hand, ``python -m tests.deploy.ssh_site 1 2 3`` boots the empty machines 10.0.0.1 to 10.0.0.3, and
 opens a shell on the operator's machine. They are deleted when that shell exits.
 """
@@ -79,12 +80,15 @@ def build():
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         if given := os.environ.get("WHEELS"):
-            shutil.copytree(given, folder / "wheels")
+            shutil.copytree(given, folder / "wheels", symlinks=True)
         else:
             subprocess.run([PYTHON, "-m", "venv", folder / "builder"], check=True)
             command = [folder / "builder/bin/pip", "wheel", "--quiet", "--wheel-dir", folder / "wheels", ROOT]
             subprocess.run(command, check=True, env=os.environ | {"SHARDRAFT_PLAIN": "1"})
-        create_environment(folder / "venv", folder / "wheels")
+        if given and (folder / "wheels/venv").exists():
+            (folder / "wheels/venv").rename(folder / "venv")
+        else:
+            create_environment(folder / "venv", folder / "wheels")
         yield folder
 
 
@@ -106,7 +110,7 @@ class Site:
         (self.home / "dist").mkdir()
         shutil.copy(wheel, self.home / "dist")
         self.version = wheel.name.split("-")[1]
-        self._environment = f"opt/shardraft/{self.version}-{hashlib.sha256(wheel.read_bytes()).hexdigest()[:8]}"
+        self.wheel = wheel
         self.operator.run(_SSH_CLIENT)
 
     def boot(self, number, installation=None):
@@ -127,9 +131,12 @@ class Site:
     def boot_with_wheel(self, *numbers):
         """Boot machines that already have the rollout's environment for the wheel, which saves its slowest step."""
         for number in numbers:
-            venv = self.boot(number).root / self._environment
-            shutil.copytree(self._built / "venv", venv, symlinks=True, copy_function=os.link)
-            relocate(venv, f"/{self._environment}")
+            self.add_environment(self.boot(number), self.wheel)
+
+    def add_environment(self, machine, wheel):
+        path = f"opt/shardraft/{self.version}-{hashlib.sha256(wheel.read_bytes()).hexdigest()[:8]}"
+        shutil.copytree(self._built / "venv", machine.root / path, symlinks=True, copy_function=os.link)
+        relocate(machine.root / path, f"/{path}")
 
     def with_ssh(self, script, expected=0):
         """Run a script on the operator's machine, and check that it leaves no copy of a key on the others."""
