@@ -281,11 +281,12 @@ test-clients: $(VENV)/developing
 
 ## validate and run examples/deploy, and install a cluster under systemd in containers; needs root
 test-deploy: $(VENV)/developing
-	command -v systemd-analyze && command -v ps && command -v rclone && command -v ip \
-		&& /usr/bin/python3 -c "import ensurepip" || $(call APT_INSTALL,systemd procps python3-venv rclone iproute2)
+	command -v systemd-analyze && command -v ps && command -v rclone && command -v ip && command -v sshd && command -v sudo \
+		&& /usr/bin/python3 -c "import ensurepip" || $(call APT_INSTALL,systemd procps python3-venv rclone iproute2 openssh-server sudo)
 	$(INSTALL) --group deploy
 	$(BIN)/python -m pytest tests/deploying.py tests/deploy/under_systemd.py \
-		tests/deploy/credentials_under_systemd.py tests/deploy/procedures_under_systemd.py
+		tests/deploy/credentials_under_systemd.py tests/deploy/procedures_under_systemd.py \
+		tests/deploy/rollouts_under_systemd.py
 
 export LAB_CACHE ?= $(CURDIR)/build/containers
 
