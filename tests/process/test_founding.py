@@ -99,7 +99,7 @@ def test_errors_name_the_founder_that_has_not_started(cluster):
         return "every founder has run: start host 3" in str(refused.value)
 
     def watch():
-        with one.watch("key", outage_seconds_max=0.1) as changes:
+        with one.watch(prefix="key", outage_seconds_max=0.1) as changes:
             next(iter(changes))
 
     cluster.start(1, 2)

@@ -1,8 +1,12 @@
 """The strict probe passes only for a host on which a disruption budget can count."""
 
+from random import Random
+
 import pytest
 
 from shardraft.host.readiness import CUT_OFF_US_MAX
+from shardraft.shards.shard_map import HostAddress, ShardMap
+from shardraft.sim.scenarios.enrollment import EnrollingHosts
 from tests.sim.cluster import Cluster
 
 CUT_OFF_SECONDS = CUT_OFF_US_MAX / 1e6
@@ -64,3 +68,17 @@ def test_idle_hosts_pass_even_without_peers_or_replicas(shape, nodes):
     run_until_all_pass(cluster, *nodes)
     cluster.run(seconds=CUT_OFF_SECONDS + 2)
     assert {probe(cluster, node).strict_reason for node in nodes} == {""}
+
+
+def test_the_other_process_of_a_machine_does_not_count_as_a_peer():
+    def reasons_after(seconds):
+        hosts.agenda.run_until(hosts.agenda.now_us + int(seconds * 1e6))
+        return [hosts.processes[host].host.readiness.strict_reason(hosts.agenda.now_us) for host in (1, 1001)]
+
+    addresses = (HostAddress(1, "a:7000"), HostAddress(2, "b:7000"), HostAddress(1001, "a:7001"))
+    hosts = EnrollingHosts(ShardMap.bootstrap(bytes(16), addresses, 1), Random(0), print)
+    for address in addresses:
+        hosts.start(address.host)
+    assert not any("cut off" in reason for reason in reasons_after(5))
+    hosts.crash(2)
+    assert all("cut off from host 2:" in reason for reason in reasons_after(CUT_OFF_SECONDS + 2))
