@@ -1,11 +1,15 @@
-"""The adapters' keys and URLs. The other files here need the frameworks: ``make test-adapters``."""
+"""The adapters' keys, URLs and outages. The other files here need the frameworks: ``make test-adapters``."""
+
+import threading
 
 import pytest
 
-from shardraft_router import InvalidArgument
+from shardraft_router import InvalidArgument, Unavailable
+from shardraft_router.adapters import outages
 from shardraft_router.adapters.common import SEGMENT_BYTES_MAX, parse_url, segment, shared_router
 from shardraft_router.core.limits import RouterLimits
 from tests.adapters.conftest import AWKWARD_KEYS
+from tests.eventually import eventually
 
 
 def test_segments_are_distinct_short_and_free_of_tags_and_separators():
@@ -34,3 +38,29 @@ def test_settings_left_over_from_redis_are_refused_without_showing_a_password(ur
 def test_an_unknown_option_is_named():
     with pytest.raises(InvalidArgument, match="pool_class"):
         shared_router(None, {"pool_class": []})
+
+
+def test_a_later_outage_is_logged_although_the_call_that_failed_first_was_never_repeated(caplog, monkeypatch):
+    def fail(call):
+        outage.failed(call, Unavailable(f"{call} failed"), lambda: None)
+        eventually(lambda: not outage.is_active)
+        return f"{call} failed" in caplog.text
+
+    outage = outages.Outage()
+    assert fail("clear")
+    outage.succeeded("get")
+    assert not fail("set"), "this is the same outage, in which only reads succeed"
+    monkeypatch.setattr(outages, "SEPARATE_OUTAGE_SECONDS", 0)
+    assert fail("get")
+
+
+def test_no_recovery_is_logged_while_calls_are_still_skipped(caplog):
+    caplog.set_level("INFO", "shardraft_router")
+    outage, answered = outages.Outage(), threading.Event()
+    outage.failed("set", Unavailable("set failed"), answered.wait)
+    outage.succeeded("set")
+    answered.set()
+    assert "works again" not in caplog.text
+    eventually(lambda: not outage.is_active)
+    outage.succeeded("set")
+    assert "works again" in caplog.text

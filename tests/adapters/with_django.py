@@ -155,7 +155,9 @@ def test_with_ignore_exceptions_an_outage_misses_logs_once_and_ends(caplog):
 
 @pytest.mark.parametrize("takes_deletes", [True, False])
 @pytest.mark.parametrize("first_write", ["set", "set_many", "incr"])
-def test_with_ignore_exceptions_a_full_cache_drops_writes_and_serves_no_outdated_value(first_write, takes_deletes):
+def test_with_ignore_exceptions_a_full_cache_drops_writes_and_serves_no_outdated_value(
+    first_write, takes_deletes, caplog
+):
     def use(server):
         def refuse(machine, request):
             batch = server.cluster.codec.decode_batch(request.payload)
@@ -169,7 +171,8 @@ def test_with_ignore_exceptions_a_full_cache_drops_writes_and_serves_no_outdated
         old, refused = dict.fromkeys(["first", "set", "many", "incr", "deleted", "kept"], 1), set()
         eventually(lambda: not cache.set_many(old))
         apply, server.cluster._apply = server.cluster._apply, refuse
-        getattr(cache, first_write)(*([{"first": 2}] if first_write == "set_many" else ["first", 2]))
+        arguments = [{"first": 2}] if first_write == "set_many" else ["first", 2]
+        getattr(cache, first_write)(*arguments)
         assert (cache.set("set", 2), cache.set_many({"many": 2}), cache.incr("incr")) == (None, ["many"], None)
         assert (cache.add("kept", 2), cache.touch("kept", None)) == (False, False)
         assert cache.delete("deleted") == cache.touch("kept") == takes_deletes
@@ -178,6 +181,11 @@ def test_with_ignore_exceptions_a_full_cache_drops_writes_and_serves_no_outdated
         server.cluster._apply = apply
         eventually(lambda: not cache.set_many({"set": 3}))
         assert cache.get_many(["first", "set"]) == {"set": 3} | ({} if takes_deletes else {"first": 1})
+        if not takes_deletes and first_write != "set_many":  # That method has already succeeded above.
+            caplog.clear()
+            with caplog.at_level("INFO", "shardraft_router"):
+                getattr(cache, first_write)(*arguments)
+            assert "works again" in caplog.text, "the recovery must not depend on a delete that the program never calls"
 
     async def main():
         async with serving(hosts=1, shards=1) as server:

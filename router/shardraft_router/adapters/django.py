@@ -200,7 +200,7 @@ class ShardraftCache(BaseCache):
         name, data = self._key(key, version), self._dumps(value)
         try:
             if self._unless_full([name], lambda: self._bucket.put(name, data, ttl_seconds=ttl)) is None:
-                self.delete(key, version)
+                self._bucket.delete(name)
         except TooLarge:
             self.delete(key, version)  # The caller meant to replace the old value, so it is outdated.
             raise
@@ -215,7 +215,7 @@ class ShardraftCache(BaseCache):
         items = {self._key(key, version): self._dumps(value) for key, value in data.items()}
         try:
             if self._unless_full(items, lambda: self._bucket.put_many(items, ttl_seconds=ttl)) is None:
-                self.delete_many(list(data), version)
+                self._bucket.delete_many(list(items))
                 return list(data)
         except (TooLarge, PartialWrite) as error:
             if not is_outage(error):
@@ -260,7 +260,7 @@ class ShardraftCache(BaseCache):
                 raise TypeError(f"the value of key '{key}' is not an integer") from error
             raise
         if total is None:
-            self.delete(key, version)
+            self._bucket.delete(name)
         return cast(int, total)
 
     @_returns_false

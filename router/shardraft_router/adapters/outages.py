@@ -14,6 +14,8 @@ from shardraft_router.core.paused_puts import may_lack_space
 
 LOGGER: Final = logging.getLogger("shardraft_router")
 PROBE_PAUSE_SECONDS: Final = 0.25
+SEPARATE_OUTAGE_SECONDS: Final = 60.0
+"""An outage that begins this long after the previous one ended is always logged."""
 
 
 def is_outage(error: BaseException | None) -> bool:
@@ -35,7 +37,8 @@ class Outage:
         self._locks: dict[int, threading.Lock] = {}
         """The lock of each process, by pid. An inherited one could be held by a thread that no longer exists."""
         self._failed_call: str | None = None
-        """The method whose failure was logged. Nothing more is logged until it succeeds: reads can outlast writes."""
+        """The method whose failure was logged. Only its success proves a recovery: reads can outlast writes."""
+        self._last_active = 0.0
 
     @property
     def is_active(self) -> bool:
@@ -47,10 +50,12 @@ class Outage:
         with self._locks.setdefault(os.getpid(), threading.Lock()):
             if self.is_active:
                 return
-            if self._failed_call is None:
+            # The program may never repeat the call that failed, such as ``clear``.
+            if self._failed_call is None or time.monotonic() - self._last_active >= SEPARATE_OUTAGE_SECONDS:
                 self._failed_call = call
                 LOGGER.error("the cache %s: %s", self._effect, error)
-            prober = threading.Thread(target=_probe_until_answered, args=(probe,), name="shardraft-probe", daemon=True)
+            self._last_active = time.monotonic()
+            prober = threading.Thread(target=self._run_prober, args=(probe,), name="shardraft-probe", daemon=True)
             try:
                 prober.start()
             except RuntimeError:  # No thread can start, so each call tries the cluster.
@@ -58,9 +63,14 @@ class Outage:
             self._prober = prober
 
     def succeeded(self, call: str) -> None:
-        if call == self._failed_call:
+        # A call that began before the outage may still succeed, for example in another shard.
+        if call == self._failed_call and not self.is_active:
             self._failed_call = None
             LOGGER.info("the cache works again")
+
+    def _run_prober(self, probe: Callable[[], object]) -> None:
+        _probe_until_answered(probe)
+        self._last_active = time.monotonic()
 
 
 def _probe_until_answered(probe: Callable[[], object]) -> None:
