@@ -258,10 +258,11 @@ test-openapi: $(VENV)/developing
 	$(INSTALL) --group openapi
 	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python -m pytest -s tests/gateway/conformance.py -k "not promtool"
 
-## promtool against /metrics, the alert rules and the dashboard
+## Prometheus and promtool against /metrics, the alert rules and the dashboard
 test-metrics: $(VENV)/developing
 	command -v promtool || $(call APT_INSTALL,prometheus)
 	$(BIN)/python -m pytest -s tests/gateway/conformance.py -k promtool
+	$(BIN)/python -m pytest tests/gateway/with_prometheus.py
 
 # CHROMIUM=PATH uses a browser that is already installed. The checks of the layout need the font Inter.
 ## the status page in headless Chromium, with axe; screenshots go to build/screenshots

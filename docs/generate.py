@@ -16,6 +16,7 @@ import attrs
 import click
 
 from docs.api import attribute_docstrings, markdown, python_api
+from docs.finding_reference import finding_reference
 from docs.log_reference import log_reference
 from docs.metric_reference import metric_reference
 from docs.setting_topics import COMMON, LIMIT_TOPICS, topic_of
@@ -106,6 +107,7 @@ REFERENCES: Final[dict[str, Callable[[], Iterator[str]]]] = {
     "commands.md": _commands,
     "settings.md": _settings,
     "all-metrics.md": metric_reference,
+    "findings.md": finding_reference,
     "log-events.md": log_reference,
     "python-api.md": python_api,
 }

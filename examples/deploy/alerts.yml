@@ -3,8 +3,12 @@
 groups:
   - name: shardraft
     rules:
+      # Each host reports its own view, and one that is cut off sees no leader, so the best view counts.
+      # In a larger partition no host may see all leaders, although every shard has one.
       - alert: ShardraftShardUnavailable
-        expr: max by (job) (shardraft_shards_without_majority) > 0
+        expr: >-
+          min by (job) (shardraft_shards_without_majority) > 0
+          unless count by (job) (max by (job, shard) (shardraft_raft_is_leader) == 1) >= max by (job) (shardraft_shards)
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -143,7 +147,7 @@ groups:
             Once the hosts compact their logs, the archive has a gap.
 
       - alert: ShardraftExpectedArchiveBehind
-        expr: max by (job) (shardraft_archive_behind) == 1
+        expr: min by (job) (shardraft_archive_behind) == 1
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -245,7 +249,7 @@ groups:
           description: "Stalls cause elections. If its major faults rise, add memory or a faster disk; otherwise add CPU."
 
       - alert: ShardraftLearnerMissing
-        expr: max by (job) (shardraft_learners_missing) > 0
+        expr: min by (job) (shardraft_learners_missing) > 0
         for: 5m
         labels: {severity: warning}
         annotations:

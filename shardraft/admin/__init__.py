@@ -17,12 +17,18 @@ Start with ``procedure``, then read ``operations``.
 - ``cut``: choosing snapshots that agree on transactions.
 - ``recover``: forced recovery of shards that lost their majority.
 - ``recover_splits``: the shard map that a recovery continues with.
-- ``recover_health``: findings and remedies after an interrupted or faulty recovery.
+- ``recover_health``: fenced hosts and unmapped keys after an interrupted or faulty recovery.
 - ``view``: the cluster view, built from status replies.
+- ``availability``: the conditions of each voter, and the table of which voters count toward a quorum.
 - ``contact``: whether unreachable hosts are lost, or only unreachable from here.
 - ``redundancy``: the voters and machines that shards should have.
+- ``causes``: the catalog of remedies, and their pages in the manual.
+- ``codes``: the catalog of codes, with the causes of each.
 - ``findings``: the class of all findings.
-- ``certificate_health``: processes with outdated revocation lists.
+- ``diagnosis``: the root causes that take precedence over a check's own, such as a host of another cluster.
+- ``quorum_health``: lost quorums, unreachable hosts, and voters that are missing or behind.
+- ``stop_health``: the reasons not to stop a host.
+- ``certificate_health``: processes with further CAs or outdated revocation lists.
 - ``learner_parts``: presents the parts of a learner as one learner.
 - ``expectation_health``: missing learners, and an archive that is behind.
 - ``learner_health``: the findings about learners.

@@ -1,4 +1,4 @@
-"""Finds the processes whose revocation lists are older than those of the others (docs/revocation.md)."""
+"""Finds the processes whose trusted CAs or revocation lists differ from the others' (docs/protocol/health.md)."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import attrs
 
-from shardraft.requests.admin import StatusReply
-from shardraft.requests.revocation_gauges import OF_GATEWAY, versions_in
+from shardraft.admin.causes import Cause
+from shardraft.admin.findings import Finding, finding_of
+from shardraft.requests.admin import StatusReply, named
+from shardraft.requests.revocation_gauges import OF_GATEWAY, trusted_in, versions_in
 from shardraft.types import HostId
 
 
@@ -26,47 +28,114 @@ class CallerCertificate:
 
 @attrs.frozen(slots=True)
 class _Process:
-    name: str
+    noun: str
+    """What precedes the id in the process's name. The caller has no id."""
     hosts: tuple[HostId, ...]
     versions: dict[str, tuple[int, int]]
-    accepts_connections: bool = True
+    trusted: set[str]
+    """The fingerprints of the trusted CAs. Empty means unknown."""
+    is_gateway: bool
+
+    @classmethod
+    def of(
+        cls, noun: str, hosts: tuple[HostId, ...], gauges: Mapping[str, int], prefix: str = "", *, is_gateway: bool
+    ) -> _Process:
+        return cls(noun, hosts, versions_in(gauges, prefix), trusted_in(gauges, prefix), is_gateway)
+
+    @property
+    def name(self) -> str:
+        return _names([self])
+
+    @property
+    def accepts_connections(self) -> bool:
+        return self.is_gateway or bool(self.hosts)
 
 
-def outdated_lists(
-    replies: Sequence[StatusReply], caller: CallerCertificate | None
-) -> Iterator[tuple[str, tuple[HostId, ...]]]:
-    """Yield the reason and the host for each process that lacks the newest list of some CA."""
+def certificate_findings(replies: Sequence[StatusReply], caller: CallerCertificate | None) -> Iterator[Finding]:
+    """Yield the warnings about the caller's own certificate, and about differences between the processes."""
     processes: list[_Process] = []
-    # A gateway may trust a further CA for its HTTP callers, so a list that only gateways have is required of nobody.
-    required: set[str] = set()
     for reply in replies:
-        name, gauges = f"{'learner' if reply.tier else 'host'} {reply.host}", dict(reply.counters)
-        processes.append(_Process(name, (reply.host,), versions_in(gauges)))
-        required.update(processes[-1].versions)
+        noun, hosts, gauges = "learner" if reply.tier else "host", (reply.host,), dict(reply.counters)
+        processes.append(_Process.of(noun, hosts, gauges, is_gateway=False))
         if OF_GATEWAY + "certificate_warning" in gauges:
-            processes.append(_Process(f"the gateway of {name}", (reply.host,), versions_in(gauges, OF_GATEWAY)))
+            processes.append(_Process.of(f"the gateway of {noun}", hosts, gauges, OF_GATEWAY, is_gateway=True))
     if caller is not None:
-        processes.append(_Process(caller.name, (), versions_in(caller.gauges), caller.is_gateway))
-        if not caller.is_gateway:
-            required.update(processes[-1].versions)
+        processes.append(_Process.of(caller.name, (), caller.gauges, is_gateway=caller.is_gateway))
+        if caller.warning:
+            yield finding_of("warning", "certificate", Cause.CERTIFICATE_FILES, f"{caller.name}: {caller.warning}")
+    yield from _mismatched_authorities(processes)
+    yield from _outdated_lists(processes)
+
+
+def _names(processes: Sequence[_Process]) -> str:
+    ids: dict[str, list[HostId]] = {}
+    for process in processes:
+        ids.setdefault(process.noun, []).extend(process.hosts)
+    return " and ".join(named(noun, hosts) if hosts else noun for noun, hosts in ids.items())
+
+
+def _mismatched_authorities(processes: Sequence[_Process]) -> Iterator[Finding]:
+    """Yield one warning for each group of CAs that the same servers trust, and that others do not."""
+    servers = [each for each in processes if each.accepts_connections]
+    # A host's gateway need not trust all CAs of that host's clients.
+    references = [each for each in processes if each.trusted and not (each.is_gateway and each.hosts)]
+    of_client = {authority for each in processes if not each.accepts_connections for authority in each.trusted}
+    unknown = _names([each for each in servers if not each.trusted and not each.is_gateway])
+    groups: dict[tuple[bool, ...], list[str]] = {}
+    for authority in sorted({authority for each in servers for authority in each.trusted}):
+        groups.setdefault(tuple(authority in each.trusted for each in processes), []).append(authority)
+    for authority, *further in groups.values():
+        trusting = [each for each in servers if authority in each.trusted]
+        others = [each for each in references if authority not in each.trusted]
+        is_of_gateways = all(each.is_gateway for each in trusting)
+        # A gateway may trust a further CA for its HTTP callers. The operator confirms that by trusting it too.
+        if not others or (is_of_gateways and authority in of_client):
+            continue
+        subject, owner = (f"{1 + len(further)} CAs are", "one") if further else ("a CA is", "its")
+        fingerprint = ":".join(authority[start : start + 2] for start in range(0, len(authority), 2)).upper()
+        reason = (
+            f"{subject} trusted by {_names(trusting)}, but not by {_names(others)}; "
+            f"{owner} SHA-256 fingerprint begins with {fingerprint}"
+        )
+        if unknown:
+            reason += f"; the trusted CAs of {unknown} are unknown"
+        cause = Cause.FURTHER_GATEWAY_CA if is_of_gateways else Cause.FURTHER_CA
+        hosts = sorted({host for each in trusting for host in each.hosts})
+        yield finding_of("warning", "ca-mismatch", cause, reason, hosts)
+
+
+def _outdated_lists(processes: Sequence[_Process]) -> Iterator[Finding]:
+    """Yield a warning for each process that lacks the newest list of some CA."""
     newest: dict[str, _Process] = {}
     for process in processes:
         for authority, version in process.versions.items():
             if authority not in newest or _is_older(newest[authority].versions[authority], version):
                 newest[authority] = process
     for process in processes:
-        if problem := _problem_of(process, newest, required):
-            yield f"{process.name} {problem}", process.hosts
+        if problem := _problem_of(process, newest, processes):
+            reason = f"{process.name} {problem}"
+            yield finding_of("warning", "revocation-list-outdated", Cause.OLD_REVOCATION_LIST, reason, process.hosts)
 
 
-def _problem_of(process: _Process, newest: dict[str, _Process], required: set[str]) -> str:
+def _problem_of(process: _Process, newest: dict[str, _Process], processes: Sequence[_Process]) -> str:
     for authority, other in newest.items():
         if authority in process.versions:
             if _is_older(process.versions[authority], other.versions[authority]):
                 return f"has an older revocation list than {other.name}"
-        elif process.accepts_connections and authority in required:
+        elif process.accepts_connections and _needs_list(process, authority, processes):
             return f"lacks a revocation list that {other.name} has"
     return ""
+
+
+def _needs_list(process: _Process, authority: str, processes: Sequence[_Process]) -> bool:
+    """Returns whether ``process`` should have the list of ``authority``, which it lacks."""
+    # A gateway may trust a further CA for its HTTP callers, so a list that only gateways have is required of nobody.
+    holders = [each for each in processes if authority in each.versions and not each.is_gateway]
+    # If all holders trust a further CA, the list may be that CA's, and ``process`` could not load it. That is left
+    # open only while ``ca-mismatch`` reports a holder, which it never does for a client.
+    if process.trusted and all(each.trusted - process.trusted for each in holders):
+        return bool(holders) and not any(each.accepts_connections for each in holders)
+    return bool(holders)
 
 
 def _is_older(version: tuple[int, int], other: tuple[int, int]) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from shardraft.admin.availability import Availability, Need
 from shardraft.admin.procedure import listed
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.placement.domains import Domains
@@ -47,10 +48,10 @@ def check_maintenance(state: ClusterState, hosts: Sequence[HostId]) -> None:
     """Check that every shard keeps its quorum without ``hosts`` and the hosts that are down or in maintenance."""
     # The maintenance of a host that is already down cannot cost a quorum.
     running = [host for host in hosts if find_host(state, host).answers]
-    absent = {*hosts, *(other for other, each in state.hosts.items() if each.away_ms or not each.answers)}
+    availability = Availability.of_state(state)
     for shard in shards_on(state, *running):
-        left = {*shard.voters} - absent - {*shard.stopped}
-        if 2 * len(left) <= len(shard.voters):
+        if not availability.has_quorum(shard, Need.MAINTENANCE, without=hosts):
+            left = availability.qualified(shard, Need.MAINTENANCE, without=hosts)
             raise Conflict(
                 f"without {named('host', hosts)}, shard {shard.shard} would have no majority ({len(left)} of "
                 f"{len(shard.voters)} voters): bring the other hosts back first (see shardraft hosts)"

@@ -11,6 +11,7 @@ from typing import Final
 
 import attrs
 
+from shardraft.admin.availability import Availability, Need
 from shardraft.admin.recover_health import fenced_hosts
 from shardraft.admin.view import IN_SYNC_SILENCE_MS_MAX, ClusterView, ShardView
 from shardraft.requests.admin import REFUSED, StatusReply
@@ -30,19 +31,15 @@ class Contact:
     """The hosts in ``running``, and the unreachable hosts about which no reachable host has any evidence."""
     inferred: frozenset[HostId]
     """The hosts that count as lost only because of the replicas' states, as no host reports on its link to them."""
-
-    def failed(self, shard: ShardView) -> set[HostId]:
-        """Return the voters of ``shard`` that are known to have no working replica."""
-        return set(shard.missing) - self.unjudged
-
-    def has_lost_quorum(self, shard: ShardView) -> bool:
-        """Returns whether ``shard`` has no quorum even if all unjudged hosts are working."""
-        return not shard.is_quorum(shard.voting - self.failed(shard))
+    availability: Availability
+    """The conditions of the voters, given this evidence."""
 
     def is_unjudged(self, shard: ShardView) -> bool:
         """Returns whether ``shard`` has no reachable leader, but may be working among unreachable hosts."""
         return (
-            shard.leader == NO_HOST and not self.unjudged.isdisjoint(shard.voting) and not self.has_lost_quorum(shard)
+            shard.leader == NO_HOST
+            and not self.unjudged.isdisjoint(shard.voting)
+            and self.availability.has_quorum(shard, Need.ELECTION)
         )
 
 
@@ -52,7 +49,8 @@ def contact_of(view: ClusterView) -> Contact:
     absent |= {each.host for each in view.unreachable if not each.is_learner}
     absent -= {NO_HOST, *(reply.host for reply in view.hosts)}
     running = {learner.parent for learner in view.learners}
-    reported = fenced_hosts(view)
+    fenced = fenced_hosts(view)
+    reported = set(fenced)
     inferred: set[HostId] = set()
     for reply in view.hosts:
         links = {peer.host: peer.is_running for peer in reply.peers}
@@ -63,7 +61,9 @@ def contact_of(view: ClusterView) -> Contact:
                 (running if is_running else inferred).add(host)
     running &= absent
     lost = set() if view.address_problem else (reported | inferred) - running
-    return Contact(frozenset(running), frozenset(absent - lost), frozenset((absent & lost) - reported))
+    unjudged = frozenset(absent - lost)
+    availability = Availability.of_view(view, unjudged, fenced)
+    return Contact(frozenset(running), unjudged, frozenset((absent & lost) - reported), availability)
 
 
 def needs_confirmation(view: ClusterView) -> bool:
@@ -74,7 +74,10 @@ def needs_confirmation(view: ClusterView) -> bool:
     if view.all_led:
         return False
     contact = contact_of(view)
-    return any(contact.has_lost_quorum(shard) and contact.inferred & shard.voting for shard in view.shards)
+    return any(
+        contact.inferred & shard.voting and not contact.availability.has_quorum(shard, Need.ELECTION)
+        for shard in view.shards
+    )
 
 
 def _replica_evidence(reply: StatusReply) -> Iterator[tuple[HostId, bool]]:

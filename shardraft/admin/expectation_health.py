@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from shardraft.admin.findings import Finding
+from shardraft.admin.causes import Cause
+from shardraft.admin.findings import Finding, Severity, finding_of
 from shardraft.admin.procedure import listed
 from shardraft.admin.view import ClusterView
 from shardraft.placement.steps import in_words
@@ -16,30 +17,20 @@ UNDECLARED_LAG_SECONDS_MAX: Final = 240
 """The lag at which an archive causes a warning, unless an operator has declared another."""
 CLOCK_SKEW_SECONDS_MAX: Final = 60
 """An archive's time that is further in the future proves nothing, because one of the clocks is wrong."""
-_ARCHIVE_REMEDY: Final = (
-    "start `shardraft archive`, or check its log and the clocks; "
-    "allow a longer lag with `shardraft expect archive --within TIME`, "
-    "or run `shardraft expect archive --undo` if no archive is needed"
-)
 
 
 def expectation_findings(view: ClusterView) -> Iterator[Finding]:
     if missing := view.missing_learners:
         reason = f"expected {named('learner', missing)} {'is' if len(missing) == 1 else 'are'} not in the read tree"
         ids = listed(missing, " ") if len(missing) <= NAMED_MAX else "ID..."
-        remedy = (
-            "start each one, or check its log and its parents; "
-            "after a restore, save any newer data as docs/learners.md describes, then empty its data directory; "
-            f"if none is needed any more, run `shardraft expect {ids} --undo`"
-        )
         is_uncertain = any(each.host in shard.voting for each in view.unreachable for shard in view.shards)
         if is_uncertain:
             reason += " of the reachable hosts"
-        yield Finding("warning" if is_uncertain else "degraded", "learner-missing", reason, remedy, tuple(missing))
+        severity: Severity = "warning" if is_uncertain else "degraded"
+        yield finding_of(severity, "learner-missing", Cause.LEARNER_MISSING, reason, missing, learners=ids)
     if problem := archive_problem(view):
-        yield Finding(
-            "degraded" if declared_lag_seconds(view) else "warning", "archive-behind", problem, _ARCHIVE_REMEDY
-        )
+        severity = "degraded" if declared_lag_seconds(view) else "warning"
+        yield finding_of(severity, "archive-behind", Cause.ARCHIVE_BEHIND, problem)
 
 
 def declared_lag_seconds(view: ClusterView) -> int | None:

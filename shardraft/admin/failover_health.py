@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Final
 
 import attrs
 
-from shardraft.admin.findings import Finding
+from shardraft.admin.availability import Need
+from shardraft.admin.causes import Cause
+from shardraft.admin.contact import contact_of
+from shardraft.admin.findings import Finding, finding_of
 from shardraft.admin.machines import distinct_machines
 from shardraft.admin.view import ClusterView
 from shardraft.requests.admin import StatusReply, named
 from shardraft.types import HostId
-
-_REMEDY: Final = (
-    "raise connections_max under [limits] and the limit on open files, and restart the hosts one at a time; "
-    "or find the programs with the most connections in `shardraft clients`, and close their routers"
-)
 
 
 @attrs.frozen(slots=True)
@@ -69,7 +66,7 @@ def failover_findings(view: ClusterView) -> Iterator[Finding]:
         )
         if len(hosts) > 1:
             reason += f"; one failure can exhaust the connections of {named('host', hosts)}"
-        yield Finding("warning", "connections-after-failover", reason, _REMEDY, hosts)
+        yield finding_of("warning", "connections-after-failover", Cause.FAILOVER_CONNECTIONS, reason, hosts)
 
 
 def _survivable_losses(view: ClusterView) -> Iterator[tuple[str, set[HostId]]]:
@@ -77,9 +74,10 @@ def _survivable_losses(view: ClusterView) -> Iterator[tuple[str, set[HostId]]]:
 
     Connections do not matter once a quorum is lost. So the hosts of any other machine are considered one by one.
     """
+    availability = contact_of(view).availability
 
     def is_survivable(lost: set[HostId]) -> bool:
-        return all(shard.is_quorum(shard.voting - set(shard.missing) - lost) for shard in view.shards)
+        return all(availability.has_quorum(shard, Need.WORKING_REPLICA, without=lost) for shard in view.shards)
 
     running = {reply.host for reply in view.hosts}
     for machine in distinct_machines(view.machines):

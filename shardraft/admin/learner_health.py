@@ -3,57 +3,37 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Final, Literal
+from typing import Final
 
-import attrs
-
+from shardraft.admin.causes import Cause
+from shardraft.admin.findings import Finding, finding_of
 from shardraft.admin.learner_parts import DOWN, Part, parts_of
 from shardraft.admin.view import IN_SYNC_LAG_ENTRIES_MAX, ClusterView, LearnerView, Unreachable
 from shardraft.reporting import counted
-from shardraft.requests.admin import AT_QUOTA, ID_CONFLICT_REMEDY, ChildStatus, IdConflict, StatusReply, named
+from shardraft.requests.admin import AT_QUOTA, ChildStatus, IdConflict, StatusReply, named
 from shardraft.shards.parts import holds_shard
 from shardraft.types import NO_HOST, HostId
 
 LEARNER_AGE_SECONDS_MAX: Final = 30
 """A learner whose data may be older than this is reported as stale."""
 
-_STALE_REMEDY: Final = (
-    "find the slow or broken link with `shardraft tree`; "
-    "if the learner's core is busy, start it with --processes on an empty data directory, as docs/learners.md describes"
-)
-_ORPHAN_REMEDY: Final = "start one of its parents, or correct its --parent; its log says why it cannot connect"
-_DOWN_REMEDY: Final = "start it, or check the address that it advertises"
-_PART_REMEDY: Final = "start that part, or find in the learner's log why it keeps exiting"
-_SILENT_PART_REMEDY: Final = "restart the learner if that part hangs; otherwise open its port like those of the others"
-_FIREWALL_REMEDY: Final = "nothing if it is behind a firewall; otherwise check it, and the address that it advertises"
-_QUOTA_REMEDY: Final = "raise state_bytes_max under [limits] in the learner's --config file, and restart it"
-_DISK_REMEDY: Final = (
-    "free disk space on that machine, make its disk as large as the hosts', or repair the disk; "
-    "the learner then resumes within minutes"
-)
 
-
-@attrs.frozen(slots=True)
-class LearnerFinding:
-    """A ``health.Finding`` about one learner."""
-
-    host: HostId
-    code: str
-    reason: str
-    remedy: str
-    severity: Literal["degraded", "warning"] = "degraded"
-
-
-def learner_findings(view: ClusterView) -> Iterator[LearnerFinding]:
-    """Yield the findings about duplicate ids, and about learners that are paused, stale or unreachable."""
+def learner_findings(view: ClusterView) -> Iterator[Finding]:
+    """Yield the findings about duplicate ids, and about learners that are paused, stale, cut off or unreachable."""
     yield from _id_conflicts(view)
     pause_reasons = {reply.host: reply.room.reason for reply in view.processes if is_paused(reply)}
+    cut_off = {reply.host for reply in view.processes if dict(reply.counters).get("tree_has_substitute_parent")}
     for learner in view.learners:
         if learner.host in pause_reasons:
             yield _paused(learner.host, pause_reasons[learner.host])
         elif staleness := _staleness(learner):
-            remedy = _ORPHAN_REMEDY if learner.parent == NO_HOST else _STALE_REMEDY
-            yield LearnerFinding(learner.host, "learner-stale", f"learner {learner.host} {staleness}", remedy)
+            cause = Cause.NO_PARENT if learner.parent == NO_HOST else Cause.LEARNER_SLOW
+            yield finding_of("degraded", "learner-stale", cause, f"learner {learner.host} {staleness}", [learner.host])
+        if learner.host in cut_off and learner.parent != NO_HOST:
+            reason = (
+                f"learner {learner.host} has a substitute parent, because its parents and the voters cannot feed it"
+            )
+            yield finding_of("warning", "learner-cut-off", Cause.SUBSTITUTE_PARENT, reason, [learner.host])
     yield from _unreachable(view)
     for reports in _parents_reports(view).values():
         # A learner that advertises no address is never asked for its status, so it is not listed as unreachable.
@@ -68,21 +48,22 @@ def is_paused(reply: StatusReply) -> bool:
 
 def firewalled_learners(view: ClusterView) -> set[HostId]:
     """Return the unreachable learners that are replicating, as far as their ancestors know."""
-    return {finding.host for finding in _unreachable(view) if finding.severity == "warning"}
+    return {finding.hosts[0] for finding in _unreachable(view) if finding.severity == "warning"}
 
 
-def _id_conflicts(view: ClusterView) -> Iterator[LearnerFinding]:
+def _id_conflicts(view: ClusterView) -> Iterator[Finding]:
     endpoints: dict[HostId, set[str]] = {}
     for conflict in [*view.id_conflicts, *(each for reply in view.processes for each in reply.id_conflicts)]:
         endpoints.setdefault(conflict.host, set()).update(conflict.endpoints)
     for host in sorted(endpoints):
         reason = IdConflict(host, tuple(sorted(endpoints[host]))).describe()
-        yield LearnerFinding(host, "learner-id-conflict", reason, ID_CONFLICT_REMEDY)
+        yield finding_of("degraded", "learner-id-conflict", Cause.SAME_ID, reason, [host])
 
 
-def _paused(host: HostId, cause: str) -> LearnerFinding:
-    remedy = _QUOTA_REMEDY if cause.endswith(AT_QUOTA) else _DISK_REMEDY
-    return LearnerFinding(host, "disk-space", f"learner {host} has paused replication, because {cause}", remedy)
+def _paused(host: HostId, pause_reason: str) -> Finding:
+    cause = Cause.LEARNER_AT_QUOTA if pause_reason.endswith(AT_QUOTA) else Cause.LEARNER_DISK_FULL
+    reason = f"learner {host} has paused replication, because {pause_reason}"
+    return finding_of("degraded", "disk-space", cause, reason, [host])
 
 
 def _staleness(learner: LearnerView) -> str:
@@ -106,21 +87,21 @@ def _parents_reports(view: ClusterView) -> dict[HostId, list[ChildStatus]]:
     return reports
 
 
-def _unreachable(view: ClusterView) -> Iterator[LearnerFinding]:
+def _unreachable(view: ClusterView) -> Iterator[Finding]:
     reports, listed = _parents_reports(view), view.listed_learners
     parents = {address.host: address.parent for address in view.learner_addresses if address.host in listed}
     parts = parts_of(view)
     answering = {parts[reply.host].learner for reply in view.processes if reply.host in parts}
     down = {host: part for host, part in parts.items() if part.state == DOWN}
-    causes = {each.host: f" ({each})" for each in view.unreachable}
-    yield from (_part_down(part, causes.get(host, "")) for host, part in down.items())
+    errors = {each.host: f" ({each})" for each in view.unreachable}
+    yield from (_part_down(part, errors.get(host, "")) for host, part in down.items())
     for learner in view.unreachable:
         if not learner.is_learner or learner.host in down:
             continue
         if learner.host in parts and parts[learner.host].learner in answering:
             # A firewall around the learner would hide all its parts, and a parent notices a hung child only under load.
             reason = f"learner {learner.host} does not answer ({learner}), although another part does"
-            yield LearnerFinding(learner.host, "learner-unreachable", reason, _SILENT_PART_REMEDY)
+            yield finding_of("degraded", "learner-unreachable", Cause.PART_SILENT, reason, [learner.host])
         elif learner.host in reports:
             yield _reported_problem(view, reports[learner.host]) or _warning(
                 learner, "its parent reports it as current"
@@ -129,12 +110,12 @@ def _unreachable(view: ClusterView) -> Iterator[LearnerFinding]:
             yield _warning(learner, f"it is connected to learner {parents[learner.host]}, and its lag is unknown")
         else:
             reason = f"learner {learner.host} is unreachable ({learner})"
-            yield LearnerFinding(learner.host, "learner-unreachable", reason, _DOWN_REMEDY)
+            yield finding_of("degraded", "learner-unreachable", Cause.LEARNER_DOWN, reason, [learner.host])
 
 
-def _part_down(part: Part, cause: str) -> LearnerFinding:
-    reason = f"learner {part.host} is down or cut off{cause}, so the learner lacks {named('shard', part.shards)}"
-    return LearnerFinding(part.host, "learner-unreachable", reason, _PART_REMEDY)
+def _part_down(part: Part, error: str) -> Finding:
+    reason = f"learner {part.host} is down or cut off{error}, so the learner lacks {named('shard', part.shards)}"
+    return finding_of("degraded", "learner-unreachable", Cause.PART_DOWN, reason, [part.host])
 
 
 def _ancestors(host: HostId, parents: dict[HostId, HostId]) -> set[HostId]:
@@ -145,16 +126,16 @@ def _ancestors(host: HostId, parents: dict[HostId, HostId]) -> set[HostId]:
     return found
 
 
-def _warning(learner: Unreachable, evidence: str) -> LearnerFinding:
+def _warning(learner: Unreachable, evidence: str) -> Finding:
     reason = f"learner {learner.host} is unreachable from here ({learner}); {evidence}"
-    return LearnerFinding(learner.host, "learner-unreachable", reason, _FIREWALL_REMEDY, "warning")
+    return finding_of("warning", "learner-unreachable", Cause.LEARNER_HIDDEN, reason, [learner.host])
 
 
-def _reported_problem(view: ClusterView, reports: Sequence[ChildStatus]) -> LearnerFinding | None:
+def _reported_problem(view: ClusterView, reports: Sequence[ChildStatus]) -> Finding | None:
     """Return the problem that the parents of one learner report, or None if it keeps up with them."""
     host, parts = reports[0].host, reports[0].parts
-    if cause := max(each.pause_reason for each in reports):
-        return _paused(host, cause)
+    if pause_reason := max(each.pause_reason for each in reports):
+        return _paused(host, pause_reason)
     held = {each.shard for each in view.shards if holds_shard(host, parts, view.shard_map, each.shard)}
     unfed = held.difference(*(held if each.shards is None else each.shards for each in reports))
     lag_entries = sum(each.lag_entries for each in reports)
@@ -168,8 +149,7 @@ def _reported_problem(view: ClusterView, reports: Sequence[ChildStatus]) -> Lear
     else:
         return None
     if not reports[0].endpoint:
-        return LearnerFinding(
-            host, "learner-stale", f"learner {host} {problem}, according to its parent", _STALE_REMEDY
-        )
+        reason = f"learner {host} {problem}, according to its parent"
+        return finding_of("degraded", "learner-stale", Cause.LEARNER_SLOW, reason, [host])
     reason = f"learner {host} is unreachable at {reports[0].endpoint}, and according to its parent it {problem}"
-    return LearnerFinding(host, "learner-unreachable", reason, f"check that it is running, and {_STALE_REMEDY}")
+    return finding_of("degraded", "learner-unreachable", Cause.LEARNER_SILENT, reason, [host])

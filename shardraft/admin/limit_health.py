@@ -10,8 +10,9 @@ from typing import Final
 
 import attrs
 
+from shardraft.admin.causes import Cause
 from shardraft.admin.failover_health import failover_findings
-from shardraft.admin.findings import Finding
+from shardraft.admin.findings import Finding, finding_of
 from shardraft.admin.view import ClusterView
 from shardraft.config import Limits
 from shardraft.reporting import size_in_words
@@ -24,17 +25,6 @@ DISK_SHARE_PERCENT_MIN: Final = 25
 DISK_LEFT_BYTES_MIN: Final = 1 << 30
 """With less space left, a nearly full disk is reported whatever fills it."""
 _DISK_RESERVE_BYTES: Final = Limits().disk_free_bytes_min
-
-DISK_REMEDY: Final = "delete keys, remove other files from that disk, or add disk space"
-_OTHER_FILES_REMEDY: Final = "remove other files from that disk, or add disk space"
-_SHRINK_REMEDY: Final = (
-    "remove other files from that disk, add disk space, or stop the process and run `shardraft shrink`"
-)
-_QUOTA_REMEDY: Final = "delete keys, or raise state_bytes_max under [limits] and restart the process"
-_SESSIONS_REMEDY: Final = (
-    "make short-lived programs close their routers, and wait five minutes for the abandoned sessions; "
-    "raise sessions_max only as docs/short-programs.md describes, or the replicas diverge"
-)
 
 
 @attrs.frozen(slots=True, kw_only=True)
@@ -52,7 +42,7 @@ class _Resource:
     format_amount: Callable[[int], str] = "{:,}".format
     noun: str
     refused: str
-    remedy: str
+    cause: Cause
 
 
 _RESOURCES: Final = (
@@ -64,8 +54,7 @@ _RESOURCES: Final = (
         refusing="connections_refusing",
         noun="connections",
         refused="new clients",
-        remedy="find the programs with the most connections in `shardraft clients`, and close their routers; "
-        "or raise connections_max under [limits] and the limit on open files, and restart the process",
+        cause=Cause.CONNECTIONS,
     ),
     _Resource(
         low_code="watches-low",
@@ -76,8 +65,7 @@ _RESOURCES: Final = (
         format_amount=size_in_words,
         noun="for watches",
         refused="new watches",
-        remedy="find the programs with the most polls in `shardraft clients`, and close their watches; "
-        "or raise watch_bytes_max under [limits], and restart the process",
+        cause=Cause.WATCHES,
     ),
     _Resource(
         low_code="requests-low",
@@ -87,8 +75,7 @@ _RESOURCES: Final = (
         refusing="requests_refusing",
         noun="places for unanswered requests",
         refused="further requests",
-        remedy="find the busiest programs in `shardraft clients`, and reduce their concurrent calls; "
-        "or raise requests_in_flight_max under [limits], and restart the process",
+        cause=Cause.REQUESTS,
     ),
 )
 
@@ -111,7 +98,7 @@ def gateway_findings(noun: str, setting: str, used: int, limit: int) -> Iterator
     """Yield the warning for a resource of a gateway. It stays a warning, because the cluster itself is unaffected."""
     if _is_near(used, limit):
         reason = f"this gateway uses {used:,} of its {limit:,} {noun} ({setting}); at the limit, it answers 503"
-        yield Finding("warning", "gateway-limit", reason, f"close unused {noun}, or run more gateway processes")
+        yield finding_of("warning", "gateway-limit", Cause.GATEWAY_RESOURCE, reason, resource=noun)
 
 
 def _is_near(used: int, limit: int) -> bool:
@@ -128,10 +115,10 @@ def _of_resource(reply: StatusReply, gauges: Mapping[str, int], resource: _Resou
     use = f"{_name_of(reply)} uses {amounts} {resource.noun} ({resource.setting})"
     if gauges.get(resource.refusing):
         reason = f"{use}, and has just refused {resource.refused}"
-        yield Finding("degraded", resource.full_code, reason, resource.remedy, (reply.host,))
+        yield finding_of("degraded", resource.full_code, resource.cause, reason, (reply.host,))
     elif _is_near(used, limit):
         reason = f"{use}; at the limit, it refuses {resource.refused}"
-        yield Finding("warning", resource.low_code, reason, resource.remedy, (reply.host,))
+        yield finding_of("warning", resource.low_code, resource.cause, reason, (reply.host,))
 
 
 def _quota(reply: StatusReply, gauges: Mapping[str, int]) -> Iterator[Finding]:
@@ -140,7 +127,7 @@ def _quota(reply: StatusReply, gauges: Mapping[str, int]) -> Iterator[Finding]:
     if used is not None and limit is not None and _is_near(used, limit):
         amounts = f"{size_in_words(used)} of the {size_in_words(limit)}"
         reason = f"{_name_of(reply)} uses {amounts} that its quota allows (state_bytes_max); {_consequence(reply)}"
-        yield Finding("warning", "quota-low", reason, _QUOTA_REMEDY, (reply.host,))
+        yield finding_of("warning", "quota-low", Cause.QUOTA_NEAR, reason, (reply.host,))
 
 
 def _disk(reply: StatusReply, gauges: Mapping[str, int]) -> Iterator[Finding]:
@@ -150,17 +137,17 @@ def _disk(reply: StatusReply, gauges: Mapping[str, int]) -> Iterator[Finding]:
     left = limit - used
     if _is_near(size - left, size) and (100 * used >= DISK_SHARE_PERCENT_MIN * size or left < DISK_LEFT_BYTES_MIN):
         # Deleting all keys would not help if other files fill the disk.
-        remedy = _OTHER_FILES_REMEDY if _is_near(size - limit, size) else DISK_REMEDY
+        cause = Cause.OTHER_FILES if _is_near(size - limit, size) else Cause.DISK_FILLED
         free_pages_bytes = gauges.get("state_free_bytes", 0)
         if free_pages_bytes > left + _DISK_RESERVE_BYTES:
             # The state file has room, so only the file system is short of space. `shrink` writes its copy there.
             copy_fits = used <= (reply.room.free_bytes or 0) - free_pages_bytes
-            remedy = _SHRINK_REMEDY if copy_fits else _OTHER_FILES_REMEDY
+            cause = Cause.FREE_PAGES if copy_fits else Cause.OTHER_FILES
         reason = (
             f"{_name_of(reply)} has {size_in_words(max(0, left))} left above its disk reserve, "
             f"and its data takes {size_in_words(used)} of {size_in_words(size)}; {_consequence(reply)}"
         )
-        yield Finding("warning", "disk-low", reason, remedy, (reply.host,))
+        yield finding_of("warning", "disk-low", cause, reason, (reply.host,))
 
 
 def _consequence(reply: StatusReply) -> str:
@@ -179,9 +166,9 @@ def _sessions(view: ClusterView) -> Iterator[Finding]:
     full = tuple(sorted(shard for shard, percent in percents.items() if percent >= 100))
     if full:
         reason = f"no session is free in {named('shard', full)}, so new clients cannot write there"
-        yield Finding("degraded", "sessions-full", reason, _SESSIONS_REMEDY, (), full)
+        yield finding_of("degraded", "sessions-full", Cause.SESSIONS, reason, (), full)
     low = tuple(sorted(shard for shard, percent in percents.items() if _is_near(percent, 100) and percent < 100))
     if low:
         used = f"{'up to ' if len(low) > 1 else ''}{max(percents[shard] for shard in low)} %"
         reason = f"{used} of the sessions of {named('shard', low)} are in use; at 100 %, new clients cannot write there"
-        yield Finding("warning", "sessions-low", reason, _SESSIONS_REMEDY, (), low)
+        yield finding_of("warning", "sessions-low", Cause.SESSIONS, reason, (), low)

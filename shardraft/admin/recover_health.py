@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from shardraft.admin.procedure import listed
 from shardraft.admin.view import ClusterView
 from shardraft.placement.state import ClusterState
 from shardraft.requests.admin import named
@@ -40,29 +39,3 @@ def fenced_hosts(view: ClusterView) -> set[HostId]:
     marks = view.shard_map.marks if view.shard_map else ()
     fenced = {mark.host for mark in marks if mark.kind is MarkKind.DRAIN and mark.value == DRAIN_LOST}
     return fenced.union(*[reply.fenced for reply in view.hosts]) - {reply.host for reply in view.hosts}
-
-
-class FencedHosts:
-    """Corrects the remedies that would depend on a fenced host, or on a quorum that only ``recover`` can restore."""
-
-    def __init__(self, view: ClusterView) -> None:
-        self._fenced = fenced_hosts(view)
-        self._stranded = {
-            shard.shard for shard in view.shards if shard.voters and not shard.is_quorum(shard.voting - self._fenced)
-        }
-        """The shards that would have no quorum even if every host that is not fenced returned."""
-        self._lost = sorted(self._fenced & {each.host for each in view.unreachable})
-
-    def remedy(self, hosts: Sequence[HostId], shards: Sequence[ShardId]) -> str:
-        """Return the remedy for a finding about ``hosts`` and ``shards``, or "" if fencing does not affect it."""
-        fenced = [host for host in hosts if host in self._fenced]
-        if self._stranded and (fenced or self._stranded.intersection(shards)):
-            command = f"shardraft recover --lost {listed(self._lost, ',')}"
-            return f"a recovery fenced {named('host', self._lost)} and has not finished: run `{command}` again"
-        if not fenced:
-            return ""
-        cause = f"`shardraft recover` fenced {named('host', fenced)}, which cannot return"
-        others = [host for host in hosts if host not in self._fenced]
-        if others:
-            return f"{cause}: bring back {named('host', others)}"
-        return f"{cause}: replace or remove {'it' if len(fenced) == 1 else 'them'} with `shardraft member`"

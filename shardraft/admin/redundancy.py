@@ -6,6 +6,9 @@ import re
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
+from shardraft.admin.availability import Need
+from shardraft.admin.causes import Cause
+from shardraft.admin.contact import contact_of
 from shardraft.admin.machines import distinct_machines
 from shardraft.admin.view import ClusterView, ShardView
 from shardraft.placement.domains import MACHINES_MIN
@@ -39,11 +42,10 @@ def machine_losses_survived(view: ClusterView) -> int | None:
     if not view.all_led:
         return None
     names = {host: machine.name for host, machine in view.machines.items()}
-    # A quorum accepts no puts if it needs a host without disk space. A host whose disk hangs still answers its leader.
-    usable = {reply.host for reply in view.hosts if not reply.room.refused and reply.readiness.ready is not False}
+    availability = contact_of(view).availability
     losses = []
     for shard in view.shards:
-        able = usable - {*shard.missing, *shard.stalled}
+        able = availability.qualified(shard, Need.FAILOVER)
         for voters in (shard.voters, shard.voters_outgoing or shard.voters):
             working = [names.get(host, "") for host in voters if host in able]
             losses.append(losses_survived(working, len(voters)))
@@ -80,29 +82,8 @@ def machine_shortage(view: ClusterView, without: Collection[HostId] = ()) -> str
     return _NEEDED.get(MACHINES_MIN - in_use, "")
 
 
-def machine_remedy(view: ClusterView) -> str:
-    """Return the remedy for shards with too few voters or machines, if more hosts alone would not help."""
-    shortage = machine_shortage(view)
-    return shortage and f"{shortage}: start hosts there with `shardraft host --join`; see `shardraft plan`"
-
-
-def dead_machine_remedy(view: ClusterView, hosts: Sequence[HostId]) -> str:
-    """Return the remedy for an unreachable machine. It names host ids, because a domain may have other machines."""
-    ids, down = ",".join(map(str, hosts)), {each.host for each in view.unreachable}
-    # A removal needs a quorum.
-    is_stopped = any(shard.voting & {*hosts} and not shard.is_quorum(shard.voting - down) for shard in view.shards)
-    command = "see `shardraft recover`" if is_stopped else f"run `shardraft member remove --host {ids}`"
-    # After a removal, the planner would not give a shard more than three voters.
-    if not is_stopped and any(shard.voting & {*hosts} and len(shard.voters) > VOTERS for shard in view.shards):
-        drain = f"shardraft drain {' '.join(map(str, hosts))}"
-        command = f"add another machine, run `{drain}` to keep the number of voters, and then {command}"
-    remedy = f"start its hosts or correct the error shown; if it is gone for good, {command}"
-    shortage = machine_shortage(view, hosts)
-    return f"{remedy}; after that, {shortage}" if shortage else remedy
-
-
-def machine_majorities(view: ClusterView) -> Iterator[tuple[Machine, list[ShardId], str, str]]:
-    """Yield each machine whose failure would stop shards, those shards, a description and a remedy.
+def machine_majorities(view: ClusterView) -> Iterator[tuple[Machine, list[ShardId], str, Cause]]:
+    """Yield each machine whose failure would stop shards, those shards, a description and the cause.
 
     A machine that is a whole failure domain is left out where that domain is reported to hold the majority.
     """
@@ -116,19 +97,18 @@ def machine_majorities(view: ClusterView) -> Iterator[tuple[Machine, list[ShardI
             is_half = any(2 * len({*shard.voters} & {*machine.hosts}) == len(shard.voters) for shard in shards)
             share = "at least half" if is_half else "a majority"
             reason = f"{machine.in_words()} holds {share} of the voters of {named('shard', ids)}"
-            yield machine, ids, reason, _majority_remedy(view, shards)
+            yield machine, ids, reason, _majority_cause(view, shards)
 
 
-def _majority_remedy(view: ClusterView, shards: Sequence[ShardView]) -> str:
-    if outdated := _outdated_planners(view):
-        return f"upgrade {named('host', outdated)}: before version 0.6.0, the planner does not keep machines apart"
-    remedy = "wait for the planner to move a voter to another machine; `shardraft plan` shows what it needs"
-    if any(len(shard.voters) % 2 == 0 for shard in shards):
-        remedy += "; an even number of voters may need one more or one less, with `shardraft member`"
-    return remedy
+def _majority_cause(view: ClusterView, shards: Sequence[ShardView]) -> Cause:
+    if machine_shortage(view):
+        return Cause.FEW_MACHINES
+    if outdated_planners(view):
+        return Cause.OLD_PLANNER
+    return Cause.EVEN_VOTERS if any(len(shard.voters) % 2 == 0 for shard in shards) else Cause.MOVE_PENDING
 
 
-def _outdated_planners(view: ClusterView) -> list[HostId]:
+def outdated_planners(view: ClusterView) -> list[HostId]:
     """Return the hosts that would ignore machines if they became the placement coordinator."""
     versions = {reply.host: tuple(map(int, re.findall(r"[0-9]{1,9}", reply.version)[:2])) for reply in view.hosts}
     return [host for host, version in versions.items() if version and version < _MACHINES_VERSION]
@@ -146,7 +126,7 @@ def removal_warnings(
     advice = "use shardraft member replace, or add a host afterwards"
     if needed and view.shard_map is not None and machines_max(view.shard_map, view.machines) >= MACHINES_MIN:
         advice = f"{needed}: start hosts there"
-        if outdated := _outdated_planners(view):
+        if outdated := outdated_planners(view):
             advice += (
                 f"; until then, the older planner of {named('host', outdated)} may put a majority on one machine, "
                 "which shardraft plan --off prevents"

@@ -10,7 +10,8 @@ from typing import Final
 
 import attrs
 
-from shardraft.admin.findings import Finding
+from shardraft.admin.causes import Cause
+from shardraft.admin.findings import Finding, finding_of
 from shardraft.requests.admin import StatusReply, named
 
 
@@ -24,7 +25,7 @@ class _Warning:
     divisor: int
     reason: str
     """A format for the ``names`` of the processes, their ``verb`` (is or are) and the ``figure``."""
-    remedy: str
+    cause: Cause
 
 
 _WARNINGS: Final = (
@@ -34,7 +35,7 @@ _WARNINGS: Final = (
         "process_recent_sync_us",
         1000,
         "log syncs on {names} take {figure} ms",
-        "check what else uses that storage, and its limits on operations and throughput, or move to faster disks",
+        Cause.SLOW_DISK,
     ),
     _Warning(
         "throttled",
@@ -42,7 +43,7 @@ _WARNINGS: Final = (
         "process_timer_delay_us",
         1000,
         "{names} {verb} throttled: timers fired {figure} ms late for lack of CPU time",
-        "raise the CPU limit, or stop other programs on that machine; meanwhile clearly faster voters lead",
+        Cause.THROTTLED,
     ),
     _Warning(
         "overloaded",
@@ -50,8 +51,7 @@ _WARNINGS: Final = (
         "overload_refused_percent",
         1,
         "{names} {verb} overloaded: {figure} % of the requests are refused or answered late",
-        "find the busiest programs with `shardraft clients` and slow them down, or add CPU cores, hosts or learners; "
-        "hosts share the load of one busy shard only after `shardraft split`",
+        Cause.OVERLOADED,
     ),
     _Warning(
         "connection-storm",
@@ -60,7 +60,7 @@ _WARNINGS: Final = (
         1000,
         "{names} {verb} in a connection storm: "
         "new clients have waited up to {figure} ms for their handshakes, or given up",
-        "this passes after a restart or a pause; if it lasts, make programs keep their routers, or add learners",
+        Cause.CONNECTION_STORM,
     ),
 )
 
@@ -76,7 +76,7 @@ def slowness_findings(processes: Sequence[StatusReply]) -> Iterator[Finding]:
         figures = [gauges[warning.figure] // warning.divisor for _, gauges in slow if warning.figure in gauges]
         verb = "is" if len(replies) == 1 else "are"
         reason = warning.reason.format(names=_names(replies), verb=verb, figure=_range(figures))
-        yield Finding("warning", warning.code, reason, warning.remedy, tuple(sorted(reply.host for reply in replies)))
+        yield finding_of("warning", warning.code, warning.cause, reason, sorted(reply.host for reply in replies))
 
 
 def slowness_codes(reply: StatusReply) -> list[str]:

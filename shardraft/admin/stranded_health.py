@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from shardraft.admin.findings import Finding
+from shardraft.admin.causes import Cause
+from shardraft.admin.findings import Finding, finding_of
 from shardraft.admin.view import ClusterView
-from shardraft.requests.admin import STRANDED_REMEDY, named
+from shardraft.requests.admin import named
 from shardraft.types import Upstream
 
 
@@ -17,4 +18,4 @@ def stranded_findings(view: ClusterView) -> list[Finding]:
     if not hosts:
         hosts = {reply.host for reply in view.processes if reply.upstream is Upstream.STRANDED}
         reason = f"a restored cluster has stranded {named('learner', hosts)}, with the data of the former cluster"
-    return [Finding("warning", "learner-stranded", reason, STRANDED_REMEDY, tuple(sorted(hosts)))] if hosts else []
+    return [finding_of("warning", "learner-stranded", Cause.STRANDED, reason, sorted(hosts))] if hosts else []

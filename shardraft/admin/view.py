@@ -194,6 +194,8 @@ class ClusterView:
     """The learners that only the client's endpoints reveal: those that no process lists, and their descendants."""
     is_refused_after_restore: bool = False
     """Whether a restored cluster refuses the client at some address of the client's own cluster."""
+    foreign_hosts: tuple[HostId, ...] = ()
+    """The unreachable voter hosts at whose addresses another cluster has answered the client or another host."""
 
     def unreachable_as_value(self) -> list[dict[str, str]]:
         """The unreachable processes as JSON."""
@@ -323,17 +325,24 @@ def is_mid_election(view: ClusterView) -> bool:
     )
 
 
+def unstarted_founders(hosts: Sequence[StatusReply]) -> set[HostId]:
+    """Return the founders for which a new cluster waits, except those that some host or this client reaches."""
+    running = {peer.host for reply in hosts for peer in reply.peers if peer.is_running}
+    awaited = {founder for reply in hosts for founder in reply.level.unstarted_founders}
+    return awaited - running - {reply.host for reply in hosts}
+
+
 def _level_view(hosts: Sequence[StatusReply]) -> LevelView:
     levels = {reply.host: reply.level for reply in hosts}
     in_use = max((level.in_use for level in levels.values()), default=0)
     known = max((level.known for level in levels.values()), default=0)
     if in_use == known:
         return LevelView(in_use, known)
-    awaited = []
+    awaited, unstarted = [], unstarted_founders(hosts)
     for host in sorted({*levels, *(each for level in levels.values() for each in level.awaited)}):
         level = levels.get(host)
         if level is None:
-            awaited.append((host, "cannot be reached"))
+            awaited.append((host, "is a founder that has not started" if host in unstarted else "cannot be reached"))
         elif level.known < known:
             awaited.append((host, "runs an older version"))
         elif level.hold < known:

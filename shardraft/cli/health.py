@@ -6,6 +6,8 @@ from typing import Final
 
 import click
 
+from shardraft.admin.causes import IN_A_DEPLOYMENT
+from shardraft.admin.findings import Finding
 from shardraft.admin.health import Health
 from shardraft.admin.selection import Selection
 from shardraft.cli.colour import BAD, COMMAND, GOOD, WARNING, print_coloured
@@ -19,7 +21,7 @@ _STYLES: Final = {
     r"\A(healthy|safe.*)": GOOD,
     r"\Adegraded|^- warning:": WARNING,
     r"\A(unavailable|not safe.*)": BAD,
-    r"^  remedy:": "bold",
+    r"^  (remedy|in a deployment|procedure):": "bold",
     **COMMAND,
 }
 
@@ -49,7 +51,8 @@ def health_command(can_stop: Selection, as_json: bool, endpoints: tuple[str, ...
       1  degraded: every shard has a quorum, but something needs attention
       3  unavailable: a shard has no leader or no quorum, or cannot be judged from here
 
-    Each finding ends with its code. docs/monitoring.md links each code to a procedure.
+    Each finding ends with its code. docs/findings.md explains each code. In a remedy, prod stands for the
+    directory of your deployment, and you fill in the words in capitals.
 
     With --can-stop the exit code is 0 if every shard of those hosts keeps a quorum of up-to-date voters without all of
     them, and 1 if not or if that is unknown. The check reserves nothing, so stop no other host meanwhile.
@@ -73,7 +76,16 @@ def _lines_of(health: Health) -> list[str]:
     stop = health.can_stop
     hosts = named("host", stop.hosts) if stop and stop.hosts else "these hosts"
     lines = [health.verdict if stop is None else f"{'safe' if stop.safe else 'not safe'} to stop {hosts}"]
+    previous_remedy = ""
     for finding in (stop or health).findings:
         label = "warning: " if finding.severity == "warning" else ""
-        lines += [f"- {label}{finding.reason} [{finding.code}]", f"  remedy: {finding.remedy}"]
+        lines.append(f"- {label}{finding.reason} [{finding.code}]")
+        lines += ["  remedy: as above"] if finding.remedy == previous_remedy else _remedy_lines(finding)
+        previous_remedy = finding.remedy
     return lines
+
+
+def _remedy_lines(finding: Finding) -> list[str]:
+    steps, _, deployment_steps = finding.remedy.partition(f". {IN_A_DEPLOYMENT}")
+    parts = {"remedy": steps, "in a deployment": deployment_steps, "procedure": finding.page}
+    return [f"  {label}: {text}" for label, text in parts.items() if text]

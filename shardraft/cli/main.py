@@ -44,9 +44,6 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "lock": ("lock", "Run a command while holding a lock."),
         "import": ("import_export", "Import a directory, JSON, CSV, .env, or a store's dump."),
         "export": ("import_export", "Write all keys and values as JSON lines or a directory."),
-        "status": ("status", "Show shards, leaders and learners."),
-        "health": ("health", "Check the cluster, or whether a host can be stopped."),
-        "tree": ("tree", "Draw the learners, with lag and age."),
     },
     "Change a running cluster": {
         "drain": ("drain", "Move all replicas off a host."),
@@ -70,6 +67,9 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "shrink": ("shrink", "Reclaim the disk space of deleted keys on a stopped host."),
     },
     "Inspect": {
+        "status": ("status", "Show shards, leaders and learners."),
+        "health": ("health", "Check the cluster, or whether a host can be stopped."),
+        "tree": ("tree", "Draw the learners, with lag and age."),
         "hosts": ("hosts", "Show each host's replicas, size and load."),
         "shards": ("shards", "Show each shard's placement, size and load."),
         "clients": ("clients", "List the busiest client connections."),
@@ -142,6 +142,10 @@ class LazyGroup(click.Group):
         module = importlib.import_module(f"shardraft.cli.{COMMANDS[cmd_name][0]}")
         command = getattr(module, f"{cmd_name}_command")
         assert isinstance(command, click.Command), cmd_name
+        if isinstance(command, click.Group):
+            for subcommand in command.commands.values():
+                # click cuts a summary that it derives itself at the end of the line, but wraps an explicit one.
+                subcommand.short_help = subcommand.get_short_help_str(limit=sys.maxsize)
         return command
 
     def resolve_command(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, TypeAlias
 
+from shardraft.admin.availability import Need
 from shardraft.admin.contact import contact_of
 from shardraft.admin.view import ClusterView, Unreachable, view_of
 from shardraft.reporting import line_of
@@ -45,15 +46,18 @@ def why_unavailable(view: ClusterView) -> str:
         return f"no host can be reached ({unreachable}): is the cluster running? shardraft dev starts a local one"
     running = {host.host for host in view.hosts}
     contact = contact_of(view)
+    has_quorum = contact.availability.has_quorum
     for shard in view.shards:
-        if shard.leader == NO_HOST and shard.voters and not shard.is_quorum(shard.voting & running | contact.unjudged):
+        if shard.leader == NO_HOST and shard.voters and not has_quorum(shard, Need.RUNNING_HOST):
             voters, left = (" ".join(map(str, sorted(hosts))) for hosts in (shard.voting, shard.voting & running))
             reached, rest = (f"only {left}", "the others") if left else ("none", "them")
             cause = f"of hosts {voters} {reached} can be reached ({unreachable})"
             return f"there is no majority for shard {shard.shard}: {cause}; start {rest}"
     for shard in view.shards:
         # With a reachable majority, a missing leader is usually an election, unless it is known to run elsewhere.
-        if contact.is_unjudged(shard) and (not shard.is_quorum(running) or shard.voting & contact.running):
+        if contact.is_unjudged(shard) and (
+            not has_quorum(shard, Need.REACHABLE_HOST) or shard.voting & contact.running
+        ):
             hosts = named("host", shard.voting & contact.unjudged)
             return f"shard {shard.shard} cannot be judged from here: this client cannot reach {hosts} ({unreachable})"
     return ""

@@ -90,6 +90,7 @@ SCHEMAS: Final[dict[str, Json]] = {
             "hosts": _list(_INTEGER),
             "shards": _list(_INTEGER),
             "domain": _TEXT,
+            "page": _TEXT,
         }
     ),
     "Health": _object(

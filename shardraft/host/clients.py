@@ -364,6 +364,8 @@ class Clients:
             **self._addresses.gauges(),
             **self._sync_times.gauges(self._throttling.delay_us, now_us),
         }
+        if tree.learner is not None:
+            gauges["tree_has_substitute_parent"] = 1 if tree.learner.follows_sibling else 0
         reply = StatusReply(
             request.request_id,
             self._host,

@@ -90,7 +90,7 @@ def test_all_hosts_of_a_domain_are_removed(dead):
 
 def test_a_domain_whose_name_is_a_number_is_not_confused_with_a_host():
     (finding,) = health_of(view_without(3, 1003, domains={3: "2", 1003: "2"})).findings
-    assert finding.remedy.endswith("`shardraft member remove --host 3,1003`")
+    assert "`shardraft member remove --host 3,1003`" in finding.remedy
     cluster, admin = labeled("abc22")
     admin.run(remove_hosts("domain:2"))
     assert cluster.members() == [1, 2, 3]

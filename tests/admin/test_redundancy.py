@@ -90,9 +90,9 @@ def test_one_machine_of_a_zone_can_be_checked_and_is_shown():
     assert [each["machine"] for each in overview_of(view, Rates())["hosts"]] == ["a", "a", "b"]
 
 
-def test_the_remedy_for_a_dead_machine_of_three_asks_for_a_third():
+def test_the_remedy_for_a_dead_machine_adds_another_before_the_removal():
     (finding,) = health_of(view_on("abcc", down=(3, 4))).findings
-    assert finding.remedy.endswith(f"`shardraft member remove --host 3,4`; after that, {THIRD}")
+    assert "--join, and run `shardraft drain 3,4` and `shardraft member remove --host 3,4`" in finding.remedy
 
 
 def test_a_dead_machine_that_held_a_quorum_is_not_to_be_removed():

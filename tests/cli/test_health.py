@@ -1,11 +1,35 @@
 """The text that ``shardraft health`` prints."""
 
+import re
+
+import pytest
+
 from shardraft.admin.findings import Finding
-from shardraft.admin.health import Health
+from shardraft.admin.health import Health, health_of
 from shardraft.cli.health import _lines_of
+from shardraft.cli.main import run
+from tests.admin.test_redundancy import view_on
+from tests.rules import ROOT
 
 
 def test_each_finding_ends_with_the_code_by_which_the_manual_lists_it():
     finding = Finding("warning", "throttled", "host 1 is throttled", "raise the CPU limit", (1,), ())
     lines = _lines_of(Health("healthy", (finding,)))
     assert lines == ["healthy", "- warning: host 1 is throttled [throttled]", "  remedy: raise the CPU limit"]
+
+
+def test_the_remedy_for_a_dead_host_is_printed_once_as_the_manual_shows():
+    shown = (ROOT / "docs/monitoring.md").read_text().split("```")[1].strip().splitlines()
+    for line, example in zip(_lines_of(health_of(view_on("abc", down=(3,)))), shown, strict=True):
+        assert line.split()[-1] == example.split()[-1] if line[0] == "-" else line.startswith(example.rstrip("."))
+
+
+def test_the_help_lists_health_under_inspect(capsys):
+    assert run(["--help"]) == 0
+    assert re.findall(r"(?m)^  (\w+)", capsys.readouterr().out.split("Inspect:")[1])[:3] == ["status", "health", "tree"]
+
+
+@pytest.mark.parametrize("group", ["deploy", "member", "certificates", "tokens"])
+def test_the_help_of_a_group_has_complete_summaries(group, capsys):
+    assert run([group, "--help"]) == 0
+    assert "..." not in capsys.readouterr().out.split("Commands:")[1]

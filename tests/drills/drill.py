@@ -20,6 +20,7 @@ import re
 import shlex
 from contextlib import contextmanager, redirect_stdout
 
+from shardraft.admin.causes import IN_A_DEPLOYMENT
 from shardraft.admin.health import Finding
 from shardraft.cli.main import run
 from tests.eventually import eventually
@@ -111,5 +112,9 @@ def printed_findings(*endpoints, options=()):
 
 
 def commands_in(text):
-    """Return the arguments of each ``shardraft`` command that ``text`` quotes, so that a drill runs it as printed."""
+    """Return the arguments of each ``shardraft`` command that ``text`` quotes, so that a drill runs it as printed.
+
+    The commands for a deployment are left out; ``DeployedSite.follow`` runs those.
+    """
+    text = text.partition(IN_A_DEPLOYMENT)[0]
     return [shlex.split(command) for command in re.findall(r"`shardraft ([^`]+)`", text)]

@@ -48,6 +48,13 @@ class Site:
             self._create("host", host, endpoint, f"--shards={shards}", *peers, *arguments)
         self.endpoints = [str(each) for each in endpoints.values()]
 
+    def prepare_peers_of(self, existing, *hosts):
+        """Create founding ``hosts`` whose list of peers also has the host ``existing``."""
+        endpoints = {existing: self.processes[existing].endpoint} | {host: _endpoint_on(1) for host in hosts}
+        peers = [f"--peer={host}={endpoint}" for host, endpoint in endpoints.items()]
+        for host in hosts:
+            self._create("host", host, endpoints[host], "--shards=1", *peers)
+
     def found(self, *arguments, **layout):
         """Start the hosts, after ``prepare`` unless the test has called that, and write some keys."""
         if not self.processes:

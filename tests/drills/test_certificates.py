@@ -8,6 +8,7 @@ import pytest
 from shardraft.admin.health import Finding
 from shardraft.cli.main import run
 from shardraft.gateway import Gateway
+from shardraft.tls.authority import Authority
 from tests.drills.drill import cleared, commands_in, drill, reported
 from tests.gateway.access import add_token, bearer, revoke
 from tests.gateway.calling import served
@@ -37,6 +38,18 @@ def test_the_newest_revocation_list_is_copied(site):
     site.reported("revocation-list-outdated", "copy the newest ca.crl beside its ca.crt")
     shutil.copy(newest, folder)
     site.cleared("revocation-list-outdated")
+
+
+@drill("ca-mismatch")
+def test_a_former_ca_is_removed_from_a_learner(site):
+    site.found(machines=(1,))
+    site.add_learner(101)
+    former, trusted = Authority.create(site.directory / "former", "drills"), site.directory / "ca/learner-101/ca.crt"
+    with trusted.open("a") as file:
+        file.write((former.folder / "ca.crt").read_text())
+    assert site.reported("ca-mismatch", "have the same ca.crt").hosts == (101,)
+    shutil.copy(site.certificates / "ca.crt", trusted)
+    site.cleared("ca-mismatch")
 
 
 @drill("refused", "link-failed")

@@ -12,7 +12,8 @@ pytestmark = pytest.mark.slow
 
 def replace_host_3(site, finding):
     site.join(4)
-    site.run(*commands_in(finding.remedy.replace("NEW", "4"))[0])
+    for command in commands_in(finding.remedy):
+        site.run(*command)
 
 
 def diverge(site, process):
@@ -33,7 +34,7 @@ def test_a_stopped_host_is_started(site):
     site.found()
     site.kill(3)
     site.reported("host-unreachable", "start it")
-    site.reported("replicas-missing", "bring the host back")
+    site.reported("replicas-missing", "start it")
     site.reported("would-lose-quorum", "wait until the other voters are running", can_stop=2)
     site.write()
     site.start(3)
@@ -150,6 +151,8 @@ def test_one_of_two_clusters_is_kept(site, kept):
     site.start(3)
     site.endpoints = site.endpoints[2:] if kept == "old" else site.endpoints[:2]
     site.reported("founding-conflict", "decide which cluster to keep; see docs/disks.md")
+    site.reported("host-unreachable", "keep that data")
+    assert not any(re.search("replace|remove|drain", each.remedy) for each in site.findings())
     if kept == "old":
         site.acknowledged = old_writes
         site.kill(1, 2)
@@ -175,4 +178,24 @@ def test_the_network_of_the_client_is_repaired(site, monkeypatch):
     with monkeypatch.context() as firewall:
         firewall.setattr(Destinations, "of", all_but_host_3)
         assert site.reported("host-unreachable", "check this client's network").hosts == (3,)
+    site.cleared("host-unreachable")
+
+
+@pytest.mark.nightly
+@drill("host-unreachable")
+def test_the_cluster_that_a_longer_list_of_peers_has_founded_is_discarded(site):
+    site.found(machines=(1,))
+    first = site.endpoints[0]
+    site.kill(1)
+    site.prepare_peers_of(1, 2, 3)
+    site.start(2, 3)
+    site.endpoints = [str(site.processes[2].endpoint)]
+    assert "founder 1 has not started" in site.reported("host-unreachable", "start host 1 with the same peers").reason
+    site.start(1)
+    site.reported("host-unreachable", "another cluster answers for host 1")
+    assert not any(re.search("replace|remove|drain", each.remedy) for each in site.findings())
+    site.erase(2, 3)
+    site.endpoints = [first]
+    for host in (2, 3):
+        site.join(host)
     site.cleared("host-unreachable")

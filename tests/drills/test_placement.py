@@ -40,20 +40,23 @@ def test_a_machine_with_two_processes_is_checked_lost_and_replaced(site):
     site.wait(lambda: site.output("health", "--can-stop=3")[0] == 0)
     site.cleared("siblings-unchecked", can_stop=command[-1])
     site.processes[3].stop()
-    site.run(*commands_in(site.reported("host-unreachable", "shardraft member remove").remedy)[0])
-    site.cleared("host-unreachable")
-    site.reported("low-redundancy", "a third machine is needed")
+    finding = site.reported("host-unreachable", "start a new host with --join, and run `shardraft drain 3,1003`")
     site.join(4, machine=4)
+    for command in commands_in(finding.remedy):
+        site.run(*command)
+    site.cleared("host-unreachable")
+    site.run("member", "remove", "--host=4")
+    site.reported("low-redundancy", "a third machine is needed")
+    site.join(5, machine=5)
     site.cleared("low-redundancy")
 
 
 @drill("too-few-voters")
 def test_a_single_voter_gets_peers_before_it_stops(site):
     site.found(machines=(1,))
-    finding = site.reported("too-few-voters", "start new hosts with --join", can_stop=1)
+    site.reported("too-few-voters", "`shardraft host --join` until three are in use", can_stop=1)
     for host in (2, 3):
         site.join(host)
-        site.run(*commands_in(finding.remedy.replace("NEW", str(host)))[0])
     site.cleared("too-few-voters", can_stop=1)
     site.reported("too-few-voters", "stop fewer hosts at a time", can_stop="1,2")
     site.cleared("too-few-voters", can_stop=1)

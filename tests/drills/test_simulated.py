@@ -142,3 +142,16 @@ def test_the_tree_shows_the_broken_link_above_a_stale_learner(monkeypatch):
     broken = int(lines[lines.index("no parent") + 1].split()[1])
     site.world.uncut(both_ways([broken], [1]))
     site.cleared("learner-stale")
+
+
+@drill("learner-cut-off")
+def test_the_links_of_a_learner_with_a_substitute_parent_are_repaired():
+    site = SimulatedSite(learners=(2,))
+    site.run(seconds=1)
+    site.world.cut(both_ways([102], [1, 2, 3]))
+    site.write_more()
+    finding = site.reported("learner-cut-off", "repair its links to its parents")
+    assert (finding.severity, finding.hosts) == ("warning", (102,))
+    site.heal()
+    site.run_until(lambda: site.host(102).tree.tier == 1, seconds_max=60)
+    site.cleared("learner-cut-off")

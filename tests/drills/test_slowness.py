@@ -73,7 +73,9 @@ def test_a_host_whose_disk_hangs_is_replaced(site):
     disk = found_on_slow_disk(site, 3)
     disk.set_delay(600_000)
     site.write()
-    replace_host_3(site, site.reported("disk-stalled", "if it stays stalled"))
+    finding = site.reported("disk-stalled", "if it stays stalled, stop the host")
+    site.kill(3)
+    replace_host_3(site, finding)
     site.cleared("disk-stalled")
 
 

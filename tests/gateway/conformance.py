@@ -117,6 +117,24 @@ def test_promtool_fires_each_alert_for_its_own_fault_only(tmp_path: Path) -> Non
     subprocess.run([promtool, "test", "rules", tmp_path / "tests"], check=True)
 
 
+def test_promtool_fires_no_alert_for_what_only_one_side_of_a_partition_sees(tmp_path: Path) -> None:
+    def case(second_leads: int, alerts: list[str]) -> dict[str, object]:
+        series = []
+        for host, leads in enumerate((1, second_leads), 1):
+            values = {"shards_without_majority{": 2 - leads, "shards{": 2, f'raft_is_leader{{shard="{host}",': leads}
+            values |= {"learners_missing{": host - 1, "archive_behind{": host - 1}
+            labels = f'job="shardraft",instance="{host}"}}'
+            series += [{"series": f"shardraft_{name}{labels}", "values": f"{each}x9"} for name, each in values.items()]
+        fired = [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in alerts]
+        check = {"expr": 'sum by (alertname) (ALERTS{alertstate="firing"})', "eval_time": "8m", "exp_samples": fired}
+        return {"interval": "1m", "input_series": series, "promql_expr_test": [check]}
+
+    promtool, rules = program("promtool", "Debian's package prometheus"), ROOT / "examples/deploy/alerts.yml"
+    tests = [case(1, []), case(0, ["ShardraftShardUnavailable"])]
+    (tmp_path / "tests").write_text(json.dumps({"rule_files": [str(rules)], "tests": tests}))
+    subprocess.run([promtool, "test", "rules", tmp_path / "tests"], check=True)
+
+
 def test_promtool_fires_the_alert_of_a_token_file_that_refuses_the_scrapes(tmp_path: Path) -> None:
     promtool, rules = program("promtool", "Debian's package prometheus"), ROOT / "examples/deploy/alerts.yml"
     series = [

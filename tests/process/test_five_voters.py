@@ -1,12 +1,12 @@
 """A cluster with five voters survives two losses, and keeps its voters (docs/shards.md, "Five voters")."""
 
-import re
 import shutil
 
 import pytest
 
-from shardraft.admin.redundancy import dead_machine_remedy, removal_warnings
+from shardraft.admin.redundancy import removal_warnings
 from shardraft_router.blocking import open_router
+from tests.drills.drill import commands_in, printed_findings, reported
 from tests.eventually import eventually
 from tests.process.cluster import ProcessCluster, free_endpoint
 from tests.process.server_process import ServerProcess
@@ -65,9 +65,9 @@ def test_five_voters_outlast_a_split_a_lost_disk_and_a_replacement(cluster, foll
         cluster.processes[6] = ServerProcess("host", 6, address, cluster.directory / "6")
         start(cluster, [6], f"--join={cluster.endpoints[1]}")
         eventually(lambda: 6 in [each.host for each in router.admin.view().hosts])
-        remedy = re.findall("`shardraft (.*?)`", dead_machine_remedy(router.admin.view(), [5]))
-        for line in remedy if follows_remedy else ["member replace --host 5 --by 6"]:
-            command(cluster, *line.split())
+        remedy = reported(printed_findings(cluster.endpoints[1]), "host-unreachable", remedy="drain 5").remedy
+        for words in commands_in(remedy if follows_remedy else "`shardraft member replace --host 5 --by 6`"):
+            command(cluster, *words)
         await_status(cluster, [5, 5, 5], 2)
         assert dict(router.scan()) == ITEMS
 

@@ -18,11 +18,12 @@ from shardraft.errors import PermissionDenied, Unavailable
 from shardraft.requests import MapReply, MapRequest, StatusReply, StatusRequest
 from shardraft.requests.admin import IdConflict
 from shardraft.requests.clients import ClientsReply, ClientsRequest
+from shardraft.requests.error_texts import Reason
 from shardraft.requests.placement import HostReport, HostReportRequest
 from shardraft.shards.parts import part_endpoints, part_ids
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, HostId, is_endpoint
-from shardraft.wire.errors import is_from_restored_cluster
+from shardraft.wire.errors import is_from_restored_cluster, reason_in
 from shardraft_router.core import RequestFactory
 from shardraft_router.core.calls import HostCall, detached
 from shardraft_router.runtime.dispatcher import now_us
@@ -226,11 +227,20 @@ async def _collect_once(driver: Driver, deadline_us: int, *, prove_ages: bool, l
         ),
         address_problem=problem,
         is_refused_after_restore=any(map(is_from_restored_cluster, reasons.values())),
+        foreign_hosts=_foreign_hosts(view),
         timestamp_seconds=time.time(),
         learner_addresses=driver.core.learners,
         unlisted_learners=tuple(host for root in roots for host in (root.host, *root.descendants)),
         id_conflicts=await _find_id_conflicts(driver, replies, deadline_us) if learners else (),
     )
+
+
+def _foreign_hosts(view: ClusterView) -> tuple[HostId, ...]:
+    """Return ``ClusterView.foreign_hosts``. The hosts' errors count too, as the client may not reach that address."""
+    own = {each.host: each.reason for each in view.unreachable if not each.is_learner}
+    of_peers = [(peer.host, peer.error) for reply in view.hosts for peer in reply.peers if peer.host in own]
+    mismatches = (Reason.CLUSTER_MISMATCH, Reason.OTHER_CLUSTER_ID)
+    return tuple(sorted({host for host, error in (*own.items(), *of_peers) if reason_in(error) in mismatches}))
 
 
 async def _find_id_conflicts(driver: Driver, replies: list[StatusReply], deadline_us: int) -> tuple[IdConflict, ...]:

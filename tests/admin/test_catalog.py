@@ -1,0 +1,90 @@
+"""The catalog of findings agrees with the manual, and root causes select their own remedies."""
+
+import re
+
+import attrs
+import click
+import pytest
+
+from docs.finding_reference import EXAMPLE_VALUES
+from shardraft.admin.causes import Cause
+from shardraft.admin.codes import CODES
+from shardraft.admin.health import health_of
+from shardraft.admin.view import level_in_words, view_of
+from shardraft.cli.main import group
+from shardraft.requests import Readiness
+from shardraft.requests.admin import LevelStatus
+from tests.admin.test_health import cluster
+from tests.admin.test_redundancy import view_on
+from tests.drills.drill import commands_in
+from tests.rules import ROOT
+from tests.test_docs import HEADING, anchor_of
+
+
+def outline(command):
+    """Return the names and the options of a command line, after checking that they exist."""
+    found, names = group, []
+    while isinstance(found, click.Group) and len(names) < len(command):
+        names.append(command[len(names)])
+        found = found.get_command(click.Context(found), names[-1])
+    assert found is not None, command
+    options = {word for word in command if word.startswith("--")}
+    assert options <= {name for each in found.params for name in (*each.opts, *each.secondary_opts)}, command
+    return " ".join(names), options
+
+
+def test_every_cause_belongs_to_a_code_and_is_described_where_there_are_several():
+    assert {cause for code in CODES.values() for cause in code.causes} == set(Cause) - {Cause.UNKNOWN}
+    assert all(cause.remedy.situation for code in CODES.values() if len(code.causes) > 1 for cause in code.causes)
+
+
+def test_the_page_has_one_heading_for_each_code_and_its_links_work():
+    page = (ROOT / "docs/findings.md").read_text()
+    assert re.findall(r"(?m)^### (.+)", page) == list(CODES)
+    for target, anchor in set(re.findall(r"\]\(([\w/.-]+)#?([\w-]*)\)", page)):
+        assert anchor in ["", *map(anchor_of, HEADING.findall((ROOT / "docs" / target).read_text()))], target
+
+
+def test_every_command_and_option_of_a_remedy_exists():
+    assert [outline(command) for cause in Cause for command in commands_in(cause.remedy.steps.format(**EXAMPLE_VALUES))]
+
+
+@pytest.mark.parametrize("cause", [each for each in Cause if each.remedy.deployment_steps], ids=lambda each: each.name)
+def test_the_commands_for_a_deployment_are_those_of_the_procedure_in_its_order(cause):
+    steps = cause.remedy.deployment_steps
+    # A remedy names the general procedure that it ends with, if that is on another page.
+    (page,) = re.findall(r"docs/([\w-]+\.md)", steps) or [cause.remedy.page.partition("#")[0]]
+    lines = iter(re.findall(r"shardraft ([^`\n]+)", (ROOT / "docs" / page).read_text().replace("\\\n", "")))
+    for name, options in map(outline, commands_in(steps)):
+        assert any(line.startswith(name) and options <= set(line.split()) for line in lines), (page, name, options)
+
+
+def test_a_dead_host_has_one_remedy_with_its_id_and_address():
+    unreachable, missing = health_of(view_on("abc", down=(3,))).findings
+    assert (unreachable.remedy, unreachable.page) == (missing.remedy, "docs/replace-machine.md")
+    assert all(each in missing.remedy for each in ("drain 3`", "drain machine:3`", "--forget c`"))
+
+
+@pytest.mark.parametrize(("machines", "down"), [("abc", (3,)), ("abcc", (3, 4)), ("abc", (2, 3)), ("abcd", (4,))])
+def test_a_host_that_answers_for_another_cluster_is_never_to_be_replaced(machines, down):
+    view = view_on(machines, down=down)
+    health = health_of(attrs.evolve(view, foreign_hosts=down), can_stop=1)
+    assert [each.code for each in health.findings] == [each.code for each in health_of(view).findings]
+    for finding in (*health.findings, *health.can_stop.findings):
+        assert "keep that data" in finding.remedy
+        assert not re.search("replace|remove|drain|recover", finding.remedy)
+
+
+def test_a_founder_that_has_not_started_is_named_and_not_to_be_replaced():
+    view, level = view_on("abc", down=(3,)), LevelStatus(known=5, awaited=(3,), unstarted_founders=(3,))
+    view = view_of([attrs.evolve(each, level=level) for each in view.hosts], view.shard_map, view.unreachable)
+    unreachable, missing = health_of(view).findings
+    assert "founder 3 has not started" in unreachable.reason
+    assert unreachable.remedy == missing.remedy == Cause.FOUNDER_NOT_STARTED.remedy.text(subject="host 3")
+    assert "host 3 is a founder that has not started" in level_in_words(view.level)
+
+
+def test_a_readiness_code_of_a_later_version_is_reported():
+    *others, third = cluster()
+    (finding,) = health_of(view_of([*others, attrs.evolve(third, readiness=Readiness(False, "new", "{why}"))])).findings
+    assert (finding.code, finding.remedy) == ("new", "see the log of that process")

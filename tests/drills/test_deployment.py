@@ -1,0 +1,123 @@
+"""Drills that follow the remedies' commands for a deployment."""
+
+import shutil
+from contextlib import ExitStack
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from shardraft.cli.main import run
+from shardraft.errors import ShardraftError
+from shardraft.tls.authority import Authority
+from tests.drills.deployed_site import DeployedSite
+from tests.drills.drill import await_findings, drill
+
+pytestmark = [pytest.mark.slow, pytest.mark.nightly]
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    site = DeployedSite(tmp_path)
+    yield site
+    site.destroy()
+
+
+@drill("host-unreachable", "replicas-missing")
+def test_a_dead_machine_is_replaced(site):
+    site.found()
+    site.erase(3)
+    finding = site.reported("host-unreachable", "replace the machine")
+    site.follow(site.reported("replicas-missing", finding.remedy), new="127.0.0.4")
+    site.cleared("host-unreachable", "replicas-missing")
+    assert not (site.directory / "prod/127.0.0.3").exists()
+    site.kill(1)
+    site.check_writes()
+
+
+@drill("too-few-voters", "host-unreachable")
+def test_machines_are_added_and_one_without_voters_is_removed(site):
+    site.found(hosts=1)
+    finding = site.reported("too-few-voters", "add each machine", can_stop=1)
+    site.run("plan", "--off")
+    site.follow(finding, new="127.0.0.2")
+    site.kill(2)
+    site.follow(site.reported("host-unreachable", "if the whole machine is gone"))
+    site.cleared("host-unreachable")
+    site.run("plan", "--on")
+    for address in ("127.0.0.3", "127.0.0.4"):
+        site.follow(finding, new=address)
+    site.cleared("too-few-voters", can_stop=1)
+
+
+@drill("host-unreachable")
+def test_a_founder_that_has_not_started_is_rolled_out(site):
+    site.describe(hosts=3)
+    site.deploy("rollout", "prod", "127.0.0.1", "127.0.0.2", "--found")
+    site.write()
+    finding = site.reported("host-unreachable", "--found")
+    assert "founder 3 has not started" in finding.reason
+    site.follow(finding)
+    site.cleared("host-unreachable")
+    with site.router() as router:
+        router.lock("job", ttl_seconds=60).acquire().release()
+
+
+@drill("ca-mismatch", "revocation-list-outdated")
+def test_a_missed_revocation_and_the_last_step_of_a_ca_rotation_are_rolled_out(site):
+    site.found()
+    site.deploy("update", "prod", "--client=shop")
+    assert run(["certificates", "revoke", "--dir=prod/ca", "shop"]) == 0
+    site.deploy("update", "prod")
+    site.follow(site.reported("revocation-list-outdated", "deploy rollout"))
+    site.cleared("revocation-list-outdated")
+    leaked = shutil.copytree(site.certificates, site.directory / "leaked")
+    for step in ("start", "switch"):
+        site.deploy("update", "prod", f"--rotate-ca={step}")
+        site.deploy("rollout", "prod")
+        await_findings(site.findings, lambda found: not any(each.code == "ca-mismatch" for each in found))
+    shutil.copy(site.certificates / "ca.crt", leaked)
+
+    def admits_the_former_ca():
+        try:
+            with site.router(certificates=leaked, timeout_seconds=3) as router:
+                return hasattr(router.status_of(site.endpoints[2]), "shards")
+        except ShardraftError:
+            return False
+
+    site.deploy("update", "prod", "--rotate-ca=finish")
+    site.deploy("rollout", "prod", "127.0.0.1", "127.0.0.2")
+    found = await_findings(site.findings, lambda found: ("ca-mismatch", (3,)) in [(f.code, f.hosts) for f in found])
+    assert "revocation-list-outdated" not in [each.code for each in found]
+    site.wait(admits_the_former_ca)
+    site.follow(site.reported("ca-mismatch", "complete the current step"))
+    site.cleared("ca-mismatch")
+    assert not admits_the_former_ca()
+
+
+@drill("certificate")
+def test_an_expiring_certificate_is_renewed(site):
+    site.found(hosts=1)
+    authority = Authority(site.directory / "prod/ca")
+    expiring = authority.issue("host-1", "host", host=1, begins=datetime.now(UTC) - timedelta(360))
+    for copy in ("prod", "machines"):
+        shutil.copytree(expiring, site.directory / copy / "127.0.0.1/host-1", dirs_exist_ok=True)
+    site.follow(site.reported("certificate", "--renew all"))
+    site.cleared("certificate")
+
+
+@drill("connections-low")
+def test_a_limit_is_raised(site):
+    site.configure(connections_max=20)
+    site.found(hosts=1)
+    machine = site.directory / "prod/127.0.0.1"
+    with ExitStack() as stack:
+        routers = [stack.enter_context(site.router()) for _ in range(16)]
+        assert all(router.get(b"0") for router in routers)
+        finding = site.reported("connections-low", "change the setting in the machine's directory")
+        (machine / "settings.toml").write_text("limits.connections_max = 100\n")
+        with (machine / "host-1.env").open("a") as environment:
+            environment.write("SHARDRAFT_HOST_CONFIG=/etc/shardraft/settings.toml\n")
+        site.follow(finding)
+        assert all(router.get(b"0") for router in routers)
+        site.cleared("connections-low")
