@@ -54,7 +54,7 @@ def _request(method, path, body=None):
 def call(method, path, body=None):
     """Send a request, and return whether it succeeded."""
     with _request(method, path, body) as response:
-        if response.status >= 400 and method != "GET":
+        if response.status >= 400 and method in ("POST", "PATCH"):
             log(method, path, response.read()[:400])
         return response.status < 400
 

@@ -49,8 +49,6 @@ def _execute(pod, command, has_input):
 
 def kubectl(arguments):
     end = arguments.index("--") if "--" in arguments else len(arguments)
-    if not {"exec", "port-forward"} & set(arguments[:end]):
-        os.execv(KUBECTL, [KUBECTL, *arguments])
     parser = argparse.ArgumentParser(prog="the lab's kubectl")
     parser.add_argument("-n", "--namespace", default="")
     parser.add_argument("-i", "--stdin", action="store_true")

@@ -142,7 +142,7 @@ class TestRelease:
     def test_a_host_that_is_down_needs_the_override(self):
         correct, replace, finish = blocks("kubernetes-operations.md", "Upgrading while a host is down")
         with checked_load("shardraft-http"):
-            shell(f"{UPGRADE} --no-hooks --set hosts.updateStrategy=OnDelete,hosts.resources.requests.memory=1Ti")
+            shell(f"{UPGRADE} --wait=hookOnly --set hosts.updateStrategy=OnDelete,hosts.resources.requests.memory=1Ti")
             shell("kubectl delete pod shardraft-1; kubectl wait --for=create pod/shardraft-1")
             pods = uids()
             assert "a host is down in shardraft-1" in refusal(finish)

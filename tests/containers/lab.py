@@ -25,6 +25,7 @@ ENVIRONMENT = {
     "LAB_RUN": str(RUN),
     "PYTHONPATH": f"{ROOT}:{ROOT}/router",
 }
+_REAL_KUBECTL = f'case " $* " in *" exec "* | *" port-forward "*) ;; *) exec {TOOLS}/kubectl "$@" ;; esac'
 
 
 def image_config(name):
@@ -54,7 +55,8 @@ def _prepare_directory():
     (RUN / "bin").mkdir()
     programs = {name: f"-m tests.containers.commands {name}" for name in ("docker", "kubectl")}
     for name, arguments in (programs | {"shardraft": "-m shardraft", "python": ""}).items():
-        (RUN / "bin" / name).write_text(f'#!/bin/sh\nexec {sys.executable} {arguments} "$@"\n')
+        first = _REAL_KUBECTL if name == "kubectl" else ""
+        (RUN / "bin" / name).write_text(f'#!/bin/sh\n{first}\nexec {sys.executable} {arguments} "$@"\n')
         (RUN / "bin" / name).chmod(0o755)
 
 
@@ -68,7 +70,13 @@ def running():
     with (
         open(RUN / "events.log", "w") as log,
         subprocess.Popen(
-            command, env=ENVIRONMENT, cwd=RUN, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log
+            command,
+            env=ENVIRONMENT,
+            cwd=RUN,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=log,
+            start_new_session=True,
         ) as process,
     ):
         (RUN / "pid").write_text(str(process.pid))

@@ -79,7 +79,9 @@ def start(pod, network, address, volumes):
     script += f"exec {shlex.join(as_user + command)}"
     isolated = ["nsenter", f"--net=/run/netns/{network}", "unshare", "-mpui", "--kill-child", "sh", "-ec", script]
     with open(folder / "log", "a") as log:
-        process = subprocess.Popen(isolated, cwd=folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        process = subprocess.Popen(
+            isolated, cwd=folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+        )
     pid = None
     while process.poll() is None:  # A container has started once its own command runs.
         pid = first_child(process.pid)

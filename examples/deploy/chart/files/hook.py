@@ -5,11 +5,14 @@ This script uses only the JSON output of commands, because the image may have an
 
 import argparse
 import json
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable
+from contextlib import redirect_stderr, redirect_stdout
+from io import StringIO
 from typing import Any
+
+from shardraft.cli.main import run
 
 ID_STEP = 1000
 """The id of each host in a pod is the pod's ordinal plus a multiple of this."""
@@ -26,11 +29,12 @@ class NotYet(Exception):
 
 
 def shardraft(*arguments: str) -> Any:
-    """Run a command, and return its JSON output."""
-    result = subprocess.run(["shardraft", *arguments, "--json"], capture_output=True, text=True, check=False)
-    if not result.stdout or (result.returncode and arguments[0] != "health"):
-        raise NotYet(f"shardraft {' '.join(arguments)} failed: {result.stderr.strip()}")
-    return json.loads(result.stdout)
+    """Run a command, and return its JSON output. A new process for each would take seconds on a busy node."""
+    with redirect_stdout(StringIO()) as output, redirect_stderr(StringIO()) as errors:
+        code = run([*arguments, "--json"])
+    if not output.getvalue() or (code and arguments[0] != "health"):
+        raise NotYet(f"shardraft {' '.join(arguments)} failed: {errors.getvalue().strip()}")
+    return json.loads(output.getvalue())
 
 
 def ordinals_of(hosts: Iterable[Host]) -> list[int]:
@@ -63,7 +67,7 @@ class Release:
         hosts = shardraft("hosts")["hosts"]
         leaving = [host for host in hosts if host["id"] % ID_STEP not in self.ordinals]
         if used := ordinals_of(host for host in leaving if host["state"] != "drained"):
-            sys.exit(f"Refused: the cluster still uses {self.pods(used)}. First run:\n  {self.drain_command(used)}")
+            sys.exit(f"Refused: the cluster still uses {self.pods(used)}. First run: {self.drain_command(used)}")
         return [host for host in hosts if host not in leaving], leaving
 
     def before_upgrade(self) -> None:
@@ -73,7 +77,7 @@ class Release:
             claims = " ".join(f"data-{self.name}-{ordinal}" for ordinal in removed)
             sys.exit(
                 f"Refused: the hosts of {self.pods(removed)} have left the cluster, and can return only on empty "
-                f"volumes. First run:\n  {self.kubectl} delete pvc {claims}"
+                f"volumes. First run: {self.kubectl} delete pvc {claims}"
             )
         staying = [host for host in staying if host["replicas"] or host["id"] % ID_STEP not in self.added]
         if down := ordinals_of(host for host in staying if not answers(host)):
@@ -104,7 +108,7 @@ class Release:
         if len(added) < len(self.added) * self.processes:
             raise NotYet(
                 f"not all hosts of {self.pods(self.added)} have joined. See why with {self.kubectl} describe pod. "
-                f"When they are ready, run:\n  {self.drain_command(self.added)} --undo"
+                f"When they are ready, run: {self.drain_command(self.added)} --undo"
             )
         # A host that returns under a former id is still drained.
         if drained := [str(host["id"]) for host in added if host["state"] == "drained"]:
@@ -136,8 +140,8 @@ def main() -> None:
         retry(release.after_upgrade, SCALING_SECONDS, "The change was applied, but {}")
     else:
         check = release.before_upgrade if options.event == "pre-upgrade" else release.before_rollback
-        advice = 'Repair that first, or see "Upgrading while a host is down" in docs/kubernetes-operations.md.'
-        retry(check, CHECK_SECONDS, "Refused: {}.\n" + advice)
+        advice = "Repair that first, or see docs/kubernetes-operations.md for an override."
+        retry(check, CHECK_SECONDS, "Refused: {}. " + advice)
 
 
 if __name__ == "__main__":

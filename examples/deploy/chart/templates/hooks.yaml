@@ -1,6 +1,9 @@
 {{- $name := .Release.Name }}
 {{- $replicas := int .Values.hosts.replicas }}
-{{- $former := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" $replicas | int }}
+{{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $former := dig "spec" "replicas" $replicas $installed | int }}
+{{- /* Such an upgrade stops no host, so it may repair a cluster that would fail the checks. */}}
+{{- $isHarmless := and $installed (eq $former $replicas) (eq .Values.hosts.updateStrategy "OnDelete") }}
 {{- $options := list $name .Release.Namespace (print "--replicas=" $replicas) (print "--processes=" .Values.hosts.processes) }}
 {{- if eq .Values.tls.mode "none" }}{{ $options = append $options "--insecure" }}{{ end }}
 {{- range untilStep $former $replicas 1 }}
@@ -12,7 +15,7 @@
 {{- /* A rollback runs the hooks as they were rendered for its revision, so their lookups are out of date. */}}
 {{- $count := print "--former-replicas=" (hasSuffix "rollback" $event | ternary $replicas $former) }}
 {{- $command := concat (list "python3" "-c" ($.Files.Get "files/hook.py") $event $count) $options }}
-{{- if not $.Values.restoring }}
+{{- if not (or $.Values.restoring (and $isHarmless (hasSuffix "upgrade" $event))) }}
 ---
 apiVersion: batch/v1
 kind: Job
