@@ -179,7 +179,8 @@ class TestRelease:
             await_replicas_on(5)
             claims = uids("pvc")
             assert " ".join(drain.replace("\\", "").split()[1:]) in refusal(shrink)
-            assert "still uses shardraft-4" in refusal("helm rollback shardraft 1")
+            assert "still uses shardraft-4" in (refused := refusal("helm rollback shardraft 1"))
+            shell(re.search(r"clear it with: (.+?)\)", refused)[1])
             shell(drain + shrink)
             await_replicas_on(3)
             assert uids("pvc") == claims

@@ -138,10 +138,18 @@ def main() -> None:
     release = Release(options)
     if options.event.startswith("post-"):
         retry(release.after_upgrade, SCALING_SECONDS, "The change was applied, but {}")
-    else:
-        check = release.before_upgrade if options.event == "pre-upgrade" else release.before_rollback
+    elif options.event == "pre-upgrade":
         advice = "Repair that first, or see docs/kubernetes-operations.md for an override."
-        retry(check, CHECK_SECONDS, "Refused: {}. " + advice)
+        retry(release.before_upgrade, CHECK_SECONDS, "Refused: {}. " + advice)
+    else:
+        try:
+            retry(release.before_rollback, CHECK_SECONDS, "Refused: {}.")
+        except SystemExit as refusal:
+            record = f"owner=helm,name={release.name},status=pending-rollback"
+            sys.exit(
+                "Helm leaves a refused rollback pending, which blocks upgrades "
+                f"(clear it with: {release.kubectl} delete secret -l {record}). {refusal}"
+            )
 
 
 if __name__ == "__main__":
