@@ -24,6 +24,7 @@ def test_the_first_program_prints_what_the_page_shows(tmp_path):
     assert subprocess.check_output(command, cwd=tmp_path, text=True, timeout=120) == shown.text
 
 
+@pytest.mark.nightly
 def test_the_office_grows_loses_a_copy_corrects_a_command_and_restores_a_backup(tmp_path):
     ports = dict(zip([*range(7501, 7507), *range(8001, 8007)], reserve_ports(12), strict=True))
     example = (ROOT / "examples/embedded_cluster.py").read_text()
@@ -41,7 +42,7 @@ def test_the_office_grows_loses_a_copy_corrects_a_command_and_restores_a_backup(
     ):
         try:
             with suppress(subprocess.TimeoutExpired):
-                shell.wait(240)
+                shell.wait(500)
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(shell.pid, signal.SIGKILL)

@@ -39,3 +39,10 @@ def test_a_stored_machine_opens(version):
     with pytest.raises(KeyError, match="absent"):
         copy.do(Table.set, 0, 0, call_id="raised")
     copy.write_until_snapshot()
+
+
+def test_a_log_with_stamps_and_recorded_failures_opens():
+    copy = Copy(cluster_with("machine-1-stamped.jsonl"))
+    assert {stamp.partition("-")[2] for stamp in copy.local.state.stamps} == {"", "lossy", "refused"}
+    assert copy.do(Table.set, 0, 0) == 3
+    assert copy.local.state.manifest.position

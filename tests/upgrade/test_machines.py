@@ -171,7 +171,7 @@ def test_a_machine_of_an_earlier_version_opens_and_its_copies_run_beside_new_one
     with router.machine("orders", First) as new:
         assert new.query(First.snapshot) == {"orders": placed}
         with router.machine("orders", First, state_bytes_max=1) as refused, pytest.raises(TooLarge):
-            refused.snapshot()  # This leaves a checkpoint and a confirmation with labels in the log.
+            refused.snapshot()  # This leaves a checkpoint and a confirmation with stamps in the log.
         late = Program(stack, router.endpoint, "First", released).open()
         for name, program in enumerate((late, old)):
             placed += [*program.run(f"place_until_snapshot({name})"), "new"]

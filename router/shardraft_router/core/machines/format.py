@@ -28,15 +28,15 @@ Version 0.2.0 knows no command of such a name, so it raises ``Outdated`` instead
 """
 CONFIRMATION: Final = 0
 """The number of an entry that only makes other copies compare checksums. Every version skips it otherwise."""
-LABEL: Final = "."
-"""Precedes the *label* that ends the key of a checkpoint: a hash of the writer's class and of its size limit.
+STAMP: Final = "."
+"""Precedes the *stamp* that ends the key of a checkpoint: a hash of the writer's class and of its size limit.
 
-Version 0.7.0 writes no labels. It accepts any key, so it can read these entries.
+Version 0.7.0 writes no stamps. It accepts any key, so it can read these entries.
 """
 REFUSED: Final = "-refused"
-"""Ends the label of a confirmation whose writer refuses commands, because it cannot save the state."""
+"""Ends the stamp of a confirmation whose writer refuses commands, because it cannot save the state."""
 LOSSY: Final = "-lossy"
-"""Ends the label of a confirmation whose writer has quickly found that its snapshot would lose state."""
+"""Ends the stamp of a confirmation whose writer has quickly found that its snapshot would lose state."""
 
 
 class MachineKeys:
@@ -121,9 +121,9 @@ def decode_entry(key: bytes, value: bytes) -> LogEntry:
     return entry
 
 
-def label_of(key: bytes) -> str:
-    """Return the label of a log entry, or "" if it has none."""
-    return key.rpartition(b"/")[2].decode(errors="replace").partition(LABEL)[2]
+def stamp_of(key: bytes) -> str:
+    """Return the stamp of a log entry, or "" if it has none."""
+    return key.rpartition(b"/")[2].decode(errors="replace").partition(STAMP)[2]
 
 
 def has_no_commands(entry: bytes) -> bool:

@@ -26,7 +26,7 @@ from shardraft_router.core.machines.format import (
     MachineKeys,
     Manifest,
     has_no_commands,
-    label_of,
+    stamp_of,
 )
 from shardraft_router.core.machines.state import MachineState
 from shardraft_router.core.machines.storage import MachineStorage, finished
@@ -263,11 +263,11 @@ class LocalCopy:
         self.notify()
 
     def _first_hashed_revision(self, entries: list[Row]) -> int:
-        labels = {revision: label_of(key) for key, value, revision, _ in entries if has_no_commands(value)}
-        last = max((revision for revision, label in labels.items() if label), default=0)
+        stamps = {revision: stamp_of(key) for key, value, revision, _ in entries if has_no_commands(value)}
+        last = max((revision for revision, stamp in stamps.items() if stamp), default=0)
         # Unless the last attempt is known to have been quick, hashing it could pause every new program for long.
-        first = last + 1 if last and not self.loads and not labels[last].endswith(LOSSY) else 0
-        checkpoints = [revision for revision, label in labels.items() if not label.endswith((LOSSY, REFUSED))]
+        first = last + 1 if last and not self.loads and not stamps[last].endswith(LOSSY) else 0
+        checkpoints = [revision for revision, stamp in stamps.items() if not stamp.endswith((LOSSY, REFUSED))]
         return max(first, min(checkpoints[-_HASHED_CHECKPOINTS:], default=0))
 
     def _apply(self, state: MachineState, key: bytes, value: bytes, revision: int) -> Steps:

@@ -18,7 +18,7 @@ from shardraft_router.core.machines.format import (
     LogEntry,
     Manifest,
     decode_entry,
-    label_of,
+    stamp_of,
 )
 from shardraft_router.core.machines.snapshots import CARRIED, WHOLE, Restored, with_carried
 from shardraft_router.core.machines.values import pack, pack_exception, to_json
@@ -75,8 +75,8 @@ class MachineState:
         self.is_repairing = False
         self.first_mismatch: bytes | None = None
         """During a repair, the key of the first entry whose writer got other results than this copy."""
-        self.labels: dict[str, int] = {}
-        """The revision of the last entry with each label; see ``format.LABEL``."""
+        self.stamps: dict[str, int] = {}
+        """The revision of the last entry with each stamp; see ``format.STAMP``."""
         self.snapshot_bytes_max: int | None = None
         """A larger snapshot is not checked, because it will be refused."""
         self.is_checkpoint_checked = True
@@ -102,7 +102,7 @@ class MachineState:
         self.bytes_since_checkpoint += len(key) + len(value)
         self.entries_since_checkpoint += 1
         if not entry.commands:
-            self.labels[label_of(key)] = revision
+            self.stamps[stamp_of(key)] = revision
         # An entry that timed out may arrive after its successor. Skipping it keeps each writer's commands in order.
         if entry.number > self.writers.get(entry.writer, (0, None))[0]:
             _remember(self.writers, entry.writer, (entry.number, self._run_all(key, entry)), WRITERS_MAX)

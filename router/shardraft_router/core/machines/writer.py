@@ -16,9 +16,9 @@ from shardraft_router.core.exchange import FINAL_ERRORS
 from shardraft_router.core.machines.format import (
     CONFIRMATION,
     ENTRY_HEADER_BYTES_MAX,
-    LABEL,
     LOSSY,
     REFUSED,
+    STAMP,
     LogEntry,
     Manifest,
 )
@@ -95,7 +95,7 @@ class LogWriter:
         self._refusal: tuple[int, ShardraftError] | None = None
         """The position at which the state could not be saved, and why."""
         self._snapshot_requests: list[PendingCommand] = []
-        self._label = f"{crc32(hex(state_bytes_max).encode(), local.fingerprint):08x}"
+        self._stamp = f"{crc32(hex(state_bytes_max).encode(), local.fingerprint):08x}"
         self.is_taking_snapshot = False
         self._pause_ended_us: int | None = None
         """When the snapshot in progress had been encoded and checked; ``NEVER_US`` until the core's time is updated."""
@@ -287,7 +287,7 @@ class LogWriter:
         """
         local, state = self._local, self._local.state
         self._number += 1
-        name = f"{local.writer}-{self._number}{'' if commands else LABEL + self._label}".encode()
+        name = f"{local.writer}-{self._number}{'' if commands else STAMP + self._stamp}".encode()
         header = LogEntry(local.writer, self._number, state.manifest.repairs, state.position, state.checksum, [])
         value = header.encode([pending.text for pending in commands])
         write = local.storage.append(name, value, deadline_us)
@@ -321,7 +321,7 @@ class LogWriter:
         failure is in progress, slow or abandoned. Repeating that one could keep every short program from writing.
         """
         state = self._local.state
-        attempted, refused, lossy = (state.labels.get(self._label + each, 0) for each in ("", REFUSED, LOSSY))
+        attempted, refused, lossy = (state.stamps.get(self._stamp + each, 0) for each in ("", REFUSED, LOSSY))
         return attempted <= state.manifest.position or refused > state.manifest.position or lossy > attempted
 
     def _try_snapshot(self) -> Steps:
@@ -373,7 +373,7 @@ class LogWriter:
         local = self._local
         if local.error is None and not local.is_repairing:  # Otherwise its checksum could stop the other copies.
             with suppress(ShardraftError):  # New processes then find the failure when the next snapshot is due.
-                yield from self._append_confirmation(LABEL + self._label + kind, local.storage.deadline_us())
+                yield from self._append_confirmation(STAMP + self._stamp + kind, local.storage.deadline_us())
 
     def _capture(self) -> Generator[Call, None, Capture | Exception]:
         local = self._local
