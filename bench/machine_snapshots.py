@@ -56,7 +56,7 @@ def cpu_seconds(function: Callable[[], object]) -> float:
 def main(records: int) -> None:
     with (
         tempfile.TemporaryDirectory() as directory,
-        shardraft.open_local(directory, timeout_seconds=120) as store,
+        shardraft.open_local(directory, timeout_seconds=60) as store,
         store.machine("office", Office) as office,
     ):
         office.do(Office.fill, records)
