@@ -88,7 +88,8 @@ def test_a_missed_revocation_and_the_last_step_of_a_ca_rotation_are_rolled_out(s
     site.deploy("update", "prod", "--rotate-ca=finish")
     site.deploy("rollout", "prod", "127.0.0.1", "127.0.0.2")
     found = await_findings(site.findings, lambda found: ("ca-mismatch", (3,)) in [(f.code, f.hosts) for f in found])
-    assert "revocation-list-outdated" not in [each.code for each in found]
+    # Only host 3 lacks a list, that of the new CA. The others must not be told to copy the former one.
+    assert {each.hosts for each in found if each.code == "revocation-list-outdated"} == {(3,)}
     site.wait(admits_the_former_ca)
     site.follow(site.reported("ca-mismatch", "complete the current step"))
     site.cleared("ca-mismatch")
