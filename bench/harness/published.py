@@ -28,6 +28,8 @@ CONTENTION_COLUMNS: Final = {
     "transfer": "transfers between two accounts",
     "cross-shard": "the same, across shards",
 }
+IN_TABLE_OF_PEERS: Final = ("get", "counter", "lock", "free-lock", "put-alone", "get-alone", "list-3")
+"""The blocking workloads that the page shows from ``bench.peers`` instead."""
 MISSING: Final = "not measured"
 
 
@@ -62,7 +64,8 @@ def _measurement(line: Line | None) -> Measurement | None:
 def _blocking(results: Results) -> Rows:
     rows: list[list[Cell]] = []
     for ours in results:
-        if ours.outcome.system == OWN and ours.outcome.key.startswith(Kind.WORKERS):
+        kind, _, name = ours.outcome.key.partition("-")
+        if ours.outcome.system == OWN and kind == Kind.WORKERS and name not in IN_TABLE_OF_PEERS:
             etcd, workload = results.line(ours.outcome.key, "etcd"), ours.outcome.workload.partition(";")[0]
             rows.append([workload, rate_of(ours), rate_of(etcd), ratio_of(ours, etcd)])
     return _measured(rows)

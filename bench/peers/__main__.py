@@ -74,8 +74,12 @@ def start(peers: list[Peer], processes: int, stack: ExitStack) -> dict[str, Work
 def cells_of(rates: dict[str, list[float]]) -> list[Cell]:
     """Return each system's rate, shardraft's ratio to etcd, and the systems that are conclusively faster."""
     # Ranges in eight columns would not fit on a page. The saved table has all rounds.
-    medians = [attrs.evolve(Figure.of(each, ",.0f"), lowest=None, highest=None) for each in rates.values()]
-    ratios = {name: Figure.ratio(rates[Shardraft.name], each) for name, each in rates.items() if name != Leased.name}
+    medians: list[Cell] = [
+        attrs.evolve(Figure.of(each, ",.0f"), lowest=None, highest=None) if each else "omitted"
+        for each in rates.values()
+    ]
+    ours = rates[Shardraft.name]
+    ratios = {name: Figure.ratio(ours, each) for name, each in rates.items() if each and name != Leased.name}
     faster = [name for name, ratio in ratios.items() if ratio.median < 1 and not ratio.is_inconclusive]
     return [*medians, ratios.get(Etcd.name, "not measured"), ", ".join(faster)]
 
@@ -83,12 +87,13 @@ def cells_of(rates: dict[str, list[float]]) -> list[Cell]:
 def measure(peers: list[Peer], workers: dict[str, Workers], options: argparse.Namespace) -> list[list[Cell]]:
     rows: list[list[Cell]] = []
     for workload in options.only:
-        for peer in peers:
+        able = [peer for peer in peers if workload not in peer.unsupported]
+        for peer in able:
             workers[peer.name].rate(workload, max(options.processes), peer.warm_up_seconds)
         for processes in options.processes:
             rates: dict[str, list[float]] = {name: [] for name in workers}
             for number in range(options.rounds):
-                for name in reversed(workers) if number % 2 else workers:
+                for name in [peer.name for peer in (able[::-1] if number % 2 else able)]:
                     workers[name].rate("get", processes, 0)  # A client's first call after a pause costs more.
                     rates[name].append(workers[name].rate(workload, processes, options.seconds))
             rows.append([f"{WORKLOADS[workload]}, {processes} process{'es' * (processes > 1)}", *cells_of(rates)])

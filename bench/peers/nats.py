@@ -88,6 +88,9 @@ class Nats(Peer):
         self._syncs = is_at_least(self.version, 2, 10)
         durability = "synced on a majority" if self._syncs else "on a majority, but **not synced**, which needs 2.10"
         self.writes = f"{durability}; automatic failover"
+        if not self._syncs:
+            self.unsupported = ("counter", "lock")
+            self.locks = "not measured, like the counter: concurrent conditional writes lost updates in 2.9.10"
 
     def start(self, directory: Path) -> Processes:
         self._servers = NatsServers(directory, Cluster(), syncs=self._syncs)

@@ -51,6 +51,8 @@ class Peer(Protocol):
     reads: str
     locks: str
     warm_up_seconds: float = 0.1
+    unsupported: tuple[str, ...] = ()
+    """The workloads that would give wrong results."""
 
     def start(self, directory: Path) -> Processes: ...
 

@@ -3,10 +3,11 @@
 from random import Random
 
 from shardraft.config import HostConfig, RaftConfig
+from shardraft.host.events import PeerDisconnected
 from shardraft.requests import Consistency
 from shardraft.shards.keyspace import prefix_range
 from shardraft.sim.checks.scans import ScanCheck
-from shardraft.sim.network import LinkQuality
+from shardraft.sim.network import LinkQuality, both_ways
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.first_pages import VoterAttempt
 from shardraft_router.core.ordered_pages import ScanOptions, SharedRequest
@@ -106,21 +107,21 @@ def lists_during_a_split(seed):
 
 
 def read_at_a_deposed_quiescent_leader(seed):
-    """The leader is paused while its successor commits a write, so only the lapse of its lease protects the read."""
+    """The leader notices nothing while its successor commits a write. Only the lapse of its lease protects a read."""
     cluster = Cluster(seed=seed, config=HostConfig(raft=RaftConfig(lease_ms=400)))
     cluster.write(b"key", b"old")
     cluster.run(seconds=1)
     leader = cluster.elect()
     cluster.wait(cluster.get(b"key", via=leader))
     cluster.run(seconds=1)
-    process, leading = cluster.world.processes[leader], cluster.host(leader).voters[1].raft.leading
-    assert leading.quiescence.is_quiescent
-    assert not leading.lease.holds(process.clock.now_us())
-    process.pause(3_000_000)
-    resumes_ms = cluster.now_ms + 3_000
-    cluster.isolate(leader)
-    cluster.wait(cluster.put(b"key", b"new", via=cluster.elect_other_than(leader)))
-    cluster.run_until(lambda: cluster.now_ms > resumes_ms - 100)
+    world, followers = cluster.world, cluster.followers()
+    world.network.cut.update(both_ways([leader], followers))
+    for follower in followers:
+        world.processes[follower].take(PeerDisconnected, leader)
+    route = cluster.client().core.write_lane(world.shard_map.routing_key(b"key")).route
+    route.leader = cluster.elect_other_than(leader)  # A write to the old leader would wake its group.
+    cluster.write(b"key", b"new")
+    assert cluster.host(leader).voters[1].raft.leading.quiescence.is_quiescent
     read = cluster.get(b"key", via=leader, timeout_seconds=1)
     cluster.wait(read)
     if read.error is None:

@@ -68,6 +68,7 @@ def test_a_partitioned_leader_serves_reads_only_until_its_lease_ends() -> None:
     leader = cluster.elect()
     cluster.write(b"k", b"old")
     cluster.run(seconds=1)
+    cluster.wait(cluster.get(b"k", via=leader))  # The idle lease has lapsed, and this read renews it.
     cluster.isolate(leader)
     early = cluster.get(b"k", via=leader, timeout_seconds=0.2)
     cluster.wait(early)
