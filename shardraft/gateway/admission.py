@@ -7,7 +7,8 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Final
 
-from shardraft.admin.health import Finding
+from shardraft.admin.causes import Cause
+from shardraft.admin.findings import Finding, finding_of
 from shardraft.errors import InvalidArgument, PermissionDenied
 from shardraft.gateway.access_tokens import AccessToken
 from shardraft.gateway.authentication import TokenFile
@@ -85,12 +86,11 @@ class AdmissionPolicy:
         """Return the warnings about the HTTPS certificate and the token file, which no host can report."""
         findings = []
         if self.https_certificate is not None and (warning := self.https_certificate.warning()):
-            remedy = "renew or correct the HTTPS certificate and its key; the gateway reloads them"
-            findings.append(Finding("warning", "certificate", f"this gateway: {warning}", remedy))
+            findings.append(finding_of("warning", "certificate", Cause.HTTPS_CERTIFICATE, f"this gateway: {warning}"))
         if self.tokens is not None:
             self.tokens.refresh()
-            for reason, remedy in self.tokens.warnings():
-                findings.append(Finding("warning", "access-token", f"this gateway: {reason}", remedy))
+            for reason, cause in self.tokens.warnings():
+                findings.append(finding_of("warning", "access-token", cause, f"this gateway: {reason}"))
         return findings
 
     def gauges(self) -> dict[str, int | None]:

@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from shardraft.admin.causes import Cause
 from shardraft.errors import InvalidArgument
 from shardraft.gateway.access_tokens import AccessToken, decode_tokens, expiry_warning, hash_of, read_token_file
 from shardraft.gateway.exchange import HttpRequest, Problem
@@ -25,9 +26,6 @@ _BEARER_CHALLENGE: Final = (b"www-authenticate", b'Bearer realm="shardraft"')
 _INVALID_TOKEN_CHALLENGE: Final = (b"www-authenticate", b'Bearer realm="shardraft", error="invalid_token"')
 """Only for a request that has a Bearer token (RFC 6750, section 3.1)."""
 _BASIC_CHALLENGE: Final = (b"www-authenticate", b'Basic realm="shardraft", charset="UTF-8"')
-_EXPIRY_REMEDY: Final = "create a new access token, switch its caller to it, and revoke the old one"
-_MOUNT_REMEDY: Final = "start the container again, with the directory of the token file mounted"
-_FAULT_REMEDY: Final = "correct the token file or its mount; the gateway reloads the file"
 
 
 class TokenFile:
@@ -46,15 +44,15 @@ class TokenFile:
         self._warning_log = WarningLog("token-warning")
         self._reload()
 
-    def warnings(self) -> list[tuple[str, str]]:
-        """Return the reason and the remedy of each problem that needs an operator."""
+    def warnings(self) -> list[tuple[str, Cause]]:
+        """Return the reason and the cause of each problem that needs an operator."""
         if self._tokens is None:
-            return [(self._fault, _FAULT_REMEDY)]
+            return [(self._fault, Cause.TOKEN_FILE_UNUSABLE)]
         found = [
-            (mount_warning("token file", self._path), _MOUNT_REMEDY),
-            (expiry_warning(self._tokens.values()), _EXPIRY_REMEDY),
+            (mount_warning("token file", self._path), Cause.TOKEN_FILE_MOUNTED),
+            (expiry_warning(self._tokens.values()), Cause.TOKEN_EXPIRES),
         ]
-        return [(reason, remedy) for reason, remedy in found if reason]
+        return [(reason, cause) for reason, cause in found if reason]
 
     def gauges(self) -> dict[str, int | None]:
         """Return the file's ``metrics.ACCESS_GAUGES``. Those that describe its content are absent if it is unusable."""
