@@ -53,6 +53,7 @@ class Report:
         self._totals["calls"].update(call.kind for call in history.calls)
         self._totals["errors"].update(call.error for call in history.calls if call.error)
         self._totals["faults"].update(fault.name for fault in history.of("fault") if fault.name != "start")
+        self._totals["shapes of cut links"].update(fault.shape for fault in history.of("fault") if fault.shape)
         self._totals["completed steps"].update(step.name for step in history.of("step") if step.is_ok)
         self._totals["failed steps"].update(step.name for step in history.of("step") if step.detail)
         self._totals["stalls"].update(f"in seed {world.seed}" for _ in history.of("stall"))

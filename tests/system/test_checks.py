@@ -156,7 +156,7 @@ CASES = {
         ([call("count", 1, 20), call("count", 50)], fault("pause", 2, 19, "trio"), fault("partition", 2, 19, "trio")),
     ],
     "calls_succeed": [
-        ([call("count", 1, outcome=UNKNOWN)] * 10, call("count", 2), call("count", 2, process="http.1")),
+        ([call("count", 1, outcome=UNKNOWN)] * 20, call("count", 2), call("count", 2, process="http.1")),
     ],
     "holders_keep_their_locks": [
         ([fault("small disk", 10, 40), fault("kill", 10, 40, "host-1")], hold(is_kept=True), hold()),

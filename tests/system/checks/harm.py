@@ -11,7 +11,7 @@ from tests.system.checks.streams import Versions
 
 LATE_SECONDS_MAX = 3
 """Beyond a call's timeout."""
-PATIENT_SECONDS, FAILED_CALLS_MIN = 2, 10
+PATIENT_SECONDS, FAILED_CALLS_MIN = 2, 20
 RELEASE_SECONDS = 2
 """A release tells its caller of a broken lock if the shard answers within this time (docs/locks.md)."""
 CLEANUP_SECONDS_MAX = 6
@@ -34,15 +34,15 @@ def calls_meet_their_deadlines(history, world):
 
 
 def calls_succeed(history, world):
-    """Any single call may fail. But between faults, no kind of call may always fail in a program."""
+    """Any single call may fail. But between faults, no kind of call may fail for good in a program."""
     by_kind = defaultdict(list)
     for call in history.calls:
         has_chance = call.timeout >= PATIENT_SECONDS and call.error not in ("Cancelled", "Closed", "LockHeld")
         if has_chance and not Conditions(history, call.began, call.ended).faults:
             by_kind[call.node, call.kind, call.is_atomic, None in (call.written or {}).values()].append(call)
-    for calls in by_kind.values():
+    for calls in (each[-FAILED_CALLS_MIN:] for each in by_kind.values()):
         if (holds := any(call.is_ok for call in calls)) or len(calls) >= FAILED_CALLS_MIN:
-            yield Judgment(holds, f"all {len(calls)} such calls failed", calls, (calls[0].began, calls[-1].began))
+            yield Judgment(holds, f"the last {len(calls)} such calls failed", calls, (calls[0].began, calls[-1].began))
 
 
 def holders_keep_their_locks(history, world):

@@ -20,7 +20,7 @@ REQUESTS_PER_SECOND = 5
 """For each service. It keeps a whole run below one core."""
 
 # The weight of each workload.
-COMMON = {keys.put: 10, keys.delete: 3, keys.batch: 4, keys.read: 12, keys.scan: 1, keys.count: 0.3, keys.add: 8}
+COMMON = {keys.put: 10, keys.delete: 3, keys.batch: 4, keys.read: 12, keys.scan: 3, keys.count: 0.3, keys.add: 8}
 COMMON |= {keys.expire: 1, bank.transfer: 5, locks.contend: 4, locks.challenge: 0.5}
 ROUTER_ONLY = {keys.put_many: 2, keys.get_many: 2, keys.read_own_write: 2, bank.audit: 0.3, locks.register: 2}
 

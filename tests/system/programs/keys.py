@@ -9,6 +9,8 @@ from tests.system.programs.caller import ERRORS, describe
 
 LARGE_VALUE_BYTES = 40_000
 """Too large for the fast path, and for one TLS record."""
+PAGE_LIMITS = (20, 20, 20, 200, 200, 1000)
+"""Only a router whose recent pages were short reads a first page from one voter."""
 
 
 def _some_keys(caller, count):
@@ -106,7 +108,7 @@ async def get_many(caller):
 async def scan(caller):
     keys, (policy, age) = _some_keys(caller, len(keyspace.TAGS)), _policy(caller)
     reverse = caller.random.random() < 0.5
-    query = {"prefix": keyspace.KEYS, "policy": policy, "reverse": reverse, "limit": caller.random.choice([20, 1000])}
+    query = {"prefix": keyspace.KEYS, "policy": policy, "reverse": reverse, "limit": caller.random.choice(PAGE_LIMITS)}
 
     async def call(**options):
         pages = [await caller.router.scan_page(**query, **options)]
@@ -159,7 +161,7 @@ async def expire(caller):
             try:
                 await router.keep(key, 2 * ttl, **options)
             except ERRORS as error:
-                if describe(error)["error"] == "NotFound":
+                if describe(error)["error"] in ("Conflict", "NotFound"):  # From a router, and from a gateway.
                     return {"due": due, "is_present": False}
                 raise
             due = renewed + 2 * ttl
