@@ -10,7 +10,7 @@ from shardraft.errors import DeadlineExceeded, NotLeader, ProtocolError, Unavail
 from shardraft.requests import Consistency, ReadReply, ReadRequest, StatusRequest
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.routing.holds import UNUSED_US_MAX
-from shardraft_router.core.routing.ranking import PROBE_BACK_OFF_US_MAX, SINGLE_REPLICA_READS_MAX
+from shardraft_router.core.routing.ranking import PROBE_BACK_OFF_US_MAX, SINGLE_REPLICA_READS_MAX, SPARE_BACK_OFF_US_MAX
 from tests.router.cluster import FakeCluster, World, at, learner_at
 
 
@@ -292,6 +292,20 @@ def test_without_a_directory_a_router_asks_all_voters_for_new_learners_after_a_p
     assert set(served_by(seen, 8)) == {learner_at(11)}
     seen.pass_time(PROBE_BACK_OFF_US_MAX / 1e6)
     assert set(served_by(seen, 8)) == {learner_at(11), learner_at(12)}
+
+
+def test_without_a_directory_a_router_that_has_lost_its_learners_asks_the_voters_sooner() -> None:
+    cluster = FakeCluster(shards=1, learners={11: 1})
+    cluster.offers_directory = False
+    seen = World(cluster)
+    assert served_by(seen) == [learner_at(11)]
+    seen.kill(learner_at(11))
+    seen.pass_time(20)
+    ranking, voters = seen.core._replicas.ranking, seen.core._links.voter_links()
+    for link, jitter in zip(voters, (0.5, 0.7, 1), strict=True):
+        link.probed_us, link.probe_jitter = seen.now_us, jitter
+    ranking._ask_earlier_hosts(seen.now_us + 3 * SPARE_BACK_OFF_US_MAX // 4)
+    assert [link in ranking.probes.running for link in voters] == [True, True, False]
 
 
 def test_without_learners_voters_answer_stale_reads() -> None:

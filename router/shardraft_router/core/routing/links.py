@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from enum import Enum
 from random import Random
 from typing import Final, Protocol
@@ -219,8 +219,8 @@ class Links:
         """False if the directory is only a sample."""
         self.has_all_voters = False
         """Whether all voters are among the wanted endpoints."""
-        self.has_recovered_link = False
-        """Whether a link that had failed has connected since the last ``Replicas.update``."""
+        self.on_recovered: Callable[[Link, int], None] | None = None
+        """Called with a link that had failed and is connecting successfully, and with the time."""
         self._failed: dict[Link, None] = {}
         """The links that have failed since the last ``release_unused``."""
         self._random = random
@@ -381,7 +381,8 @@ class Links:
             link.distance, link.latency = RecentMinimum(QUEUEING_US_MAX), RecentMinimum(0)
             link.parts, link.part_endpoints = 0, []
         link.host, link.tier = host, tier
-        self.has_recovered_link |= bool(link.reason)
+        if link.reason and self.on_recovered is not None:
+            self.on_recovered(link, now_us)
         link.state, link.reason, link.last_received_us = LinkState.UP, "", now_us
         link.confirming_id = 0
         self._isolated_us = self._redial_us = NEVER_US

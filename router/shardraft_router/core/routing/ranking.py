@@ -222,6 +222,7 @@ class Ranking:
             replicas.update({link: None for link in self.order if link.tier and link.up and link.host not in hosts})
             for link in self.order:
                 if link.tier and link not in replicas:
+                    self.omitted.pop(link, None)  # The limit evicts in the order of insertion.
                     self.omitted[link] = now_us
             while len(self.omitted) > DIRECTORY_ENTRIES_MAX:
                 del self.omitted[next(iter(self.omitted))]

@@ -85,7 +85,8 @@ class Replicas:
         self._covers: list[tuple[list[Link], list[Link]]] = []
         """A cache of ``cover_first`` for ``_shard_map``: groups of voters, each with the order for watches."""
         self.ranking = Ranking(links, maps, exchange)
-        self.proof_search = ProofSearch(links, exchange, self._all_candidates)
+        self.proof_search = ProofSearch(links, exchange, self.ranking.probes, self._all_candidates)
+        links.on_recovered = self.proof_search.link_recovered
         self.needed = False
         """Whether the router has made a read that does not need the leader. Until then it connects to no learner."""
         self.preferred: Link | None = None
@@ -181,9 +182,6 @@ class Replicas:
         else:
             self._exchange.wake_at(self._survey_due_us)
         self.ranking.update(now_us, self.preferred is not None and self.preferred.up)
-        if self._links.has_recovered_link:
-            self._links.has_recovered_link = False
-            self.proof_search.hurry(now_us)
         if has_news or now_us >= self.proof_search.due_us:
             trusted_us = self.proof_search.trusted_until_us
             self.ranking.omitted = {link: at_us for link, at_us in self.ranking.omitted.items() if at_us > trusted_us}
