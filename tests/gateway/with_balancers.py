@@ -7,6 +7,7 @@ import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
 
 import pytest
 
@@ -151,6 +152,12 @@ def nginx_setup(tmp_path):
     return call, config, replacements
 
 
+def has_keepalive_to(port):
+    """Return whether a connection to ``port`` has a keepalive timer, which the kernel lists as timer 2."""
+    rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
+    return any(row[2].endswith(f":{port:04X}") and row[5].startswith("02:") for row in rows)
+
+
 @pytest.mark.parametrize("name", ["haproxy.cfg", "nginx.conf"])
 def test_a_proxy_ends_the_watch_of_a_silent_gateway_but_not_a_longer_wait_for_a_lock(name, cluster, tmp_path):
     if name == "nginx.conf":
@@ -170,6 +177,7 @@ def test_a_proxy_ends_the_watch_of_a_silent_gateway_but_not_a_longer_wait_for_a_
         fencing = direct("POST", f"{lock}?ttl=600").json["fencing"]
         waiter = pool.submit(call, "POST", f"{root}{lock}?ttl=600&wait=600")
         eventually(lambda: direct("GET", lock).json["waiting"] == 1)
+        eventually(lambda: has_keepalive_to(gateways.ports[0]))
         tcp = call.connect(b"")
         with call.tls.wrap_socket(tcp, server_hostname="127.0.0.1") if call.tls else tcp as stream:
             stream.sendall(head("GET", f"{root}/v1/watch?prefix=silent/"))
