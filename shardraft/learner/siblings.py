@@ -1,6 +1,7 @@
-"""Finds other learners that are current while this one is not (docs/protocol/tree.md, "Replicating from a sibling").
+"""Finds other learners that are current while this one is not (docs/protocol/tree.md, "Substitute parents").
 
 The result gives the learner a source of last resort, and tells its watchers whether another learner may serve them.
+In this package, a sibling is a candidate for a substitute parent, and not another process of the same machine.
 """
 
 from __future__ import annotations
