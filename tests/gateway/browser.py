@@ -34,6 +34,20 @@ from tests.rules import ROOT
 FLAGS = ["--disable-gpu", "--disable-quic", "--disable-background-networking", "--disable-component-update"]
 VIEWPORT = {"width": 1360, "height": 900}
 MARKUP = "<img src=x onerror=alert(1)>\"'&amp;<script>alert(2)</script>"
+RECORD_STREAMS = """
+window.streams = [];
+window.EventSource = class extends EventSource {
+  constructor(url) {
+    super(url);
+    streams.push(this);
+    // The gateway's heartbeats follow the real clock, and would interrupt a simulated silence.
+    this.addEventListener("heartbeat", (event) => event.isTrusted && event.stopImmediatePropagation());
+  }
+  deliver(name) {
+    this.dispatchEvent(new MessageEvent(name, { data: '{"key": "k", "value": "v", "revision": 1}' }));
+  }
+};
+"""
 expect.set_options(timeout=60_000)
 
 
@@ -232,6 +246,28 @@ def test_keys_and_locks_work_by_keyboard_under_a_sub_path(browser, cluster):
         page.reload()
         expect(page.locator("html")).to_have_attribute("data-theme", "dark")
         expect(page.locator("#theme")).to_have_text("Light theme")
+
+
+def test_the_feed_replaces_a_silent_stream_but_not_one_with_events(browser, cluster, call):
+    with blocking.open_router(cluster.endpoints) as router, page_of(browser, f"http://127.0.0.1:{call.port}/") as page:
+        page.clock.install()
+        page.add_init_script(RECORD_STREAMS)
+        page.goto("ui")
+        page.get_by_role("link", name="Keys").click()
+        feed = page.locator("#changes")
+        expect(feed).to_contain_text("Watching")
+        page.clock.pause_at(page.evaluate("Date.now()") / 1000 + 20)
+        assert "heartbeat=event" in page.evaluate("streams[0].url")
+        for name in "heartbeat", "put", "heartbeat":
+            page.evaluate("name => streams[0].deliver(name)", name)
+            page.clock.fast_forward(55_000)
+            assert page.evaluate("streams.map(each => each.readyState === EventSource.OPEN)") == [True]
+        page.clock.fast_forward(10_000)
+        expect(feed).to_contain_text("The watch is not connected")
+        page.clock.resume()
+        expect(feed).to_contain_text("Gap")
+        router.put("after the silence", b"")
+        expect(feed).to_contain_text("after the silence")
 
 
 def test_the_page_shows_an_unreachable_cluster_as_unavailable(browser):

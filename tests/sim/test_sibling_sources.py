@@ -6,6 +6,7 @@ import pytest
 from shardraft.config import HostConfig, Limits
 from shardraft.learner.parents import ADDRESSES_MAX, SIBLINGS_MAX
 from shardraft.learner.siblings import DEPARTED_US_MAX
+from shardraft.learner.sources import _RETURN_VOTERS_MAX
 from shardraft.sim.faults.parents import read_at, sources_of
 from shardraft.sim.network import both_ways
 from shardraft.types import Upstream
@@ -25,6 +26,10 @@ def tree(*learners, **options):
 
 def parents(cluster, node):
     return set(sources_of(cluster.process(node)).values())
+
+
+def learner_of(cluster, node):
+    return cluster.host(node).tree.learner
 
 
 def cut(cluster, nodes, others=VOTERS):
@@ -195,3 +200,107 @@ def test_a_learner_forgets_the_oldest_unused_addresses():
     assert len(candidates._addresses) == ADDRESSES_MAX
     assert "departed:0" not in candidates._addresses
     assert candidates.configured[0] in candidates._addresses
+
+
+def test_the_outage_of_one_shard_does_not_make_learners_follow_each_other():
+    cluster = tree(2, hosts=5, spares=2)
+    for leaving in cluster.members(2)[3:]:
+        cluster.change_members(remove=leaving, shard=2)
+    cluster.settle()
+    cluster.crash(*cluster.members(2))
+    cluster.run(seconds=10)
+    for _ in range(40):
+        cluster.run(seconds=0.25)
+        assert not (parents(cluster, 101) | parents(cluster, 102)) & {101, 102}
+
+
+def test_a_learner_without_readers_leaves_a_voter_without_a_majority_and_does_not_return():
+    cluster = tree(2)
+    (voter,) = parents(cluster, 102)
+    cut(cluster, [102, voter], VOTERS - {voter})
+    cut(cluster, [101], [voter])
+    cluster.run_until(lambda: parents(cluster, 102) == {101}, seconds_max=25)
+    for _ in range(60):
+        cluster.run(seconds=0.25)
+        assert parents(cluster, 102) == {101}
+        assert not any(each.trial and each.trial.link for each in learner_of(cluster, 102)._shards.values())
+
+
+def test_a_learner_at_a_substitute_prefers_its_own_ancestors_and_a_few_voters():
+    cluster = tree(1, 2, hosts=5, spares=2)
+    learner = learner_of(cluster, 103)
+    own = [*learner._parents.configured, *learner._parents.ancestors]
+    cut(cluster, [103], [101, *range(1, 8)])
+    cluster.run_until(lambda: parents(cluster, 103) == {102} and learner.is_following, seconds_max=30)
+    followed = learner._shards[1]
+    preferred = learner._sources._preferred_endpoints(followed, followed.source, 0)
+    assert preferred[:-_RETURN_VOTERS_MAX] == own
+
+
+def test_a_learner_that_loses_its_substitute_tries_the_voters_at_once():
+    cluster = tree(2)
+    cut(cluster, [102])
+    await_current(cluster, 5)
+    candidates = learner_of(cluster, 102)._parents
+    candidates.configured = candidates.configured[:1]
+    others = {node for node in VOTERS if cluster.process(node).endpoint not in candidates.configured}
+    cluster.run(seconds=1)
+    cluster.world.uncut(both_ways([102], others))
+    cluster.crash(101)
+    cluster.run_until(lambda: parents(cluster, 102) <= others, seconds_max=Limits().parent_search_ms_max / 2000)
+
+
+def test_a_search_does_not_reuse_the_link_to_a_substitute_that_is_cut_off():
+    cluster = tree(2)
+    cut(cluster, [102])
+    await_current(cluster, 5)
+    learner = learner_of(cluster, 102)
+    followed = learner._shards[1]
+    link, followed.source = followed.source, None
+    link.hello = attrs.evolve(link.hello, upstream=Upstream.CUT_OFF)
+    learner._sources._search(followed, cluster.process(102).clock.now_us())
+    assert followed.source is None
+
+
+def test_a_learner_whose_disk_fails_needs_no_substitute():
+    cluster = tree(2, shards=1)
+    cut(cluster, [102])
+    learner = learner_of(cluster, 102)
+    cluster.run_until(lambda: learner._sources.lacks_path)
+    learner.set_storage_failure(1, "no space")
+    assert not learner._sources.lacks_path
+
+
+def test_a_guest_link_does_not_keep_a_learner_from_reporting_its_failed_disk_to_a_parent():
+    cluster = tree(1, shards=1)
+    learner, now_us = learner_of(cluster, 101), cluster.process(101).clock.now_us()
+    (link,) = learner._links.values()
+    link.is_guest, learner._parents.configured = True, ("parent:1",)
+    learner.set_storage_failure(1, "no space")
+    learner._sources._keep_reporting(learner._shards[1], now_us)
+    assert learner._parents.dials == ["parent:1"]
+
+
+def test_a_learner_closes_the_link_to_a_current_learner_that_it_does_not_need_yet():
+    cluster = tree(1, 2)
+    cut(cluster, [103], [101, *VOTERS])
+    learner = learner_of(cluster, 103)
+    cluster.run_until(lambda: learner._parents.siblings)
+    assert not any(link.hello for link in learner._links.values())
+
+
+def test_a_guest_does_not_wait_for_a_dead_host_once_it_knows_a_substitute():
+    candidates = learner_of(tree(1), 101)._parents
+    candidates.failed("dead:1", 0)
+    candidates.failed("dead:1", 0)
+    assert candidates.reach(["dead:1"], set(), 1000, 10**9, True).is_pending
+    candidates.add_siblings(("substitute:1",))
+    assert not candidates.reach(["dead:1"], set(), 1000, 10**9, True).is_pending
+
+
+def test_a_learner_logs_that_it_has_attached_to_a_substitute():
+    lines = []
+    cluster = tree(2, listener=lines.append)
+    cut(cluster, [102])
+    await_current(cluster, 5)
+    assert any("to a substitute parent" in line for line in lines)
