@@ -510,7 +510,7 @@ class Learner:
         directories = [hello.directory for hello in hellos if hello.directory is not None]
         self._announce(tier, tuple(path), tuple(dict.fromkeys(ancestors)), directories[0] if directories else None)
         if self.parent != former:
-            reason = ", to a substitute parent, because no configured parent or voter can feed it" if links[0].is_sibling else ""
+            reason = ", to a substitute parent, because no other host can feed it" if links[0].is_sibling else ""
             self._sources.log_event(WHOLE_LINK, links[0], f"attached at tier {tier}{reason}")
 
     def _announce(
