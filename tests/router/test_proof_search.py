@@ -4,7 +4,7 @@ from shardraft.errors import Unavailable
 from shardraft.requests import ScanRequest
 from shardraft.shards.directory import DIRECTORY_ENTRIES_MAX
 from shardraft_router.core.routing.holds import REPLICA
-from shardraft_router.core.routing.proof_search import LEARNERS_PER_PAUSE, SEARCH_PAUSE_US, VISIT_US
+from shardraft_router.core.routing.proof_search import LEARNERS_PER_PAUSE, RECOVERY_US, SEARCH_PAUSE_US, VISIT_US
 from shardraft_router.core.watches.sources import ChangeSources
 from tests.router.cluster import FakeCluster, World, learner_at
 
@@ -132,3 +132,11 @@ def test_a_router_remembers_the_learners_that_were_omitted_last():
         ranking.order.append(link)
         ranking._rank(outage.world.now_us)
     assert list(ranking.omitted) == [*others, first, last]
+
+
+def test_a_search_after_a_recovery_gives_the_usual_learner_time_to_get_a_proof():
+    outage = Outage()
+    outage.finish_searches(7)
+    outage.world.pass_time(10)
+    outage.search.link_recovered(outage.links.of(1), outage.world.now_us)
+    assert outage.need.search_us == outage.world.now_us + RECOVERY_US

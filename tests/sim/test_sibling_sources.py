@@ -217,8 +217,11 @@ def test_the_outage_of_one_shard_does_not_make_learners_follow_each_other():
 def test_a_learner_without_readers_leaves_a_voter_without_a_majority_and_does_not_return():
     cluster = tree(2)
     (voter,) = parents(cluster, 102)
+    cluster.crash(*VOTERS - {voter})  # A simulated cut alone leaves the links between voters open.
+    cluster.run(seconds=0.1)
     cut(cluster, [102, voter], VOTERS - {voter})
     cut(cluster, [101], [voter])
+    cluster.restart(*VOTERS - {voter})
     cluster.run_until(lambda: parents(cluster, 102) == {101}, seconds_max=25)
     for _ in range(60):
         cluster.run(seconds=0.25)

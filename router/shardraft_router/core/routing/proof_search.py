@@ -26,6 +26,8 @@ VISIT_US: Final = (1_500_000, 4_000_000)
 """How long the first search, and each later one, waits for a connection or a reply. A replica may only be slow."""
 SEARCH_PAUSE_US: Final = (5_000_000, 40_000_000)
 """The shortest and the longest pause between two searches. Within these, a pause grows with the outage."""
+RECOVERY_US: Final = 3_000_000
+"""How long after a replica's return a search begins. The usual learner normally has a proof by then."""
 LEARNERS_PER_PAUSE: Final = 20
 """With more learners, the pause grows in proportion, so that a router does not dial more often in a large tree."""
 CHECKS_MAX: Final = 32
@@ -146,19 +148,19 @@ class ProofSearch:
         if not self.needs:
             self._outage_us, self.trusted_until_us = NEVER_US, now_us - LONG_OUTAGE_US
 
-    def hurry(self, now_us: int) -> None:
-        """Shorten the current pause to the minimum."""
+    def hurry(self, from_us: int) -> None:
+        """Shorten the current pause to the minimum, but do not end it before ``from_us``."""
         for need in self.needs:
             if need.is_repeated:
-                earliest_us = max(now_us, need.searched_us + int(self._scale * SEARCH_PAUSE_US[0]))
+                earliest_us = max(from_us, need.searched_us + int(self._scale * SEARCH_PAUSE_US[0]))
                 need.search_us = min(need.search_us, earliest_us)
-                self._advance_at(max(now_us, need.search_us))
+                self._advance_at(max(from_us, need.search_us))
 
     def link_recovered(self, link: Link, now_us: int) -> None:
         """Ask a replica that has returned soon, even if the current search has already failed to reach it."""
         for need in self.needs:
             need.asked.discard(link)
-        self.hurry(now_us)
+        self.hurry(now_us + RECOVERY_US)
 
     def has_tried_all(self, need: ProofNeed, now_us: int) -> bool:
         """Returns whether a watch may fail: a recent search has failed, or none could help. Otherwise one follows."""
