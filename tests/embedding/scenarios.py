@@ -128,6 +128,9 @@ def test_three_founders_survive_the_loss_of_any_one():
     with ExitStack() as stack:
         for number in (1, 2, 3):
             start(number)  # Starting them in sequence shows that opening does not wait for a majority.
+        with open_router(peers, timeout_seconds=60) as router:
+            # Counters need a feature level that is in use only once all founders have connected.
+            eventually(lambda: all(router.status_of(peer).level.in_use >= 2 for peer in peers), within_seconds=60)
         vote(1, 2, 3)
         for with_host, victim in itertools.product((False, True), (1, 2, 3)):
             path = Path("data", str(victim))
