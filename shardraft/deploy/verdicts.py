@@ -8,6 +8,8 @@ from typing import Final
 
 import attrs
 
+from shardraft.admin.availability import Need
+from shardraft.admin.contact import contact_of
 from shardraft.admin.health import health_of
 from shardraft.admin.view import ClusterView
 from shardraft.archive.states import ARCHIVING, RETRYING, STRANDED, state_in
@@ -65,7 +67,8 @@ def find_fault(statuses: Sequence[StatusReply]) -> Verdict | None:
 def without_quorum(view: ClusterView, own: Collection[HostId] = ()) -> list[ShardId]:
     """Return the shards that lack a quorum of working voters. If ``own`` hosts vote, only their shards count."""
     shards = [each for each in view.shards if each.voting.intersection(own)] or view.shards
-    return [each.shard for each in shards if not each.is_quorum(each.voting.difference(each.missing))]
+    availability = contact_of(view).availability
+    return [each.shard for each in shards if not availability.has_quorum(each, Need.WORKING_REPLICA)]
 
 
 def judge_hosts(statuses: Sequence[StatusReply], view: ClusterView) -> Verdict:
