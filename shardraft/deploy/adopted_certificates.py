@@ -56,7 +56,7 @@ class IssuedCertificates:
 
     def with_clients(self, description: Description) -> Description:
         """Describe each client with its present rights, and add an operator unless ``OPERATOR`` is one."""
-        clients = []
+        clients: list[Client] = []
         for name, principal in self._principals.items():
             with suppress(InvalidArgument):  # The role or the name is not a client's; see ``warnings``.
                 client = Client(name, principal.role, principal.prefix.decode(errors="surrogateescape"))
