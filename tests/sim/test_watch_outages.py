@@ -86,15 +86,12 @@ def test_a_fleet_keeps_its_connections_through_an_outage_of_all_voters(parts, se
     polls = [requests_to(cluster, node, ChangesRequest) for node in cluster.learners()]
     assert most_connections(cluster, clients, seconds) <= 2 * before.total()
     searches_max = 1 + seconds * 1e6 // (0.75 * SEARCH_PAUSE_US[1])
-    assert max(each[node] for each in dials for node in cluster.learners()) <= searches_max
-    probes_max = seconds * 1e6 / SEARCH_PAUSE_US[0]
-    assert max(sum(each[node] for node in VOTERS) for each in dials) <= len(VOTERS) * searches_max + probes_max
+    assert max(each[node] for each in dials for node in [*VOTERS, *cluster.learners()]) <= searches_max
     assert sum(map(len, polls)) <= before.total() * seconds / 5
     cluster.restart(*VOTERS)
     await_next_change(cluster, watchers, 3)
     cluster.run(seconds=RELEASE_SECONDS + 4)
-    # A search that is due just as the voters return may find another learner first. Its router returns after 30 s.
-    assert (connections(cluster, *clients) - before).total() <= max(1, parts)
+    assert connections(cluster, *clients) == before
 
 
 @pytest.mark.replaces_code
@@ -211,7 +208,7 @@ def test_a_search_includes_the_learners_that_a_list_omits_just_before_the_proofs
 
 
 def test_watches_that_fail_one_after_another_do_not_each_cause_a_search():
-    cluster = tree(2)
+    cluster = tree(1)
     client = client_in(cluster)
     watchers = [start_watch(client, outage_us_max=seconds * 10**6) for seconds in range(60, 120, 3)]
     cluster.run(seconds=2)
@@ -220,7 +217,7 @@ def test_watches_that_fail_one_after_another_do_not_each_cause_a_search():
     dials = dials_of(client)
     cluster.run(seconds=65)
     assert all(isinstance(watcher.error, Unavailable) for watcher in watchers)
-    assert 0 < max(dials[node] for node in cluster.learners()) <= 4
+    assert dials[1] <= 4
 
 
 def test_a_search_begins_when_a_call_finds_that_a_voter_has_returned():
@@ -234,17 +231,6 @@ def test_a_search_begins_when_a_call_finds_that_a_voter_has_returned():
     cluster.run_until(lambda: need.search_us > cluster.client().clock.now_us() + 25_000_000, seconds_max=45)
     cluster.restart(*VOTERS)
     await_next_change(cluster, [watcher], 12)
-
-
-@pytest.mark.parametrize("seconds", [50, 62])
-def test_idle_routers_notice_that_the_voters_return_although_their_learner_stays_cut_off(seconds):
-    cluster = tree(1)
-    _, watchers = fleet(cluster, 6)
-    cluster.crash(*VOTERS)
-    cluster.isolate(LEARNER)
-    cluster.run(seconds=seconds)
-    cluster.restart(*VOTERS)
-    await_next_change(cluster, watchers, 10)
 
 
 def test_a_watch_tries_all_learners_before_it_fails():

@@ -18,7 +18,6 @@ from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.routing.discovery import STEP_US_MAX
 from shardraft_router.core.routing.holds import SEARCH
 from shardraft_router.core.routing.links import Link, Links, LinkState
-from shardraft_router.core.routing.probes import Probes
 
 VISITS_MAX: Final = 3
 """The most replicas that a search dials or asks at once. A whole fleet may search at the same time."""
@@ -96,14 +95,9 @@ class CheckAttempt:
 class ProofSearch:
     """Visits the ``candidates`` of each shard in ``needs``. The router stays connected to the links in ``visits``."""
 
-    def __init__(
-        self, links: Links, exchange: Exchange, probes: Probes, candidates: Callable[[ShardId], list[Link]]
-    ) -> None:
+    def __init__(self, links: Links, exchange: Exchange, candidates: Callable[[ShardId], list[Link]]) -> None:
         self._links = links
         self._exchange = exchange
-        self._probes = probes
-        self._probed_us = -NEVER_US
-        """When a pause last included a probe of a failed voter."""
         self._candidates = candidates
         self.shard_map: ShardMap | None = None
         self.needs: dict[ProofNeed, None] = {}
@@ -204,23 +198,7 @@ class ProofSearch:
         for need in self.needs:
             if now_us < need.search_us:
                 self._advance_at(need.search_us)
-        self._probe_failed_voter(now_us)
         self._report(now_us)
-
-    def _probe_failed_voter(self, now_us: int) -> None:
-        """Notice the return of the voters during a long pause. An attempt that fails loads no server."""
-        failed = [link for link in self._links.voter_links() if link.reason]
-        if not failed or not self.needs or not all(need.is_repeated for need in self.needs):
-            return
-        interval_us = int(self._scale * SEARCH_PAUSE_US[0])
-        due_us = max(self._probed_us, max([need.searched_us for need in self.needs])) + interval_us
-        # The probe should end before the next search, which dials ``VISITS_MAX`` replicas itself.
-        if max(now_us, due_us) + VISIT_US[1] > min([need.search_us for need in self.needs]):
-            return
-        if now_us >= due_us:
-            self._probes.start(min(failed, key=lambda link: link.probed_us), now_us)
-            self._probed_us, due_us = now_us, now_us + interval_us
-        self._advance_at(due_us)
 
     def _continue_visit(self, link: Link, unasked: list[ProofNeed], now_us: int) -> None:
         """Send the next checks, or end the visit. The latter empties ``unasked``."""

@@ -85,7 +85,7 @@ class Replicas:
         self._covers: list[tuple[list[Link], list[Link]]] = []
         """A cache of ``cover_first`` for ``_shard_map``: groups of voters, each with the order for watches."""
         self.ranking = Ranking(links, maps, exchange)
-        self.proof_search = ProofSearch(links, exchange, self.ranking.probes, self._all_candidates)
+        self.proof_search = ProofSearch(links, exchange, self._all_candidates)
         links.on_recovered = self.proof_search.link_recovered
         self.needed = False
         """Whether the router has made a read that does not need the leader. Until then it connects to no learner."""
