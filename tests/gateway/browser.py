@@ -224,6 +224,8 @@ def test_keys_and_locks_work_by_keyboard_under_a_sub_path(browser, cluster):
         page.keyboard.press("Escape")
         # Freeze the page's clock, so that the burst falls within one second on any machine.
         page.clock.pause_at(time.time() + 600)
+        page.clock.run_for(5000)  # To the watchdog, that jump is a silent stream. The page then reconnects.
+        expect(page.locator("#changes li").first).to_contain_text("Gap")
         router.put_many({b"a&b/bulk/%d" % n: b"" for n in range(1001)})
         expect(page.locator("#changes")).to_contain_text("too many changes")
         page.clock.resume()
