@@ -384,7 +384,8 @@ def test_machines_are_founded_enlarged_repaired_restarted_and_restored(site, mon
     restart = re.sub(r"(?<=[:@])2\b", "$id", "".join(blocks("maintenance.md", "Rolling restarts")))
     (rejoin,) = blocks("disks.md", "Rejoining")
     (fewer,) = blocks("many-cores.md", "Fewer processes")
-    _, restore, _, _ = blocks("backup.md", "Restore")
+    _, _, _, restore, _, _ = blocks("restore.md", "Steps")
+    restore = restore[restore.index("shardraft restore") :]  # This test replaces the volumes itself.
     _, recover, _, _ = blocks("recovery.md", "A majority is lost")
     start = "systemctl enable --now --no-block shardraft-host@$id\n"
     found = two_processes + appending("SHARDRAFT_HOST_SHARDS=6") + start
