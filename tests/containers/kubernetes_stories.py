@@ -217,6 +217,20 @@ def test_a_trial_in_another_namespace_gains_a_process_and_a_daemon_set_and_is_re
     assert "cannot be lowered" in refusal(f"{upgrade} --set hosts.processes=1")
 
 
+@pytest.mark.usefixtures("empty_lab")
+def test_two_emptied_pods_are_restored_from_the_third():
+    certify, install, _ = blocks("kubernetes.md", "Installing")
+    _, connect = blocks("kubernetes.md", "Connecting from your computer")
+    stop, _, restore, start = blocks("kubernetes-operations.md", "Restoring")
+    shell(f"{certify}{install.strip()} --set hosts.processes=2,learners.replicas=1")
+    start_application()
+    shell("kubectl delete pvc data-shardraft-{1,2} --wait=false; kubectl delete pod shardraft-{1,2}")
+    backup = connect.replace("shardraft hosts", "shardraft backup --stale monday.backup")
+    forwarded("kubectl port-forward shardraft-3 7480", backup)
+    shell(stop + restore + start + "kubectl rollout status deployment/shardraft-learner")
+    assert until("kubectl exec deployment/shardraft-learner -- shardraft get color --stale").strip() == "blue"
+
+
 CERTIFICATE_KIND = """
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition

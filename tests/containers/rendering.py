@@ -52,6 +52,16 @@ def test_invalid_values_are_refused(arguments, cause):
     assert cause in result.stderr
 
 
+def test_the_backup_job_keeps_the_newest_backups_even_if_it_keeps_failing(tmp_path):
+    names = [f"2001-01-0{day}T030000Z.backup" for day in range(1, 6)]
+    for name in (*names, "monday.backup"):
+        (tmp_path / name).touch()
+    (tmp_path / "shardraft").symlink_to("/usr/bin/false")
+    command, path = ["sh", EXAMPLES / "chart/files/backup.sh", "3"], {"PATH": f"{tmp_path}:/usr/bin"}
+    assert [subprocess.call(command, cwd=tmp_path, env=path) for _ in range(3)] == [1] * 3
+    assert sorted(each.name for each in tmp_path.glob("*.backup")) == [*names[-2:], "monday.backup"]
+
+
 def test_compose_publishes_ports_on_loopback_only():
     services = json.loads(run("docker-compose config --format=json").stdout)["services"]
     assert [port["host_ip"] for service in services.values() for port in service["ports"]] == ["127.0.0.1"] * 4
