@@ -39,7 +39,7 @@ def test_client_commands_work_through_any_port_beside_another_store():
     assert (failed, color.strip()) == ([], "red")
 
 
-@pytest.mark.parametrize(("user", "image"), [("1000680000", "local"), ("1234:1234", "built")])
+@pytest.mark.parametrize(("user", "image"), [("1000680000", "local"), ("1234:1234", "local"), ("10001", "built")])
 def test_the_image_runs_under_any_user_with_a_read_only_root(user, image):
     shell(f"{RUN_STORE} --name any --read-only --user {user} -e SHARDRAFT_HOST_HTTP=0.0.0.0:7480 shardraft:{image}")
     assert "Read-only" in refusal("docker exec any touch /tmp/file")
