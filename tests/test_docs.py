@@ -420,6 +420,8 @@ def names_of_the_code() -> set[str]:
     in the source.
     """
     known = {"replaces_code"}  # A marker of the tests.
+    known |= {"ca.crt", "SHARDRAFT_LEARNER_CONFIG"}  # A file, and a variable whose name is derived from an option.
+    known.update(re.findall(r"SHARDRAFT_\w+", (ROOT / "examples/deploy/compose.yaml").read_text()))
     for module in product():
         known.update(re.findall(r"\w+", module.text))
         if ".telemetry." in module.name:  # The names of spans and attributes contain dots.
