@@ -21,7 +21,7 @@ from shardraft.shards.parts import ID_STEP
 from shardraft.storage.siblings import process_ids
 from shardraft.tls.authority import CA_KEY, Authority, serial_text
 from shardraft.tls.credentials import CERTIFICATE, Credentials, date_of, sibling_certificate, sibling_certificates
-from shardraft.tls.kubernetes import gateway_names, issue_secrets
+from shardraft.tls.kubernetes import Release, issue_secrets, read_release
 from shardraft.tls.roles import ANY_ID
 
 RELEASE_CHARS_MAX = 40
@@ -185,38 +185,63 @@ def _kubernetes_name(text: str, chars_max: int) -> str:
     metavar="NAME",
     help="The namespace of the release.",
 )
-@click.option("--init", is_flag=True, help="Create a CA if --dir has none. Leave this out when you renew.")
-@click.option(
-    "--cluster-domain", default="cluster.local", show_default=True, metavar="NAME", help="Kubernetes' DNS domain."
-)
+@click.option("--init", is_flag=True, help="For a new release: create a CA if --dir has none. Omit it to renew.")
+@click.option("--cluster-domain", metavar="NAME", help="Kubernetes' DNS domain, if it is not cluster.local.")
 @click.option(
     "--serves", multiple=True, metavar="NAME", help="A further DNS name or address of the gateways; may be repeated."
 )
 @_days_option
 @_folder_option
 def secrets_command(
-    release: str, namespace: str, init: bool, cluster_domain: str, serves: tuple[str, ...], days: int, folder: Path
+    release: str,
+    namespace: str,
+    init: bool,
+    cluster_domain: str | None,
+    serves: tuple[str, ...],
+    days: int,
+    folder: Path,
 ) -> None:
     """Print the Kubernetes Secrets for a Helm release.
 
     They are RELEASE-hosts, RELEASE-learners, RELEASE-gateway, RELEASE-admin and RELEASE-client. Each is also stored as
-    a directory in --dir, and none has the CA's key. Run the command again to renew them.
+    a directory in --dir, and none has the CA's key. Each release needs its own --dir. To renew the Secrets, run the
+    command again without --init. A renewal keeps --cluster-domain and --serves unless you give them.
 
     \b
     shardraft certificates secrets prod --namespace db --init | kubectl apply -f -
     """
-    if not (folder / CA_KEY).exists():
-        # A renewal from the wrong directory must not replace the CA, which would disconnect the running pods.
-        if not init:
+    stored = _prepare_authority(folder, Release(release, namespace), init)
+    wanted = Release(release, namespace, cluster_domain or stored.cluster_domain, serves or stored.serves)
+    print_json(issue_secrets(Authority(folder), wanted, days))
+
+
+def _prepare_authority(folder: Path, release: Release, init: bool) -> Release:
+    """Check or create the CA of ``release``, and return the release with the options of its last certificates.
+
+    A renewal under another CA would disconnect the running pods, and releases with one CA accept each other's keys.
+    """
+    has_ca = (folder / CA_KEY).exists()
+    if has_ca and (stored := read_release(folder)) is not None:
+        if (stored.name, stored.namespace) != (release.name, release.namespace):
+            remedy = "give the new release its own directory" if init else "name this release's CA"
             raise InvalidArgument(
-                f"there is no CA in {folder}: name the release's CA with --dir, or add --init for a new release"
+                f"the CA in {folder} serves release {stored.name} in namespace {stored.namespace}: {remedy} with --dir"
             )
-        Authority.create(folder, release)
+        return stored
+    if not init:
+        problem = f"the CA in {folder} serves no release" if has_ca else f"there is no CA in {folder}"
+        raise InvalidArgument(f"{problem}: name the release's CA with --dir, or add --init for a new release")
+    if not has_ca:
+        Authority.create(folder, release.name)
+        advice = f"keep {folder / CA_KEY} safe, because renewals need it"
+        print(f"made the CA of cluster {release.name}; {advice}", file=sys.stderr)
+    elif Authority(folder).issued():
         print(
-            f"made the CA of cluster {release}; keep {folder / CA_KEY} safe, because renewals need it", file=sys.stderr
+            f"warning: the CA in {folder} has issued other certificates. The release accepts them, and their cluster "
+            "accepts the release's. For a separate CA, repeat the command with another --dir",
+            file=sys.stderr,
         )
-    names = [*gateway_names(release, namespace, cluster_domain), *serves]
-    print_json(issue_secrets(Authority(folder), release, namespace, names, days))
+    return release
 
 
 def _serial_of(text: str) -> int:

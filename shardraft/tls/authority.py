@@ -120,6 +120,10 @@ class Authority:
             _write(folder / file_name, certificate.public_bytes(_PEM), 0o644)
         return folder
 
+    def store(self, name: str, content: bytes) -> None:
+        """Create or replace the file ``name`` beside the CA, atomically."""
+        _write(self.folder / name, content, 0o644)
+
     def _sign(
         self,
         name: str,

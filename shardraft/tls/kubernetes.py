@@ -2,14 +2,43 @@
 
 from __future__ import annotations
 
+import json
 from base64 import b64encode
-from collections.abc import Sequence
 from pathlib import Path
+from typing import Final
 
+import attrs
+
+from shardraft.errors import InvalidArgument
 from shardraft.tls.authority import Authority
 from shardraft.tls.credentials import CERTIFICATE, KEY, TRUSTED
 from shardraft.tls.revocation import REVOKED
 from shardraft.tls.roles import ANY_ID
+
+_RELEASE_FILE: Final = "release.json"
+
+
+@attrs.frozen
+class Release:
+    """The release that a CA serves. It is stored beside the CA, so that a renewal uses the same CA and names."""
+
+    name: str
+    namespace: str
+    cluster_domain: str = "cluster.local"
+    serves: tuple[str, ...] = ()
+    """Further DNS names and addresses of the gateways."""
+
+
+def read_release(folder: Path) -> Release | None:
+    """Return the release that the CA in ``folder`` serves, if any. Raises ``InvalidArgument`` for a damaged file."""
+    path = folder / _RELEASE_FILE
+    try:
+        fields = json.loads(path.read_bytes())
+        return Release(fields["name"], fields["namespace"], fields["cluster_domain"], tuple(fields["serves"]))
+    except FileNotFoundError:
+        return None
+    except (ValueError, KeyError, TypeError):
+        raise InvalidArgument(f"{path} is damaged: delete it, and repeat the first command, with --init") from None
 
 
 def gateway_names(release: str, namespace: str, cluster_domain: str) -> list[str]:
@@ -19,18 +48,19 @@ def gateway_names(release: str, namespace: str, cluster_domain: str) -> list[str
     return ["localhost", "127.0.0.1", *(service + suffix for service in services for suffix in suffixes)]
 
 
-def issue_secrets(
-    authority: Authority, release: str, namespace: str, serves: Sequence[str], days: float
-) -> dict[str, object]:
-    """Issue or renew the certificates, and return the manifest of their Secrets. ``serves`` is for the gateways."""
+def issue_secrets(authority: Authority, release: Release, days: float) -> dict[str, object]:
+    """Issue or renew the certificates, store ``release`` beside the CA, and return the manifest of the Secrets."""
+    name, namespace = release.name, release.namespace
+    serves = list(dict.fromkeys([*gateway_names(name, namespace, release.cluster_domain), *release.serves]))
     folders = [
         # The gateway comes first, so that an invalid name in ``serves`` renews nothing.
-        authority.issue(f"{release}-gateway", "write", serves=serves, days=days),
-        authority.issue(f"{release}-hosts", "host", host=ANY_ID, days=days),
-        authority.issue(f"{release}-learners", "learner", host=ANY_ID, days=days),
-        authority.issue(f"{release}-admin", "admin", days=days),
-        authority.issue(f"{release}-client", "write", days=days),
+        authority.issue(f"{name}-gateway", "write", serves=serves, days=days),
+        authority.issue(f"{name}-hosts", "host", host=ANY_ID, days=days),
+        authority.issue(f"{name}-learners", "learner", host=ANY_ID, days=days),
+        authority.issue(f"{name}-admin", "admin", days=days),
+        authority.issue(f"{name}-client", "write", days=days),
     ]
+    authority.store(_RELEASE_FILE, json.dumps(attrs.asdict(release), indent=2).encode() + b"\n")
     return {"apiVersion": "v1", "kind": "List", "items": [_secret_of(folder, namespace) for folder in folders]}
 
 

@@ -3,6 +3,7 @@
 import base64
 import json
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -77,6 +78,54 @@ def test_secrets_are_renewed_under_the_same_ca_and_never_have_its_key(tmp_path, 
         assert ca_key not in renewed.values()
     names = Credentials(tmp_path / "certificates" / "db-gateway").certificate.names
     assert {"localhost", "db-http", "db-learner-http.prod.svc.cluster.local", "kv.example.org"} <= set(names)
+
+
+def test_a_renewal_keeps_the_names_of_the_gateway_unless_it_gives_others(tmp_path, capsys):
+    def names_after(options):
+        secrets(capsys, options)
+        names = Credentials(tmp_path / "certificates" / "db-gateway").certificate.names
+        return {name for name in names if name.endswith(".test") and "learner" not in name}
+
+    first = names_after("--init --serves a.test --cluster-domain k.test")
+    assert names_after("") == first == {"a.test", "db-http.prod.svc.k.test"}
+    assert names_after("--serves b.test") == names_after("") == {"b.test", "db-http.prod.svc.k.test"}
+    assert names_after("--serves localhost --cluster-domain cluster.local") == set()
+
+
+@pytest.mark.parametrize("other", ["staging --namespace prod", "db --namespace staging"])
+def test_a_ca_serves_only_one_release(capsys, other):
+    secrets(capsys, "--init")
+    for option in ("--init", ""):
+        assert certificates(f"secrets {other} {option}") != 0
+        output = capsys.readouterr()
+        assert (output.out, "serves release db in namespace prod" in output.err) == ("", True)
+        assert certificates(f"secrets {other} {option} --dir other") == 0
+        capsys.readouterr()
+
+
+def test_only_init_assigns_an_existing_ca_to_a_release(capsys):
+    assert [certificates(line) for line in ("init", "host 1")] == [0, 0]
+    assert certificates("secrets db --namespace prod") != 0
+    assert "serves no release" in capsys.readouterr().err
+    assert certificates("secrets db --namespace prod --init") == 0
+    assert "has issued other certificates" in capsys.readouterr().err
+
+
+def test_a_renewal_reads_and_keeps_the_sample_release_file(tmp_path, capsys):
+    sample = (Path(__file__).parents[1] / "formats" / "release-1.json").read_text()
+    assert certificates("init") == 0
+    (path := tmp_path / "certificates" / "release.json").write_text(sample)
+    secrets(capsys)
+    assert path.read_text() == sample
+
+
+def test_the_advice_for_a_damaged_release_file_keeps_the_ca(tmp_path, capsys):
+    first = secrets(capsys, "--init")
+    (path := tmp_path / "certificates" / "release.json").write_text("[]")
+    assert certificates("secrets db --namespace prod") != 0
+    assert "is damaged: delete it" in capsys.readouterr().err
+    path.unlink()
+    assert secrets(capsys, "--init")["db-hosts"]["ca.crt"] == first["db-hosts"]["ca.crt"]
 
 
 @pytest.mark.parametrize(
