@@ -35,6 +35,8 @@ _RUNNING: Final[dict[str, NameLookup]] = {}
 _SLOW_ANSWERS: Final[dict[str, tuple[float, Addresses]]] = {}
 """For each name whose last lookup was slow: when the answer expires, and the answer."""
 _LAST_ANSWERS: Final[dict[str, Addresses]] = {}
+_UNRESOLVED: Final[set[str]] = set()
+"""The names in ``_LAST_ANSWERS`` whose latest lookup has failed."""
 after_fork_in_child(_RUNNING.clear)  # The child does not inherit the threads.
 
 
@@ -83,11 +85,15 @@ class NameLookup:
 def or_last_answer(name: str, found: Addresses | OSError) -> Addresses | OSError:
     """Remember and return the result of a lookup. If it has failed, return the last answer instead, if there is one."""
     if isinstance(found, OSError):
+        if name in _LAST_ANSWERS:
+            _UNRESOLVED.add(name)
         return _LAST_ANSWERS.get(name, found)
+    _UNRESOLVED.discard(name)
     _LAST_ANSWERS.pop(name, None)
     _LAST_ANSWERS[name] = found
     for oldest in list(_LAST_ANSWERS)[:-LAST_ANSWERS_MAX]:
         _LAST_ANSWERS.pop(oldest, None)
+        _UNRESOLVED.discard(oldest)
     return found
 
 
@@ -125,6 +131,11 @@ def most_specific(errors: Sequence[Exception]) -> Exception:
 def describe_slow_lookup(name: str) -> str:
     """Return the reason for a delayed connection to ``name``."""
     return f"the name server has not answered the lookup of {name} yet"
+
+
+def with_lookup_failure(name: str, reason: str) -> str:
+    """Extend the ``reason`` of a failed connection if ``name`` does not resolve, which its last address would hide."""
+    return f"{reason} ({name} does not resolve; dialed its last address)" if name in _UNRESOLVED else reason
 
 
 def why_timed_out(name: str, otherwise: str) -> str:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, TypeAlias
 import trio
 
 from shardraft.errors import ProtocolError
-from shardraft.platform.names import why_timed_out
+from shardraft.platform.names import why_timed_out, with_lookup_failure
 from shardraft.tls.credentials import Credentials
 from shardraft.transport.sockets import why_not_connected
 from shardraft.tunnel.urls import TunnelUrl
@@ -46,9 +46,11 @@ async def dial(endpoint: Endpoint, via: TunnelUrl | None, credentials: Credentia
 def why_not_dialed(error: Exception, endpoint: Endpoint, via: TunnelUrl | None) -> str:
     """Return the reason why ``dial`` failed or timed out."""
     reason = why_not_connected(error)
-    if not isinstance(error, trio.TooSlowError):
+    try:
+        name = (endpoint if via is None else via.proxy_for(endpoint)).host
+    except OSError:  # The URL has no valid address for this member, which ``error`` already says.
         return reason
-    return why_timed_out((endpoint if via is None else via.proxy_for(endpoint)).host, reason)
+    return with_lookup_failure(name, why_timed_out(name, reason) if isinstance(error, trio.TooSlowError) else reason)
 
 
 async def _upgrade(stream: trio.abc.Stream, websocket: WebSocket) -> None:

@@ -230,14 +230,13 @@ def test_a_slow_name_server_does_not_block_a_call_past_its_timeout(
     answers, real = threading.Event(), socket.getaddrinfo
 
     def look_up(host: str, port: int, **named: Any) -> Any:
-        if named["flags"]:
+        if named.get("flags"):
             return real(host, port, **named)
         answers.wait()
-        return real(*closed.getsockname(), **named) + real("127.0.0.1", port, **named)
+        return real("127.0.0.2", port, **named) + real("127.0.0.1", port, **named)
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
-    with socket.socket() as closed, open_router(cluster.endpoint.replace("127.0.0.1", "store.test")) as router:
-        closed.bind(("127.0.0.1", 0))
+    with open_router(cluster.endpoint.replace("127.0.0.1", "late.test")) as router:
         with pytest.raises(DeadlineExceeded):
             router.get(b"absent", timeout_seconds=0.05)
         answers.set()

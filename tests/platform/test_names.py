@@ -16,6 +16,7 @@ from shardraft_router import blocking, open_router
 from shardraft_router.blocking import connection
 from shardraft_router.runtime import async_driver
 from shardraft_router.runtime.connecting import connect_to_any
+from shardraft_router.runtime.dialing import Destinations
 from tests.router.server import serving
 
 NAME = "slow.test"
@@ -50,6 +51,7 @@ def server(monkeypatch):
     monkeypatch.setattr(socket, "getaddrinfo", server)
     monkeypatch.setattr(names, "_SLOW_ANSWERS", {})
     monkeypatch.setattr(names, "_LAST_ANSWERS", {})
+    monkeypatch.setattr(names, "_UNRESOLVED", set())
     for module in (names, async_driver, connection):
         monkeypatch.setattr(module, "SLOW_LOOKUP_SECONDS", 0)
     yield server
@@ -141,15 +143,26 @@ async def test_the_last_address_is_used_only_while_the_name_cannot_be_resolved(s
 
 
 @pytest.mark.trio
-async def test_a_blocking_router_dials_the_last_address(server):
+async def test_a_blocking_router_dials_the_last_address_while_a_lookup_fails_or_hangs(server, monkeypatch):
     def get(endpoint):
         with blocking.open_router(endpoint) as router:
             return router.get(b"key")
 
-    server.answers.release(100)
+    monkeypatch.setattr(names, "SLOW_LOOKUP_SECONDS", 3600)
+    server.answers.release(2)  # The third lookup hangs.
     async with serving(hosts=1, shards=1) as hosts:
-        for server.address in ("127.0.0.1", ""):
+        for server.address in ("127.0.0.1", "", ""):
             assert await trio.to_thread.run_sync(get, hosts.endpoints[0].replace("127.0.0.1", NAME)) is None
+
+
+def test_a_failed_connection_says_that_the_name_does_not_resolve(server):
+    seeds = [f"{NAME}:1", f"https://{NAME}"]
+    for server.address in ("127.0.0.1", "", "127.0.0.1"):
+        names.look_up(NAME)
+        server.finish()
+        reasons = [Destinations(seeds, None).describe(each, "refused") for each in (*seeds, "tunneled.test:1")]
+        reasons.append(why_not_dialed(OSError("refused"), Endpoint(NAME, 1), None))
+        assert {f"{NAME} does not resolve" in each for each in reasons} == {not server.address}
 
 
 def test_the_number_of_last_answers_is_limited(server, monkeypatch):

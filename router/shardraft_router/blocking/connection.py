@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from shardraft.config import CLIENT_FRAME_BYTES_MAX
 from shardraft.errors import ProtocolError
-from shardraft.platform.names import NEXT_ADDRESS_SECONDS, SLOW_LOOKUP_SECONDS, most_specific, or_last_answer
+from shardraft.platform.names import NEXT_ADDRESS_SECONDS, SLOW_LOOKUP_SECONDS, NameLookup, look_up, most_specific
 from shardraft.platform.polling import READABLE, WRITABLE, unpatched
 from shardraft.platform.tcp import NO_SIGPIPE, unsent_bytes
 from shardraft.tls.session import TlsSession
@@ -53,19 +53,28 @@ class _NameLookup:
         self.found: list[Any] | OSError | None = None
         endpoint = destination.address
         is_local = endpoint.host == "localhost"
-        found = self._resolve(unpatched(socket, "getaddrinfo"), endpoint, 0 if is_local else socket.AI_NUMERICHOST)
+        found = self._resolve_locally(endpoint, 0 if is_local else socket.AI_NUMERICHOST)
         if is_local or not isinstance(found, socket.gaierror):
             self.found = found
             return
 
-        def look_up() -> None:
-            # These answers include the port, so they are kept by endpoint.
-            self.found = or_last_answer(str(endpoint), self._resolve(socket.getaddrinfo, endpoint, 0))
+        def wait() -> None:
+            self.found = self._wait_for_addresses(endpoint)
             done()
 
-        driver.start_thread("shardraft-lookup", look_up, otherwise=look_up)
+        driver.start_thread("shardraft-lookup", wait, otherwise=wait)
 
-    def _resolve(self, resolve: Callable[..., list[Any]], address: Endpoint, flags: int) -> list[Any] | OSError:
+    def _wait_for_addresses(self, endpoint: Endpoint) -> list[Any] | OSError:
+        try:
+            lookup = look_up(endpoint.host)
+            found = lookup.wait() if isinstance(lookup, NameLookup) else lookup
+        except OSError as error:
+            return error
+        # All ports of a name share one lookup, so its answer has no port.
+        return [(*each[:4], (each[4][0], endpoint.port, *each[4][2:])) for each in found]
+
+    def _resolve_locally(self, address: Endpoint, flags: int) -> list[Any] | OSError:
+        resolve: Callable[..., list[Any]] = unpatched(socket, "getaddrinfo")
         try:
             return resolve(address.host, address.port, type=socket.SOCK_STREAM, flags=flags)
         except OSError as error:

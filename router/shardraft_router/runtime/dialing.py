@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
 import attrs
 
 from shardraft.errors import ErrorCode, ProtocolError
-from shardraft.platform.names import NameLookup, hosts_in, look_up
+from shardraft.platform.names import NameLookup, hosts_in, look_up, with_lookup_failure
 from shardraft.tls.credentials import Credentials
 from shardraft.tls.session import TlsSession
 from shardraft.tunnel.headers import TunnelHeaders
@@ -216,8 +216,11 @@ class Destinations:
                 )
 
     def describe(self, endpoint: str, reason: str) -> str:
-        """Add the tunnel's URL to ``reason``, so that a proxy failure does not look like a failure of the host."""
+        """Add a failed lookup and the tunnel's URL to ``reason``, so that neither looks like a failure of the host."""
         url = self._url_for(endpoint)
+        with suppress(OSError, ValueError):  # An invalid address has no name.
+            dialed = address_of(endpoint) if endpoint in self._urls else Endpoint.of(endpoint)
+            reason = with_lookup_failure((dialed if url is None else url.proxy_for(dialed)).host, reason)
         return reason if url is None or url.authority in reason else f"{reason} (via {url})"
 
     def failed(self, endpoint: str) -> None:
