@@ -1,12 +1,16 @@
 """Learners of one template: they draw their ids, and their shared certificate would allow any other."""
 
+import gc
 from random import Random
-from types import SimpleNamespace
+from types import FunctionType, ModuleType, SimpleNamespace
 
 import pytest
 
+from shardraft.host.events import ConnectionClosed, LinkFrameReceived
+from shardraft.learner.messages import ChildHello
 from shardraft.server import links
 from shardraft.server.boot import stored_or_drawn_id
+from tests.host.cluster import Cluster
 from tests.learner.parent import Parent
 from tests.router.cluster import FakeCluster, World, at
 
@@ -20,6 +24,32 @@ def test_a_thousand_learners_that_come_and_go_leave_nothing_behind(tmp_path):
         parent.attach(connection, 0, 0)
         parent.feed.detach(connection)
     assert (parent.feed.descendants, parent.feed.former_descendants, len(parent.feed.children())) == ((), (101,), 0)
+
+
+def integers_in(root):
+    """Return all integers that ``root`` refers to, directly or indirectly."""
+    seen, pending = {}, [root]
+    while pending:
+        each = pending.pop()
+        if id(each) not in seen and not isinstance(each, type | ModuleType | FunctionType):
+            seen[id(each)] = each
+            pending += gc.get_referents(each)
+    return {each for each in seen.values() if isinstance(each, int)}
+
+
+def test_no_host_remembers_any_of_a_thousand_departed_learners(tmp_path):
+    cluster, random = Cluster(), Random(0)
+    cluster.run(3)
+    parent, hosts = cluster.processes[1].host, [each.host for each in cluster.processes.values()]
+    ids = [stored_or_drawn_id(tmp_path, random) for _ in range(1000)]
+    for connection, learner in enumerate(ids, 10_000):
+        parent.step(LinkFrameReceived(cluster.now_us, connection, (ChildHello(learner, f"pod{connection}:1", ()),)))
+        cluster.run(0.01)
+        if learner == ids[-1]:
+            assert learner in integers_in(hosts)
+        parent.step(ConnectionClosed(cluster.now_us, connection))
+    cluster.run(70)
+    assert not integers_in(hosts).intersection(ids)
 
 
 @pytest.mark.trio
