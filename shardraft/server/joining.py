@@ -24,7 +24,7 @@ from shardraft.transport.log_events import ConnectFailed, ConnectionRefused
 from shardraft.transport.remote import Remote, any_answer
 from shardraft.transport.via import Connect, why_not_dialed
 from shardraft.tunnel.urls import TunnelUrl
-from shardraft.types import Endpoint, HostId, Identity, is_endpoint
+from shardraft.types import Endpoint, HostId, Identity, is_endpoint, is_loopback
 from shardraft.wire.client import decode_reply, encode_request
 from shardraft.wire.hello import HELLO_BYTES_MAX, Hello, HelloReply, Role
 
@@ -82,9 +82,40 @@ async def fetch_shard_map(options: ServerOptions, telemetry: Telemetry) -> Shard
             raise ProtocolError(ErrorCode.UNAVAILABLE, f"host {reply.host} has not joined a cluster yet")
         return await request_map(connection)
 
-    return await _ask_in_turn(
-        options.join or options.parents, options.config.limits.frame_bytes_max, ask, options, telemetry
-    )
+    endpoints = options.join or options.parents
+    while True:
+        shard_map = await _ask_in_turn(endpoints, options.config.limits.frame_bytes_max, ask, options, telemetry)
+        if not await _has_only_remote_loopback_addresses(options, shard_map):
+            return shard_map
+        first = shard_map.hosts[0]
+        text = (
+            f"host {first.host} advertises the loopback address {first.endpoint}, where this host cannot reach it: "
+            f"restart host {first.host} with a reachable address in --advertise, and in its --peer if it has one"
+        )
+        telemetry.record_transport(ConnectionRefused(str(endpoints[0]), ErrorCode.UNAVAILABLE, text))
+        await trio.sleep(_WAIT_SECONDS_MAX)
+
+
+async def _has_only_remote_loopback_addresses(options: ServerOptions, shard_map: ShardMap) -> bool:
+    """Returns whether all hosts to join advertise loopback addresses of another machine or container.
+
+    A host that stored such a map would never reach the cluster, not even after the addresses were corrected.
+    """
+    hosts = [each for each in shard_map.hosts if is_endpoint(each.endpoint)]
+    if not hosts or all(is_loopback(each.host) for each in options.join):
+        return False
+    if not all(is_loopback(Endpoint.of(each.endpoint).host) for each in hosts):
+        return False
+
+    async def ask(connection: Connection) -> HelloReply:
+        return await shake_hands_as_client(connection, Hello(role=Role.CLIENT, cluster_id=shard_map.cluster_id))
+
+    for address in hosts:
+        with suppress(ProtocolError, OSError, trio.TooSlowError):
+            endpoint = Endpoint.of(address.endpoint)
+            await request_once(endpoint, HELLO_BYTES_MAX, ask, options.config, options.dialing, options.via)
+            return False
+    return True
 
 
 async def fetch_map_from_process_0(sibling: ServerOptions, telemetry: Telemetry) -> ShardMap:

@@ -84,6 +84,16 @@ def test_a_longer_peer_list_founds_nothing_and_its_advice_works(cluster):
     cluster.processes[3].wait_for_event("joining-founders")
 
 
+def test_a_host_waits_with_advice_while_the_cluster_advertises_only_unreachable_loopback_addresses(cluster):
+    # The unused port imitates the loopback address of another container. In capitals, the name counts as remote.
+    first, join = cluster.endpoints[1], f"--join=LOCALHOST:{cluster.endpoints[1].port}"
+    restart_with(cluster, 1, f"--peer=1={cluster.endpoints[3]}", f"--advertise={cluster.endpoints[3]}", "--shards=1")
+    second = restart_with(cluster, 2, join)
+    second.wait_for_event("connection-refused", text="restart host 1 with a reachable address in --advertise")
+    restart_with(cluster, 1, f"--peer=1={first}", f"--advertise={first}", "--shards=1")
+    second.wait_for_event("founding-id-stored")
+
+
 def test_an_empty_founder_with_other_options_does_not_stop_the_majority(cluster):
     cluster.processes[3].more_arguments = ("--shards=2",)
     cluster.start(3)
