@@ -1,7 +1,7 @@
-// A worker that keeps a copy of the keys under config/, and runs a job while it holds a lock. Start several: only one
+// A worker that keeps a copy of the keys under {config}/, and runs a job while it holds a lock. Start several: only one
 // runs the job. It needs Node.js 18 or later, no packages, and gateways with access tokens (docs/access-tokens.md).
 //
-//   secret=$(shardraft tokens create worker --file tokens.json --grant read:config/ --grant write:jobs/)
+//   secret=$(shardraft tokens create worker --file tokens.json --grant read:{config}/ --grant write:jobs/)
 //   SHARDRAFT_ACCESS_TOKEN=$secret node examples/http_worker.mjs https://kv1.example.org:7480 https://kv2.example.org:7480
 //
 // Name several gateways, or one load balancer. The worker keeps its copy and its lock when a gateway dies.
@@ -12,7 +12,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 const GATEWAYS = process.argv.length > 2 ? process.argv.slice(2) : ["http://127.0.0.1:7480"];
 const AUTHORIZATION = { Authorization: `Bearer ${process.env.SHARDRAFT_ACCESS_TOKEN}` };
-const PREFIX = "config/";
+const PREFIX = "{config}/";
 const LOCK = "jobs/report";
 const TTL_SECONDS = 30;
 const WAIT_SECONDS = 120;
@@ -107,7 +107,7 @@ async function runJob() {
   console.log(`took the lock with fencing number ${fencing}`);
   for (;;) {
     // The guard makes the write fail if this process has lost the lock, however long it was paused.
-    await call("PUT", "kv/jobs/report/color", { lock: LOCK, fencing }, configuration.get("config/color") ?? "");
+    await call("PUT", "kv/jobs/report/color", { lock: LOCK, fencing }, configuration.get("{config}/color") ?? "");
     await sleep(JOB_INTERVAL_MS);
     await call("PUT", `locks/${LOCK}`, { fencing, ttl: TTL_SECONDS });
     console.log("renewed the lock");

@@ -190,8 +190,8 @@ def test_schemathesis_finds_no_failures(call: Caller, tmp_path: Path) -> None:
 
 def test_the_node_example_reads_watches_and_locks(cluster: BlockingCluster, call: Caller, tmp_path: Path) -> None:
     file, web = tmp_path / "tokens.json", outside_certificate(tmp_path)
-    secret = add_token(file, "worker", "read:config/", "write:jobs/")
-    call("PUT", "/v1/kv/config/color", b"blue")
+    secret = add_token(file, "worker", "read:{config}/", "write:jobs/")
+    call("PUT", "/v1/kv/{config}/color", b"blue")
     command = [program("node", "Debian's package nodejs"), ROOT / "examples/http_worker.mjs"]
     variables = os.environ | {"SHARDRAFT_ACCESS_TOKEN": secret, "NODE_EXTRA_CA_CERTS": str(web / "ca.crt")}
     with served(with_https(Gateway(cluster.endpoints, tokens=file), web)) as guarded:
@@ -203,15 +203,15 @@ def test_the_node_example_reads_watches_and_locks(cluster: BlockingCluster, call
                 assert any(print(line, end="") or text in line for line in worker.stdout), text
 
             try:
-                await_line("config/color = blue")
+                await_line("{config}/color = blue")
                 await_line("renewed the lock")
                 assert call("POST", "/v1/locks/jobs/report").status == 409
                 assert call("GET", "/v1/kv/jobs/report/color").body == b"blue"
                 file.rename(tmp_path / "moved")
                 await_line("the watch is interrupted")
-                call("PUT", "/v1/kv/config/color", "grün".encode())
+                call("PUT", "/v1/kv/{config}/color", "grün".encode())
                 (tmp_path / "moved").rename(file)
-                await_line("config/color = grün")
+                await_line("{config}/color = grün")
                 revoke(file, "worker")
                 await_line("revoked")
                 assert worker.wait(60) == 1
@@ -256,7 +256,7 @@ def await_text(log: Path, text: str) -> None:
 
 def test_the_node_example_keeps_its_copy_and_its_lock_while_gateways_are_killed(tmp_path: Path) -> None:
     file, logs = tmp_path / "tokens.json", [tmp_path / "holder", tmp_path / "waiter"]
-    secret = add_token(file, "worker", "read:config/", "write:jobs/")
+    secret = add_token(file, "worker", "read:{config}/", "write:jobs/")
     with testing.cluster(hosts=1) as own, served(Gateway(own.endpoints)) as call, ExitStack() as stack:
         gateways = [KilledGateway(own, stack, "--http-tokens", str(file)) for _ in range(2)]
         command = [program("node", "Debian's package nodejs"), ROOT / "examples/http_worker.mjs"]
@@ -269,13 +269,13 @@ def test_the_node_example_keeps_its_copy_and_its_lock_while_gateways_are_killed(
         colors = [f"color {number}" for number in range(6)]
         for color, gateway in zip(colors, gateways * 3, strict=True):
             gateway.kill()
-            call("PUT", "/v1/kv/config/color", color)
+            call("PUT", "/v1/kv/{config}/color", color)
             eventually(lambda color=color: call("GET", "/v1/kv/jobs/report/color").body.decode() == color)
             await_text(logs[1], color)
             gateway.start()
             assert call("GET", "/v1/locks/jobs/report").json == queue, "no acquisition is lost or queued twice"
         for log, acquisitions in zip(logs, (1, 0), strict=True):
-            assert re.findall(r"config/color = (.*)", log.read_text()) == colors
+            assert re.findall(r"{config}/color = (.*)", log.read_text()) == colors
             assert log.read_text().count("took the lock") == acquisitions
             assert log.read_text().count("the watch is interrupted") >= len(colors)
         holder.kill()
@@ -295,22 +295,22 @@ def test_the_event_source_of_the_manual_survives_a_restart_and_a_compaction(tmp_
     report = "setInterval(() => console.log(JSON.stringify([...config].sort())), 50);"
     with testing.cluster(hosts=1, shards=1) as own, ExitStack() as stack:
         router, gateway = stack.enter_context(open_router(own.endpoints, timeout_seconds=60)), KilledGateway(own, stack)
-        router.put_many({"config/a": b"1", "config/b": b"2"})
+        router.put_many({"{config}/a": b"1", "{config}/b": b"2"})
         script = javascript_of("http-configuration.md", gateway.port) + report
         stack.enter_context(logging_to(log, RECENT_NODE, "--experimental-eventsource", "--eval", script))
-        await_text(log, '[["config/a","1"],["config/b","2"]]')
+        await_text(log, '[["{config}/a","1"],["{config}/b","2"]]')
         gateway.kill()
-        router.delete("config/a")
+        router.delete("{config}/a")
         gateway.start()
-        await_text(log, '[["config/b","2"]]')
+        await_text(log, '[["{config}/b","2"]]')
         gateway.kill()
         own.restart(1)
-        router.delete("config/b")
-        router.put("config/c", b"3")
+        router.delete("{config}/b")
+        router.put("{config}/c", b"3")
         router.admin.compact(router.admin.view().shards[0].shard, 1)
         gateway.start()
-        await_text(log, '[["config/c","3"]]')
-    assert "\n[]\n" not in log.read_text().split("config/a", 1)[1], "the copy is never seen half built"
+        await_text(log, '[["{config}/c","3"]]')
+    assert "\n[]\n" not in log.read_text().split("{config}/a", 1)[1], "the copy is never seen half built"
 
 
 # Loses a fifth of the requests and a third of the responses, and delivers some lost requests late.
@@ -355,7 +355,7 @@ def test_the_registration_of_the_manual_returns_after_it_is_lost(call: Caller, t
     """
 
     def instances() -> list[dict[str, str]]:
-        return call("GET", "/v1/kv?prefix=services/api/").json["items"]
+        return call("GET", "/v1/kv?prefix={services}/api/").json["items"]
 
     with logging_to(tmp_path / "log", RECENT_NODE, "--input-type=module", "--eval", script) as service:
         (first,) = eventually(instances)

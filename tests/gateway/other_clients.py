@@ -132,7 +132,7 @@ def test_chromium(gateway):
 def follower(runtime, port, directory):
     """Run the manual's code with a short watchdog. Yields a function that returns all that it has printed."""
     script = javascript_of("http-configuration.md", port).replace("60_000", "5_000")
-    script += 'setInterval(() => console.log(`color ${config.get("config/color")}`), 100);'
+    script += 'setInterval(() => console.log(`color ${config.get("{config}/color")}`), 100);'
     if runtime == "chromium":
         path, lines = os.environ.get("CHROMIUM") or program("chromium", "Debian's package chromium"), []
         with sync_playwright() as playwright:
@@ -153,7 +153,7 @@ def follower(runtime, port, directory):
 @pytest.mark.parametrize("runtime", ["20", "22", "node", "chromium"])
 def test_the_follower_of_the_manual_survives_refused_connections_and_a_silent_stream(runtime, cluster, tmp_path):
     def change_to(color):
-        assert Caller(gateway.port)("PUT", "/v1/kv/config/color", color).status == 200
+        assert Caller(gateway.port)("PUT", "/v1/kv/{config}/color", color).status == 200
         eventually(lambda: f"color {color}" in printed(), within_seconds=60)
 
     with ExitStack() as stack:
