@@ -40,7 +40,7 @@ ANSWER_WAIT_US: Final = 1_000_000
 
 @async_only
 class Replica:
-    """The keys under a prefix, kept in memory: ``async with router.open_replica("flags/") as flags``.
+    """The keys under a prefix, kept in memory: ``async with router.open_replica("{flags}/") as flags``.
 
     Reads give the same guarantees as the router's. Those that cannot be answered from memory are sent to the cluster.
     A read from memory is not a checkpoint: it does not normally let other tasks run.

@@ -533,7 +533,7 @@ class Router:
         cache_file: str | os.PathLike[str] | None = None,
         timeout_seconds: Duration | None = None,
     ) -> Replica:
-        """Keep the keys under ``prefix`` in memory: ``async with router.open_replica("flags/") as flags``.
+        """Keep the keys under ``prefix`` in memory: ``async with router.open_replica("{flags}/") as flags``.
 
         Its reads use ``policy``, by default ``Bounded(age_seconds_max)``. With ``Stale()`` they continue through an
         outage, and opening needs no quorum. Above ``bytes_max`` of memory, opening and reading raise ``TooLarge``.
@@ -617,7 +617,7 @@ class Router:
     def register(
         self, key: Key, value: bytes, *, ttl_seconds: Duration = 10.0, timeout_seconds: Duration | None = None
     ) -> Registration:
-        """A key that the router keeps renewing: ``async with router.register("workers/7", b"10.0.0.7")``.
+        """A key that the router keeps renewing: ``async with router.register("{workers}/7", b"10.0.0.7")``.
 
         It is deleted at the end of the block, or at most ``ttl_seconds`` after the program dies.
         """

@@ -38,9 +38,9 @@ class Lister:
         cluster.wait(known)
         self.list()
 
-    def plan(self, consistency=Consistency.LINEARIZABLE, allows_one_voter=True, limit=None):
+    def plan(self, consistency=Consistency.LINEARIZABLE, allows_one_voter=True, limit=None, keys=LISTED):
         options = ScanOptions(consistency, limit, allows_one_voter=allows_one_voter)
-        return plan_scan(self.core, self.core.shard_map, LISTED, options)
+        return plan_scan(self.core, self.core.shard_map, keys, options)
 
     def step(self, cursor, timeout_ms=10_000):
         page = cursor.step(self.client.clock.now_us() + 1000 * timeout_ms)

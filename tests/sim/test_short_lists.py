@@ -4,8 +4,10 @@ from collections import Counter
 
 import pytest
 
+from shardraft.config import HostConfig, RaftConfig
 from shardraft.errors import DeadlineExceeded, Overloaded, Unimplemented, Unreachable
 from shardraft.requests import Consistency, ErrorReply
+from shardraft.shards.keyspace import KeyRange
 from shardraft.sim.network import LinkQuality
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.first_pages import (
@@ -13,7 +15,9 @@ from shardraft_router.core.first_pages import (
     CHOICE_US,
     COMPARED_PAGES,
     IN_FLIGHT_MAX,
+    LONG_RANGES_MAX,
     PAGES_AFTER_LONG,
+    PAGES_AFTER_SLOW_MAX,
     SHORT_ROWS_MAX,
     WAIT_US_MAX,
 )
@@ -117,24 +121,39 @@ def test_a_failed_follower_delays_one_list(cluster, lister, fault):
     else:
         {"isolated": cluster.isolate, "crashed": cluster.crash}[fault](voter)
     assert voter in lister.read(cursor)
-    # The route of the transferred shard still names the paused host, because no leader was asked since.
-    assert cluster.now_ms - began_ms < 2 * WAIT_MS + (RouterLimits().silence_ms_max if fault == "paused" else 0)
-    cluster.run(seconds=0.5)  # An isolated voter refuses the abandoned request meanwhile.
-    assert voter not in lister.list()
+    assert cluster.now_ms - began_ms < 2 * WAIT_MS
+    began_ms = cluster.now_ms
+    lister.list()
+    assert cluster.now_ms - began_ms < WAIT_MS / 2
 
 
 def test_an_unanswered_page_goes_to_the_leaders_and_a_late_reply_is_ignored(cluster, lister):
     cluster.world.processes[lister.voter()].pause(4_000 * WAIT_MS)
     assert lister.list() == LEADERS
     assert lister.core.first_pages.answered_count == 1
+    cluster.run(seconds=1.1)
+    assert lister.list() == LEADERS, "the leaders were slow too"
 
 
 def test_a_voter_that_is_slower_than_the_leaders_is_avoided(cluster, lister):
     voter = lister.voter()
     delay(cluster, voter % 3 + 1, voter, 10_000)
-    for _ in range(COMPARED_PAGES):
+    for _ in range(2 * COMPARED_PAGES):
         lister.list()
     assert lister.voter() != voter
+
+
+def test_voters_are_tried_ever_more_rarely_while_all_are_slower():
+    cluster = cluster_with_keys(config=HostConfig(raft=RaftConfig(lease_ms=400)))
+    lister = Lister(cluster)
+    for host in LEADERS:
+        delay(cluster, host % 3 + 1, host, 10_000)
+    pages = lister.core.first_pages
+    pages._pages_after_slow = PAGES_AFTER_SLOW_MAX // 2
+    for expected in (PAGES_AFTER_SLOW_MAX // 2, PAGES_AFTER_SLOW_MAX, PAGES_AFTER_SLOW_MAX):
+        assert [len(lister.list()) for _ in range(COMPARED_PAGES + 1)] == [1] * COMPARED_PAGES + [3]
+        assert pages._leader_pages_due == expected
+        pages._leader_pages_due = 0
 
 
 def test_an_outage_raises_the_same_error_as_at_the_leaders(cluster):
@@ -155,8 +174,12 @@ def test_closing_fails_the_sent_and_the_unsent_pages(lister):
 
 def test_long_lists_go_to_the_leaders(cluster, lister):
     cluster.wait(*[cluster.put(b"key/long-%d" % number, b"") for number in range(SHORT_ROWS_MAX)])
-    assert [len(lister.list()) for _ in range(3)] == [1, 3, 3]
+    assert len(lister.list()) == 1
     assert [len(lister.list(limit=SHORT_ROWS_MAX)) for _ in range(PAGES_AFTER_LONG + 1)] == [3] * PAGES_AFTER_LONG + [1]
+    assert [len(lister.list(limit=limit)) for limit in (None, 5, None, 5)] == [3, 1, 3, 1]
+    for number in range(LONG_RANGES_MAX):
+        cluster.wait(lister.step(lister.plan(keys=KeyRange(b"key/", b"z%d" % number))))
+    assert len(lister.core.first_pages._long_ranges) == LONG_RANGES_MAX
 
 
 def test_a_burst_overflows_to_the_leaders(cluster, lister):

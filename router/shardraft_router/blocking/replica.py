@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @blocking_only
 class Replica:
-    """``with router.open_replica("flags/") as flags``, for any thread. See ``shardraft_router.Replica``.
+    """``with router.open_replica("{flags}/") as flags``, for any thread. See ``shardraft_router.Replica``.
 
     The router's background thread keeps it up to date. A forked process loads its own copy when it starts to read.
     """

@@ -27,7 +27,11 @@ VOTERS: Final = 3
 SHORT_ROWS_MAX: Final = 256
 """A page with more rows is *long*. The leaders read it faster, because they work in parallel."""
 PAGES_AFTER_LONG: Final = 8
-"""After a long page, this many first pages go to the leaders. A list's length is not known in advance."""
+"""After a long page from a voter, this many go to the leaders, because the program may list more such ranges."""
+LONG_RANGES_MAX: Final = 64
+"""The number of ranges that are remembered as long."""
+PAGES_AFTER_SLOW_MAX: Final = 512
+"""Each consecutive voter that is slower than the leaders doubles the pages that go to them, up to this number."""
 IN_FLIGHT_MAX: Final = 16
 """Further concurrent pages go to the leaders, so that one router's burst does not queue at one host."""
 COMPARED_PAGES: Final = 8
@@ -45,7 +49,7 @@ _WAIT_FACTOR: Final = 4
 class VoterAttempt:
     """The request for a whole page to one voter. ``call`` is the page's only part, which no lane has yet."""
 
-    __slots__ = ("call", "lanes", "link", "owner", "parts", "sent_us", "timeout_from_us")
+    __slots__ = ("call", "lanes", "link", "owner", "parts", "pinged_us", "sent_us", "timeout_from_us")
 
     def __init__(self, owner: FirstPages, lanes: Lanes, call: OrderedPart, link: Link, parts: list[ScanPart]) -> None:
         self.owner = owner
@@ -53,7 +57,7 @@ class VoterAttempt:
         self.call = call
         self.link = link
         self.parts = parts
-        self.sent_us = self.timeout_from_us = 0
+        self.sent_us = self.timeout_from_us = self.pinged_us = 0
 
     def answered(self, link: Link, reply: ClientReply, now_us: int) -> None:
         if isinstance(reply, ErrorReply):
@@ -94,7 +98,10 @@ class FirstPages:
         self._leaders_us = 0
         """The latency of the last first page that the leaders have answered."""
         self._leader_pages_due = 1
-        """How many short first pages the leaders must answer before a voter is asked."""
+        """How many first pages the leaders must answer before a voter is asked."""
+        self._pages_after_slow = COMPARED_PAGES
+        self._long_ranges: dict[bytes, None] = {}
+        """The ``_range_id`` of the ranges whose last first page was long, oldest first."""
         self._resume_us = 0
         self._avoided_until_us: dict[HostId, int] = {}
 
@@ -109,15 +116,19 @@ class FirstPages:
         waiting, self.waiting = self.waiting, []
         for call in waiting:
             has_time = now_us + _WAIT_FACTOR * wait_us <= call.deadline_us
-            if link is None or call.done or not has_time or len(self._in_flight) >= IN_FLIGHT_MAX:
-                call.page.on_answered = self._leaders_answered
-                lanes.route(call)
+            is_long = call.page.limit > SHORT_ROWS_MAX and _range_id(call.page) in self._long_ranges
+            if link is None or call.done or is_long or not has_time or len(self._in_flight) >= IN_FLIGHT_MAX:
+                self._send_to_leaders(call, lanes)
                 continue
             attempt = VoterAttempt(self, lanes, call, link, self._parts)
             self._in_flight[attempt], call.sent = wait_us, True
             request = call.page.request(self._parts, call.page.limit, lanes.shard_map.epoch, exchange, now_us)
             exchange.send(link, attempt, request, now_us)
-            exchange.check_at(now_us + wait_us)
+            exchange.check_at(now_us + wait_us // 2)
+
+    def _send_to_leaders(self, call: OrderedPart, lanes: Lanes) -> None:
+        call.page.on_answered = self._leaders_answered
+        lanes.route(call)
 
     def _choose(self, lanes: Lanes, now_us: int) -> Link | None:
         """Return the link to this router's voter, or None if the leaders must answer."""
@@ -149,12 +160,23 @@ class FirstPages:
         call.as_of_us = now_us - exchange.elapsed_us_max(attempt.sent_us, now_us)
         exchange.complete(call)
         self.answered_count += 1
-        if _is_long(page):
-            self._leader_pages_due = PAGES_AFTER_LONG
+        if self._record_length(page):
+            self._leader_pages_due = max(self._leader_pages_due, PAGES_AFTER_LONG)
         elif attempt.link.host == self._voter and not self._leader_pages_due:
             self._latencies_us.append(now_us - attempt.sent_us)
             if len(self._latencies_us) == COMPARED_PAGES:
                 self._review_voter(now_us)
+
+    def _record_length(self, page: OrderedPage) -> bool:
+        """Remember whether ``page`` is long, and return that."""
+        ranges, is_long = self._long_ranges, _is_long(page)
+        if page.limit > SHORT_ROWS_MAX:
+            ranges.pop(_range_id(page), None)
+            if is_long:
+                ranges[_range_id(page)] = None
+            if len(ranges) > LONG_RANGES_MAX:
+                del ranges[next(iter(ranges))]
+        return is_long
 
     def _review_voter(self, now_us: int) -> None:
         median_us = sorted(self._latencies_us)[COMPARED_PAGES // 2]
@@ -162,14 +184,20 @@ class FirstPages:
         if self._is_slower_than_leaders(median_us):
             # The load or the lists may have changed since the leaders were measured.
             self._suspect_us, self._leader_pages_due = median_us, 1
-        elif now_us >= self._chosen_us + CHOICE_US:
+            return
+        self._pages_after_slow = COMPARED_PAGES
+        if now_us >= self._chosen_us + CHOICE_US:
             self._voter, self._leader_pages_due = NO_HOST, 1
 
     def _leaders_answered(self, page: OrderedPage, sent_us: int, now_us: int) -> None:
         self._leaders_us = now_us - sent_us
-        self._leader_pages_due = PAGES_AFTER_LONG if _is_long(page) else max(0, self._leader_pages_due - 1)
+        self._leader_pages_due = max(0, self._leader_pages_due - 1)
+        self._record_length(page)
         if self._is_slower_than_leaders(self._suspect_us):
             self._avoid(self._voter, now_us)
+            # All voters may be slower, as with leases. A program that lists rarely would outlast ``AVOID_US``.
+            self._leader_pages_due = self._pages_after_slow
+            self._pages_after_slow = min(2 * self._pages_after_slow, PAGES_AFTER_SLOW_MAX)
         self._suspect_us = 0
 
     def _is_slower_than_leaders(self, took_us: int) -> bool:
@@ -181,7 +209,7 @@ class FirstPages:
         """Send the page of ``attempt`` to the leaders, unless that has happened already."""
         if self._in_flight.pop(attempt, None) is None:
             return
-        attempt.lanes.route(attempt.call)
+        self._send_to_leaders(attempt.call, attempt.lanes)
         # The cause may be a leader or the load, in which case another voter would only delay the next pages too.
         self._resume_us = now_us + 1000 * self._exchange.limits.replica_avoid_ms
         if avoids_voter:
@@ -195,10 +223,15 @@ class FirstPages:
         """Send the overdue pages to the leaders, and schedule the next check."""
         for attempt, wait_us in list(self._in_flight.items()):
             due_us = max(attempt.timeout_from_us, attempt.link.partial_reply_us) + wait_us
+            if not attempt.pinged_us and now_us >= due_us - wait_us // 2:
+                attempt.pinged_us = now_us
+                for link in _voter_links(attempt.lanes):
+                    self._exchange.ping(link)
             if now_us >= due_us:
+                _route_around_silent_hosts(attempt)
                 self.fall_back(attempt, True, now_us)
             else:
-                self._exchange.check_at(due_us)
+                self._exchange.check_at(due_us if attempt.pinged_us else due_us - wait_us // 2)
 
     def expire(self, lanes: Lanes, now_us: int, earliest_us: int) -> int:
         """Pass the expired pages to the lanes, which fail them. Returns ``earliest_us``, or an earlier deadline."""
@@ -211,6 +244,27 @@ class FirstPages:
         self.waiting = [call for call in self.waiting if call.deadline_us > now_us]
         calls = self.waiting + [attempt.call for attempt in self._in_flight]
         return min([earliest_us, *[call.deadline_us for call in calls]])
+
+
+def _voter_links(lanes: Lanes) -> list[Link]:
+    return lanes.reads[lanes.shard_map.shards[0].shard].route.connected_links()
+
+
+def _route_around_silent_hosts(attempt: VoterAttempt) -> None:
+    """Ask a host that has answered its ping for the leaders, instead of a host that has not.
+
+    A voter's pages update no routes, so a silent host may have stopped leading. Lateness alone does not show which host
+    hangs: the voter may be waiting for another.
+    """
+    alive = [link.host for link in _voter_links(attempt.lanes) if link.last_received_us > attempt.pinged_us]
+    for lane in attempt.lanes.reads.values():
+        if alive and lane.route.leader not in alive:
+            lane.route.leader = alive[0]
+
+
+def _range_id(page: OrderedPage) -> bytes:
+    """Return the bound at which the scan ends, which stays the same when a cursor continues it."""
+    return page.keys.start if page.options.reverse else page.keys.end
 
 
 def _parts_for(lanes: Lanes) -> list[ScanPart]:
