@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -72,7 +73,7 @@ def rollout_command(directory: Path, names: tuple[str, ...], **options: Any) -> 
     try:
         rollout.run(print_done)
     except (ShardraftError, KeyboardInterrupt) as error:
-        _print_rest(rollout, is_unreachable=isinstance(error, Unavailable))
+        _print_rest(rollout, error)
         raise
     finally:
         signal.signal(signal.SIGTERM, former_handler)
@@ -80,17 +81,24 @@ def rollout_command(directory: Path, names: tuple[str, ...], **options: Any) -> 
         print_done("\nNo machine was contacted (--dry-run).")
     else:
         print_done(f"\nInstalled {machines}.")
-        _print_health(directory)
+        with suppress(KeyboardInterrupt):  # Only the installations decide the exit code.
+            _print_health(directory)
 
 
-def _print_rest(rollout: Rollout, *, is_unreachable: bool) -> None:
+def _print_rest(rollout: Rollout, error: BaseException) -> None:
     if not rollout.remaining:
         return
     failed, *later = rollout.remaining
     click.echo(f"\nThe rollout stopped at {failed.manifest.address}. To continue it, run:", err=True)
     click.echo(f"  {rollout.command_for(rollout.remaining)}", err=True)
-    if is_unreachable and later:
+    if later and isinstance(error, Unavailable):
         click.echo("If that machine is down, omit its address, and roll it out when it is back.", err=True)
+    elif later and isinstance(error, ShardraftError):
+        # On the command above, --force would restart all remaining hosts at once.
+        click.echo(
+            "If the error asks for --force or --rejoin, add it only to this command, and run it first:", err=True
+        )
+        click.echo(f"  {rollout.command_for([failed])}", err=True)
 
 
 def _print_health(directory: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -26,9 +27,9 @@ class IssuedCertificates:
 
     def __init__(self, authority: Authority) -> None:
         self._folder, revoked = authority.folder, issuing.revoked_serials(authority.folder)
-        names = sorted({name for serial, name in authority.issued().items() if serial not in revoked})
-        serials = {name: authority.current_serial(name) for name in names}
-        self._missing = [name for name in names if serials[name] is None]
+        self._names = sorted({name for serial, name in authority.issued().items() if serial not in revoked})
+        serials = {name: authority.current_serial(name) for name in self._names}
+        self._missing = [name for name in self._names if serials[name] is None]
         """The names that are on record, but whose directories have left the CA's directory."""
         self._principals = {
             name: issuing.principal_in(self._folder / name)
@@ -63,18 +64,22 @@ class IssuedCertificates:
                 clients += attrs.evolve(description, clients=(client,)).clients
         operator = Client(OPERATOR, "admin")
         # The present holder of that name will be given its directory again, and must not become an administrator.
-        while operator not in clients and operator.name in (*self._principals, *self._missing):
+        while operator not in clients and operator.name in self._names:
             operator = Client(f"{operator.name}-admin", "admin")
         return attrs.evolve(description, clients=tuple(dict.fromkeys([operator, *clients])))
 
     def check_machines(self, description: Description) -> None:
         """Raise ``InvalidArgument`` if a host or learner has a certificate, and the description does not know it."""
-        known = {*description.retired_ids, *(machine.id for machine in description.machines)}
-        for name, principal in self._principals.items():
-            if principal.host and principal.host % ID_STEP not in known:
+        known = {machine.id for machine in description.machines}
+        holders = {name: (each.role, each.host) for name, each in self._principals.items()}
+        for name in self._missing:
+            if match := re.fullmatch(r"(host|learner)-([0-9]+)", name):
+                holders[name] = (match[1], int(match[2]))
+        for name, (role, host) in holders.items():
+            if host and host % ID_STEP not in known:
                 raise InvalidArgument(
-                    f"{principal.role} {principal.host} has a certificate, and would miss all later revocations: give "
-                    f"{principal.role}-{principal.host}.env too. If no such process runs, first run "
+                    f"{role} {host} has a certificate, and would miss all later revocations: give "
+                    f"{role}-{host}.env too. If it has left the cluster, first run "
                     f"shardraft certificates revoke --dir {quote(str(self._folder))} {name}"
                 )
 

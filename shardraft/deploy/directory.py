@@ -168,7 +168,7 @@ def update_deployment(
         for name in _directories_of(before) - _directories_of(kept):
             delete_directory(directory, name)
         outcome = _write(directory, after, renewing)
-    warnings = list(outcome.warnings)
+    warnings = [*outcome.warnings, *_gateway_warnings(directory, before, after), *_git_warnings(directory)]
     if before.archiver and not after.archiver:
         warnings.append("the archiver's machine was forgotten: name another")
     if revoked and not rotation.can_revoke:
@@ -200,6 +200,26 @@ def _write(directory: Path, description: Description, renew: set[str] | None = N
         warnings=(*written.warnings(), *writer.warnings, *_authority_warnings(written, authority, rotation)),
         rotation_step=rotation.step,
     )
+
+
+def _gateway_warnings(directory: Path, before: Description, after: Description) -> Iterator[str]:
+    """Warn of added machines whose gateways have more rights than one that they may replace."""
+    limited = [each.address for each in before.machines if each.gateway_role == "read" or each.gateway_prefix]
+    former_ids = {machine.id for machine in before.machines}
+    for machine in after.machines:
+        if limited and machine.id not in former_ids:
+            yield (
+                f"the gateway of {machine.address} may write all keys, unlike that of {limited[0]}: to limit it, set "
+                f"its gateway_role and gateway_prefix in {directory / DESCRIPTION}, and run "
+                f"shardraft deploy update {quote(str(directory))} before the rollout"
+            )
+
+
+def _git_warnings(directory: Path) -> Iterator[str]:
+    """Warn of a deployment from an earlier version. It gets no file unasked, since it may be in Git on purpose."""
+    path = directory / GITIGNORE
+    if not path.exists() and any((parent / ".git").exists() for parent in path.resolve().parents):
+        yield f"{directory} is in a Git checkout, which may stage its private keys: run echo '*' > {quote(str(path))}"
 
 
 def _authority_warnings(description: Description, authority: Authority, rotation: Rotation) -> Iterator[str]:

@@ -9,7 +9,7 @@ import fcntl
 import os
 import shlex
 import shutil
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -228,20 +228,25 @@ class Installation:
                 self._command("systemctl", "daemon-reload")
 
     def _confirm(self, files: ServiceFiles, verdict: Verdict) -> None:
-        if verdict.state in (State.UP, State.AWAITS_PEERS) and not self._options.dry_run:
+        if self._options.dry_run:
+            return
+        if verdict.state in (State.UP, State.AWAITS_PEERS):
             files.discard_former()
+        elif verdict.state is not State.STOPPED:
+            # A new version that runs may raise the feature level, and the former version would then refuse the data.
+            files.keep_new_program()
 
     def _needs_start(self, files: ServiceFiles, started: str) -> bool:
         return files.are_changed or started != files.digest or not self._system.unit_state(files.unit).is_running
 
-    def _why_not_start(self, contents: Mapping[Path, bytes], files: ServiceFiles) -> str:
+    def _why_not_start(self, contents: Mapping[Path, bytes], files: ServiceFiles, program: Sequence[str] = ()) -> str:
         """Return why the host or learner would not start once ``contents`` are installed, or ""."""
         if self._options.dry_run:
             return ""
         manifest, system, account = self.manifest, self._system, self._account
         # The service could not read a directory that has not been prepared yet.
         data_dir = self._data_dir if directories.is_owned(self._data_dir, account) else "/nonexistent"
-        command = [*self._options.program, manifest.role, f"--id={manifest.id}", f"--data-dir={data_dir}"]
+        command = [*(program or self._options.program), manifest.role, f"--id={manifest.id}", f"--data-dir={data_dir}"]
         settings = settings_of([files.unit_text, *read_overrides(system.unit_dir, self._unit)], manifest.id)
         return why_not_start(system, command, settings, contents, account.group)
 
@@ -359,6 +364,7 @@ class Installation:
                 self._report(f"--rejoin is ignored: --force skips the wait that shows whether {self._name} is stranded")
             if self._record.is_away:
                 self._report(_STILL_AWAY)
+            self._confirm(files, Verdict(State.STARTING))
             return _unchecked(unit, was_started=needs_start)
         verdict, note = self._await_main_service(self._variables), ""
         if options.rejoin and verdict.state is State.STRANDED:
@@ -376,8 +382,10 @@ class Installation:
         if verdict.state is State.STRANDED:
             raise Conflict(f"{verdict.reason}: run this command again with --rejoin, which moves its data aside")
         failure = self._services.explain_failure(unit, verdict)
-        # A new version that runs may have raised the feature level, and the former version would then refuse the data.
-        may_go_back = verdict.state is State.STOPPED or (verdict.state is State.FAULTY and not files.changes_program)
+        if files.changes_program and (cause := self._why_not_start(files.former_options, files, files.former_program)):
+            failure += f". The new version stays, because the former one would not start ({cause})"
+            files.keep_new_program()
+        may_go_back = verdict.state in (State.STOPPED, State.FAULTY)
         if may_go_back and files.can_restore and (state.is_running or self._has_data()):
             raise Conflict(f"{failure}. {self._roll_back(files, former_start)}")
         raise Conflict(
@@ -426,7 +434,7 @@ class Installation:
 
     def _roll_back(self, files: ServiceFiles, former_start: str) -> str:
         """Restart the host or learner with its former options, and return a sentence about the result."""
-        if cause := self._why_not_start(files.former_options, files):
+        if cause := self._why_not_start(files.former_options, files, files.former_program):
             return f"The new options stay, because the former ones would not start either ({cause})"
         self._update_record(started="")
         files.restore(self._step, self._account.group)
@@ -442,10 +450,11 @@ class Installation:
         self._restart(self._unit)
         self._update_record(started=former_start)
         verdict = self._await_main_service(self._installed_variables())
+        restored = "version and options" if files.changes_program else "options"
         if verdict.state in (State.UP, State.AWAITS_PEERS):
-            return f"The former options are back, and {self._name} runs with them"
+            return f"The former {restored} are back, and {self._name} runs with them"
         failure = verdict.reason or f"it has stopped again{self._empty_disk_advice()}"
-        return f"The former options are back, but {failure}"
+        return f"The former {restored} are back, but {failure}"
 
     def _empty_disk_advice(self) -> str:
         data_dir = self._data_dir
@@ -516,6 +525,7 @@ class Installation:
                 "--rejoin, which moves that archive aside"
             )
         failure = self._services.explain_failure(ARCHIVE_UNIT, verdict)
+        files.keep_new_program()  # The machine's host or learner already runs it.
         if verdict.state is not State.STARTING and files.can_restore:
             self._update_record(archiver_started="")
             files.restore(self._step, self._account.group)

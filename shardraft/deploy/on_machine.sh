@@ -30,7 +30,7 @@ unpack() {
     rm -rf "$work"
     mkdir "$work"
     [ -e files.tar ] || fail "another rollout has deleted the uploaded files: run one rollout at a time"
-    tar -xmf - -C "$work" < files.tar
+    tar -xmf - -C "$work" < files.tar || fail "tar could not unpack the files: check that /run has free space"
     cd "$work"
     rm -rf $uploads
 }
@@ -64,6 +64,13 @@ find_program() {
     fail "this machine has no shardraft: add --wheel"
 }
 
+# An earlier version would take over a machine without checking that its gateway keeps its rights.
+refuse_takeover() {
+    if [ -e "$1/adopted.env" ] && [ ! -e /etc/shardraft/installed.json ]; then
+        fail "this is the machine's first rollout after shardraft deploy adopt: add --wheel"
+    fi
+}
+
 replace_link() {
     mkdir -p "${2%/*}"
     ln -sfn "$1" "$2.partial"
@@ -84,6 +91,7 @@ unpack
 umask 022  # The service's user must be able to read the environment.
 if [ "$environment" = - ]; then
     find_program
+    refuse_takeover "$1"
 else
     install_wheel
     program=$environment/bin/shardraft

@@ -14,9 +14,10 @@ from typing import Final
 import attrs
 
 from shardraft.deploy.addresses import directory_name, parse_address
-from shardraft.deploy.description import read_description
+from shardraft.deploy.description import AUTHORITY, read_description
 from shardraft.deploy.files import locked_directory
 from shardraft.deploy.installed_files import read_files
+from shardraft.deploy.issuing import revoked_serials
 from shardraft.deploy.manifest import MANIFEST, Manifest, read_manifest
 from shardraft.deploy.program import ENVIRONMENTS
 from shardraft.deploy.rollout_order import clear_marks, mark_unfinished, rollout_order
@@ -151,4 +152,11 @@ def _named_directory(directory: Path, name: str) -> Path:
 
 def _read_target(directory: Path) -> Target:
     manifest = read_manifest(directory)
-    return Target(directory, manifest, read_files(directory, manifest))
+    files, deployment = read_files(directory, manifest), directory.parent
+    # All processes would agree on the former list, so health could not report the missing revocation.
+    if revoked_serials(deployment / AUTHORITY) - revoked_serials(directory / manifest.name):
+        raise InvalidArgument(
+            f"{directory} lacks the CA's latest revocations: "
+            f"first run shardraft deploy update {shlex.quote(str(deployment))}"
+        )
+    return Target(directory, manifest, files)

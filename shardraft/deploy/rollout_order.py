@@ -35,7 +35,11 @@ def rollout_order(directory: Path, description: Description, *, is_founding: boo
         lacks_mark = [not _mark_path(directory / machine.directory, mark).exists() for mark in marks]
         return *lacks_mark, machine.role != first_role, not description.is_founder(machine), depth(machine)
 
-    return sorted(description.machines, key=rank)
+    machines = sorted(description.machines, key=rank)
+    if first_role == "learner":  # Even if every host has a mark, one must follow the learners.
+        last_host = next(machine for machine in reversed(machines) if machine.role == "host")
+        machines.sort(key=lambda machine: machine is last_host)
+    return machines
 
 
 def mark_urgent_machines(directory: Path, description: Description, authority: Authority) -> None:

@@ -14,7 +14,7 @@ from shardraft.deploy.files import PRIVATE, write_file
 from shardraft.deploy.machine_directories import Place
 from shardraft.deploy.program import installation_stamp
 from shardraft.deploy.system import System
-from shardraft.deploy.units import file_name, program_of, unit_text
+from shardraft.deploy.units import file_name, program_of, unit_text, with_program
 
 RunStep = Callable[[str, Callable[[], object]], None]
 """Reports a step, and performs it unless the run is a dry run."""
@@ -48,14 +48,35 @@ class ServiceFiles:
         self._former = present | (self._read_saved() if is_installed and not has_started else {})
         """The former content by path, or None for a file that did not exist."""
         self.former_options = {name: data for name in options if (data := self._former[self._path(name)]) is not None}
-        self._former_unit = self._former[self._unit_path] or b""
-        former_program = program_of(self._former_unit.decode(errors="replace"))
-        self.changes_program = former_program not in ("", program_of(self.unit_text))
-        differs = any(self._former[path] != data for path, data in wanted.items())
-        self.can_restore = differs and bool(self._former_unit and self.former_options) and not place.has_moved
+        self._program, self._wanted, self._has_moved = program, wanted, place.has_moved
         inputs = [__version__, installation_stamp(), self.unit_text, [(str(name), options[name]) for name in options]]
         self.digest = hashlib.sha256(repr(inputs).encode()).hexdigest()
         """A digest of everything that the service reads only when it starts, including the program."""
+
+    @property
+    def _former_unit(self) -> bytes:
+        return self._former[self._unit_path] or b""
+
+    @property
+    def former_program(self) -> tuple[str, ...]:
+        """The command that runs shardraft after ``restore``."""
+        return program_of(self._former_unit.decode(errors="replace")) or self._program
+
+    @property
+    def changes_program(self) -> bool:
+        return self.former_program != self._program
+
+    @property
+    def can_restore(self) -> bool:
+        differs = any(self._former[path] != data for path, data in self._wanted.items())
+        return differs and bool(self._former_unit and self.former_options) and not self._has_moved
+
+    def keep_new_program(self) -> None:
+        """Exclude the program from ``restore``, also in later installations."""
+        if self.changes_program:
+            text = with_program(self._former_unit.decode(errors="replace"), self._program)
+            self._former[self._unit_path] = text.encode()
+            self.save_former()
 
     def _path(self, name: Path) -> Path:
         return self._config_dir / name

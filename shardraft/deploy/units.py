@@ -15,6 +15,7 @@ EXAMPLE_PROGRAM: Final = "/opt/shardraft/bin/shardraft"
 ARCHIVE_UNIT: Final = "shardraft-archive.service"
 STOP_SECONDS_MAX: Final = 75
 """The time that a supervisor must allow for a stop, including the gateway's drain. No unit allows more."""
+_PROGRAM: Final = re.compile(r'^ExecStart=("[^"]*"|\S+)((?: -m shardraft)?)', re.M)
 
 
 def main_unit(manifest: Manifest) -> str:
@@ -50,10 +51,15 @@ def _quoted(word: str) -> str:
     return word if re.fullmatch(r"[\w/.%+-]+", word, re.ASCII) else f'"{word}"'
 
 
-def program_of(text: str) -> str:
-    """Return the first word of the command in a unit's text, or "" if it has none."""
-    match = re.search(r'^ExecStart=("[^"]*"|\S+)', text, re.M)
-    return match[1] if match else ""
+def program_of(text: str) -> tuple[str, ...]:
+    """Return the command with which a unit's text runs shardraft, or () if it has none."""
+    match = _PROGRAM.search(text)
+    return (match[1].strip('"').replace("%%", "%"), *match[2].split()) if match else ()
+
+
+def with_program(text: str, program: Sequence[str]) -> str:
+    """Return a unit's text with ``program`` as the command that runs shardraft."""
+    return _PROGRAM.sub(lambda _: f"ExecStart={' '.join(map(_quoted, program))}", text)
 
 
 def installed_location(unit_dir: Path, unit: str) -> Path | None:

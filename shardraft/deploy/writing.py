@@ -24,6 +24,7 @@ from shardraft.deploy.rotation import START, Rotation
 from shardraft.errors import InvalidArgument
 from shardraft.gateway.access_tokens import decode_tokens, encode_tokens, read_token_file
 from shardraft.tls.authority import Authority
+from shardraft.tls.key_directories import create_key_directory
 from shardraft_router.endpoints import ENDPOINTS_FILE
 
 GENERATED: Final = ".generated"
@@ -119,6 +120,7 @@ class Writer:
 
     def _write_client(self, client: Client) -> Client:
         directory = self._root / client.name
+        create_key_directory(directory)  # It may be copied into its program's checkout.
         self._write_certificates(rendering.client_holder(client), directory, is_forced=client.name in self._renew)
         path, generated = directory / ENDPOINTS_FILE, self._root / GENERATED / client.name / ENDPOINTS_FILE
         # With the learners, a client can start while no host is reachable.

@@ -174,6 +174,7 @@ def test_a_cluster_that_was_set_up_by_hand_is_adopted_under_load(site, built):
     with site.checked_load(certificates="deploy-pki/ops"):
         site.with_ssh(collect)
         site.operator.run(adopt)
+        assert "deploy adopt: add --wheel" in site.with_ssh("shardraft deploy rollout prod 10.0.0.1", expected=1)
         before, path = site.invocations(), site.network[1].root / "etc/shardraft/host-1.env"
         original = path.read_text()
         path.write_text(original + "SHARDRAFT_HOST_LEADER_PRIORITY=2\n")
@@ -186,7 +187,7 @@ def test_a_cluster_that_was_set_up_by_hand_is_adopted_under_load(site, built):
         # The deployment now manages the cluster.
         before = site.invocations()
         site.operator.run("shardraft deploy update prod --renew all --forget gateway")
-        site.with_ssh(rollout)
+        site.with_ssh("shardraft deploy rollout prod")
         assert site.invocations() == before
         site.await_success(check)
     assert site.network[1].run("stat -c %U:%G /etc/shardraft/host-1 /etc/shardraft/gateway") == "root:shardraft\n" * 2

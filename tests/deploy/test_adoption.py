@@ -97,6 +97,7 @@ def test_the_assumed_defaults_are_those_of_the_host():
 
 def test_files_from_windows_are_read_and_a_missing_founder_is_named(cluster, capsys):
     (cluster.folder / "host-7.env").unlink()
+    assert run(["certificates", "revoke", f"--dir={cluster.pki}", "host-7"]) == 0
     files = list(cluster.folder.glob("*.env"))
     for path in files:
         path.write_text(path.read_text() + 'SHARDRAFT_HOST_CLUSTER="our shop"\n', "utf-8-sig", newline="\r\n")
@@ -283,3 +284,47 @@ def test_git_stages_nothing_of_a_new_an_adopted_or_a_rebuilt_deployment(cluster)
     rebuild_deployment(cluster.folder / "rebuilt", [cluster.folder / "new/10.0.0.1"])
     script = "git init --quiet && git add . && git ls-files prod new rebuilt host-2.env"
     assert subprocess.check_output(["sh", "-c", script], cwd=cluster.folder) == b"host-2.env\n"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["host-7", "learner-20"])
+def test_an_omitted_founder_and_an_omitted_learner_whose_certificate_was_moved_are_refused(cluster, name):
+    shutil.rmtree(Authority(cluster.pki).issue("learner-20", "learner", host=20))
+    (cluster.folder / f"{name}.env").unlink()
+    with pytest.raises(InvalidArgument, match=f"give {name}.env too") as refusal:
+        cluster.adopt()
+    assert run(str(refusal.value).rpartition("run shardraft ")[2].split()) == 0
+    assert len(cluster.adopt().machines) == 4
+
+
+@pytest.mark.slow
+def test_the_holder_of_an_expired_certificate_does_not_become_the_operator(cluster, monkeypatch):
+    Authority(cluster.pki).issue("ops", "read")
+    monkeypatch.setattr("shardraft.deploy.adopted_certificates._has_expired", lambda folder: folder.name == "ops")
+    assert [client.name for client in cluster.adopt().clients] == ["ops-admin"]
+
+
+@pytest.mark.slow
+def test_an_added_machine_gets_a_limited_gateway_by_following_the_warning(cluster):
+    add_gateway(cluster)
+    cluster.adopt()
+    adding, path = Changes(hosts=["10.0.0.6"]), cluster.prod / "cluster.json"
+    assert "10.0.0.6 may write all keys" in update_deployment(cluster.prod, adding).warnings[-1]
+    description = json.loads(path.read_text())
+    (added,) = (each for each in description["machines"] if each["address"] == "10.0.0.6")
+    added |= {"gateway_role": "read", "gateway_prefix": "public/"}
+    path.write_text(json.dumps(description))
+    assert "may write all keys" not in str(update_deployment(cluster.prod, adding).warnings)
+    assert rights_in(cluster.prod / "10.0.0.6/gateway") == ("read", b"public/")
+
+
+@pytest.mark.slow
+def test_git_stages_no_copied_client_and_no_earlier_deployment_after_its_warning(cluster):
+    cluster.adopt()
+    shutil.copytree(cluster.prod / "ops", cluster.folder / "copy")
+    (cluster.prod / ".gitignore").unlink()
+    subprocess.run(["git", "init", "--quiet"], cwd=cluster.folder, check=True)
+    (warning,) = update_deployment(cluster.prod).warnings
+    script = f"{warning.rpartition(': run ')[2]} && git add . && git ls-files prod copy host-2.env"
+    assert subprocess.check_output(["sh", "-c", script], cwd=cluster.folder) == b"host-2.env\n"
+    assert update_deployment(cluster.prod).warnings == ()

@@ -16,7 +16,7 @@ from shardraft.deploy.observer import Observer
 from shardraft.deploy.services import _RESTART_SECONDS_MIN, PEERS_SECONDS, Services
 from shardraft.deploy.start_check import CHECK_SECONDS_MAX
 from shardraft.deploy.system import UnitState
-from shardraft.deploy.units import STOP_SECONDS_MAX, unit_text
+from shardraft.deploy.units import EXAMPLE_PROGRAM, STOP_SECONDS_MAX, unit_text
 from shardraft.deploy.verdicts import State, Verdict
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.host.identity.record import IdentityRecord
@@ -26,6 +26,7 @@ from tests.deploy.test_install import HOST, UNIT, Interrupted, Machine, prod, wi
 
 pytestmark = pytest.mark.slow
 UP, STOPPED, STRANDED = Verdict(State.UP), Verdict(State.STOPPED), Verdict(State.STRANDED, "it is stranded")
+FORMER_PROGRAM, NEW_PROGRAM = (EXAMPLE_PROGRAM,), ("/opt/100% new/python", "-m", "shardraft")
 
 
 class ScriptedMachine(Machine):
@@ -34,8 +35,11 @@ class ScriptedMachine(Machine):
     def __init__(self, root):
         super().__init__(root)
         self.verdicts, self.safe_stops, self.safe_stops_max, self.has_leader = [], 0, 2, False
+        self.deleted_program = None
 
     def run(self, *command):
+        if self.deleted_program in command:
+            raise Conflict("the program does not exist")
         if command[0] == "systemd-run":
             self.properties = [each.split("=", 2)[1:] for each in command if each.startswith("--property=")]
             settings = dict(self.properties)
@@ -153,6 +157,33 @@ def test_a_faulty_host_that_still_runs_is_restarted_only_after_another_safe_stop
         member.install(deployment / HOST, force=False)
     assert (member.holds(deployment / HOST), member.safe_stops) == (False, 2)
     assert member.verbs == ["restart"] * (1 + can_stop)
+
+
+@pytest.mark.parametrize(
+    ("verdict", "deleted", "program", "message"),
+    [
+        (Verdict(State.FAULTY, "its gateway is silent"), None, NEW_PROGRAM, "The former options are back"),
+        (STOPPED, None, FORMER_PROGRAM, "The former version and options are back"),
+        (STOPPED, EXAMPLE_PROGRAM, NEW_PROGRAM, "The new version stays.*The former options are back"),
+    ],
+)
+def test_a_failed_upgrade_restores_the_options_and_only_a_version_that_can_run(
+    deployment, member, verdict, deleted, program, message
+):
+    add_variable(deployment, "HOST_LOG_LEVEL=info")
+    member.verdicts, member.deleted_program = [verdict], deleted
+    with pytest.raises(Conflict, match=message):
+        member.install(deployment / HOST, force=False, program=NEW_PROGRAM)
+    assert (member.holds(deployment / HOST), member.verbs.count("restart")) == (False, 2)
+    assert [path.read_text() for path in member.unit_dir.iterdir()] == [unit_text(UNIT, program)]
+
+
+def test_a_later_failure_does_not_undo_a_forced_upgrade(deployment, member):
+    member.install(deployment / HOST, force=True, program=NEW_PROGRAM)
+    member.units[UNIT], member.verdicts = UnitState("failed"), [STOPPED]
+    with pytest.raises(Conflict):
+        member.install(deployment / HOST, force=False, program=NEW_PROGRAM)
+    assert [path.read_text() for path in member.unit_dir.iterdir()] == [unit_text(UNIT, NEW_PROGRAM)]
 
 
 def test_a_rollback_survives_an_interruption(deployment, member):

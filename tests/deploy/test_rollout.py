@@ -148,3 +148,27 @@ def test_the_script_passes_its_arguments_on_and_needs_only_the_machines_director
     (prod / "cluster.json").unlink()
     command = ["sh", ROOT / "examples/deploy/rollout.sh", "--dry-run", WHEEL, "my prod/c/", "my prod/fd00__1"]
     assert re.findall("deploy install (.*)", subprocess.check_output(command, text=True)) == ["c", "fd00__1"]
+
+
+def test_the_command_for_force_names_only_the_machine_that_has_failed(monkeypatch, capsys):
+    monkeypatch.setenv("FAILING", "b")
+    monkeypatch.setenv("CODE", "1")
+    roll_out(expected=1)
+    advice = re.search("--force or --rejoin.*\n  shardraft deploy rollout 'my prod' (.*)", capsys.readouterr().err)
+    monkeypatch.delenv("FAILING")
+    assert roll_out(*shlex.split(advice[1]), "--force") == ["b --force"]
+
+
+def test_a_revocation_needs_an_update_and_an_upgrade_still_ends_with_a_host(prod, capsys):
+    assert run(["certificates", "revoke", f"--dir={prod}/ca", "host-1", "host-2", "host-3", "host-4"]) == 0
+    assert roll_out(expected=2) == []
+    assert run(shlex.split(capsys.readouterr().err.rpartition("first run shardraft ")[2])) == 0
+    assert roll_out("--wheel", WHEEL) == ["fd00__1", "b", "c", "parent", "child", "d"]
+
+
+def test_interrupting_the_health_check_does_not_fail_the_rollout(monkeypatch):
+    def interrupt(_):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(deploy_rollout, "_print_health", interrupt)
+    assert roll_out("b", expected=0) == ["b"]
