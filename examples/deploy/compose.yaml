@@ -8,7 +8,7 @@ x-container: &container
   tmpfs: [/tmp]
   stop_grace_period: 75s
   healthcheck:
-    test: [CMD, python3, -c, "import urllib.request as http; http.build_opener(http.ProxyHandler({})).open('http://127.0.0.1:7480/readyz')"]
+    test: [CMD, python3, -c, "import urllib.request as http; http.build_opener(http.ProxyHandler({})).open('http://127.0.0.1:7480/readyz?strict=true')"]
     interval: 5s
     timeout: 5s
     start_period: 60s

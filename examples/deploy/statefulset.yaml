@@ -174,11 +174,7 @@ spec:
             - --peer=2=shardraft-2.$(NAMESPACE).svc:7400
             - --peer=3=shardraft-3.$(NAMESPACE).svc:7400
             - --rejoin-if-empty
-            - --log-format=json
             - --http=0.0.0.0:7480
-            # A Service still sends requests to a pod for a moment after that has begun to stop.
-            - --http-drain=5
-            - --http-allow-host=shardraft-http
             - --certificates=/etc/shardraft/host-$(ORDINAL)
             - --http-certificates=/etc/shardraft/gateway
           ports:
@@ -212,6 +208,10 @@ spec:
             - {name: SHARDRAFT_HOST_NO_BOOTSTRAP, value: "false"}
             # For commands under kubectl exec.
             - {name: SHARDRAFT_CERTIFICATES, value: /etc/shardraft/gateway}
+            # HTTP is drained, because a Service still sends requests to a pod that has just begun to stop.
+            - {name: SHARDRAFT_HOST_HTTP_ALLOW_HOST, value: "shardraft-http"}
+            - {name: SHARDRAFT_HOST_HTTP_DRAIN, value: "5"}
+            - {name: SHARDRAFT_HOST_LOG_FORMAT, value: "json"}
           resources:
             requests:
               cpu: "1"

@@ -105,7 +105,13 @@ class TestRelease:
         forwarded(forward, use + "shardraft backup laptop.backup")
 
     def test_fixed_values_cannot_change(self):
-        for value in ("founders=1", "shards=9", "partitioning=range", "tls.mode=none", "hosts.storage=1Gi"):
+        for value in (
+            "founders=5,hosts.replicas=5",
+            "shards=9",
+            "partitioning=range",
+            "tls.mode=none",
+            "hosts.storage=1Gi",
+        ):
             assert "fixed at installation" in refusal(f"{UPGRADE} --set {value}")
 
     def test_a_renewal_and_an_upgrade_with_cached_names(self):
@@ -197,6 +203,8 @@ class TestRelease:
         refusal("head -c 100 monday.backup | kubectl exec -i shardraft-1 -- sh /etc/shardraft/files/restore.sh")
         assert "data" in shell("kubectl exec shardraft-1 -- ls").split()
         shell(restore + start + "kubectl rollout status deployment/shardraft-learner")
+        assert "would stop all hosts" in (refused := refusal("helm rollback shardraft"))
+        shell(re.search(r"clear it with: (.+?)\)", refused)[1])
         assert until(f"{APPLICATION} get color").strip() == "blue"
 
 

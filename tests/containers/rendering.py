@@ -42,6 +42,8 @@ def test_valid_values_pass_the_linter(values):
         ("store --set tls.mode=certManager", "tls.issuerRef.name"),
         ("store --set backup.keep=1", "keep"),
         ("store --set hosts.env.SHARDRAFT_HOST_PROCESSES=2", "SHARDRAFT_HOST_PROCESSES"),
+        ("store --set founders=1", "only one pod"),
+        ("store --set hosts.env.SHARDRAFT_HOST_VOTERS=5", "founders=5"),
         ("my.store", "DNS names"),
         ("s" * 41, "at most 40"),
     ],
@@ -50,6 +52,14 @@ def test_invalid_values_are_refused(arguments, cause):
     result = run(f"helm template {arguments} chart")
     assert result.returncode == 1
     assert cause in result.stderr
+
+
+def test_a_variable_replaces_a_default_and_adds_an_allowed_name():
+    values = "hosts.env.SHARDRAFT_HOST_HTTP_DRAIN=0,learners.env.SHARDRAFT_LEARNER_HTTP_ALLOW_HOST=kv"
+    output = run(f"helm template store chart --set {values}").stdout
+    assert 'SHARDRAFT_HOST_HTTP_DRAIN, value: "0"' in output
+    assert '"store-learner-http,kv"' in output
+    assert "--http-drain=" not in output
 
 
 def test_the_backup_job_keeps_the_newest_backups_even_if_it_keeps_failing(tmp_path):

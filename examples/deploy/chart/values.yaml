@@ -33,7 +33,7 @@ hosts:
     requests: {cpu: "1", memory: 1Gi}
   nodeSelector: {}
   tolerations: []
-  # Further options, such as {SHARDRAFT_HOST_VOTERS: "5"}.
+  # Further options, such as {SHARDRAFT_HOST_LOG_LEVEL: debug}. Those for --voters and --cluster are fixed at installation.
   env: {}
 
 learners:

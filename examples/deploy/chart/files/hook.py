@@ -101,7 +101,10 @@ class Release:
         staying, leaving = self.hosts()
         # A removed host that still ran would fail the calls that reach its gateway.
         if running := ordinals_of(filter(answers, leaving)):
-            raise NotYet(f"a host still runs in {self.pods(running)}. Repeat the upgrade when it has stopped")
+            raise NotYet(
+                f"a host still runs in {self.pods(running)}. When it has stopped, run as an administrator: "
+                f"shardraft member remove --host {','.join(str(host['id']) for host in leaving)}"
+            )
         for host in leaving:
             shardraft("member", "remove", f"--host={host['id']}")
         added = [host for host in staying if host["id"] % ID_STEP in self.added and answers(host)]
@@ -134,6 +137,7 @@ def main() -> None:
         parser.add_argument(name, type=int, required=True)
     parser.add_argument("--kept-volume", type=int, action="append", default=[])
     parser.add_argument("--insecure", action="store_true")
+    parser.add_argument("--restoring", action="store_true")
     options = parser.parse_args()
     release = Release(options)
     if options.event.startswith("post-"):
@@ -143,7 +147,10 @@ def main() -> None:
         retry(release.before_upgrade, CHECK_SECONDS, "Refused: {}. " + advice)
     else:
         try:
-            retry(release.before_rollback, CHECK_SECONDS, "Refused: {}.")
+            if options.restoring:
+                sys.exit("Refused: this revision was a step of a restore, and would stop all hosts.")
+            advice = "If the revision has the present numbers of pods and processes, roll back with --no-hooks."
+            retry(release.before_rollback, CHECK_SECONDS, "Refused: {}. " + advice)
         except SystemExit as refusal:
             record = f"owner=helm,name={release.name},status=pending-rollback"
             sys.exit(

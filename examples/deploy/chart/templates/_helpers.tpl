@@ -41,14 +41,10 @@ securityContext:
 annotations: {{ toJson $all }}
 {{- end }}
 
-{{/* The options that hosts and learners share. Takes the root, the Service for HTTP, and the certificate's volume. */}}
+{{/* The options that hosts and learners share. Takes the root, and the certificate's volume. */}}
 {{- define "shardraft.options" -}}
-{{- $root := index . 0 }}{{ $service := index . 1 }}{{ $values := $root.Values -}}
-- --log-format=json
+{{- $root := index . 0 }}{{ $values := $root.Values -}}
 - --http=0.0.0.0:7480
-# A Service still sends requests to a pod for a moment after that has begun to stop.
-- --http-drain=5
-- --http-allow-host={{ $service }}
 {{- if $values.tunnel }}
 - --http-tunnel
 {{- end }}
@@ -56,13 +52,10 @@ annotations: {{ toJson $all }}
 - --config=/etc/shardraft/files/settings.toml
 {{- end }}
 {{- if ne $values.tls.mode "none" }}
-- --certificates=/etc/shardraft/{{ index . 2 }}
+- --certificates=/etc/shardraft/{{ last . }}
 - --http-certificates=/etc/shardraft/gateway
 {{- else }}
 - --insecure
-{{- range list "" ".svc" ".svc.cluster.local" }}
-- --http-allow-host={{ $service }}.{{ $root.Release.Namespace }}{{ . }}
-{{- end }}
 {{- if $values.tunnel }}
 {{- /* The list names at least nine pods, so that scaling within that number restarts none. */}}
 {{- range $pod := until (int (max 9 $values.hosts.replicas)) }}
@@ -71,6 +64,27 @@ annotations: {{ toJson $all }}
 {{- end }}
 {{- end }}
 {{- end }}
+{{- end }}
+{{- end }}
+
+{{/*
+The options that users may change. They are variables, because an argument would override a user's variable.
+Takes the root, the Service for HTTP, the prefix of the variables, and the user's variables.
+*/}}
+{{- define "shardraft.variables" -}}
+{{- $root := first . }}{{ $service := index . 1 }}{{ $prefix := index . 2 }}{{ $given := last . | default dict }}
+{{- $names := list $service (get $given (print $prefix "HTTP_ALLOW_HOST")) }}
+{{- if eq $root.Values.tls.mode "none" }}
+{{- range list "" ".svc" ".svc.cluster.local" }}
+{{- $names = append $names (print $service "." $root.Release.Namespace .) }}
+{{- end }}
+{{- end }}
+{{- $all := dict (print $prefix "LOG_FORMAT") "json" (print $prefix "HTTP_DRAIN") "5" }}
+{{- range $variable, $value := $given }}{{ $_ := set $all $variable $value }}{{ end }}
+{{- $_ := set $all (print $prefix "HTTP_ALLOW_HOST") (compact $names | join ",") -}}
+# HTTP is drained, because a Service still sends requests to a pod that has just begun to stop.
+{{- range $variable, $value := $all }}
+- {name: {{ $variable }}, value: {{ quote $value }}}
 {{- end }}
 {{- end }}
 

@@ -10,6 +10,8 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 2
+      # A Job whose pod cannot start would otherwise suppress all later backups. This is 23 hours.
+      activeDeadlineSeconds: 82800
       template:
         metadata:
           labels: {app: {{ $.Release.Name }}-backup}

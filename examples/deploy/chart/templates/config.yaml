@@ -5,9 +5,18 @@
 {{- if lt (int .Values.hosts.replicas) (int .Values.founders) }}
 {{- fail (printf "hosts.replicas cannot be lower than founders, which is %v. A new cluster of one host needs founders=1" .Values.founders) }}
 {{- end }}
+{{- if and (eq (int .Values.founders) 1) (gt (int .Values.hosts.replicas) 1) }}
+{{- fail "founders=1 allows only one pod, because a single founder starts an empty store if it loses its volume. Install a release with founders=3, and restore a backup into it" }}
+{{- end }}
+{{- $variables := .Values.hosts.env | default dict }}
+{{- if gt (int (get $variables "SHARDRAFT_HOST_VOTERS")) (int (max 3 .Values.founders)) }}
+{{- fail "five voters need founders=5" }}
+{{- end }}
 {{- $installed := (lookup "v1" "ConfigMap" .Release.Namespace $name).data | default dict }}
 {{- $fixed := merge (pick .Values "founders" "shards" "partitioning") (dict
       "tls" (eq .Values.tls.mode "none" | ternary "off" "on")
+      "SHARDRAFT_HOST_VOTERS" (get $variables "SHARDRAFT_HOST_VOTERS" | default 3)
+      "SHARDRAFT_HOST_CLUSTER" (get $variables "SHARDRAFT_HOST_CLUSTER" | default "shardraft")
       "hosts.storage" .Values.hosts.storage "hosts.storageClass" (.Values.hosts.storageClass | default "")) }}
 {{- range $key, $value := $fixed }}
 {{- if and (hasKey $installed $key) (ne (get $installed $key) (toString $value)) }}

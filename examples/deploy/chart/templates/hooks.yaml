@@ -6,6 +6,7 @@
 {{- $isHarmless := and $installed (eq $former $replicas) (eq .Values.hosts.updateStrategy "OnDelete") }}
 {{- $options := list $name .Release.Namespace (print "--replicas=" $replicas) (print "--processes=" .Values.hosts.processes) }}
 {{- if eq .Values.tls.mode "none" }}{{ $options = append $options "--insecure" }}{{ end }}
+{{- if .Values.restoring }}{{ $options = append $options "--restoring" }}{{ end }}
 {{- range untilStep $former $replicas 1 }}
 {{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" $name (add1 .)) }}
 {{- $options = append $options (print "--kept-volume=" (add1 .)) }}
@@ -15,7 +16,7 @@
 {{- /* A rollback runs the hooks as they were rendered for its revision, so their lookups are out of date. */}}
 {{- $count := print "--former-replicas=" (hasSuffix "rollback" $event | ternary $replicas $former) }}
 {{- $command := concat (list "python3" "-c" ($.Files.Get "files/hook.py") $event $count) $options }}
-{{- if not (or $.Values.restoring (and $isHarmless (hasSuffix "upgrade" $event))) }}
+{{- if not (or (and $.Values.restoring (ne $event "pre-rollback")) (and $isHarmless (hasSuffix "upgrade" $event))) }}
 ---
 apiVersion: batch/v1
 kind: Job

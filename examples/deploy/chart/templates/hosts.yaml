@@ -115,7 +115,7 @@ spec:
             - --peer={{ add1 . }}={{ $name }}-{{ add1 . }}.$(NAMESPACE).svc:7400
             {{- end }}
             - --rejoin-if-empty
-            {{- include "shardraft.options" (list . (print $name "-http") $certificate) | nindent 12 }}
+            {{- include "shardraft.options" (list . $certificate) | nindent 12 }}
           {{- include "shardraft.probes" (list . "/readyz?strict=true") | nindent 10 }}
           {{- end }}
           env:
@@ -142,9 +142,7 @@ spec:
             # For commands under kubectl exec.
             - {name: SHARDRAFT_CERTIFICATES, value: /etc/shardraft/gateway}
             {{- end }}
-            {{- range $variable, $value := $hosts.env }}
-            - {name: {{ quote $variable }}, value: {{ quote $value }}}
-            {{- end }}
+            {{- include "shardraft.variables" (list . (print $name "-http") "SHARDRAFT_HOST_" $hosts.env) | nindent 12 }}
           resources:
             {{- toYaml $hosts.resources | nindent 12 }}
           volumeMounts:

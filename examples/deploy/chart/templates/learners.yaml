@@ -48,7 +48,7 @@ spec:
             - learner
             - --advertise=$(POD_IP):7400
             - --parent={{ include "shardraft.endpoints" . }}
-            {{- include "shardraft.options" (list . (print $name "-http") "learner") | nindent 12 }}
+            {{- include "shardraft.options" (list . "learner") | nindent 12 }}
           {{- include "shardraft.probes" (list . "/readyz") | nindent 10 }}
           env:
             - name: POD_IP
@@ -57,9 +57,7 @@ spec:
             {{- if ne .Values.tls.mode "none" }}
             - {name: SHARDRAFT_CERTIFICATES, value: /etc/shardraft/gateway}
             {{- end }}
-            {{- range $variable, $value := $learners.env }}
-            - {name: {{ quote $variable }}, value: {{ quote $value }}}
-            {{- end }}
+            {{- include "shardraft.variables" (list . (print $name "-http") "SHARDRAFT_LEARNER_" $learners.env) | nindent 12 }}
           resources:
             {{- toYaml $learners.resources | nindent 12 }}
           volumeMounts:
