@@ -85,6 +85,7 @@ class Attachment:
         self._users_mark: DescriptorMark | None = None
         self._is_lost = False
         self._has_seen_host = False
+        self._is_first_user = True
         self._port: int | None = None
         """The listening socket for a new supervisor. It is None between steps, so that no forked child inherits it."""
         self._is_open = False
@@ -268,7 +269,7 @@ class Attachment:
         if not try_lock(users, shared=True):
             os.close(users)
             return False
-        self._users, self._has_joined = users, True
+        self._users, self._has_joined, self._is_first_user = users, True, not is_in_use
         self._users_mark = DescriptorMark(users)
         if not is_in_use:
             endpoint = self._choose_endpoint(stored.endpoint)
@@ -316,7 +317,8 @@ class Attachment:
             self._has_launched = True
             _warn_of_other_owner(directory)
             options = self._options
-            if self._has_seen_host:  # At a first start, a missing file is the caller's mistake.
+            # On opening, an unusable file is the caller's mistake, and only the first user may ask for the defaults.
+            if self._has_seen_host or (options.get("config") is None and not self._is_first_user):
                 options = options | {"config": path_for_restart(directory, options.get("config"))}
             arguments = command_line(Directory(directory.name), options, self.endpoint)
             self._children.ids.add(_start_supervisor(directory.name, alive, self._port, arguments))

@@ -5,19 +5,21 @@ The file itself often belongs to one release of the application, which is delete
 
 from __future__ import annotations
 
+import logging
 import os
 from contextlib import suppress
 from pathlib import Path
 
 from shardraft import __version__
 from shardraft.embedding.directory import Directory, Status
+from shardraft.errors import InvalidArgument
 
 
 def save_copy(directory: Directory, arguments: list[str]) -> None:
-    """Copy the file that the host's ``arguments`` name. Without such an argument, the copy is empty."""
+    """Copy the file that the host's ``arguments`` name, if it is valid. Without such an argument, the copy is empty."""
     path = next((each.removeprefix("--config=") for each in arguments if each.startswith("--config=")), None)
     contents = _contents(path)
-    if contents is not None and contents != _contents(directory.config_copy):
+    if contents is not None and contents != _contents(directory.config_copy) and not _why_invalid(path):
         with suppress(OSError):  # A host must also start on a full disk.
             temporary = directory.config_copy.with_suffix(".tmp")
             temporary.write_bytes(contents)
@@ -25,10 +27,18 @@ def save_copy(directory: Directory, arguments: list[str]) -> None:
 
 
 def path_for_restart(directory: Directory, path: str | None) -> str | None:
-    """Return ``path``, or the path of the copy if that file has been deleted."""
-    if path is not None and not os.path.exists(path) and directory.config_copy.exists():
-        return str(directory.name / directory.config_copy.name)
-    return path
+    """Return ``path``, or the path of the copy if ``path`` names no valid file."""
+    copy, contents = str(directory.name / directory.config_copy.name), _contents(directory.config_copy)
+    if path is None:
+        return copy if contents else None
+    if contents is None:
+        return path
+    if reason := _why_invalid(path):
+        logging.getLogger("shardraft").warning(
+            "the host in %s restarts with its former configuration, because config is invalid: %s",
+            *(directory.name, reason),
+        )
+    return copy if reason or not os.path.exists(path) else path
 
 
 def describe_difference(directory: Directory, status: Status, first_path: str | None, path: str | None) -> str:
@@ -41,6 +51,17 @@ def describe_difference(directory: Directory, status: Status, first_path: str | 
         return f"config={path!r} cannot be read"
     if contents != _contents(directory.config_copy if has_copy else first_path):
         return f"config={path!r} has other contents"
+    return ""
+
+
+def _why_invalid(path: str | None) -> str:
+    if path is not None and os.path.isfile(path):
+        from shardraft.server.config_file import read_config  # Imported late, because most programs never need it.
+
+        try:
+            read_config(Path(path))
+        except InvalidArgument as error:
+            return str(error)
     return ""
 
 

@@ -11,7 +11,7 @@ from typing import Final, Literal, Self, TypeAlias
 from shardraft.embedding.attachment import Attachment, HostFailed, describe_failure
 from shardraft.embedding.directory import STOP_SECONDS_MAX, Directory, Status
 from shardraft.embedding.options import Options
-from shardraft.embedding.sharing import SharedAttachment, share
+from shardraft.embedding.sharing import SharedAttachment, resume_checks, share
 from shardraft.errors import DeadlineExceeded, InvalidArgument, Unavailable
 from shardraft.platform.processes import process_exists
 from shardraft_router.arguments import Duration, iterator_of, path_of, plain, seconds_of, text_of
@@ -167,7 +167,10 @@ class EmbeddedHost:
         If the host and its supervisor were both killed, this starts them again without waiting for the host. In a
         forked child that has closed its descriptors, it opens the directory again.
         """
-        self._reattached().check()
+        attachment = self._reattached()
+        if self._is_checked:
+            resume_checks()
+        attachment.check()
 
     def start(self) -> Self:
         """Start the host, or share the running one, until ``close`` or the end of this process."""

@@ -80,6 +80,12 @@ def share(attachment: Attachment, handle: object, *, is_checked: bool) -> Shared
         return shared
 
 
+def resume_checks() -> None:
+    """Start the periodic checks again in a forked child, which may outlive the process that has made them so far."""
+    with NO_FORK:
+        _CHECKER.start()
+
+
 class _Checker:
     """Checks the hosts periodically. If a host and its supervisor are both killed, only a user can restart them."""
 

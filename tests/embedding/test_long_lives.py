@@ -10,7 +10,7 @@ import pytest
 
 from shardraft import open_host, open_local
 from shardraft.errors import InvalidArgument
-from tests.embedding.processes import status, wait_for_new_host
+from tests.embedding.processes import kill_host_and_supervisor, status, wait_for_new_host
 from tests.eventually import eventually
 from tests.ports import reserve_port
 from tests.upgrade.released import LEVELS, unpack
@@ -57,6 +57,24 @@ def test_a_voter_restarts_without_any_config_file_and_other_conflicts_still_rais
         os.kill(pid := host.pid, signal.SIGKILL)
         wait_for_new_host(path, pid)
         assert "2_000" in (path / "started-config.toml").read_text()
+
+
+def test_a_user_without_a_valid_config_restarts_the_host_with_its_former_one(tmp_path, caplog):
+    path, invalid = tmp_path / "data", config_in(tmp_path / "2", gigabytes="many")
+    with open_local(path, config=config_in(tmp_path / "1"), timeout_seconds=60) as store:
+        kill_host_and_supervisor(path)
+        for config in (None, invalid):
+            open_local(path, config=config).start().close()
+            kill_host_and_supervisor(path)
+            store.add("count")
+            eventually(lambda: store.host.pid)
+            assert "2_000" in (path / "started-config.toml").read_text()
+    assert "restarts with its former configuration" in caplog.text
+    with pytest.raises(InvalidArgument, match="config"):
+        open_local(path, config=invalid).start()
+    assert "2_000" in (path / "started-config.toml").read_text()
+    with open_local(path):
+        assert not (path / "started-config.toml").read_text()
 
 
 def test_a_host_of_the_last_version_is_restarted_after_its_config_is_deleted(tmp_path, caplog):
@@ -132,6 +150,30 @@ if os.fork() == 0:  # A daemon outlives its parent, and with it the first host.
 def test_a_child_that_closes_its_descriptors_attaches_again_and_leaves_reused_numbers_alone(tmp_path):
     run(DAEMONS, tmp_path)
     assert status(tmp_path / "store").state == "stopped"
+
+
+DAEMON_WITH_A_VOTER = """
+import os, signal, sys, warnings, shardraft
+from tests.embedding.processes import status, wait_for_new_host
+from tests.eventually import eventually
+
+warnings.simplefilter("ignore", DeprecationWarning)  # The process forks while it has a thread.
+path, address, config = sys.argv[1:]
+host = shardraft.open_host(path, id=1, listen=address, peers={1: address}, shards=1, config=config).start()
+if os.fork() == 0:
+    os.closerange(3, 1024)
+    eventually(lambda: status(host.path).state == "stopped", within_seconds=60)
+    host.check()
+    os.remove(config)
+    os.kill(pid := host.pid, signal.SIGKILL)
+    wait_for_new_host(host.path, pid)
+    host.close()
+    print("done")
+"""
+
+
+def test_a_daemon_restarts_its_voter_after_its_release_is_deleted(tmp_path):
+    run(DAEMON_WITH_A_VOTER, tmp_path / "data", f"127.0.0.1:{reserve_port()}", config_in(tmp_path / "1"))
 
 
 MANY_OPENS = """
