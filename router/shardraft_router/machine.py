@@ -99,7 +99,7 @@ class Machine(Generic[State]):
     async def aclose(self) -> None:
         """Close this copy; calls in flight raise ``Unavailable``. The stored machine is not affected.
 
-        If this copy is storing a snapshot, it finishes that first.
+        If this copy is storing a snapshot, it first waits up to 30 seconds for that.
         """
         try:
             if self._writer is not None and self._writer.is_taking_snapshot:

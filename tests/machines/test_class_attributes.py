@@ -1,7 +1,10 @@
 """State in class attributes, on a simulated cluster. A newly created class stands for a new process."""
 
+import json
+import logging
 import re
 from collections import defaultdict, deque
+from functools import cached_property, partial
 from threading import Lock
 from types import SimpleNamespace
 
@@ -32,6 +35,15 @@ def count_in_class(self, name):
     type(self).names += 1
 
 
+def append_to(owner, name):
+    owner.names.append(name)
+
+
+class Clerk:
+    def record(self, owner, name):
+        append_to(owner, name)
+
+
 def saving(restore):
     return {"snapshot": lambda self: {"names": list(self.names)}, "restore": restore}
 
@@ -47,6 +59,17 @@ def saving(restore):
         {"initial": lambda: {0: [], 1: re}, "change": lambda self, name: self.names[0].append(name)},
         {"initial": lambda: SimpleNamespace(all=[]), "change": lambda self, name: self.names.all.append(name)},
         {"initial": int, "change": count_in_class},
+        {"initial": int, "change": lambda self, name: self.count(name), "count": count_in_class},
+        {"change": lambda self, name: append_to(self, name.strip())},
+        {"change": lambda self, name: self.record(name), "record": classmethod(append_to)},
+        {"change": lambda self, name: self.all.append(name), "all": property(lambda self: self.names)},
+        {"change": lambda self, name: self.HANDLERS["add"](self, name), "HANDLERS": {"add": append_to}},
+        {"change": lambda self, name: getattr(self, "NAMES".lower()).append(name)},
+        {
+            "change": lambda self, name: self.clerk.record(self, name),
+            "__init__": lambda self: setattr(self, "clerk", Clerk()),
+            "snapshot_excludes": ("clerk",),
+        },
         {"snapshot": lambda self: {}, "restore": lambda self, data: None},
         saving(lambda self, data: None),
     ],
@@ -99,6 +122,60 @@ def test_a_container_that_the_snapshot_covers_keeps_working(cluster, options):
 
 def test_constant_tables_and_excluded_containers_keep_working(cluster):
     table = {"prices": [1, float("nan")], "others": [re, re.compile("a"), Lock(), len, object(), lambda: 0]}
-    cls = users(snapshot_excludes=("names",), TABLE=table, MODULES=(re,), KEYS={object(): {1}})
+    change = lambda self, name: self.names.append([self.TABLE, self.MODULES, self.KEYS])  # noqa: E731
+    cls = users(change=change, snapshot_excludes=("names",), TABLE=table, MODULES=(re,), KEYS={object(): {1}})
     assert add(Copy(cluster, cls)).warnings == add(Copy(cluster, cls)).warnings == []
+    assert stored(cluster, KEYS.chunks)
+
+
+def aliasing(**members):
+    class Users:
+        DEFAULTS = {"names": []}  # noqa: RUF012
+
+        def __init__(self):
+            self.names = self.DEFAULTS["names"]
+
+        @command
+        def add(self, name):
+            self.names.append(name)
+
+    return type("Users", (Users,), members)
+
+
+@pytest.mark.parametrize("make", [aliasing, partial(users, __init__=lambda self: setattr(self, "names", self.names))])
+class TestAContainerThatTheInstanceShares:
+    def test_a_snapshot_that_omits_it_is_not_stored(self, cluster, make):
+        copy = add(Copy(cluster, make(snapshot=lambda self: {}, restore=lambda self, data: None)))
+        assert "do not reproduce Users.names" in copy.warnings[0]
+        assert not stored(cluster, KEYS.chunks)
+
+    @pytest.mark.parametrize("count", [1, 4])
+    def test_a_replay_onto_it_is_reported(self, cluster, make, count):
+        cls = make(**saving(lambda self, data: self.names.extend(data["names"])))
+        first = add(Copy(cluster, cls), count)
+        first.local.close()
+        assert not first.warnings
+        assert "the log is replayed onto the changed value" in Copy(cluster, cls).warnings[0]
+
+    def test_a_snapshot_that_replaces_it_keeps_working(self, cluster, make):
+        cls = make()
+        first, second = add(Copy(cluster, cls)), Copy(cluster, cls)
+        assert stored(cluster, KEYS.chunks)
+        assert (len(second.state().names), first.warnings + second.warnings) == (4, [])
+
+
+def test_cached_properties_and_containers_that_no_command_uses_may_change(cluster):
+    class Plan:
+        @cached_property
+        def price(self):
+            return 5
+
+    def charge(self, name):
+        logging.getLogger(__name__).debug(json.dumps(name))
+        return self.PLANS["pro"].price
+
+    cls = users(change=charge, PLANS={"pro": Plan()}, remember=append_to)
+    copy = Copy(cluster, cls)
+    copy.state().remember("a query's result")
+    assert add(copy).warnings == Copy(cluster, cls).warnings == []
     assert stored(cluster, KEYS.chunks)

@@ -8,8 +8,9 @@ import pytest
 
 from shardraft import testing
 from shardraft_router import DeadlineExceeded, LeaseLost, TooLarge, blocking, open_router
+from shardraft_router.core.machines.definition import Definition
 from shardraft_router.core.machines.format import decode_manifest
-from shardraft_router.core.machines.writer import REPEATED_ATTEMPT_US_MAX
+from shardraft_router.core.machines.writer import FINISH_SNAPSHOT_US_MAX, REPEATED_ATTEMPT_US_MAX
 from tests.machines.simulated import KEYS, Copy, Table, stored
 from tests.machines.test_releases import Forgetful, Hooked
 from tests.sim.cluster import Cluster
@@ -81,6 +82,32 @@ def test_every_new_process_is_refused_for_the_size_without_a_check_of_the_snapsh
         with pytest.raises(TooLarge, match="state_bytes_max"):
             short_program(cluster, cls, state_bytes_max=2000)
     assert not checks
+
+
+@pytest.mark.parametrize(
+    ("name", "former", "corrected"),
+    [
+        ("snapshot_version", 1, 2),
+        ("FIELDS", ("a",), ("a", "b")),
+        ("fields", lambda self: ("a",), lambda self: ("a", "b")),
+        ("convert", staticmethod(lambda row: row.a), staticmethod(lambda row: row.b)),
+    ],
+)
+def test_a_correction_changes_the_fingerprint(name, former, corrected):
+    classes = [type("Release", (Hooked,), {name: each}) for each in (former, former, corrected)]
+    first, same, other = (Definition(cls).snapshots.fingerprint for cls in classes)
+    assert first == same != other
+
+
+def test_the_wait_for_a_snapshot_that_the_host_does_not_store_has_a_limit(cluster, monkeypatch):
+    monkeypatch.setattr("tests.machines.simulated.TIMEOUT_US", 10 * FINISH_SNAPSHOT_US_MAX)
+    copy = Copy(cluster, observed(Hooked, lambda: cluster.world.crash(1)))
+    copy.do(Table.set, 1, "x" * 2000)
+    copy.run([copy.submit(Table.set, 1, "", timeout_us=1_000_000).call])
+    began_us = copy.client.clock.now_us()
+    copy.run(copy.writer.finish_snapshot())
+    assert copy.writer.is_taking_snapshot
+    assert copy.client.clock.now_us() - began_us == pytest.approx(FINISH_SNAPSHOT_US_MAX, rel=0.1)
 
 
 @pytest.fixture(scope="module")

@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 from copy import copy, deepcopy
 from typing import Any, Final
 
+from shardraft_router.core.machines.class_code import AttributeUse
 from shardraft_router.core.machines.comparison import Comparison
 
 _INITIAL_VALUES: Final = "__shardraft_initial_values__"
@@ -17,19 +18,25 @@ They must last as long as the class, because a machine that is opened later find
 
 
 class ClassAttributes:
-    """The containers of ``cls`` and its attributes in ``assigned``, except those in ``excluded``."""
+    """The containers of ``cls`` that a machine uses and the attributes that it assigns, except ``excluded``."""
 
-    def __init__(self, cls: type[Any], excluded: Collection[str], assigned: Collection[str]) -> None:
+    def __init__(self, cls: type[Any], excluded: Collection[str], use: AttributeUse) -> None:
         self._cls = cls
         self._initial: dict[str, Any] = {}
+        self.used_by_commands: set[str] = set()
+        """Commands can change the other containers only through attributes of the instance."""
         for name in dict.fromkeys(name for base in cls.__mro__ for name in vars(base)):
             if name.startswith("__") or name in excluded:
                 continue
             owner, value = self._owner(name), self.value_of(name)
+            if not use.by_machine(name, value):
+                continue
+            if use.by_commands(name, value):
+                self.used_by_commands.add(name)
             known = vars(owner).get(_INITIAL_VALUES, {})
             if name in known:
                 self._initial[name] = known[name]
-            elif (name in assigned or _is_container(value)) and not hasattr(type(value), "__get__"):
+            elif (name in use.assigned or _is_container(value)) and not hasattr(type(value), "__get__"):
                 self._initial[name] = _copy_of(value)
                 with suppress(TypeError):  # A built-in class cannot be modified.
                     type.__setattr__(owner, _INITIAL_VALUES, known | {name: self._initial[name]})
@@ -40,11 +47,6 @@ class ClassAttributes:
     def changed(self) -> list[str]:
         """Return the names of the attributes that no longer have their initial values."""
         return [name for name, initial in self._initial.items() if differ(self.value_of(name), initial)]
-
-    def among(self, values: Collection[Any]) -> set[str]:
-        """Return the names of the containers that are identical to one of ``values``."""
-        identities = {id(value) for value in values if _is_container(value)}
-        return {name for name in self._initial if id(self.value_of(name)) in identities}
 
     @contextmanager
     def as_in_a_new_process(self, names: Collection[str]) -> Iterator[None]:
@@ -69,7 +71,7 @@ class ClassAttributes:
 
 def differ(left: object, right: object) -> bool:
     try:
-        return bool(Comparison(object(), object()).difference(left, right))
+        return bool(Comparison(object(), object(), ignores_cached_properties=True).difference(left, right))
     except Exception:  # For example, another thread is changing the container.
         return True
 

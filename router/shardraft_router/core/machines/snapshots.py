@@ -5,20 +5,19 @@ A *field* is a named part of a snapshot: an attribute, or a key of the dictionar
 
 from __future__ import annotations
 
-import dis
 import inspect
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
-from types import CodeType
 from typing import Any, Final
 from zlib import crc32
 
 import attrs
 
 from shardraft_router.core.machines.class_attributes import ClassAttributes, differ
+from shardraft_router.core.machines.class_code import AttributeUse, assigned_attributes, fingerprint
 from shardraft_router.core.machines.comparison import Comparison
-from shardraft_router.core.machines.values import IMMUTABLE_SCALARS, decode_state, encode_state, is_tag, to_json
+from shardraft_router.core.machines.values import decode_state, encode_state, is_tag, to_json
 
 FIELDS_MAX: Final = 256
 FIELD_NAME_CHARACTERS_MAX: Final = 200
@@ -46,16 +45,15 @@ class Restored:
 class SnapshotCodec:
     """Converts instances of ``cls`` to JSON and back. Raises TypeError for a class whose state cannot be saved."""
 
-    def __init__(self, cls: type[Any], has_hooks: bool, commands: Iterable[Any] = ()) -> None:
+    def __init__(self, cls: type[Any], has_hooks: bool, commands: Collection[Any] = ()) -> None:
         self._cls = cls
         self._has_hooks = has_hooks
         self._excluded, self._stored_names = _declarations(cls)
-        self.fingerprint = _fingerprint(cls, [sorted(self._excluded), self._stored_names])
+        version = getattr(cls, "snapshot_version", 1)
+        self.fingerprint = fingerprint(cls, [sorted(self._excluded), self._stored_names, version])
         """A hash of the class's methods and declarations, which tells a corrected class from the one that failed."""
         initial = cls()  # This comes first, because ``__init__`` may fill a constant table of the class.
-        self._class_attributes = ClassAttributes(cls, self._excluded, _assigned_in(_code_of(commands)))
-        self._aliased = self._class_attributes.among(self._kept_attributes(initial).values())
-        """The class's containers that ``__init__`` assigns to the instance, with which they are saved."""
+        self._class_attributes = ClassAttributes(cls, self._excluded, AttributeUse(cls, commands))
         with self._class_attributes.as_in_a_new_process(self._class_attributes.changed() if has_hooks else ()):
             data = initial.snapshot() if has_hooks else self._fields_of(initial)
             # A dictionary that starts empty is a collection, whose keys are data rather than fields.
@@ -121,7 +119,7 @@ class SnapshotCodec:
         if not self._has_hooks:
             return self.find_unsaved_class_attribute(instance)
         changed = self._changed_class_attributes(instance)
-        with self._class_attributes.as_in_a_new_process(changed):
+        with self._class_attributes.as_in_a_new_process(self._class_attributes.changed()):
             restored = self._instance_from(decode_state(stored))
             if lost := _differing_attributes(restored, changed):
                 return self._class_attribute_problem(lost, _NOT_SAVED)
@@ -156,16 +154,30 @@ class SnapshotCodec:
         return self._class_attribute_problem(list(changed), _NOT_SAVED)
 
     def _changed_class_attributes(self, instance: Any) -> dict[str, Any]:
-        """Return the changed class attributes, except those that are also attributes of ``instance`` itself."""
-        own, attributes = self._aliased | self._kept_attributes(instance).keys(), self._class_attributes
-        return {name: attributes.value_of(name) for name in attributes.changed() if name not in own}
+        """Return the changed class attributes that commands use directly, and not through ``instance``."""
+        attributes = self._class_attributes
+        used = attributes.used_by_commands - self._kept_attributes(instance).keys()
+        return {name: attributes.value_of(name) for name in attributes.changed() if name in used}
+
+    def _find_leftover_state(self, instance: Any, create: Callable[[], Any]) -> str:
+        """Return the problem if ``instance`` differs from what ``create`` would return in a new process, or else ""."""
+        if not (names := self._class_attributes.changed()):
+            return ""
+        changed = self._changed_class_attributes(instance)
+        with self._class_attributes.as_in_a_new_process(names):
+            clean = create()
+            leftover = _differing_attributes(clean, changed)
+        if not leftover and Comparison(instance, clean).difference(self._parts_of(instance), self._parts_of(clean)):
+            leftover = names
+        return self._class_attribute_problem(leftover, _NOT_RESET)
 
     def _class_attribute_problem(self, names: list[str], consequence: str) -> str:
         if not names:
             return ""
         return (
-            f"the class attribute {self._cls.__name__}.{names[0]} has changed, {consequence}. Assign it to self in "
-            "__init__, or list it in snapshot_excludes if it need not survive, and restart the program"
+            f"the class attribute {self._cls.__name__}.{names[0]} has changed, {consequence}. Create its value in "
+            "__init__ and assign it to self, or list it in snapshot_excludes if it need not survive. "
+            "Then restart the program"
         )
 
     # --- restoring
@@ -173,17 +185,15 @@ class SnapshotCodec:
     def create(self) -> Restored:
         """Return the instance of a machine that has no snapshot."""
         instance = self._cls()
-        return Restored(instance, problem=self._class_attribute_problem(self._class_attributes.changed(), _NOT_RESET))
+        return Restored(instance, problem=self._find_leftover_state(instance, self._cls))
 
     def restore(self, text: str, is_same_version: bool) -> Restored:
         changed_before = self._class_attributes.changed()
         restored = self._restore_fields(text, is_same_version)
-        changed = self._changed_class_attributes(restored.instance) if changed_before else {}
-        not_reset = list(changed)
-        if changed and self._has_hooks:
-            with self._class_attributes.as_in_a_new_process(changed):
-                not_reset = _differing_attributes(self._instance_from(decode_state(text)), changed)
-        return attrs.evolve(restored, problem=self._class_attribute_problem(not_reset, _NOT_RESET) or restored.problem)
+        if not changed_before:
+            return restored
+        problem = self._find_leftover_state(restored.instance, lambda: self._instance_from(decode_state(text)))
+        return attrs.evolve(restored, problem=problem or restored.problem)
 
     def _restore_fields(self, text: str, is_same_version: bool) -> Restored:
         data = decode_state(text)
@@ -232,13 +242,13 @@ class SnapshotCodec:
         unknown = self._unassigned(data.keys() - {*self._initial_fields, *self._stored_names.values(), *self._excluded})
         if not unknown:
             return ""
-        assigned = _assigned_attributes(self._cls) or set()
+        assigned = assigned_attributes(self._cls) or set()
         known = {*self._initial_fields, *(self._stored_names.get(name, name) for name in assigned - self._excluded)}
         return self._rename_problem(unknown, known - data.keys(), "declare snapshot_names = {new name: former name}")
 
     def _unassigned(self, names: set[str]) -> set[str]:
         """Return those ``names`` that the class never assigns. Commands may assign more than ``__init__``."""
-        assigned = _assigned_attributes(self._cls) if names else None
+        assigned = assigned_attributes(self._cls) if names else None
         if assigned is None:
             return set()
         return {name for name in names - assigned if not inspect.isdatadescriptor(getattr(self._cls, name, None))}
@@ -289,40 +299,6 @@ def _declarations(cls: type[Any]) -> tuple[frozenset[str], dict[str, str]]:
     if not isinstance(names, Mapping) or not all(isinstance(each, str) for each in (*names, *names.values())):
         raise TypeError(f"{cls.__name__}.snapshot_names must be a dict from an attribute's name to its former name")
     return frozenset(excluded), dict(names)
-
-
-def _assigned_attributes(cls: type[Any]) -> set[str] | None:
-    """Return the attributes that the methods of ``cls`` assign, or None if they compute names with ``setattr``."""
-    codes = _code_of(_methods_of(cls))
-    return None if any("setattr" in code.co_names for code in codes) else _assigned_in(codes)
-
-
-def _assigned_in(codes: list[CodeType]) -> set[str]:
-    return {each.argval for code in codes for each in dis.get_instructions(code) if each.opname == "STORE_ATTR"}
-
-
-def _methods_of(cls: type[Any]) -> list[Any]:
-    return [member for base in cls.__mro__ for member in vars(base).values() if inspect.isfunction(member)]
-
-
-def _code_of(methods: Iterable[Any]) -> list[CodeType]:
-    """Return the code of ``methods``, of the functions that they wrap, and of the functions that they define."""
-    pending = [getattr(each, "__code__", None) for method in methods for each in (method, inspect.unwrap(method))]
-    codes = []
-    while pending:
-        if inspect.iscode(code := pending.pop()):
-            codes.append(code)
-            pending += code.co_consts
-    return codes
-
-
-def _fingerprint(cls: type[Any], declarations: list[Any]) -> int:
-    # Only scalar constants count, because the text of the others differs between processes.
-    methods = [
-        [code.co_code, code.co_names, [each for each in code.co_consts if type(each) in IMMUTABLE_SCALARS]]
-        for code in _code_of(_methods_of(cls))
-    ]
-    return crc32(ascii([declarations, methods]).encode())
 
 
 def _differing_attributes(instance: Any, expected: dict[str, Any]) -> list[str]:

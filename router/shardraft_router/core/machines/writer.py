@@ -35,6 +35,8 @@ Deletion then continues in the background.
 """
 REPEATED_ATTEMPT_US_MAX: Final = 500_000
 """If a snapshot is found to lose state within this time, each new process repeats the attempt, and so warns too."""
+FINISH_SNAPSHOT_US_MAX: Final = 30_000_000
+"""How long closing a machine, or a call that timed out during the pause, waits for a snapshot to be stored."""
 _FIRST_INTERVAL_BYTES: Final = 1 << 10
 _INTERVAL_BYTES: Final = 4 << 20
 """The maximum interval between snapshots, in bytes of log.
@@ -138,13 +140,16 @@ class LogWriter:
 
         Otherwise short programs would discard every snapshot whose pause outlasts their timeouts or locks, and the log
         would grow without a bound. It does not wait if the pause ended before ``deadline_us``, because a caller's
-        deadline that can be met must be met. Each request that stores the snapshot has its own timeout.
+        deadline that can be met must be met.
         """
         if self.is_taking_snapshot:
             ended_us = NEVER_US if self._local.state.captured is not None else self._pause_ended_us
             if ended_us is not None and deadline_us <= ended_us:
-                with suppress(ShardraftError):
-                    yield from self._local.wait_until(lambda: not self.is_taking_snapshot, NEVER_US)
+                # The first wait updates the core's time, so that the pause does not count towards the limit.
+                for wait_us in (1, FINISH_SNAPSHOT_US_MAX):
+                    with suppress(ShardraftError):
+                        until_us = self._tasks.now_us + wait_us
+                        yield from self._local.wait_until(lambda: not self.is_taking_snapshot, until_us)
 
     def _bytes_max(self) -> int:
         return self._local.core.limits.value_bytes_max - ENTRY_HEADER_BYTES_MAX
