@@ -1,10 +1,12 @@
-"""Measures the CPU time of a machine's checked snapshot of dataclasses: ``python -m bench.machine_snapshots``."""
+"""Measures the cost of a machine's checked snapshot of dataclasses: ``python -m bench.machine_snapshots``."""
 
 from __future__ import annotations
 
 import argparse
 import json
+import resource
 import statistics
+import sys
 import tempfile
 import time
 from collections.abc import Callable
@@ -53,6 +55,10 @@ def cpu_seconds(function: Callable[[], object]) -> float:
     return time.process_time() - began
 
 
+def peak_mebibytes() -> float:
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / (2**20 if sys.platform == "darwin" else 2**10)
+
+
 def main(records: int) -> None:
     with (
         tempfile.TemporaryDirectory() as directory,
@@ -60,6 +66,9 @@ def main(records: int) -> None:
         store.machine("office", Office) as office,
     ):
         office.do(Office.fill, records)
+        before = peak_mebibytes()
+        office.snapshot()
+        print(f"peak memory: {before:.0f} MiB before the first snapshot, {peak_mebibytes():.0f} MiB with it")
         save = Definition(Office).snapshots.save
 
         def encode() -> int:
