@@ -264,6 +264,14 @@ groups:
           summary: "Learner {{ $labels.host }} serves old data."
           description: "Find the slow or broken link with `shardraft tree`."
 
+      - alert: ShardraftLearnerCutOff
+        expr: max by (job, host) (shardraft_tree_has_substitute_parent) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Learner {{ $labels.host }} is cut off from its parents and the voters, and has a substitute parent."
+          description: "Repair its links. Do not restart it before that, because it would lose its substitute parent."
+
       - alert: ShardraftCertificateExpiring
         expr: shardraft_certificate_warning == 1
         for: 10m

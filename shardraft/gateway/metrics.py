@@ -183,6 +183,10 @@ OF_PROCESSES: Final[dict[str, tuple[str, Callable[[StatusReply], float | None]]]
     "disk_refusing": ("1 while writes are refused for lack of disk space.", lambda reply: bool(reply.room.refused)),
     "tree_tier": ("The tier in the read tree; 0 is a voter host.", lambda reply: reply.tier),
     "tree_has_parent": ("1 while a learner has a parent.", lambda reply: bool(reply.parent) if reply.tier else None),
+    "tree_has_substitute_parent": (
+        "1 while a learner has a substitute parent, because its parents and the voters cannot feed it.",
+        lambda reply: dict(reply.counters).get("tree_has_substitute_parent"),
+    ),
     "tree_children": (
         "Learner processes fed by this process. Unlike children_max, this counts each part of a learner.",
         lambda reply: sum(each.connected for each in reply.children),

@@ -6,6 +6,7 @@ from shardraft.admin.health import health_of
 from shardraft.admin.procedure import request_all
 from shardraft.admin.view import view_of
 from shardraft.cli.tree import draw
+from shardraft.gateway.metrics import OF_PROCESSES
 from shardraft.host.events import DiskSpace
 from shardraft.host.turn import DiskUsage
 from shardraft.requests import StatusReply, StatusRequest
@@ -152,6 +153,8 @@ def test_the_links_of_a_learner_with_a_substitute_parent_are_repaired():
     site.write_more()
     finding = site.reported("learner-cut-off", "repair its links to its parents")
     assert (finding.severity, finding.hosts) == ("warning", (102,))
+    _, gauge = OF_PROCESSES["tree_has_substitute_parent"]
+    assert {each.host: gauge(each) for each in site.view().processes} == {1: None, 2: None, 3: None, 101: 0, 102: 1}
     site.heal()
     site.run_until(lambda: site.host(102).tree.tier == 1, seconds_max=60)
     site.cleared("learner-cut-off")

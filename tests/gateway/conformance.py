@@ -69,6 +69,7 @@ ALERTS = {
     "Overloaded": ("shardraft_overloaded{}", "0x40", "1x40"),
     "ConnectionStorm": ("shardraft_connection_storm{}", "0x40", "1x40"),
     "LongTurns": ("shardraft_main_loop_longest_turn_seconds{}", "0.05x40", "0.4x40"),
+    "LearnerCutOff": ("shardraft_tree_has_substitute_parent{}", "0x40", "1x40"),
     "LearnerStale": ("shardraft_replica_age_seconds{}", "1x40", "60x40"),
     "TransactionsStuck": ("shardraft_transactions_waiting_seconds{}", "6 stale", "6+60x40"),
     "OutdatedBackup": ("shardraft_outdated_backup{}", "0x40", "1x40"),
