@@ -16,6 +16,7 @@ EXAMPLE_VALUES: Final = {
     "ids": "3",
     "machines": "machine:3",
     "addresses": "10.0.0.3",
+    "address_arguments": "10.0.0.3",
     "learners": "101",
     "resource": "streams",
     "shortage": "a third machine is needed",

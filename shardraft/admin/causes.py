@@ -26,6 +26,7 @@ class Remedy:
     page: str
     steps: str
     deployment_steps: str = ""
+    """Semicolons separate alternatives. One whose commands are not on ``page`` names its own page."""
 
     def text(self, **values: str) -> str:
         deployment = self.deployment_steps and f". {IN_A_DEPLOYMENT}{self.deployment_steps}"
@@ -50,14 +51,17 @@ _TOKENS_PAGE: Final = "access-tokens.md#expiry-and-revocation"
 
 _ROLLOUT: Final = "`shardraft deploy rollout prod`"
 _UPDATE: Final = f"run `shardraft deploy update prod` and {_ROLLOUT}"
-_ADD: Final = "`shardraft deploy update prod --host NEW`, `shardraft deploy rollout prod NEW --wheel WHEEL`"
+_ADD: Final = (
+    "run `shardraft deploy update prod --host NEW` (NEW@ZONE if you use zones), copy your settings to prod/NEW, "
+    "and run `shardraft deploy rollout prod NEW --wheel WHEEL`"
+)
 _FORGET: Final = f"`shardraft deploy update prod --forget {{addresses}}` and {_ROLLOUT}"
-_ADD_MACHINE: Final = f"add each machine with {_ADD} and {_ROLLOUT}"
+_ADD_MACHINE: Final = f"to add each machine, {_ADD} and {_ROLLOUT}"
 _REPLACE_HOST: Final = (
     "start a new host with --join, and run `shardraft drain {ids}` and `shardraft member remove --host {ids}`"
 )
 _REPLACE_MACHINE: Final = (
-    f"replace the machine with {_ADD}, `shardraft drain {{machines}}`, "
+    f"replace each machine with one in the same zone: {_ADD}. Then run `shardraft drain {{machines}}`, "
     f"`shardraft member remove --host {{machines}}`, {_FORGET}"
 )
 _CHANGE_SETTING: Final = f"change the setting in the machine's directory (docs/change-setting.md), and {_UPDATE}"
@@ -69,6 +73,10 @@ _AWAIT_PLANNER: Final = "wait for the planner to move a voter to another machine
 _FIND_LINK: Final = (
     "find the slow or broken link with `shardraft tree`; "
     "if the learner's core is busy, start it with --processes on an empty data directory"
+)
+_DIVIDE_LEARNER: Final = (
+    "if its core is busy, add a learner with `shardraft deploy update prod --learner NEW --learner-processes COUNT` "
+    "and `shardraft deploy rollout prod NEW --wheel WHEEL`, and remove the old one"
 )
 _EMPTY_LEARNER: Final = "start it on an empty data directory"
 _REJOIN_LEARNER: Final = f"stop its service, empty its data directory, and run {_REJOIN}"
@@ -83,7 +91,8 @@ class Cause(Enum):
         "The host is down, and its shards still have a quorum.",
         _REPLACEMENT_PAGE,
         f"{_START}; if it is gone for good, {_REPLACE_HOST}",
-        f"if it is gone for good, {_REPLACE_MACHINE}",
+        "if only its data is lost, run `shardraft deploy rollout prod {address_arguments} --rejoin`; "
+        f"if the whole machine is gone for good, {_REPLACE_MACHINE}",
     )
     UNUSED_HOST_DOWN = Remedy(
         "The host is down, and has no voters, for example because the planner has replaced them.",
@@ -105,8 +114,14 @@ class Cause(Enum):
         "The cluster is new, and one of its founders has not yet run together with the others.",
         "founding.md#start-every-founder-once",
         "start {subject} with the same peers as the other founders; "
-        "if its data belongs to another cluster, keep that data, and decide which cluster to keep",
-        "run `shardraft deploy rollout prod --found --wheel WHEEL` (docs/three-machines.md)",
+        "if its data belongs to another cluster, keep that data, and decide which cluster to keep; "
+        # The removal comes first, because the planner accepts no new host while a founder is missing.
+        "if it is gone for good, run `shardraft member remove --host {ids}`, and then start a new host with --join",
+        # The cluster exists, so the founder joins it without --found.
+        "to start it, run `shardraft deploy rollout prod {address_arguments} --wheel WHEEL`, "
+        "as for a new machine (docs/shards.md); "
+        "if it is gone for good, run `shardraft member remove --host {machines}` and "
+        "`shardraft deploy update prod --forget {addresses}`, and only then add a machine (docs/replace-machine.md)",
     )
     OTHER_CLUSTER = Remedy(
         "A process of another cluster answers at the host's address.",
@@ -149,7 +164,10 @@ class Cause(Enum):
         "start the hosts that are down; for those that are running, see their own findings",
     )
     ELECTION = Remedy(
-        "", _CHECK_PAGE, "wait for the election; if none succeeds, check the network between the hosts, and their disks"
+        "",
+        _CHECK_PAGE,
+        "wait for the election; if none succeeds, see the hosts' own findings, "
+        "and check the network between the hosts, and their disks",
     )
     HOST_UNREADY = Remedy(
         "The host runs, but is not ready.", _CHECK_PAGE, "see the finding that says why that host is not ready"
@@ -179,6 +197,12 @@ class Cause(Enum):
         "",
         "disks.md#rejoining",
         "start the hosts that are down, and wait; if all are running, its log says what it waits for",
+    )
+    STRICT_PROBE = Remedy(
+        "The host waits for other hosts.",
+        "monitoring.md#probes",
+        "start or reconnect the hosts that it waits for, and stop no other host meanwhile; "
+        "if it is empty, keep the other hosts' data, which may be the only copy, and see docs/founding.md",
     )
     TWO_CLUSTERS = Remedy("", _CLUSTERS_PAGE, "decide which cluster to keep; see docs/disks.md")
     REJECTED = Remedy(
@@ -242,7 +266,7 @@ class Cause(Enum):
         "There are fewer than three failure domains, or the planner has not moved the voters yet.",
         _ADDING_PAGE,
         "run hosts in at least three failure domains; `shardraft plan` shows pending moves",
-        _ADD_MACHINE.replace("--host NEW", "--host NEW@ZONE"),
+        _ADD_MACHINE.replace("NEW` (NEW@ZONE if you use zones)", "NEW@ZONE`"),
     )
     MOVE_PENDING = Remedy("There are enough machines.", "shards.md#machines", _AWAIT_PLANNER)
     EVEN_VOTERS = Remedy(
@@ -259,7 +283,7 @@ class Cause(Enum):
         _UPGRADE,
     )
     OLD_PROCESS = Remedy(
-        "", _UPGRADE_PAGE, "upgrade it; until then use `shardraft health --can-stop` instead of its /readyz"
+        "", _UPGRADE_PAGE, "upgrade it; until then use `shardraft health --can-stop` instead of its /readyz", _UPGRADE
     )
     OLD_BACKUP_PROGRAM = Remedy("", "backup.md", "upgrade the program that makes backups, and take a new one")
 
@@ -267,7 +291,8 @@ class Cause(Enum):
     DISK_FILLED = Remedy(
         "The store's data fills the disk.",
         _SPACE_PAGE,
-        "delete keys, remove other files from that disk, or add disk space",
+        "delete keys, remove other files from that disk, or add disk space; "
+        "on btrfs or ZFS, deleting keys does not free a full disk",
     )
     OTHER_FILES = Remedy(
         "Deleting keys would not free enough of the file system.",
@@ -339,16 +364,18 @@ class Cause(Enum):
         f"stop it, and copy its data directory for diagnosis; then {_EMPTY_LEARNER}",
         f"after the copy, empty its data directory, and run {_REJOIN}",
     )
-    LEARNER_SLOW = Remedy("The learner has a parent, but does not keep up.", _LAG_PAGE, _FIND_LINK)
+    LEARNER_SLOW = Remedy("The learner has a parent, but does not keep up.", _LAG_PAGE, _FIND_LINK, _DIVIDE_LEARNER)
     LEARNER_SILENT = Remedy(
         "Its parent reports that the learner does not keep up.",
         _LAG_PAGE,
         f"check that it is running, and {_FIND_LINK}",
+        _DIVIDE_LEARNER,
     )
     NO_PARENT = Remedy(
         "The learner has no parent.",
         _PARENTS_PAGE,
         "start one of its parents, or correct its --parent; its log says why it cannot connect",
+        f"change its parents with `shardraft deploy update prod --parent LEARNER=PARENT` and {_ROLLOUT}",
     )
     SUBSTITUTE_PARENT = Remedy(
         "",
@@ -386,6 +413,7 @@ class Cause(Enum):
         "start each one, or check its log and its parents; "
         "after a restore, save any newer data as docs/learners.md describes, then empty its data directory; "
         "if none is needed any more, run `shardraft expect {learners} --undo`",
+        f"after a restore, save any newer data, and run {_REJOIN} for each one (docs/restore.md)",
     )
     ARCHIVE_BEHIND = Remedy(
         "",
@@ -400,9 +428,11 @@ class Cause(Enum):
     CERTIFICATE_FILES = Remedy(
         "The files of a host, learner, gateway or client have the problem.",
         "tls.md#renewing",
-        "renew or correct the files, and check them with `shardraft certificates show`",
+        "renew or correct the files, and check them with `shardraft certificates show`; "
+        "if the CA itself expires, replace it as docs/deployment-credentials.md describes",
         f"renew them with `shardraft deploy update prod --renew all` and {_ROLLOUT}, "
-        "and give each client its directory again",
+        "and give each client its directory again; if the CA itself expires, replace it in three steps instead, "
+        "beginning with `shardraft deploy update prod --rotate-ca start` (docs/deployment-credentials.md)",
     )
     HTTPS_CERTIFICATE = Remedy(
         "A gateway's separate certificate for HTTPS has the problem.",
@@ -422,9 +452,10 @@ class Cause(Enum):
         f"run {_ROLLOUT}, and give each client its directory again",
     )
     FURTHER_GATEWAY_CA = Remedy(
-        "Only gateways trust the CA.",
+        "Only gateways trust the CA, and its subject names this cluster.",
         _CA_PAGE,
-        "remove that CA from the gateway's ca.crt; if its HTTP callers need the CA, add it to your own ca.crt instead",
+        "remove that CA from the gateway's ca.crt; "
+        "if its HTTP callers need their own CA, use one whose subject does not have the cluster's name as its OU",
         f"run {_ROLLOUT}, and give each separate gateway its directory again",
     )
     TOKEN_EXPIRES = Remedy(

@@ -210,6 +210,12 @@ _WARNINGS: Final = {
         "hosts 1, 2 cannot connect to host 3 (10.0.0.3:7400: connection refused)",
         (Cause.LINK_BROKEN, Cause.OTHER_CLUSTER),
     ),
+    "strict-probe-failed": Code(
+        "A host fails `/readyz?strict=true` for a reason that its ordinary readiness does not show. It is empty and "
+        "[waits for other founders](founding.md), is cut off from all its peers, or has not caught up with a leader.",
+        "host 1 fails the strict readiness probe: host 1 is empty: ...; start or check these hosts: 3",
+        (Cause.STRICT_PROBE, Cause.RECOVERY_UNFINISHED),
+    ),
     "certificate": Code(
         "A certificate expires soon, or the files beside it have a problem.",
         "host 3: the certificate ... expires on ...: renew it",

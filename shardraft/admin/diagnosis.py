@@ -88,6 +88,7 @@ class Diagnosis:
             "ids": listed(sorted(hosts), ","),
             "machines": ",".join(f"{MACHINE_PREFIX}{host}" for host in sorted(machines)),
             "addresses": ",".join(sorted(addresses - {""})) or "ADDRESS",
+            "address_arguments": " ".join(sorted(addresses - {""})) or "ADDRESS",
         }
 
 

@@ -299,6 +299,12 @@ def _of_process(diagnosis: Diagnosis, reply: StatusReply) -> Iterator[Finding]:
     elif not readiness.ready and not (readiness.code == CATCHING_UP and is_paused(reply)):
         # Waiting does not help a paused learner, which has a finding of its own.
         yield _unready(diagnosis, reply, readiness.code, f"{name} is not ready: {readiness.reason}")
+    # A founder that waits for the others reports that it is ready or catching up. Only the strict probe says why.
+    is_unexplained = readiness.ready or (readiness.code == CATCHING_UP and readiness.strict_reason != readiness.reason)
+    if readiness.strict_reason and is_unexplained:
+        reason = f"{name} fails the strict readiness probe: {readiness.strict_reason}"
+        shards = [each.shard for each in reply.shards]
+        yield diagnosis.finding("warning", "strict-probe-failed", Cause.STRICT_PROBE, reason, hosts, shards)
     if reply.room.reason and not is_paused(reply):
         severity: Severity = "degraded" if reply.room.refused else "warning"
         cause = _space_cause(diagnosis, reply)

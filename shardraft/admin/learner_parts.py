@@ -22,6 +22,7 @@ DOWN: Final = "down"
 """The state of a part that does not answer, and that no parent feeds."""
 DESCRIBED_PARTS_MAX: Final = 3
 """A finding describes this many parts of its learner, and only names the others."""
+_CODES_OF_WHOLE_LEARNERS: Final = ("learner-id-conflict", "learner-stranded")
 _STREAMING: Final = "streaming"
 _WORST_STATES_FIRST: Final = ("diverged", "stranded", "unreachable", "paused", "copying", "searching", "attaching")
 
@@ -145,6 +146,7 @@ def joined_findings(findings: Sequence[Finding], view: ClusterView) -> list[Find
     groups: dict[object, list[Finding]] = {}
     for position, finding in enumerate(findings):
         part = _subject(finding, parts)
+        # A joined finding has one remedy, so parts that need different remedies stay apart.
         key = position if part is None else (part.learner, finding.severity, finding.code, finding.remedy)
         groups.setdefault(key, []).append(finding)
     return [_joined_finding(group, parts) for group in groups.values()]
@@ -152,10 +154,8 @@ def joined_findings(findings: Sequence[Finding], view: ClusterView) -> list[Find
 
 def _subject(finding: Finding, parts: Mapping[HostId, Part]) -> Part | None:
     """Return the part that ``finding`` is about, or None if it is about anything else."""
-    part = parts.get(finding.hosts[0]) if len(finding.hosts) == 1 else None
-    if part is None or not finding.reason.startswith((f"learner {part.host} ", f"learner {part.host}:")):
-        return None
-    return part
+    is_about_one_process = len(finding.hosts) == 1 and finding.code not in _CODES_OF_WHOLE_LEARNERS
+    return parts.get(finding.hosts[0]) if is_about_one_process else None
 
 
 def _joined_finding(group: Sequence[Finding], parts: Mapping[HostId, Part]) -> Finding:
@@ -163,7 +163,10 @@ def _joined_finding(group: Sequence[Finding], parts: Mapping[HostId, Part]) -> F
     if part is None:
         return group[0]
     hosts = [finding.hosts[0] for finding in group]
-    reasons = [f"part{finding.reason.removeprefix('learner')}" for finding in group[:DESCRIBED_PARTS_MAX]]
+    reasons = [
+        each.reason.replace(f"learner {each.hosts[0]}", f"part {each.hosts[0]}", 1)
+        for each in group[:DESCRIBED_PARTS_MAX]
+    ]
     if others := hosts[DESCRIBED_PARTS_MAX:]:
         reasons.append(f"likewise {named('part', others)}")
     return attrs.evolve(

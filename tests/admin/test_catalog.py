@@ -51,18 +51,30 @@ def test_every_command_and_option_of_a_remedy_exists():
 
 @pytest.mark.parametrize("cause", [each for each in Cause if each.remedy.deployment_steps], ids=lambda each: each.name)
 def test_the_commands_for_a_deployment_are_those_of_the_procedure_in_its_order(cause):
-    steps = cause.remedy.deployment_steps
-    # A remedy names the general procedure that it ends with, if that is on another page.
-    (page,) = re.findall(r"docs/([\w-]+\.md)", steps) or [cause.remedy.page.partition("#")[0]]
-    lines = iter(re.findall(r"shardraft ([^`\n]+)", (ROOT / "docs" / page).read_text().replace("\\\n", "")))
-    for name, options in map(outline, commands_in(steps)):
-        assert any(line.startswith(name) and options <= set(line.split()) for line in lines), (page, name, options)
+    for steps in cause.remedy.deployment_steps.split("; "):
+        # A remedy names the general procedure that it ends with, if that is on another page.
+        (page,) = re.findall(r"docs/([\w-]+\.md)", steps) or [cause.remedy.page.partition("#")[0]]
+        lines = iter(re.findall(r"shardraft ([^`\n]+)", (ROOT / "docs" / page).read_text().replace("\\\n", "")))
+        for name, options in map(outline, commands_in(steps)):
+            assert any(line.startswith(name) and options <= set(line.split()) for line in lines), (page, name, options)
+
+
+def test_a_remedy_that_a_deployment_would_refuse_or_overwrite_has_steps_for_it():
+    by_hand = "empty (its )?data directory|--processes|--parent|--join|upgrade it"
+    lacking = {each for each in Cause if re.search(by_hand, each.remedy.steps) and not each.remedy.deployment_steps}
+    assert lacking == {Cause.SAME_ID}, "only that cause cannot arise in a deployment, which assigns the ids"
+
+
+def test_a_new_machine_gets_its_zone_and_settings_before_its_rollout_and_nothing_is_founded():
+    for steps in (each.remedy.deployment_steps for each in Cause):
+        assert "--found" not in steps
+        assert "--host NEW" not in steps or re.search("NEW@ZONE.*copy your settings.*rollout prod NEW", steps)
 
 
 def test_a_dead_host_has_one_remedy_with_its_id_and_address():
     unreachable, missing = health_of(view_on("abc", down=(3,))).findings
     assert (unreachable.remedy, unreachable.page) == (missing.remedy, "docs/replace-machine.md")
-    assert all(each in missing.remedy for each in ("drain 3`", "drain machine:3`", "--forget c`"))
+    assert all(each in missing.remedy for each in ("drain 3`", "prod c --rejoin`", "drain machine:3`", "--forget c`"))
 
 
 @pytest.mark.parametrize(("machines", "down"), [("abc", (3,)), ("abcc", (3, 4)), ("abc", (2, 3)), ("abcd", (4,))])
@@ -75,12 +87,14 @@ def test_a_host_that_answers_for_another_cluster_is_never_to_be_replaced(machine
         assert not re.search("replace|remove|drain|recover", finding.remedy)
 
 
-def test_a_founder_that_has_not_started_is_named_and_not_to_be_replaced():
+def test_a_founder_that_has_not_started_is_named_and_rolled_out_alone():
     view, level = view_on("abc", down=(3,)), LevelStatus(known=5, awaited=(3,), unstarted_founders=(3,))
     view = view_of([attrs.evolve(each, level=level) for each in view.hosts], view.shard_map, view.unreachable)
     unreachable, missing = health_of(view).findings
     assert "founder 3 has not started" in unreachable.reason
-    assert unreachable.remedy == missing.remedy == Cause.FOUNDER_NOT_STARTED.remedy.text(subject="host 3")
+    assert unreachable.remedy == missing.remedy
+    assert missing.remedy.startswith("start host 3 with the same peers")
+    assert "`shardraft deploy rollout prod c --wheel WHEEL`" in missing.remedy
     assert "host 3 is a founder that has not started" in level_in_words(view.level)
 
 
@@ -88,3 +102,19 @@ def test_a_readiness_code_of_a_later_version_is_reported():
     *others, third = cluster()
     (finding,) = health_of(view_of([*others, attrs.evolve(third, readiness=Readiness(False, "new", "{why}"))])).findings
     assert (finding.code, finding.remedy) == ("new", "see the log of that process")
+
+
+@pytest.mark.parametrize(
+    ("readiness", "verdict", "codes"),
+    [
+        (Readiness(True, strict_reason=""), "healthy", []),
+        (Readiness(True, strict_reason="empty"), "healthy", ["strict-probe-failed"]),
+        (Readiness(False, "catching-up", "waits", "", "empty"), "degraded", ["catching-up", "strict-probe-failed"]),
+        (Readiness(False, "catching-up", "waits", "", "waits"), "degraded", ["catching-up"]),
+    ],
+)
+def test_the_reason_of_the_strict_probe_is_reported_once(readiness, verdict, codes):
+    *others, third = cluster()
+    health = health_of(view_of([*others, attrs.evolve(third, readiness=readiness)]))
+    assert (health.verdict, [each.code for each in health.findings]) == (verdict, codes)
+    assert all(each.reason.endswith(readiness.strict_reason) for each in health.findings[-1:])

@@ -3,8 +3,8 @@
 import attrs
 import pytest
 
-from shardraft.admin.health import health_of
-from shardraft.admin.learner_parts import DESCRIBED_PARTS_MAX, parts_as_value
+from shardraft.admin.health import Finding, health_of
+from shardraft.admin.learner_parts import DESCRIBED_PARTS_MAX, joined_findings, parts_as_value
 from shardraft.admin.view import Unreachable, view_of
 from shardraft.cli.tree import draw
 from shardraft.gateway.ui.events import EventList
@@ -86,3 +86,11 @@ def test_a_silent_part_is_not_taken_for_a_firewall_if_another_part_answers():
     view = view_of([host, *map(part, PARTS[1:])], None, [Unreachable(101, "h:1", "no answer", True)])
     assert [(each.severity, each.hosts) for each in findings(view)] == [("degraded", (101,))]
     assert draw(view)[1].endswith("shards 2-5  lag ?  age ?  5 parts, part 101 unreachable")
+
+
+def test_findings_are_joined_by_their_hosts_and_code_whatever_their_wording():
+    slow = [Finding("warning", "disk-slow", f"syncs on learner {host} are slow", "", (host,)) for host in PARTS[:2]]
+    conflict = Finding("degraded", "learner-id-conflict", "learner 101 runs twice", "", (101,))
+    joined, unchanged = joined_findings([*slow, conflict], view_of([HOST, *map(part, PARTS)]))
+    assert joined.reason == "learner 101: syncs on part 101 are slow; syncs on part 1101 are slow"
+    assert unchanged == conflict

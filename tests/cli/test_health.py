@@ -20,7 +20,9 @@ def test_each_finding_ends_with_the_code_by_which_the_manual_lists_it():
 
 def test_the_remedy_for_a_dead_host_is_printed_once_as_the_manual_shows():
     shown = (ROOT / "docs/monitoring.md").read_text().split("```")[1].strip().splitlines()
-    for line, example in zip(_lines_of(health_of(view_on("abc", down=(3,)))), shown, strict=True):
+    for line, example in zip(
+        _lines_of(health_of(view_on(["10.0.0.1", "10.0.0.2", "10.0.0.3"], down=(3,)))), shown, strict=True
+    ):
         assert line.split()[-1] == example.split()[-1] if line[0] == "-" else line.startswith(example.rstrip("."))
 
 

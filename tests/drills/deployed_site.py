@@ -37,9 +37,12 @@ class DeployedSite(Site):
         self.write()
         self.await_healthy()
 
-    def follow(self, finding, new=""):
-        """Run the deployment's commands of a remedy as printed. ``new`` is the address of a new machine."""
-        steps = finding.remedy.partition(IN_A_DEPLOYMENT)[2]
+    def follow(self, finding, new="", case=""):
+        """Run the deployment's commands of a remedy as printed. ``new`` is the address of a new machine.
+
+        If the remedy has alternatives, ``case`` quotes the one to follow.
+        """
+        (steps,) = (each for each in finding.remedy.partition(IN_A_DEPLOYMENT)[2].split("; ") if case in each)
         steps = steps.replace("--host NEW", f"--host {new}:{reserve_port()}").replace("NEW", new)
         commands = commands_in(steps.replace("WHEEL", self._wheel.name))
         assert commands, finding
@@ -54,9 +57,9 @@ class DeployedSite(Site):
         if command == "rollout":
             named = [each for each in arguments if each.startswith("127.")]
             for address in named or sorted(each.name for each in self.directory.glob("prod/127.*")):
-                self._install(address, may_found="--found" in arguments)
+                self._install(address, may_found="--found" in arguments, may_rejoin="--rejoin" in arguments)
 
-    def _install(self, address, may_found):
+    def _install(self, address, may_found, may_rejoin):
         target = self.directory / "machines" / address
         self._copy(self.directory / "prod" / address, target)
         (environment,) = target.glob("host-*.env")
@@ -76,6 +79,7 @@ class DeployedSite(Site):
             assert process.stop() == 0
         self._installed_options[host] = options
         arguments = [f"--{name}={value}" for name, value in options.items()]
+        arguments += ["--rejoin-if-empty"] if may_rejoin else []
         process.more_arguments = (*arguments, *peers, *([] if may_found else ["--no-bootstrap"]))
         if not process.runs:
             process.start()

@@ -27,10 +27,20 @@ def site(tmp_path, monkeypatch):
 def test_a_dead_machine_is_replaced(site):
     site.found()
     site.erase(3)
-    finding = site.reported("host-unreachable", "replace the machine")
-    site.follow(site.reported("replicas-missing", finding.remedy), new="127.0.0.4")
+    finding = site.reported("host-unreachable", "replace each machine")
+    site.follow(site.reported("replicas-missing", finding.remedy), new="127.0.0.4", case="gone for good")
     site.cleared("host-unreachable", "replicas-missing")
     assert not (site.directory / "prod/127.0.0.3").exists()
+    site.kill(1)
+    site.check_writes()
+
+
+@drill("host-unreachable")
+def test_a_machine_that_has_lost_its_data_rejoins(site):
+    site.found()
+    site.erase(3)
+    site.follow(site.reported("host-unreachable", "127.0.0.3 --rejoin"), case="if only its data is lost")
+    site.cleared("host-unreachable")
     site.kill(1)
     site.check_writes()
 
@@ -50,14 +60,18 @@ def test_machines_are_added_and_one_without_voters_is_removed(site):
     site.cleared("too-few-voters", can_stop=1)
 
 
+@pytest.mark.parametrize("case", ["to start it", "gone for good"])
 @drill("host-unreachable")
-def test_a_founder_that_has_not_started_is_rolled_out(site):
+def test_a_founder_that_has_not_started_is_rolled_out_or_replaced(site, case):
     site.describe(hosts=3)
     site.deploy("rollout", "prod", "127.0.0.1", "127.0.0.2", "--found")
     site.write()
-    finding = site.reported("host-unreachable", "--found")
+    finding = site.reported("host-unreachable", "with the same peers")
     assert "founder 3 has not started" in finding.reason
-    site.follow(finding)
+    site.follow(finding, case=case)
+    if case == "gone for good":
+        site.follow(site.reported("low-redundancy", "add each machine"), new="127.0.0.4")
+        site.cleared("low-redundancy")
     site.cleared("host-unreachable")
     with site.router() as router:
         router.lock("job", ttl_seconds=60).acquire().release()
@@ -103,7 +117,25 @@ def test_an_expiring_certificate_is_renewed(site):
     expiring = authority.issue("host-1", "host", host=1, begins=datetime.now(UTC) - timedelta(360))
     for copy in ("prod", "machines"):
         shutil.copytree(expiring, site.directory / copy / "127.0.0.1/host-1", dirs_exist_ok=True)
-    site.follow(site.reported("certificate", "--renew all"))
+    site.follow(site.reported("certificate", "--renew all"), case="renew them")
+    site.cleared("certificate")
+
+
+@drill("certificate")
+def test_an_expiring_ca_is_replaced(site):
+    site.describe(hosts=1)
+    authority, begins = Authority(site.directory / "prod/ca"), datetime.now(UTC) - timedelta(3640)
+    expiring = Authority.create(site.directory / "expiring", authority.cluster, begins=begins, renews=authority)
+    for trusted in site.directory.glob("prod/**/ca.crt"):
+        shutil.copy(expiring.folder / "ca.crt", trusted)
+    site.deploy("update", "prod")
+    site.deploy("rollout", "prod", "--found")
+    site.write()
+    site.follow(site.reported("certificate", "in three steps"), case="if the CA itself expires")
+    site.deploy("rollout", "prod")
+    for step in ("switch", "finish"):
+        site.wait(lambda step=step: run(["deploy", "update", "prod", f"--rotate-ca={step}"]) == 0)
+        site.deploy("rollout", "prod")
     site.cleared("certificate")
 
 

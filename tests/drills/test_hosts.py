@@ -199,3 +199,15 @@ def test_the_cluster_that_a_longer_list_of_peers_has_founded_is_discarded(site):
     for host in (2, 3):
         site.join(host)
     site.cleared("host-unreachable")
+
+
+@pytest.mark.nightly
+@drill("strict-probe-failed")
+def test_two_empty_founders_name_the_host_that_they_wait_for(site):
+    site.prepare("--rejoin-if-empty")
+    site.start(1, 2)
+    site.reported("strict-probe-failed", "start or reconnect the hosts that it waits for")
+    waits = re.compile("is empty: .*start or check these hosts: 3")
+    site.wait(lambda: {each.hosts for each in site.findings() if waits.search(each.reason)} == {(1,), (2,)})
+    site.start(3)
+    site.cleared("strict-probe-failed")

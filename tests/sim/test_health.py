@@ -61,7 +61,8 @@ def test_a_voter_is_not_ready_until_it_has_its_snapshot_even_across_an_election(
     cluster.restart(3)
     assert not readiness(cluster, 3).ready
     cluster.run(seconds=2.5)
-    assert readiness(cluster, 3) == Readiness(False, "catching-up", "it is catching up on shard 1")
+    reason = "it is catching up on shard 1"
+    assert readiness(cluster, 3) == Readiness(False, "catching-up", reason, strict_reason=reason)
     assert [health(cluster, host).can_stop.safe for host in (1, 2, 3)] == [False, False, True]
     assert health(cluster).verdict == "degraded"
     cluster.transfer(3 - cluster.leader())
@@ -90,7 +91,7 @@ def test_hosts_can_be_started_one_by_one():
     cluster.run(seconds=Limits().ready_grace_ms / 1000 - 1)
     assert readiness(cluster, 1).reason == "it is waiting for a leader of shard 1"
     await_ready(cluster, 1, seconds_max=2)
-    assert [finding.code for finding in health(cluster).findings] == ["no-quorum"]
+    assert [finding.code for finding in health(cluster).findings] == ["no-quorum", "strict-probe-failed"]
     cluster.restart(2)
     await_ready(cluster, 2, seconds_max=3)
 

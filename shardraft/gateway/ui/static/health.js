@@ -4,6 +4,7 @@ import { badge, html, onActivate, render, svg } from "./dom.js";
 import { capitalize, count, sentence, size, sum } from "./format.js";
 
 const FINDINGS_SHOWN = 4;
+const BEFORE_DEPLOYMENT_STEPS = /\. (?=In a deployment: )/;
 const VERDICTS = {
   healthy: { icon: "M7 12.5l3.5 3.5 6.5-7.5", text: "Every shard has a leader, and all voters are in sync." },
   degraded: { icon: "M12 7v6M12 17v0", text: "Every shard has a quorum, but the cluster needs attention." },
@@ -40,11 +41,13 @@ function totals({ hosts, shards, learners, placement }) {
     total("Estimated size", size(isKnown ? sum(shards.map((shard) => placement.sizes?.[shard.id])) : null)));
 }
 
-const finding = ({ severity, reason, remedy }) =>
+const finding = ({ severity, reason, remedy, page }) =>
   html("li", {},
     badge(severity, capitalize(severity)),
     html("p", { class: "reason" }, sentence(reason)),
-    html("p", { class: "remedy" }, sentence(remedy)));
+    html("div", {},
+      remedy.split(BEFORE_DEPLOYMENT_STEPS).map((steps) => html("p", { class: "remedy" }, sentence(steps))),
+      page && html("p", {}, "Procedure: ", html("code", {}, page))));
 
 onActivate("health", () => {
   showsAll = !showsAll;
