@@ -9,7 +9,7 @@ import attrs
 from shardraft.admin.causes import Cause
 from shardraft.admin.findings import Finding, finding_of
 from shardraft.requests.admin import StatusReply, named
-from shardraft.requests.revocation_gauges import OF_GATEWAY, trusted_in, versions_in
+from shardraft.requests.revocation_gauges import OF_GATEWAY, names_in, outside_in, roots_in, trusted_in, versions_in
 from shardraft.types import HostId
 
 
@@ -34,13 +34,21 @@ class _Process:
     versions: dict[str, tuple[int, int]]
     trusted: set[str]
     """The fingerprints of the trusted CAs. Empty means unknown."""
+    compared: set[str]
+    """The trusted CAs that the other processes should trust too."""
+    authority_names: set[str]
+    roots: dict[str, str]
     is_gateway: bool
 
     @classmethod
     def of(
         cls, noun: str, hosts: tuple[HostId, ...], gauges: Mapping[str, int], prefix: str = "", *, is_gateway: bool
     ) -> _Process:
-        return cls(noun, hosts, versions_in(gauges, prefix), trusted_in(gauges, prefix), is_gateway)
+        trusted = trusted_in(gauges, prefix)
+        # A gateway may trust an outside CA for its HTTP callers.
+        compared = trusted - outside_in(gauges, prefix) if is_gateway else trusted
+        names, roots = names_in(gauges, prefix), roots_in(gauges, prefix)
+        return cls(noun, hosts, versions_in(gauges, prefix), trusted, compared, names, roots, is_gateway)
 
     @property
     def name(self) -> str:
@@ -79,17 +87,15 @@ def _mismatched_authorities(processes: Sequence[_Process]) -> Iterator[Finding]:
     servers = [each for each in processes if each.accepts_connections]
     # A host's gateway need not trust all CAs of that host's clients.
     references = [each for each in processes if each.trusted and not (each.is_gateway and each.hosts)]
-    of_client = {authority for each in processes if not each.accepts_connections for authority in each.trusted}
     unknown = _names([each for each in servers if not each.trusted and not each.is_gateway])
     groups: dict[tuple[bool, ...], list[str]] = {}
-    for authority in sorted({authority for each in servers for authority in each.trusted}):
+    for authority in sorted({authority for each in servers for authority in each.compared}):
         groups.setdefault(tuple(authority in each.trusted for each in processes), []).append(authority)
     for authority, *further in groups.values():
         trusting = [each for each in servers if authority in each.trusted]
         others = [each for each in references if authority not in each.trusted]
         is_of_gateways = all(each.is_gateway for each in trusting)
-        # A gateway may trust a further CA for its HTTP callers. The operator confirms that by trusting it too.
-        if not others or (is_of_gateways and authority in of_client):
+        if not others:
             continue
         subject, owner = (f"{1 + len(further)} CAs are", "one") if further else ("a CA is", "its")
         fingerprint = ":".join(authority[start : start + 2] for start in range(0, len(authority), 2)).upper()
@@ -131,10 +137,10 @@ def _needs_list(process: _Process, authority: str, processes: Sequence[_Process]
     """Returns whether ``process`` should have the list of ``authority``, which it lacks."""
     # A gateway may trust a further CA for its HTTP callers, so a list that only gateways have is required of nobody.
     holders = [each for each in processes if authority in each.versions and not each.is_gateway]
-    # If all holders trust a further CA, the list may be that CA's, and ``process`` could not load it. That is left
-    # open only while ``ca-mismatch`` reports a holder, which it never does for a client.
-    if process.trusted and all(each.trusted - process.trusted for each in holders):
-        return bool(holders) and not any(each.accepts_connections for each in holders)
+    # Only the list of a root CA can be ruled out, because a peer can present an intermediate CA itself.
+    names = {each.roots[authority] for each in holders if authority in each.roots}
+    if names and process.authority_names:
+        return not names.isdisjoint(process.authority_names)
     return bool(holders)
 
 

@@ -12,6 +12,7 @@ Start reading at ``roles`` for authorization, or at ``session`` for encryption.
 - ``file_mounts``: recognizes a file that is mounted alone, and so misses its replacements.
 - ``chain``: a certificate's issuers, and their dates.
 - ``revocation``: keeps the newest revocation list of each CA.
+- ``authority_gauges``: describes the CAs of a process to ``health``.
 - ``crl_format``: decodes and verifies revocation lists.
 - ``standard_context``: an ``SSLContext`` that other libraries cannot make trust the system's CAs.
 - ``self_check``: tests a process's own certificate in both directions.

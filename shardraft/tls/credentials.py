@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
 import ssl
 import sys
@@ -16,6 +15,7 @@ import attrs
 
 from shardraft.errors import InvalidArgument
 from shardraft.requests import revocation_gauges
+from shardraft.tls.authority_gauges import authority_gauges
 from shardraft.tls.chain import ChainMember, appended_authorities, authorities_of, own_chain
 from shardraft.tls.chain import date_of as date_of
 from shardraft.tls.file_mounts import mount_warning
@@ -174,7 +174,8 @@ class Credentials:
         }
         for each in lists:
             gauges |= revocation_gauges.version_gauges(each.authority_id, each.number or 0, each.issued)
-        return gauges | revocation_gauges.trust_gauges([hashlib.sha256(each).digest() for each in self.trusted])
+        signers = {each.authority_id: each.authority for each in lists}
+        return gauges | authority_gauges(self.certificate.principal.cluster, self.trusted, self._authorities, signers)
 
     def defect(self) -> str:
         """Return why the loaded certificate cannot be used, or "". A host's must both open and accept connections."""
