@@ -51,6 +51,13 @@ def forwarded(forward, script):
     return shell(f"{forward.strip()} >/dev/null 2>&1 &\ntrap 'kill $!' EXIT\n{script}")
 
 
+def refused_rollback(revision=""):
+    """Return the output of a rollback that must fail, after following its advice to clear the pending revision."""
+    output = refusal(f"helm rollback shardraft {revision}")
+    shell(re.search(r"clear it with: (.+?)\)", output)[1])
+    return output
+
+
 def start_application(image="local"):
     (application,) = blocks("kubernetes.md", "Connecting an application")
     shell(application.replace("shardraft:local", f"shardraft:{image}"))
@@ -185,8 +192,7 @@ class TestRelease:
             await_replicas_on(5)
             claims = uids("pvc")
             assert " ".join(drain.replace("\\", "").split()[1:]) in refusal(shrink)
-            assert "still uses shardraft-4" in (refused := refusal("helm rollback shardraft 1"))
-            shell(re.search(r"clear it with: (.+?)\)", refused)[1])
+            assert "still uses shardraft-4" in refused_rollback(1)
             shell(drain + shrink)
             await_replicas_on(3)
             assert uids("pvc") == claims
@@ -203,8 +209,7 @@ class TestRelease:
         refusal("head -c 100 monday.backup | kubectl exec -i shardraft-1 -- sh /etc/shardraft/files/restore.sh")
         assert "data" in shell("kubectl exec shardraft-1 -- ls").split()
         shell(restore + start + "kubectl rollout status deployment/shardraft-learner")
-        assert "would stop all hosts" in (refused := refusal("helm rollback shardraft"))
-        shell(re.search(r"clear it with: (.+?)\)", refused)[1])
+        assert "would stop all hosts" in refused_rollback()
         assert until(f"{APPLICATION} get color").strip() == "blue"
 
 
