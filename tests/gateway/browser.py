@@ -184,6 +184,18 @@ def check_indented_json(page, router):
     page.keyboard.press("Escape")
 
 
+def check_that_a_burst_pauses_the_feed(page, router):
+    # Freeze the page's clock, so that the burst falls within one second on any machine.
+    page.clock.pause_at(time.time() + 600)
+    page.clock.run_for(5000)  # To the watchdog, that jump is a silent stream. The page then reconnects.
+    expect(page.locator("#changes li").first).to_contain_text("Gap")
+    router.put_many({b"a&b/bulk/%d" % n: b"" for n in range(1001)})
+    expect(page.locator("#changes")).to_contain_text("too many changes")
+    page.clock.resume()
+    page.get_by_role("button", name="Resume").press("Enter")
+    expect(page.locator("#changes li").first).to_contain_text("Gap")
+
+
 def test_keys_and_locks_work_by_keyboard_under_a_sub_path(browser, cluster):
     gateway = Gateway(cluster.endpoints)
     with blocking.open_router(cluster.endpoints) as router, mounted(gateway) as base, page_of(browser, base) as page:
@@ -222,15 +234,7 @@ def test_keys_and_locks_work_by_keyboard_under_a_sub_path(browser, cluster):
             page.get_by_role("link", name="Download").press("Enter")
         assert download.value.path().read_text() == MARKUP
         page.keyboard.press("Escape")
-        # Freeze the page's clock, so that the burst falls within one second on any machine.
-        page.clock.pause_at(time.time() + 600)
-        page.clock.run_for(5000)  # To the watchdog, that jump is a silent stream. The page then reconnects.
-        expect(page.locator("#changes li").first).to_contain_text("Gap")
-        router.put_many({b"a&b/bulk/%d" % n: b"" for n in range(1001)})
-        expect(page.locator("#changes")).to_contain_text("too many changes")
-        page.clock.resume()
-        page.get_by_role("button", name="Resume").press("Enter")
-        expect(page.locator("#changes li").first).to_contain_text("Gap")
+        check_that_a_burst_pauses_the_feed(page, router)
 
         with router.lock(MARKUP, name=b"<b>worker</b>") as lease:
             page.get_by_role("link", name="Locks").press("Enter")
