@@ -47,7 +47,7 @@ UNIT = (EXAMPLES / "shardraft-host@.service").read_text()
 DOCKERFILE = (EXAMPLES / "Dockerfile").read_text()
 MANIFESTS = list(yaml.safe_load_all((EXAMPLES / "statefulset.yaml").read_text()))
 ENTRYPOINT, CMD = map(json.loads, re.findall(r"^(?:ENTRYPOINT|CMD) (.*)", DOCKERFILE, re.M))
-IMAGE_VARIABLES = dict(re.findall(r"^ENV (SHARDRAFT_\w+)=(.*)", DOCKERFILE.rpartition("FROM ")[2], re.M))
+IMAGE_VARIABLES = dict(re.findall(r"^ENV (SHARDRAFT_HOST_\w+)=(.*)", DOCKERFILE.rpartition("FROM ")[2], re.M))
 NOBODY = pwd.getpwnam("nobody")
 UNPRIVILEGED = {"user": NOBODY.pw_uid, "group": NOBODY.pw_gid, "extra_groups": []} if os.geteuid() == 0 else {}
 DATA = {b"key-%d" % number: b"value" for number in range(50)}
