@@ -64,6 +64,7 @@ def saving(restore):
         {"change": lambda self, name: self.record(name), "record": classmethod(append_to)},
         {"change": lambda self, name: self.all.append(name), "all": property(lambda self: self.names)},
         {"change": lambda self, name: self.HANDLERS["add"](self, name), "HANDLERS": {"add": append_to}},
+        {"change": lambda self, name: self.CLERKS[0][1].record(self, name), "CLERKS": [("add", Clerk())]},
         {"change": lambda self, name: getattr(self, "NAMES".lower()).append(name)},
         {
             "change": lambda self, name: self.clerk.record(self, name),
@@ -164,7 +165,7 @@ class TestAContainerThatTheInstanceShares:
         assert (len(second.state().names), first.warnings + second.warnings) == (4, [])
 
 
-def test_cached_properties_and_containers_that_no_command_uses_may_change(cluster):
+def test_cached_properties_and_excluded_caches_may_change(cluster):
     class Plan:
         @cached_property
         def price(self):
@@ -174,7 +175,7 @@ def test_cached_properties_and_containers_that_no_command_uses_may_change(cluste
         logging.getLogger(__name__).debug(json.dumps(name))
         return self.PLANS["pro"].price
 
-    cls = users(change=charge, PLANS={"pro": Plan()}, remember=append_to)
+    cls = users(change=charge, PLANS={"pro": Plan()}, remember=append_to, snapshot_excludes=("names",))
     copy = Copy(cluster, cls)
     copy.state().remember("a query's result")
     assert add(copy).warnings == Copy(cluster, cls).warnings == []

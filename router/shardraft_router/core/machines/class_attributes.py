@@ -18,20 +18,18 @@ They must last as long as the class, because a machine that is opened later find
 
 
 class ClassAttributes:
-    """The containers of ``cls`` that a machine uses and the attributes that it assigns, except ``excluded``."""
+    """The containers of ``cls`` and the attributes that its methods assign, except ``excluded``."""
 
     def __init__(self, cls: type[Any], excluded: Collection[str], use: AttributeUse) -> None:
         self._cls = cls
         self._initial: dict[str, Any] = {}
         self.used_by_commands: set[str] = set()
-        """Commands can change the other containers only through attributes of the instance."""
+        """The other containers are defaults, which ``__init__`` copies or shares with the instance."""
         for name in dict.fromkeys(name for base in cls.__mro__ for name in vars(base)):
             if name.startswith("__") or name in excluded:
                 continue
             owner, value = self._owner(name), self.value_of(name)
-            if not use.by_machine(name, value):
-                continue
-            if use.by_commands(name, value):
+            if name not in use.only_in_init:
                 self.used_by_commands.add(name)
             known = vars(owner).get(_INITIAL_VALUES, {})
             if name in known:
