@@ -177,9 +177,11 @@ def test_long_lists_go_to_the_leaders(cluster, lister):
     assert len(lister.list()) == 1
     assert [len(lister.list(limit=SHORT_ROWS_MAX)) for _ in range(PAGES_AFTER_LONG + 1)] == [3] * PAGES_AFTER_LONG + [1]
     assert [len(lister.list(limit=limit)) for limit in (None, 5, None, 5)] == [3, 1, 3, 1]
+    answered_count = lister.core.first_pages.answered_count
     for number in range(LONG_RANGES_MAX):
         cluster.wait(lister.step(lister.plan(keys=KeyRange(b"key/", b"z%d" % number))))
     assert len(lister.core.first_pages._long_ranges) == LONG_RANGES_MAX
+    assert lister.core.first_pages.answered_count <= answered_count + 1
 
 
 def test_a_burst_overflows_to_the_leaders(cluster, lister):

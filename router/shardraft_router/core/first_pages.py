@@ -192,7 +192,9 @@ class FirstPages:
     def _leaders_answered(self, page: OrderedPage, sent_us: int, now_us: int) -> None:
         self._leaders_us = now_us - sent_us
         self._leader_pages_due = max(0, self._leader_pages_due - 1)
-        self._record_length(page)
+        was_long = _range_id(page) in self._long_ranges
+        if self._record_length(page) and not was_long:  # The next unknown range is probably long too.
+            self._leader_pages_due = max(self._leader_pages_due, PAGES_AFTER_LONG)
         if self._is_slower_than_leaders(self._suspect_us):
             self._avoid(self._voter, now_us)
             # All voters may be slower, as with leases. A program that lists rarely would outlast ``AVOID_US``.
