@@ -248,7 +248,10 @@ class Installation:
         data_dir = self._data_dir if directories.is_owned(self._data_dir, account) else "/nonexistent"
         command = [*(program or self._options.program), manifest.role, f"--id={manifest.id}", f"--data-dir={data_dir}"]
         settings = settings_of([files.unit_text, *read_overrides(system.unit_dir, self._unit)], manifest.id)
-        return why_not_start(system, command, settings, contents, account.group)
+        cause = why_not_start(system, command, settings, contents, account.group)
+        if program and "--check-start" in cause:  # Version 0.6.0 lacks that option, so this version checks for it.
+            return self._why_not_start(contents, files)
+        return cause
 
     def _refuse(self, cause: str, files: ServiceFiles, credentials: CredentialUpdate) -> NoReturn:
         """Refuse the options. Revocations must not wait for their correction, if the service can start with them."""

@@ -19,6 +19,7 @@ from tests.rules import ROOT
 
 pytestmark = pytest.mark.slow
 
+PRINT_HEALTH = deploy_rollout._print_health
 WHEEL = "shardraft-1.0-py3-none-any.whl"
 SSH = """#!/bin/sh
 echo "$*" >> "$SITE/calls"
@@ -172,3 +173,11 @@ def test_interrupting_the_health_check_does_not_fail_the_rollout(monkeypatch):
 
     monkeypatch.setattr(deploy_rollout, "_print_health", interrupt)
     assert roll_out("b", expected=0) == ["b"]
+
+
+def test_an_unhealthy_cluster_does_not_fail_the_rollout(tmp_path, monkeypatch, capsys):
+    write_program(tmp_path / "unhealthy", "#!/bin/sh\nexit 3\n")
+    monkeypatch.setattr(deploy_rollout, "_print_health", PRINT_HEALTH)
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "unhealthy"))
+    assert roll_out("b", expected=0) == ["b"]
+    assert "does not see a healthy cluster" in "".join(capsys.readouterr())
