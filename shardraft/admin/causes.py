@@ -452,10 +452,9 @@ class Cause(Enum):
         f"run {_ROLLOUT}, and give each client its directory again",
     )
     FURTHER_GATEWAY_CA = Remedy(
-        "Only gateways trust the CA, and its subject names this cluster.",
+        "Only gateways trust the CA, and it may be a former CA of the cluster.",
         _CA_PAGE,
-        "remove that CA from the gateway's ca.crt; "
-        "if its HTTP callers need their own CA, use one whose subject does not have the cluster's name as its OU",
+        "remove that CA from the gateway's ca.crt; keep it only if it is a separate CA for the gateway's HTTP callers",
         f"run {_ROLLOUT}, and give each separate gateway its directory again",
     )
     TOKEN_EXPIRES = Remedy(

@@ -34,8 +34,8 @@ class _Process:
     versions: dict[str, tuple[int, int]]
     trusted: set[str]
     """The fingerprints of the trusted CAs. Empty means unknown."""
-    compared: set[str]
-    """The trusted CAs that the other processes should trust too."""
+    outside: set[str]
+    """The trusted CAs whose subject does not name the cluster."""
     authority_names: set[str]
     roots: dict[str, str]
     is_gateway: bool
@@ -44,11 +44,9 @@ class _Process:
     def of(
         cls, noun: str, hosts: tuple[HostId, ...], gauges: Mapping[str, int], prefix: str = "", *, is_gateway: bool
     ) -> _Process:
-        trusted = trusted_in(gauges, prefix)
-        # A gateway may trust an outside CA for its HTTP callers.
-        compared = trusted - outside_in(gauges, prefix) if is_gateway else trusted
+        trusted, outside = trusted_in(gauges, prefix), outside_in(gauges, prefix)
         names, roots = names_in(gauges, prefix), roots_in(gauges, prefix)
-        return cls(noun, hosts, versions_in(gauges, prefix), trusted, compared, names, roots, is_gateway)
+        return cls(noun, hosts, versions_in(gauges, prefix), trusted, outside, names, roots, is_gateway)
 
     @property
     def name(self) -> str:
@@ -89,7 +87,11 @@ def _mismatched_authorities(processes: Sequence[_Process]) -> Iterator[Finding]:
     references = [each for each in processes if each.trusted and not (each.is_gateway and each.hosts)]
     unknown = _names([each for each in servers if not each.trusted and not each.is_gateway])
     groups: dict[tuple[bool, ...], list[str]] = {}
-    for authority in sorted({authority for each in servers for authority in each.compared}):
+    compared = {authority for each in servers for authority in each.trusted}
+    # A gateway may trust an outside CA for its HTTP callers. If the hosts use outside CAs too, it may be a former one.
+    if not any(each.outside for each in servers if not each.is_gateway):
+        compared -= {authority for each in servers for authority in each.outside}
+    for authority in sorted(compared):
         groups.setdefault(tuple(authority in each.trusted for each in processes), []).append(authority)
     for authority, *further in groups.values():
         trusting = [each for each in servers if authority in each.trusted]

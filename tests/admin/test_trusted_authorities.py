@@ -59,7 +59,7 @@ def test_a_list_that_only_the_client_has_is_still_required(caller):
 @pytest.fixture
 def gauges(tmp_path):
     """Return a function that loads real files, with the CA "own", the ``further`` CAs and the lists of ``lists``."""
-    clusters = {"own": "prod", "former": "prod", "outside": "callers"}
+    clusters = {"own": "prod", "former": "prod", "outside": "callers", "company": "company"}
     authorities = {name: Authority.create(tmp_path / name, cluster) for name, cluster in clusters.items()}
     for authority in authorities.values():
         authority.issue("leaked", "read")
@@ -99,3 +99,8 @@ def test_only_a_gateway_may_trust_a_further_ca_and_only_an_outside_one(gauges, f
     for caller, is_gateway in ((host, False), (wider, False), (wider, True)):
         assert [each.code for each in findings((host, host, with_gateway(host, wider)), caller, is_gateway)] == codes
     assert [each.code for each in findings((host, host, wider), host)] == ["ca-mismatch"]
+
+
+def test_a_gateways_outside_ca_may_be_a_former_one_if_the_hosts_use_an_outside_ca(gauges):
+    host, wider = gauges("company"), gauges("company", "outside")
+    assert [each.code for each in findings((host, host, with_gateway(host, wider)), host)] == ["ca-mismatch"]
