@@ -420,7 +420,7 @@ def names_of_the_code() -> set[str]:
     in the source.
     """
     known = {"replaces_code"}  # A marker of the tests.
-    known |= {"ca.crt", "SHARDRAFT_LEARNER_CONFIG"}  # A file, and a variable whose name is derived from an option.
+    known |= {"ca.crt", "SHARDRAFT_HOST_CONFIG", "SHARDRAFT_LEARNER_CONFIG"}  # A file, and variables of options.
     known.update(re.findall(r"SHARDRAFT_\w+", (ROOT / "examples/deploy/compose.yaml").read_text()))
     for module in product():
         known.update(re.findall(r"\w+", module.text))
