@@ -121,6 +121,13 @@ class TestRelease:
         ):
             assert "fixed at installation" in refusal(f"{UPGRADE} --set {value}")
 
+    def test_an_interrupted_upgrade_can_be_repeated(self):
+        (clear,) = blocks("kubernetes-operations.md", "An interrupted upgrade")
+        has_begun = "kubectl wait --for=create --timeout=2m job/shardraft-pre-upgrade"
+        shell(f"{UPGRADE} >/dev/null 2>&1 &\n{has_begun}\nkill -KILL $!")
+        assert "another operation" in refusal(UPGRADE)
+        assert "STATUS: deployed" in shell(clear + UPGRADE)
+
     def test_a_renewal_and_an_upgrade_with_cached_names(self):
         (renew,) = blocks("kubernetes-operations.md", "Renewing certificates")
         (upgrade,) = blocks("kubernetes-operations.md", "Upgrading")

@@ -20,7 +20,7 @@
       "hosts.storage" .Values.hosts.storage "hosts.storageClass" (.Values.hosts.storageClass | default "")) }}
 {{- range $key, $value := $fixed }}
 {{- if and (hasKey $installed $key) (ne (get $installed $key) (toString $value)) }}
-{{- fail (printf "%s is fixed at installation, and cannot change from %q to %q. To keep your earlier values, add --reset-then-reuse-values" $key (get $installed $key) (toString $value)) }}
+{{- fail (printf "%s is fixed at installation, and cannot change from %q to %q. If you changed it, undo that change. If you omitted your earlier values, add --reset-then-reuse-values" $key (get $installed $key) (toString $value)) }}
 {{- end }}
 {{- end }}
 {{- if lt (int .Values.hosts.processes) (int $installed.processes) }}
