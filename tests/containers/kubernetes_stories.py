@@ -92,9 +92,10 @@ def installed():
         # Without the planner's usual pauses, scaling takes minutes less.
         (HOME / "quick.toml").write_text("[planner]\nsettle_ms = 1000\nmanual_ms = 1000\n")
         shell("kubectl label namespace default pod-security.kubernetes.io/warn=restricted")
-        result = lab.attempt(f"{certify}{install.strip()} --set-file settings=quick.toml\n{check}")
+        result = lab.attempt(f"{certify}{install.strip()} --set-file settings=quick.toml")
         assert result.returncode == 0
         assert "PodSecurity" not in result.stderr
+        until(check.strip())  # A replica may still be catching up when Helm returns.
         start_application()
         yield
 
