@@ -37,6 +37,7 @@ def integers_in(root):
     return {each for each in seen.values() if isinstance(each, int)}
 
 
+@pytest.mark.slow
 @pytest.mark.replaces_code  # The garbage collector does not see the fields of all compiled objects.
 def test_no_host_remembers_any_of_a_thousand_departed_learners(tmp_path):
     cluster, random = Cluster(), Random(0)
