@@ -24,7 +24,7 @@ from shardraft.deploy.rotation import START, Rotation
 from shardraft.errors import InvalidArgument
 from shardraft.gateway.access_tokens import decode_tokens, encode_tokens, read_token_file
 from shardraft.tls.authority import Authority
-from shardraft.tls.key_directories import create_key_directory
+from shardraft.tls.key_directories import GITIGNORE, create_key_directory
 from shardraft_router.endpoints import ENDPOINTS_FILE
 
 GENERATED: Final = ".generated"
@@ -133,7 +133,7 @@ class Writer:
 
     def _write_certificates(self, holder: Holder, target: Path, *, is_forced: bool) -> None:
         if is_forced or not issuing.is_current(self._authority, holder, keeps_former=self._keeps_former):
-            if target.exists():
+            if any(path.name != GITIGNORE for path in target.glob("*")):
                 self.renewed.append(holder.name)
             issuing.issue(self._authority, holder, self._description.certificate_days)
         if warning := issuing.copy_certificates(self._authority, holder, target):
