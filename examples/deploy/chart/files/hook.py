@@ -5,14 +5,11 @@ This script uses only the JSON output of commands, because the image may have an
 
 import argparse
 import json
+import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable
-from contextlib import redirect_stderr, redirect_stdout
-from io import StringIO
 from typing import Any
-
-from shardraft.cli.main import run
 
 ID_STEP = 1000
 """The id of each host in a pod is the pod's ordinal plus a multiple of this."""
@@ -29,12 +26,11 @@ class NotYet(Exception):
 
 
 def shardraft(*arguments: str) -> Any:
-    """Run a command, and return its JSON output. A new process for each would take seconds on a busy node."""
-    with redirect_stdout(StringIO()) as output, redirect_stderr(StringIO()) as errors:
-        code = run([*arguments, "--json"])
-    if not output.getvalue() or (code and arguments[0] != "health"):
-        raise NotYet(f"shardraft {' '.join(arguments)} failed: {errors.getvalue().strip()}")
-    return json.loads(output.getvalue())
+    """Run a command, and return its JSON output."""
+    done = subprocess.run(["shardraft", *arguments, "--json"], capture_output=True, text=True, check=False)
+    if not done.stdout or (done.returncode and arguments[0] != "health"):
+        raise NotYet(f"shardraft {' '.join(arguments)} failed: {done.stderr.strip()}")
+    return json.loads(done.stdout)
 
 
 def ordinals_of(hosts: Iterable[Host]) -> list[int]:
