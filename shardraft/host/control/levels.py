@@ -46,7 +46,6 @@ from shardraft.host.messages import LevelNotice
 from shardraft.host.turn import HoldLevel, LevelChanged, LevelCommand, LevelTurn, RaiseLevel
 from shardraft.requests import ErrorReply, HoldLevelReply, HoldLevelRequest, LevelStatus
 from shardraft.requests.admin import named
-from shardraft.requests.error_texts import LEVEL_NOT_IN_USE
 from shardraft.types import NEVER_US, NO_HOST, HostId
 
 POLL_US: Final = 250_000
@@ -258,8 +257,8 @@ class Levels:
         founders = self._unstarted_founders()
         if not founders:
             return refusal
-        # Routers recognize LEVEL_NOT_IN_USE by its whole text.
-        problem = refusal if refusal == LEVEL_NOT_IN_USE else refusal.partition(": ")[0]
+        # Only the advice to upgrade is wrong here. Other texts stay whole, because routers recognize some of them.
+        problem = refusal.partition(": ")[0] if "upgrade" in refusal else refusal
         return (
             f"{problem}. A new cluster has that feature once every founder has run: "
             f"start {named('host', founders)}, which host {self._host} has never reached"
