@@ -420,7 +420,11 @@ def names_of_the_code() -> set[str]:
     in the source.
     """
     known = {"replaces_code"}  # A marker of the tests.
-    known |= {"ca.crt", "SHARDRAFT_HOST_CONFIG", "SHARDRAFT_LEARNER_CONFIG"}  # A file, and variables of options.
+    known.add("ca.crt")
+    options = {
+        each.upper().replace("-", "_") for each in re.findall(r"--([\w-]+)", (ROOT / "docs/commands.md").read_text())
+    }
+    known.update(f"SHARDRAFT_{role}_{option}" for role in ("HOST", "LEARNER") for option in options)
     known.update(re.findall(r"SHARDRAFT_\w+", (ROOT / "examples/deploy/compose.yaml").read_text()))
     for module in product():
         known.update(re.findall(r"\w+", module.text))
