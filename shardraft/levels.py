@@ -1,4 +1,4 @@
-"""The feature level of each feature, in ascending order (docs/protocol/levels.md).
+"""The feature level of each feature, in ascending order (docs/protocol/members.md).
 
 A level that has been released is closed. A change to entries, messages between hosts or stored formats takes the next.
 """

@@ -1,4 +1,4 @@
-"""Undocumented interfaces whose change no other test would notice (docs/private-interfaces.md)."""
+"""Undocumented interfaces whose change no other test would notice (docs/architecture.md)."""
 
 import signal
 import socket

@@ -150,7 +150,7 @@ _DEGRADED: Final = {
         (Cause.LEARNER_DOWN, Cause.LEARNER_SILENT, Cause.LEARNER_HIDDEN, Cause.PART_DOWN, Cause.PART_SILENT),
     ),
     "learner-missing": Code(
-        "An [expected learner](expectations.md) is not in the read tree.",
+        "An [expected learner](monitoring.md#learners) is not in the read tree.",
         "expected learner 101 is not in the read tree",
         (Cause.LEARNER_MISSING,),
     ),
@@ -163,7 +163,7 @@ _DEGRADED: Final = {
         (Cause.SAME_ID,),
     ),
     "archive-behind": Code(
-        "The archiver has stopped, or lags. It is only a warning unless the archive is [expected](expectations.md).",
+        "The archiver has stopped, or lags. It is only a warning unless the archive is [expected](monitoring.md#archives).",
         "the archive is 12 min behind; the limit is 5 min",
         (Cause.ARCHIVE_BEHIND,),
     ),

@@ -1,4 +1,4 @@
-"""The ranges of keys that transactions check, hold and read (docs/protocol/ranges.md)."""
+"""The ranges of keys that transactions check, hold and read (docs/protocol/transactions.md)."""
 
 from __future__ import annotations
 

@@ -358,7 +358,7 @@ def restore(site, machines):
 
 def test_a_deletion_is_undone_and_a_backup_is_restored_with_learners_and_an_archiver(site):
     (emptying,) = blocks("disks.md", "Emptying a full disk")
-    (declaring,) = blocks("expectations.md", "Expected learners and archives")
+    (declaring,) = blocks("monitoring.md", "Expected learners and archives")
     found_with_two_learners(site)
     add_archiver(site)
     undo_a_deletion(site)

@@ -61,7 +61,7 @@ def set_up(site):
 
 
 def change_nothing(site):
-    (repeating,) = blocks("rollout.md", "Rolling out")
+    (repeating,) = blocks("machine-installation.md", "Rolling out")
     before = site.invocations(HOSTS)
     site.follow(repeating)
     site.with_ssh("sh examples/deploy/rollout.sh dist/shardraft-*.whl prod/10.0.0.2/")

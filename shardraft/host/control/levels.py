@@ -1,4 +1,4 @@
-"""Tracks a host's feature level, so that hosts can be upgraded one at a time (docs/protocol/levels.md).
+"""Tracks a host's feature level, so that hosts can be upgraded one at a time (docs/protocol/members.md).
 
 A *feature level* covers everything that one version can send or store and the previous version could not: kinds of
 entries, operations and messages, and formats of snapshots and files. Code that uses a feature of level n must first
