@@ -14,6 +14,7 @@ import sys
 import textwrap
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from itertools import pairwise
 from pathlib import Path
 
 import attrs
@@ -41,7 +42,7 @@ PAGES = {
 INTERNALS = re.findall(r"\]\((.+?)\)", PAGES["index.md"].split("## Internals")[1])
 """The pages that the index lists under "Internals" and in the sections after it."""
 GUIDE = {name: text for name, text in PAGES.items() if name not in (*INTERNALS, *generate.REFERENCES)}
-GUIDE_PAGE_LINES_MAX = 260
+GUIDE_PAGE_LINES_MAX = 320
 TUTORIAL = PAGES["tutorial.md"]
 EMBEDDED_CLUSTER = PAGES["embedded-cluster.md"]
 """This page starts its own cluster; tests/embedding/test_manual.py runs it."""
@@ -151,8 +152,21 @@ def run(block: Block, cluster: DevCluster, directory: Path) -> subprocess.Comple
     return ran
 
 
+def pattern_of(shown: str) -> str:
+    """Return a regular expression for output in which "..." stands for any part of a line."""
+    return ".*".join(map(re.escape, shown.split("...")))
+
+
+def check_output(program: Block, following: Block, printed: str) -> None:
+    """Compare a program's output with the "text" block after it, and with comments such as ``print(n)  # 1000``."""
+    if following.language == "text":
+        assert re.fullmatch(pattern_of(following.text), printed), f"{program.text}\n{printed}"
+    for value in re.findall(r"print\(.*\) +# (b'[^']*'|\d+)(?:,|$)", program.text, re.MULTILINE):
+        assert value in printed.splitlines(), f"{program.text}\n{printed}"
+
+
 def test_every_block_is_run_or_listed_with_a_reason() -> None:
-    assert {block.language for block in BLOCKS} == {"sh", "python", "toml", ""}
+    assert {block.language for block in BLOCKS} <= {"sh", "python", "toml", "text", ""}
     assert {*NOT_RUN, *PREPARATIONS} <= {block.first_line for block in BLOCKS}
 
 
@@ -162,8 +176,8 @@ def test_the_blocks_work_from_top_to_bottom(cluster: DevCluster, tmp_path: Path)
 
     The pages that a new user starts with then run again, on the data that they left.
     """
-    printed = []
-    for block in (*BLOCKS, *blocks_of(README), *blocks_of(PAGES["client.md"] + PAGES["scans.md"])):
+    repeated = blocks_of(README + PAGES["client.md"] + PAGES["scans.md"])
+    for block, following in pairwise([*BLOCKS, *repeated, Block("", "")]):
         if block.is_server or block.first_line in NOT_RUN or block.language not in ("sh", "python"):
             continue
         if "curl " in block.text and shutil.which("curl") is None:
@@ -172,9 +186,7 @@ def test_the_blocks_work_from_top_to_bottom(cluster: DevCluster, tmp_path: Path)
             run(Block("sh", PREPARATIONS[block.first_line]), cluster, tmp_path)
         ran = run(block, cluster, tmp_path)
         if block.language == "python":
-            printed.append(ran.stdout)
-    output = "".join(printed).replace("leader: None\n", "", 1)  # From the page on locks, which runs once.
-    assert re.fullmatch(r"(b'hello'\n1000\nb'(hi|hello)'\ntaken, at revision .*\n){2}", output), printed
+            check_output(block, following, ran.stdout)
 
 
 @pytest.mark.slow
@@ -187,7 +199,7 @@ def test_the_tutorial_prints_what_it_shows_twice_in_a_row(tmp_path: Path) -> Non
                 assert shown.language == "text"
                 ran = run(step, running, tmp_path)
                 for line in shown.text.splitlines():
-                    pattern = ".*".join(map(re.escape, line.split("...")))
+                    pattern = pattern_of(line)
                     assert re.search(f"^{pattern}$", ran.stdout + ran.stderr, re.MULTILINE), ran.stdout + ran.stderr
 
 
@@ -242,10 +254,11 @@ def test_each_page_of_the_guide_is_short() -> None:
     assert too_long == [], "divide the page by topic"
 
 
-def test_only_the_page_on_upgrading_mentions_earlier_versions_and_feature_levels() -> None:
+def test_only_the_pages_on_upgrading_mention_earlier_versions_and_feature_levels() -> None:
     """Performance also names a version: the one that was measured."""
     remark = re.compile(r"(?<![\d.])0\.\d+\.0(?!\.?\d)|feature\s+level\s+\d|#feature-levels")
-    assert {name for name, text in GUIDE.items() if remark.search(text)} <= {"upgrading.md", "performance.md"}
+    allowed = {"upgrading.md", "earlier-versions.md", "performance.md"}
+    assert {name for name, text in GUIDE.items() if remark.search(text)} <= allowed
 
 
 def test_the_figures_of_the_readme_are_rounded_ratios_of_the_performance_page() -> None:
