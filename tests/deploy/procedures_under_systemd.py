@@ -102,10 +102,11 @@ def test_a_deployment_of_an_earlier_version_is_upgraded_under_load(site, built, 
         machine.run("ln -s /opt/shardraft/bin/shardraft /usr/local/bin/")
         machine.run(f"/usr/local/bin/shardraft deploy install 10.0.0.{number} {'--found' * (number in HOSTS)}")
     site.await_health()
-    steps, check = blocks("upgrading.md", "Rolling upgrades")
-    *building, update, rollout = steps.splitlines()
-    assert building == ["pip install .", "make wheel"]  # The fixture has done both.
-    assert version in site.await_success(check)
+    look, hold, building, steps, check, release = blocks("upgrading.md", "Rolling upgrades")
+    update, rollout = steps.splitlines()
+    assert building.splitlines() == ["pip install .", "make wheel"]  # The fixture has done both.
+    assert version in site.await_success(look)
+    assert "held at 5" in site.await_success(hold)
     with site.checked_load(python=old):
         before = site.invocations()
         site.operator.run(update)
@@ -116,6 +117,7 @@ def test_a_deployment_of_an_earlier_version_is_upgraded_under_load(site, built, 
     status = site.await_success(check)
     assert site.version in status
     assert version not in status
+    assert "released" in site.await_success(release)
     for number in MACHINES:
         programs = re.findall(r"^(/opt/\S+)", site.network[number].run("ps -e -ww -o args"), re.M)
         assert len(programs) >= (1 if number in HOSTS else 2)  # The learner's machine also has the archiver.
