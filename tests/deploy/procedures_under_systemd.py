@@ -273,13 +273,16 @@ def test_machines_are_restarted_repaired_and_given_more_processes_under_load(sit
 
 
 def test_a_host_is_replaced_and_a_learner_is_removed_under_load(site):
-    adding, added = blocks("shards.md", "Adding hosts")
+    adding, copying_settings, installing, updating, added = blocks("add-machine.md", "Steps")
     removing, removed = blocks("maintenance.md", "Replacing and removing hosts")
     (removing_learner,) = blocks("maintenance.md", "Removing a learner")
     found_with_two_learners(site)
     site.boot_with_wheel(6)
     with site.checked_load():
-        assert "10.0.0.6:7400" in site.follow(adding, added)
+        site.follow(adding, copying_settings.replace("settings.toml", "config.toml"))
+        assert "host 4 is up, and has caught up" in site.follow(installing, updating)
+        assert (site.network[6].root / "etc/shardraft/config.toml").read_text() == QUICK_PLANNER
+        assert "10.0.0.6:7400" in site.follow(added)
         site.follow(removing)
         uninstall(site.network[3], "3")
         assert "10.0.0.3:" not in site.follow(removed)
