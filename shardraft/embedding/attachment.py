@@ -84,6 +84,7 @@ class Attachment:
         """The descriptor that holds a shared lock on ``users.lock``, which keeps the host running. None if detached."""
         self._users_mark: DescriptorMark | None = None
         self._is_lost = False
+        self._losses = 0
         self._has_seen_host = False
         self._is_first_user = True
         self._port: int | None = None
@@ -149,6 +150,13 @@ class Attachment:
         self._forget_closed_descriptors()
         return self._is_lost
 
+    def count_losses(self) -> int:
+        """Return how often the program has closed the descriptors."""
+        mark = self._users_mark
+        if mark is not None and not mark.has_offset():
+            self._forget_closed_descriptors()
+        return self._losses
+
     def _forget_closed_descriptors(self) -> None:
         """This must precede each use of a descriptor, including the directory's paths, which contain one."""
         mark = self._users_mark
@@ -158,6 +166,7 @@ class Attachment:
             if mark is self._users_mark:
                 if self._users is not None and mark.is_intact():
                     os.close(self._users)
+                self._losses += 1
                 self._users = self._users_mark = None
                 self._is_lost, self._is_open, self._has_joined, self._has_launched = True, False, False, False
                 self.directory.forget_descriptor()

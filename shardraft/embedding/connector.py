@@ -68,6 +68,9 @@ class Connector:
         with suppress(ShardraftError):  # The store's next periodic check raises it.
             self._attachment.check()
 
+    def count_descriptor_losses(self) -> int:
+        return self._attachment.count_losses()
+
     def _directory(self) -> Directory:
         if reason := self._attachment.why_unusable():
             raise OSError(reason)

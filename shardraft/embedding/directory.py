@@ -170,9 +170,15 @@ class DescriptorMark:
 
     def is_intact(self) -> bool:
         with suppress(OSError):
-            is_same_file = os.path.samestat(os.fstat(self._descriptor), self._status)
-            return is_same_file and os.lseek(self._descriptor, 0, os.SEEK_CUR) == self._offset
+            return os.path.samestat(os.fstat(self._descriptor), self._status) and self.has_offset()
         return False
+
+    def has_offset(self) -> bool:
+        """The part of ``is_intact`` that is cheap enough for every call of a router."""
+        try:
+            return os.lseek(self._descriptor, 0, os.SEEK_CUR) == self._offset
+        except OSError:
+            return False
 
 
 def is_file_at(descriptor: int, path: Path) -> bool:

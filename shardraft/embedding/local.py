@@ -19,6 +19,7 @@ from shardraft_router import Router
 from shardraft_router.arguments import Duration
 from shardraft_router.blocking.driver import BlockingDriver
 from shardraft_router.blocking.driver_owner import DriverOwner
+from shardraft_router.blocking.fast_path import FastPath
 from shardraft_router.blocking.twins import BlockingRouter
 from shardraft_router.runtime.driver import Settings
 from shardraft_router.wrong_client import refuse_await
@@ -64,7 +65,20 @@ class _OwnerWithHost(DriverOwner):
         self._at_exit: weakref.finalize[..., _OwnerWithHost] | None = None
         self.is_async = False
 
+    @property
+    def fast_path(self) -> FastPath | None:
+        current = self._current
+        return None if current is None or current[0].has_lost_descriptors() else self._fast_path
+
+    @fast_path.setter
+    def fast_path(self, fast_path: FastPath | None) -> None:
+        self._fast_path = fast_path
+
     def current(self) -> tuple[BlockingDriver, Router]:
+        current = self._current
+        if current is not None and current[0].has_lost_descriptors() and self._pid == os.getpid():
+            self._check_due = 0.0
+            current[0].call(lambda: None)  # Entering the driver ends it, so that a new one replaces it.
         if time.monotonic() >= self._check_due:
             self.notice_fork()
             with self._lock:

@@ -58,6 +58,12 @@ class Waker:
         except BlockingIOError:
             pass
 
+    def forget_descriptors(self) -> None:
+        """Like ``close``, if the program has closed the descriptors and may have reused their numbers."""
+        self.descriptor = -1
+        for end in self._pair:
+            end.detach()
+
     def close(self) -> None:
         descriptor, self.descriptor = self.descriptor, -1
         for end in self._pair:

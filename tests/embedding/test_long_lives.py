@@ -152,6 +152,55 @@ def test_a_child_that_closes_its_descriptors_attaches_again_and_leaves_reused_nu
     assert status(tmp_path / "store").state == "stopped"
 
 
+DAEMON_WITHOUT_A_FORK = """
+import atexit, gc, os, sys, warnings
+from pathlib import Path
+
+path, other = Path(sys.argv[1], "store"), Path(sys.argv[1], "other")
+other.touch()
+
+@atexit.register  # Registered first, so that it runs after the store has closed.
+def check_at_exit():
+    check_reused()
+    print("done")
+
+def check_reused():
+    gc.collect()
+    assert all(os.path.samestat(os.fstat(each), other.stat()) for each in reused)
+    assert not other.read_bytes()
+
+def use_and_close_descriptors():
+    for _ in range(20):  # Enough calls to open the fast path.
+        store.add("count")
+    os.closerange(3, 1024)
+    return [os.open(other, os.O_RDWR) for _ in range(30)]
+
+import shardraft
+warnings.simplefilter("ignore", DeprecationWarning)  # The process forks while it has a thread.
+store = shardraft.open_local(path, timeout_seconds=60).start()
+reused = use_and_close_descriptors()
+if os.fork() == 0:
+    check_reused()
+    os._exit(0)
+assert os.wait()[1] == 0
+assert store.add("count") == 21
+check_reused()
+
+earlier_scan = store.scan()
+reused = use_and_close_descriptors()
+try:
+    sys.exit(f"the scan continued: {list(earlier_scan)}")
+except RuntimeError:
+    assert dict(store.scan()) == {b"count": b"41"}
+check_reused()
+reused = use_and_close_descriptors()
+"""
+
+
+def test_a_process_that_closes_its_descriptors_after_its_own_calls_leaves_reused_numbers_alone(tmp_path):
+    run(DAEMON_WITHOUT_A_FORK, tmp_path)
+
+
 DAEMON_WITH_A_VOTER = """
 import os, signal, sys, warnings, shardraft
 from tests.embedding.processes import status, wait_for_new_host

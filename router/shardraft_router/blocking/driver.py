@@ -131,6 +131,8 @@ class BlockingDriver(Driver):
         self._driven_us = now_us()
         self.fast_path = FastPath(self.dispatcher, partial(self.call, self._await_flight))
         self._handover = Handover(self.fast_path, self.dispatcher, self._connections, _Sleeper())
+        self._local = settings.local
+        self._descriptor_losses = 0 if self._local is None else self._local.count_descriptor_losses()
         process_exit.track(self)
 
     # --- entering and leaving the driver
@@ -236,6 +238,8 @@ class BlockingDriver(Driver):
     def _lock(self) -> None:
         self._mutex.acquire()
         self._holder = threading.get_ident()
+        if self._local is not None and self.has_lost_descriptors():
+            self._work(self._end_without_descriptors)
         if self.fast_path.is_active:
             self._work(self._close_fast_path)
 
@@ -455,7 +459,7 @@ class BlockingDriver(Driver):
 
     def call_soon(self, callback: Callable[[], object]) -> None:
         waker, background = self._waker, self._background
-        if waker is not None and self.pid == os.getpid():
+        if waker is not None and self.pid == os.getpid() and not self.has_lost_descriptors():
             self._callbacks.append(callback)
             self.fast_path.stop()
             waker.wake()
@@ -594,9 +598,30 @@ class BlockingDriver(Driver):
         This does not take the mutex, which may be held by a thread that does not exist in the child.
         """
         self.dispatcher.closed = True
+        if self.has_lost_descriptors():
+            self._forget_descriptors()
         if self._waker is not None:
             self._waker.close()
         self._close_connections()
+
+    def has_lost_descriptors(self) -> bool:
+        """Returns whether the program has closed this driver's descriptors. Only a local store can detect that."""
+        return self._local is not None and self._local.count_descriptor_losses() != self._descriptor_losses
+
+    def _end_without_descriptors(self) -> None:
+        self._forget_descriptors()
+        if not all(ended.is_set for ended in self._needed_us):
+            self.dispatcher.fault = OSError("the program has closed its file descriptors")
+        self._end()
+
+    def _forget_descriptors(self) -> None:
+        """Their numbers may belong to other files now, which must not be read, written or closed."""
+        if self._waker is not None:
+            self._waker.forget_descriptors()
+        self._handover.forget_descriptors()
+        for connection in self._connections.values():
+            for its_socket, _ in connection.polled():
+                its_socket.detach()
 
     def _close_connections(self) -> None:
         self._waker = None

@@ -1,6 +1,6 @@
 """Hands the core and the connections from the driver to the fast path, and back.
 
-Every method except ``disown`` needs the driver's mutex.
+Every method except ``forget_descriptors`` and ``disown`` needs the driver's mutex.
 """
 
 from __future__ import annotations
@@ -103,6 +103,10 @@ class Handover:
         # A reply can make the core send on any connection, so all of them had to get their unsent bytes first.
         for connection, transfer in continued:
             connection.continue_receiving(transfer)
+
+    def forget_descriptors(self) -> None:
+        if self._waker is not None:
+            self._waker.forget_descriptors()
 
     def disown(self) -> None:
         """Close the fast path permanently, without a takeover."""

@@ -72,6 +72,9 @@ class LocalHost(Protocol):
     def restart_if_stopped(self) -> None:
         """Start the host again if no process supervises it. This may block briefly."""
 
+    def count_descriptor_losses(self) -> int:
+        """Return how often the program has closed all of its descriptors, as a daemon does when it starts."""
+
 
 @attrs.define
 class SpareBudget:
