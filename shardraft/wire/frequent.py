@@ -1,4 +1,4 @@
-"""A hand-written codec for the usual frame between voter hosts: a few messages of replication and transactions.
+"""A hand-written codec for the usual frame between voter hosts: a few messages of replication, reads or transactions.
 
 The general codec (``wire.columns``) has a fixed cost for each kind of message in a frame, and a typical frame has about
 one message of each kind. This module produces the same bytes without that cost, and tests compare them. Both functions
@@ -11,7 +11,7 @@ from __future__ import annotations
 import struct
 from typing import Any, Final
 
-from shardraft.host.messages import PeerMessage, TransactionMessage
+from shardraft.host.messages import Ask, PeerMessage, Proof, TransactionMessage
 from shardraft.octets.functions import pack_columns, take_columns
 from shardraft.raft.entry import Entry, EntryError, decode_entry
 from shardraft.raft.messages import AppendEntries, AppendEntriesReply, CommitAdvance, Heartbeat, HeartbeatReply
@@ -23,9 +23,11 @@ from shardraft.wire.records import (
     heartbeat_reply_of,
     pack_append,
     pack_append_reply,
+    pack_ask,
     pack_commit_advance,
     pack_heartbeat,
     pack_heartbeat_reply,
+    pack_proof,
     pack_transaction,
 )
 
@@ -41,6 +43,8 @@ _ONE: Final = struct.Struct("<IIIIQQ")
 _TWO: Final = struct.Struct("<IIIIQQQ")
 _THREE: Final = struct.Struct("<IIIIQQQQ")
 _TRANSACTION: Final = struct.Struct("<IIII")
+_ASK: Final = struct.Struct("<IIQQ")
+_PROOF: Final = struct.Struct("<IIQQQ")
 
 
 class _Column:
@@ -60,10 +64,10 @@ _COMMIT_ADVANCES: Final = _Column(CommitAdvance, _ONE)
 _HEARTBEATS: Final = _Column(Heartbeat, _TWO)
 _HEARTBEAT_REPLIES: Final = _Column(HeartbeatReply, _ONE)
 _TRANSACTIONS: Final = _Column(TransactionMessage, _TRANSACTION)
-_COLUMNS: Final = {
-    column.number: column
-    for column in (_APPENDS, _APPEND_REPLIES, _COMMIT_ADVANCES, _HEARTBEATS, _HEARTBEAT_REPLIES, _TRANSACTIONS)
-}
+_ASKS: Final = _Column(Ask, _ASK)
+_PROOFS: Final = _Column(Proof, _PROOF)
+_RAFT_COLUMNS: Final = [_APPENDS, _APPEND_REPLIES, _COMMIT_ADVANCES, _HEARTBEATS, _HEARTBEAT_REPLIES]
+_COLUMNS: Final = {column.number: column for column in [*_RAFT_COLUMNS, _TRANSACTIONS, _ASKS, _PROOFS]}
 _KINDS_POINTER: Final = _LAYOUT.pointer_indexes["kinds"]
 _ENTRIES_POINTER: Final = _LAYOUT.pointer_indexes["entries"]
 _TRANSACTION_DATA_POINTER: Final = _LAYOUT.pointer_indexes["transactionData"]
@@ -96,6 +100,10 @@ def encode_frequent(messages: tuple[PeerMessage, ...]) -> bytes | None:
             column, record = _TRANSACTIONS, pack_transaction(message)
             items.append(message.payload)
             payload_bytes += len(message.payload)
+        elif isinstance(message, Ask):
+            column, record = _ASKS, pack_ask(message)
+        elif isinstance(message, Proof):
+            column, record = _PROOFS, pack_proof(message)
         else:
             return None
         kinds += column.number_byte
@@ -184,5 +192,11 @@ def _decode_message(column: _Column, records: bytes, offset: int, entries: _Payl
     if column is _HEARTBEAT_REPLIES:
         shard, sender, target, word, term, number = _ONE.unpack_from(records, offset)
         return heartbeat_reply_of(shard, term, sender, target, number, word)
+    if column is _ASKS:
+        shard, term, number, age_us_max = _ASK.unpack_from(records, offset)
+        return Ask(shard, number, age_us_max, term)
+    if column is _PROOFS:
+        shard, word, number, index, age_us = _PROOF.unpack_from(records, offset)
+        return Proof(shard, number, index, age_us)
     shard, from_shard, from_host, hops = _TRANSACTION.unpack_from(records, offset)
     return TransactionMessage(shard, from_shard, from_host, hops, items.take())

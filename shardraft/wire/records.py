@@ -350,7 +350,7 @@ def _unpack_level_notices(rows: Rows, _: list[bytes]) -> Sequence[LevelNotice]:
     return [LevelNotice(able, agreed, raised, in_use) for able, agreed, raised, in_use in rows]
 
 
-def _pack_ask(message: Ask) -> bytes:
+def pack_ask(message: Ask) -> bytes:
     term = message.term if message.term <= ASK_TERM_MAX else 0
     return _ASK.pack(message.shard, term, message.number, message.age_us_max)
 
@@ -359,7 +359,7 @@ def _unpack_asks(rows: Rows, _: list[bytes]) -> Sequence[Ask]:
     return [Ask(shard, number, age_us_max, term) for shard, term, number, age_us_max in rows]
 
 
-def _pack_proof(message: Proof) -> bytes:
+def pack_proof(message: Proof) -> bytes:
     return _PROOF.pack(message.shard, 0, message.number, message.index, message.age_us)
 
 
@@ -407,8 +407,8 @@ COMMON_KINDS: Final[dict[type, Kind]] = {
     SnapshotChunk: RecordKind(10, "copyChunks", _CHUNK, _pack_snapshot_chunk, _unpack_snapshot_chunks, _CHUNKS),
     SnapshotChunkReply: RecordKind(11, "copyReplies", _TWO, _pack_chunk_reply, _unpack_chunk_replies),
     LevelNotice: RecordKind(27, "levelNotices", _LEVELS, _pack_level_notice, _unpack_level_notices),
-    Ask: RecordKind(28, "asks", _ASK, _pack_ask, _unpack_asks),
-    Proof: RecordKind(29, "proofs", _PROOF, _pack_proof, _unpack_proofs),
+    Ask: RecordKind(28, "asks", _ASK, pack_ask, _unpack_asks),
+    Proof: RecordKind(29, "proofs", _PROOF, pack_proof, _unpack_proofs),
 }
 """The kinds of messages that occur both between voter hosts and in the read tree, by message class."""
 

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from shardraft.host.messages import PeerMessage, TransactionMessage
+from shardraft.host.messages import Ask, PeerMessage, Proof, TransactionMessage
 from shardraft.raft.entry import EntryKind, encode_entry
 from shardraft.raft.messages import (
     AppendEntries,
@@ -44,6 +44,8 @@ def random_message(random: Random) -> PeerMessage:
         Heartbeat(shard, term, sender, target, first, second),
         HeartbeatReply(shard, term, sender, target, first, flag, other_flag, second >> 48),
         TransactionMessage(shard, sender, target, random.randrange(5), b"".join(payloads)),
+        Ask(shard, first, second, term >> 32),
+        Proof(shard, first, second, third),
     ]
     return random.choice(messages)
 

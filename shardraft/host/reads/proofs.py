@@ -250,7 +250,11 @@ class _ShardProofs:
         recent.append(min(took_us, ROUND_TRIP_US_MAX))
         if len(recent) > _ROUND_TRIPS:
             del recent[0]
-        self.round_trip_us = sorted(recent)[max(0, len(recent) - 2)]
+        longest_us = second_us = 0
+        for each_us in recent:  # Compiled, a loop is several times as fast as ``sorted``.
+            second_us = max(second_us, min(longest_us, each_us))
+            longest_us = max(longest_us, each_us)
+        self.round_trip_us = second_us if len(recent) > 1 else longest_us
 
     def waiters(self) -> list[_ProofWaiter]:
         waiters = [reader[0] for reader in self.readers]
@@ -264,16 +268,18 @@ class _ShardProofs:
         """Return the age bound for a new request, or None if those in flight may suffice or are at their limit."""
         if len(self.asks) >= ASKS_MAX:
             return None
-        lacking = [(each.age_us_max or 0, each.after, each.arrived_us) for each in self.waiters() if each.lacks_proof]
+        lacking = [each for each in self.waiters() if each.lacks_proof]
         if not lacking:
             return None
-        age_us_max = min(lacking)[0]
+        age_us_max = lacking[0].age_us_max or 0
+        for waiter in lacking:
+            age_us_max = min(age_us_max, waiter.age_us_max or 0)
         if not self.asks:
             return age_us_max
         newest, asked_us = self.asks[-1]
         arrived_later = any(
-            after >= newest.number and (bound == 0 or arrived_us - asked_us > bound)
-            for bound, after, arrived_us in lacking
+            each.after >= newest.number and (not each.age_us_max or each.arrived_us - asked_us > each.age_us_max)
+            for each in lacking
         )
         return age_us_max if arrived_later or age_us_max < newest.age_us_max else None
 
@@ -602,7 +608,8 @@ class Proofs:
                 replica.confirmed = None
                 shard.take(number, index, 0, now_us)
             if now_us >= shard.due_us or 0 < shard.due_index <= replica.machine.last_applied:
-                self._answer_children(shard, now_us)
+                if shard.children:
+                    self._answer_children(shard, now_us)
                 self._answer_readers(shard, now_us)
                 self._plan(shard, now_us)
 
@@ -671,9 +678,11 @@ class Proofs:
         if background is not None and (not background.lacks_proof or now_us >= background.until_us):
             shard.background = None
         waiters = shard.waiters()
-        shard.due_us = min([shard.kept_due_us, *[waiter.until_us for waiter in waiters]])
+        shard.due_us = shard.kept_due_us
+        for waiter in waiters:
+            shard.due_us = min(shard.due_us, waiter.until_us)
         awaited = [max(waiter.index, index_min) for waiter, index_min, _ in shard.readers if not waiter.lacks_proof]
-        shard.due_index = min(awaited, default=0)
+        shard.due_index = min(awaited) if awaited else 0
         if not any(waiter.lacks_proof for waiter in waiters):
             shard.asks.clear()
             shard.unanswered_since_us = NEVER_US
