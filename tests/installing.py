@@ -157,12 +157,11 @@ def test_the_lowest_dependency_versions_without_linux_calls(user):
 def test_the_client_wheel_works_without_the_server_dependencies(user: NewUser, tmp_path: Path) -> None:
     installed = user.run(f"pip install --quiet {make_wheel(ROOT, tmp_path).name}; pip list").split()
     assert {"lmdb", "rich", "click", "trio"}.isdisjoint(installed)
-    program = FENCED.findall(PAGES["client.md"])[0][1]
-    program = program.replace("trio", "asyncio")
+    blocking, blocking_output, program, output, *_ = (text for _, text in FENCED.findall(PAGES["client.md"]))
     with cluster() as running:
-        program = program.replace("run(main)", "run(main())")
         user.environment["SHARDRAFT_ENDPOINT"] = running.endpoint
-        assert user.run(program, "python").startswith("taken")
+        assert user.run(blocking, "python") == blocking_output
+        assert user.run(program, "python") == output
         user.use_the_blocking_client_without_linux_calls(running.endpoint)
         user.run(f"pip install --quiet '{make_wheel(ROOT, tmp_path)}[trio]'")
-        assert user.run(program.replace("asyncio", "trio").replace("(main())", "(main)"), "python").startswith("taken")
+        assert user.run(program.replace("asyncio", "trio").replace("(main())", "(main)"), "python") == output

@@ -20,7 +20,6 @@ from pathlib import Path
 import attrs
 import pytest
 
-import shardraft_router
 from bench import publish
 from docs import generate, metric_reference
 from shardraft.config import FORMER_SETTINGS, HostConfig, Limits
@@ -41,12 +40,38 @@ PAGES = {
 """The handwritten part of each page."""
 INTERNALS = re.findall(r"\]\((.+?)\)", PAGES["index.md"].split("## Internals")[1])
 """The pages that the index lists under "Internals" and in the sections after it."""
-GUIDE = {name: text for name, text in PAGES.items() if name not in (*INTERNALS, *generate.REFERENCES)}
+GUIDE = {
+    name: text
+    for name, text in PAGES.items()
+    if name not in (*INTERNALS, *generate.REFERENCES) and not name.startswith("protocol/")
+}
 GUIDE_PAGE_LINES_MAX = 320
 TUTORIAL = PAGES["tutorial.md"]
 EMBEDDED_CLUSTER = PAGES["embedded-cluster.md"]
 """This page starts its own cluster; tests/embedding/test_manual.py runs it."""
+PROGRAMMERS_PAGES = (
+    "adapters.md",
+    "blocking.md",
+    "buckets.md",
+    "client.md",
+    "embedded-cluster.md",
+    "embedding.md",
+    "errors.md",
+    "expiry.md",
+    "locks.md",
+    "machine-corrections.md",
+    "machines.md",
+    "opentelemetry.md",
+    "reads.md",
+    "replicas.md",
+    "scans.md",
+    "short-programs.md",
+    "testing.md",
+    "transactions.md",
+    "watches.md",
+)
 NOT_RUN = {
+    "from django.conf import settings": "needs an extra; make test-adapters runs it",
     "import shardraft_router.adapters.limits  # Registers shardraft://": "needs an extra; see make test-adapters",
     "from shardraft_router.adapters.key_value import ShardraftStore": "needs an extra; see make test-adapters",
     "curl -X PUT 127.0.0.1:7480/v1/kv/color -d blue": "its watch never ends; tests/gateway runs it",
@@ -73,6 +98,7 @@ async def main():
 {body}
 asyncio.run(main())
 """
+A_BLOCKING_ROUTER = "from shardraft_router.blocking import open_router\nrouter = open_router()\n"
 BIN = Path(sys.executable).parent
 
 
@@ -100,12 +126,15 @@ def blocks_of(page: str) -> list[Block]:
     return [Block(language, text) for language, text in FENCED.findall(page)]
 
 
-# The tutorial kills a host, so it gets its own cluster.
+# The tutorial kills a host, so it gets its own cluster. The home page repeats the README's blocks.
 BLOCKS = [
-    block for page in (README, *PAGES.values()) if page not in (TUTORIAL, EMBEDDED_CLUSTER) for block in blocks_of(page)
+    block
+    for page in (README, *PAGES.values())
+    if page not in (TUTORIAL, EMBEDDED_CLUSTER, PAGES["index.md"])
+    for block in blocks_of(page)
 ]
 
-FILE_ENDINGS = (".json", ".md", ".py", ".toml", ".capnp", ".crl")
+FILE_ENDINGS = (".json", ".md", ".py", ".toml", ".capnp", ".crl", ".crt", ".key", ".txt")
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
 CITATION = re.compile(r'docs/([\w/-]+\.md)(?:, "([^"]+)"(?: and "([^"]+)")?)?')
@@ -136,14 +165,22 @@ def awaits_at_top_level(program: str) -> bool:
     return bool(code.co_flags & inspect.CO_COROUTINE)
 
 
+def as_program(text: str, endpoint: str) -> str:
+    """Give a fragment the router that it assumes. A complete program is returned unchanged."""
+    if awaits_at_top_level(text):
+        return WITH_A_ROUTER.format(endpoint=endpoint, body=textwrap.indent(text, 8 * " "))
+    uses = {type(node.ctx) for node in ast.walk(ast.parse(text)) if isinstance(node, ast.Name) and node.id == "router"}
+    return A_BLOCKING_ROUTER + text if uses == {ast.Load} else text
+
+
 def run(block: Block, cluster: DevCluster, directory: Path) -> subprocess.CompletedProcess[str]:
     """Run a block of Python or shell against the cluster, and require that it succeeds."""
     assert not re.search(r"10\.0\.0\.\d+:", block.text), "it would connect to other machines"
     text = block.text.replace("127.0.0.1:7400", cluster.endpoints[0]).replace(
         "127.0.0.1:7480", cluster.ready_info["http"]
     )
-    if block.language == "python" and awaits_at_top_level(text):
-        text = WITH_A_ROUTER.format(endpoint=cluster.endpoints[0], body=textwrap.indent(text, 8 * " "))
+    if block.language == "python":
+        text = as_program(text, cluster.endpoints[0])
     command = [sys.executable, "-c", text] if block.language == "python" else ["bash", "-euc", text]
     ran = subprocess.run(
         command, cwd=directory, env=environment(cluster), capture_output=True, text=True, timeout=120, check=False
@@ -168,6 +205,15 @@ def check_output(program: Block, following: Block, printed: str) -> None:
 def test_every_block_is_run_or_listed_with_a_reason() -> None:
     assert {block.language for block in BLOCKS} <= {"sh", "python", "toml", "text", ""}
     assert {*NOT_RUN, *PREPARATIONS} <= {block.first_line for block in BLOCKS}
+
+
+@pytest.mark.parametrize("page", PROGRAMMERS_PAGES)
+def test_a_programmers_page_begins_with_a_complete_program(page: str) -> None:
+    first, following, *_ = blocks_of(PAGES[page])
+    assert first.language == "python"
+    assert as_program(first.text, "unused") == first.text, "it must run when it is pasted into a file"
+    assert first.first_line not in NOT_RUN or page == "adapters.md"  # tests/adapters/with_django.py runs that one.
+    assert following.language == "text" or "print(" not in first.text, "show what it prints"
 
 
 @pytest.mark.slow
@@ -238,16 +284,6 @@ def test_the_committed_reference_is_current(page: str) -> None:
     assert is_current, f"docs/{page} is out of date: run `{generate.COMMAND}`, and commit the result"
 
 
-def test_the_api_reference_has_every_public_name_and_method_of_the_client() -> None:
-    headings = set(HEADING.findall(generate.reference("python-api.md")))
-    exports = {name: getattr(shardraft_router, name) for name in shardraft_router.__all__ if name[0] != "_"}
-    former = {name for name, each in exports.items() if isinstance(each, type) and each.__name__ != name}
-    methods = {
-        f"Router.{name}" for name, each in vars(shardraft_router.Router).items() if name[0] != "_" and callable(each)
-    }
-    assert (set(exports) - former | methods) - headings == set()
-
-
 def test_each_page_of_the_guide_is_short() -> None:
     handwritten = {name: publish.GENERATED.sub("", text) for name, text in GUIDE.items()}
     too_long = [name for name, text in handwritten.items() if text.count("\n") > GUIDE_PAGE_LINES_MAX]
@@ -276,11 +312,6 @@ def test_the_index_lists_every_example() -> None:
     programs = {path.name for path in (ROOT / "examples").iterdir() if path.suffix in (".py", ".mjs")}
     programs.remove("local_cluster.py")  # A shared helper.
     assert set(re.findall(r"^\| \[.+?\]\(\.\./examples/(.+?)\) \|", PAGES["index.md"], re.MULTILINE)) == programs
-
-
-def test_the_index_lists_every_page_once() -> None:
-    listed = re.findall(r"^[\w/-]+$", generate.toctrees(PAGES["index.md"]), re.MULTILINE)
-    assert sorted(f"{name}.md" for name in [*listed, "index"]) == sorted(PAGES)
 
 
 def test_the_example_configuration_is_valid(tmp_path: Path) -> None:

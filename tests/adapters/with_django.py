@@ -20,6 +20,7 @@ from shardraft_router.adapters.django import TIMEOUT_SECONDS_MAX, ShardraftCache
 from tests.adapters.conftest import AWKWARD_KEYS, gunicorn, run_while_leader_is_killed
 from tests.eventually import eventually
 from tests.router.server import serving
+from tests.test_docs import PAGES, blocks_of
 
 URLS = """
 import uuid
@@ -48,6 +49,12 @@ def report(request):
 
 urlpatterns = [path(view.__name__, view) for view in (login, logout, visit, report)]
 """
+
+
+def test_the_manuals_first_program_prints_what_it_shows(cluster, monkeypatch):
+    program, shown, *_ = blocks_of(PAGES["adapters.md"])
+    monkeypatch.setenv("SHARDRAFT_ENDPOINT", cluster.endpoint)
+    assert subprocess.check_output([sys.executable, "-c", program.text], text=True, timeout=60) == shown.text
 
 
 def test_a_project_moves_from_redis_by_its_settings_and_survives_a_killed_leader(

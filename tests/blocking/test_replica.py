@@ -152,9 +152,9 @@ def test_a_buckets_replica_has_its_codec_and_relative_keys(router):
         assert (replica.get("ui/theme"), replica.size_bytes) == (None, 0)
 
 
-def test_the_manuals_feature_flag_example_answers_during_an_outage(cluster, tmp_path, monkeypatch):
+def test_the_manuals_feature_flag_example_answers_during_an_outage(cluster, tmp_path, monkeypatch, capsys):
     example = (ROOT / "docs" / "replicas.md").read_text().split("```python\n")[1].split("```")[0]
-    setup, _, rest = example.partition("\nassert ")
+    setup, _, rest = example.partition("\nprint")
     monkeypatch.setenv("SHARDRAFT_ENDPOINT", cluster.endpoint)
     monkeypatch.chdir(tmp_path)
     running, restarted = {}, {}
@@ -164,7 +164,8 @@ def test_the_manuals_feature_flag_example_answers_during_an_outage(cluster, tmp_
         with restarted["router"]:
             eventually(lambda: running["flags"].age_seconds > 1)
             for names in (running, restarted):
-                exec(f"assert {rest}", names)
+                exec(f"print{rest}", names)
+                assert capsys.readouterr().out == "True\nFalse\n"
 
 
 FORKING = """
