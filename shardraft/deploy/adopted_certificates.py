@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+import shlex
+from collections.abc import Iterable
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from shlex import quote
 
 import attrs
 from cryptography import x509
@@ -15,7 +15,6 @@ from cryptography import x509
 from shardraft.deploy import issuing
 from shardraft.deploy.description import CLIENT_ROLES, OPERATOR, Client, Description, Machine
 from shardraft.deploy.manifest import GATEWAY
-from shardraft.deploy.rendering import holder_names
 from shardraft.errors import InvalidArgument
 from shardraft.shards.parts import ID_STEP
 from shardraft.tls.authority import Authority
@@ -59,7 +58,7 @@ class IssuedCertificates:
         """Describe each client with its present rights, and add an operator unless ``OPERATOR`` is one."""
         clients: list[Client] = []
         for name, principal in self._principals.items():
-            with suppress(InvalidArgument):  # The role or the name is not a client's; see ``warnings``.
+            with suppress(InvalidArgument):  # The role or the name is not a client's; see ``check_all_included``.
                 client = Client(name, principal.role, principal.prefix.decode(errors="surrogateescape"))
                 clients += attrs.evolve(description, clients=(client,)).clients
         operator = Client(OPERATOR, "admin")
@@ -76,19 +75,40 @@ class IssuedCertificates:
             if match := re.fullmatch(r"(host|learner)-([0-9]+)", name):
                 holders[name] = (match[1], int(match[2]))
         for name, (role, host) in holders.items():
-            if host and host % ID_STEP not in known:
+            # A shared certificate has a negative id, and ``check_all_included`` refuses it.
+            if host > 0 and host % ID_STEP not in known:
                 raise InvalidArgument(
                     f"{role} {host} has a certificate, and would miss all later revocations: give "
-                    f"{role}-{host}.env too. If it has left the cluster, first run "
-                    f"shardraft certificates revoke --dir {quote(str(self._folder))} {name}"
+                    f"{role}-{host}.env too. If it has left the cluster, first run {self._revoke_command([name])}"
                 )
 
-    def warnings(self, description: Description) -> Iterator[str]:
-        for name in sorted({*self._principals, *self._missing} - holder_names(description)):
-            yield (
-                f"the certificate {name} is not part of the deployment, so its holder gets no renewal, revocation list "
-                "or new CA: revoke it, or give its holder a directory from shardraft deploy update --client"
+    def check_all_included(self, description: Description, gateways: Iterable[Path]) -> None:
+        """Raise ``InvalidArgument`` if the deployment would never update the holder of some valid certificate."""
+        included = {each.name for each in description.machines} | {each.name for each in description.clients}
+        included.update(path.name for path in gateways)
+        if missing := [name for name in self._missing if name not in included]:
+            raise InvalidArgument(
+                f"{self._folder} has no directory for these certificates, so their rights are unknown, and their "
+                f"holders would miss all later revocations: {', '.join(missing)}. Copy each holder's directory back "
+                f"under that name, as in {self._folder / missing[0]}. If nothing uses them any more, "
+                f"run {self._revoke_command(missing)}"
             )
+        for name, principal in self._principals.items():
+            if name in included:
+                continue
+            if principal.role in CLIENT_ROLES:
+                problem = f"a deployment cannot have a client named {name}"
+                remedy = f"rename {self._folder / name}, for example to client-{name}. If nothing uses it any more,"
+            else:
+                problem = f"the certificate {name} is shared, or belongs to none of these machines"
+                remedy = f"give each holder its own from shardraft certificates {principal.role}, and then"
+            raise InvalidArgument(
+                f"{problem}, so a process with that certificate would miss all later revocations: {remedy} "
+                f"run {self._revoke_command([name])}"
+            )
+
+    def _revoke_command(self, names: Iterable[str]) -> str:
+        return shlex.join(["shardraft", "certificates", "revoke", "--dir", str(self._folder), *names])
 
 
 def _has_expired(folder: Path) -> bool:

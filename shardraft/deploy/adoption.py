@@ -105,6 +105,7 @@ def adopt_deployment(directory: Path, authority_folder: Path, environment_files:
     }
     machines = tuple(issued.with_gateway(machine, gateways.get(machine.id)) for machine in description.machines)
     description = issued.with_clients(attrs.evolve(description, machines=machines))
+    issued.check_all_included(description, gateways.values())
     if directory.exists() and any(directory.iterdir()):
         raise Conflict(f"{directory} is not empty: choose a new directory")
     if directory.resolve().is_relative_to(authority_folder.resolve()):
@@ -125,7 +126,6 @@ def adopt_deployment(directory: Path, authority_folder: Path, environment_files:
     warnings = (
         *outcome.warnings,
         *_warnings(directory, description, services),
-        *issued.warnings(description),
         *_gateway_warnings(directory, description, gateways.values()),
     )
     return attrs.evolve(outcome, clients=clients, warnings=warnings)

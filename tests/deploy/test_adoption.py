@@ -222,11 +222,33 @@ def test_clients_keep_their_rights_and_a_revoked_one_gets_no_certificate(cluster
     for name in ("ops", "leaked", "elsewhere"):
         authority.issue(name, "write", prefix=b"shop/")
     authority.revoke([authority.current_serial("leaked")])
-    shutil.rmtree(cluster.pki / "elsewhere")
+    held = shutil.move(cluster.pki / "elsewhere", cluster.folder)
+    with pytest.raises(InvalidArgument, match=f"directory back under that name, as in {cluster.pki}/elsewhere"):
+        cluster.adopt()
+    shutil.copytree(held, cluster.pki / "elsewhere")
     outcome = cluster.adopt()
     rights = {client.name: rights_in(cluster.prod / client.name) for client in outcome.clients}
-    assert rights == {"ops-admin": ("admin", b""), "ops": ("write", b"shop/")}
-    assert [each.split()[2] for each in outcome.warnings] == ["elsewhere"]
+    assert rights == {"ops-admin": ("admin", b""), "ops": ("write", b"shop/"), "elsewhere": ("write", b"shop/")}
+    assert outcome.warnings == ()
+
+
+@pytest.mark.slow
+def test_certificates_that_would_be_left_out_are_refused_until_they_are_revoked_or_renamed(cluster):
+    authority = Authority(cluster.pki)
+    for name in ("gone", "lost"):
+        shutil.rmtree(authority.issue(name, "read"))
+    assert run(["certificates", "learner", f"--dir={cluster.pki}", "--shared"]) == 0
+    for message in ("revocations: gone, lost", "give each holder its own"):
+        with pytest.raises(InvalidArgument, match=message) as refusal:
+            cluster.adopt()
+        assert run(str(refusal.value).rpartition("run shardraft ")[2].split()) == 0
+    separate = authority.issue("gateway-2", "write")  # Machine 2 has no gateway, so another process holds this.
+    with pytest.raises(InvalidArgument, match=f"rename {separate}, for example to client-gateway-2"):
+        cluster.adopt()
+    assert not cluster.prod.exists()
+    separate.rename(cluster.pki / "client-gateway-2")
+    cluster.adopt()
+    assert rights_in(cluster.prod / "client-gateway-2") == ("write", b"")
 
 
 @pytest.mark.slow
