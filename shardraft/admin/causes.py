@@ -68,6 +68,7 @@ _CHANGE_SETTING: Final = f"change the setting in the machine's directory (docs/c
 _UPGRADE: Final = "run `shardraft deploy update prod` and `shardraft deploy rollout prod --wheel WHEEL`"
 _REJOIN: Final = "`shardraft deploy rollout prod ADDRESS --rejoin`"
 _START: Final = "start it or correct the error shown"
+_JUST_FAILED: Final = "if a machine has just failed, check again in a minute, when the cluster has noticed that"
 _ENLARGE: Final = "add space until its disk is as large as the other voters', and remove other files"
 _AWAIT_PLANNER: Final = "wait for the planner to move a voter to another machine; `shardraft plan` shows what it needs"
 _FIND_LINK: Final = (
@@ -110,6 +111,15 @@ class Cause(Enum):
         _RECOVERY_PAGE,
         "bring these hosts back; if their data is lost for good, run `shardraft recover`",
     )
+    # Empty hosts cannot tell a new cluster from one that has lost all its disks. Only the operator knows.
+    ALL_HOSTS_EMPTY = Remedy(
+        "Every host answers, and none has data: the cluster was never founded, or all its disks are missing.",
+        "disks.md#all-hosts-are-empty",
+        "all hosts are empty: if this cluster has ever had data, do not found it again, but mount its disks or "
+        "restore a backup; only if it is new, start its founders once without --no-bootstrap, and check that they "
+        "can reach each other",
+        "only if it is new, run `shardraft deploy rollout prod --found`",
+    )
     FOUNDER_NOT_STARTED = Remedy(
         "The cluster is new, and one of its founders has not yet run together with the others.",
         "founding.md#start-every-founder-once",
@@ -148,12 +158,13 @@ class Cause(Enum):
     HOST_UNJUDGED = Remedy(
         "Only this client may be unable to reach the host.",
         "deployment.md#addresses",
-        "check this client's network, name lookups and certificates, or check again on one of the hosts",
+        "check this client's network, name lookups and certificates, or check again on one of the hosts; "
+        + _JUST_FAILED,
     )
     OUTSIDE_NETWORK = Remedy(
         "A firewall, a forwarded port or a name lookup hides the hosts from this client.",
         "deployment.md#addresses",
-        "check again from the cluster's own network; the other hosts cannot be judged from here",
+        f"check again from the cluster's own network; the other hosts cannot be judged from here; {_JUST_FAILED}",
     )
     NO_ANSWER = Remedy("", _CHECK_PAGE, "check the endpoints and certificates, and that the hosts are running")
 
@@ -194,7 +205,7 @@ class Cause(Enum):
         "wait until it is ready before you stop another host",
     )
     JOINING = Remedy(
-        "",
+        "The host waits for the hosts that have the data.",
         "disks.md#rejoining",
         "start the hosts that are down, and wait; if all are running, its log says what it waits for",
     )
@@ -263,10 +274,16 @@ class Cause(Enum):
         _ADD_MACHINE,
     )
     FEW_DOMAINS = Remedy(
-        "There are fewer than three failure domains, or the planner has not moved the voters yet.",
+        "The usable hosts are in too few failure domains.",
         _ADDING_PAGE,
         "run hosts in at least three failure domains; `shardraft plan` shows pending moves",
         _ADD_MACHINE.replace("NEW` (NEW@ZONE if you use zones)", "NEW@ZONE`"),
+    )
+    PLANNER_WAITS = Remedy(
+        "There are enough hosts, but the planner has not given them voters yet.",
+        "shards.md#inspecting-placement",
+        "enough hosts are running, so wait for the planner, which by default pauses for two minutes after a manual "
+        "change; `shardraft plan` shows whether it is off, and what it waits for",
     )
     MOVE_PENDING = Remedy("There are enough machines.", "shards.md#machines", _AWAIT_PLANNER)
     EVEN_VOTERS = Remedy(

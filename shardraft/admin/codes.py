@@ -24,6 +24,7 @@ _UNAVAILABLE: Final = {
         "no quorum for shards 1-8: no working replica is reachable on hosts 2, 3",
         (
             Cause.MAJORITY_DOWN,
+            Cause.ALL_HOSTS_EMPTY,
             Cause.QUORUM_STALLED,
             Cause.FOUNDER_NOT_STARTED,
             Cause.OTHER_CLUSTER,
@@ -92,12 +93,12 @@ _DEGRADED: Final = {
     "catching-up": Code(
         "A host or learner is not ready, because it lacks writes.",
         "host 3 is not ready: ...",
-        (Cause.CATCHING_UP, Cause.VOTER_LACKS_SPACE),
+        (Cause.CATCHING_UP, Cause.VOTER_LACKS_SPACE, Cause.ALL_HOSTS_EMPTY),
     ),
     "joining": Code(
         "A host with an empty data directory waits to join the cluster, or to get its replicas back.",
         "host 3 is not ready: ...",
-        (Cause.JOINING,),
+        (Cause.JOINING, Cause.ALL_HOSTS_EMPTY),
     ),
     "refused": Code(
         "The cluster rejects a process: it was removed, has a conflicting id, is too old or is stranded.",
@@ -163,7 +164,8 @@ _DEGRADED: Final = {
         (Cause.SAME_ID,),
     ),
     "archive-behind": Code(
-        "The archiver has stopped, or lags. It is only a warning unless the archive is [expected](monitoring.md#archives).",
+        "The archiver has stopped, or lags. It is only a warning unless the archive is "
+        "[expected](monitoring.md#archives).",
         "the archive is 12 min behind; the limit is 5 min",
         (Cause.ARCHIVE_BEHIND,),
     ),
@@ -193,12 +195,12 @@ _WARNINGS: Final = {
     "low-redundancy": Code(
         "A shard has fewer than three voters.",
         "shards 1-8 have 2 voters, so the failure of either host stops all writes",
-        (Cause.FEW_HOSTS, Cause.FEW_MACHINES, Cause.RECOVERY_UNFINISHED),
+        (Cause.FEW_HOSTS, Cause.FEW_MACHINES, Cause.PLANNER_WAITS, Cause.RECOVERY_UNFINISHED),
     ),
     "domain-majority": Code(
         "The loss of one [failure domain](shards.md#failure-domains) would stop a shard.",
         "failure domain 'east' holds a majority of the voters of shards 1-8",
-        (Cause.FEW_DOMAINS, Cause.FEW_MACHINES, Cause.RECOVERY_UNFINISHED),
+        (Cause.FEW_DOMAINS, Cause.FEW_MACHINES, Cause.PLANNER_WAITS, Cause.RECOVERY_UNFINISHED),
     ),
     "machine-majority": Code(
         "The loss of one machine would stop a shard.",
@@ -214,7 +216,7 @@ _WARNINGS: Final = {
         "A host fails `/readyz?strict=true` for a reason that its ordinary readiness does not show. It is empty and "
         "[waits for other founders](founding.md), is cut off from all its peers, or has not caught up with a leader.",
         "host 1 fails the strict readiness probe: host 1 is empty: ...; start or check these hosts: 3",
-        (Cause.STRICT_PROBE, Cause.RECOVERY_UNFINISHED),
+        (Cause.STRICT_PROBE, Cause.ALL_HOSTS_EMPTY, Cause.RECOVERY_UNFINISHED),
     ),
     "certificate": Code(
         "A certificate expires soon, or the files beside it have a problem.",
@@ -336,7 +338,7 @@ _BEFORE_A_STOP: Final = {
     "too-few-voters": Code(
         "The stop would cost a quorum even if all other voters worked.",
         "too few voters in shards 1-8 to form a quorum without host 1",
-        (Cause.FEW_VOTERS, Cause.SEVERAL_STOPS),
+        (Cause.FEW_VOTERS, Cause.PLANNER_WAITS, Cause.SEVERAL_STOPS),
     ),
     "unknown-host": Code(
         "`--can-stop` names an id that the cluster does not have.",

@@ -31,6 +31,8 @@ class Contact:
     """The hosts in ``running``, and the unreachable hosts about which no reachable host has any evidence."""
     inferred: frozenset[HostId]
     """The hosts that count as lost only because of the replicas' states, as no host reports on its link to them."""
+    silent: frozenset[HostId]
+    """The hosts in ``running`` that the leaders no longer hear. An idle link outlasts a dead machine by about 30 s."""
     availability: Availability
     """The conditions of the voters, given this evidence."""
 
@@ -63,7 +65,17 @@ def contact_of(view: ClusterView) -> Contact:
     lost = set() if view.address_problem else (reported | inferred) - running
     unjudged = frozenset(absent - lost)
     availability = Availability.of_view(view, unjudged, fenced)
-    return Contact(frozenset(running), unjudged, frozenset((absent & lost) - reported), availability)
+    # During an election, replicas report running hosts as lost.
+    silent = frozenset(running & _unheard_hosts(view) if running and view.all_led else ())
+    return Contact(frozenset(running), unjudged, frozenset((absent & lost) - reported), silent, availability)
+
+
+def _unheard_hosts(view: ClusterView) -> set[HostId]:
+    """Return the hosts that some replica has lost, except those that send messages or reject connections."""
+    evidence = [each for reply in view.hosts for each in _replica_evidence(reply)]
+    heard = {host for host, is_running in evidence if is_running}
+    heard.update(peer.host for reply in view.hosts for peer in reply.peers if peer.is_running and peer.error)
+    return {host for host, _ in evidence} - heard
 
 
 def needs_confirmation(view: ClusterView) -> bool:

@@ -28,6 +28,7 @@ class Diagnosis:
         self.full_hosts = {reply.host for reply in view.hosts if reply.room.refused is Refused.WRITES}
         self._fenced = fenced_hosts(view)
         self.absent_founders = unstarted_founders(view.hosts).difference(view.foreign_hosts, self._fenced)
+        self._is_empty = _is_empty(view)
         self._unrecovered = {
             shard.shard
             for shard in view.shards
@@ -56,9 +57,11 @@ class Diagnosis:
 
     def cause_of_absence(self, hosts: Collection[HostId]) -> Cause:
         """Return the observed cause for ``hosts``, which do not answer."""
-        if not self.contact.unjudged.isdisjoint(hosts):
-            return Cause.HOST_UNJUDGED
         shards = [shard for shard in self.view.shards if not shard.voting.isdisjoint(hosts)]
+        if unjudged := self.contact.unjudged.intersection(hosts):
+            # Silence is too little evidence for a recovery, but enough for a replacement, which loses no write.
+            is_spared = all(self.availability.has_quorum(each, Need.WORKING_REPLICA) for each in shards)
+            return Cause.HOST_DOWN if is_spared and unjudged <= self.contact.silent else Cause.HOST_UNJUDGED
         if not shards:
             return Cause.UNUSED_HOST_DOWN
         is_replaceable = all(self.availability.has_quorum(shard, Need.ELECTION) for shard in shards)
@@ -74,6 +77,7 @@ class Diagnosis:
             (Cause.OTHER_CLUSTER, set(self.view.foreign_hosts).intersection(hosts)),
             (Cause.FENCED if fenced.issuperset(hosts) else Cause.PARTLY_FENCED, fenced),
             (Cause.FOUNDER_NOT_STARTED, self.absent_founders.intersection(hosts)),
+            (Cause.ALL_HOSTS_EMPTY, set(hosts) if self._is_empty else set()),
         ]
 
     def _names(self, hosts: Collection[HostId]) -> dict[str, str]:
@@ -90,6 +94,17 @@ class Diagnosis:
             "addresses": ",".join(sorted(addresses - {""})) or "ADDRESS",
             "address_arguments": " ".join(sorted(addresses - {""})) or "ADDRESS",
         }
+
+
+def _is_empty(view: ClusterView) -> bool:
+    """Returns whether no process has data. An unreachable one, or one of another cluster, may have some."""
+    answered = {reply.host for reply in view.hosts}
+    return (
+        not view.unreachable
+        and all(shard.hosts <= answered for shard in view.shards)
+        and not any(reply.readiness.conflict for reply in view.processes)
+        and not any(each.term or each.applied_index for reply in view.processes for each in reply.shards)
+    )
 
 
 def grouped(pairs: Iterable[tuple[Iterable[HostId], ShardView]]) -> list[tuple[tuple[HostId, ...], list[ShardId]]]:

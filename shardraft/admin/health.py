@@ -29,6 +29,8 @@ from shardraft.admin.quorum_health import (
 )
 from shardraft.admin.recover_health import may_be_recovered, unreachable_ranges
 from shardraft.admin.redundancy import (
+    has_enough_domains,
+    has_enough_hosts,
     machine_majorities,
     machine_shortage,
     outdated_planners,
@@ -204,6 +206,8 @@ def _majorities(diagnosis: Diagnosis) -> Iterator[Finding]:
         hosts = [host for host, each in view.domains.items() if each == domain]
         reason = f"failure domain {domain!r} holds a majority of the voters of {named('shard', ids)}"
         cause = Cause.FEW_MACHINES if shortage else Cause.FEW_DOMAINS
+        if not shortage and has_enough_domains(view, ids):
+            cause = Cause.PLANNER_WAITS
         yield diagnosis.finding(
             "warning", "domain-majority", cause, reason, hosts, ids, domain=domain, shortage=shortage
         )
@@ -219,6 +223,8 @@ def _few_voters(diagnosis: Diagnosis) -> Iterator[Finding]:
         reason = f"{named('shard', shards)} {'has' if len(shards) == 1 else 'have'} {voters}"
         shortage = machine_shortage(diagnosis.view)
         cause = Cause.FEW_MACHINES if shortage else Cause.FEW_HOSTS
+        if has_enough_hosts(diagnosis.view):
+            cause = Cause.PLANNER_WAITS
         yield diagnosis.finding("warning", "low-redundancy", cause, reason, (), shards, shortage=shortage)
 
 

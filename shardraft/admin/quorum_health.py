@@ -97,6 +97,8 @@ def _evidence(diagnosis: Diagnosis, hosts: Collection[HostId]) -> str:
             f"; {named('founder', founders)} {'has' if len(founders) == 1 else 'have'} not started, "
             "and locks, TTLs, watches and state machines work only once all founders have run together"
         )
+    if diagnosis.contact.silent.issuperset(hosts):
+        return "; the leaders no longer hear from it either, but a connection to it is still open"
     if diagnosis.contact.running.issuperset(hosts):
         return ", and cannot be judged from here: the cluster is still in contact with it"
     return ", and cannot be judged from here" if diagnosis.contact.unjudged.issuperset(hosts) else ""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
@@ -76,10 +77,27 @@ def machine_shortage(view: ClusterView, without: Collection[HostId] = ()) -> str
     shard_map, machines = view.shard_map, view.machines
     if shard_map is None or machines_max(shard_map, machines) <= 1:
         return ""
-    unused = {*without, *(mark.host for mark in shard_map.marks if mark.kind is MarkKind.DRAIN and mark.value)}
-    unused.update(each.host for each in view.unreachable)
-    in_use = machine_count({host: each for host, each in machines.items() if host not in unused})
+    in_use = machine_count({host: machines[host] for host in _usable_hosts(view).difference(without)})
     return _NEEDED.get(MACHINES_MIN - in_use, "")
+
+
+def has_enough_hosts(view: ClusterView) -> bool:
+    """Returns whether the planner could give each shard three voters without further hosts."""
+    return len(_usable_hosts(view)) >= VOTERS and not machine_shortage(view)
+
+
+def has_enough_domains(view: ClusterView, shards: Collection[ShardId]) -> bool:
+    """Returns whether the usable hosts can hold the voters of ``shards`` without a majority in one failure domain."""
+    usable = _usable_hosts(view)
+    sizes = Counter(domain for host, domain in view.domains.items() if host in usable).values()
+    counts = {max(VOTERS, len(shard.voters)) for shard in view.shards if shard.shard in shards}
+    return all(sum(min(size, voters // 2) for size in sizes) >= voters for voters in counts)
+
+
+def _usable_hosts(view: ClusterView) -> set[HostId]:
+    marks = () if view.shard_map is None else view.shard_map.marks
+    drained = {mark.host for mark in marks if mark.kind is MarkKind.DRAIN and mark.value}
+    return set(view.machines) - drained - {each.host for each in view.unreachable}
 
 
 def machine_majorities(view: ClusterView) -> Iterator[tuple[Machine, list[ShardId], str, Cause]]:

@@ -15,6 +15,7 @@ from shardraft.admin.quorum_health import (
     leaderless_findings,
     unjudged_shards,
 )
+from shardraft.admin.redundancy import has_enough_hosts
 from shardraft.admin.view import ClusterView, ShardView
 from shardraft.requests.admin import named
 from shardraft.shards.machines import MACHINE_PREFIX
@@ -42,6 +43,8 @@ def obstacles_to_stop(diagnosis: Diagnosis, stopping: set[HostId]) -> Iterator[F
     if small:
         reason = f"too few voters in {named('shard', small)} to form a quorum without {named('host', stopping)}"
         cause = Cause.FEW_VOTERS if len(stopping) == 1 else Cause.SEVERAL_STOPS
+        if cause is Cause.FEW_VOTERS and has_enough_hosts(view):
+            cause = Cause.PLANNER_WAITS
         yield finding_of("unavailable", "too-few-voters", cause, reason, sorted(stopping), small)
     others = [shard for shard in shards if shard.leader != NO_HOST and shard.shard not in small]
     yield from _lost_quorums(diagnosis, others, stopping)

@@ -10,7 +10,7 @@ from docs.finding_reference import EXAMPLE_VALUES
 from shardraft.admin.causes import Cause
 from shardraft.admin.codes import CODES
 from shardraft.admin.health import health_of
-from shardraft.admin.view import level_in_words, view_of
+from shardraft.admin.view import Unreachable, level_in_words, view_of
 from shardraft.cli.main import group
 from shardraft.requests import Readiness
 from shardraft.requests.admin import LevelStatus
@@ -66,7 +66,7 @@ def test_a_remedy_that_a_deployment_would_refuse_or_overwrite_has_steps_for_it()
 
 
 def test_a_new_machine_gets_its_zone_and_settings_before_its_rollout_and_nothing_is_founded():
-    for steps in (each.remedy.deployment_steps for each in Cause):
+    for steps in (each.remedy.deployment_steps for each in Cause if each is not Cause.ALL_HOSTS_EMPTY):
         assert "--found" not in steps
         assert "--host NEW" not in steps or re.search("NEW@ZONE.*copy your settings.*rollout prod NEW", steps)
 
@@ -96,6 +96,23 @@ def test_a_founder_that_has_not_started_is_named_and_rolled_out_alone():
     assert missing.remedy.startswith("start host 3 with the same peers")
     assert "`shardraft deploy rollout prod c --wheel WHEEL`" in missing.remedy
     assert "host 3 is a founder that has not started" in level_in_words(view.level)
+
+
+def test_founding_is_mentioned_only_if_every_process_answers_and_is_empty():
+    replica = attrs.evolve(cluster()[1].shards[0], term=0, leader=0, commit_index=0, applied_index=0)
+    empty = [attrs.evolve(each, shards=(replica,)) for each in cluster()]
+    (finding,) = health_of(view_of(empty)).findings
+    assert re.search("has ever had data, do not found it.*only if it is new.*--found", finding.remedy)
+    assert "recover" not in finding.remedy
+    survivor = cluster()[2]
+    for view in (
+        view_of(empty[:2]),
+        view_of([*empty[:2], survivor]),
+        view_of([*empty, attrs.evolve(survivor, host=101, tier=1)]),
+        view_of(empty, None, [Unreachable(4, "h:4", "refused")]),
+        view_of([*empty[:2], attrs.evolve(empty[2], readiness=Readiness(True, conflict="another cluster"))]),
+    ):
+        assert not re.search("--found|--no-bootstrap", str(health_of(view)))
 
 
 def test_a_readiness_code_of_a_later_version_is_reported():

@@ -103,3 +103,12 @@ def test_a_host_at_its_connection_limit_is_not_reported_as_stopped():
     said = why_unavailable(view_of([], None, [full]))
     assert "connections_max" in said
     assert "shardraft dev" not in said
+
+
+@pytest.mark.parametrize(("silent_ms", "remedy"), [(0, "check this client's network"), (4_000, "start it")])
+def test_an_idle_link_does_not_hide_that_the_leader_has_lost_a_host(silent_ms, remedy):
+    peers = (PeerStatus(2, True), PeerStatus(3, True))
+    leader, follower, _ = (attrs.evolve(each, peers=peers) for each in cluster(silent_ms=silent_ms))
+    (finding,) = health_of(view_of([leader, follower], None, [Unreachable(3, "h:3", "timed out")])).findings
+    assert finding.remedy.startswith(remedy)
+    assert_unjudged(seen_alone(leader))

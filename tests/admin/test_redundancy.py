@@ -51,7 +51,8 @@ def view_on(machines, voters=3, domain="zone", removed=0, down=(), version="0.10
         (view_on("aab", domain=""), "domain-majority", THIRD),
         (view_on("aaa", removed=DRAIN_REMOVED + 3), "machine-majority", "a second and a third machine are needed"),
         (view_on("abab", voters=2, removed=DRAIN_REMOVED + 3), "low-redundancy", THIRD),
-        (view_on("abc", voters=2), "low-redundancy", "until three are in use"),
+        (view_on("abc", voters=2), "low-redundancy", "wait for the planner"),
+        (view_on("aabc", domain=""), "domain-majority", "wait for the planner"),
         (view_on("aa", voters=2), "low-redundancy", "until three are in use"),
     ],
 )

@@ -171,8 +171,8 @@ def test_a_gateway_daily_backups_and_an_archiver_are_set_up_by_hand(site, built)
 
 def test_a_cluster_that_was_set_up_by_hand_is_adopted_under_load(site, built):
     set_up_by_hand(site, built)
-    describing, installing = blocks("adoption.md", "Adopting a cluster")
-    (collect, adopt), (rollout, check) = describing.splitlines(), installing.splitlines()
+    collect, adopt, rollout, check = blocks("adoption.md", "Steps")
+    rollout = rollout.strip()
     with site.checked_load(certificates="deploy-pki/ops"):
         site.with_ssh(collect)
         site.operator.run(adopt)
@@ -233,12 +233,12 @@ def await_three_voters(site, hosts):
 
 def restart_and_shrink(site):
     spare, restart, finish = blocks("maintenance.md", "Rolling restarts")
-    (shrink,) = blocks("disks.md", "Reclaiming disk space")
-    for work in (restart, shrink):
+    before_shrink, shrink, after_shrink = blocks("disks.md", "Reclaiming disk space")
+    for first, work, last in ((spare, restart, finish), (before_shrink, shrink, after_shrink)):
         before = site.network[2].unit("shardraft-host@2", "InvocationID")
-        site.follow(spare)
+        site.follow(first)
         site.network[2].run(work)
-        site.follow(finish)
+        site.follow(last)
         assert site.network[2].unit("shardraft-host@2", "InvocationID") != before
     assert " away " not in site.follow("shardraft hosts")
 
@@ -362,13 +362,13 @@ def restore(site, machines):
 
 
 def test_a_deletion_is_undone_and_a_backup_is_restored_with_learners_and_an_archiver(site):
-    (emptying,) = blocks("disks.md", "Emptying a full disk")
+    measuring, emptying, check = blocks("disks.md", "Emptying a full disk")
     (declaring,) = blocks("monitoring.md", "Expected learners and archives")
     found_with_two_learners(site)
     add_archiver(site)
     undo_a_deletion(site)
     site.follow("shardraft put junk/1 value\n", *fenced_lines("backup.md", "shardraft backup monday"))
-    site.follow(emptying)
+    site.follow(measuring, emptying, check)
     assert "junk/1" not in site.follow("shardraft scan junk/")
     reinstall_without_a_cluster(site, 3)
     restore(site, {host: host for host in HOSTS})

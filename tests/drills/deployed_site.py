@@ -1,7 +1,7 @@
 """The cluster of a drill, with the options and files that ``shardraft deploy`` writes.
 
 tests/deploy runs the manual's procedures with SSH and systemd. Here a rollout is only planned by the real command, and
-the drill then copies the directories and starts the processes itself.
+the drill then copies the directories, writes the permits and starts the processes itself.
 """
 
 import re
@@ -10,10 +10,13 @@ import shutil
 from shardraft.admin.causes import IN_A_DEPLOYMENT
 from shardraft.cli.main import run
 from shardraft.deploy.environment_file import read_environment
+from shardraft.deploy.manifest import read_manifest
+from shardraft.server.permits import FOUND, JOIN, REJOIN, encode_permit, is_member
+from shardraft.storage.directory import PERMIT_NAME
 from shardraft.types import Endpoint
 from tests.drills.drill import commands_in
 from tests.drills.site import Site
-from tests.ports import reserve_port
+from tests.ports import reserve_ports
 from tests.process.server_process import ServerProcess
 
 
@@ -23,27 +26,32 @@ class DeployedSite(Site):
     def __init__(self, directory):
         super().__init__(directory)
         self.certificates = directory / "prod/ops"
-        self._installed_options = {}
+        self.first_source_tree = None
+        """The release that a machine runs until a rollout brings a wheel. None means this checkout."""
         self._wheel = directory / "shardraft-1.0-py3-none-any.whl"
         self._wheel.touch()
 
-    def describe(self, hosts):
-        self.endpoints = [f"127.0.0.{host}:{reserve_port()}" for host in range(1, hosts + 1)]
-        self.deploy("init", "prod", f"--host={','.join(self.endpoints)}", "--shards=2", f"--http-port={reserve_port()}")
+    def describe(self, hosts, zones="", shards=2):
+        """Write the deployment. ``zones`` has one letter for each host, or none."""
+        self.endpoints = [f"127.0.0.{host}:{_port()}" for host in range(1, hosts + 1)]
+        machines = ",".join(map("@".join, zip(self.endpoints, zones, strict=True)) if zones else self.endpoints)
+        self.deploy("init", "prod", f"--host={machines}", f"--shards={shards}", f"--http-port={_port()}")
 
-    def found(self, hosts=3):
-        self.describe(hosts)
+    def found(self, hosts=3, **layout):
+        self.describe(hosts, **layout)
         self.deploy("rollout", "prod", "--found")
         self.write()
         self.await_healthy()
 
-    def follow(self, finding, new="", case=""):
+    def follow(self, finding, new="", case="", **words):
         """Run the deployment's commands of a remedy as printed. ``new`` is the address of a new machine.
 
-        If the remedy has alternatives, ``case`` quotes the one to follow.
+        If the remedy has alternatives, ``case`` quotes the one to follow. ``words`` fill in the other capitals.
         """
         (steps,) = (each for each in finding.remedy.partition(IN_A_DEPLOYMENT)[2].split("; ") if case in each)
-        steps = steps.replace("--host NEW", f"--host {new}:{reserve_port()}").replace("NEW", new)
+        steps = re.sub("(--host|--learner) NEW", rf"\g<0>:{_port()}", steps)
+        for word, value in {"new": new, **words}.items():
+            steps = steps.replace(word.upper(), value)
         commands = commands_in(steps.replace("WHEEL", self._wheel.name))
         assert commands, finding
         for name, *arguments in commands:
@@ -57,37 +65,66 @@ class DeployedSite(Site):
         if command == "rollout":
             named = [each for each in arguments if each.startswith("127.")]
             for address in named or sorted(each.name for each in self.directory.glob("prod/127.*")):
-                self._install(address, may_found="--found" in arguments, may_rejoin="--rejoin" in arguments)
+                self._install(address, arguments)
 
-    def _install(self, address, may_found, may_rejoin):
+    def deploy_learner(self, address, *options):
+        self.deploy("update", "prod", f"--learner={address}:{_port()}", *options)
+        self.deploy("rollout", "prod", address)
+
+    def change_settings(self, address, text):
+        """Follow docs/change-setting.md, up to its update and rollout."""
+        machine = self.directory / "prod" / address
+        manifest = read_manifest(machine)
+        (machine / "settings.toml").write_text(text)
+        with (machine / f"{manifest.role}-{manifest.id}.env").open("a") as environment:
+            environment.write(f"SHARDRAFT_{manifest.role.upper()}_CONFIG=/etc/shardraft/settings.toml\n")
+
+    def _install(self, address, flags):
         target = self.directory / "machines" / address
         self._copy(self.directory / "prod" / address, target)
-        (environment,) = target.glob("host-*.env")
-        options = {"config": str(self.directory / "settings.toml")}
-        for name, value in read_environment(environment).items():
-            option = name.removeprefix("SHARDRAFT_HOST_").lower().replace("_", "-")
-            options[option] = value.replace("/etc/shardraft", str(target))
-        host, listen = int(options.pop("id")), options.pop("listen")
-        del options["require-permit"], options["no-bootstrap"]
-        peers = [f"--peer={each}" for each in re.findall("[^,]+", options.pop("peer", ""))]
-        if host not in self.processes:
-            endpoint = Endpoint(address, int(listen.rpartition(":")[2]))
-            self.processes[host] = ServerProcess("host", host, endpoint, self.directory / f"data-{host}")
+        manifest = read_manifest(target)
+        host, role, options = manifest.id, manifest.role, self._options_in(target, manifest)
+        listen, is_new = options.pop("listen"), host not in self.processes
+        if is_new:
+            self.processes[host] = ServerProcess(role, host, Endpoint.of(listen), self.directory / f"data-{host}")
+            self.processes[host].source_tree = self.first_source_tree
             self._all_processes.append(self.processes[host])
-        process = self.processes[host]
-        if process.runs and options != self._installed_options[host]:
+        process, arguments = self.processes[host], tuple(_arguments_of(options))
+        source_tree = None if "--wheel" in flags else process.source_tree
+        permit = REJOIN if "--rejoin" in flags else FOUND if "--found" in flags else JOIN if is_new else ""
+        if process.runs and (permit or (arguments, source_tree) != (process.more_arguments, process.source_tree)):
             assert process.stop() == 0
-        self._installed_options[host] = options
-        arguments = [f"--{name}={value}" for name, value in options.items()]
-        arguments += ["--rejoin-if-empty"] if may_rejoin else []
-        process.more_arguments = (*arguments, *peers, *([] if may_found else ["--no-bootstrap"]))
+        if permit and not is_member(process.data_dir):
+            process.data_dir.mkdir(exist_ok=True)
+            endpoints = manifest.endpoints if permit == REJOIN else ()
+            (process.data_dir / PERMIT_NAME).write_bytes(encode_permit(permit, endpoints))
+        process.more_arguments, process.source_tree = arguments, source_tree
         if not process.runs:
             process.start()
-        if not may_found:
+        if self.acknowledged and role == "host":  # Before the first write, the cluster may not exist.
             self.wait(lambda: listen in self.output("hosts")[1])
+        elif self.acknowledged:
+            self.status(host)
+
+    def _options_in(self, target, manifest):
+        options = {"config": str(self.directory / "settings.toml")}
+        for name, value in read_environment(target / f"{manifest.role}-{manifest.id}.env").items():
+            options[name.split("_", 2)[2].lower().replace("_", "-")] = value.replace("/etc/shardraft", str(target))
+        del options["id"]
+        return options
 
     def _copy(self, source, target):
         for installed in list(target.rglob("*")):
             if installed.is_file() and not (source / installed.relative_to(target)).exists():
                 installed.unlink()
         shutil.copytree(source, target, dirs_exist_ok=True)
+
+
+def _port():
+    return reserve_ports(2)[0]  # The second port is for a sibling.
+
+
+def _arguments_of(options):
+    for name, value in options.items():
+        for item in value.split(",") if name in ("peer", "parent") else [value]:
+            yield f"--{name}" if item == "true" else f"--{name}={item}"

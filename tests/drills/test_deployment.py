@@ -10,7 +10,8 @@ from shardraft.cli.main import run
 from shardraft.errors import ShardraftError
 from shardraft.tls.authority import Authority
 from tests.drills.deployed_site import DeployedSite
-from tests.drills.drill import await_findings, drill
+from tests.drills.drill import await_findings, commands_in, drill
+from tests.drills.test_learners import hanging
 
 pytestmark = [pytest.mark.slow, pytest.mark.nightly]
 
@@ -143,14 +144,45 @@ def test_an_expiring_ca_is_replaced(site):
 def test_a_limit_is_raised(site):
     site.configure(connections_max=20)
     site.found(hosts=1)
-    machine = site.directory / "prod/127.0.0.1"
     with ExitStack() as stack:
         routers = [stack.enter_context(site.router()) for _ in range(16)]
         assert all(router.get(b"0") for router in routers)
         finding = site.reported("connections-low", "change the setting in the machine's directory")
-        (machine / "settings.toml").write_text("limits.connections_max = 100\n")
-        with (machine / "host-1.env").open("a") as environment:
-            environment.write("SHARDRAFT_HOST_CONFIG=/etc/shardraft/settings.toml\n")
+        site.change_settings("127.0.0.1", "limits.connections_max = 100\n")
         site.follow(finding)
         assert all(router.get(b"0") for router in routers)
         site.cleared("connections-low")
+
+
+@drill("no-quorum")
+def test_a_cluster_that_was_rolled_out_without_found_is_founded(site):
+    site.describe(hosts=3)
+    site.deploy("rollout", "prod")
+    finding = site.reported("no-quorum", "only if it is new")
+    site.reported("joining", finding.remedy)
+    assert "recover" not in site.output("health")[1]
+    site.follow(finding)
+    site.cleared("no-quorum")
+
+
+@drill("host-unreachable")
+def test_a_machine_that_falls_silent_is_not_blamed_on_the_network_of_the_client(site):
+    site.found(shards=1)
+    with hanging(site.processes[3].pid):  # Like a power failure, this closes no connection.
+        finding = site.reported("host-unreachable", "start it")
+        assert "a connection to it is still open" in finding.reason
+        site.kill(3)
+    site.start(3)
+    site.cleared("host-unreachable")
+
+
+@drill("low-redundancy", "too-few-voters")
+def test_the_planner_is_awaited_after_a_manual_change(site):
+    site.configure(planner={"manual_ms": 15_000})
+    site.found()
+    site.run("member", "remove", "--shard=2", "--host=3")
+    finding = site.reported("low-redundancy", "wait for the planner")
+    site.reported("too-few-voters", finding.remedy, can_stop=1)
+    assert "rebalancing is paused" in site.run(*commands_in(finding.remedy)[0])
+    site.cleared("low-redundancy")
+    site.cleared("too-few-voters", can_stop=1)
