@@ -41,7 +41,7 @@ from tests.process.test_backup import run
 from tests.rules import ROOT
 
 EXAMPLES = ROOT / "examples" / "deploy"
-MANUAL = (ROOT / "docs" / "deployment.md").read_text()
+MANUAL = (ROOT / "docs" / "deployment.md").read_text().replace("\\\n", "")
 MANY_CORES = (ROOT / "docs" / "many-cores.md").read_text()
 UNIT = (EXAMPLES / "shardraft-host@.service").read_text()
 DOCKERFILE = (EXAMPLES / "Dockerfile").read_text()

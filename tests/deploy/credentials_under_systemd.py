@@ -10,8 +10,7 @@ from tests.deploy import under_systemd
 from tests.deploy.manual import blocks
 from tests.eventually import eventually
 
-ROTATION, _ = blocks("deployment-credentials.md", "Replacing the CA")
-START, SWITCH, FINISH = ROTATION.splitlines()
+START, SWITCH, FINISH = (step.splitlines()[0] for step in blocks("deployment-credentials.md", "Replacing the CA"))
 HOSTS, MACHINES = (1, 2, 3), (1, 2, 3, 4)
 HTTP_STATUS = """
 import ssl, sys, urllib.error, urllib.request

@@ -29,6 +29,6 @@ def blocks(page, heading):
 
 
 def fenced_lines(page, start):
-    """Return the lines of a page's fenced blocks that begin with ``start``."""
+    """Return the lines of a page's fenced blocks that begin with ``start``. A continued command is one line."""
     fenced = "\n".join(_FENCED.findall((ROOT / "docs" / page).read_text()))
-    return [line for line in fenced.splitlines() if line.startswith(start)]
+    return [line for line in re.sub(r"\\\n *", "", fenced).splitlines() if line.startswith(start)]

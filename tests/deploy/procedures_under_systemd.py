@@ -14,15 +14,15 @@ from tests.eventually import eventually
 from tests.upgrade.released import unpack
 
 RELEASES = {"0.6.0": "374e0b9f48b87d61c14b64af6ecfbc98f97ffb0e", "0.7.0": "6ad524526301ad6c9e4f032d2d869e40d174b393"}
-(INIT,) = fenced_lines("deployment.md", "shardraft deploy init")
-FOUNDING, DECLARING = blocks("deployment.md", "Deployment")
+(INIT,) = fenced_lines("cluster-description.md", "shardraft deploy init prod")
+FOUNDING, DECLARING = blocks("cluster-description.md", "An example")
 QUICK_PLANNER = "[planner]\nsettle_ms = 1000\nmanual_ms = 1000\n"
 
 built, site = ssh_site.built, ssh_site.site
 
 
 def init_command():
-    """Return the manual's first command, with one learner fewer and an archiver."""
+    """Return the manual's example, with one learner fewer and an archiver."""
     return INIT.partition(",10.0.0.5")[0] + " --archiver 10.0.0.4 --tokens"
 
 
@@ -304,21 +304,20 @@ def add_client(site):
 
 
 def test_a_client_is_added_and_certificates_are_renewed_revoked_and_replaced_under_load(site):
-    renewing, renewed = blocks("tls.md", "Renewing")
+    renewing, installing, renewed = blocks("tls.md", "Renewing")
     revoking, distributing = blocks("revocation.md", "After a leak")
-    rotation, installing = blocks("deployment-credentials.md", "Replacing the CA")
+    start, switch, finish = blocks("deployment-credentials.md", "Replacing the CA")
     found_with_two_learners(site)
     installed = site.network[1].root / "etc/shardraft/host-1"
     before, files = site.invocations(), {name: (installed / name).read_text() for name in ("tls.crt", "ca.crt")}
     with site.checked_load():
         add_client(site)
-        site.follow(renewing, renewed)
+        site.follow(renewing, installing, renewed)
         assert (installed / "tls.crt").read_text() != files["tls.crt"]
         site.operator.run("cp -a prod/shop leaked")
         assert "revocation list" not in site.follow(revoking, distributing).rpartition("healthy")[2]
         site.await_success("shardraft get shop/color --certificates leaked --timeout 3 2>&1 | grep revoked")
-        for step in rotation.splitlines(keepends=True):
-            site.follow(step, installing)
+        site.follow(start, switch, finish)
     assert files["ca.crt"] not in (installed / "ca.crt").read_text()
     assert "blue" in site.operator.run("shardraft get shop/color --certificates prod/shop")
     assert site.invocations() == before
