@@ -230,7 +230,7 @@ def test_the_archive_service_runs_and_rclone_copies_its_archive(site):
     archiver = site.start(1, command.split(), settings((EXAMPLES / "backup.env").read_text()))
     eventually(lambda: list(folder.glob("*.base")))
     uploading, download = blocks("undo.md", "Object storage")
-    upload, prune = uploading.splitlines()
+    upload, prune = uploading.replace("\\\n", "").splitlines()
     remote = {"RCLONE_CONFIG": os.devnull, "RCLONE_CONFIG_REMOTE_TYPE": "local"}
 
     def shell(*lines):
@@ -386,7 +386,7 @@ def test_machines_are_founded_enlarged_repaired_restarted_and_restored(site, mon
     (fewer,) = blocks("many-cores.md", "Fewer processes")
     _, _, _, restore, _, _ = blocks("restore.md", "Steps")
     restore = restore[restore.index("shardraft restore") :]  # This test replaces the volumes itself.
-    _, recover, _, _ = blocks("recovery.md", "A majority is lost")
+    _, recover, _, _, _, _ = blocks("recovery.md", "A majority is lost")
     start = "systemctl enable --now --no-block shardraft-host@$id\n"
     found = two_processes + appending("SHARDRAFT_HOST_SHARDS=6") + start
     rejoin, restore = appending("SHARDRAFT_HOST_REJOIN_IF_EMPTY=true") + rejoin, f"processes=3\n{restore}"

@@ -43,11 +43,11 @@ def found(site):
 
 
 def move(site):
-    check, change, result = blocks("addresses.md", "In a deployment")
+    check, change, rollout, result = blocks("addresses.md", "In a deployment")
     (set_address,) = blocks("addresses.md", "Setting an address by hand")
     site.await_success(check)
     site.network[3].run("ip address del 10.0.0.3/24 dev eth0; ip address add 10.0.0.13/24 dev eth0")
-    site.follow(change)
+    site.follow(change, rollout)
     hosts = site.follow(result, set_address)
     assert "10.0.0.13:7400" in hosts
     assert "10.0.0.3:" not in hosts
@@ -244,10 +244,10 @@ def restart_and_shrink(site):
 
 
 def repair_host_3(site):
-    start, check = blocks("recovery.md", "A process is down or behind")
+    reading_log, start, check = blocks("recovery.md", "A process is down or behind")
     (rejoin,) = blocks("disks.md", "A dead disk")
     site.network[3].run("systemctl stop shardraft-host@3")
-    assert "Stopped" in site.network[3].run(start)
+    assert "Stopped" in site.network[3].run(reading_log + start)
     site.follow(check)
     site.network[3].run("systemctl stop shardraft-host@3; rm -r /var/lib/shardraft/3")
     assert "has caught up" in site.follow(rejoin)
@@ -274,8 +274,8 @@ def test_machines_are_restarted_repaired_and_given_more_processes_under_load(sit
 
 def test_a_host_is_replaced_and_a_learner_is_removed_under_load(site):
     adding, copying_settings, installing, updating, added = blocks("add-machine.md", "Steps")
-    removing, removed = blocks("maintenance.md", "Replacing and removing hosts")
-    (removing_learner,) = blocks("maintenance.md", "Removing a learner")
+    draining, removing, forgetting, removed = blocks("maintenance.md", "Replacing and removing hosts")
+    undeclaring, removing_learner = blocks("maintenance.md", "Removing a learner")
     found_with_two_learners(site)
     site.boot_with_wheel(6)
     with site.checked_load():
@@ -283,12 +283,12 @@ def test_a_host_is_replaced_and_a_learner_is_removed_under_load(site):
         assert "host 4 is up, and has caught up" in site.follow(installing, updating)
         assert (site.network[6].root / "etc/shardraft/config.toml").read_text() == QUICK_PLANNER
         assert "10.0.0.6:7400" in site.follow(added)
-        site.follow(removing)
+        site.follow(draining, removing, forgetting)
         uninstall(site.network[3], "3")
         assert "10.0.0.3:" not in site.follow(removed)
         await_three_voters(site, {1, 2, 4})
         uninstall(site.network[5], "102")
-        site.follow(removing_learner)
+        site.follow(undeclaring, removing_learner)
     assert "102" not in site.follow("shardraft expect")
 
 
@@ -324,11 +324,11 @@ def test_a_client_is_added_and_certificates_are_renewed_revoked_and_replaced_und
 
 
 def undo_a_deletion(site):
-    (undo,) = blocks("undo.md", "Undoing a mistake")
+    variables, reverting, check = blocks("undo.md", "With an archiver")
     archiver = site.network[4]
     site.follow("shardraft put customers/7 Ada\nshardraft delete --prefix customers/ --yes")
     site.await_success("shardraft history customers/7 --from /var/lib/shardraft-archive | grep -w delete", archiver)
-    (archiver.root / "root/undo.sh").write_text(undo)
+    (archiver.root / "root/undo.sh").write_text(variables + reverting + check)
     archiver.run("echo y | script --quiet --return --command 'sh -e undo.sh' /dev/null")  # It asks on a terminal.
     assert "Ada" in site.follow("shardraft get customers/7")
 
@@ -377,7 +377,7 @@ def test_a_deletion_is_undone_and_a_backup_is_restored_with_learners_and_an_arch
 
 
 def test_a_cluster_that_has_lost_two_machines_is_recovered_and_then_restored_from_an_earlier_backup(site):
-    plan, recovery, replacing, check = blocks("recovery.md", "A majority is lost")
+    plan, recovery, adding, installing, forgetting, check = blocks("recovery.md", "A majority is lost")
     found_with_two_learners(site)
     add_archiver(site)
     site.follow("shardraft put lasting value")
@@ -387,7 +387,7 @@ def test_a_cluster_that_has_lost_two_machines_is_recovered_and_then_restored_fro
     for number in (2, 3):
         site.network[number].run(f"systemctl kill --signal KILL shardraft-host@{number}; systemctl stop 'shardraft-*'")
     site.await_success(f"{plan.strip()} 2>&1 | grep -- '--lost 2,3'")
-    site.follow(recovery, replacing)
+    site.follow(recovery, adding, installing, forgetting)
     await_three_voters(site, {1, 4, 5})
     site.follow(check)
     assert "value" in site.follow("shardraft get lasting")
