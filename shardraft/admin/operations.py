@@ -94,11 +94,15 @@ def set_address(
     # Send concurrently, because connecting to a former address may take until the deadline.
     outcomes = yield from request_all(targets, request, deadline_us, changes=True)
     for endpoint, first in zip(targets, outcomes, strict=True):
-        outcome = first
+        outcome, route = first, endpoint
+        if isinstance(first, Unavailable) and stored is not None and len(shard_map.hosts) == 1:
+            # Behind a published port, the caller cannot reach the new address. The host itself verifies it.
+            route = stored.endpoint
+            outcome = yield from _attempt(route, request, deadline_us)
         # A host may be unable to reach its own advertised address, so do not wait for that once a peer has reached it.
         while isinstance(outcome, Overloaded) and (outcome is first or endpoint != address or not is_verified):
             yield from _back_off(outcome, deadline_us, outcome, "no")
-            outcome = yield from _attempt(endpoint, request, deadline_us)
+            outcome = yield from _attempt(route, request, deadline_us)
         if isinstance(outcome, Unavailable | DeadlineExceeded | Overloaded):
             missed[endpoint] = outcome
         else:
