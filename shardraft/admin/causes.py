@@ -36,7 +36,7 @@ class Remedy:
 _CHECK_PAGE: Final = "monitoring.md#checking-a-process"
 _RECOVERY_PAGE: Final = "recovery.md#a-majority-is-lost"
 _REPLACEMENT_PAGE: Final = "replace-machine.md"
-_ADDING_PAGE: Final = "shards.md#adding-hosts"
+_ADDING_PAGE: Final = "add-machine.md"
 _SETTING_PAGE: Final = "change-setting.md"
 _STOP_PAGE: Final = "maintenance.md#before-you-stop-a-host"
 _SPACE_PAGE: Final = "disks.md#emptying-a-full-disk"
@@ -129,7 +129,7 @@ class Cause(Enum):
         "if it is gone for good, run `shardraft member remove --host {ids}`, and then start a new host with --join",
         # The cluster exists, so the founder joins it without --found.
         "to start it, run `shardraft deploy rollout prod {address_arguments} --wheel WHEEL`, "
-        "as for a new machine (docs/shards.md); "
+        "as for a new machine (docs/add-machine.md); "
         "if it is gone for good, run `shardraft member remove --host {machines}` and "
         "`shardraft deploy update prod --forget {addresses}`, and only then add a machine (docs/replace-machine.md)",
     )

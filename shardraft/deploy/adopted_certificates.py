@@ -19,6 +19,7 @@ from shardraft.errors import InvalidArgument
 from shardraft.shards.parts import ID_STEP
 from shardraft.tls.authority import Authority
 from shardraft.tls.credentials import CERTIFICATE
+from shardraft.tls.roles import ANY_ID
 
 
 class IssuedCertificates:
@@ -75,8 +76,8 @@ class IssuedCertificates:
             if match := re.fullmatch(r"(host|learner)-([0-9]+)", name):
                 holders[name] = (match[1], int(match[2]))
         for name, (role, host) in holders.items():
-            # A shared certificate has a negative id, and ``check_all_included`` refuses it.
-            if host > 0 and host % ID_STEP not in known:
+            # ``check_all_included`` refuses a shared certificate.
+            if host and host != ANY_ID and host % ID_STEP not in known:
                 raise InvalidArgument(
                     f"{role} {host} has a certificate, and would miss all later revocations: give "
                     f"{role}-{host}.env too. If it has left the cluster, first run {self._revoke_command([name])}"
