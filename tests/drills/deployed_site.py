@@ -27,7 +27,7 @@ class DeployedSite(Site):
         super().__init__(directory)
         self.certificates = directory / "prod/ops"
         self.first_source_tree = None
-        """The release that a machine runs until a rollout brings a wheel. None means this checkout."""
+        """An earlier release that the hosts run until a rollout brings a wheel: without permits, as if adopted."""
         self._wheel = directory / "shardraft-1.0-py3-none-any.whl"
         self._wheel.touch()
 
@@ -70,6 +70,9 @@ class DeployedSite(Site):
     def deploy_learner(self, address, *options):
         self.deploy("update", "prod", f"--learner={address}:{_port()}", *options)
         self.deploy("rollout", "prod", address)
+        learner = read_manifest(self.directory / "prod" / address).id
+        self.wait(lambda: self.status(learner).readiness.ready)
+        return self.processes[learner]
 
     def change_settings(self, address, text):
         """Follow docs/change-setting.md, up to its update and rollout."""
@@ -89,11 +92,18 @@ class DeployedSite(Site):
             self.processes[host] = ServerProcess(role, host, Endpoint.of(listen), self.directory / f"data-{host}")
             self.processes[host].source_tree = self.first_source_tree
             self._all_processes.append(self.processes[host])
-        process, arguments = self.processes[host], tuple(_arguments_of(options))
+        process = self.processes[host]
         source_tree = None if "--wheel" in flags else process.source_tree
         permit = REJOIN if "--rejoin" in flags else FOUND if "--found" in flags else JOIN if is_new else ""
+        if source_tree:
+            permit = ""
+            del options["require-permit"], options["no-bootstrap"]
+        arguments = tuple(_arguments_of(options))
+        is_stranded = permit == REJOIN and process.runs and any(each["event"] == "stranded" for each in process.events)
         if process.runs and (permit or (arguments, source_tree) != (process.more_arguments, process.source_tree)):
             assert process.stop() == 0
+        if is_stranded:
+            process.data_dir.rename(f"{process.data_dir}.stranded")
         if permit and not is_member(process.data_dir):
             process.data_dir.mkdir(exist_ok=True)
             endpoints = manifest.endpoints if permit == REJOIN else ()

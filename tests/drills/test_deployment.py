@@ -1,19 +1,27 @@
 """Drills that follow the remedies' commands for a deployment."""
 
+import json
 import shutil
-from contextlib import ExitStack
+import ssl
+from contextlib import ExitStack, closing
 from datetime import UTC, datetime, timedelta
+from http.client import HTTPSConnection
 
 import pytest
 
+from shardraft.admin.health import Finding
 from shardraft.cli.main import run
 from shardraft.errors import ShardraftError
 from shardraft.tls.authority import Authority
 from tests.drills.deployed_site import DeployedSite
-from tests.drills.drill import await_findings, commands_in, drill
-from tests.drills.test_learners import hanging
+from tests.drills.drill import await_findings, cleared, commands_in, drill, reported
+from tests.drills.test_hosts import diverge
+from tests.drills.test_learners import await_parts, hanging
+from tests.upgrade.released import unpack
 
 pytestmark = [pytest.mark.slow, pytest.mark.nightly]
+
+WITHOUT_MACHINES = "5217a091936e767f9242dcc21952c57bbff3b84d"  # 0.5.0
 
 
 @pytest.fixture
@@ -186,3 +194,144 @@ def test_the_planner_is_awaited_after_a_manual_change(site):
     assert "rebalancing is paused" in site.run(*commands_in(finding.remedy)[0])
     site.cleared("low-redundancy")
     site.cleared("too-few-voters", can_stop=1)
+
+
+@drill("domain-majority")
+def test_a_machine_is_added_in_a_third_zone(site):
+    site.found(zones="aab", shards=1)
+    site.follow(site.reported("domain-majority", "at least three failure domains"), new="127.0.0.4", zone="c")
+    site.cleared("domain-majority")
+    site.kill(1, 2)
+    site.check_writes()
+
+
+@drill("host-unreachable")
+def test_a_fenced_machine_is_replaced(site):
+    site.configure(planner={"manual_ms": 600_000})
+    site.found()
+    # Only shard 2 needs the recovery, so shard 1 keeps its voter on the fenced host.
+    site.run("member", "remove", "--shard=2", "--host=1")
+    site.erase(3)
+    site.reported("no-quorum", "run `shardraft recover`")
+    site.run("recover", "--lost=3")
+    site.follow(site.reported("host-unreachable", "fenced host 3, which cannot return"), new="127.0.0.4")
+    site.cleared("host-unreachable")
+    assert not (site.directory / "prod/127.0.0.3").exists()
+
+
+@drill("diverged")
+def test_a_diverged_machine_is_replaced(site):
+    site.configure(hash_check_entries=1)
+    site.found(shards=1)
+    diverge(site, 3)
+    finding = site.reported("diverged", "after the copy, replace each machine")
+    site.processes[3].stop()
+    site.follow(finding, new="127.0.0.4")
+    site.cleared("diverged")
+
+
+@drill("machine-majority")
+def test_hosts_whose_planner_ignores_machines_are_upgraded(site):
+    site.first_source_tree = site.directory / "released"
+    if reason := unpack(site.first_source_tree, WITHOUT_MACHINES):
+        pytest.skip(reason)
+    site.describe(hosts=3, zones="aaa", shards=1)
+    path = site.directory / "prod/cluster.json"
+    description = json.loads(path.read_text())
+    description["machines"][0]["processes"] = 2
+    path.write_text(json.dumps(description))
+    site.deploy("update", "prod")
+    site.deploy("rollout", "prod", "--found")
+    site.write()
+    site.wait(lambda: "1001" in site.output("hosts")[1].split())
+    site.run("member", "add", "--shard=1", "--host=1001")
+    site.run("member", "remove", "--shard=1", "--host=3")
+    site.follow(site.reported("machine-majority", "upgrade hosts"))
+    site.cleared("machine-majority")
+    site.processes[1].stop()
+    site.check_writes()
+
+
+@drill("learner-stale")
+def test_a_learner_gets_another_parent(site):
+    site.configure(parent_search_ms_max=600_000)
+    site.found(hosts=1)
+    site.deploy_learner("127.0.0.2")
+    site.endpoints.append(str(site.deploy_learner("127.0.0.3", "--parent=127.0.0.3=127.0.0.2").endpoint))
+    site.kill(102, 101)
+    site.start(102)
+    site.follow(site.reported("learner-stale", "change its parents"), learner="127.0.0.3", parent="127.0.0.1")
+    site.cleared("learner-stale")
+    assert site.status(102).parent == 1
+
+
+@drill("learner-unreachable")
+def test_a_slow_learner_is_replaced_by_one_with_more_processes(site, monkeypatch):
+    monkeypatch.setattr("shardraft.admin.learner_health.IN_SYNC_LAG_ENTRIES_MAX", 0)
+    site.found(hosts=1)
+    with hanging(site.deploy_learner("127.0.0.2").pid):
+        site.write()
+        finding = site.reported("learner-unreachable", "--learner-processes")
+    site.follow(finding, new="127.0.0.3", count="2")
+    await_parts(site)
+    site.processes[101].stop()
+    site.deploy("update", "prod", "--forget=127.0.0.2")
+    site.deploy("rollout", "prod")
+    site.cleared("learner-unreachable")
+
+
+@drill("diverged")
+def test_a_diverged_learner_rejoins(site):
+    site.configure(hash_check_entries=1)
+    site.found(hosts=1, shards=1)
+    site.deploy_learner("127.0.0.2")
+    diverge(site, 101)
+    site.wait(lambda: site.status(101).shards[0].flushed_index == site.status(1).shards[0].commit_index)
+    site.restart(101)  # A parent compares the hash of its child when the child attaches.
+    finding = site.reported("diverged", "empty its data directory, and run")
+    site.erase(101)
+    site.follow(finding, address="127.0.0.2")
+    site.wait(lambda: site.status(101).readiness.ready)
+    site.cleared("diverged")
+
+
+@drill("learner-stranded", "learner-missing")
+def test_learners_rejoin_after_a_restore(site):
+    site.found(hosts=1)
+    remedies = {"127.0.0.2": "learner-stranded", "127.0.0.3": "learner-missing"}
+    learners = [site.deploy_learner(address).host for address in remedies]
+    site.run("expect", *learners)
+    site.run("backup", "backup")
+    site.erase(1)
+    assert run(["restore", "backup", "--id=1", f"--data-dir={site.processes[1].data_dir}"]) == 0
+    site.start(1)
+    site.wait(lambda: all(any(each["event"] == "stranded" for each in site.processes[n].events) for n in learners))
+    for address, code in remedies.items():
+        site.follow(site.reported(code, "ADDRESS --rejoin"), address=address)
+    site.cleared("learner-stranded", "learner-missing")
+
+
+@drill("access-token")
+def test_an_expiring_access_token_is_replaced_on_the_machines(site):
+    def tokens(*arguments):
+        assert run(["tokens", *arguments, "--file=prod/tokens.json"]) == 0
+
+    def findings():
+        context = ssl.create_default_context(cafile=site.certificates / "ca.crt")
+        context.load_cert_chain(site.certificates / "tls.crt", site.certificates / "tls.key")
+        port = json.loads((site.directory / "prod/cluster.json").read_text())["http_port"]
+        with closing(HTTPSConnection("127.0.0.1", port, context=context, timeout=60)) as gateway:
+            gateway.request("GET", "/v1/health")
+            return [Finding(**each) for each in json.load(gateway.getresponse())["findings"]]
+
+    site.describe(hosts=1)
+    tokens("create", "old", "--grant=read", "--days=1")
+    site.deploy("update", "prod", "--tokens")
+    site.deploy("rollout", "prod", "--found")
+    site.write()
+    finding = reported(findings, "access-token", remedy="after each change to prod/tokens.json")
+    for change in (("create", "new", "--grant=read"), ("revoke", "old")):
+        tokens(*change)
+        site.follow(finding)
+    cleared(findings, "access-token")
+    site.check_writes()
