@@ -134,7 +134,7 @@ BLOCKS = [
     for block in blocks_of(page)
 ]
 
-FILE_ENDINGS = (".json", ".md", ".py", ".toml", ".capnp", ".crl", ".crt", ".key", ".txt")
+FILE_ENDINGS = (".json", ".md", ".py", ".toml", ".capnp", ".crl", ".crt", ".key", ".log", ".txt")
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
 CITATION = re.compile(r'docs/([\w/-]+\.md)(?:, "([^"]+)"(?: and "([^"]+)")?)?')
