@@ -10,10 +10,10 @@ from shardraft_router.runtime.dialing import Destinations
 SEED, LOOPBACK = "localhost:17400", "127.0.0.1:7400"
 
 
-def destinations(advertised, answering=1):
+def destinations(advertised, answering=1, seed=SEED):
     hosts = tuple(HostAddress(host, endpoint) for host, endpoint in enumerate(advertised, 1))
-    found = Destinations([SEED], None, shard_map=lambda: ShardMap.bootstrap(bytes(16), hosts, 1))
-    found.check_host(SEED, answering)
+    found = Destinations([seed], None, shard_map=lambda: ShardMap.bootstrap(bytes(16), hosts, 1))
+    found.check_host(seed, answering)
     return found
 
 
@@ -26,8 +26,14 @@ def test_the_seed_replaces_the_loopback_address_of_the_only_host_until_it_fails(
 
 
 @pytest.mark.parametrize(
-    ("advertised", "answering"), [(["store:7400"], 1), ([LOOPBACK, "127.0.0.1:7401"], 1), ([LOOPBACK], 101)]
+    ("advertised", "seed", "dialed"),
+    [("store:7400", SEED, SEED), (LOOPBACK, "store:7400", "store:7400"), ("store:7400", "balancer:7400", "store:7400")],
 )
+def test_the_seed_is_dialed_if_either_address_is_a_loopback_address(advertised, seed, dialed):
+    assert str(destinations([advertised], seed=seed).of(advertised).address) == dialed
+
+
+@pytest.mark.parametrize(("advertised", "answering"), [([LOOPBACK, "127.0.0.1:7401"], 1), ([LOOPBACK], 101)])
 def test_other_addresses_are_dialed_as_advertised(advertised, answering):
     assert str(destinations(advertised, answering).of(advertised[0]).address) == advertised[0]
 

@@ -178,15 +178,16 @@ class Destinations:
         return Destination(member, member, None, self._credentials, spares=spares)
 
     def _published_address(self, endpoint: str, member: Endpoint) -> Endpoint | None:
-        """Return the seed that replaces ``endpoint``, if that is the loopback address of a cluster's only host.
+        """Return the seed that replaces ``endpoint``, if it may be a published port of a cluster's only host.
 
-        Outside the host's container, that address leads nowhere, or to another store.
+        Outside the host's container, the advertised address leads nowhere, or to another store. One of the two
+        addresses must be a loopback address, because any other seed may be a load balancer that also has learners.
         """
         shard_map = self._shard_map()
-        if shard_map is None or len(shard_map.hosts) != 1 or endpoint in self.seeds or not is_loopback(member.host):
+        if shard_map is None or len(shard_map.hosts) != 1 or endpoint in self.seeds:
             return None
-        seeds = [seed for seed, host in self._seed_hosts.items() if host in self._hosts_at(endpoint)]
-        return Endpoint.of(seeds[0]) if seeds else None
+        seeds = [Endpoint.of(seed) for seed, host in self._seed_hosts.items() if host in self._hosts_at(endpoint)]
+        return next((seed for seed in seeds if is_loopback(member.host) or is_loopback(seed.host)), None)
 
     def _url_for(self, endpoint: str) -> TunnelUrl | None:
         url = None if endpoint in self.seeds else self._template or self._current
