@@ -26,7 +26,8 @@ def hosts_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: fl
     """Show each voter host: its state, its replicas and leaders, their size, its free disk space and its load.
 
     Hosts are grouped by failure domain, and then by machine. The state is up, silent (unreachable, but not yet
-    considered dead), dead, away (in maintenance), draining or drained.
+    considered dead), dead, away (in maintenance), draining or drained. A host that joins again after
+    member remove is still drained; --json reports that as drained_by_removal.
 
     Sizes are estimates. Load is measured for half a second: the writes that its replicas apply, and the keys and pages
     of scans that clients read from it. Busy is the share of the last minute (load_window_ms) for which its main loop
@@ -86,6 +87,7 @@ def _host_value(state: ClusterState, host: HostState, load: Load) -> dict[str, A
         "endpoint": host.endpoint,
         "domain": host.domain,
         "state": condition,
+        "drained_by_removal": condition == "drained" and host.is_drain_implied,
         "silent_ms": host.silent_ms,
         "away_ms": host.away_ms,
         "shards": [shard.shard for shard in held],

@@ -1,7 +1,9 @@
 """What Helm and Compose make of the chart and the Compose file. These tests need the tools, but no lab."""
 
 import json
+import runpy
 import subprocess
+from argparse import Namespace
 
 import pytest
 
@@ -70,6 +72,25 @@ def test_the_backup_job_keeps_the_newest_backups_even_if_it_keeps_failing(tmp_pa
     command, path = ["sh", EXAMPLES / "chart/files/backup.sh", "3"], {"PATH": f"{tmp_path}:/usr/bin"}
     assert [subprocess.call(command, cwd=tmp_path, env=path) for _ in range(3)] == [1] * 3
     assert sorted(each.name for each in tmp_path.glob("*.backup")) == [*names[-2:], "monday.backup"]
+
+
+def test_a_repeated_upgrade_ends_the_drain_of_a_returning_host_but_not_that_of_an_operator(monkeypatch):
+    hosts = [{"id": host, "state": "up" if host < 4 else "drained", "free_bytes": 1} for host in range(1, 5)]
+    commands = []
+
+    def answer(command, **_):
+        commands.append(command)
+        return subprocess.CompletedProcess(command, 0, json.dumps({"hosts": hosts}))
+
+    monkeypatch.setattr(subprocess, "run", answer)
+    hook = runpy.run_path(str(EXAMPLES / "chart/files/hook.py"))
+    counts = {"replicas": 5, "former_replicas": 5, "processes": 1}
+    release = hook["Release"](Namespace(name="store", namespace="shop", kept_volume=[], insecure=True, **counts))
+    with pytest.raises(hook["NotYet"], match="drain machine:5 --undo"):
+        release.after_upgrade()
+    hosts.append(hosts[-1] | {"id": 5, "drained_by_removal": True})
+    release.after_upgrade()
+    assert commands[-1] == ["shardraft", "drain", "--undo", "5", "--json"]
 
 
 def test_compose_publishes_ports_on_loopback_only():

@@ -5,6 +5,7 @@ This script uses only the JSON output of commands, because the image may have an
 
 import argparse
 import json
+import signal
 import subprocess
 import sys
 import time
@@ -13,7 +14,7 @@ from typing import Any
 
 ID_STEP = 1000
 """The id of each host in a pod is the pod's ordinal plus a multiple of this."""
-CHECK_SECONDS = 10
+CHECK_SECONDS = 20
 """How long a problem must last to refuse an upgrade. An election is shorter."""
 SCALING_SECONDS = 240
 """How long pods may take to start or stop. Helm gives up after five minutes, and would print no reason."""
@@ -41,6 +42,11 @@ def answers(host: Host) -> bool:
     return host["free_bytes"] is not None
 
 
+def has_returned(host: Host) -> bool:
+    """Return whether the host is drained only because it was once removed, and not at an operator's request."""
+    return bool(host.get("drained_by_removal"))
+
+
 class Release:
     def __init__(self, options: argparse.Namespace) -> None:
         self.name: str = options.name
@@ -66,6 +72,11 @@ class Release:
             sys.exit(f"Refused: the cluster still uses {self.pods(used)}. First run: {self.drain_command(used)}")
         return [host for host in hosts if host not in leaving], leaving
 
+    def joining(self, staying: list[Host]) -> list[int]:
+        """Return the ordinals of the pods that this upgrade adds, or that a failed upgrade has not finished adding."""
+        missing = set(self.ordinals) - set(ordinals_of(staying))
+        return sorted({*self.added, *missing, *ordinals_of(filter(has_returned, staying))})
+
     def before_upgrade(self) -> None:
         staying, _ = self.hosts()
         members = ordinals_of(staying)
@@ -75,7 +86,8 @@ class Release:
                 f"Refused: the hosts of {self.pods(removed)} have left the cluster, and can return only on empty "
                 f"volumes. First run: {self.kubectl} delete pvc {claims}"
             )
-        staying = [host for host in staying if host["replicas"] or host["id"] % ID_STEP not in self.added]
+        joining = self.joining(staying)
+        staying = [host for host in staying if host["replicas"] or host["id"] % ID_STEP not in joining]
         if down := ordinals_of(host for host in staying if not answers(host)):
             raise NotYet(f"a host is down in {self.pods(down)}, so restarting another pod could lose a quorum")
         for ordinal in ordinals_of(staying):
@@ -103,11 +115,12 @@ class Release:
             )
         for host in leaving:
             shardraft("member", "remove", f"--host={host['id']}")
-        added = [host for host in staying if host["id"] % ID_STEP in self.added and answers(host)]
-        if len(added) < len(self.added) * self.processes:
+        joining = self.joining(staying)
+        added = [host for host in staying if host["id"] % ID_STEP in joining and answers(host)]
+        if len(added) < len(joining) * self.processes:
             raise NotYet(
-                f"not all hosts of {self.pods(self.added)} have joined. See why with {self.kubectl} describe pod. "
-                f"When they are ready, run: {self.drain_command(self.added)} --undo"
+                f"not all hosts of {self.pods(joining)} have joined. See why with {self.kubectl} describe pod. "
+                f"When they are ready, run: {self.drain_command(joining)} --undo"
             )
         # A host that returns under a former id is still drained.
         if drained := [str(host["id"]) for host in added if host["state"] == "drained"]:
@@ -115,17 +128,21 @@ class Release:
 
 
 def retry(step: Callable[[], None], seconds: float, message: str) -> None:
-    deadline = time.monotonic() + seconds
+    deadline = None
     while True:
         try:
             return step()
         except NotYet as problem:
+            # The time counts from the first failure, because one attempt may take all of it on a busy node.
+            deadline = deadline or time.monotonic() + seconds
             if time.monotonic() >= deadline:
                 sys.exit(message.format(problem))
         time.sleep(2)
 
 
 def main() -> None:
+    # Process 1 ignores a signal without a handler, so the hook would continue after Helm has deleted its Job.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("The hook was stopped."))
     parser = argparse.ArgumentParser()
     for name in ("event", "name", "namespace"):
         parser.add_argument(name)
