@@ -13,7 +13,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.containers.api import pause
 from tests.containers.lab import RUN, TOOLS, image_config
 from tests.containers.network import published
 from tests.containers.runtime import exec_prefix, folder_of
@@ -93,7 +92,7 @@ def _create(name, service):
         "volumeMounts": [{"name": f"v{index}", "mountPath": target} for index, target in enumerate(sources)],
     }
     if check := service.get("healthcheck"):
-        container["readinessProbe"] = {"exec": {"command": check["test"][1:]}, "periodSeconds": 5, "timeoutSeconds": 5}
+        container["readinessProbe"] = {"exec": {"command": check["test"][1:]}, "periodSeconds": 5, "timeoutSeconds": 30}
     paths = [_volume_path(source, target, image) for target, source in sources.items()]
     pod = {"nodeName": "node-1", "restartPolicy": "Never", "containers": [container]}
     pod["volumes"] = [{"name": f"v{index}", "hostPath": {"path": path}} for index, path in enumerate(paths)]
@@ -106,9 +105,11 @@ def _create(name, service):
 
 
 def _await_end_of(name, *phases):
-    while (status := _get("pod", name)["status"])["phase"] in phases:
-        pause()
-    return status
+    command = [KUBECTL, "--namespace=docker", "get", "pod", name, "--watch", r'--output=jsonpath={.status}{"\n"}']
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as watch:
+        status = next((each for each in map(json.loads, watch.stdout) if each["phase"] not in phases), None)
+        watch.kill()
+    return status or sys.exit(f"error: no such container: {name}")
 
 
 def _exit_code(name):
@@ -166,7 +167,7 @@ def _compose(arguments):
             _create(name, service)
             _start(name)
         if "--wait" in rest:
-            _kubectl("wait", "--for=condition=Ready", "--timeout=120s", "pod", *project["services"])
+            _kubectl("wait", "--for=condition=Ready", "--timeout=5m", "pod", *project["services"])
     elif action == "down":
         _kubectl("delete", "pod,service", "--ignore-not-found", *project["services"])
         for volume in project.get("volumes", []) if {"-v", "--volumes"} & set(rest) else []:

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.containers import lab
-from tests.containers.lab import refusal, shell, until
+from tests.containers.lab import awaiting_health, refusal, shell, until
 from tests.deploy.manual import blocks
 
 RUN_STORE = "docker run -d -e SHARDRAFT_HOST_INSECURE=true"
@@ -24,7 +24,8 @@ def _lab():
 
 def test_one_container_keeps_its_data_in_its_volume():
     start, use, remove = blocks("docker.md", "One container")
-    assert "healthy" in shell(start + use + remove)
+    start += awaiting_health("docker exec store shardraft health\n")
+    assert shell(start + use + remove).split()[-2:] == ["blue", "healthy"]
     assert shell(f"{start}docker exec store shardraft get color\n{remove}").split()[-1] == "blue"
 
 
@@ -32,11 +33,27 @@ def test_client_commands_work_through_any_port_beside_another_store():
     shell(f"{RUN_STORE} --name usual -p 127.0.0.1:7400:7400 shardraft:local")
     shell(f"{RUN_STORE} --name other -p 127.0.0.1:17400:7400 shardraft:local")
     client = "SHARDRAFT_ENDPOINT=localhost:17400 shardraft"
+    until(f"{client} health && docker exec usual shardraft health")
     failed = [command for command in CLIENT_COMMANDS if lab.attempt(f"{client} {command}").returncode]
     assert shell("docker exec usual shardraft scan") == ""
-    assert "healthy" in shell("docker exec usual shardraft health --endpoint other:7400")
+    assert "healthy" in until("docker exec usual shardraft health --endpoint other:7400")
     color = shell(f"{client} get color; docker rm -f usual other")
     assert (failed, color.strip()) == ([], "red")
+
+
+def test_membership_commands_work_through_a_published_port():
+    shell(f"{RUN_STORE} --name named -p 127.0.0.1:27400:7400 shardraft:local")
+    client = "SHARDRAFT_ENDPOINT=localhost:27400 shardraft"
+    until(f"{client} health && docker exec named shardraft health --endpoint named:7400")
+    shell(f"{client} member add --host 1")
+    refusal(f"{client} member set-address --host 1 --at mistyped:7400 --timeout 3")
+    # Only containers can resolve this name.
+    shell(f"{client} member set-address --host 1 --at named:7400")
+    assert "named:7400" in shell(f"{client} hosts")
+    shell(f"{client} put color red; {client} backup named.backup; {client} drain 1 --undo")
+    until(f"{client} health")
+    shell(f"{client} member set-address --host 1 --at 127.0.0.1:7400")
+    assert "127.0.0.1:7400" in shell(f"{client} hosts; docker rm -f named")
 
 
 @pytest.mark.parametrize(("user", "image"), [("1000680000", "local"), ("1234:1234", "local"), ("10001", "built")])
@@ -59,8 +76,8 @@ def test_a_container_stops_while_it_starts():
 def test_compose_serves_without_one_host_and_keeps_its_data():
     start, use, stop = blocks("docker.md", "Three hosts with Compose")
     export = use.splitlines()[0]
-    assert "bluehealthy" in shell(start + use)
-    assert "learner:7400" in shell(f"{export}; shardraft tree --json")
+    assert "bluehealthy" in shell(start + awaiting_health(use))
+    until(f"{export}; shardraft tree --json | grep learner:7400")
     read = "import urllib.request as http; print(http.urlopen('http://store-2:7480/v1/kv/color').read())"
     assert "blue" in shell(f'{COMPOSE} exec learner python3 -c "{read}"')
     shell(f"{export}; {COMPOSE} stop store-1; shardraft put color red; shardraft backup compose.backup")

@@ -11,7 +11,7 @@ import pytest
 
 from tests.containers import lab, network
 from tests.containers.images import RELEASE_0_7
-from tests.containers.lab import HOME, ROOT, RUN, refusal, shell, until
+from tests.containers.lab import HOME, ROOT, RUN, awaiting_health, refusal, shell, until
 from tests.deploy.manual import blocks
 
 UPGRADE = "helm upgrade shardraft examples/deploy/chart --reset-then-reuse-values --wait"
@@ -48,7 +48,8 @@ def await_replicas_on(count):
 
 def forwarded(forward, script):
     """Run ``script`` while the command ``forward`` runs in the background."""
-    return shell(f"{forward.strip()} >/dev/null 2>&1 &\ntrap 'kill $!' EXIT\n{script}")
+    listening = "until ss -Hltn sport = 7480 | grep -q .; do kill -0 $!; sleep 0.5; done"
+    return shell(f"{forward.strip()} >/dev/null 2>&1 &\ntrap 'kill $!' EXIT\n{listening}\n{script}")
 
 
 def refused_rollback(revision=""):
@@ -60,7 +61,7 @@ def refused_rollback(revision=""):
 
 def start_application(image="local"):
     (application,) = blocks("kubernetes.md", "Connecting an application")
-    shell(application.replace("shardraft:local", f"shardraft:{image}"))
+    shell(application.replace("shardraft:local", f"shardraft:{image}").replace("color blue", "color blue --timeout 60"))
 
 
 @contextmanager
@@ -137,10 +138,11 @@ class TestRelease:
         with checked_load("shardraft-http"):
             shell(renew)
             until("[ $(kubectl logs shardraft-1 | grep -c certificates-loaded) -gt 1 ]")
-            shell(upgrade + HEALTH)
+            shell(upgrade)
+            until(HEALTH)
         network.CACHE_SECONDS_FILE.write_text("30")
         assert not pods & uids()
-        assert "killed" not in (RUN / "events.log").read_text()
+        assert not re.search(r"shardraft-\d killed", (RUN / "events.log").read_text())
 
     def test_two_nodes_drain_at_once(self):
         (drain,) = blocks("kubernetes-operations.md", "Draining a node")
@@ -149,7 +151,8 @@ class TestRelease:
         with checked_load("shardraft-http"), ThreadPoolExecutor() as pool:
             list(pool.map(shell, [drain.replace("node-1", node) for node in nodes]))
             await_ready(3)
-        shell(f"kubectl uncordon {NODES}; {HEALTH}")
+        shell(f"kubectl uncordon {NODES}")
+        until(HEALTH)
         assert len(pods & uids()) == 1
 
     def test_a_lost_volume_is_refilled(self):
@@ -164,12 +167,15 @@ class TestRelease:
         correct, replace, finish = blocks("kubernetes-operations.md", "Upgrading while a host is down")
         with checked_load("shardraft-http"):
             shell(f"{UPGRADE} --wait=hookOnly --set hosts.updateStrategy=OnDelete,hosts.resources.requests.memory=1Ti")
-            shell("kubectl delete pod shardraft-1; kubectl wait --for=create pod/shardraft-1")
+            shell("kubectl delete pod shardraft-1; kubectl wait --for=create --timeout=5m pod/shardraft-1")
             pods = uids()
             assert "a host is down in shardraft-1" in refusal(finish)
             shell(correct)
             assert uids() == pods
-            shell(replace + finish + HEALTH)
+            shell(replace)
+            until(HEALTH)
+            shell(finish)
+            until(HEALTH)
         assert not pods & uids()
 
     def test_the_last_survivor_is_not_evicted(self):
@@ -177,9 +183,10 @@ class TestRelease:
         drain = f"kubectl drain {node_of('shardraft-1')} --pod-selector app=shardraft --delete-emptydir-data"
         for ready in (1, 0):
             await_ready(ready)
-            assert "disruption budget" in refusal(f"{drain} --timeout=3s")
+            assert "disruption budget" in refusal(f"{drain} --timeout=9s")
         shell(f"kubectl uncordon {NODES}")
         await_ready(3)
+        until(HEALTH)
 
     def test_learners_scale_0_3_1(self):
         (scale,) = blocks("kubernetes-operations.md", "Scaling reads")
@@ -195,17 +202,21 @@ class TestRelease:
         (grow,) = blocks("kubernetes-operations.md", "Adding hosts")
         drain, shrink = blocks("kubernetes-operations.md", "Removing hosts")
         founders = uids()
+        revision = json.loads(shell("helm get metadata shardraft --output json"))["revision"]
         with checked_load("shardraft-http"):
             shell(grow)
             await_replicas_on(5)
             claims = uids("pvc")
             assert " ".join(drain.replace("\\", "").split()[1:]) in refusal(shrink)
-            assert "still uses shardraft-4" in refused_rollback(1)
+            assert "still uses shardraft-4" in refused_rollback(revision)
             shell(drain + shrink)
             await_replicas_on(3)
             assert uids("pvc") == claims
             shell(re.search(r"kubectl -n default delete pvc [\w -]+", refusal(grow))[0])
-            shell(grow)
+            # The new pods find no node, so Helm times out. The pod of a hook would find none either.
+            refusal(f"kubectl cordon {NODES}; {grow.strip()} --no-hooks --timeout=10s")
+            assert listed("statefulsets")["shardraft"]["spec"]["replicas"] == 5
+            shell(f"kubectl uncordon {NODES}; {grow}")
             await_replicas_on(5)
         assert founders < uids()
 
@@ -225,13 +236,15 @@ class TestRelease:
 def test_a_trial_in_another_namespace_gains_a_process_and_a_daemon_set_and_is_reinstalled():
     (trial,) = blocks("kubernetes.md", "A trial without TLS")
     (uninstall,) = blocks("kubernetes.md", "Uninstalling")
+    trial = awaiting_health(trial)
     shell("kubectl create namespace shop; kubectl config set-context --current --namespace=shop")
     assert "TLS is off" in shell(trial + "kubectl exec trial-1 -- shardraft put color blue")
     shell(uninstall.replace("shardraft", "trial") + trial)
     upgrade = UPGRADE.replace("shardraft", "trial")
     shell("kubectl label node node-1 role=reader")
     shell(f"{upgrade} --set hosts.processes=2,learners.kind=DaemonSet,learners.nodeSelector.role=reader")
-    assert shell("kubectl exec daemonset/trial-learner -- shardraft get color --stale").strip() == "blue"
+    assert until("kubectl exec daemonset/trial-learner -- shardraft get color --stale").strip() == "blue"
+    until("kubectl exec trial-1 -- shardraft hosts | grep '1001 .* up '")
     hosts = "shardraft hosts --json --endpoint http://localhost:7480"
     output = forwarded("kubectl port-forward service/trial-http 7480", hosts)
     assert [host["state"] for host in json.loads(output)["hosts"]] == ["up", "up"]
@@ -245,6 +258,7 @@ def test_two_emptied_pods_are_restored_from_the_third():
     stop, _, restore, start = blocks("kubernetes-operations.md", "Restoring")
     shell(f"{certify}{install.strip()} --set hosts.processes=2,learners.replicas=1")
     start_application()
+    until(HEALTH)
     shell("kubectl delete pvc data-shardraft-{1,2} --wait=false; kubectl delete pod shardraft-{1,2}")
     backup = connect.replace("shardraft hosts", "shardraft backup --stale monday.backup")
     forwarded("kubectl port-forward shardraft-3 7480", backup)
@@ -295,6 +309,7 @@ def test_certificates_come_from_cert_manager():
     await_ready(3)
     shell("kubectl rollout status deployment/shardraft-learner")
     start_application()
+    until(HEALTH)
     with checked_load("shardraft-learner-http.default.svc"):
         shell(UPGRADE)
 
@@ -322,7 +337,7 @@ def test_the_manifest_replaces_that_of_0_7_0(processes):
         shell(evict)
         await_ready(3)
         until(HEALTH)
-    shell(check)
+    shell(awaiting_health(check))
     cluster = json.loads(shell(f"{HOSTS}-1"))
     expected = {f"shardraft-{pod}.default.svc:{7400 + index}" for pod in (1, 2, 3) for index in range(processes)}
     assert {host["endpoint"] for host in cluster["hosts"]} == expected

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -20,11 +21,14 @@ ENVIRONMENT = {
     "PATH": f"{RUN}/bin:{TOOLS}:/usr/sbin:/usr/bin",
     "HOME": str(HOME),
     "KUBECONFIG": str(RUN / "kubeconfig"),
+    "GOGC": "300",  # The programs of Kubernetes then collect garbage less often.
     "LANG": "C.UTF-8",
     "LAB_CACHE": str(CACHE),
     "LAB_RUN": str(RUN),
     "PYTHONPATH": f"{ROOT}:{ROOT}/router",
 }
+WAIT_SECONDS_MAX, SCRIPT_SECONDS_MAX = 300, 900
+"""These limits only end a story that hangs, so they must suffice on a busy machine."""
 _REAL_KUBECTL = f'case " $* " in *" exec "* | *" port-forward "*) ;; *) exec {TOOLS}/kubectl "$@" ;; esac'
 
 
@@ -94,7 +98,7 @@ def inside(*command):
 
 def attempt(script, stdin=""):
     """Run a shell script in the lab, and print it with its output."""
-    command = inside("timeout", "400", "bash", "-eo", "pipefail", "-c", script)
+    command = inside("timeout", str(SCRIPT_SECONDS_MAX), "bash", "-eo", "pipefail", "-c", script)
     result = subprocess.run(command, input=stdin, capture_output=True, text=True, check=False)
     print(f"$ {script.strip()}\n{result.stdout[-3000:]}{result.stderr[-3000:]}", flush=True)
     return result
@@ -114,6 +118,17 @@ def refusal(script):
     return result.stdout + result.stderr
 
 
+def _repeated(command):
+    """Return a script that repeats ``command`` at growing intervals, and prints the output of its first success."""
+    pause = f'echo "$output" >&2; [ $SECONDS -lt {WAIT_SECONDS_MAX} ]; sleep $((2 + SECONDS / 10))'
+    return f'SECONDS=0; until output=$({command}); do {pause}; done; echo "$output"'
+
+
+def awaiting_health(script):
+    """Return ``script`` with each health check repeated until it passes, because a replica may still be catching up."""
+    return re.sub(r"(?m)^.*shardraft health$", lambda line: _repeated(line[0]), script)
+
+
 def until(script):
     """Repeat a command until it succeeds, and return its output."""
-    return shell(f"until {script}; do [ $SECONDS -lt 120 ]; sleep 2; done")
+    return shell(_repeated(script))

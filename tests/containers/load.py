@@ -6,12 +6,13 @@ It runs with the client of its image, which may be an earlier release. Its argum
 import http.client
 import json
 import os
+import socket
 import ssl
 import sys
 import threading
 import time
 from collections import Counter
-from contextlib import closing
+from contextlib import closing, suppress
 
 from shardraft_router.blocking import Stale, open_router
 
@@ -61,7 +62,18 @@ class Load:
             self.longest[name] = max(self.longest[name], round(time.monotonic() - began, 1))
 
 
+def await_service(name):
+    """Wait until a Service accepts connections, which is a moment after its first pod has become ready."""
+    for _ in range(60):
+        with suppress(OSError), socket.create_connection((name, 7480), timeout=5):
+            return
+        time.sleep(1)
+    sys.exit(f"{name} accepts no connections")
+
+
 def main():
+    for name in sys.argv[1:]:
+        await_service(name)
     with open_router() as router:
         load = Load(router)
         calls = [load.add, load.stale_read, *[load.lock] * LOCKS, *[load.http_put] * len(sys.argv[1:])]
