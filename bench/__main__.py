@@ -37,6 +37,8 @@ def main(arguments: list[str] | None = None) -> int:
     if options.rounds:
         minutes_max = scale.minutes_max * max(1, options.rounds / scale.rounds)
         scale = attrs.evolve(scale, rounds=options.rounds, minutes_max=minutes_max)
+    if options.seconds:
+        scale = attrs.evolve(scale, seconds=options.seconds)
     out: Path = options.out
     out.mkdir(parents=True, exist_ok=True)
     systems, sentences = usable(all_systems(), options.systems.split(",") if options.systems else [])
@@ -75,8 +77,11 @@ def _options(arguments: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench", description="shardraft and its peers, side by side.")
     parser.add_argument("--quick", action="store_true", help="fewer and shorter rows: eight minutes instead of 55")
     parser.add_argument("--rounds", type=int, help=f"default: {FULL.rounds}, or {QUICK.rounds} with --quick")
+    parser.add_argument("--seconds", type=float, help=f"the duration of each timed row (default: {FULL.seconds:g})")
     parser.add_argument("--systems", help="only these, by name and comma: " + ", ".join(all_systems()))
-    parser.add_argument("--only", help="only rows whose names begin so: puts, gets, workers, contenders, ycsb, ...")
+    parser.add_argument(
+        "--only", help="only rows whose names begin so: puts, gets, workers, ycsb, ...; or the table asynchronous"
+    )
     parser.add_argument("--out", type=Path, default=DEFAULT_OUT, help="where picture, JSON and data go")
     return parser.parse_args(arguments)
 

@@ -21,14 +21,11 @@ import trio
 
 import shardraft
 from bench.harness.process import cpu_seconds
-from bench.harness.saved import Figure, save_table
 from shardraft.archiving.files import first_of, last_of, open_segment, segment_paths
 from shardraft.archiving.timeline import Timeline, complete_us
 from shardraft.cli.times import format_time
 from shardraft.testing import BlockingCluster, cluster
 from shardraft_router import blocking, open_router
-
-Row = list[str | Figure]
 
 COMMAND = (sys.executable, "-m", "shardraft")
 PUTS_PER_SECOND = 1_000
@@ -95,7 +92,7 @@ def lags_in(folder: Path) -> Iterator[float]:
         yield path.stat().st_ctime - complete_us(open_segment(previous)) / 1e6
 
 
-def measure_copying(hosts: BlockingCluster, scratch: Path, seconds: float) -> list[Row]:
+def measure_copying(hosts: BlockingCluster, scratch: Path, seconds: float) -> None:
     pids, shares, extras = list(hosts.pids.values()), [], []
     lags: list[float] = []
     trio.run(put_steadily, hosts.endpoint, 1)
@@ -109,16 +106,9 @@ def measure_copying(hosts: BlockingCluster, scratch: Path, seconds: float) -> li
     print(f"writes not yet archived: median {statistics.median(lags):.2f} s, at most {max(lags):.2f} s (goal: 3 s)")
     print(f"the archiver's CPU time against one host's: {', '.join(f'{each:.1%}' for each in shares)} (goal: 20%)")
     print(f"the hosts' extra CPU time: {', '.join(f'{each:+.1%}' for each in extras)} (goal: 5%)", flush=True)
-    ratios = Figure.of([1 + each for each in extras], ",.2f", is_ratio=True)
-    return [
-        ["the greatest age of a write that is not yet archived", Figure.of([max(lags)], ",.2f", "s")],
-        ["the archiver's CPU time against one host's", Figure.of([100 * each for each in shares], ",.1f", "%")],
-        ["the hosts' CPU time against that without an archiver", ratios],
-    ]
 
 
-def measure_replay(hosts: BlockingCluster, folder: Path, changes: int, writers: int) -> list[Row]:
-    rows: list[Row] = []
+def measure_replay(hosts: BlockingCluster, folder: Path, changes: int, writers: int) -> None:
     lost = {b"lost/%d" % number: bytes(100) for number in range(REVERTED_KEYS)}
     with blocking.open_router(hosts.endpoint, timeout_seconds=60) as router:
         with archiving(hosts, folder):
@@ -129,14 +119,12 @@ def measure_replay(hosts: BlockingCluster, folder: Path, changes: int, writers: 
         (chain,) = Timeline(folder).chains
         entries = sum(chain.indexes.values()) - sum(chain.base.indexes.values())
         revert = ["revert", "--prefix", "lost/", "--at", at, "--yes", "--endpoint", hosts.endpoint]
-        for arguments, keys in ((["history", "key/7"], "one key"), (revert, f"{REVERTED_KEYS:,} keys")):
+        for arguments in (["history", "key/7"], revert):
             began = time.monotonic()
             subprocess.run([*COMMAND, *arguments, "--from", folder], check=True, stdout=subprocess.DEVNULL)
             took = time.monotonic() - began
             print(f"{arguments[0]} after {changes:,} changes in {entries:,} entries: {took:.1f} s (goal: 30 s)")
-            rows.append([f"`{arguments[0]}` of {keys} after {changes:,} changes", Figure.of([took], ",.1f", "s")])
         assert router.get_many(lost) == lost
-    return rows
 
 
 def main() -> None:
@@ -147,9 +135,8 @@ def main() -> None:
     options = parser.parse_args()
     print(f"shardraft {shardraft.__version__}, {shardraft.build()}")
     with cluster(shards=4) as hosts, tempfile.TemporaryDirectory() as scratch:
-        rows = measure_copying(hosts, Path(scratch), options.seconds)
-        rows += measure_replay(hosts, Path(scratch, "replayed"), options.changes, options.writers)
-    save_table("archive", ["", "measured"], rows)
+        measure_copying(hosts, Path(scratch), options.seconds)
+        measure_replay(hosts, Path(scratch, "replayed"), options.changes, options.writers)
 
 
 if __name__ == "__main__":

@@ -19,7 +19,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Final
 
-from bench.harness.saved import Cell, Figure, save_table
+from bench.harness.saved import Figure
 from shardraft.config import Limits
 from shardraft.host.ports import RecoveredShard
 from shardraft.host.turn import LogBatch
@@ -105,7 +105,7 @@ def append_unsynced(store: DiskStore, batch: LogBatch) -> None:
     store.end_commit(placed)
 
 
-def measure(directory: Path, block_entries: int, entries_max: int, rounds: int) -> list[Cell]:
+def measure(directory: Path, block_entries: int, entries_max: int, rounds: int) -> None:
     (directory / "endpoint").write_text(f"127.0.0.1:{next(free_ports(()))}")
     with running_host(directory) as router:
         for key in KEYS:
@@ -114,14 +114,10 @@ def measure(directory: Path, block_entries: int, entries_max: int, rounds: int) 
     count, total_bytes = fill_logs(directory, block_entries, entries_max)
     time_start(directory)
     starts = [time_start(directory) for _ in range(rounds)]
-    return [
-        str(block_entries),
-        f"{count:,}",
-        f"{total_bytes >> 20}",
-        Figure.of([seconds for seconds, _ in starts], ".1f"),
-        Figure.of([empty_seconds], ".1f"),
-        Figure.of([1e6 * (cpu_seconds - empty_cpu_seconds) / count for _, cpu_seconds in starts], ".1f"),
-    ]
+    duration = Figure.of([seconds for seconds, _ in starts], ".1f", "s")
+    cost = Figure.of([1e6 * (cpu_seconds - empty_cpu_seconds) / count for _, cpu_seconds in starts], ".1f", "µs")
+    print(f"{count:,} entries, {block_entries} per sync, {total_bytes >> 20} MiB:")
+    print(f"  a start takes {duration}, or {empty_seconds:.1f} s with empty logs; {cost} of CPU per entry", flush=True)
 
 
 def main() -> None:
@@ -130,12 +126,9 @@ def main() -> None:
     parser.add_argument("--block-entries", type=int, nargs="+", default=[1, 16], help="entries per sync, for each row")
     parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
-    rows = []
     for block_entries in options.block_entries:
         with tempfile.TemporaryDirectory() as directory:
-            rows.append(measure(Path(directory), block_entries, options.entries, options.rounds))
-    heading = ["entries per sync", "entries", "MiB", "seconds to start", "with empty logs", "µs of CPU per entry"]
-    save_table("start-up", heading, rows)
+            measure(Path(directory), block_entries, options.entries, options.rounds)
 
 
 if __name__ == "__main__":

@@ -19,7 +19,6 @@ from pathlib import Path
 
 from bench.harness.launching import LOOPBACK, Processes, free_ports
 from bench.harness.process import cpu_seconds
-from bench.harness.saved import Cell, Figure, save_table
 from shardraft import __version__, build
 from shardraft.testing import cluster
 from shardraft.types import Endpoint
@@ -88,8 +87,8 @@ async def write(router: Router, seconds: float) -> int:
     return count
 
 
-async def measure(router: Router, learners: Processes, relays: list[Relay], seconds: float) -> tuple[float, float]:
-    """Print one round. Returns the capacity and the traffic of the parts, relative to the undivided learner."""
+async def measure(router: Router, learners: Processes, relays: list[Relay], seconds: float) -> None:
+    """Print one round: the capacity and the traffic of the parts, relative to the undivided learner."""
     before = [cpu_seconds(pid) for pid in learners.pids]
     for relay in relays:
         relay.sent_bytes = 0
@@ -104,7 +103,6 @@ async def measure(router: Router, learners: Processes, relays: list[Relay], seco
         f"({whole / max(parts):.2f} times); bytes per put: undivided {whole_bytes:.0f}, all parts {parts_bytes:.0f} "
         f"({parts_bytes / whole_bytes:.2f} times)"
     )
-    return whole / max(parts), parts_bytes / whole_bytes
 
 
 async def main(rounds: int, seconds: float) -> None:
@@ -119,13 +117,8 @@ async def main(rounds: int, seconds: float) -> None:
             stack.callback(server.close)
             start_learner(learners, 101 + number, parts, port + number, server.sockets[0].getsockname()[1])
         await wait_until_current(router, learners)
-        results = [await measure(router, learners, relays, seconds) for _ in range(rounds)]
-    capacity, traffic = (Figure.of(column, ".2f", "times") for column in zip(*results, strict=True))
-    rows: list[list[Cell]] = [
-        ["bulk puts per CPU second of the busiest part", capacity],
-        ["bytes that the parts receive together", traffic],
-    ]
-    save_table("learner-parts", ["four parts, against an undivided learner", "measured"], rows)
+        for _ in range(rounds):
+            await measure(router, learners, relays, seconds)
 
 
 if __name__ == "__main__":

@@ -13,7 +13,6 @@ from typing import NamedTuple
 import trio
 
 import shardraft
-from bench.harness.saved import Cell, Figure, save_table
 from shardraft.admin.procedure import Progress
 from shardraft.testing import cluster
 from shardraft_router import Router, open_router
@@ -73,20 +72,13 @@ async def run(sizes: list[int], rounds: int) -> bool:
     print(f"shardraft {shardraft.__version__}, {shardraft.build()}")
     print("     keys  slowest put before  finding the middle     split  longest pause")
     worst = 0.0
-    rows: list[list[Cell]] = []
     for keys in sizes:
-        results = []
         for _ in range(rounds):
             async with cluster(shards=1) as hosts, open_router(hosts.endpoints, timeout_seconds=60) as router:
                 each = await measure(router, keys)
             line = f"{keys:9,}{each.usual * 1e3:17.0f} ms{each.search:18.2f} s{each.split:8.2f} s"
             print(f"{line}{each.pause * 1e3:12.0f} ms", flush=True)
             worst = max(worst, each.pause)
-            results.append(each)
-        search = Figure.of((each.search for each in results), ".1f")
-        pause = Figure.of((each.pause * 1e3 for each in results), ".0f")
-        rows.append([f"{keys:,}", pause, search])
-    save_table("splits", ["keys in the shard", "ms for which writes pause", "seconds to find the middle"], rows)
     print(f"goal of {GOAL_SECONDS * 1e3:.0f} ms: {'met' if worst < GOAL_SECONDS else 'missed'}")
     return worst < GOAL_SECONDS
 

@@ -12,6 +12,7 @@ import attrs
 
 from bench.harness.launching import find_program
 from bench.harness.ports import System
+from bench.harness.published import ASYNCHRONOUS_ROWS
 from bench.harness.rows import YCSB_MIXES, Block, Cluster, Kind, Row
 
 BLOCK_SECONDS_EXTRA = 90.0
@@ -86,7 +87,8 @@ SIMULATED_LEARNERS = 2
 def make_plan(scale: Scale, systems: dict[str, System], *, kinds: Iterable[str] = ()) -> list[Block]:
     """Return all blocks in order, omitting rows that a system does not support and blocks without rows.
 
-    ``kinds`` selects rows by key prefix; if it is empty, all rows are selected.
+    ``kinds`` selects rows by key prefix; if it is empty, all rows are selected. The kind ``asynchronous`` selects the
+    rows of that published table.
     """
     parts = (_puts, _reads, _mixes, _workers, _contenders, _variations, _failover_idle_memory, _simulated)
     layouts = [layout for part in parts for layout in part(scale)]
@@ -112,6 +114,8 @@ def _is_offered(row: Row, system: System) -> bool:
 
 
 def _is_wanted(row: Row, kinds: Sequence[str]) -> bool:
+    if "asynchronous" in kinds and row.key in ASYNCHRONOUS_ROWS:
+        return True
     return not kinds or any(row.key.startswith(kind) for kind in kinds)
 
 

@@ -107,3 +107,8 @@ def test_the_full_comparison_measures_every_published_figure(tmp_path, name):
     before, after = Table.read(publish.RESULTS / f"{name}.json"), Table.read(saved_path(name, tmp_path))
     assert publish.incomplete_rows(before, after) == []
     assert len(before.rows) == len(after.rows)
+
+
+def test_the_asynchronous_table_can_be_measured_without_other_rows():
+    blocks = make_plan(FULL, all_systems(), kinds=["asynchronous"])
+    assert {row.key for block in blocks for row in block.rows} == set(published.ASYNCHRONOUS_ROWS)
