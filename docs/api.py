@@ -11,7 +11,7 @@ import importlib
 import inspect
 import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from functools import cache
 from itertools import zip_longest
 from pathlib import Path
@@ -19,30 +19,34 @@ from typing import Any, Final
 
 import attrs
 
-_SERVER_NAMES: Final = ("open_local", "LocalStore", "open_host", "EmbeddedHost", "HostFailed")
-"""The top package loads its names lazily, and also exports names of the client."""
+from docs.api_pages import API_PAGES, ApiPage
+
 _SIGNATURE_COLUMNS: Final = 100
 _Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
-def python_api() -> Iterator[str]:
-    client = _exports("shardraft_router")
-    errors = {name: each for name, each in client.items() if inspect.isclass(each) and issubclass(each, Exception)}
-    first = {name: client[name] for name in ("open_router", "Router")}
-    sections: dict[tuple[str, str], Mapping[str, object]] = {
-        ("Client", "shardraft_router"): first | {name: each for name, each in client.items() if name not in errors},
-        ("Errors and warnings", "shardraft_router"): dict(sorted(errors.items())),
-        ("Embedding", "shardraft"): _exports("shardraft", _SERVER_NAMES),
-        ("Test clusters", "shardraft.testing"): _exports("shardraft.testing"),
-        ("OpenTelemetry", "shardraft_router.telemetry"): _exports("shardraft_router.telemetry"),
-        ("HTTP gateway", "shardraft.gateway"): _exports("shardraft.gateway"),
-    }
-    for (title, package), exports in sections.items():
-        links = ", ".join(f"[{name}](#{name.lower()})" for name in exports)
-        yield f"## {title}\n\nImport these from `{package}`: {links}.\n"
-        for name, value in exports.items():
-            yield f"### {name}\n"
-            yield from _describe(name, value)
+def api_index() -> Iterator[str]:
+    _check_every_export_has_a_page()
+    yield "## Classes and functions\n\n| page | names |\n|---|---|"
+    for page in API_PAGES:
+        links = ", ".join(f"[`{name}`]({page.path}#{name.lower()})" for name in page.names)
+        yield f"| [{page.title}]({page.path}) | {links} |"
+
+
+def api_page(page: ApiPage) -> Iterator[str]:
+    yield f"Part of the [Python API](../python-api.md), in `{page.package}`. See also the [guide](../{page.guide}).\n"
+    for name, value in _exports(page.package, page.names).items():
+        if name != page.title:
+            yield f"## {name}\n"
+        yield from _describe(name, value, method_heading="##" if name == page.title else "###")
+
+
+def _check_every_export_has_a_page() -> None:
+    # The top package is left out, because it also exports names of the client.
+    for package in {page.package for page in API_PAGES} - {"shardraft"}:
+        listed = {name for page in API_PAGES if page.package == package for name in page.names}
+        if missing := sorted(_exports(package).keys() - listed):
+            raise ValueError(f"no page describes {missing} of {package}: add them to docs/api_pages.py")
 
 
 def markdown(docstring: str | None) -> str:
@@ -67,11 +71,11 @@ def _is_former_name(name: str, value: object) -> bool:
     return (inspect.isclass(value) or inspect.isfunction(value)) and value.__name__ != name
 
 
-def _describe(name: str, value: object) -> Iterator[str]:
+def _describe(name: str, value: object, method_heading: str) -> Iterator[str]:
     if inspect.isfunction(value):
         yield from _function(_definition(inspect.unwrap(value)))
     elif inspect.isclass(value):
-        yield from _class(value)
+        yield from _class(value, method_heading)
     else:
         yield from _constant(name, value)
 
@@ -102,7 +106,7 @@ def _function(node: _Function, name: str = "") -> Iterator[str]:
         yield markdown(docstring) + "\n"
 
 
-def _class(cls: type) -> Iterator[str]:
+def _class(cls: type, method_heading: str) -> Iterator[str]:
     node = _definition(cls)
     if docstring := ast.get_docstring(node):
         yield markdown(docstring) + "\n"
@@ -135,7 +139,7 @@ def _class(cls: type) -> Iterator[str]:
         yield from (f"| `{_cell(declaration)}` | {_cell(docstring)} |" for declaration, docstring in rows.values())
         yield ""
     for name, method in methods.items():
-        yield f"#### {cls.__name__}.{name}\n"
+        yield f"{method_heading} {cls.__name__}.{name}\n"
         yield from _function(method)
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from docs.generate import toctrees
+from docs.navigation import site_source, write_section_pages
 from shardraft import RELEASE
 
 project = "shardraft"
@@ -21,9 +21,9 @@ html_show_copyright = False
 
 
 def add_navigation(app, name, source):
-    if name == "index":
-        source[0] += "\n" + toctrees(source[0])
+    source[0] = site_source(name, source[0])
 
 
 def setup(app):
+    write_section_pages(Path(app.srcdir))
     app.connect("source-read", add_navigation)

@@ -7,7 +7,6 @@ and everything after ``MARKER`` is replaced.
 from __future__ import annotations
 
 import inspect
-import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
@@ -15,7 +14,8 @@ from typing import Final
 import attrs
 import click
 
-from docs.api import attribute_docstrings, markdown, python_api
+from docs.api import api_index, api_page, attribute_docstrings, markdown
+from docs.api_pages import API_FOLDER, API_PAGES
 from docs.finding_reference import finding_reference
 from docs.log_reference import log_reference
 from docs.metric_reference import metric_reference
@@ -36,17 +36,17 @@ _UNITS: Final = {
 def reference(name: str) -> str:
     """Return the text that the page ``name`` of ``REFERENCES`` should have."""
     beginning, _ = (_DOCS / name).read_text(encoding="utf-8").split(MARKER)
-    text = "\n".join([beginning + MARKER, *REFERENCES[name]()])
+    return _page_text(beginning, REFERENCES[name]())
+
+
+def api_references() -> dict[str, str]:
+    """Return the text of each page of the Python API, by its path. These pages have no handwritten part."""
+    return {page.path: _page_text(f"# {page.title}\n\n", api_page(page)) for page in API_PAGES}
+
+
+def _page_text(beginning: str, generated: Iterator[str]) -> str:
+    text = "\n".join([beginning + MARKER, *generated])
     return "\n".join(line.rstrip() for line in text.rstrip().splitlines()) + "\n"
-
-
-def toctrees(index: str) -> str:
-    """A hidden toctree for each section of the index, which thus needs no Sphinx syntax to list its pages."""
-    trees = []
-    for section in index.split("\n## ")[1:]:
-        pages = re.findall(r"^\| \[.+?\]\(([\w/-]+)\.md\)", section, re.MULTILINE)
-        trees.append("\n".join(["```{toctree}", ":hidden:", f":caption: {section.splitlines()[0]}", "", *pages, "```"]))
-    return "\n\n".join(trees)
 
 
 def _commands() -> Iterator[str]:
@@ -109,9 +109,18 @@ REFERENCES: Final[dict[str, Callable[[], Iterator[str]]]] = {
     "all-metrics.md": metric_reference,
     "findings.md": finding_reference,
     "log-events.md": log_reference,
-    "python-api.md": python_api,
+    "python-api.md": api_index,
 }
 
+
+def main() -> None:
+    pages = {name: reference(name) for name in REFERENCES} | api_references()
+    for former in (_DOCS / API_FOLDER).glob("*.md"):
+        former.unlink()
+    (_DOCS / API_FOLDER).mkdir(exist_ok=True)
+    for name, text in pages.items():
+        (_DOCS / name).write_text(text, encoding="utf-8")
+
+
 if __name__ == "__main__":
-    for page in REFERENCES:
-        (_DOCS / page).write_text(reference(page), encoding="utf-8")
+    main()

@@ -7,12 +7,13 @@ from collections import defaultdict
 from tests.deploy.manual import sections
 from tests.rules import ROOT
 
-_LISTED = (ROOT / "docs" / "index.md").read_text().split("## Setting up a cluster")[1].split("## Examples")[0]
-_FEATURES = {"access-tokens.md", "gateway.md", "learners.md", "logs.md", "metrics.md", "status-page.md", "tunnel.md"}
+_LISTED = (ROOT / "docs" / "index.md").read_text().split("## Deploy")[1].split("## Reference")[0]
+_LISTED_ELSEWHERE = {"cluster-description.md", "founding.md", "install.md", "limits.md", "machine-installation.md"}
+_FEATURES = {"learners.md", "logs.md", "metrics.md", "status-page.md"}
 """These pages show the options and the output of a feature, instead of procedures."""
 SECTIONS = {
     (page, heading): found
-    for page in {"install.md", *re.findall(r"^\| \[.+?\]\((.+?)\)", _LISTED, re.MULTILINE)} - _FEATURES
+    for page in {*_LISTED_ELSEWHERE, *re.findall(r"^\| \[.+?\]\((.+?)\)", _LISTED, re.MULTILINE)} - _FEATURES
     for heading, found in sections(page).items()
     if found
 }
