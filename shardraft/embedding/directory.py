@@ -11,6 +11,7 @@ There are three ``flock`` locks, which the kernel releases however their holder 
 
 from __future__ import annotations
 
+import ctypes
 import fcntl
 import json
 import os
@@ -30,6 +31,11 @@ CANNOT_START: Final = "cannot start the host process"
 """Begins the reason of a failure that lies in the supervisor's release. A process of another release may succeed."""
 CONFIG_FLAG: Final = "--config"
 """Part of the reason of a host that rejects its configuration file. A process with another file may succeed."""
+
+# Unlike ``os.lseek``, PyDLL keeps the GIL. Beside a busy thread, regaining the GIL would add 5 ms to a router's call.
+_lseek: Final = ctypes.PyDLL(None).lseek
+_lseek.restype = ctypes.c_long
+_NO_DISTANCE: Final = ctypes.c_long(0)
 
 
 class Status(NamedTuple):
@@ -175,10 +181,8 @@ class DescriptorMark:
 
     def has_offset(self) -> bool:
         """The part of ``is_intact`` that is cheap enough for every call of a router."""
-        try:
-            return os.lseek(self._descriptor, 0, os.SEEK_CUR) == self._offset
-        except OSError:
-            return False
+        offset: int = _lseek(self._descriptor, _NO_DISTANCE, os.SEEK_CUR)
+        return offset == self._offset
 
 
 def is_file_at(descriptor: int, path: Path) -> bool:

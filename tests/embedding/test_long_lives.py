@@ -177,8 +177,11 @@ def use_and_close_descriptors():
 
 import shardraft
 warnings.simplefilter("ignore", DeprecationWarning)  # The process forks while it has a thread.
+with shardraft.open_local(path, timeout_seconds=60) as closed_store:
+    closed_store.get("count")
 store = shardraft.open_local(path, timeout_seconds=60).start()
 reused = use_and_close_descriptors()
+del closed_store
 if os.fork() == 0:
     check_reused()
     os._exit(0)
@@ -190,7 +193,8 @@ earlier_scan = store.scan()
 reused = use_and_close_descriptors()
 try:
     sys.exit(f"the scan continued: {list(earlier_scan)}")
-except RuntimeError:
+except RuntimeError as error:
+    assert "closed its file descriptors" in str(error.__cause__)
     assert dict(store.scan()) == {b"count": b"41"}
 check_reused()
 reused = use_and_close_descriptors()

@@ -610,8 +610,9 @@ class BlockingDriver(Driver):
 
     def _end_without_descriptors(self) -> None:
         self._forget_descriptors()
-        if not all(ended.is_set for ended in self._needed_us):
-            self.dispatcher.fault = OSError("the program has closed its file descriptors")
+        self.dispatcher.fault = OSError("the program has closed its file descriptors")
+        # ``_end`` logs the fault unless the dispatcher is closed. Without a lock or a watch, the program loses nothing.
+        self.dispatcher.closed = all(ended.is_set for ended in self._needed_us)
         self._end()
 
     def _forget_descriptors(self) -> None:
@@ -624,7 +625,7 @@ class BlockingDriver(Driver):
                 its_socket.detach()
 
     def _close_connections(self) -> None:
-        self._waker = None
+        self._waker = self._poll = None  # The poll's connections refer to the waker, and would keep it open.
         self._handover.disown()
         while self._connections:
             self._connections.popitem()[1].close()
