@@ -2,6 +2,7 @@
 
 import pytest
 
+from shardraft.errors import ProtocolError
 from shardraft.errors import InvalidArgument
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft_router.endpoints import ENDPOINTS_FILE, find_endpoints
@@ -23,6 +24,14 @@ def test_the_seed_replaces_the_loopback_address_of_the_only_host_until_it_fails(
     assert str(found.of("127.0.0.1:7500").address) == "127.0.0.1:7500"
     found.failed(SEED)
     assert str(found.of(LOOPBACK).address) == LOOPBACK
+
+
+def test_a_local_balancer_that_leads_to_a_learner_no_longer_replaces_the_hosts_address():
+    found = destinations(["store:7400"])
+    found.check_host("store:7400", 1)
+    with pytest.raises(ProtocolError, match="load balancer"):
+        found.check_host("store:7400", 101)
+    assert str(found.of("store:7400").address) == "store:7400"
 
 
 @pytest.mark.parametrize(

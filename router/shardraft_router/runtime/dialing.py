@@ -170,14 +170,14 @@ class Destinations:
         url = self._url_for(endpoint)
         if url is not None:
             return Destination(url.proxy_for(member), member, url, self._credentials)
-        if (published := self._published_address(endpoint, member)) is not None:
+        if (published := self._published_address(endpoint)) is not None:
             return Destination(published, member, None, self._credentials)
         if endpoint not in self.seeds or self._hosts_at(endpoint) or len(self.seeds) > BALANCED_SEEDS_MAX:
             return Destination(member, member, None, self._credentials)
         spares = self._spares.setdefault(endpoint, SpareBudget(SPARES_MAX))
         return Destination(member, member, None, self._credentials, spares=spares)
 
-    def _published_address(self, endpoint: str, member: Endpoint) -> Endpoint | None:
+    def _published_address(self, endpoint: str) -> Endpoint | None:
         """Return the seed that replaces ``endpoint``, if it may be a published port of a cluster's only host.
 
         Outside the host's container, the advertised address leads nowhere, or to another store. One of the two
@@ -187,7 +187,7 @@ class Destinations:
         if shard_map is None or len(shard_map.hosts) != 1 or endpoint in self.seeds:
             return None
         seeds = [Endpoint.of(seed) for seed, host in self._seed_hosts.items() if host in self._hosts_at(endpoint)]
-        return next((seed for seed in seeds if is_loopback(member.host) or is_loopback(seed.host)), None)
+        return next((seed for seed in seeds if is_loopback(address_of(endpoint).host) or is_loopback(seed.host)), None)
 
     def _url_for(self, endpoint: str) -> TunnelUrl | None:
         url = None if endpoint in self.seeds else self._template or self._current
@@ -205,11 +205,15 @@ class Destinations:
         """Raise ``ProtocolError`` if a URL leads to the same ``host`` whichever member is requested.
 
         That is a member's own port under an address that the shard map lacks, or a proxy that ignores the path.
+        It is also raised if a seed that was taken for a published port turns out to be a load balancer.
         """
         if endpoint in self._urls:
             self._discovered[self._urls[endpoint]] = host
         elif endpoint in self.seeds:
             self._seed_hosts[endpoint] = host
+        elif self._published_address(endpoint) is not None and host not in self._hosts_at(endpoint):
+            self._seed_hosts.clear()  # So the next attempt dials the advertised address.
+            raise ProtocolError(ErrorCode.UNAVAILABLE, f"a load balancer has connected this router to process {host}")
         elif (url := self._url_for(endpoint)) is not None and self._discovered.get(url) == host:
             expected = self._hosts_at(endpoint)
             if expected and host not in expected:

@@ -123,18 +123,19 @@ class Release:
                 f"When they are ready, run: {self.drain_command(joining)} --undo"
             )
         # A host that returns under a former id is still drained.
-        if drained := [str(host["id"]) for host in added if host["state"] == "drained"]:
+        returned = [host for host in added if has_returned(host) or host["id"] % ID_STEP in self.added]
+        if drained := [str(host["id"]) for host in returned if host["state"] == "drained"]:
             shardraft("drain", "--undo", *drained)
 
 
 def retry(step: Callable[[], None], seconds: float, message: str) -> None:
-    deadline = None
+    deadline, is_first = time.monotonic() + seconds, True
     while True:
         try:
             return step()
         except NotYet as problem:
-            # The time counts from the first failure, because one attempt may take all of it on a busy node.
-            deadline = deadline or time.monotonic() + seconds
+            if is_first:  # On a busy node, one attempt may have taken all of the time.
+                deadline, is_first = max(deadline, time.monotonic() + CHECK_SECONDS), False
             if time.monotonic() >= deadline:
                 sys.exit(message.format(problem))
         time.sleep(2)
