@@ -283,7 +283,8 @@ class Cause(Enum):
         "There are enough hosts, but the planner has not given them voters yet.",
         "shards.md#inspecting-placement",
         "enough hosts are running, so wait for the planner, which by default pauses for two minutes after a manual "
-        "change; `shardraft plan` shows whether it is off, and what it waits for",
+        "change; `shardraft plan` shows whether it is off, and what it waits for; a host with too little disk space "
+        "(free_bytes_min) gets no voters until you add space",
     )
     MOVE_PENDING = Remedy("There are enough machines.", "shards.md#machines", _AWAIT_PLANNER)
     EVEN_VOTERS = Remedy(
