@@ -2,8 +2,7 @@
 
 import pytest
 
-from shardraft.errors import ProtocolError
-from shardraft.errors import InvalidArgument
+from shardraft.errors import InvalidArgument, ProtocolError
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft_router.endpoints import ENDPOINTS_FILE, find_endpoints
 from shardraft_router.runtime.dialing import Destinations
