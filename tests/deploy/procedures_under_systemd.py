@@ -79,7 +79,8 @@ def released_environment(built, folder, version):
     assert unpack(folder / "source", RELEASES[version]) == ""
     (packages,) = venv.glob("lib/*/site-packages")
     for path in packages.glob("shardraft*"):
-        shutil.rmtree(path)
+        if path.is_dir():  # A compiled wheel also has a library here, which the earlier version does not load.
+            shutil.rmtree(path)
     shutil.copytree(folder / "source/shardraft", packages / "shardraft")
     shutil.copytree(folder / "source/router/shardraft_router", packages / "shardraft_router")
     shutil.copytree(folder / "source/schema", packages / "shardraft/schema", dirs_exist_ok=True)

@@ -159,9 +159,11 @@ def test_rollouts_are_interrupted_at_random_moments_under_load(site):
         rounds += [(kind, 30) for kind in chance.sample(INTERRUPTIONS, len(INTERRUPTIONS))]
     with site.checked_load():
         for index, (kind, lines_max) in enumerate(rounds):
+            assert lines_max >= 2, f"{kind} does not interrupt a rollout"
             site.operator.run(f"""for file in prod/*/host-*.env; do echo '# Round {index}' >> $file; done
                 shardraft deploy update prod --renew 10.0.0.1,10.0.0.2,10.0.0.3 > /dev/null""")
-            assert interrupt(site, upgrade, kind, chance, lines_max)
+            if not interrupt(site, upgrade, kind, chance, lines_max):
+                rounds.append((kind, lines_max // 2))  # The rollout was quicker, so try an earlier moment.
             for number in HOSTS:
                 check_machine(site.network[number], number)
         site.with_ssh(upgrade)
