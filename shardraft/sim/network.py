@@ -394,6 +394,8 @@ class NarrowLinks:
         self._rate_of = rate_of
         self._waiting: dict[_Direction, deque[_QueuedMessage]] = {}
         """The queued messages of each direction. The first one is being transmitted."""
+        self.busy_until_us = 0
+        """When the transmissions that have begun end. Each keeps its rate, even if the limit is lifted meanwhile."""
 
     def is_throttled(self, direction: _Direction) -> bool:
         """Returns whether a message in ``direction`` must be queued, because of a limit or of earlier messages."""
@@ -414,6 +416,7 @@ class NarrowLinks:
         takes_us = parcel.size_bytes * 1_000_000 // rate if rate else 0
         for part_us in range(_PART_US, takes_us, _PART_US):
             self._agenda.after(part_us, parcel.on_part)
+        self.busy_until_us = max(self.busy_until_us, self._agenda.now_us + takes_us)
         self._agenda.after(takes_us, self._end, direction)
 
     def _end(self, direction: _Direction) -> None:

@@ -228,7 +228,10 @@ class Simulation:
 
     @property
     def _recovery_us_max(self) -> int:
-        return RECOVERY_ELECTION_TIMEOUTS_MAX * 2 * self.world.config.raft.election_timeout_ms * 1000
+        world = self.world
+        # A narrow link has healed only once its last slow message has arrived.
+        sending_us = max(0, world.network.narrow.busy_until_us - world.agenda.now_us)
+        return sending_us + RECOVERY_ELECTION_TIMEOUTS_MAX * 2 * world.config.raft.election_timeout_ms * 1000
 
     def _require_recovery(self, probes: list[WriteCall]) -> None:
         """Run until all replicas have caught up and ``probes`` have succeeded. Fails after the recovery time limit."""
