@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -20,7 +21,7 @@ from shardraft_router.adapters.django import TIMEOUT_SECONDS_MAX, ShardraftCache
 from tests.adapters.conftest import AWKWARD_KEYS, gunicorn, run_while_leader_is_killed
 from tests.eventually import eventually
 from tests.router.server import serving
-from tests.test_docs import PAGES, blocks_of
+from tests.rules import ROOT
 
 URLS = """
 import uuid
@@ -52,9 +53,9 @@ urlpatterns = [path(view.__name__, view) for view in (login, logout, visit, repo
 
 
 def test_the_manuals_first_program_prints_what_it_shows(cluster, monkeypatch):
-    program, shown, *_ = blocks_of(PAGES["adapters.md"])
+    program, shown, *_ = re.findall(r"(?ms)^```\w*\n(.*?)^```", (ROOT / "docs/adapters.md").read_text())
     monkeypatch.setenv("SHARDRAFT_ENDPOINT", cluster.endpoint)
-    assert subprocess.check_output([sys.executable, "-c", program.text], text=True, timeout=60) == shown.text
+    assert subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60) == shown
 
 
 def test_a_project_moves_from_redis_by_its_settings_and_survives_a_killed_leader(
