@@ -338,6 +338,9 @@ class Installation:
     def _write_permit(self, directory: Path, permit: str) -> None:
         with self._system.acting_as(self._account):
             directory.mkdir(mode=0o700, exist_ok=True)
+            # A killed installation may have left a part of a permit, and a process refuses a directory that has one.
+            for partial_permit in directory.glob(f"{TEMPORARY_PREFIX}*"):
+                partial_permit.unlink()
             write_file(
                 directory / PERMIT_NAME,
                 encode_permit(permit, self.manifest.endpoints if permit == REJOIN else ()),

@@ -185,6 +185,15 @@ def test_a_permit_to_found_counts_as_used_even_if_no_run_saw_the_cluster(prod, m
 
 
 @pytest.mark.slow
+def test_a_permit_that_a_killed_installation_has_partly_written_is_removed(prod, machine):
+    data_dir = machine.data_root / "1"
+    data_dir.mkdir(parents=True)
+    (data_dir / ".partial-abc").write_text("fou")
+    machine.install(prod / HOST, found=True)
+    assert [path.name for path in data_dir.iterdir()] == ["permit"]
+
+
+@pytest.mark.slow
 def test_a_forgotten_found_can_be_added(prod, machine):
     machine.install(prod / HOST)
     assert machine.permit == "join"
