@@ -7,9 +7,11 @@ import subprocess
 
 import pytest
 
+from shardraft.admin.causes import IN_A_DEPLOYMENT
 from tests.deploy import ssh_site
 from tests.deploy.manual import blocks, fenced_lines
-from tests.deploy.ssh_site import HOSTS, LOGIN, MACHINES, PYTHON
+from tests.deploy.ssh_site import AS_OPERATOR, HOSTS, LOGIN, MACHINES, PYTHON
+from tests.drills.drill import cleared, drill, findings_in, reported
 from tests.eventually import eventually
 from tests.upgrade.released import unpack
 
@@ -221,6 +223,22 @@ def add_archiver(site):
     site.follow(adding, check)
 
 
+def restart_stopped_archiver(site):
+    """Carry out the deployment's remedy for ``archive-behind``, which only a machine with systemd can."""
+
+    def findings():
+        site.operator.run(f"{AS_OPERATOR}shardraft put busy yes")  # An idle archive advances only once a minute.
+        return findings_in(site.operator.attempt(f"{AS_OPERATOR}shardraft health --json 2> /dev/null").stdout)
+
+    site.follow("shardraft expect archive --within 5s")
+    site.network[4].run("systemctl stop shardraft-archive")
+    remedy = reported(findings, "archive-behind", remedy="start the archiver").remedy
+    (command,) = re.findall(r"`(.+?)`", remedy.partition(IN_A_DEPLOYMENT)[2])
+    site.network[4].run(command)
+    cleared(findings, "archive-behind")
+    site.follow("shardraft expect archive --within 5m")
+
+
 def await_three_voters(site, hosts):
     """Wait until every shard has three voters, all of them among ``hosts``."""
 
@@ -361,11 +379,13 @@ def restore(site, machines):
     site.follow(check)
 
 
+@drill("archive-behind")
 def test_a_deletion_is_undone_and_a_backup_is_restored_with_learners_and_an_archiver(site):
     measuring, emptying, check = blocks("disks.md", "Emptying a full disk")
     (declaring,) = blocks("monitoring.md", "Expected learners and archives")
     found_with_two_learners(site)
     add_archiver(site)
+    restart_stopped_archiver(site)
     undo_a_deletion(site)
     site.follow("shardraft put junk/1 value\n", *fenced_lines("backup.md", "shardraft backup monday"))
     site.follow(measuring, emptying, check)

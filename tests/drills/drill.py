@@ -102,13 +102,18 @@ def printed_findings(*endpoints, options=()):
     def findings():
         with redirect_stdout(io.TextIOWrapper(io.BytesIO(), write_through=True)) as output:
             run(["health", "--json", "--endpoint", ",".join(map(str, endpoints)), *options])
-        health = json.loads(output.buffer.getvalue())
-        return [
-            Finding(**each | {"hosts": tuple(each["hosts"]), "shards": tuple(each["shards"])})
-            for each in (health["can_stop"] or health)["findings"]
-        ]
+        return findings_in(output.buffer.getvalue())
 
     return findings
+
+
+def findings_in(output):
+    """Return the findings in the output of ``shardraft health --json``."""
+    health = json.loads(output)
+    return [
+        Finding(**each | {"hosts": tuple(each["hosts"]), "shards": tuple(each["shards"])})
+        for each in (health["can_stop"] or health)["findings"]
+    ]
 
 
 def commands_in(text):
