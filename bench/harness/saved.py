@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import shlex
+import subprocess
 import sys
 from collections.abc import Iterable, Sequence
+from functools import cache
 from pathlib import Path
 from statistics import median, quantiles
 from typing import Any, Final
@@ -115,7 +117,7 @@ def save_table(name: str, header: Sequence[str], rows: Rows, out: Path = DEFAULT
     out.mkdir(parents=True, exist_ok=True)
     table = Table(
         version=shardraft.RELEASE,
-        build=shardraft.build(),
+        build=_measured_build(),
         command=_own_command(),
         machine=describe_machine(out),
         header=header,
@@ -124,6 +126,17 @@ def save_table(name: str, header: Sequence[str], rows: Rows, out: Path = DEFAULT
     table.write(saved_path(name, out))
     # Standard output may carry a program's JSON.
     print(f"\n{table.as_markdown()}Saved as {saved_path(name, out)}", file=sys.stderr, flush=True)
+
+
+@cache
+def _measured_build() -> str:
+    """Return the build of this program and of the processes that it starts, in its own directory or in another.
+
+    They differ after ``python -P``, which children do not inherit, or with a relative path in PYTHONPATH.
+    """
+    command = [sys.executable, "-c", "import shardraft; print(shardraft.build())"]
+    children = {subprocess.check_output(command, cwd=directory, text=True).strip() for directory in (".", "/")}
+    return shardraft.build() if children == {shardraft.build()} else "only partly compiled"
 
 
 def _own_command() -> str:

@@ -35,6 +35,16 @@ def measure_and_publish(out, rows, *options):
     publish.main(["puts", "--out", str(out), *options])
 
 
+def test_a_table_says_if_the_hosts_ran_another_build_than_the_benchmark(tmp_path, monkeypatch):
+    (tmp_path / "shardraft.py").write_text("def build(): return 'another build'")
+    monkeypatch.setattr(saved, "_measured_build", saved._measured_build.__wrapped__)
+    save_table("same", ["workload"], [["puts"]], tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    save_table("mixed", ["workload"], [["puts"]], tmp_path)
+    builds = [Table.read(saved_path(name, tmp_path)).build for name in ("same", "mixed")]
+    assert builds == [shardraft.build(), "only partly compiled"]
+
+
 def test_the_committed_page_shows_exactly_the_saved_results():
     text = publish.PAGE.read_text(encoding="utf-8")
     assert publish.with_tables(text, publish.RESULTS) == text, "run `python -m bench.publish`"
