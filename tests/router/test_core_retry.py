@@ -14,6 +14,7 @@ from shardraft.errors import (
     ProtocolError,
     ShardraftError,
     Unavailable,
+    Unreachable,
 )
 from shardraft.kv.commands import BatchResult
 from shardraft.requests import ClientRequest, ErrorReply, ReadReply, WriteReply, WriteRequest
@@ -62,6 +63,28 @@ def test_a_timeout_at_the_leader_does_not_name_the_redirect_as_its_cause(seconds
     assert targets(seen)[-2:] == [at(1), at(3)]
     assert (type(call.error), call.error.applied) == (DeadlineExceeded, "unknown")
     assert "not the leader" not in str(call.error)
+
+
+@pytest.mark.parametrize("kind", ["put", "read"])
+def test_a_timeout_names_a_leader_that_only_this_client_cannot_reach(kind) -> None:
+    seen = world(leader=3)
+    seen.unreachable.add(at(3))
+    seen.cut(at(3))
+    calls = []
+    for number in range(3):  # While the router searches, the later calls are never sent.
+        calls.append(getattr(seen, kind)(b"key %d" % number, seconds=3 - number / 2))
+        seen.pass_time(0.1)
+    seen.pass_time(3)
+    for call in calls:
+        assert isinstance(call.error, Unreachable)
+        assert f"(the leader of shard 1 is host 3, which this client cannot reach: {at(3)}: " in str(call.error)
+
+    seen.unreachable.clear()
+    seen.pass_time(10)
+    seen.lose = lambda endpoint, request: True
+    later = getattr(seen, kind)(b"key", seconds=0.1)
+    seen.pass_time(0.2)
+    assert "cannot reach" not in str(later.error)
 
 
 def test_the_same_leader_hint_for_many_batches_changes_the_target_once() -> None:

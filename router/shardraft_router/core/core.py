@@ -844,7 +844,7 @@ class RouterCore:
         calls = [item for item in exchange.unrouted if not isinstance(item, FrozenBatch)]
         earliest = expire_calls([*self._unmapped, *self._level_waits, *calls], now_us, None, why, exchange)
         for batch in self._unrouted_batches():
-            earliest = min(earliest, expire_batch(batch, now_us, None, exchange))
+            earliest = min(earliest, expire_batch(batch, now_us, None, batch.cause, exchange))
         if self._lanes is not None:
             earliest = self.first_pages.expire(self._lanes, now_us, earliest)
         for lane in self._lanes.all() if self._lanes is not None else ():

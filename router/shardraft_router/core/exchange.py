@@ -425,7 +425,9 @@ def complete_all(calls: BatchCalls, revision: int, exchange: Exchange) -> None:
         revision += 1
 
 
-def expire_batch(batch: FrozenBatch, now_us: int, shard: int | None, exchange: Exchange) -> int:
+def expire_batch(
+    batch: FrozenBatch, now_us: int, shard: int | None, cause: ShardraftError | None, exchange: Exchange
+) -> int:
     """Fail the calls of ``batch`` whose deadline has passed. Returns the earliest remaining deadline, or NEVER_US.
 
     A call is reported as not applied only if no attempt may have been applied *and* none ever will be. The batch is
@@ -436,7 +438,7 @@ def expire_batch(batch: FrozenBatch, now_us: int, shard: int | None, exchange: E
     dies = len(late) == len(live) and not batch.in_flight
     for call in late:
         certainty: Certainty = "no" if dies and not batch.maybe_applied else "unknown"
-        exchange.fail(call, deadline_exceeded(certainty, shard, batch.cause))
+        exchange.fail(call, deadline_exceeded(certainty, shard, cause))
     return min((call.deadline_us for call in live if call.deadline_us > now_us), default=NEVER_US)
 
 

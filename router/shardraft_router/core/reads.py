@@ -626,7 +626,10 @@ class ReadLane:
         if why is not None and self._cause is not None and self.consistency is not Consistency.LINEARIZABLE:
             why = Unavailable(f"{why}; the last attempt: {self._cause}")  # A learner could have answered.
         overload = self.backoff.cause or (self._exchange.page_starts.backoff.cause if self.pages else None)
-        return deadline_exceeded("no", self.route.shard.shard, why or better_cause(overload, self._cause))
+        cause = why or better_cause(overload, self._cause)
+        if self.consistency is Consistency.LINEARIZABLE:
+            cause = self.route.explain(cause)
+        return deadline_exceeded("no", self.route.shard.shard, cause)
 
     def _calls_in_flight(self) -> Iterable[ReadCall | PageCall]:
         for attempt in self.in_flight:

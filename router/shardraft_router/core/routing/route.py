@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from shardraft.errors import NotLeader, Overloaded, ShardraftError
+from shardraft.errors import NotLeader, Overloaded, ShardraftError, Unavailable
 from shardraft.shards.shard_map import Shard
 from shardraft.types import NO_HOST, HostId
 from shardraft_router.core.exchange import Exchange, Lane
@@ -33,6 +33,7 @@ class ShardRoute:
     __slots__ = (
         "_exchange",
         "_links",
+        "_named_leader",
         "_quick_failures",
         "epoch",
         "failures",
@@ -48,6 +49,8 @@ class ShardRoute:
         self._links = links
         self._exchange = exchange
         self.leader: HostId = NO_HOST
+        self._named_leader: HostId = NO_HOST
+        """The leader that the last ``NotLeader`` error has named, until a leader answers."""
         self.failures = 0
         """Consecutive failures to reach the leader. While it is not 0, each lane keeps only one request in flight."""
         self._quick_failures = 0
@@ -127,7 +130,7 @@ class ShardRoute:
 
     def reached(self, link: Link) -> None:
         """Record that the host of ``link`` is the leader, because it sent a reply that only a leader can send."""
-        self.leader, self._quick_failures = link.host, 0
+        self.leader, self._named_leader, self._quick_failures = link.host, NO_HOST, 0
         if self.failures or self.redirects or self.resume_us:
             self.failures = self.redirects = self.resume_us = 0
             for lane in self.lanes:
@@ -137,6 +140,8 @@ class ShardRoute:
         """Choose the next host to try, after the host of ``link`` refused a request or its connection closed."""
         if link.host != self.leader:
             return  # Outdated: another refusal or reply has already changed the presumed leader.
+        if isinstance(error, NotLeader):
+            self._named_leader = error.leader
         if isinstance(error, NotLeader) and self._is_known(error.leader) and error.leader != link.host:
             self.leader = error.leader
             if error.leader not in self.voters or self._may_have_moved(error.leader, now_us):
@@ -149,6 +154,17 @@ class ShardRoute:
                 self._exchange.map_is_stale = True
             self._try_next(link.host)
             self._fail(now_us)
+
+    def explain(self, cause: ShardraftError | None) -> ShardraftError | None:
+        """Return the failure that a timeout should name: ``cause``, or the unreachable leader that lies behind it."""
+        link = self._links.of(self._named_leader)
+        is_redirect = isinstance(cause, NotLeader)
+        if link is None or link.up or not (is_redirect or (cause is None and link.reason)):
+            return cause
+        return Unavailable(
+            f"the leader of shard {self.shard.shard} is host {self._named_leader}, which this client cannot reach: "
+            f"{link.endpoint}: {link.reason or 'not connected yet'}"
+        )
 
     def try_another_host(self, link: Link) -> None:
         """Send the next request to a voter other than the host of ``link``.
