@@ -43,6 +43,8 @@ def why_unavailable(view: ClusterView) -> str:
             return f"no host can be reached ({unreachable}): close other clients, or raise connections_max"
         if shows_running_server(unreachable):
             return f"no host can be reached ({unreachable})"
+        if any("://" in each.endpoint for each in view.unreachable):
+            return f"no host can be reached ({unreachable}): is the gateway running, and any port forwarding to it?"
         return f"no host can be reached ({unreachable}): is the cluster running? shardraft dev starts a local one"
     running = {host.host for host in view.hosts}
     contact = contact_of(view)

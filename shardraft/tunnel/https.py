@@ -92,8 +92,11 @@ class HttpsSession:
 
     def _explain(self, error: ssl.SSLError) -> str:
         if isinstance(error, ssl.SSLCertVerificationError):
+            # The cluster's own CA usually signs a gateway's certificate, and the client's directory has that CA.
+            missing = "if the cluster uses TLS, connect with --certificates or SHARDRAFT_CERTIFICATES. Otherwise "
             return (
                 f"the HTTPS certificate of {self._server} was rejected ({error.verify_message}): "
+                f"{missing if self._credentials is None else ''}"
                 "check the name in the URL, and set SSL_CERT_FILE if it comes from a private CA. "
                 "If this is a host's own port and not a gateway's, remove https://"
             )

@@ -26,6 +26,12 @@ def test_an_unreachable_cluster_is_reported_with_a_hint_to_start_one() -> None:
     assert said.endswith("shardraft dev starts a local one")
 
 
+def test_an_unreachable_url_is_reported_with_a_hint_to_forward_its_port() -> None:
+    url = "https://localhost:7480"
+    said = diagnose_outage([HostUnreachable(url, Unavailable(f"{url}: Connection refused"))])
+    assert said.endswith("Connection refused): is the gateway running, and any port forwarding to it?")
+
+
 def test_a_missing_majority_is_reported() -> None:
     alone = process(3, shard(1, "candidate"), shard(2, "follower"))
     alone = attrs.evolve(alone, peers=(PeerStatus(1, False, "refused"), PeerStatus(2, False, "refused")))

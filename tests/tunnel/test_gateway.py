@@ -189,6 +189,7 @@ def test_with_tls_the_host_checks_the_caller_and_no_allow_list_is_needed():
             eventually(lambda: answering(router) == 2)
         expect_failure(url_of(call), False, "this gateway requires TLS")
         expect_failure(https, False, "SSL_CERT_FILE")
+        expect_failure(https, False, "connect with --certificates")
 
         with blocking.open_router(learner_of(cluster), certificates=cluster.certificates) as router:
             eventually(lambda: answering(router) == 2)
