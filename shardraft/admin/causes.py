@@ -52,7 +52,8 @@ _TOKENS_PAGE: Final = "access-tokens.md#expiry-and-revocation"
 _ROLLOUT: Final = "`shardraft deploy rollout prod`"
 _UPDATE: Final = f"run `shardraft deploy update prod` and {_ROLLOUT}"
 _ADD: Final = (
-    "run `shardraft deploy update prod --host NEW` (NEW@ZONE if you use zones), copy your settings to prod/NEW, "
+    "run `shardraft deploy update prod --host NEW` (NEW@ZONE if you use zones), "
+    "copy your settings file and your variables to prod/NEW, "
     "and run `shardraft deploy rollout prod NEW --wheel WHEEL`"
 )
 _FORGET: Final = f"`shardraft deploy update prod --forget {{addresses}}` and {_ROLLOUT}"

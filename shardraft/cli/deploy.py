@@ -402,7 +402,7 @@ def _expect_commands(directory: Path, outcome: Outcome) -> list[str]:
 def _directory_lines(directory: Path, outcome: Outcome, *, is_founding: bool) -> Iterator[str]:
     description = outcome.description
     if outcome.machines:
-        yield "\nThese machines need an install. Their TCP ports must be open to the other machines and to clients:"
+        yield "\nThese machines are new or have changed. Their TCP ports must be open to other machines and to clients:"
         yield from _table([_machine_row(directory, description, machine) for machine in outcome.machines])
         is_mixed = len({machine.name in outcome.renewed for machine in outcome.machines}) > 1
         order = ", in this order, so that a replaced certificate arrives before its revocation" if is_mixed else ""
@@ -411,7 +411,7 @@ def _directory_lines(directory: Path, outcome: Outcome, *, is_founding: bool) ->
         yield f"\nWithout SSH, copy each directory to its machine, and run there{order}:"
         yield from (f"  {_install_line(description, machine, is_founding)}" for machine in outcome.machines)
     if not (is_founding or outcome.rotation_step) and any(map(description.is_founder, outcome.machines)):
-        yield "If the cluster has not been founded yet, add --found on the machines for which init printed it."
+        yield "Do not add --found, unless the cluster has never run. In that case, add it where deploy init did."
     if outcome.clients:
         yield "\nGive each client its directory, as SHARDRAFT_CERTIFICATES:"
         rows = [

@@ -95,9 +95,7 @@ def _print_rest(rollout: Rollout, error: BaseException) -> None:
         click.echo("If that machine is down, omit its address, and roll it out when it is back.", err=True)
     elif later and isinstance(error, ShardraftError):
         # On the command above, --force would restart all remaining hosts at once.
-        click.echo(
-            "If the error asks for --force or --rejoin, add it only to this command, and run it first:", err=True
-        )
+        click.echo("If the error asks for --force or --rejoin, first run this command with that option:", err=True)
         click.echo(f"  {rollout.command_for([failed])}", err=True)
 
 

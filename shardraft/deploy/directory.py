@@ -23,6 +23,7 @@ from shardraft.deploy.description import (
     Machine,
     read_description,
 )
+from shardraft.deploy.environment_file import read_environment
 from shardraft.deploy.files import locked_directory, write_file
 from shardraft.deploy.manifest import GATEWAY
 from shardraft.deploy.rebuilding import (
@@ -32,7 +33,7 @@ from shardraft.deploy.rebuilding import (
     rebuilding_warnings,
     restore_files,
 )
-from shardraft.deploy.rendering import holder_names
+from shardraft.deploy.rendering import holder_names, manifest_of
 from shardraft.deploy.rollout_order import mark_urgent_machines
 from shardraft.deploy.rotation import START, STEPS, SWITCH, Rotation
 from shardraft.deploy.writing import Writer, delete_directory
@@ -168,7 +169,8 @@ def update_deployment(
         for name in _directories_of(before) - _directories_of(kept):
             delete_directory(directory, name)
         outcome = _write(directory, after, renewing)
-    warnings = [*outcome.warnings, *_gateway_warnings(directory, before, after), *_git_warnings(directory)]
+        warnings = [*outcome.warnings, *_settings_warnings(directory, before, after)]
+    warnings += [*_gateway_warnings(directory, before, after), *_git_warnings(directory)]
     if before.archiver and not after.archiver:
         warnings.append("the archiver's machine was forgotten: name another")
     if revoked and not rotation.can_revoke:
@@ -212,6 +214,24 @@ def _gateway_warnings(directory: Path, before: Description, after: Description) 
                 f"the gateway of {machine.address} may write all keys, unlike that of {limited[0]}: to limit it, set "
                 f"its gateway_role and gateway_prefix in {directory / DESCRIPTION}, and run "
                 f"shardraft deploy update {quote(str(directory))} before the rollout"
+            )
+
+
+def _settings_warnings(directory: Path, before: Description, after: Description) -> Iterator[str]:
+    """Warn of added machines that lack the others' settings file. Some settings must be the same on all hosts."""
+
+    def environment_of(machine: Machine) -> Path:
+        return directory / machine.directory / manifest_of(after, machine).environment_file
+
+    former_ids = {machine.id for machine in before.machines}
+    for machine in [each for each in after.machines if each.id not in former_ids]:
+        name = f"SHARDRAFT_{machine.role.upper()}_CONFIG"
+        files = {each: path for each in after.machines if (path := read_environment(environment_of(each)).get(name))}
+        if files and machine not in files:
+            other, path = next(iter(files.items()))
+            yield (
+                f"{machine.address} has the default settings, unlike {other.address}: before the rollout, copy that "
+                f"machine's settings file, and add {name}={path} to {environment_of(machine)}"
             )
 
 

@@ -265,8 +265,9 @@ class Installation:
         elif has_revocations:
             effect += ", so new revocations do not apply yet"
         raise InvalidArgument(
-            f"{self._name} would not start as the user {USER}: {cause}. "
-            f"{effect}. Correct the cause, and run this command again"
+            f"{self._name} would not start (checked as the user {USER}): {cause}{'' if cause.endswith('?') else '.'} "
+            f"{effect}. Correct the cause, and run this command again. If a file is wrong, correct it in the "
+            f"deployment: in the directory of {self.manifest.address}, and of each other machine that has a copy"
         )
 
     def _install_credentials(self, credentials: CredentialUpdate) -> None:

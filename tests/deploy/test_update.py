@@ -185,13 +185,22 @@ def test_an_unchanged_token_file_keeps_its_time_after_the_directory_was_copied(p
     assert read_manifest(prod / "10.0.0.1").tokens_modified == read_manifest(original / "10.0.0.1").tokens_modified
 
 
+def test_a_new_machine_without_the_settings_file_of_its_role_gets_a_warning(prod):
+    with (prod / "10.0.0.2/host-2.env").open("a") as file:
+        file.write("SHARDRAFT_HOST_CONFIG=/etc/shardraft/settings.toml\n")
+    (warning,) = update_deployment(prod, Changes(hosts=["10.0.0.6"], learners=["10.0.0.7"])).warnings
+    assert warning.startswith("10.0.0.6 has the default settings, unlike 10.0.0.2: ")
+    assert warning.endswith(f"add SHARDRAFT_HOST_CONFIG=/etc/shardraft/settings.toml to {prod}/10.0.0.6/host-4.env")
+    assert update_deployment(prod).warnings == ()
+
+
 @pytest.mark.slow
 def test_a_name_that_the_operator_added_to_a_gateway_survives_renewals(prod, capsys):
     Authority(prod / "ca").issue("gateway-1", "write", serves=["10.0.0.1", "kv.example.org"])
     assert listed(update_deployment(prod)) == ["10.0.0.1"]
     assert run(["deploy", "update", str(prod), "--renew=all"]) == 0
     assert Credentials(prod / "10.0.0.1/gateway").certificate.names == ("kv.example.org",)
-    assert "not been founded yet, add --found" in capsys.readouterr().out
+    assert "Do not add --found, unless the cluster has never run" in capsys.readouterr().out
 
 
 @pytest.mark.slow
