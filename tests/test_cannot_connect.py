@@ -102,6 +102,8 @@ def test_wrong_files(secure, tmp_path):
     assert_fails_as_quoted("Missing files", secure.endpoint, tmp_path)
     client = Authority.create(tmp_path / "other", "other").issue("shop", "write")
     assert_fails_as_quoted("The wrong CA", secure.endpoint, client)
+    shutil.copy(secure.certificates / "tls.key", client)
+    assert_fails_as_quoted("A mismatched key", secure.endpoint, client)
     shutil.copytree(secure.certificates, client, dirs_exist_ok=True)
     put(secure.endpoint, client)
 

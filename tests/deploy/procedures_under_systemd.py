@@ -364,15 +364,14 @@ def reinstall_without_a_cluster(site, number):
 def restore(site, machines):
     """Restore the hosts in ``machines``, which maps the id of each current host to the number of its machine."""
     copying, stopping, _, restoring, emptying, check = blocks("restore.md", "Steps")
+    ticket = peers = ""
     if set(machines) != set(HOSTS):
         peers = " ".join(f"--peer {host}=10.0.0.{number}:7400" for host, number in machines.items())
-        restoring = restoring.replace("monday.backup", f"monday.backup {peers}")
-    ticket = ""
     site.follow(copying.replace("10.0.0.1 10.0.0.2 10.0.0.3", " ".join(f"10.0.0.{each}" for each in machines.values())))
     for number in machines.values():
         site.network[number].run(stopping)
     for host, number in machines.items():
-        output = site.network[number].run(f"cd ~{LOGIN}; id={host} ticket={ticket}\n{restoring}")
+        output = site.network[number].run(f"cd ~{LOGIN}; id={host} ticket={ticket} peers='{peers}'\n{restoring}")
         ticket = ticket or re.findall(r"--ticket (\w+)", output)[0]
     moved = re.findall(r"/var/lib/(\S+)\.stranded-1", site.follow(emptying))
     assert set(moved) == {"shardraft/101", "shardraft/102", "shardraft-archive"}
