@@ -100,7 +100,7 @@ def _evidence(diagnosis: Diagnosis, hosts: Collection[HostId]) -> str:
     if diagnosis.contact.silent.issuperset(hosts):
         return "; the leaders no longer hear from it either, but a connection to it is still open"
     if diagnosis.contact.running.issuperset(hosts):
-        return ", and cannot be judged from here: the other hosts have not reported it as down"
+        return ", and cannot be judged from here: another process still has a connection to it"
     return ", and cannot be judged from here" if diagnosis.contact.unjudged.issuperset(hosts) else ""
 
 

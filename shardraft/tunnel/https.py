@@ -15,6 +15,8 @@ from shardraft.tls.session import reason_of
 from shardraft.types import Endpoint
 
 _RECORD_BYTES: Final = 16 << 10
+_UNKNOWN_ISSUER_CODES: Final = range(18, 22)
+"""OpenSSL's results for a certificate that leads to no trusted CA."""
 
 
 @lru_cache(maxsize=8)
@@ -94,9 +96,10 @@ class HttpsSession:
         if isinstance(error, ssl.SSLCertVerificationError):
             # The cluster's own CA usually signs a gateway's certificate, and the client's directory has that CA.
             missing = "if the cluster uses TLS, connect with --certificates or SHARDRAFT_CERTIFICATES. Otherwise "
+            lacks_ca = self._credentials is None and error.verify_code in _UNKNOWN_ISSUER_CODES
             return (
                 f"the HTTPS certificate of {self._server} was rejected ({error.verify_message}): "
-                f"{missing if self._credentials is None else ''}"
+                f"{missing if lacks_ca else ''}"
                 "check the name in the URL, and set SSL_CERT_FILE if it comes from a private CA. "
                 "If this is a host's own port and not a gateway's, remove https://"
             )

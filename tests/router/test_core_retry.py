@@ -17,7 +17,7 @@ from shardraft.errors import (
     Unreachable,
 )
 from shardraft.kv.commands import BatchResult
-from shardraft.requests import ClientRequest, ErrorReply, ReadReply, WriteReply, WriteRequest
+from shardraft.requests import ClientRequest, ErrorReply, MapRequest, ReadReply, WriteReply, WriteRequest
 from shardraft_router.core import RouterLimits
 from tests.router.cluster import FakeCluster, World, at, writes
 
@@ -65,26 +65,47 @@ def test_a_timeout_at_the_leader_does_not_name_the_redirect_as_its_cause(seconds
     assert "not the leader" not in str(call.error)
 
 
-@pytest.mark.parametrize("kind", ["put", "read"])
-def test_a_timeout_names_a_leader_that_only_this_client_cannot_reach(kind) -> None:
-    seen = world(leader=3)
-    seen.unreachable.add(at(3))
-    seen.cut(at(3))
-    calls = []
-    for number in range(3):  # While the router searches, the later calls are never sent.
-        calls.append(getattr(seen, kind)(b"key %d" % number, seconds=3 - number / 2))
+CALLS_TO_THE_LEADER = {
+    "put": lambda seen, seconds: seen.put(b"key", seconds=seconds),
+    "read": lambda seen, seconds: seen.read(b"key", seconds=seconds),
+    "add": lambda seen, seconds: seen.core.additions.add(b"n", 1, 0, seen.deadline(seconds)),
+    "snapshot": lambda seen, seconds: seen.core.read_snapshot([b"a", b"b"], seen.deadline(seconds)),
+}
+
+
+def without_its_leader() -> World:
+    cluster = FakeCluster(shards=1)
+    cluster.feature_level = 5
+    cluster.lead(3)
+    seen = World(cluster).ready()
+    seen.kill(at(3))
+    return seen
+
+
+@pytest.mark.parametrize("kind", CALLS_TO_THE_LEADER)
+def test_a_timeout_names_a_leader_that_this_client_cannot_reach(kind) -> None:
+    seen, calls = without_its_leader(), []
+    for seconds in (9, 5, 1):  # While the router searches, the later calls are never sent.
+        calls.append(CALLS_TO_THE_LEADER[kind](seen, seconds))
         seen.pass_time(0.1)
-    seen.pass_time(3)
+    seen.pass_time(9)
     for call in calls:
         assert isinstance(call.error, Unreachable)
         assert f"(the leader of shard 1 is host 3, which this client cannot reach: {at(3)}: " in str(call.error)
 
-    seen.unreachable.clear()
-    seen.pass_time(10)
-    seen.lose = lambda endpoint, request: True
-    later = getattr(seen, kind)(b"key", seconds=0.1)
-    seen.pass_time(0.2)
-    assert "cannot reach" not in str(later.error)
+
+@pytest.mark.parametrize("kind", ["put", "read"])
+def test_a_timeout_at_a_new_leader_does_not_name_the_former_one(kind) -> None:
+    seen = without_its_leader()
+    CALLS_TO_THE_LEADER[kind](seen, 0.5)
+    seen.pass_time(0.6)
+    seen.cluster.lead(1)
+    seen.lose = lambda endpoint, request: endpoint == at(1) and not isinstance(request, MapRequest)
+    seen.pass_time(60)
+    call = CALLS_TO_THE_LEADER[kind](seen, 0.5)
+    seen.pass_time(0.6)
+    assert isinstance(call.error, DeadlineExceeded)
+    assert "host 3" not in str(call.error)
 
 
 def test_the_same_leader_hint_for_many_batches_changes_the_target_once() -> None:

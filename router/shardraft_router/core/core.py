@@ -371,10 +371,13 @@ class RouterCore:
         """Return whether any shard has just refused this router's puts for lack of space."""
         return now_us < self._exchange.lacks_space_until_us
 
-    def space_refusal(self, key: bytes, now_us: int) -> ShardraftError | None:
-        """Return the refusal that has paused the puts to the shard of the user key ``key``, if any."""
+    def why_puts_wait(self, key: bytes, now_us: int) -> ShardraftError | None:
+        """Return the lack of space or the unreachable leader that delays the puts of the user key ``key``, if any."""
         shard_map = self.shard_map
-        return None if shard_map is None else self.write_lane(shard_map.routing_key(key)).paused.cause(now_us)
+        if shard_map is None:
+            return None
+        lane = self.write_lane(shard_map.routing_key(key))
+        return lane.route.explain(lane.paused.cause(now_us), now_us)
 
     def commit_session(self, routing_key: bytes) -> bytes:
         """Return the session id of transactions that the shard of ``routing_key`` coordinates."""

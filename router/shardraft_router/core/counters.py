@@ -43,7 +43,7 @@ class KeyAccess(Protocol):
 
     def submit_write(self, call: WriteCall) -> None: ...
 
-    def space_refusal(self, key: bytes, now_us: int) -> ShardraftError | None: ...
+    def why_puts_wait(self, key: bytes, now_us: int) -> ShardraftError | None: ...
 
 
 class AddCall(Call):
@@ -143,7 +143,7 @@ class Additions:
                 if call.done:
                     continue
                 if call.deadline_us <= now_us:
-                    self._exchange.fail(call, _timeout_error(call, why or self._core.space_refusal(key, now_us)))
+                    self._exchange.fail(call, _timeout_error(call, why or self._core.why_puts_wait(key, now_us)))
                     self.abandoned(call)
                 else:
                     earliest = min(earliest, call.deadline_us)

@@ -614,7 +614,7 @@ class ReadLane:
             if call.done:
                 continue
             if call.deadline_us <= now_us:
-                self._exchange.fail(call, self._timeout_error(why))
+                self._exchange.fail(call, self._timeout_error(why, now_us))
             elif call.deadline_us < earliest:
                 earliest = call.deadline_us
         self.sweep()
@@ -622,13 +622,13 @@ class ReadLane:
             self._exchange.queue(self)  # A started page may have timed out, which makes room for another.
         return earliest
 
-    def _timeout_error(self, why: ShardraftError | None) -> ShardraftError:
+    def _timeout_error(self, why: ShardraftError | None, now_us: int) -> ShardraftError:
         if why is not None and self._cause is not None and self.consistency is not Consistency.LINEARIZABLE:
             why = Unavailable(f"{why}; the last attempt: {self._cause}")  # A learner could have answered.
         overload = self.backoff.cause or (self._exchange.page_starts.backoff.cause if self.pages else None)
         cause = why or better_cause(overload, self._cause)
-        if self.consistency is Consistency.LINEARIZABLE:
-            cause = self.route.explain(cause)
+        if self.consistency is Consistency.LINEARIZABLE or self.consistency is Consistency.SNAPSHOT:
+            cause = self.route.explain(cause, now_us)
         return deadline_exceeded("no", self.route.shard.shard, cause)
 
     def _calls_in_flight(self) -> Iterable[ReadCall | PageCall]:
@@ -726,8 +726,8 @@ class DemandLane(ReplicaLane):
         # Retry after ``Unimplemented``, because another host may run a newer version that supports the read.
         return super()._is_final(error) and not isinstance(error, Unimplemented)
 
-    def _timeout_error(self, why: ShardraftError | None) -> ShardraftError:
+    def _timeout_error(self, why: ShardraftError | None, now_us: int) -> ShardraftError:
         refused = self._demand_target.refusal
         if refused is None:
-            return super()._timeout_error(why)
+            return super()._timeout_error(why, now_us)
         return refusal(refused, maybe_applied=False)

@@ -744,7 +744,7 @@ class WriteLane:
         """
         shard = self.route.shard.shard
         no_space = self.paused.cause(now_us)
-        cause = self.route.explain(why or no_space or self.backoff.cause)
+        cause = self.route.explain(why or no_space or self.backoff.cause, now_us)
         earliest = expire_calls([*self.urgent, *self.pending, *self.paused.calls], now_us, shard, cause, self._exchange)
         earliest = min(earliest, self._blocked.expire(now_us, shard))
         for batch in list(self.unsettled.values()):
@@ -752,7 +752,7 @@ class WriteLane:
             if no_space is not None and is_unexplained and any(needs_space(call) for call in batch.calls):
                 batch.cause = no_space
             batch.cause = why or batch.cause
-            cause = self.route.explain(batch.cause)
+            cause = self.route.explain(batch.cause, now_us)
             earliest = min(earliest, expire_batch(batch, now_us, shard, cause, self._exchange))
         self.sweep()
         return earliest

@@ -20,6 +20,8 @@ _MOVED_AFTER_US: Final = 5_000_000
 
 The host may have a new address.
 """
+_NAMED_LEADER_US: Final = 2_000_000
+"""How long the leader that a redirect has named can explain a timeout. While it leads, each retry names it again."""
 _QUICK_FAILURES: Final = 40
 """The number of consecutive failures to reach a new child shard's leader that do not increase the backoff.
 
@@ -34,6 +36,7 @@ class ShardRoute:
         "_exchange",
         "_links",
         "_named_leader",
+        "_named_us",
         "_quick_failures",
         "epoch",
         "failures",
@@ -51,6 +54,7 @@ class ShardRoute:
         self.leader: HostId = NO_HOST
         self._named_leader: HostId = NO_HOST
         """The leader that the last ``NotLeader`` error has named, until a leader answers."""
+        self._named_us = 0
         self.failures = 0
         """Consecutive failures to reach the leader. While it is not 0, each lane keeps only one request in flight."""
         self._quick_failures = 0
@@ -141,7 +145,7 @@ class ShardRoute:
         if link.host != self.leader:
             return  # Outdated: another refusal or reply has already changed the presumed leader.
         if isinstance(error, NotLeader):
-            self._named_leader = error.leader
+            self._named_leader, self._named_us = error.leader, now_us
         if isinstance(error, NotLeader) and self._is_known(error.leader) and error.leader != link.host:
             self.leader = error.leader
             if error.leader not in self.voters or self._may_have_moved(error.leader, now_us):
@@ -155,9 +159,9 @@ class ShardRoute:
             self._try_next(link.host)
             self._fail(now_us)
 
-    def explain(self, cause: ShardraftError | None) -> ShardraftError | None:
+    def explain(self, cause: ShardraftError | None, now_us: int) -> ShardraftError | None:
         """Return the failure that a timeout should name: ``cause``, or the unreachable leader that lies behind it."""
-        link = self._links.of(self._named_leader)
+        link = self._links.of(self._named_leader) if now_us <= self._named_us + _NAMED_LEADER_US else None
         is_redirect = isinstance(cause, NotLeader)
         if link is None or link.up or not (is_redirect or (cause is None and link.reason)):
             return cause
