@@ -352,7 +352,9 @@ def test_the_page_handles_1000_shards_and_200_learners(browser, call):
         page.goto("ui/")
         expect(page.locator(".tiles .tile")).to_have_count(1000)
         expect(page.locator('.edge[data-child="333"]')).to_have_text("lag 48K · age ≤ 95 s")
-        assert page.evaluate("document.body.scrollHeight") < 3 * VIEWPORT["height"]
+        # The findings' height depends on their wording, and not on the cluster's size.
+        height = page.evaluate("document.body.scrollHeight") - page.locator(".findings").bounding_box()["height"]
+        assert height < 2.9 * VIEWPORT["height"]
         assert page.locator("#hosts").evaluate("hosts => hosts.scrollWidth <= hosts.clientWidth")
         audit(page, "large")
         page.get_by_label("Go to shard").fill("777")
