@@ -14,6 +14,7 @@ release = RELEASE
 extensions = ["myst_parser"]
 myst_heading_anchors = 3  # Links between pages use the same anchors as on a code host.
 highlight_language = "text"
+smartquotes_action = "qe"  # The default would also turn the two hyphens of an option into a dash.
 
 html_theme = "furo"
 html_title = f"shardraft {release}"
