@@ -99,11 +99,11 @@ def test_tls_on_only_one_side(plain, secure, monkeypatch):
 
 
 def test_wrong_files(secure, tmp_path):
-    assert_fails_as_quoted("Missing files", secure.endpoint, tmp_path)
+    assert_fails_as_quoted("Missing or mismatched files", secure.endpoint, tmp_path)
     client = Authority.create(tmp_path / "other", "other").issue("shop", "write")
     assert_fails_as_quoted("The wrong CA", secure.endpoint, client)
     shutil.copy(secure.certificates / "tls.key", client)
-    assert_fails_as_quoted("A mismatched key", secure.endpoint, client)
+    assert_fails_as_quoted("Missing or mismatched files", secure.endpoint, client)
     shutil.copytree(secure.certificates, client, dirs_exist_ok=True)
     put(secure.endpoint, client)
 
