@@ -2,6 +2,7 @@
 
 import base64
 import json
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -146,6 +147,7 @@ def test_a_mistaken_command_creates_and_prints_nothing(tmp_path, capsys, line, s
     assert (output.out, said in output.err, (tmp_path / "certificates").exists()) == ("", True, False)
 
 
+@pytest.mark.skipif(shutil.which("git") is None, reason="needs Git")
 def test_git_stages_no_key_in_a_directory_that_the_command_has_created(tmp_path):
     (tmp_path / "notes.txt").touch()
     for line in ("init", "host 1", "init --dir .", "client shop --dir ."):
