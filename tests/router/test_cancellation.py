@@ -63,9 +63,12 @@ async def test_cancelling_a_sent_call_does_not_affect_the_other_calls_of_its_bat
     assert server.cluster.applied == {b"before": 1, b"abandoned": 1, b"after": 1}
 
 
-async def test_a_call_that_is_cancelled_right_after_its_reply_frees_its_slot(server: FakeServer) -> None:
+async def test_a_call_that_is_cancelled_right_after_its_reply_frees_its_slot() -> None:
     """When many reads complete at once, half of their tasks are woken later, and can be cancelled in between."""
-    async with open_router(server.endpoints, timeout_seconds=5, in_flight_max=64) as router:
+    async with (
+        serving(hosts=1, shards=1) as server,
+        open_router(server.endpoints, timeout_seconds=5, in_flight_max=64) as router,
+    ):
         await router.get(b"connected")
         finished = 0
 
@@ -76,11 +79,19 @@ async def test_a_call_that_is_cancelled_right_after_its_reply_frees_its_slot(ser
             if cancelled is not None:
                 cancelled.cancel()
 
-        async with anyio.create_task_group() as tasks:
-            for _ in range(64):
-                tasks.start_soon(get, tasks.cancel_scope)
-        assert 0 < finished < 64  # How many finish before the cancellation varies between runs.
-        assert router._dispatcher.call_slots.free == 64
+        # A timer that is due can flush while the tasks start. Their reads then do not complete at once, so try again.
+        for _ in range(100):
+            finished = 0
+            async with anyio.create_task_group() as tasks:
+                for _ in range(64):
+                    tasks.start_soon(get, tasks.cancel_scope)
+            assert router._dispatcher.call_slots.free == 64
+            if any(isinstance(request, ReadRequest) and len(request.keys) == 64 for _, request in server.requests):
+                break
+            await get()  # This reply follows those of the cancelled reads.
+        else:
+            pytest.fail("the reads never shared one request")
+        assert 0 < finished <= 32
         finished = 0
         async with anyio.create_task_group() as tasks:
             for _ in range(64):
