@@ -12,7 +12,7 @@ from shardraft.reporting import line_of
 from shardraft.requests import StatusReply
 from shardraft.requests.admin import named
 from shardraft.requests.error_texts import Reason
-from shardraft.types import NO_HOST
+from shardraft.types import NO_HOST, is_url
 from shardraft.wire.errors import reason_in, shows_running_server
 from shardraft_router.runtime.cluster_view import address_problem
 
@@ -43,7 +43,7 @@ def why_unavailable(view: ClusterView) -> str:
             return f"no host can be reached ({unreachable}): close other clients, or raise connections_max"
         if shows_running_server(unreachable):
             return f"no host can be reached ({unreachable})"
-        if any("://" in each.endpoint for each in view.unreachable):
+        if any(is_url(each.endpoint) for each in view.unreachable):
             return f"no host can be reached ({unreachable}): is the gateway running, and any port forwarding to it?"
         return f"no host can be reached ({unreachable}): is the cluster running? shardraft dev starts a local one"
     running = {host.host for host in view.hosts}
