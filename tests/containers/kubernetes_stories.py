@@ -251,6 +251,32 @@ def test_a_trial_in_another_namespace_gains_a_process_and_a_daemon_set_and_is_re
     assert "cannot be lowered" in refusal(f"{upgrade} --set hosts.processes=1")
 
 
+def quoted_command(start):
+    """Return the first command in the prose of the page on installing that begins with ``start``."""
+    return re.search(rf"`({start}[^`]*)`", (ROOT / "docs/kubernetes.md").read_text())[1]
+
+
+@pytest.mark.usefixtures("empty_lab")
+def test_an_installation_that_timed_out_is_diagnosed_and_repeated():
+    certify, install, check = blocks("kubernetes.md", "Installing")
+    shell(f"{certify}kubectl cordon node-{{3..6}}")
+    refusal(f"{install.strip()} --set hosts.storage=1Gi --timeout=20s")
+    assert "shardraft-hosts" in shell(quoted_command("kubectl get secrets"))
+    until("[ $(kubectl get pods -l app=shardraft | grep -c Running) = 2 ]")
+    states = {status: name for name, _, status, *_ in map(str.split, shell("kubectl get pods").splitlines())}
+    describe = quoted_command("kubectl describe pod").replace("shardraft-1", states["Pending"])
+    until(f"{describe} | grep unschedulable")
+    logs = quoted_command("kubectl logs").replace("shardraft-1", states["Running"])
+    until(f"{logs} | grep {states['Pending']}")
+    shell(f"kubectl uncordon {NODES}")
+    assert "STATUS: failed" in shell("helm status shardraft")
+    shell(quoted_command("helm uninstall"))
+    shell(quoted_command("kubectl delete pvc"))
+    assert "STATUS: deployed" in shell(install)
+    until(check.strip())
+    assert {each["spec"]["resources"]["requests"]["storage"] for each in listed("pvc").values()} == {"20Gi"}
+
+
 @pytest.mark.usefixtures("empty_lab")
 def test_two_emptied_pods_are_restored_from_the_third():
     certify, install, _ = blocks("kubernetes.md", "Installing")
