@@ -12,7 +12,7 @@ from shardraft.reporting import line_of
 from shardraft.requests import StatusReply
 from shardraft.requests.admin import named
 from shardraft.requests.error_texts import Reason
-from shardraft.types import NO_HOST, is_url
+from shardraft.types import NO_HOST, Endpoint, is_endpoint, is_loopback, is_url
 from shardraft.wire.errors import reason_in, shows_running_server
 from shardraft_router.runtime.cluster_view import address_problem
 
@@ -43,9 +43,7 @@ def why_unavailable(view: ClusterView) -> str:
             return f"no host can be reached ({unreachable}): close other clients, or raise connections_max"
         if shows_running_server(unreachable):
             return f"no host can be reached ({unreachable})"
-        if any(is_url(each.endpoint) for each in view.unreachable):
-            return f"no host can be reached ({unreachable}): is the gateway running, and any port forwarding to it?"
-        return f"no host can be reached ({unreachable}): is the cluster running? shardraft dev starts a local one"
+        return f"no host can be reached ({unreachable}): {_advice_for([each.endpoint for each in view.unreachable])}"
     running = {host.host for host in view.hosts}
     contact = contact_of(view)
     has_quorum = contact.availability.has_quorum
@@ -63,3 +61,12 @@ def why_unavailable(view: ClusterView) -> str:
             hosts = named("host", shard.voting & contact.unjudged)
             return f"shard {shard.shard} cannot be judged from here: this client cannot reach {hosts} ({unreachable})"
     return ""
+
+
+def _advice_for(endpoints: Sequence[str]) -> str:
+    """Return what to check if nothing answers at any of ``endpoints``."""
+    if any(map(is_url, endpoints)):
+        return "is the gateway running, and any port forwarding to it?"
+    if all(is_endpoint(each) and is_loopback(Endpoint.of(each).host) for each in endpoints):
+        return "is the cluster running? shardraft dev starts a local one"
+    return "is the cluster running? If so, check the address and any firewall"

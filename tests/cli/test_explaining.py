@@ -20,10 +20,16 @@ from tests.router.server import serving
 REFUSED = [HostUnreachable(address, Unavailable(f"{address}: Connection refused")) for address in ("a:1", "b:1")]
 
 
-def test_an_unreachable_cluster_is_reported_with_a_hint_to_start_one() -> None:
+@pytest.mark.parametrize("address", ["127.0.0.1:7400", "localhost:7400", "[::1]:7400"])
+def test_an_unreachable_local_cluster_is_reported_with_a_hint_to_start_one(address) -> None:
+    said = diagnose_outage([HostUnreachable(address, Unavailable(f"{address}: Connection refused"))])
+    assert said.endswith("shardraft dev starts a local one")
+
+
+def test_an_unreachable_remote_cluster_is_reported_with_a_hint_to_check_the_network() -> None:
     said = diagnose_outage(REFUSED)
     assert said.startswith("no host can be reached (a:1: Connection refused, b:1: Connection refused): ")
-    assert said.endswith("shardraft dev starts a local one")
+    assert said.endswith("is the cluster running? If so, check the address and any firewall")
 
 
 def test_an_unreachable_url_is_reported_with_a_hint_to_forward_its_port() -> None:
