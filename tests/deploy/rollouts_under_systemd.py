@@ -5,6 +5,7 @@ SEED chooses other moments for the interruptions, and ROUNDS says how often each
 
 import os
 import random
+import re
 import shlex
 import shutil
 import subprocess
@@ -74,8 +75,12 @@ def change_setting(site):
     check, writing, copying, installing, result = blocks("change-setting.md", "Steps")
     site.follow(check)
     before = site.invocations(HOSTS)
-    assert "value_bites_max" in site.with_ssh(writing.replace("bytes", "bites") + copying + installing, expected=2)
+    error = site.with_ssh(writing.replace("bytes", "bites") + copying + installing, expected=2)
+    assert re.search("value_bites_max.*run this command again.*each other machine that has a copy", error)
     assert site.invocations(HOSTS) == before
+    # First follow the error's advice, and then the page's. The values differ, so that each causes a rollout.
+    site.operator.run("sed -i 's/bites.*/bytes_max = 1_500_000/' prod/*/settings.toml")
+    check_shown_output("change-setting.md", site.with_ssh(ROLLOUT))
     check_shown_output("change-setting.md", site.with_ssh(writing + copying + installing))
     program = "from shardraft_router.blocking import open_router; open_router().put('large', bytes(2_000_000))"
     site.follow(result, f'python3 -c "{program}"\nshardraft delete large')
@@ -86,9 +91,11 @@ def replace_dead_machine(site):
     site.boot_with_wheel(6)
     site.network[3].run("ip link set eth0 down; systemctl stop --no-block shardraft-host@3")
     _, _, copying_settings, _, _ = blocks("change-setting.md", "Steps")
-    site.follow(finding, adding)
+    advice = re.search(r"copy that machine's settings file, and add (\S+) to (\S+)", site.follow(finding, adding))
     site.operator.run(copying_settings)
+    site.operator.run(f"grep -qx {advice[1]} {advice[2]}")  # The page does what the warning asks for.
     check_shown_output("replace-machine.md", site.follow(installing, removing, forgetting))
+    site.network[6].run("grep -q 4_000_000 /etc/shardraft/settings.toml")
     hosts = site.follow(check)
     assert ("10.0.0.6:" in hosts, "10.0.0.3:" in hosts) == (True, False)
 
