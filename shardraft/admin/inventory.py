@@ -99,12 +99,15 @@ def take_inventory(endpoints: Sequence[str], *, stale: bool = False) -> Procedur
     while queue:
         queried.update(queue)
         discovered: set[str] = set()
+        peers: set[str] = set()
         for endpoint, outcomes in (yield from _query(queue)).items():
             try:
                 node = _node_of(endpoint, outcomes)
             except Unavailable as error:
                 if endpoint in endpoints and isinstance(outcomes[0], Unavailable):
                     _check_cluster(outcomes[0], stale=stale)
+                if isinstance(reply := outcomes[0], MapReply):
+                    peers.update(each.endpoint for each in reply.shard_map.hosts)
                 failures.append(str(error))
                 continue
             theirs = node.map_reply.shard_map
@@ -113,9 +116,10 @@ def take_inventory(endpoints: Sequence[str], *, stale: bool = False) -> Procedur
                 nodes.setdefault(node.host, node)
             discovered.update(each.endpoint for each in theirs.hosts)
             discovered.update(each.endpoint for each in node.map_reply.learners)
-        queue = sorted(filter(is_endpoint, discovered - queried))
+        # An empty host refuses the inventory, but names its peers. They may be outdated, so prefer a member's map.
+        queue = sorted(filter(is_endpoint, (peers if shard_map is None else discovered) - queried))
     if shard_map is None or not nodes:
-        raise Unavailable(f"no host can be reached ({'; '.join(failures)})")
+        raise Unavailable(f"no host can be reached ({'; '.join(dict.fromkeys(failures))})")
     marks = newest(mark for node in nodes.values() for mark in node.map_reply.shard_map.marks)
     return Inventory(attrs.evolve(shard_map, marks=marks), nodes)
 

@@ -62,6 +62,28 @@ def test_two_emptied_hosts_wait_for_the_third_instead_of_founding(cluster):
     cluster.processes[1].wait_for_event("rejoin-waits", reason="was emptied")
 
 
+def test_a_backup_and_a_recovery_find_the_survivor_through_an_emptied_host(cluster, tmp_path, capsys):
+    """A tunnel or a Kubernetes Service may lead to any host."""
+    for process in cluster.processes.values():
+        process.more_arguments = ("--rejoin-if-empty",)
+    cluster.start()
+    with open_router(cluster.voter_endpoints, timeout_seconds=30) as router:
+        router.put("seat", b"ann")
+    cluster.wait_until_ready()
+    for host in (1, 2):
+        cluster.processes[host].kill()
+        shutil.rmtree(cluster.processes[host].data_dir)
+    cluster.start(1, 2)
+    cluster.processes[1].wait_for_event("rejoin-waits", reason="was emptied")
+    emptied = ["--endpoint", cluster.voter_endpoints[0], "--timeout=30"]
+    assert run(["get", "seat", "--stale", *emptied]) == 0
+    assert run(["backup", "--stale", str(tmp_path / "backup"), *emptied]) == 0
+    assert "1 key in 1 shard" in "".join(capsys.readouterr())
+    assert run(["recover", "--lost=1,2", *emptied]) == 0
+    with open_router(cluster.voter_endpoints[2], timeout_seconds=30) as router:
+        assert router.get("seat") == b"ann"
+
+
 def test_a_longer_peer_list_founds_nothing_and_its_advice_works(cluster):
     first, longer = cluster.voter_endpoints[0], cluster.processes[1]
     restart_with(cluster, 1, f"--peer=1={first}", "--shards=1")
