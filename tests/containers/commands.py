@@ -105,7 +105,10 @@ def _create(name, service):
 
 
 def _await_end_of(name, *phases):
-    command = [KUBECTL, "--namespace=docker", "get", "pod", name, "--watch", r'--output=jsonpath={.status}{"\n"}']
+    _get("pod", name)  # This fails for a missing pod, for which the watch would wait.
+    # Given a name instead of a selector, kubectl misses a change between its first read and the start of its watch.
+    command = [KUBECTL, "--namespace=docker", "get", "pods", f"--field-selector=metadata.name={name}", "--watch"]
+    command.append(r'--output=jsonpath={.status}{"\n"}')
     with subprocess.Popen(command, stdout=subprocess.PIPE) as watch:
         status = next((each for each in map(json.loads, watch.stdout) if each["phase"] not in phases), None)
         watch.kill()
