@@ -264,10 +264,12 @@ def test_an_installation_that_timed_out_is_diagnosed_and_repeated():
     assert "shardraft-hosts" in shell(quoted_command("kubectl get secrets"))
     until("[ $(kubectl get pods -l app=shardraft | grep -c Running) = 2 ]")
     states = {status: name for name, _, status, *_ in map(str.split, shell("kubectl get pods").splitlines())}
-    describe = quoted_command("kubectl describe pod").replace("shardraft-1", states["Pending"])
-    until(f"{describe} | grep unschedulable")
-    logs = quoted_command("kubectl logs").replace("shardraft-1", states["Running"])
-    until(f"{logs} | grep {states['Pending']}")
+    for start, state, expected in (
+        ("kubectl describe pod", "Pending", "FailedScheduling"),
+        ("kubectl get pod shardraft-1", "Pending", "unschedulable"),
+        ("kubectl logs", "Running", f"check these hosts: {states['Pending'][-1]}"),
+    ):
+        until(f"{quoted_command(start).replace('shardraft-1', states[state])} | grep '{expected}'")
     shell(f"kubectl uncordon {NODES}")
     assert "STATUS: failed" in shell("helm status shardraft")
     shell(quoted_command("helm uninstall"))
