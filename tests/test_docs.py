@@ -428,7 +428,7 @@ def test_every_link_and_file_that_the_docs_name_exists() -> None:
     pages = PAGES | {name: (ROOT / "docs" / name).read_text() for name in generated}
     for name, text in {"../README.md": README, "../CONTRIBUTING.md": CONTRIBUTING, **pages}.items():
         page = ROOT / "docs" / name
-        for target, anchor in re.findall(r"\]\(([\w/.-]*)(?:#([\w-]+))?\)", text):
+        for target, anchor in re.findall(r"\]\(([\w/.-]*)(?:#([^)]+))?\)", text):
             linked = page.parent / target if target else page
             assert linked.exists(), f"{name}: {target}"
             if anchor:
