@@ -94,6 +94,7 @@ def take_inventory(endpoints: Sequence[str], *, stale: bool = False) -> Procedur
     nodes: dict[HostId, Node] = {}
     shard_map: ShardMap | None = None
     queue = list(dict.fromkeys(endpoints))
+    seeds = set(endpoints)
     queried: set[str] = set()
     failures = []
     while queue:
@@ -104,7 +105,7 @@ def take_inventory(endpoints: Sequence[str], *, stale: bool = False) -> Procedur
             try:
                 node = _node_of(endpoint, outcomes)
             except Unavailable as error:
-                if endpoint in endpoints and isinstance(outcomes[0], Unavailable):
+                if endpoint in seeds and isinstance(outcomes[0], Unavailable):
                     _check_cluster(outcomes[0], stale=stale)
                 if isinstance(reply := outcomes[0], MapReply):
                     peers.update(each.endpoint for each in reply.shard_map.hosts)
@@ -116,8 +117,11 @@ def take_inventory(endpoints: Sequence[str], *, stale: bool = False) -> Procedur
                 nodes.setdefault(node.host, node)
             discovered.update(each.endpoint for each in theirs.hosts)
             discovered.update(each.endpoint for each in node.map_reply.learners)
-        # An empty host refuses the inventory, but names its peers. They may be outdated, so prefer a member's map.
-        queue = sorted(filter(is_endpoint, (peers if shard_map is None else discovered) - queried))
+        if shard_map is None:
+            # An empty host refuses the inventory, and has chosen no cluster. Its peers count as given endpoints.
+            discovered = peers
+            seeds |= peers
+        queue = sorted(filter(is_endpoint, discovered - queried))
     if shard_map is None or not nodes:
         raise Unavailable(f"no host can be reached ({'; '.join(dict.fromkeys(failures))})")
     marks = newest(mark for node in nodes.values() for mark in node.map_reply.shard_map.marks)
@@ -129,7 +133,8 @@ def _check_cluster(error: Unavailable, *, stale: bool) -> None:
     # The router binds to the first cluster that replies, and refuses endpoints of other clusters. The order of the
     # replies must not decide which cluster is recovered. Only stranded learners always come last.
     if is_cluster_mismatch(error):
-        raise Conflict(f"the endpoints belong to different clusters: correct them ({error})") from error
+        advice = "correct them, and give only the addresses of hosts that still have their data"
+        raise Conflict(f"the endpoints belong to different clusters: {advice} ({error})") from error
     if stale and has_reason(error, Reason.STRANDED_ENDPOINT):
         advice = "give only stranded learners to save their data, or leave them out to save the restored cluster"
         raise Conflict(f"the endpoints belong to different clusters: {advice} ({error})") from error

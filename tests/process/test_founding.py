@@ -84,6 +84,24 @@ def test_a_backup_and_a_recovery_find_the_survivor_through_an_emptied_host(clust
         assert router.get("seat") == b"ann"
 
 
+def test_a_backup_through_an_emptied_host_of_a_restored_cluster_asks_for_the_survivor(cluster, tmp_path, capsys):
+    first, _, third = cluster.voter_endpoints
+    cluster.start()
+    cluster.wait_until_ready()
+    assert run(["backup", str(tmp_path / "old"), "--endpoint", first, "--timeout=30"]) == 0
+    cluster.destroy()
+    for process in cluster.processes.values():
+        process.more_arguments = ("--rejoin-if-empty",)
+        shutil.rmtree(process.data_dir)
+    assert run(["restore", str(tmp_path / "old"), "--id=3", f"--data-dir={cluster.processes[3].data_dir}"]) == 0
+    cluster.start(1, 3)
+    eventually(lambda: cluster.status(1) and cluster.status(3))
+    backup = ["backup", "--stale", str(tmp_path / "new"), "--timeout=30", "--endpoint"]
+    assert run([*backup, first]) == 1
+    assert "give only the addresses of hosts that still have their data" in capsys.readouterr().err
+    assert run([*backup, third]) == 0
+
+
 def test_a_longer_peer_list_founds_nothing_and_its_advice_works(cluster):
     first, longer = cluster.voter_endpoints[0], cluster.processes[1]
     restart_with(cluster, 1, f"--peer=1={first}", "--shards=1")
