@@ -11,6 +11,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 from tests.containers.lab import RUN, TOOLS, image_config
@@ -58,9 +59,11 @@ def kubectl(arguments):
     pod = _pod_of(target, options.namespace)
     if action == "exec":
         _execute(pod, arguments[end + 1 :], options.stdin)
-    numbers = [int(each) for each in ports[0].split(":")]
-    with published(numbers[0], (pod["status"]["podIP"], numbers[-1])):
-        print(f"Forwarding from 127.0.0.1:{numbers[0]} -> {numbers[-1]}", flush=True)
+    with ExitStack() as forwards:
+        for port in ports:
+            numbers = [int(each) for each in port.split(":")]
+            forwards.enter_context(published(numbers[0], (pod["status"]["podIP"], numbers[-1])))
+            print(f"Forwarding from 127.0.0.1:{numbers[0]} -> {numbers[-1]}", flush=True)
         signal.pause()
 
 

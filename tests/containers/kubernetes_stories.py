@@ -39,6 +39,12 @@ def await_ready(count):
     until(f"[ $(kubectl get pods -l app=shardraft | grep -c '1/1 *Running') = {count} ]")
 
 
+def delete_pods(names):
+    """With several pods, kubectl's own wait can mistake a recreated pod for the deleted one, and never end."""
+    shell(f"kubectl delete pod {names} --wait=false")
+    until("! kubectl get pod -l app=shardraft -o yaml | grep deletionTimestamp")
+
+
 def await_replicas_on(count):
     """Wait until the cluster has exactly ``count`` hosts, and the planner has given replicas to each."""
     check = f"import json, sys; sys.exit([h['replicas'] > 0 for h in json.load(sys.stdin)['hosts']] != [1] * {count})"
@@ -48,7 +54,7 @@ def await_replicas_on(count):
 
 def forwarded(forward, script):
     """Run ``script`` while the command ``forward`` runs in the background."""
-    listening = "until ss -Hltn sport = 7480 | grep -q .; do kill -0 $!; sleep 0.5; done"
+    listening = f"until ss -Hltn sport = {forward.split()[-1]} | grep -q .; do kill -0 $!; sleep 0.5; done"
     return shell(f"{forward.strip()} >/dev/null 2>&1 &\ntrap 'kill $!' EXIT\n{listening}\n{script}")
 
 
@@ -179,7 +185,8 @@ class TestRelease:
         assert not pods & uids()
 
     def test_the_last_survivor_is_not_evicted(self):
-        shell(f"kubectl cordon {NODES}; kubectl delete pod shardraft-2 shardraft-3")
+        shell(f"kubectl cordon {NODES}")
+        delete_pods("shardraft-2 shardraft-3")
         drain = f"kubectl drain {node_of('shardraft-1')} --pod-selector app=shardraft --delete-emptydir-data"
         for ready in (1, 0):
             await_ready(ready)
@@ -282,16 +289,21 @@ def test_an_installation_that_timed_out_is_diagnosed_and_repeated():
 @pytest.mark.usefixtures("empty_lab")
 def test_two_emptied_pods_are_restored_from_the_third():
     certify, install, _ = blocks("kubernetes.md", "Installing")
-    _, connect = blocks("kubernetes.md", "Connecting from your computer")
     stop, _, restore, start = blocks("kubernetes-operations.md", "Restoring")
     shell(f"{certify}{install.strip()} --set hosts.processes=2,learners.replicas=1")
     start_application()
-    until(HEALTH)
-    shell("kubectl delete pvc data-shardraft-{1,2} --wait=false; kubectl delete pod shardraft-{1,2}")
-    backup = connect.replace("shardraft hosts", "shardraft backup --stale monday.backup")
-    forwarded("kubectl port-forward shardraft-3 7480", backup)
-    shell(stop + restore + start + "kubectl rollout status deployment/shardraft-learner")
-    assert until("kubectl exec deployment/shardraft-learner -- shardraft get color --stale").strip() == "blue"
+    backup = """
+        export SHARDRAFT_CERTIFICATES=certificates/shardraft-admin SHARDRAFT_ENDPOINT=localhost:7400,localhost:7401
+        shardraft backup --stale monday.backup
+    """
+    for _ in range(2):  # The second time, the cluster has an id that the empty pods cannot derive from their options.
+        until(HEALTH)
+        shell("kubectl delete pvc data-shardraft-{1,2} --wait=false")
+        delete_pods("shardraft-{1,2}")
+        until("kubectl logs shardraft-1 | grep rejoin-waits")
+        forwarded("kubectl port-forward shardraft-3 7400 7401", backup)
+        shell(stop + restore + start + "kubectl rollout status deployment/shardraft-learner; rm monday.backup")
+        assert until("kubectl exec deployment/shardraft-learner -- shardraft get color --stale").strip() == "blue"
 
 
 CERTIFICATE_KIND = """
