@@ -29,6 +29,8 @@ def diagnose_outage(answers: Answers) -> str:
     """
     replies = [answer for answer in answers if isinstance(answer, StatusReply)]
     silent = [answer for answer in answers if not isinstance(answer, StatusReply)]
+    if not silent:
+        return ""  # Without a shard map, the other hosts were not asked, so they must not count as unreachable.
     unreachable = [Unreachable(NO_HOST, each.endpoint, line_of(each.error)) for each in silent]
     return address_problem(each.error for each in silent) or why_unavailable(view_of(replies, None, unreachable))
 

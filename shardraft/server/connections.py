@@ -25,7 +25,7 @@ from shardraft.host.identity.incarnations import Start
 from shardraft.host.messages import MESSAGES_TO_PARENT, LevelNotice
 from shardraft.host.turn import FenceHosts
 from shardraft.levels import KEEPALIVE_LEVEL
-from shardraft.requests import AddressRequest, ClientRequest, ErrorReply, StatusRequest
+from shardraft.requests import AddressRequest, ClientRequest, ErrorReply, MapRequest, StatusRequest
 from shardraft.requests.admin import ID_CONFLICT_REMEDY, IdConflict
 from shardraft.requests.clients import printable_name
 from shardraft.requests.kinds import Right
@@ -107,6 +107,9 @@ class Connections:
 
         Raises ``ProtocolError`` to reject the connection. The message is sent to the other side.
         """
+        if self._guard.awaits_restored_cluster and hello.cluster_id not in (b"", self._identity.cluster_id):
+            # Reported as a mismatch, this host's wrong id would look like a second cluster.
+            raise ProtocolError(ErrorCode.UNAVAILABLE, self._guard.why_pending())
         if not self._answers_any_cluster_id(hello):
             self.after_restore.check(hello, is_restored=self._is_restored())
             check_cluster(hello.cluster_id, self._identity.cluster_id)
@@ -351,7 +354,9 @@ class Connections:
         Neither side could check the id during that handshake. If the result is False, an error reply has been sent.
         """
         guard, right = self._guard, NEEDED[type(request)]
-        if isinstance(request, StatusRequest) or right in (Right.MAP, Right.ADMINISTER):
+        # A client keeps the cluster id of its first map, so it must not get a map with the wrong one.
+        is_withheld = isinstance(request, MapRequest) and guard.doubts_cluster_id(self._host.addresses.others)
+        if isinstance(request, StatusRequest) or (right in (Right.MAP, Right.ADMINISTER) and not is_withheld):
             return True
         if guard.is_pending:
             refuse(request.request_id, Unavailable(guard.why_pending()))

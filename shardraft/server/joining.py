@@ -12,7 +12,7 @@ import trio
 from shardraft.config import HostConfig
 from shardraft.errors import Conflict, ErrorCode, Overloaded, ProtocolError, ShardraftError
 from shardraft.host.events import Event, RequestReceived
-from shardraft.requests import AddressRequest, MapReply, MapRequest
+from shardraft.requests import AddressRequest, ErrorReply, MapReply, MapRequest
 from shardraft.server.options import ServerOptions
 from shardraft.server.telemetry import Telemetry
 from shardraft.shards.shard_map import ShardMap
@@ -159,7 +159,8 @@ async def _request_map_reply(connection: Connection) -> MapReply:
     frames = await connection.receive_frames()
     reply = decode_reply(frames[0]) if frames else None
     if not isinstance(reply, MapReply):
-        raise ProtocolError(ErrorCode.UNAVAILABLE, "it sent no shard map")
+        cause = f": {reply.error}" if isinstance(reply, ErrorReply) else ""
+        raise ProtocolError(ErrorCode.UNAVAILABLE, f"it sent no shard map{cause}")
     return reply
 
 

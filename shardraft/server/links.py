@@ -73,7 +73,9 @@ class LinkContext:
     def _record(self, record: Record, log_event: TransportLogEvent) -> None:
         if isinstance(log_event, ConnectionRefused) and log_event.code in _LASTING_REFUSALS:
             self.refusals[log_event.remote] = log_event.text
-        elif isinstance(log_event, ConnectFailed):
+        elif isinstance(log_event, ConnectFailed) or (
+            isinstance(log_event, ConnectionRefused) and log_event.code is ErrorCode.UNAVAILABLE
+        ):
             self.refusals.pop(log_event.remote, None)
         record(log_event)
 

@@ -200,6 +200,21 @@ def test_an_empty_host_that_a_restored_cluster_has_never_seen_exits_or_rejoins(i
     assert empty.rejoin_through == ([] if failure else [1])
 
 
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_a_host_that_may_rejoin_doubts_its_cluster_id_until_a_member_confirms_it(is_restored):
+    peer, empty = member(1), member(3, b"", may_rejoin=True)
+    assert empty.doubts_cluster_id((1, 2))
+    empty.probe_answered(1, peer.probe_start, peer.present_to(3), is_restored=is_restored)
+    assert empty.doubts_cluster_id((1, 2)) == is_restored
+
+
+def test_a_plain_founder_a_joining_host_and_a_host_without_running_peers_do_not_doubt_their_cluster_id():
+    alone = member(3, b"", may_rejoin=True)
+    probe(alone)
+    for guard in (member(3, b""), member(3, b"", may_rejoin=True, founders=()), alone):
+        assert not guard.doubts_cluster_id((1, 2))
+
+
 @pytest.mark.parametrize("stray", [3, 9])
 def test_the_majority_reports_a_conflict_until_the_stray_host_has_stopped(stray):
     one = member(1)

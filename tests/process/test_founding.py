@@ -1,13 +1,15 @@
 """Real processes that found a cluster or wait, and that share one command line."""
 
 import base64
+import io
 import json
+import re
 import shutil
 import ssl
 import subprocess
 import sys
-from contextlib import ExitStack, closing, suppress
-from http.client import HTTPSConnection
+from contextlib import ExitStack, closing, redirect_stdout, suppress
+from http.client import HTTPConnection, HTTPSConnection
 
 import pytest
 
@@ -73,33 +75,140 @@ def test_a_backup_and_a_recovery_find_the_survivor_through_an_emptied_host(clust
     for host in (1, 2):
         cluster.processes[host].kill()
         shutil.rmtree(cluster.processes[host].data_dir)
+    http = free_endpoint()
+    cluster.processes[1].more_arguments += (f"--http={http}", "--http-tunnel")
     cluster.start(1, 2)
     cluster.processes[1].wait_for_event("rejoin-waits", reason="was emptied")
     emptied = ["--endpoint", cluster.voter_endpoints[0], "--timeout=30"]
-    assert run(["get", "seat", "--stale", *emptied]) == 0
-    assert run(["backup", "--stale", str(tmp_path / "backup"), *emptied]) == 0
-    assert "1 key in 1 shard" in "".join(capsys.readouterr())
+    for name, options in (("direct", emptied), ("tunnel", [f"--endpoint=http://{http}", "--timeout=30"])):
+        assert run(["get", "seat", "--stale", *options]) == 0
+        assert run(["backup", "--stale", str(tmp_path / name), *options]) == 0
+        assert "1 key in 1 shard" in "".join(capsys.readouterr())
     assert run(["recover", "--lost=1,2", *emptied]) == 0
     with open_router(cluster.voter_endpoints[2], timeout_seconds=30) as router:
         assert router.get("seat") == b"ann"
 
 
-def test_a_backup_through_an_emptied_host_of_a_restored_cluster_asks_for_the_survivor(cluster, tmp_path, capsys):
-    first, _, third = cluster.voter_endpoints
+def test_a_backup_and_a_recovery_refuse_an_empty_host_whose_peers_are_in_two_clusters(cluster, tmp_path, capsys):
+    for host in (2, 3):
+        restart_with(cluster, host, f"--peer={host}={cluster.endpoints[host]}", "--shards=1")
+    cluster.start(1)
+    eventually(lambda: all(cluster.status(host) for host in (1, 2, 3)))
+    for arguments in (["backup", "--stale", str(tmp_path / "backup")], ["recover", "--lost=1,2"]):
+        assert run([*arguments, "--timeout=30", "--endpoint", cluster.voter_endpoints[0]]) == 1
+        assert "the endpoints belong to different clusters" in capsys.readouterr().err
+
+
+def restore_only_the_third_host(cluster, backup, *arguments_of_first):
+    """Leave host 1 waiting on an empty directory, host 2 down, and host 3 with a restored copy. Returns the ticket."""
     cluster.start()
+    with open_router(cluster.voter_endpoints, timeout_seconds=30) as router:
+        router.put("seat", b"ann")
     cluster.wait_until_ready()
-    assert run(["backup", str(tmp_path / "old"), "--endpoint", first, "--timeout=30"]) == 0
+    assert run(["backup", str(backup), "--endpoint", cluster.voter_endpoints[0], "--timeout=30"]) == 0
     cluster.destroy()
     for process in cluster.processes.values():
         process.more_arguments = ("--rejoin-if-empty",)
         shutil.rmtree(process.data_dir)
-    assert run(["restore", str(tmp_path / "old"), "--id=3", f"--data-dir={cluster.processes[3].data_dir}"]) == 0
+    with redirect_stdout(io.StringIO()) as output:
+        assert run(["restore", str(backup), "--id=3", f"--data-dir={cluster.processes[3].data_dir}", "--json"]) == 0
+    cluster.processes[1].more_arguments += arguments_of_first
     cluster.start(1, 3)
-    eventually(lambda: cluster.status(1) and cluster.status(3))
-    backup = ["backup", "--stale", str(tmp_path / "new"), "--timeout=30", "--endpoint"]
-    assert run([*backup, first]) == 1
-    assert "give only the addresses of hosts that still have their data" in capsys.readouterr().err
-    assert run([*backup, third]) == 0
+    cluster.processes[1].wait_for_event("rejoin-waits", reason="was emptied")
+    return json.loads(output.getvalue())["ticket"]
+
+
+def restore_the_second_host(cluster, backup, ticket):
+    directory = cluster.processes[2].data_dir
+    assert run(["restore", str(backup), "--id=2", f"--data-dir={directory}", f"--ticket={ticket}"]) == 0
+    cluster.start(2)
+
+
+def test_an_emptied_host_of_a_restored_cluster_asks_for_the_survivor(cluster, tmp_path, capsys):
+    first, _, third = cluster.voter_endpoints
+    restore_only_the_third_host(cluster, tmp_path / "old")
+    for arguments in (["backup", "--stale", str(tmp_path / "new")], ["recover", "--lost=1,2"]):
+        assert run([*arguments, "--timeout=30", "--endpoint", first]) != 0
+        assert "clients need a host that has its data" in capsys.readouterr().err
+        assert run([*arguments, "--timeout=30", "--endpoint", f"{first},{third}"]) == 0
+    with open_router(third, timeout_seconds=30) as router:
+        assert router.get("seat") == b"ann"
+
+
+def test_health_reports_an_emptied_host_of_a_restored_cluster_and_no_second_cluster(cluster, tmp_path, capsys):
+    first, _, third = cluster.voter_endpoints
+    restore_only_the_third_host(cluster, tmp_path / "old")
+    with open_router(first, timeout_seconds=30) as router:  # `deploy` judges a host by this status.
+        eventually(lambda: router.status_of(first).readiness.code == "joining")
+
+    def is_accurate(endpoint):
+        assert run(["health", "--timeout=30", "--endpoint", endpoint]) != 0
+        text = capsys.readouterr().out
+        return "host 1 is empty" in text and not re.search(r"another cluster|\[refused|addresses-unreachable", text)
+
+    eventually(lambda: is_accurate(first) and is_accurate(third))
+
+    def is_advised(*arguments):
+        assert run([*arguments, "--timeout=1", "--endpoint", first]) != 0
+        return "clients need a host that has its data" in "".join(capsys.readouterr())
+
+    eventually(lambda: is_advised("status") and is_advised("get", "seat"))
+
+
+def test_a_router_that_waits_for_an_emptied_host_of_a_restored_cluster_to_start_works(cluster, tmp_path):
+    ticket = restore_only_the_third_host(cluster, tmp_path / "old")
+    restore_the_second_host(cluster, tmp_path / "old", ticket)
+    cluster.wait_until_ready()
+    cluster.processes[1].kill()
+    shutil.rmtree(cluster.processes[1].data_dir)
+    with open_router(cluster.voter_endpoints[0], timeout_seconds=60) as router:
+        cluster.processes[1].start()
+        assert router.get("seat") == b"ann"
+
+
+def test_an_emptied_host_remembers_a_restore_while_its_peers_are_down(cluster, tmp_path):
+    restore_only_the_third_host(cluster, tmp_path / "old")
+    cluster.destroy()
+    cluster.start(1)
+    with open_router(cluster.voter_endpoints[0], timeout_seconds=1) as router:
+
+        def names_the_cause():
+            with pytest.raises(ShardraftError) as raised:
+                router.get("seat")
+            return re.search("no host has sent the shard map.*start or check these hosts: 2, 3", str(raised.value))
+
+        eventually(names_the_cause)
+
+
+def test_the_gateway_of_an_emptied_host_of_a_restored_cluster_says_why_it_waits(cluster, tmp_path):
+    http = free_endpoint()
+    restore_only_the_third_host(cluster, tmp_path / "old", f"--http={http}")
+
+    def says_why_it_waits():
+        with suppress(OSError), closing(HTTPConnection(str(http), timeout=30)) as connection:
+            connection.request("GET", "/readyz")
+            return re.search(b"host 1 (is empty|was emptied)", connection.getresponse().read())
+
+    eventually(says_why_it_waits)
+
+
+def test_newcomers_that_reach_an_emptied_host_of_a_restored_cluster_work_once_it_has_rejoined(cluster, tmp_path):
+    """The emptied host derives a cluster id from its options, which nobody else may adopt."""
+    first, backup = cluster.voter_endpoints[0], tmp_path / "old"
+    ticket = restore_only_the_third_host(cluster, backup)
+    learner = restart_with(cluster, 9, f"--parent={first}", kind="learner")
+    joining = restart_with(cluster, 4, f"--join={first}")
+    with open_router(first, timeout_seconds=60) as router:
+        with pytest.raises(ShardraftError):
+            router.get("seat", timeout_seconds=1)
+        learner.wait_for_event("waiting-for-founding")
+        joining.wait_for_event("connection-refused", text="host 1 is empty")
+        restore_the_second_host(cluster, backup, ticket)
+        assert router.get("seat") == b"ann"
+    for newcomer in (9, 4):
+        cluster.processes[newcomer].wait_for_event("founding-id-stored")
+        with open_router(str(cluster.endpoints[newcomer]), timeout_seconds=30) as router:
+            assert router.get("seat") == b"ann"
 
 
 def test_a_longer_peer_list_founds_nothing_and_its_advice_works(cluster):

@@ -195,6 +195,11 @@ async def _collect_once(driver: Driver, deadline_us: int, *, prove_ages: bool, l
     replies = [call.reply for call in calls if isinstance(call.reply, StatusReply)]
     reasons = {call.endpoint: " ".join(str(call.error).split()) for call in calls if call.error is not None}
     if shard_map is None:
+        # A voter that withholds its map is empty, and its replicas say nothing about the cluster.
+        for call in calls:
+            if isinstance(reply := call.reply, StatusReply) and not reply.tier and reply.readiness.strict_reason:
+                replies.remove(reply)
+                reasons[call.endpoint] = reply.readiness.strict_reason
         return view_of(replies, None, [Unreachable(NO_HOST, *each) for each in reasons.items()])
     expected = [(each.host, each.endpoint, False) for each in shard_map.hosts]
     learner_ids = _missing_parts(calls) | {each.endpoint: each.host for each in driver.core.learners}

@@ -20,6 +20,7 @@ from shardraft.shards.founding import (
     FOUNDERS_MAX,
     FOUNDING_ID_BYTES,
     FRESH,
+    RESTORED,
     UPGRADED,
     Directory,
     PeerIdentity,
@@ -124,6 +125,29 @@ class IdentityGuard:
     @property
     def is_pending(self) -> bool:
         return not self.record.founding_id
+
+    @property
+    def awaits_restored_cluster(self) -> bool:
+        """Whether this empty host has found its cluster restored, so that the cluster id from its options is wrong."""
+        is_restored = bool(self._restored) or self.expected_founding_id().startswith(RESTORED)
+        return is_restored and self._has_derived_cluster_id
+
+    @property
+    def _has_derived_cluster_id(self) -> bool:
+        """Whether only the options vouch for the cluster id. A host with ``--join`` has fetched its id instead."""
+        return self.is_pending and self.host in self._policy.founders
+
+    def doubts_cluster_id(self, peers: Collection[HostId]) -> bool:
+        """Returns whether this empty host's cluster id is wrong, or the first probes of ``peers`` may still show that.
+
+        The second case needs ``--rejoin-if-empty``, so that it delays no ordinary founding.
+        """
+        if self.awaits_restored_cluster:
+            return True
+        if not (self._has_derived_cluster_id and self._policy.may_rejoin):
+            return False
+        is_confirmed = any(answer is not None and answer.founding_id for answer in self.answers.values())
+        return not is_confirmed and any(peer not in self.answers for peer in peers)
 
     def expected_founding_id(self) -> bytes:
         """Return the founding id of the cluster that this host belongs to or is about to rejoin. Empty if unknown."""
@@ -478,6 +502,8 @@ class IdentityGuard:
                 "it joins once every --peer host has confirmed that it held no data before (if it has never run, "
                 "you can start it once without --no-bootstrap and --rejoin-if-empty instead)"
             )
+        elif self.awaits_restored_cluster:
+            waits = "it waits to rejoin its cluster, and until then clients need a host that has its data"
         elif self.may_found and self._in_other_cluster:
             # Avoid the texts by which routers recognize that they themselves have reached the wrong cluster.
             return (

@@ -141,6 +141,8 @@ class Link:
         self.expects_use = False
         """Whether ``IDLE_US_MAX`` applies: the router has a session to close there, or had to dial the host again."""
         self.map_reply: MapReply | None = None
+        self.map_refusal = ""
+        """Why the host last refused to send its map on this connection."""
         self.map_requests = 0
         self.maps_in_flight = 0
         self.probed_us = 0
@@ -384,6 +386,7 @@ class Links:
         if link.reason and self.on_recovered is not None:
             self.on_recovered(link, now_us)
         link.state, link.reason, link.last_received_us = LinkState.UP, "", now_us
+        link.map_refusal = ""
         link.confirming_id = 0
         self._isolated_us = self._redial_us = NEVER_US
         best = self.of(host)
@@ -415,13 +418,16 @@ class Links:
         """Return an error that explains why the cluster is unreachable, or None if enough hosts are connected.
 
         The cluster is unreachable if a majority of the voter hosts is unreachable. Before the shard map is known, it is
-        unreachable if no seed is connected.
+        unreachable if each seed is disconnected, or refuses to send the map.
         """
         if (error := self.address_problem()) is not None:
             return error
         links = self.voter_links() if self.voters else list(self.seeds)
         if any(link.up or (self.voters and link.state is LinkState.IDLE) for link in links):
             down = [f"{link.endpoint}: {link.reason}" for link in links if link.state is LinkState.DOWN]
+            if not self.voters and all(link.map_refusal for link in links if link.up):
+                refusals = [f"{link.endpoint}: {link.map_refusal}" for link in links if link.up]
+                return Unavailable("no host has sent the shard map: " + "; ".join(refusals + down))
             if not self.voters or 2 * len(down) <= len(links):
                 return None
             return Unavailable("no majority of the hosts can be reached: " + "; ".join(down))

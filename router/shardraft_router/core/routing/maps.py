@@ -49,6 +49,7 @@ class MapAttempt:
             link.unexplained_us = max(link.unexplained_us, now_us - self.sent_us - lag_us, 0)
             self.source.received(link, reply, self.sent_us, now_us)
         elif isinstance(reply, ErrorReply):
+            link.map_refusal = str(reply.error)
             self.source.ended(link)
         else:
             raise ProtocolError(
