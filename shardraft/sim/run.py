@@ -439,15 +439,12 @@ def shrink(options: SimulationOptions, tried: Callable[[int, int], None] | None 
     faults_drawn = search.faults_drawn
     if options.chosen_modes:
         options = attrs.evolve(options, modes=options.chosen_modes)  # Without any fault, the seed would choose none.
-    # The run is identical up to the failure, so it can end there. Only a failure in the final checks needs the full
-    # duration.
-    seconds = min(options.seconds, math.ceil(failure.time_us / 1e6))
-    if FULL_SESSIONS in options.chosen_modes:
-        seconds = options.seconds  # The size of the session tables depends on it.
-    search.smallest = (
-        attrs.evolve(options, seconds=float(seconds), only_faults=tuple(range(1, faults_drawn + 1))),
-        failure,
-    )
+    options = attrs.evolve(options, only_faults=tuple(range(1, faults_drawn + 1)))
+    search.smallest = options, failure
+    # Some modes depend on the duration, so a run that ends at the time of the failure may no longer fail.
+    shorter = attrs.evolve(options, seconds=float(math.ceil(failure.time_us / 1e6)))
+    if shorter.seconds < options.seconds and (early := search.fails(shorter)) is not None:
+        search.smallest = shorter, early
     if not search.without(search.faults):
         search.reduce()
     return Shrunk(*search.smallest, faults_drawn=faults_drawn, runs=search.runs)

@@ -545,6 +545,8 @@ class World:
 
         The frame is dropped if the hosts are not connected.
         """
+        if not target:
+            return  # The sender no longer knows the host of a removed replica. A real host drops this frame too.
         if _is_old(self.processes[source]) or _is_old(self.processes[target]):
             # Earlier versions neither send nor read the term of a proof request.
             messages = tuple([attrs.evolve(each, term=0) if type(each) is Ask else each for each in messages])

@@ -59,6 +59,18 @@ def test_a_failure_that_needs_no_fault_is_shrunk_to_no_faults(plant: Plant) -> N
     assert shrunk.options.replay.endswith(" --only-faults none")
 
 
+@pytest.mark.replaces_code
+@pytest.mark.parametrize(("needs_duration", "seconds"), [(False, 1.0), (True, OPTIONS.seconds)])
+def test_a_run_is_shortened_only_if_it_still_fails(monkeypatch, needs_duration, seconds):
+    def run(simulation):
+        simulation.world.run_until(1000)
+        if not needs_duration or simulation.options.seconds == OPTIONS.seconds:
+            raise simulation.world.failure("a planted promise")
+
+    monkeypatch.setattr(Simulation, "run", run)
+    assert shrink(OPTIONS).options.seconds == seconds
+
+
 def test_a_passing_seed_is_not_shrunk() -> None:
     assert shrink(attrs.evolve(OPTIONS, seconds=2.0)) is None
 
