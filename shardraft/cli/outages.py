@@ -13,7 +13,7 @@ from shardraft.requests import StatusReply
 from shardraft.requests.admin import named
 from shardraft.requests.error_texts import Reason
 from shardraft.types import NO_HOST, Endpoint, is_endpoint, is_loopback, is_url
-from shardraft.wire.errors import reason_in, shows_running_server
+from shardraft.wire.errors import is_from_empty_host, reason_in, shows_running_server
 from shardraft_router.runtime.cluster_view import address_problem
 
 if TYPE_CHECKING:
@@ -29,10 +29,15 @@ def diagnose_outage(answers: Answers) -> str:
     """
     replies = [answer for answer in answers if isinstance(answer, StatusReply)]
     silent = [answer for answer in answers if not isinstance(answer, StatusReply)]
-    if not silent:
-        return ""  # Without a shard map, the other hosts were not asked, so they must not count as unreachable.
+    if problem := address_problem(each.error for each in silent):
+        return problem
     unreachable = [Unreachable(NO_HOST, each.endpoint, line_of(each.error)) for each in silent]
-    return address_problem(each.error for each in silent) or why_unavailable(view_of(replies, None, unreachable))
+    outage = why_unavailable(view_of(replies, None, unreachable))
+    reasons = [reply.readiness.strict_reason or "" for reply in replies]
+    if outage and reasons and all(map(is_from_empty_host, reasons)):
+        # An empty host may withhold the shard map. The other hosts were then not asked, and may have a majority.
+        return reasons[0] + (f" ({', '.join(map(str, unreachable))})" if unreachable else "")
+    return outage
 
 
 def why_unavailable(view: ClusterView) -> str:
@@ -43,7 +48,7 @@ def why_unavailable(view: ClusterView) -> str:
     if not view.processes:
         if any(reason_in(each.reason) is Reason.CONNECTION_LIMIT for each in view.unreachable):
             return f"no host can be reached ({unreachable}): close other clients, or raise connections_max"
-        if shows_running_server(unreachable):
+        if shows_running_server(unreachable) or is_from_empty_host(unreachable):
             return f"no host can be reached ({unreachable})"
         return f"no host can be reached ({unreachable}): {_advice_for([each.endpoint for each in view.unreachable])}"
     running = {host.host for host in view.hosts}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 
@@ -133,6 +134,11 @@ def reason_in(text: str) -> Reason:
 def is_from_restored_cluster(text: str) -> bool:
     """Returns whether ``text`` has the refusal that a restored cluster sends to a member or client of another."""
     return error_texts.RESTORED_FROM_BACKUP in text
+
+
+def is_from_empty_host(text: str) -> bool:
+    """Returns whether ``text`` has the explanation of a host that runs, but belongs to no cluster yet."""
+    return re.search(r"host \d+ is empty", text) is not None
 
 
 def shows_running_server(text: str) -> bool:

@@ -12,6 +12,7 @@ from shardraft.cli.explaining import explain_waiting
 from shardraft.cli.outages import diagnose_outage
 from shardraft.errors import DeadlineExceeded, Unavailable
 from shardraft.requests import PeerStatus
+from shardraft.requests.admin import Readiness
 from shardraft_router import HostUnreachable, open_router
 from tests.admin.test_view import HEALTHY, process, shard
 from tests.dev_cluster import SHARDRAFT
@@ -44,6 +45,21 @@ def test_a_missing_majority_is_reported() -> None:
     said = diagnose_outage([alone, *REFUSED])
     assert said.startswith("there is no majority for shard 1: of hosts 1 2 3 only 3 can be reached (a:1: Connection ")
     assert said.endswith("; start the others")
+
+
+@pytest.mark.parametrize("silent", [[], REFUSED[:1]])
+def test_an_empty_host_is_reported_instead_of_the_hosts_that_nobody_asked(silent) -> None:
+    reason = "host 3 is empty: it waits to rejoin its cluster"
+    empty = attrs.evolve(process(3, shard(1, "follower")), readiness=Readiness(False, strict_reason=reason))
+    assert diagnose_outage([empty, *silent]) == reason + (" (a:1: Connection refused)" if silent else "")
+
+
+def test_empty_hosts_that_are_about_to_found_a_cluster_are_no_outage() -> None:
+    founders = [
+        attrs.evolve(process(host, shard(1, "follower")), readiness=Readiness(strict_reason=f"host {host} is empty"))
+        for host in (1, 2, 3)
+    ]
+    assert diagnose_outage(founders) == ""
 
 
 def test_no_outage_is_reported_for_a_healthy_or_electing_cluster() -> None:

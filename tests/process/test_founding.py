@@ -150,7 +150,8 @@ def test_health_reports_an_emptied_host_of_a_restored_cluster_and_no_second_clus
 
     def is_advised(*arguments):
         assert run([*arguments, "--timeout=1", "--endpoint", first]) != 0
-        return "clients need a host that has its data" in "".join(capsys.readouterr())
+        text = "".join(capsys.readouterr())
+        return "clients need a host that has its data" in text and "is the cluster running" not in text
 
     eventually(lambda: is_advised("status") and is_advised("get", "seat"))
 

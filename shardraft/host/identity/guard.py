@@ -140,7 +140,7 @@ class IdentityGuard:
     def doubts_cluster_id(self, peers: Collection[HostId]) -> bool:
         """Returns whether this empty host's cluster id is wrong, or the first probes of ``peers`` may still show that.
 
-        The second case needs ``--rejoin-if-empty``, so that it delays no ordinary founding.
+        The second case delays the shard map even in a new cluster, so it applies only with ``--rejoin-if-empty``.
         """
         if self.awaits_restored_cluster:
             return True
