@@ -93,8 +93,10 @@ class _Channel:
                 self.connection.send(b"".join(map(encode_request, requests)))
             while self._awaited and not self.is_closed:
                 await self._changed.park()
-        if self._awaited:
-            self.close()  # A late reply must not be taken for that of the next request.
+        if self._awaited and self.connection is not None:
+            # A late reply must not be taken for that of the next request.
+            self.connection.reset("the host has not replied in time")
+            self.close()
         frames, self._frames = self._frames, []
         return frames
 

@@ -149,8 +149,7 @@ class LinkMonitor:
         if silence is None:
             connection.end_if_cut_off()
         elif silence.is_too_long(connection.bytes_sent, received, is_sending=connection.outbox_bytes > 0):
-            text = f"nothing has come back for {self._seconds_max:g} s on an open connection"
-            connection.give_up(ProtocolError(ErrorCode.DEADLINE_EXCEEDED, text))
+            connection.reset(f"nothing has come back for {self._seconds_max:g} s on an open connection")
 
     def send_keepalive(self) -> None:
         """Send a keepalive if earlier data is unanswered, to prompt a response."""

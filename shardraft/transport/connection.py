@@ -19,7 +19,7 @@ from shardraft.requests.pacing import ReplyWindow
 from shardraft.tls.credentials import Credentials
 from shardraft.tls.session import NO_HOLDER, TlsSession, begins_tls
 from shardraft.transport.flow import NO_SOCKET, RECEIVE_BYTES, Flow, Reading, nothing
-from shardraft.transport.sockets import is_cut_off, shorten_keepalive
+from shardraft.transport.sockets import is_cut_off, reset_on_close, shorten_keepalive
 
 if TYPE_CHECKING:
     from shardraft.tunnel.websocket import WebSocket
@@ -310,11 +310,21 @@ class Connection:
         self.close()
 
     def give_up(self, fault: ProtocolError) -> None:
-        """Like ``fail``, but do not wait for queued data to be sent, because the peer is unresponsive."""
+        """Like ``fail``, but do not wait for queued data to be sent."""
         self._linger_seconds = 0.0
         self.fail(fault)
         if self._linger_scope is not None:
             self._linger_scope.cancel()
+
+    def reset(self, reason: str) -> None:
+        """Like ``give_up``, but also discard the data in the kernel, because the peer is unresponsive.
+
+        After a normal close, the kernel keeps retransmitting that data. If only the opposite direction is cut, the peer
+        receives those packets, and keeps its end open for up to 45 seconds.
+        """
+        if self._socket is not None:
+            reset_on_close(self._socket)
+        self.give_up(ProtocolError(ErrorCode.DEADLINE_EXCEEDED, reason))
 
     def probe_while_idle(self) -> None:
         """Apply ``unacknowledged_ms_max`` also while nothing is sent.
@@ -336,8 +346,7 @@ class Connection:
             self._acknowledged_bytes = sent
         elif is_cut_off(socket, self.timing.unacknowledged_ms_max):
             seconds = self.timing.unacknowledged_ms_max / 1000
-            text = f"the other machine has acknowledged nothing for {seconds:g} s"
-            self.give_up(ProtocolError(ErrorCode.DEADLINE_EXCEEDED, text))
+            self.reset(f"the other machine has acknowledged nothing for {seconds:g} s")
 
     async def aclose(self) -> None:
         """Close the connection immediately, and drop the queued data."""

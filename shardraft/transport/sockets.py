@@ -128,6 +128,12 @@ def shorten_keepalive(tcp: trio.socket.SocketType, unacknowledged_ms_max: int) -
             set_tcp_option(tcp, "TCP_KEEPCNT", _TRIES_MIN)
 
 
+def reset_on_close(tcp: trio.socket.SocketType) -> None:
+    """Make the kernel discard unsent data and send a reset when ``tcp`` is closed."""
+    with suppress(OSError):
+        tcp.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+
 def is_cut_off(tcp: trio.socket.SocketType, unacknowledged_ms_max: int) -> bool:
     """Returns whether the kernel keeps retransmitting, and has had no acknowledgement for ``unacknowledged_ms_max``.
 

@@ -12,6 +12,8 @@ class KnownFault:
     checks: tuple
     explains: Callable
     """Whether this fault can be the cause, given the events of a failed judgment."""
+    nodes: Callable = lambda event: [serving_node(event.node)]
+    """The nodes that must all run the release, given the first of those events."""
 
 
 def _during(fault_name):
@@ -28,13 +30,20 @@ KNOWN_FAULTS = [
         ("ended_blocks_leave_nothing",),
         lambda events: events[0].error == "Cancelled",
     ),
+    KnownFault(
+        "an abandoned connection is not reset",
+        ("cut_connections_close",),
+        lambda events: events[0].shape == "one way",
+        nodes=lambda fault: [peer for _, peer in fault.connected],
+    ),
 ]
 
 
 def known_fault_of(check, judgment, world):
     """Return the name of the known fault that explains a failed judgment, or None."""
-    if judgment.events and serving_node(judgment.events[0].node) in world.released:
-        for fault in KNOWN_FAULTS:
-            if check in fault.checks and fault.explains(judgment.events):
-                return fault.name
+    events = judgment.events
+    for fault in KNOWN_FAULTS:
+        is_possible = events and check in fault.checks and set(fault.nodes(events[0])) <= set(world.released)
+        if is_possible and fault.explains(events):
+            return fault.name
     return None

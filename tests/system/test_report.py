@@ -95,3 +95,11 @@ def test_a_planted_bug_fits_the_source(name):
     assert BUGS[name].checks <= checks.SAFETY.keys()
     for path, correct, _ in BUGS[name].edits:
         assert (ROOT / path).read_text().count(correct) == 1, path
+
+
+@pytest.mark.parametrize(("released", "is_excused"), [("host-2", True), ("host-1", False)])
+def test_a_lingering_connection_is_excused_only_if_its_other_end_runs_the_release(released, is_excused):
+    ends = [["host-1", "host-2"]]
+    cut = event("fault", 20, 47, name="cut links", impaired=[], shape="one way", directions=ends, connected=ends)
+    failures, _ = judged(cut, world=replace(WORLD, released=(released,)))
+    assert ("cut_connections_close" not in failures) == is_excused
