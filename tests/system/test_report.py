@@ -103,3 +103,14 @@ def test_a_lingering_connection_is_excused_only_if_its_other_end_runs_the_releas
     cut = event("fault", 20, 47, name="cut links", impaired=[], shape="one way", directions=ends, connected=ends)
     failures, _ = judged(cut, world=replace(WORLD, released=(released,)))
     assert ("cut_connections_close" not in failures) == is_excused
+
+
+@pytest.mark.parametrize(
+    ("killed", "moment", "ended", "holds"),
+    [("host-2", 21, 47, True), ("host-1", 21, 47, False), ("host-2", 40, 47, False), ("host-2", 21, 80, False)],
+)
+def test_a_connection_gets_more_time_only_if_its_peer_died_before_noticing_the_cut(killed, moment, ended, holds):
+    ends = [["host-1", "host-2"]]
+    cut = fault("cut links", 20, ended, shape="one way", directions=ends, connected=ends)
+    failures, _ = judged(cut, fault("kill", moment, ended, killed))
+    assert ("cut_connections_close" not in failures) == holds

@@ -23,6 +23,10 @@ CUT_LINK_SECONDS_MAX, CUT_LINK_STALE_SECONDS_MAX = 5, 10
 """Transactions resume within 5 s after a link between leaders fails (docs/transactions.md)."""
 WATCH_OUTAGE_SECONDS = 60
 """The default of ``outage_seconds_max``."""
+RESET_SECONDS_MAX = 12
+"""By then, a host has closed its connections on a cut link: ``unacknowledged_ms_max``, and a planner's request."""
+ORPHAN_SECONDS_MAX = 50
+"""Retransmissions from the socket of an exited process keep the other end open until they are rare enough."""
 
 
 def calls_meet_their_deadlines(history, world):
@@ -180,7 +184,17 @@ def cut_connections_close(history, world):
     for fault in history.of("fault"):
         period = fault.began, fault.ended
         if fault.connected is not None and "pause" not in Conditions(history, *period).names:
-            yield Judgment(not fault.connected, "a connection has outlived its link", [fault], period)
+            overdue = [peer for _, peer in fault.connected if not _may_still_retransmit(history, fault, peer)]
+            yield Judgment(not overdue, "a connection has outlived its link", [fault], period)
+
+
+def _may_still_retransmit(history, cut, peer):
+    """Return whether ``peer`` exited before it could reset its connections, and its kernel may still keep them open."""
+    return cut.shape == "one way" and any(
+        peer == cut.directions[0][1] and peer in each.impaired and cut.ended - each.began < ORPHAN_SECONDS_MAX
+        for each in history.of("fault")
+        if each.name in ("kill", "stop") and each.began < cut.began + RESET_SECONDS_MAX and each.ended > cut.began
+    )
 
 
 def backups_succeed(history, world):
