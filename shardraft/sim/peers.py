@@ -68,6 +68,8 @@ class PeerLinks:
         self.hosts_without_directory: set[HostId] = set()
         """The hosts that neither send nor accept updates of the directory, as if they were of an earlier version."""
         self._swallowed: dict[Direction, _Swallowed] = {}
+        self.silence_detected_us = 0
+        """When a host last detected that one of its connections silently discards frames."""
         self.half_open: dict[Direction, None] = {}
         """The directions in which nothing arrives and reconnecting fails, while the receiver's end stays open."""
 
@@ -116,6 +118,7 @@ class PeerLinks:
             self._agenda.after(POLL_US, self._poll_silence, source, target, swallowed)
             return
         del self._swallowed[source, target]
+        self.silence_detected_us = self._agenda.now_us
         if self._network.reaches_both_ways(source, target):
             self._reconnect(source, target)
         else:

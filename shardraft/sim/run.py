@@ -239,6 +239,8 @@ class Simulation:
         deadline_us = world.agenda.now_us + self._recovery_us_max
         copying_us = self._distant_copying_us()
         while not self._has_recovered(probes):
+            # Healing does not repair a forgotten connection. Its sender can detect it only once it uses it.
+            deadline_us = max(deadline_us, world.peers.silence_detected_us + self._recovery_us_max)
             extra_us = min(self._distant_copying_us() - copying_us, _DISTANT_COPYING_US_MAX)
             if world.agenda.now_us >= deadline_us + extra_us:
                 raise world.failure(self._describe_stall(probes))
