@@ -9,7 +9,7 @@ from typing import Final
 
 import attrs
 
-from shardraft.errors import StorageError
+from shardraft.errors import SessionExpired, StorageError
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import Consistency
 from shardraft.sim.checks.archive import ArchiveCheck
@@ -127,7 +127,7 @@ class Simulation:
         for workload in self._workloads:
             workload.check_progress()
             workload.stop()
-            self._require_recovery([])
+            self._require_recovery({})
         if world.locks is not None:
             world.locks.finish()
         self._read_everything()
@@ -206,8 +206,8 @@ class Simulation:
             world.placement.await_convergence()
         healed_us = world.agenda.now_us
         if is_silent:
-            self._require_recovery([])  # Replicas must catch up before a write wakes the quiescent groups.
-        self._require_recovery([self._probe(shard.shard, self._recovery_us_max) for shard in world.shard_map.shards])
+            self._require_recovery({})  # Replicas must catch up before a write wakes the quiescent groups.
+        self._require_recovery(self._probe_all())
         return (world.agenda.now_us - healed_us) // 1000
 
     def _require_progress_without(self, minority: Minority) -> None:
@@ -217,9 +217,9 @@ class Simulation:
             return
         world.record(f"hosts {minority.hosts} stay cut off")
         world.cut(minority.directions)
-        probes = {shard.shard: self._probe(shard.shard, self._recovery_us_max) for shard in world.shard_map.shards}
+        probes = self._probe_all()
         while not all(probe.done for probe in probes.values()):
-            world.run_until(world.agenda.now_us + _STEP_US)
+            self._step(probes)
         for shard, probe in probes.items():
             if probe.error is not None and not minority.is_needed_by(shard):
                 raise world.failure(f"no progress in shard {shard} without hosts {minority.hosts}: {probe.error!r}")
@@ -233,7 +233,7 @@ class Simulation:
         sending_us = max(0, world.network.narrow.busy_until_us - world.agenda.now_us)
         return sending_us + RECOVERY_ELECTION_TIMEOUTS_MAX * 2 * world.config.raft.election_timeout_ms * 1000
 
-    def _require_recovery(self, probes: list[WriteCall]) -> None:
+    def _require_recovery(self, probes: dict[ShardId, WriteCall]) -> None:
         """Run until all replicas have caught up and ``probes`` have succeeded. Fails after the recovery time limit."""
         world = self.world
         deadline_us = world.agenda.now_us + self._recovery_us_max
@@ -244,7 +244,15 @@ class Simulation:
             extra_us = min(self._distant_copying_us() - copying_us, _DISTANT_COPYING_US_MAX)
             if world.agenda.now_us >= deadline_us + extra_us:
                 raise world.failure(self._describe_stall(probes))
-            world.run_until(world.agenda.now_us + _STEP_US)
+            self._step(probes)
+
+    def _step(self, probes: dict[ShardId, WriteCall]) -> None:
+        """Run briefly. Repeat each probe that met an injected eviction, which a slow disk can commit after healing."""
+        world = self.world
+        world.run_until(world.agenda.now_us + _STEP_US)
+        for shard, probe in list(probes.items()):
+            if FULL_SESSIONS in world.modes and isinstance(probe.error, SessionExpired):
+                probes[shard] = self._probe(shard, probe.deadline_us)
 
     def _distant_copying_us(self) -> int:
         """Return the most time that round trips between regions have added to the learners' snapshots so far.
@@ -256,22 +264,26 @@ class Simulation:
         chunks = sum([learner.disk.store.chunks_staged for learner in self.world.learners()])
         return chunks * max(REGION_ROUND_TRIPS_US) // self.world.config.limits.snapshot_chunks_in_flight_max
 
-    def _probe(self, shard: ShardId, timeout_us: int) -> WriteCall:
+    def _probe_all(self) -> dict[ShardId, WriteCall]:
+        deadline_us = self.world.clients[0].clock.now_us() + self._recovery_us_max
+        return {shard.shard: self._probe(shard.shard, deadline_us) for shard in self.world.shard_map.shards}
+
+    def _probe(self, shard: ShardId, deadline_us: int) -> WriteCall:
         """Start a write to ``shard``, to test that the shard is available."""
         client, key = self.world.clients[0], self.world.probe_key(shard)
-        call = client.core.write(PUT, key, b"alive", ANY_REVISION, client.clock.now_us() + timeout_us)
+        call = client.core.write(PUT, key, b"alive", ANY_REVISION, deadline_us)
         call.waiter = None
         client.pump()
         return call
 
-    def _has_recovered(self, probes: list[WriteCall]) -> bool:
-        return self.world.has_settled() and all(probe.done and probe.error is None for probe in probes)
+    def _has_recovered(self, probes: dict[ShardId, WriteCall]) -> bool:
+        return self.world.has_settled() and all(probe.done and probe.error is None for probe in probes.values())
 
-    def _describe_stall(self, probes: list[WriteCall]) -> str:
+    def _describe_stall(self, probes: dict[ShardId, WriteCall]) -> str:
         world = self.world
         shards = [shard.shard for shard in world.shard_map.shards]
         missing = [f"shard {shard} has no leader" for shard in shards if world.leader_of(shard) is None]
-        for shard, probe in zip(shards if probes else (), probes, strict=True):
+        for shard, probe in probes.items():
             if not probe.done or probe.error is not None:
                 missing.append(f"a write to shard {shard} did not succeed ({probe.error!r})")
         behind = [process for process in world.processes.values() if not world.is_caught_up(process)]
