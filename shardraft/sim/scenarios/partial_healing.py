@@ -28,7 +28,9 @@ class Minority:
         world = self._world
         hosts = [process.host for process in world.voters() if process.host is not None]
         latest = [host.voters[shard].raft.membership for host in hosts if shard in host.voters]
-        missing = {*self.hosts, *world.absent}
+        # Healing does not restart a replica that a fault has stopped.
+        stopped = [process.node for process in world.voters() if shard in process.stopped]
+        missing = {*self.hosts, *world.absent, *stopped}
         for membership in (world.invariants.members.committed(shard), *latest):
             present = {member.replica for member in membership.members if member.host not in missing}
             for voters in (membership.voters, membership.voters_outgoing):
