@@ -99,6 +99,21 @@ def test_a_transaction_waits_for_one_that_is_being_applied(cluster):
     assert Status.BLOCKED not in [item.status for item in items if isinstance(item, Vote)]
 
 
+def test_a_transaction_waits_for_a_hold_that_is_being_released(cluster):
+    # Shard 2 proposes the release of the refused transaction's hold, but cannot commit it.
+    cluster.loses = lambda source, target, message: (
+        not isinstance(message, TransactionMessage) and getattr(message, "shard", None) == 2 and holders(cluster, 2)
+    )
+    items = recorded(cluster)
+    refused = cluster.transact(put(cluster.a), put(cluster.b), put(cluster.c, condition=7))
+    assert Outcome.CONFLICT in refused().result.outcomes
+    following = cluster.transact(put(cluster.a), put(cluster.b), put(cluster.c))
+    assert holders(cluster, 2) == [1]
+    assert Status.BLOCKED not in [item.status for item in items if isinstance(item, Vote)]
+    cluster.finish()
+    assert following().result.revisions == (1, 1, 1)
+
+
 def test_the_conflict_of_the_first_shard_is_reported_although_its_vote_is_last(cluster):
     cluster.lose(TryPrepare)
     reply = cluster.transact(put(cluster.a), put(cluster.b, condition=7), put(cluster.c, condition=7))

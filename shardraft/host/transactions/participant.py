@@ -84,8 +84,8 @@ class Participant:
             tried = self._trying.get((step.coordinator, step.number))
             if tried is None or now_us - waiter.arrived_us < tried.wait_us:
                 continue
-            # A transaction that is being applied waits for nothing, so waiting for it cannot close a cycle.
-            if hold is None or hold.transaction not in self._applying:
+            # A transaction that is being applied or released waits for nothing, so waiting for it cannot close a cycle.
+            if hold is None or not (hold.transaction in self._applying or hold.transaction in self._finishing):
                 self._queue.remove(waiter)
                 self.vote(step, StepResult(Status.BLOCKED))
 
