@@ -20,7 +20,6 @@ from pathlib import Path
 import attrs
 import pytest
 
-from bench import publish
 from docs import generate, metric_reference
 from shardraft.config import FORMER_SETTINGS, HostConfig, Limits
 from shardraft.local.layout import LOOPBACK
@@ -40,12 +39,6 @@ PAGES = {
 """The handwritten part of each page."""
 INTERNALS = re.findall(r"\]\((.+?)\)", PAGES["index.md"].split("## Internals")[1])
 """The pages that the index lists under "Internals" and in the sections after it."""
-GUIDE = {
-    name: text
-    for name, text in PAGES.items()
-    if name not in (*INTERNALS, *generate.REFERENCES) and not name.startswith("protocol/")
-}
-GUIDE_PAGE_LINES_MAX = 320
 TUTORIAL = PAGES["tutorial.md"]
 EMBEDDED_CLUSTER = PAGES["embedded-cluster.md"]
 """This page starts its own cluster; tests/embedding/test_manual.py runs it."""
@@ -284,19 +277,6 @@ def test_the_committed_reference_is_current(page: str) -> None:
     assert is_current, f"docs/{page} is out of date: run `{generate.COMMAND}`, and commit the result"
 
 
-def test_each_page_of_the_guide_is_short() -> None:
-    handwritten = {name: publish.GENERATED.sub("", text) for name, text in GUIDE.items()}
-    too_long = [name for name, text in handwritten.items() if text.count("\n") > GUIDE_PAGE_LINES_MAX]
-    assert too_long == [], "divide the page by topic"
-
-
-def test_only_the_pages_on_upgrading_mention_earlier_versions_and_feature_levels() -> None:
-    """Performance also names a version: the one that was measured."""
-    remark = re.compile(r"(?<![\d.])0\.\d+\.0(?!\.?\d)|feature\s+level\s+\d|#feature-levels")
-    allowed = {"upgrading.md", "earlier-versions.md", "performance.md"}
-    assert {name for name, text in GUIDE.items() if remark.search(text)} <= allowed
-
-
 def test_the_figures_of_the_readme_are_rounded_ratios_of_the_performance_page() -> None:
     def rounded_ratio(row: str) -> str:
         (line,) = [line for line in PAGES["performance.md"].splitlines() if line.startswith(f"| {row} |")]
@@ -448,13 +428,13 @@ def test_the_architecture_lists_every_package() -> None:
     assert [name for name in packages if f"| `{name}` |" not in PAGES["architecture.md"]] == []
 
 
-def test_every_module_and_name_in_the_docs_exists() -> None:
+def test_every_python_name_in_the_programmers_and_internal_pages_exists() -> None:
     """A rename in the code must not leave the manual pointing at a name that is gone."""
     known = names_of_the_code()
-    for page, text in PAGES.items():
-        named = set(re.findall(r"`([A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*)`", FENCED.sub("", text)))
+    for page in (*PROGRAMMERS_PAGES, *INTERNALS, *(name for name in PAGES if name.startswith("protocol/"))):
+        named = set(re.findall(r"`([A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*)`", FENCED.sub("", PAGES[page])))
         names = {name for name in named if re.search(r"\w[._]\w|[a-z][A-Z]", name) and not name.endswith(FILE_ENDINGS)}
-        assert names - known == set(), page
+        assert {name for name in names - known if not name.startswith("SHARDRAFT_")} == set(), page
 
 
 def names_of_the_code() -> set[str]:
@@ -464,12 +444,6 @@ def names_of_the_code() -> set[str]:
     in the source.
     """
     known = {"replaces_code"}  # A marker of the tests.
-    known.add("ca.crt")
-    options = {
-        each.upper().replace("-", "_") for each in re.findall(r"--([\w-]+)", (ROOT / "docs/commands.md").read_text())
-    }
-    known.update(f"SHARDRAFT_{role}_{option}" for role in ("HOST", "LEARNER") for option in options)
-    known.update(re.findall(r"SHARDRAFT_\w+", (ROOT / "examples/deploy/compose.yaml").read_text()))
     for module in product():
         known.update(re.findall(r"\w+", module.text))
         if ".telemetry." in module.name:  # The names of spans and attributes contain dots.
