@@ -1,6 +1,6 @@
 # The records of the stages that have run. stages.sh is the only user.
 # All clones of a user share one file, so that a run in a clean clone counts for the working copy too.
-# A line has these fields, separated by tabs: script, stage, time, commit, result, seconds, digest of the inputs.
+# A line has these fields, separated by tabs: script, stage, time, commit, result, seconds, digest.
 # shellcheck shell=bash disable=SC2154
 
 records=${CI_RECORDS:-${XDG_STATE_HOME:-~/.local/state}/shardraft/ci-stages.tsv}
@@ -17,19 +17,17 @@ current_commit() {
     git describe --always --abbrev=8 --dirty --exclude '*' 2>/dev/null || echo unknown
 }
 
-# Prints a hash of the names and contents of a stage's inputs. Commits would not do: a rebase changes them all.
+# Prints the release, and a hash of the files in a stage's area. Commits would not do: a rebase changes them all.
 digest_of() {
     local path included=() pruned=(-name __pycache__)
-    for path in ${inputs[$1]}; do
+    for path in ${areas[$1]}; do
         case $path in
             !*) pruned+=(-o -path "${path#!}") ;;
             *) included+=("$path") ;;
         esac
     done
-    if [ ${#included[@]} = 0 ]; then
-        echo none
-        return
-    fi
+    printf '%s:' "$release"
+    [ ${#included[@]} != 0 ] || return 0
     { find "${included[@]}" \( "${pruned[@]}" \) -prune -o -type f -print0 || true; } |
         LC_ALL=C sort --zero-terminated --unique | xargs --null --no-run-if-empty sha256sum | sha256sum | cut -c -16
 }
@@ -61,15 +59,15 @@ last_result() {
     fi
 }
 
-# A stage is current if it has passed in full with today's inputs, and has not failed with them since.
+# A stage is current if it has passed in full with today's release and area, and has not failed with them since.
 # why_due NAME DIGEST
 why_due() {
-    records_of "$1" | awk -F '\t' -v digest="$2" '
-        $5 == "passed" { has_passed = 1 }
+    records_of "$1" | awk -F '\t' -v digest="$2" -v release="$release:" '
+        $5 == "passed" && index($7, release) == 1 { has_passed = 1 }
         $5 != "partial" && $7 "" == digest { result = $5 }
         END {
             if (result == "passed") print "current"
             else if (result) print "due: failed"
-            else print has_passed ? "due: inputs changed" : "due: no full pass"
+            else print has_passed ? "due: area changed" : "due: this release"
         }'
 }

@@ -4,10 +4,11 @@
 source "$(dirname "${BASH_SOURCE[0]}")/records.sh"
 
 names=()
-declare -A commands inputs groups preparations is_background
+release=  # If a script sets this version, `--list` shows which of its stages are due.
+declare -A commands areas groups preparations is_background
 
-# stage NAME COMMAND... [-- INPUT...]
-# The inputs are the paths on which the result depends, and `!PATH` excludes one. They only affect `--list`.
+# stage NAME COMMAND... [-- PATH...]
+# The paths are the stage's area, and `!PATH` excludes one. They only affect `--list`.
 stage() {
     local name=$1 words=()
     shift
@@ -17,7 +18,7 @@ stage() {
     done
     names+=("$name")
     commands[$name]=${words[*]}
-    inputs[$name]=${*:2}
+    areas[$name]=${*:2}
 }
 
 # together PREPARATION NAME...
@@ -49,7 +50,7 @@ list_results() {
     local name due
     for name in "${names[@]}"; do
         due=
-        if [ -n "${inputs[$name]}" ]; then
+        if [ -n "$release" ]; then
             due=$(printf '%-21s' "$(why_due "$name" "$(digest_of "$name")")")
         fi
         printf '%-14s %s%-56s %s\n' "$name" "$due" "$(last_result "$name")" "${commands[$name]}"

@@ -9,7 +9,7 @@ import pytest
 
 from tests.rules import ROOT
 
-CHECKED = 'stage checked "echo ran; test ! -e broken" -- source !source/notes'
+CHECKED = 'release=1.0; stage checked "echo ran; test ! -e broken" -- source !source/notes'
 
 
 @pytest.fixture
@@ -89,24 +89,31 @@ def test_ctrl_c_ends_every_stage_of_a_group(start, grouping):
     assert process.returncode == 130
 
 
-def test_a_stage_is_due_until_it_has_passed_in_full_with_its_present_inputs(run, tmp_path):
+def test_a_stage_is_due_until_it_has_passed_in_full_with_its_present_area(run, tmp_path):
     def state():
         return re.split(r"  +", run(CHECKED, "--list")[1])[1]
 
-    assert state() == "due: no full pass"
+    assert state() == "due: this release"
     run(CHECKED, ROUNDS="1")
-    assert state() == "due: no full pass"
+    assert state() == "due: this release"
     run(CHECKED)
     (tmp_path / "source/notes").write_text("excluded")
     (tmp_path / "elsewhere").write_text("not declared")
     assert state() == "current"
     (tmp_path / "source/code").write_text("2")
-    assert state() == "due: inputs changed"
+    assert state() == "due: area changed"
     (tmp_path / "source/code").write_text("1")
     assert state() == "current"
     (tmp_path / "broken").touch()
     run(CHECKED)
     assert state() == "due: failed"
+
+
+@pytest.mark.parametrize("area", ["", "-- source"])
+def test_a_stage_is_due_once_per_release(run, area):
+    run(f"release=1.0; stage a true {area}")
+    assert "current" in run(f"release=1.0; stage a true {area}", "--list")[1]
+    assert "due: this release" in run(f"release=1.0.1; stage a true {area}", "--list")[1]
 
 
 def test_the_list_shows_the_last_result_and_a_current_stage_still_runs(run):

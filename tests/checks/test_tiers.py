@@ -15,8 +15,9 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from shardraft import RELEASE
 from tests.checks.builds import runs_compiled
-from tests.rules import ROOT, Module, imports_of
+from tests.rules import ROOT
 
 TIER_MARKERS = ("slow", "heavy", "seeds", "planted", "nightly", "replaces_code")
 TEST_NAME = re.compile(r"^ *(?:async )?def (test_\w+)", re.MULTILINE)
@@ -126,7 +127,8 @@ def test_every_test_target_is_a_stage():
 
 
 def test_every_supported_python_is_tested_compiled():
-    versions = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
+    oldest, *versions = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
+    assert f'python-version: "{oldest}"' in (ROOT / ".github/workflows/ci.yml").read_text()
     assert versions
     for version in versions:
         assert stages_of("nightly")[f"python{version}"] == f"make test-python VERSION={version}"
@@ -152,37 +154,42 @@ def test_actions_are_pinned_by_hash():
     assert [action for action in actions if not re.search("@[0-9a-f]{40}$", action)] == []
 
 
-def imported_files(files):
-    """Return ``files`` and the files that they import. Imports are followed up to the product, but not within it."""
-    found, new = set(), list(files)
-    while new:
-        if (file := new.pop()) not in found:
-            found.add(file)
-            new += [] if file.is_relative_to(ROOT / "shardraft") else direct_imports(file)
-    return found
+def after_declarations(command):
+    """Return the output of a shell command that sees the variables of .ci/nightly."""
+    script = (ROOT / ".ci/nightly").read_text().replace('run_stages "$@"', command)
+    return output_of("bash", "-c", script, ".ci/nightly")
 
 
 @cache
-def direct_imports(file):
-    module = Module(".".join(file.relative_to(ROOT).with_suffix("").parts), file.read_text())
-    return [path for _, name in imports_of(module) if (path := ROOT / f"{name.replace('.', '/')}.py").exists()]
+def areas():
+    lines = after_declarations('for name in "${names[@]}"; do echo "$name" "${areas[$name]}"; done').splitlines()
+    return {name: paths for name, *paths in map(str.split, lines)}
 
 
-def test_each_nightly_stage_declares_the_files_that_its_tests_import():
-    script = (ROOT / ".ci/nightly").read_text().replace('run_stages "$@"', "")
-    printing = 'for name in "${names[@]}"; do echo "$name" "${inputs[$name]}"; done'
-    missed = {}
-    for name, *inputs in map(str.split, output_of("bash", "-c", script + printing, ".ci/nightly").splitlines()):
-        included = [ROOT / path for path in inputs if not path.startswith("!")]
-        excluded = [ROOT / path[1:] for path in inputs if path.startswith("!")]
-        assert included, name
-        assert [path for path in included + excluded if not path.exists()] == []
-        if ROOT / "tests" not in included:
-            files = {file for run in runs_of(stages_of("nightly")[name]) for file in run.files}
-            for file in imported_files(files):
-                if not any(map(file.is_relative_to, included)) or any(map(file.is_relative_to, excluded)):
-                    missed.setdefault(name, []).append(str(file.relative_to(ROOT)))
-    assert missed == {}, "add these inputs in .ci/nightly"
+def is_in_area(file, stage):
+    matches = [path for path in areas()[stage] if file.is_relative_to(ROOT / path.removeprefix("!"))]
+    return bool(matches) and not any(path.startswith("!") for path in matches)
+
+
+def test_the_nightly_script_knows_the_release():
+    assert after_declarations('echo "$release"') == f"{RELEASE}\n"
+
+
+def test_an_area_exists_and_contains_the_tests_that_its_stage_names():
+    for name, paths in areas().items():
+        assert [path for path in paths if not (ROOT / path.removeprefix("!")).exists()] == [], name
+        if paths:
+            files = {file for run in runs_of(stages_of("nightly")[name]) if run.paths for file in run.files}
+            assert [file for file in files if not is_in_area(file, name)] == [], f"add these to the area of {name}"
+
+
+@pytest.mark.parametrize(
+    ("edited", "due"),
+    [("shardraft/cli/du.py", []), ("docs/locks.md", []), ("shardraft/gateway/ui/static/main.js", ["ui"])],
+)
+def test_an_edit_makes_only_the_stages_of_its_area_due(edited, due):
+    assert (ROOT / edited).exists()
+    assert [name for name in areas() if is_in_area(ROOT / edited, name)] == due
 
 
 def test_the_constraints_pin_every_requirement_and_name_no_index():
