@@ -114,7 +114,7 @@ clean:
 test-seeds: $(VENV)/developing $(COMPILE)
 	$(AS_COMPILED) $(PYTEST) $(if $(COMPILE),-o pythonpath=) -m "seeds and not nightly"
 
-# SINCE=COMMIT selects the bugs that the changes since that commit affect. If there are none, pytest exits with code 5.
+# SINCE=COMMIT selects the bugs whose patch or patched files have changed since. If there are none, pytest exits with code 5.
 ## check that each planted bug is still found by its recorded seed; SINCE=COMMIT
 test-planted: $(VENV)/developing
 	$(if $(SINCE),PLANTED_SINCE=$(SINCE)) $(PYTEST) -m planted tests/planted $(if $(SINCE),|| test $$? = 5)
@@ -124,7 +124,7 @@ planted-bugs: $(VENV)/developing
 	$(BIN)/python -m tests.planted.finder $(BUGS)
 
 MINUTES ?= 30
-## new seeds on all cores for 30 minutes or MINUTES=N; keeps failures in tests/sim/regressions
+## new seeds on all cores for 30 minutes or MINUTES=N; keeps failures in build/soak
 sim-soak: $(VENV)/developing $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m tests.sim.soak --minutes $(MINUTES)
 
@@ -213,7 +213,7 @@ test-install: $(VENV)/developing
 	$(BIN)/python -m pytest tests/installing.py
 
 ROUNDS ?= 10
-## rolling upgrades from each earlier version and back, under load; from the last two also under watches; ROUNDS=N
+## rolling upgrades from each earlier version and back, under load; from the last two also under watches; ROUNDS=N for the last
 upgrade: $(VENV)/developing
 	UPGRADE_ROUNDS=$(ROUNDS) $(BIN)/python -m pytest -s tests/upgrade
 

@@ -15,7 +15,11 @@ from tests.drills.drill import cleared, drill, findings_in, reported
 from tests.eventually import eventually
 from tests.upgrade.released import unpack
 
-RELEASES = {"0.6.0": "374e0b9f48b87d61c14b64af6ecfbc98f97ffb0e", "0.7.0": "6ad524526301ad6c9e4f032d2d869e40d174b393"}
+RELEASES = {
+    "0.6.0": "374e0b9f48b87d61c14b64af6ecfbc98f97ffb0e",
+    "0.7.0": "6ad524526301ad6c9e4f032d2d869e40d174b393",
+    "0.8.0": "a020388778f5944d4f5a63e6a5ef61026bd37f4d",
+}
 (INIT,) = fenced_lines("cluster-description.md", "shardraft deploy init prod")
 FOUNDING, DECLARING = blocks("cluster-description.md", "An example")
 QUICK_PLANNER = "[planner]\nsettle_ms = 1000\nmanual_ms = 1000\n"

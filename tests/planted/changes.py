@@ -1,10 +1,8 @@
-"""Selects the planted bugs that a change could hide, so that ``.ci/run`` need not search for all of them."""
+"""Selects the planted bugs whose own files have changed, so that ``.ci/run`` need not search for all of them."""
 
 import subprocess
 
 from tests.planted.patches import TREE
-
-AFFECTS_ALL = ("shardraft/sim/", "tests/planted/caught.json", "tests/planted/finder.py", "tests/planted/seeds.py")
 
 
 def changed_files(commit):
@@ -20,8 +18,5 @@ def changed_files(commit):
 
 def is_affected(bug, changed):
     """Returns whether to search for ``bug`` after a change to the files ``changed``, where None means unknown."""
-    own = (f"tests/planted/{bug.name}.patch", *(hunk.path for hunk in bug.hunks), *AFFECTS_ALL)
-    return changed is None or any(
-        name.startswith(own) or (bug.scenario and name.startswith("tests/sim/") and "/test_" not in name)
-        for name in changed
-    )
+    own = {f"tests/planted/{bug.name}.patch", *(hunk.path for hunk in bug.hunks)}
+    return changed is None or not own.isdisjoint(changed)

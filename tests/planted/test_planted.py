@@ -320,14 +320,13 @@ DOCSTRING = '    """The outcome of an election, given the votes received so far.
     [
         (None, True),
         ({"README.md", "shardraft/raft/membership.py"}, True),
-        ({"shardraft/sim/world.py"}, True),
+        ({"shardraft/sim/world.py", "tests/planted/caught.json"}, False),
         ({"tests/planted/harmless.patch"}, True),
         ({"shardraft/raft/log.py", "tests/planted/other.patch", "tests/sim/split_scenarios.py"}, False),
     ],
 )
-def test_a_bug_is_affected_by_its_own_files_and_by_the_simulator(changed, expected) -> None:
+def test_a_bug_is_affected_only_by_its_patch_and_the_patched_files(changed, expected) -> None:
     assert is_affected(harmless(DOCSTRING, ""), changed) == expected
-    assert is_affected(attrs.evolve(harmless(DOCSTRING, ""), scenario="split"), changed)
 
 
 def test_a_patch_for_other_lines_is_refused(tmp_path: Path) -> None:

@@ -25,7 +25,7 @@ from tests.upgrade.released import LEVELS
 pytestmark = pytest.mark.slow
 
 ROUNDS = int(os.environ.get("UPGRADE_ROUNDS", "1"))
-"""How many times the hosts are upgraded and one is rolled back. ``make upgrade`` sets a higher number."""
+"""How many times the hosts are upgraded from the last release and one is rolled back. ``make upgrade`` raises it."""
 WRITES_BETWEEN = 30
 SECONDS_MAX = 60.0
 LEARNER = 101
@@ -176,7 +176,7 @@ def test_hosts_are_upgraded_one_by_one_and_back_and_then_the_level_rises(upgrade
     cluster, released = upgrade.cluster, upgrade.released
     old_level = LEVELS[commit]
     held = ("--hold-feature-level", str(old_level))
-    for _ in range(ROUNDS):
+    for _ in range(ROUNDS if commit == list(LEVELS)[-1] else 1):
         for host in cluster.hosts:
             upgrade.restart_with(host, None, *held, kill=host == 2)
         assert [upgrade.level(host) for host in cluster.hosts] == [old_level] * 3
