@@ -17,6 +17,7 @@ from shardraft_router.core.freshness import Demand
 from shardraft_router.core.routing.proof_search import (
     CHECKS_MAX,
     LEARNERS_PER_PAUSE,
+    OMITTED_US_MAX,
     SEARCH_PAUSE_US,
     VISITS_MAX,
     ProofNeed,
@@ -184,6 +185,37 @@ def test_watchers_do_not_dial_the_learners_that_the_directory_omits():
     cluster.crash(*VOTERS)
     cluster.run(seconds=40)
     assert not any(each[node] for each in dials for node in departed)
+
+
+def watch_after_a_departure(seconds):
+    """Return a cluster, a client that reaches only ``LEARNER``, its watcher, and a learner that has been down."""
+    cluster = tree(2, hosts=1)
+    client, other = client_in(cluster, seeds=[LEARNER]), cluster.learners()[1]
+    cluster.world.cut(both_ways([client.node], [1]))
+    watcher = start_watch(client)
+    cluster.run(seconds=3)
+    cluster.crash(other)
+    cluster.run(seconds=seconds)
+    return cluster, client, watcher, other
+
+
+@pytest.mark.parametrize(("fault", "seconds_max"), [("crash", 5), ("silence", 20), ("cut-off", 90)])
+def test_a_watch_finds_a_rebooted_learner_that_is_not_listed_again_yet(fault, seconds_max):
+    cluster, client, watcher, other = watch_after_a_departure(70)
+    cluster.restart(other)
+    (cluster.crash if fault == "crash" else cluster.isolate)(LEARNER)
+    cluster.world.cut(both_ways([client.node], [LEARNER] if fault == "silence" else []))
+    await_next_change(cluster, [watcher], seconds_max)
+
+
+@pytest.mark.parametrize("margin_seconds", [-10, 70])
+def test_a_search_tries_a_learner_only_if_it_departed_shortly_before_the_outage(margin_seconds):
+    cluster, client, _, other = watch_after_a_departure(OMITTED_US_MAX / 1e6 + margin_seconds)
+    cluster.crash(LEARNER)
+    cluster.run(seconds=90)
+    dials = dials_of(client)
+    cluster.run(seconds=45)
+    assert bool(dials[other]) == (margin_seconds < 0)
 
 
 @pytest.mark.parametrize("is_reopened", [False, True])

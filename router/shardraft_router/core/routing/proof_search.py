@@ -33,6 +33,8 @@ CHECKS_MAX: Final = 32
 """The most checks that a visit has in flight. It ends after this many, unless the replica has passed one."""
 LONG_OUTAGE_US: Final = 10_000_000
 """An outage is reported once it has lasted this long. An election or an ordinary failover ends sooner."""
+OMITTED_US_MAX: Final = 600_000_000
+"""A search may try the learners that were omitted up to this long before the outage. They may only have rebooted."""
 
 
 class ProofNeed:
@@ -95,7 +97,7 @@ class CheckAttempt:
 class ProofSearch:
     """Visits the ``candidates`` of each shard in ``needs``. The router stays connected to the links in ``visits``."""
 
-    def __init__(self, links: Links, exchange: Exchange, candidates: Callable[[ShardId], list[Link]]) -> None:
+    def __init__(self, links: Links, exchange: Exchange, candidates: Callable[[ProofNeed], list[Link]]) -> None:
         self._links = links
         self._exchange = exchange
         self._candidates = candidates
@@ -168,6 +170,11 @@ class ProofSearch:
             self.hurry(now_us)
         return need.searched_us >= self._final_us
 
+    def has_exhausted(self, need: ProofNeed, links: list[Link]) -> bool:
+        """Returns whether all ``links`` have failed. A connected one may only be waiting for the voters to restart."""
+        has_waited = need.search_us > self._outage_us + SEARCH_PAUSE_US[1]
+        return all(link in need.asked and (has_waited or not link.up) for link in links)
+
     def _advance_at(self, time_us: int) -> None:
         self.due_us = min(self.due_us, time_us)
         self._exchange.wake_at(time_us)
@@ -177,7 +184,7 @@ class ProofSearch:
         unasked: dict[Link, list[ProofNeed]] = {}
         searching = [need for need in self.needs if now_us >= need.search_us and not need.is_trying]
         for need in searching:
-            for link in self._candidates(need.shard):
+            for link in self._candidates(need):
                 if link not in need.asked:
                     unasked.setdefault(link, []).append(need)
         for link in list(self.visits):
@@ -194,7 +201,10 @@ class ProofSearch:
                 self._links.dial(link, SEARCH)
                 self._continue_visit(link, unasked[link], now_us)
         if searching and not self.visits:
-            self._pause(searching, now_us)
+            if all(need.asked.issuperset(self._candidates(need)) for need in searching):
+                self._pause(searching, now_us)
+            else:  # The last failure has added the omitted learners.
+                self._advance_at(now_us)
         for need in self.needs:
             if now_us < need.search_us:
                 self._advance_at(need.search_us)

@@ -79,7 +79,7 @@ class Ranking:
         self.order: list[Link] = []
         """All replicas in a random order, which ``groups`` preserves, so that routers make different choices."""
         self.omitted: dict[Link, int] = {}
-        """The learners that have just left ``order``, and when. The list that omits them may be of a cut-off branch."""
+        """The learners that have left ``order``, and when. They may be rebooting, or the list may be incomplete."""
         self._nearest_learners: list[Link] = []
         self._survey_began_us = -1
         self._earlier_lag_us = 0

@@ -18,7 +18,7 @@ from shardraft_router.core.routing.holds import PREFERRED, REPLICA
 from shardraft_router.core.routing.lag import CURRENT_AGE_US_MAX, ShardLags
 from shardraft_router.core.routing.links import Link, Links, LinkState
 from shardraft_router.core.routing.maps import MapSource
-from shardraft_router.core.routing.proof_search import VISITS_MAX, ProofSearch
+from shardraft_router.core.routing.proof_search import OMITTED_US_MAX, VISITS_MAX, ProofNeed, ProofSearch
 from shardraft_router.core.routing.ranking import Ranking
 from shardraft_router.core.routing.round_trips import NEAR_US, UNMEASURED_US
 
@@ -128,21 +128,26 @@ class Replicas:
         found = None if self._shard_map is None else self._shard_map.shard_by_id(shard)
         return [] if found is None else [member.host for member in found.membership.members]
 
-    def _all_candidates(self, shard: ShardId) -> list[Link]:
-        """Return every replica that may serve ``shard``: the ranked ones, and then those that have failed."""
+    def _all_candidates(self, need: ProofNeed) -> list[Link]:
+        """Return every replica that may serve ``need``: the ranked ones, the failed ones, and the omitted learners."""
+        shard, omitted = need.shard, self.ranking.omitted
+        just_omitted = [link for link, at_us in omitted.items() if at_us > self.proof_search.trusted_until_us]
         ranked = [link for group in self.ranking.groups for link in group]
         reached = {link.host for link in ranked if link.map_reply is not None}
         # A seed may be the only address at which this router can reach its host.
         seeds = [seed for seed in self._links.seeds if seed.host not in reached and not is_url(seed.endpoint)]
         preferred = self._preferred_holder(shard)
         first = [] if preferred is None else [preferred]
-        links = dict.fromkeys([*first, *ranked, *self.ranking.order, *seeds, *self.ranking.omitted])
+        links = dict.fromkeys([*first, *ranked, *self.ranking.order, *seeds, *just_omitted])
         search = Search(shard)
         search.holders = self.holders_of(shard)
         found = [link for link in links if not link.host or self._may_hold(link, search)]
         # The shard may have moved since this map. Any other voter would send a newer one.
         others = [link for link in links if not link.tier and link not in found]
-        return found + others[:VISITS_MAX]
+        found += others[:VISITS_MAX]
+        if self.proof_search.has_exhausted(need, found):
+            found += [link for link in reversed(list(omitted)) if link not in links and self._may_hold(link, search)]
+        return found
 
     def _is_preferred(self, link: Link) -> bool:
         """Returns whether ``link`` is the preferred replica. A preference for a part applies to its whole learner."""
@@ -183,8 +188,8 @@ class Replicas:
             self._exchange.wake_at(self._survey_due_us)
         self.ranking.update(now_us, self.preferred is not None and self.preferred.up)
         if has_news or now_us >= self.proof_search.due_us:
-            trusted_us = self.proof_search.trusted_until_us
-            self.ranking.omitted = {link: at_us for link, at_us in self.ranking.omitted.items() if at_us > trusted_us}
+            oldest_us = self.proof_search.trusted_until_us - OMITTED_US_MAX
+            self.ranking.omitted = {link: at_us for link, at_us in self.ranking.omitted.items() if at_us > oldest_us}
             self.proof_search.advance(now_us)
         elif self.proof_search.needs:
             self._exchange.wake_at(self.proof_search.due_us)
