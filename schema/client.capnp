@@ -563,6 +563,8 @@ struct MapReply {
   # The learners of the whole tree; empty if this host does not know them. Bit 0 of the first byte: they are a random
   # sample of a larger tree. Bit 1: this host is cut off, so the list may be outdated.
   # Each learner follows as host u32 | tier u16 | parts u16 | endpoint_bytes u16 | endpoint.
+  usesLeases @8 :Bool;
+  # Whether this host's leaders answer reads under a lease; false from versions before 0.9.0.
 }
 
 struct FollowerStatus {

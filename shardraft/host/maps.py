@@ -22,6 +22,7 @@ class MapReplies:
         self._tree = context.tree
         self._levels = context.levels
         self._value_bytes_max = context.config.limits.value_bytes_max
+        self._uses_leases = context.config.raft.lease_ms > 0
         self._reply: MapReply | None = None
         self._descendants = context.tree.feed.descendants
         self._map_digest = 0
@@ -42,7 +43,10 @@ class MapReplies:
             digest = _digest((self._map_digest, learners, self._value_bytes_max, level, _OFFERS))
             digest = _digest((digest, parts)) if parts else digest
             digest = digest if directory is None else _digest((digest, directory))
-            reply = MapReply(0, shard_map, learners, self._value_bytes_max, level, digest, parts, True, directory)
+            digest = _digest((digest, "leases")) if self._uses_leases else digest
+            reply = MapReply(
+                0, shard_map, learners, self._value_bytes_max, level, digest, parts, True, directory, self._uses_leases
+            )
             self._reply = reply
         if request.digest == reply.digest:
             return SameMapReply(request.request_id)

@@ -140,6 +140,8 @@ class MapReply(AdminReply):
     """Whether polls and lock requests may stand at the host."""
     directory: Directory | None = None
     """The learners of the whole tree. None if the host does not know them, so that a router must ask all voters."""
+    uses_leases: bool = False
+    """Whether the host's leaders answer reads under a lease; False from versions before 0.9.0."""
 
 
 @attrs.frozen(slots=True)

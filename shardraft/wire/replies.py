@@ -179,6 +179,7 @@ def _encode_map(reply: MapReply) -> bytes:
     map_reply.digest = reply.digest
     map_reply.parts = reply.parts
     map_reply.offersStanding = reply.offers_standing
+    map_reply.usesLeases = reply.uses_leases
     if directory:
         map_reply.directory = directory
     write_shard_map(map_reply.init("shardMap"), reply.shard_map)
@@ -195,7 +196,7 @@ def _decode_map(request_id: int, reader: Any) -> ClientReply:
     shard_map = read_shard_map(reader.shardMap)
     return MapReply(
         request_id, shard_map, learners, reader.valueBytesMax, reader.featureLevel, reader.digest, reader.parts,
-        reader.offersStanding, decode_directory(reader.directory),
+        reader.offersStanding, decode_directory(reader.directory), reader.usesLeases,
     )  # fmt: skip
 
 

@@ -2,13 +2,16 @@
 
 from collections import Counter
 
+import attrs
 import pytest
 
 from shardraft.config import HostConfig, RaftConfig
 from shardraft.errors import DeadlineExceeded, Overloaded, Unimplemented, Unreachable
+from shardraft.kv.commands import ANY_REVISION, PUT_EXPIRING, with_ttl
 from shardraft.requests import Consistency, ErrorReply
 from shardraft.shards.keyspace import KeyRange
 from shardraft.sim.network import LinkQuality
+from shardraft.wire.client import decode_reply, encode_reply
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.first_pages import (
     AVOID_US,
@@ -143,9 +146,38 @@ def test_a_voter_that_is_slower_than_the_leaders_is_avoided(cluster, lister):
     assert lister.voter() != voter
 
 
+@pytest.mark.parametrize("limit", [None, 20])
+def test_the_leaders_answer_a_range_for_as_long_as_it_has_ttls(cluster, lister, limit):
+    def list_offers():
+        cursor = lister.plan(limit=limit, keys=KeyRange(b"offer/", b"offer0"))
+        page, asked = lister.step(cursor), len(lister.requests())
+        cluster.wait(page)
+        lister.step(cursor)
+        return asked, [round(ttl_ms / 1000) for *_, ttl_ms in cursor.take_rows()]
+
+    cluster.wait(
+        *[cluster._write(PUT_EXPIRING, b"offer/%d" % n, with_ttl(5_000), ANY_REVISION, None, 10) for n in range(12)]
+    )
+    cluster.run(seconds=2)
+    assert list_offers() == (1, [3] * 12)
+    for _ in range(PAGES_AFTER_LONG + 1):
+        assert list_offers() == (3, [3] * 12)
+    assert len(lister.list()) == 1, "other ranges still go to one voter"
+    cluster.run(seconds=3.5)
+    assert [list_offers(), list_offers()] == [(3, []), (1, [])]
+
+
+def test_leaders_with_leases_answer_every_list():
+    lister = Lister(cluster_with_keys(config=HostConfig(raft=RaftConfig(lease_ms=400))))
+    assert [lister.list() for _ in range(3)] == [LEADERS] * 3
+    assert decode_reply(encode_reply(lister.core._links.of(1).map_reply)).uses_leases
+
+
 def test_voters_are_tried_ever_more_rarely_while_all_are_slower():
     cluster = cluster_with_keys(config=HostConfig(raft=RaftConfig(lease_ms=400)))
     lister = Lister(cluster)
+    for link in lister.core._links.voter_links():  # Hosts of 0.8.0 do not announce their leases.
+        link.map_reply = attrs.evolve(link.map_reply, uses_leases=False)
     for host in LEADERS:
         delay(cluster, host % 3 + 1, host, 10_000)
     pages = lister.core.first_pages
@@ -180,7 +212,7 @@ def test_long_lists_go_to_the_leaders(cluster, lister):
     answered_count = lister.core.first_pages.answered_count
     for number in range(LONG_RANGES_MAX):
         cluster.wait(lister.step(lister.plan(keys=KeyRange(b"key/", b"z%d" % number))))
-    assert len(lister.core.first_pages._long_ranges) == LONG_RANGES_MAX
+    assert len(lister.core.first_pages._voter_limits) == LONG_RANGES_MAX
     assert lister.core.first_pages.answered_count <= answered_count + 1
 
 

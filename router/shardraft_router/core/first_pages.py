@@ -29,7 +29,7 @@ SHORT_ROWS_MAX: Final = 256
 PAGES_AFTER_LONG: Final = 8
 """After a long page from a voter, this many go to the leaders, because the program may list more such ranges."""
 LONG_RANGES_MAX: Final = 64
-"""The number of ranges that are remembered as long."""
+"""The number of ranges that are remembered as long, or as having TTLs."""
 PAGES_AFTER_SLOW_MAX: Final = 512
 """Each consecutive voter that is slower than the leaders doubles the pages that go to them, up to this number."""
 IN_FLIGHT_MAX: Final = 16
@@ -100,8 +100,11 @@ class FirstPages:
         self._leader_pages_due = 1
         """How many first pages the leaders must answer before a voter is asked."""
         self._pages_after_slow = COMPARED_PAGES
-        self._long_ranges: dict[bytes, None] = {}
-        """The ``_range_id`` of the ranges whose last first page was long, oldest first."""
+        self._voter_limits: dict[bytes, int] = {}
+        """The highest limit of a page that a voter may answer, by ``_range_id``, oldest first.
+
+        It has only the ranges whose last first page was long or had TTLs.
+        """
         self._resume_us = 0
         self._avoided_until_us: dict[HostId, int] = {}
 
@@ -116,8 +119,8 @@ class FirstPages:
         waiting, self.waiting = self.waiting, []
         for call in waiting:
             has_time = now_us + _WAIT_FACTOR * wait_us <= call.deadline_us
-            is_long = call.page.limit > SHORT_ROWS_MAX and _range_id(call.page) in self._long_ranges
-            if link is None or call.done or is_long or not has_time or len(self._in_flight) >= IN_FLIGHT_MAX:
+            is_excluded = call.page.limit > self._voter_limits.get(_range_id(call.page), call.page.limit)
+            if link is None or call.done or is_excluded or not has_time or len(self._in_flight) >= IN_FLIGHT_MAX:
                 self._send_to_leaders(call, lanes)
                 continue
             attempt = VoterAttempt(self, lanes, call, link, self._parts)
@@ -153,6 +156,9 @@ class FirstPages:
         call, exchange = attempt.call, self._exchange
         if self._in_flight.pop(attempt, None) is None or call.done:
             return
+        if reply.ttls_ms:  # A follower knows only the time of its last entry, so its TTLs are too long.
+            self._send_to_leaders(call, attempt.lanes)
+            return
         for position, part in enumerate(attempt.parts):
             exchange.frontier.read(part.shard, reply.parts[position].applied_index, True, attempt.sent_us)
         page = call.page
@@ -160,23 +166,24 @@ class FirstPages:
         call.as_of_us = now_us - exchange.elapsed_us_max(attempt.sent_us, now_us)
         exchange.complete(call)
         self.answered_count += 1
-        if self._record_length(page):
+        if self._record_range(page):
             self._leader_pages_due = max(self._leader_pages_due, PAGES_AFTER_LONG)
         elif attempt.link.host == self._voter and not self._leader_pages_due:
             self._latencies_us.append(now_us - attempt.sent_us)
             if len(self._latencies_us) == COMPARED_PAGES:
                 self._review_voter(now_us)
 
-    def _record_length(self, page: OrderedPage) -> bool:
-        """Remember whether ``page`` is long, and return that."""
-        ranges, is_long = self._long_ranges, _is_long(page)
-        if page.limit > SHORT_ROWS_MAX:
-            ranges.pop(_range_id(page), None)
-            if is_long:
-                ranges[_range_id(page)] = None
+    def _record_range(self, page: OrderedPage) -> bool:
+        """Remember whether ``page`` is long or has TTLs, and return that."""
+        ranges, range_id, is_long = self._voter_limits, _range_id(page), _is_long(page)
+        has_ttls = any(each.reply.ttls_ms for each in page.replies)
+        if has_ttls or page.limit > ranges.get(range_id, SHORT_ROWS_MAX):
+            ranges.pop(range_id, None)
+            if has_ttls or is_long:
+                ranges[range_id] = 0 if has_ttls else SHORT_ROWS_MAX
             if len(ranges) > LONG_RANGES_MAX:
                 del ranges[next(iter(ranges))]
-        return is_long
+        return has_ttls or is_long
 
     def _review_voter(self, now_us: int) -> None:
         median_us = sorted(self._latencies_us)[COMPARED_PAGES // 2]
@@ -192,12 +199,13 @@ class FirstPages:
     def _leaders_answered(self, page: OrderedPage, sent_us: int, now_us: int) -> None:
         self._leaders_us = now_us - sent_us
         self._leader_pages_due = max(0, self._leader_pages_due - 1)
-        was_long = _range_id(page) in self._long_ranges
-        if self._record_length(page) and not was_long:  # The next unknown range is probably long too.
+        was_known = _range_id(page) in self._voter_limits
+        if self._record_range(page) and not was_known:  # The next unknown range is probably similar.
             self._leader_pages_due = max(self._leader_pages_due, PAGES_AFTER_LONG)
         if self._is_slower_than_leaders(self._suspect_us):
             self._avoid(self._voter, now_us)
-            # All voters may be slower, as with leases. A program that lists rarely would outlast ``AVOID_US``.
+            # All voters may be slower, as with the unannounced leases of version 0.8.0.
+            # A program that lists rarely would outlast ``AVOID_US``.
             self._leader_pages_due = self._pages_after_slow
             self._pages_after_slow = min(2 * self._pages_after_slow, PAGES_AFTER_SLOW_MAX)
         self._suspect_us = 0
@@ -295,6 +303,9 @@ def _candidates(lanes: Lanes, now_us: int) -> list[Link]:
             links.append(link)
     # Without the key index, a page searches every slot, which the leaders do in parallel.
     if len(links) < 2 or all((each.feature_level or 0) < KEY_INDEX_LEVEL for each in links):
+        return []
+    # A leader with a lease answers at once, whereas a voter needs a round trip to the leaders.
+    if any(each.map_reply is not None and each.map_reply.uses_leases for each in links):
         return []
     limit_us = near_limit_us(min([each.distance.us for each in links]))
     return links if all(each.least_distance_us <= limit_us for each in links) else []
