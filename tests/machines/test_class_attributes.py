@@ -5,12 +5,14 @@ import logging
 import re
 from collections import defaultdict, deque
 from functools import cached_property, partial
+from struct import Struct
 from threading import Lock
 from types import SimpleNamespace
 
 import pytest
 
 from shardraft_router import InvalidArgument, command
+from shardraft_router.core.machines.class_attributes import COPIED_BYTES_MAX
 from tests.machines.simulated import KEYS, Copy, stored
 from tests.sim.cluster import Cluster
 
@@ -180,3 +182,109 @@ def test_cached_properties_and_excluded_caches_may_change(cluster):
     copy.state().remember("a query's result")
     assert add(copy).warnings == Copy(cluster, cls).warnings == []
     assert stored(cluster, KEYS.chunks)
+
+
+def large_table():
+    return [{"text": f"{number:01000}"} for number in range(COPIED_BYTES_MAX // 1000 + 1)]
+
+
+def test_a_large_constant_table_is_not_copied_and_is_read_only_at_openings_and_snapshots(cluster):
+    reads = []
+
+    class Row:
+        def __reduce__(self):
+            reads.append(self)
+            return list, ()
+
+    copy = Copy(cluster, users(lambda: [*large_table(), Row()], lambda self, name: len(self.names)))
+    copy.do(copy.definition.cls.add, "")
+    assert len(reads) == 2
+    assert not add(copy).warnings
+    assert stored(cluster, KEYS.chunks)
+
+
+@pytest.mark.parametrize("unpicklable", [[], [re]])
+def test_a_change_of_a_large_table_is_noticed_even_if_its_size_stays_the_same(cluster, unpicklable):
+    cls = users(lambda: large_table() + unpicklable, lambda self, name: self.names[9].update(text=name.zfill(1000)))
+    assert "Users.names has changed" in add(Copy(cluster, cls)).warnings[0]
+    assert not stored(cluster, KEYS.chunks)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"change": lambda self, name: self.names[0].update(text=self.names[1]["text"][:-1] + "0")},
+        {
+            "snapshot": lambda self: self.added,
+            "added": property(lambda self: [each for each in self.names if isinstance(each, str)]),
+            "restore": lambda self, data: self.extend(data),
+            "extend": lambda self, data: self.names.extend(data),
+        },
+    ],
+)
+def test_a_large_table_that_stays_equal_or_is_restored_gets_its_snapshot(cluster, options):
+    table = large_table()
+    table.append(dict(table[0]))  # The pickle changes when these two rows no longer share their text.
+    assert not add(Copy(cluster, users(lambda: table, **options))).warnings
+    assert stored(cluster, KEYS.chunks)
+
+
+@pytest.mark.parametrize("has_hooks", [False, True])
+@pytest.mark.parametrize("members", [{}, {"subscribe": classmethod(append_to)}])
+def test_other_threads_always_see_a_container_that_a_restore_does_not_use(cluster, has_hooks, members):
+    seen = []
+
+    def observe(self):
+        seen.append(self.names)
+
+    hooks = {"snapshot": lambda self: {}, "restore": lambda self, data: observe(self)} if has_hooks else {}
+    cls = users(change=lambda self, name: None, __init__=lambda self: observe(self), **hooks, **members)
+    copy = Copy(cluster, cls)
+    cls.names.append("a listener")
+    for each in add(copy), add(Copy(cluster, cls)):
+        assert "Users.names has changed" in each.warnings[0]
+    assert set(map(id, seen)) == {id(cls.names)}
+    assert not stored(cluster, KEYS.chunks)
+
+
+def compile_once(self, name):
+    if self.names is None:
+        type(self).names = re.compile("[0-9]+")
+    return bool(self.names.match(name))
+
+
+def create_format_once(cls):
+    if not cls.names:
+        layout = "<" + 4 * "I"
+        cls.names = Struct(layout)
+
+
+def compile_first_argument(self, name):
+    if self.names is None:
+        type(self).names = re.compile(name)
+
+
+def enable_filter(self, name):
+    type(self).names = re.compile("[0-9]+")
+
+
+def create_memo(self, name):
+    if self.names is None:
+        type(self).names = {}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"change": compile_once}, {"change": lambda self, name: self.load(), "load": classmethod(create_format_once)}],
+)
+@pytest.mark.parametrize("hooks", [{}, {"snapshot": lambda self: {}, "restore": lambda self, data: None}])
+def test_a_lazy_constant_does_not_stop_snapshots(cluster, options, hooks):
+    cls = users(**options, **hooks, names=None)
+    assert add(Copy(cluster, cls)).warnings == Copy(cluster, cls).warnings == []
+    assert stored(cluster, KEYS.chunks)
+
+
+@pytest.mark.parametrize("change", [compile_first_argument, enable_filter, create_memo])
+def test_an_attribute_that_begins_as_none_and_may_be_state_stops_snapshots(cluster, change):
+    assert "Users.names has changed" in add(Copy(cluster, users(change=change, names=None))).warnings[0]
+    assert not stored(cluster, KEYS.chunks)

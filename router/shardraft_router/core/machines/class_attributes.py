@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Collection, Iterator, MutableMapping, MutableSequence
 from contextlib import contextmanager, suppress
 from copy import copy, deepcopy
+from re import Pattern
+from struct import Struct
 from typing import Any, Final
 
 from shardraft_router.core.machines.class_code import AttributeUse
@@ -15,6 +18,12 @@ _INITIAL_VALUES: Final = "__shardraft_initial_values__"
 
 They must last as long as the class, because a machine that is opened later finds the values already changed.
 """
+COPIED_BYTES_MAX: Final = 32 << 10
+"""A value with a longer pickle is *large*, and is kept as that pickle."""
+
+
+class _Pickled(bytes):
+    """A large initial value. Pickling and comparing bytes is much faster than copying and comparing objects."""
 
 
 class ClassAttributes:
@@ -22,6 +31,7 @@ class ClassAttributes:
 
     def __init__(self, cls: type[Any], excluded: Collection[str], use: AttributeUse) -> None:
         self._cls = cls
+        self._use = use
         self._initial: dict[str, Any] = {}
         self.used_by_commands: set[str] = set()
         """The other containers are defaults, which ``__init__`` copies or shares with the instance."""
@@ -35,16 +45,29 @@ class ClassAttributes:
             if name in known:
                 self._initial[name] = known[name]
             elif (name in use.assigned or _is_container(value)) and not hasattr(type(value), "__get__"):
-                self._initial[name] = _copy_of(value)
+                pickled = _pickle_of(value)
+                self._initial[name] = _Pickled(pickled) if len(pickled) > COPIED_BYTES_MAX else _copy_of(value)
                 with suppress(TypeError):  # A built-in class cannot be modified.
                     type.__setattr__(owner, _INITIAL_VALUES, known | {name: self._initial[name]})
 
     def value_of(self, name: str) -> Any:
         return vars(self._owner(name)).get(name)
 
-    def changed(self) -> list[str]:
+    def changed(self, *, skips_large: bool = False) -> list[str]:
         """Return the names of the attributes that no longer have their initial values."""
-        return [name for name, initial in self._initial.items() if differ(self.value_of(name), initial)]
+        names = [name for name, initial in self._initial.items() if not (skips_large and type(initial) is _Pickled)]
+        return list(filter(self._has_changed, names))
+
+    def _has_changed(self, name: str) -> bool:
+        value, initial = self.value_of(name), self._initial[name]
+        if type(initial) is _Pickled:  # Equal values can have different pickles, for example with cached properties.
+            return _pickle_of(value) != initial and differ(value, _copy_of(initial))
+        is_lazy_constant = initial is None and type(value) in (Pattern, Struct) and name in self._use.lazily_assigned
+        return not is_lazy_constant and differ(value, initial)
+
+    def unknown_to_hooks(self, names: Collection[str]) -> list[str]:
+        """Return those ``names`` that no restore reproduces. Resetting them would only hide them from other threads."""
+        return [name for name in names if name not in self._use.named_by_hooks]
 
     @contextmanager
     def as_in_a_new_process(self, names: Collection[str]) -> Iterator[None]:
@@ -80,9 +103,17 @@ def _is_container(value: Any) -> bool:
     return issubclass(kind, tuple | MutableMapping | MutableSequence) or kind.__hash__ is None
 
 
+def _pickle_of(value: Any) -> bytes:
+    with suppress(Exception):
+        return pickle.dumps(value)
+    return b""
+
+
 def _copy_of(value: Any, parents: tuple[int, ...] = ()) -> Any:
     """Return a deep copy, which shares the parts that cannot be copied, such as modules and locks."""
     with suppress(Exception):
+        if type(value) is _Pickled:
+            return pickle.loads(value)
         if not differ(value, copied := deepcopy(value)):
             return copied
     if id(value) not in parents and isinstance(value, MutableMapping | MutableSequence):

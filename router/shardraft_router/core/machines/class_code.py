@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import dis
 import inspect
-from collections.abc import Collection, Iterable
-from types import CodeType
+from collections.abc import Collection, Iterable, Iterator
+from types import CodeType, FunctionType
 from typing import Any
 from zlib import crc32
 
@@ -25,6 +25,8 @@ class AttributeUse:
         others = [code for code in _code_of([*methods, *commands]) if code not in initializers]
         self.assigned = _assigned_in(others)
         self.only_in_init = _names_in(initializers) - _names_in(others)
+        self.named_by_hooks = _names_reached_from(cls, {"__init__", "snapshot", "restore"})
+        self.lazily_assigned = self.assigned.difference(*map(_eagerly_assigned_in, others))
 
 
 def assigned_attributes(cls: type[Any]) -> set[str] | None:
@@ -46,6 +48,29 @@ def fingerprint(cls: type[Any], declarations: list[Any]) -> int:
 
 def _assigned_in(codes: list[CodeType]) -> set[str]:
     return {each.argval for code in codes for each in dis.get_instructions(code) if each.opname == "STORE_ATTR"}
+
+
+def _eagerly_assigned_in(code: CodeType) -> Iterator[str]:
+    """Yield the attributes that ``code`` assigns without reading them first, or possibly from its arguments."""
+    has_arguments = any(inspect.getargs(code)[1:]) or code.co_argcount + code.co_kwonlyargcount > 1
+    read: set[str] = set()
+    for each in dis.get_instructions(code):
+        if each.opname == "LOAD_ATTR":
+            read.add(each.argval)
+        elif each.opname == "STORE_ATTR" and each.argval not in read:
+            yield each.argval
+        elif has_arguments and each.opcode in (*dis.haslocal, *dis.hasfree):
+            # A free variable is usually the class itself. Any local variable but ``self`` may hold an argument.
+            read = read if each.argval in (code.co_varnames[0], *code.co_freevars) else set()
+
+
+def _names_reached_from(cls: type[Any], names: set[str]) -> set[str]:
+    """Return the names that the methods ``names`` use, directly or through other methods and properties."""
+    members = [vars(base)[name] for base in cls.__mro__ for name in names & vars(base).keys()]
+    functions = [each for each in members if type(each) in (FunctionType, classmethod, staticmethod)]
+    functions += [accessor for each in members if type(each) is property for accessor in (each.fget, each.fset)]
+    reached = names | _names_in(_code_of(functions))
+    return names if reached == names else _names_reached_from(cls, reached)
 
 
 def _names_in(codes: list[CodeType]) -> set[str]:

@@ -287,7 +287,7 @@ class LocalCopy:
             )
         if not self._is_loading:
             self._followed_entries += 1
-            # The check reads every table of the class, so its interval doubles. Each snapshot is checked as well.
+            # The check reads every small table of the class, so its interval doubles. A snapshot checks all tables.
             if self._followed_entries.bit_count() == 1:
                 self._check_class_attributes(state)
 

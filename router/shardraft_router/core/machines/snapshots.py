@@ -54,12 +54,15 @@ class SnapshotCodec:
         """A hash of the class's methods and declarations, which tells a corrected class from the one that failed."""
         initial = cls()  # This comes first, because ``__init__`` may fill a constant table of the class.
         self._class_attributes = ClassAttributes(cls, self._excluded, AttributeUse(cls, commands))
-        with self._class_attributes.as_in_a_new_process(self._class_attributes.changed() if has_hooks else ()):
+        changed = self._class_attributes.changed() if has_hooks else []
+        unknown = self._class_attributes.unknown_to_hooks(changed)
+        with self._class_attributes.as_in_a_new_process([name for name in changed if name not in unknown]):
             data = initial.snapshot() if has_hooks else self._fields_of(initial)
             # A dictionary that starts empty is a collection, whose keys are data rather than fields.
             self._initial_fields = list(data) if not has_hooks or _has_fields(data) else []
             text, self.initial_hashes = self.save(initial)
-            self._check_saves_as(self._instance_from(decode_state(text)), text)
+            if not unknown:  # Otherwise ``restore()`` could change a live attribute through another function.
+                self._check_saves_as(self._instance_from(decode_state(text)), text)
 
     # --- saving
 
@@ -116,10 +119,12 @@ class SnapshotCodec:
         ``saved`` is the result of ``save``, without carried fields. Raises TypeError if ``restore()`` does not even
         reproduce that.
         """
-        if not self._has_hooks:
-            return self.find_unsaved_class_attribute(instance)
-        changed = self._changed_class_attributes(instance)
-        with self._class_attributes.as_in_a_new_process(self._class_attributes.changed()):
+        names = self._class_attributes.changed()
+        changed = self._used_directly(names, instance)
+        lost = self._class_attributes.unknown_to_hooks(changed) if self._has_hooks else list(changed)
+        if lost or not self._has_hooks:
+            return self._class_attribute_problem(lost, _NOT_SAVED)
+        with self._class_attributes.as_in_a_new_process(names):
             restored = self._instance_from(decode_state(stored))
             if lost := _differing_attributes(restored, changed):
                 return self._class_attribute_problem(lost, _NOT_SAVED)
@@ -149,21 +154,23 @@ class SnapshotCodec:
     # --- state in class attributes
 
     def find_unsaved_class_attribute(self, instance: Any) -> str:
-        """Return the loss of a class attribute, as far as it is certain without taking a snapshot, or else ""."""
-        changed = {} if self._has_hooks else self._changed_class_attributes(instance)
-        return self._class_attribute_problem(list(changed), _NOT_SAVED)
+        """Return the loss of a small class attribute, as far as it is certain without a snapshot, or else ""."""
+        names = [] if self._has_hooks else self._class_attributes.changed(skips_large=True)
+        return self._class_attribute_problem(list(self._used_directly(names, instance)), _NOT_SAVED)
 
-    def _changed_class_attributes(self, instance: Any) -> dict[str, Any]:
-        """Return the changed class attributes that commands use directly, and not through ``instance``."""
+    def _used_directly(self, names: list[str], instance: Any) -> dict[str, Any]:
+        """Return those class attributes in ``names`` that commands use directly, and not through ``instance``."""
         attributes = self._class_attributes
         used = attributes.used_by_commands - self._kept_attributes(instance).keys()
-        return {name: attributes.value_of(name) for name in attributes.changed() if name in used}
+        return {name: attributes.value_of(name) for name in names if name in used}
 
     def _find_leftover_state(self, instance: Any, create: Callable[[], Any]) -> str:
         """Return the problem if ``instance`` differs from what ``create`` would return in a new process, or else ""."""
         if not (names := self._class_attributes.changed()):
             return ""
-        changed = self._changed_class_attributes(instance)
+        changed = self._used_directly(names, instance)
+        if leftover := self._class_attributes.unknown_to_hooks(changed):
+            return self._class_attribute_problem(leftover, _NOT_RESET)
         with self._class_attributes.as_in_a_new_process(names):
             clean = create()
             leftover = _differing_attributes(clean, changed)
