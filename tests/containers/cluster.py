@@ -21,7 +21,7 @@ API_SERVER = f"""
 """
 CONTROLLERS = (
     "statefulset,deployment,replicaset,daemonset,job,cronjob,disruption,endpointslice,garbagecollector,"
-    "serviceaccount,namespace,persistentvolume-binder,pvc-protection,pv-protection"
+    "serviceaccount,namespace,persistentvolume-binder,pvc-protection,pv-protection,resourcequota"
 )
 
 

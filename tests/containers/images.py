@@ -13,6 +13,7 @@ from tests.upgrade.released import unpack
 
 DOCKERFILE = ROOT / "examples/deploy/Dockerfile"
 RELEASE_0_7 = "6ad524526301ad6c9e4f032d2d869e40d174b393"
+RELEASE_0_8 = "a020388778f5944d4f5a63e6a5ef61026bd37f4d"
 BASE, WHEELS = CACHE / "base", CACHE / "wheels"
 
 
@@ -80,3 +81,6 @@ def tag(tree):
     with tempfile.TemporaryDirectory() as folder:
         assert not (reason := unpack(Path(folder), RELEASE_0_7)), reason
         _save("0.7.0", _with_tree("0.7.0", Path(folder)) | {"Entrypoint": ["/opt/shardraft/bin/shardraft"]})
+    with tempfile.TemporaryDirectory() as folder:
+        assert not (reason := unpack(Path(folder), RELEASE_0_8)), reason
+        _save("0.8.0", _with_tree("0.8.0", Path(folder)))

@@ -8,9 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
+import yaml
 
 from tests.containers import lab, network
-from tests.containers.images import RELEASE_0_7
+from tests.containers.images import RELEASE_0_7, RELEASE_0_8
 from tests.containers.lab import HOME, ROOT, RUN, awaiting_health, refusal, shell, until
 from tests.deploy.manual import blocks
 
@@ -19,6 +20,13 @@ HEALTH = "kubectl exec shardraft-1 -- shardraft health"
 HOSTS = "kubectl exec shardraft-1 -- shardraft hosts --json --certificates /etc/shardraft/host"
 APPLICATION = "kubectl exec application -- shardraft"
 NODES = "-l kubernetes.io/hostname"
+EXPANDABLE_CLASS = """
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata: {name: standard, annotations: {storageclass.kubernetes.io/is-default-class: "true"}}
+provisioner: lab
+allowVolumeExpansion: true
+"""
 
 
 def listed(selection):
@@ -65,8 +73,9 @@ def refused_rollback(revision=""):
     return output
 
 
-def start_application(image="local"):
+def start_application(image="local", resources="{}"):
     (application,) = blocks("kubernetes.md", "Connecting an application")
+    application = application.replace("      env:", f"      resources: {resources}\n      env:")
     shell(application.replace("shardraft:local", f"shardraft:{image}").replace("color blue", "color blue --timeout 60"))
 
 
@@ -99,6 +108,7 @@ def installed():
         # Without the planner's usual pauses, scaling takes minutes less.
         (HOME / "quick.toml").write_text("[planner]\nsettle_ms = 1000\nmanual_ms = 1000\n")
         shell("kubectl label namespace default pod-security.kubernetes.io/warn=restricted")
+        shell("kubectl apply -f -", EXPANDABLE_CLASS)
         result = lab.attempt(f"{certify}{install.strip()} --set-file settings=quick.toml")
         assert result.returncode == 0
         assert "PodSecurity" not in result.stderr
@@ -125,9 +135,47 @@ class TestRelease:
             "shards=9",
             "partitioning=range",
             "tls.mode=none",
-            "hosts.storage=1Gi",
+            "hosts.storageClass=fast",
+            "fullnameOverride=store",
         ):
             assert "fixed at installation" in refusal(f"{UPGRADE} --set {value}")
+
+    def test_a_fresh_checkout_does_not_replace_the_ca(self):
+        certify, _, _ = blocks("kubernetes.md", "Installing")
+        secrets = listed("secrets")
+        assert "already exists" in refusal(f"mkdir fresh; cd fresh; {certify}")
+        assert listed("secrets") == secrets
+
+    def test_a_typo_in_the_settings_changes_nothing(self):
+        (HOME / "typo.toml").write_text("[limits]\nstate_byte_max = 100_000_000_000\n")
+        before = uids(), listed("configmaps")
+        for strategy in ("RollingUpdate", "OnDelete"):
+            output = refusal(f"{UPGRADE} --set-file settings=typo.toml --set hosts.updateStrategy={strategy}")
+            assert "state_byte_max" in output
+        assert "state_byte_max" in refused_rollback()
+        assert (uids(), listed("configmaps")) == before
+
+    def test_the_volumes_grow(self):
+        enlarge, replace = blocks("kubernetes-operations.md", "Enlarging the volumes")
+        before = uids(), uids("pvc")
+        assert "Enlarging the volumes" in refusal(f"{UPGRADE} --set hosts.storage=50Gi")
+        with checked_load("shardraft-http"):
+            shell(enlarge + replace)
+        claims = [*listed("pvc").values(), *listed("statefulsets")["shardraft"]["spec"]["volumeClaimTemplates"]]
+        assert {each["spec"]["resources"]["requests"]["storage"] for each in claims} == {"50Gi"}
+        assert (uids(), uids("pvc")) == before
+
+    def test_a_pod_template_adds_access_tokens(self):
+        create, upgrade, request = blocks("kubernetes-customizing.md", "Adding to the pods")
+        forward, _ = blocks("kubernetes.md", "Connecting from your computer")
+        request = request.replace("SECRET", shell(create).split()[0])
+        with checked_load("shardraft-http"):
+            shell(upgrade)
+            until(HEALTH)
+        assert "revision" in forwarded(forward, request)
+        assert "403" in forwarded(forward, request.replace("shop/", "").replace("--fail", "-w %{http_code}"))
+        assert shell("kubectl exec shardraft-1 -- printenv SHARDRAFT_HOST_LOG_LEVEL") == "info\n"
+        assert listed("pods")["shardraft-1"]["spec"]["serviceAccountName"] == "store"
 
     def test_an_interrupted_upgrade_can_be_repeated(self):
         (clear,) = blocks("kubernetes-operations.md", "An interrupted upgrade")
@@ -137,12 +185,17 @@ class TestRelease:
         assert "STATUS: deployed" in shell(clear + UPGRADE)
 
     def test_a_renewal_and_an_upgrade_with_cached_names(self):
-        (renew,) = blocks("kubernetes-operations.md", "Renewing certificates")
+        renew, copy = blocks("kubernetes-operations.md", "Renewing certificates")
         (upgrade,) = blocks("kubernetes-operations.md", "Upgrading")
         pods = uids()
         network.CACHE_SECONDS_FILE.write_text("600")  # No answer expires, so a slow start cannot hide a stale one.
         with checked_load("shardraft-http"):
-            shell(renew)
+            shell("kubectl create namespace shop")
+            shell(quoted_command("kubectl create secret generic shardraft-client").replace("NAMESPACE", "shop"))
+            shell(renew + copy)
+            assert (
+                listed("secrets -n shop")["shardraft-client"]["data"] == listed("secrets")["shardraft-client"]["data"]
+            )
             until("[ $(kubectl logs shardraft-1 | grep -c certificates-loaded) -gt 1 ]")
             shell(upgrade)
             until(HEALTH)
@@ -162,11 +215,19 @@ class TestRelease:
         assert len(pods & uids()) == 1
 
     def test_a_lost_volume_is_refilled(self):
-        (replace,) = blocks("kubernetes-operations.md", "A lost volume")
+        replace, _ = blocks("kubernetes-operations.md", "A lost volume")
         claims = uids("pvc")
         with checked_load("shardraft-http"):
             shell(replace)
             await_replicas_on(3)
+        assert len(claims - uids("pvc")) == 1
+
+    def test_a_pod_that_is_deleted_by_force_is_refilled_on_another_node(self):
+        replace, force = blocks("kubernetes-operations.md", "A lost volume")
+        claims = uids("pvc")
+        shell(f"kubectl cordon {node_of('shardraft-2')}")
+        shell(replace.replace("kubectl delete pod shardraft-2\n", force) + f"kubectl uncordon {NODES}")
+        await_replicas_on(3)
         assert len(claims - uids("pvc")) == 1
 
     def test_a_host_that_is_down_needs_the_override(self):
@@ -333,25 +394,139 @@ def issue(spec):
           -addext basicConstraints=critical,CA:FALSE -addext keyUsage=critical,digitalSignature \\
           -addext extendedKeyUsage={usages} -addext subjectAltName={names}
         kubectl create secret generic {spec["secretName"]} --from-file=ca.crt,tls.crt,tls.key
+        kubectl annotate secret {spec["secretName"]} cert-manager.io/uri-sans={",".join(spec["uris"])}
     """)
+
+
+def imitate_cert_manager():
+    shell("kubectl apply -f -", CERTIFICATE_KIND)
+    shell("kubectl apply -f -", CERTIFICATE_KIND.replace("certificate", "issuer").replace("Certificate", "Issuer"))
+    until("kubectl get certificates,issuers")
+    extensions = "-addext basicConstraints=critical,CA:TRUE -addext keyUsage=critical,keyCertSign"
+    shell(f"{NEW_CERTIFICATE} -subj /CN=issuer -keyout ca.key -out ca.crt {extensions}")
+
+
+def issue_missing_secrets():
+    secrets = listed("secrets")
+    for name, certificate in listed("certificates").items():
+        if name not in secrets and not certificate["spec"].get("isCA"):
+            issue(certificate["spec"])
+
+
+def cluster_name():
+    return shell(quoted_command("kubectl get certificate")).split("/")[2]
 
 
 @pytest.mark.usefixtures("empty_lab")
 def test_certificates_come_from_cert_manager():
-    (install,) = blocks("kubernetes.md", "Certificates from cert-manager")
-    shell("kubectl apply -f -", CERTIFICATE_KIND)
-    until("kubectl get certificates")
-    extensions = "-addext basicConstraints=critical,CA:TRUE -addext keyUsage=critical,keyCertSign"
-    shell(f"{NEW_CERTIFICATE} -subj /CN=issuer -keyout ca.key -out ca.crt {extensions}")
-    shell(install.replace("--wait", "--set learners.replicas=1"))
-    for certificate in listed("certificates").values():
-        issue(certificate["spec"])
+    issuer, install = blocks("kubernetes.md", "Certificates from cert-manager")
+    imitate_cert_manager()
+    shell(issuer + install.replace("--wait", "--set learners.replicas=1"))
+    issue_missing_secrets()
     await_ready(3)
     shell("kubectl rollout status deployment/shardraft-learner")
     start_application()
     until(HEALTH)
     with checked_load("shardraft-learner-http.default.svc"):
         shell(UPGRADE)
+
+
+SHARED_ISSUER = "--set tls.mode=certManager,tls.issuerRef.name=company,tls.issuerRef.kind=ClusterIssuer"
+
+
+@pytest.mark.usefixtures("empty_lab")
+def test_a_release_of_0_8_0_keeps_its_data_names_selectors_and_clients():
+    (upgrade,) = blocks("kubernetes-operations.md", "Upgrading")
+    (uninstall,) = blocks("kubernetes.md", "Uninstalling")
+
+    def identities():
+        kinds = ("services", "statefulsets", "deployments", "pdb", "pvc", "certificates")
+        items = [each for kind in kinds for each in listed(kind).values()]
+        return {each["metadata"]["uid"]: (each["spec"].get("selector"), each["spec"].get("uris")) for each in items}
+
+    archive = ["git", "archive", "--prefix=chart/", f"--output={HOME}/0.8.0.tgz"]
+    subprocess.run([*archive, f"{RELEASE_0_8}:examples/deploy/chart"], cwd=ROOT, check=True)
+    imitate_cert_manager()
+    shell(f"helm install shardraft 0.8.0.tgz {SHARED_ISSUER} --set image=shardraft:0.8.0,learners.replicas=1")
+    issue_missing_secrets()
+    await_ready(3)
+    start_application("0.8.0")
+    until(HEALTH)
+    before, pods = identities(), uids()
+    assert "would found an empty store" in refusal(f"{UPGRADE} --set fullnameOverride=store")
+    assert 'Set it to "shardraft"' in refusal(f"{UPGRADE} --set tls.clusterName=other")
+    assert "shardraft-pre-upgrade" in shell(UPGRADE.replace("reset-then-", "") + " --dry-run=server")
+    with checked_load("shardraft-http"):
+        shell(f"{upgrade.strip()} --set commonLabels.team=shop")
+        until(HEALTH)
+    assert identities() == before
+    assert not pods & uids()
+    assert shell(f"{APPLICATION} get color").strip() == "blue"
+
+    # The cluster name lasts as long as the Secrets, and the data outlasts both.
+    install = f"helm install shardraft examples/deploy/chart {SHARED_ISSUER}"
+    assert "shardraft://shardraft/host/any" in shell(f"{uninstall}{install} --dry-run=server")
+    shell(f"{quoted_command('kubectl delete secret')}; {install}")
+    assert cluster_name() == "shardraft.default"
+    issue_missing_secrets()
+    await_ready(3)
+    assert until(f"{APPLICATION} get color").strip() == "blue"
+
+
+def sync(options):
+    """Render and apply the chart in Argo CD's order. Returns the log of a hook that failed, or None."""
+    objects = list(yaml.safe_load_all(shell(f"helm template shardraft examples/deploy/chart {options}")))
+    for hook in ("pre-upgrade", None, "post-upgrade"):
+        phase = [each for each in objects if each["metadata"].get("annotations", {}).get("helm.sh/hook") == hook]
+        shell("kubectl apply -f -", yaml.safe_dump_all(phase))
+        if hook:
+            job = f"job/shardraft-{hook}"
+            result = until(f"kubectl get {job} -o jsonpath={{.status.conditions[*].type}} | grep -E 'Complete|Failed'")
+            log = shell(f"kubectl logs {job}; kubectl delete {job}")
+            if "Failed" in result:
+                return log
+        else:
+            issue_missing_secrets()
+            shell("kubectl rollout status statefulset/shardraft; kubectl rollout status deployment/shardraft-learner")
+    return None
+
+
+@pytest.mark.usefixtures("empty_lab")
+def test_syncs_in_the_order_of_argo_cd_under_a_quota_on_limits():
+    (values,) = blocks("kubernetes-customizing.md", "Labels and resources")
+    imitate_cert_manager()
+    shell(f"{values}kubectl create quota limits --hard=limits.cpu=16,limits.memory=32Gi")
+    until("kubectl get quota limits -o jsonpath={.status.used} | grep limits")
+    assert "must specify limits" in refusal("kubectl run unlimited --image=shardraft:local")
+    (HOME / "quick.toml").write_text("[planner]\nsettle_ms = 1000\n")
+    options = f"--values team.yaml {SHARED_ISSUER} --set learners.autoscaled=true --set-file settings=quick.toml"
+    assert sync(options) is None
+    start_application(resources='{limits: {cpu: "1", memory: 1Gi}}')
+    until(HEALTH)
+    pods = uids()
+    with checked_load("shardraft-http"):
+        shell("kubectl scale deployment/shardraft-learner --replicas=2")
+        assert sync(f"{options} --set image=shardraft:next") is None
+        until(HEALTH)
+    assert not pods & uids()
+    assert listed("deployments")["shardraft-learner"]["spec"]["replicas"] == 2
+    shell("kubectl scale deployment/shardraft-learner statefulset/shardraft --replicas=0")
+    until("! kubectl get pods | grep ^shardraft-")
+    assert "Refused" in sync(options)
+
+
+@pytest.mark.usefixtures("empty_lab")
+def test_an_application_gains_two_stores_as_dependencies():
+    shell("helm create shop; helm install shop shop --set replicaCount=0; cp -r examples/deploy/chart shop/charts/")
+    chart = yaml.safe_load((HOME / "shop/Chart.yaml").read_text()) | {"dependencies": []}
+    upgrade = "helm upgrade shop shop --reset-then-reuse-values --wait"
+    for alias in ("carts", "orders"):
+        chart["dependencies"].append({"name": "shardraft", "version": "*", "alias": alias})
+        (HOME / "shop/Chart.yaml").write_text(json.dumps(chart))
+        store = {"fullnameOverride": alias, "tls": {"mode": "none"}, "founders": 1, "hosts": {"replicas": 1}}
+        shell(f"{upgrade} --values -", json.dumps({alias: store}))
+        until(f"kubectl exec {alias}-1 -- shardraft health")
+    assert "Set fullnameOverride=orders" in refusal(f"{upgrade} --set orders.fullnameOverride=sales")
 
 
 @pytest.mark.usefixtures("empty_lab")

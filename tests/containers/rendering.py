@@ -1,20 +1,42 @@
 """What Helm and Compose make of the chart and the Compose file. These tests need the tools, but no lab."""
 
 import json
+import re
 import runpy
+import socket
 import subprocess
+import sys
 from argparse import Namespace
+from pathlib import Path
 
 import pytest
+import yaml
 
+from shardraft.tls.roles import CLUSTER_NAME
 from tests.containers.lab import ENVIRONMENT, ROOT
 
 EXAMPLES = ROOT / "examples/deploy"
+CERT_MANAGER = "--set tls.mode=certManager,tls.issuerRef.name=ca"
+ALL_KINDS = f"{CERT_MANAGER} --set backup.claim=backups,restoring=true"
 
 
 def run(command):
     path = {"PATH": ENVIRONMENT["PATH"]}
     return subprocess.run(command.split(), cwd=EXAMPLES, env=path, capture_output=True, text=True, check=False)
+
+
+def rendered(arguments):
+    """Return the objects of ``helm template``, by KIND/NAME."""
+    result = run(f"helm template {arguments} chart")
+    assert result.returncode == 0, result.stderr
+    return {f"{each['kind']}/{each['metadata']['name']}": each for each in yaml.safe_load_all(result.stdout)}
+
+
+def pod_of(item):
+    """Return the pod or the pod template of an object, or None."""
+    for field in ("jobTemplate", "template"):
+        item = item.get("spec", {}).get(field, item)
+    return item if "containers" in item.get("spec", {}) else None
 
 
 def test_the_manifest_is_generated_from_the_chart():
@@ -46,6 +68,12 @@ def test_valid_values_pass_the_linter(values):
         ("store --set hosts.env.SHARDRAFT_HOST_PROCESSES=2", "SHARDRAFT_HOST_PROCESSES"),
         ("store --set founders=1", "only one pod"),
         ("store --set hosts.env.SHARDRAFT_HOST_VOTERS=5", "founders=5"),
+        ("store --set fullnameOverride=My.Store", "fullnameOverride"),
+        ("store --set commonLabels.app=shop", "'app'"),
+        ("store --set hosts.podTemplate.metadata.labels.app=shop", "'app'"),
+        ("store --set hosts.podTemplate.priorityClassName=high", "priorityClassName"),
+        ("store --set hosts.podTemplate.spec.affinity=none", "affinity in a podTemplate must be a map"),
+        (f"store --set tls.clusterName={'s' * 41}", "clusterName"),
         ("my.store", "DNS names"),
         ("s" * 41, "at most 40"),
     ],
@@ -62,6 +90,103 @@ def test_a_variable_replaces_a_default_and_adds_an_allowed_name():
     assert 'SHARDRAFT_HOST_HTTP_DRAIN, value: "0"' in output
     assert '"store-learner-http,kv"' in output
     assert "--http-drain=" not in output
+
+
+def test_labels_reach_all_objects_and_pods_but_no_selector_or_claim():
+    objects = rendered(f"shop {ALL_KINDS} --set commonLabels.team=sales").values()
+    expected = {"team": "sales", "app.kubernetes.io/name": "shardraft", "app.kubernetes.io/instance": "shop"}
+    for each in (*objects, *filter(None, map(pod_of, objects))):
+        assert each["metadata"]["labels"].items() >= expected.items()
+        immutable = [each.get("spec", {}).get(field) for field in ("selector", "volumeClaimTemplates")]
+        assert not re.search("team|app.kubernetes.io", str(immutable))
+
+
+@pytest.mark.parametrize("values", [ALL_KINDS, "--set tls.mode=none"])
+def test_another_name_replaces_that_of_the_release_except_in_helms_records(values):
+    text = json.dumps(rendered(f"shop {values} --set fullnameOverride=store"))
+    assert "shop" not in re.sub('/instance": "shop|--helm-release=shop', "", text)
+
+
+def test_every_pod_takes_limits_and_a_template_and_has_no_limits_by_default():
+    assert "limits" not in str(rendered(f"store {ALL_KINDS}"))
+    values = [
+        f"{kind}.resources.limits.cpu=2,{kind}.podTemplate.spec.priorityClassName=high"
+        for kind in ("hosts", "learners", "jobs")
+    ]
+    pods = filter(None, map(pod_of, rendered(f"store {ALL_KINDS} --set {','.join(values)}").values()))
+    found = [(pod["spec"]["priorityClassName"], pod["spec"]["containers"][0]["resources"]["limits"]) for pod in pods]
+    assert found == [("high", {"cpu": 2})] * 5
+
+
+def test_a_pod_template_changes_only_what_it_names(tmp_path):
+    required, rule = "requiredDuringSchedulingIgnoredDuringExecution", {"topologyKey": "rack"}
+    variable, mount = {"name": "SHARDRAFT_HOST_DOMAIN", "value": "rack-1"}, {"name": "tmp", "mountPath": "/var/tmp"}
+    sidecar = {"name": "proxy", "image": "proxy"}
+    spec = {
+        "affinity": {"podAntiAffinity": {required: [rule]}},
+        "securityContext": {"runAsUser": 1000680000, "runAsNonRoot": False},
+        "volumes": None,
+        "containers": [
+            sidecar,
+            {"name": "host", "args": ["--no-bootstrap"], "env": [variable], "volumeMounts": [mount]},
+        ],
+    }
+    (tmp_path / "values").write_text(json.dumps({"hosts": {"podTemplate": {"spec": spec}}}))
+    expected = pod_of(rendered("store")["StatefulSet/store"])["spec"]
+    expected["affinity"]["podAntiAffinity"][required].append(rule)
+    expected["securityContext"] |= spec["securityContext"]
+    (host,) = expected["containers"]
+    host["args"].append("--no-bootstrap")
+    host["env"] = [variable if each["name"] == variable["name"] else each for each in host["env"]]
+    host["volumeMounts"].append(mount)
+    expected["containers"].append(sidecar)
+    assert pod_of(rendered(f"store --values {tmp_path}/values")["StatefulSet/store"])["spec"] == expected
+
+
+def test_stores_that_share_an_issuer_have_different_cluster_names():
+    def cluster_name(namespace, values="tls.issuerRef.kind=ClusterIssuer"):
+        objects = rendered(f"store --namespace {namespace} {CERT_MANAGER} --set {values}")
+        (name,) = set(re.findall(f"shardraft://({CLUSTER_NAME})/", str(objects)))
+        return name
+
+    assert len({cluster_name("n" * length) for length in (1, 34, 35, 63)}) == 4
+    assert cluster_name("staging", "tls.issuerRef.kind=Issuer") == "store"
+    assert cluster_name("staging", "tls.issuerRef.kind=ClusterIssuer,tls.clusterName=pinned") == "pinned"
+
+
+def test_one_value_turns_the_hooks_off():
+    assert "helm.sh/hook" in str(rendered("store"))
+    assert "helm.sh/hook" not in str(rendered("store --set hooks=false"))
+
+
+@pytest.mark.parametrize("processes", [1, 3])
+def test_the_hook_checks_the_settings_without_certificates(monkeypatch, processes):
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent))
+    monkeypatch.setenv("SHARDRAFT_CERTIFICATES", "missing")
+    check = runpy.run_path(str(EXAMPLES / "chart/files/hook.py"))["check_settings"]
+    check("[limits]\nstate_bytes_max = 100_000_000_000", processes)
+    with pytest.raises(SystemExit, match="state_byte_max"):
+        check("[limits]\nstate_byte_max = 100_000_000_000", processes)
+
+
+@pytest.mark.parametrize("last_error", [None, socket.EAI_AGAIN])
+def test_the_health_check_is_skipped_only_if_no_founder_has_a_name(monkeypatch, last_error):
+    errors = {"store-1": socket.EAI_NONAME, "store-2": socket.EAI_NODATA, "store-3": socket.EAI_NONAME}
+
+    def resolve(name, _):
+        if errors[name]:
+            raise socket.gaierror(errors[name], "no address")
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    monkeypatch.setattr(subprocess, "run", lambda command, **_: subprocess.CompletedProcess(command, 1, "", "outage"))
+    monkeypatch.setenv("SHARDRAFT_ENDPOINT", ",".join(f"{name}:7400" for name in errors))
+    hook = runpy.run_path(str(EXAMPLES / "chart/files/hook.py"))
+    counts = {"replicas": 3, "former_replicas": 3, "processes": 1}
+    release = hook["Release"](Namespace(name="store", namespace="shop", kept_volume=[], insecure=True, **counts))
+    release.before_upgrade()
+    errors["store-3"] = last_error
+    with pytest.raises(hook["NotYet"], match="outage"):
+        release.before_upgrade()
 
 
 def test_the_backup_job_keeps_the_newest_backups_even_if_it_keeps_failing(tmp_path):

@@ -1,5 +1,6 @@
 """Imitates a container runtime: runs an image's command as process 1 on an overlay root. It enforces no resources."""
 
+import base64
 import json
 import re
 import shlex
@@ -8,7 +9,7 @@ import uuid
 from contextlib import suppress
 from pathlib import Path
 
-from tests.containers.api import key_of, pause
+from tests.containers.api import OBJECTS, key_of, pause
 from tests.containers.lab import RUN, first_child, image_config
 from tests.containers.network import NODE
 
@@ -29,7 +30,11 @@ def _variables(pod, container, image, address):
     fields |= {f"metadata.labels['{name}']": value for name, value in metadata.get("labels", {}).items()}
     variables = {"HOSTNAME": metadata["name"]} | dict(each.split("=", 1) for each in image["Env"])
     for each in container.get("env", []):
-        if source := each.get("valueFrom"):
+        source = each.get("valueFrom", {})
+        if reference := source.get("secretKeyRef"):
+            secret = OBJECTS["secrets"][metadata["namespace"], reference["name"]]
+            variables[each["name"]] = base64.b64decode(secret["data"][reference["key"]]).decode()
+        elif source:
             variables[each["name"]] = fields[source["fieldRef"]["fieldPath"]]
         else:
             variables[each["name"]] = _expanded(each.get("value", ""), variables)

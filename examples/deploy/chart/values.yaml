@@ -1,7 +1,11 @@
-# See docs/kubernetes.md.
+# See docs/kubernetes.md and docs/kubernetes-customizing.md.
 image: shardraft:local
 # The names of Secrets for a private registry.
 imagePullSecrets: []
+# Replaces the release's name in the names of all objects, and in the label "app". It is fixed at installation.
+fullnameOverride: ""
+# Further labels of all objects and pods.
+commonLabels: {}
 
 # These three values are fixed at installation. The founders are the first 1, 3 or 5 hosts.
 founders: 3
@@ -18,14 +22,18 @@ tls:
   issuerRef: {}
   # For certManager: further DNS names of the HTTP interface.
   dnsNames: []
+  # For certManager: the cluster name in the certificates, which is fixed at installation. By default, an installed store
+  # keeps its cluster name. A new one gets NAME with an Issuer, and NAME.NAMESPACE with any other kind of issuer.
+  clusterName: ""
 
 hosts:
   # Each pod needs a node of its own.
   replicas: 3
   # The hosts in each pod. Request one CPU and 1Gi for each. This value cannot be lowered.
   processes: 1
-  # The size and class of each volume are fixed at installation. An empty class is the default one.
+  # The size of each volume. To raise it, see docs/kubernetes-operations.md.
   storage: 20Gi
+  # The class is fixed at installation. An empty class is the default one.
   storageClass: ""
   # With OnDelete, an upgrade restarts no pod: you evict them yourself.
   updateStrategy: RollingUpdate
@@ -35,17 +43,33 @@ hosts:
   tolerations: []
   # Further options, such as {SHARDRAFT_HOST_LOG_LEVEL: debug}. Those for --voters and --cluster are fixed at installation.
   env: {}
+  # Merged into the pod template, as in {spec: {priorityClassName: high}}. The container is named "host".
+  podTemplate: {}
 
 learners:
   # A Deployment has "replicas" learners. A DaemonSet has one on each selected node.
   kind: Deployment
   # An upgrade keeps the count that kubectl scale has set, unless it changes this value.
   replicas: 0
+  # Omits the count from the Deployment, so that your autoscaler owns it.
+  autoscaled: false
   resources:
     requests: {cpu: 500m, memory: 1Gi}
   nodeSelector: {}
   tolerations: []
   env: {}
+  # The container is named "learner".
+  podTemplate: {}
+
+# The pods of hooks and backups. They have the hosts' nodeSelector and tolerations.
+jobs:
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+  # The container is named "admin".
+  podTemplate: {}
+
+# Whether Jobs check each upgrade and rollback, and finish a change of hosts.replicas.
+hooks: true
 
 # Whether clients may reach the whole cluster through the HTTP port, as kubectl port-forward requires.
 tunnel: true

@@ -1,15 +1,19 @@
 """The chart's hooks: they refuse an unsafe upgrade or rollback, and finish a change of the number of hosts.
 
-This script uses only the JSON output of commands, because the image may have another version than the chart.
+This script uses only commands, and no modules of shardraft, because the image may have another version than the chart.
 """
 
 import argparse
 import json
+import os
 import signal
+import socket
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterable
+from pathlib import Path
 from typing import Any
 
 ID_STEP = 1000
@@ -32,6 +36,31 @@ def shardraft(*arguments: str) -> Any:
     if not done.stdout or (done.returncode and arguments[0] != "health"):
         raise NotYet(f"shardraft {' '.join(arguments)} failed: {done.stderr.strip()}")
     return json.loads(done.stdout)
+
+
+def check_settings(settings: str, processes: int) -> None:
+    """Exit if a host of this image would refuse the settings."""
+    if not settings:
+        return
+    # The administrator's certificate is not valid for a host, and may not exist yet.
+    variables = {name: value for name, value in os.environ.items() if not name.startswith("SHARDRAFT_")}
+    options = ["--config=settings.toml", "--data-dir=data", "--listen=127.0.0.1:7400", f"--processes={processes}"]
+    command = ["shardraft", "host", "--check-start", *options]
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "settings.toml").write_text(settings, encoding="utf-8")
+        done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, check=False)
+    if done.returncode:
+        cause = done.stderr.rpartition("--config: ")[2].strip() or f"exit code {done.returncode}"
+        sys.exit(f'Refused: the check of the value "settings" failed: {cause}')
+
+
+def may_exist(endpoint: str) -> bool:
+    """Return False only if DNS answers that the name has no address. A Service keeps its address during an outage."""
+    try:
+        socket.getaddrinfo(endpoint.rpartition(":")[0], None)
+    except socket.gaierror as error:
+        return error.errno not in (socket.EAI_NONAME, socket.EAI_NODATA)
+    return True
 
 
 def ordinals_of(hosts: Iterable[Host]) -> list[int]:
@@ -78,6 +107,10 @@ class Release:
         return sorted({*self.added, *missing, *ordinals_of(filter(has_returned, staying))})
 
     def before_upgrade(self) -> None:
+        # This hook also precedes Argo CD's first sync, and an upgrade that adds the chart as a dependency.
+        if not any(map(may_exist, os.environ["SHARDRAFT_ENDPOINT"].split(","))):
+            print("No founder has a Service, so the store is new, and needs no health check.")
+            return
         staying, _ = self.hosts()
         members = ordinals_of(staying)
         if removed := [ordinal for ordinal in self.kept_volumes if ordinal not in members]:
@@ -152,21 +185,28 @@ def main() -> None:
     parser.add_argument("--kept-volume", type=int, action="append", default=[])
     parser.add_argument("--insecure", action="store_true")
     parser.add_argument("--restoring", action="store_true")
+    parser.add_argument("--stops-no-host", action="store_true")
+    parser.add_argument("--helm-release", required=True)
+    parser.add_argument("--settings", default="")
     options = parser.parse_args()
     release = Release(options)
     if options.event.startswith("post-"):
         retry(release.after_upgrade, SCALING_SECONDS, "The change was applied, but {}")
     elif options.event == "pre-upgrade":
-        advice = "Repair that first, or see docs/kubernetes-operations.md for an override."
-        retry(release.before_upgrade, CHECK_SECONDS, "Refused: {}. " + advice)
+        check_settings(options.settings, options.processes)
+        if not options.stops_no_host:
+            advice = "Repair that first, or see docs/kubernetes-operations.md for an override."
+            retry(release.before_upgrade, CHECK_SECONDS, "Refused: {}. " + advice)
     else:
         try:
             if options.restoring:
                 sys.exit("Refused: this revision was a step of a restore, and would stop all hosts.")
+            # The revision may be an upgrade that was refused for its settings.
+            check_settings(options.settings, options.processes)
             advice = "If the revision has the present numbers of pods and processes, roll back with --no-hooks."
             retry(release.before_rollback, CHECK_SECONDS, "Refused: {}. " + advice)
         except SystemExit as refusal:
-            record = f"owner=helm,name={release.name},status=pending-rollback"
+            record = f"owner=helm,name={options.helm_release},status=pending-rollback"
             sys.exit(
                 "Helm leaves a refused rollback pending, which blocks upgrades "
                 f"(clear it with: {release.kubectl} delete secret -l {record}). {refusal}"

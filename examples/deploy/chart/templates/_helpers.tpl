@@ -1,7 +1,40 @@
+{{/* The name of the store, with which the names of all its objects begin. */}}
+{{- define "shardraft.name" }}{{ .Values.fullnameOverride | default .Release.Name }}{{ end }}
+
+{{/* The labels of both objects and pods, as JSON. Takes the root and the component. */}}
+{{- define "shardraft.commonLabels" -}}
+{{- $root := first . }}
+{{- $standard := dict "app.kubernetes.io/name" $root.Chart.Name "app.kubernetes.io/instance" $root.Release.Name
+      "app.kubernetes.io/component" (index . 1) "app.kubernetes.io/managed-by" $root.Release.Service }}
+{{- mergeOverwrite $standard ($root.Values.commonLabels | default dict) | toJson }}
+{{- end }}
+
+{{/* Takes the root and the component. Never use it in a selector or a claim template, because those are immutable. */}}
+{{- define "shardraft.labels" -}}
+{{- $chart := (first .).Chart }}
+{{- $chartLabel := print $chart.Name "-" $chart.Version | replace "+" "_" | trunc 63 | trimAll "-_." }}
+{{- $versions := dict "helm.sh/chart" $chartLabel "app.kubernetes.io/version" $chart.AppVersion }}
+{{- if not (first .).Values.plainManifest -}}
+labels: {{ include "shardraft.commonLabels" . | fromJson | mergeOverwrite $versions | toJson }}
+{{- end }}
+{{- end }}
+
+{{/*
+Takes the root, the component, and the value of the label "app", which the selectors use.
+Pods have no version labels, because each new version of the chart would then restart them.
+*/}}
+{{- define "shardraft.podLabels" -}}
+{{- if (first .).Values.plainManifest -}}
+labels: {app: {{ last . }}}
+{{- else -}}
+labels: {{ set (include "shardraft.commonLabels" . | fromJson) "app" (last .) | toJson }}
+{{- end }}
+{{- end }}
+
 {{/* The founders' addresses, separated by commas. They are ClusterIP Services, so a cached name never goes stale. */}}
 {{- define "shardraft.endpoints" -}}
 {{- range $index := until (int .Values.founders) -}}
-{{ if $index }},{{ end }}{{ $.Release.Name }}-{{ add1 $index }}.{{ $.Release.Namespace }}.svc:7400
+{{ if $index }},{{ end }}{{ include "shardraft.name" $ }}-{{ add1 $index }}.{{ $.Release.Namespace }}.svc:7400
 {{- end -}}
 {{- end }}
 
@@ -60,7 +93,7 @@ annotations: {{ toJson $all }}
 {{- /* The list names at least nine pods, so that scaling within that number restarts none. */}}
 {{- range $pod := until (int (max 9 $values.hosts.replicas)) }}
 {{- range until (int $values.hosts.processes) }}
-- --http-tunnel-allow={{ $root.Release.Name }}-{{ add1 $pod }}.{{ $root.Release.Namespace }}.svc:{{ add 7400 . }}
+- --http-tunnel-allow={{ include "shardraft.name" $root }}-{{ add1 $pod }}.{{ $root.Release.Namespace }}.svc:{{ add 7400 . }}
 {{- end }}
 {{- end }}
 {{- end }}
@@ -122,50 +155,64 @@ livenessProbe:
 {{- end }}
 {{- end }}
 
+{{/* If a third argument is true, the pod also starts without its Secrets. */}}
 {{- define "shardraft.volumes" -}}
-{{- $root := first . -}}
+{{- $root := first . }}{{ $isOptional := and (eq (len .) 3) (last .) -}}
 - {name: tmp, emptyDir: {}}
 {{- if ne $root.Values.tls.mode "none" }}
 # Each volume has all files of a Secret, and the revocation list once there is one. See docs/revocation.md.
 # The list comes last, so that it replaces an older ca.crl in the first Secret.
-{{- range $volume, $suffix := last . }}
+{{- range $volume, $suffix := index . 1 }}
 - name: {{ $volume }}
   projected:
     sources:
-      - secret: {name: {{ $root.Release.Name }}-{{ $suffix }}}
-      - secret: {name: {{ $root.Release.Name }}-revocations, optional: true, items: [{key: ca.crl, path: ca.crl}]}
+      - secret: {name: {{ include "shardraft.name" $root }}-{{ $suffix }}{{ if $isOptional }}, optional: true{{ end }}}
+      - secret: {name: {{ include "shardraft.name" $root }}-revocations, optional: true, items: [{key: ca.crl, path: ca.crl}]}
 {{- end }}
 {{- end }}
 {{- end }}
 
-{{/* The spec of a pod that runs a command as an administrator. Takes the root, the command, and a claim or "". */}}
+{{/*
+The template of a pod that runs a command as an administrator. Takes a map with the keys root, component and command,
+and optionally claim and isSecretOptional.
+*/}}
 {{- define "shardraft.adminPod" -}}
-{{- $root := first . }}{{ $secrets := list $root (dict "admin" "admin") -}}
-restartPolicy: Never
-{{ include "shardraft.pod" $root }}
-{{ include "shardraft.nodes" $root.Values.hosts }}
-containers:
-  - name: admin
-    {{- include "shardraft.container" $root | nindent 4 }}
-    command:
-      {{- index . 1 | toYaml | nindent 6 }}
-    terminationMessagePolicy: FallbackToLogsOnError
-    env:
-      - {name: SHARDRAFT_ENDPOINT, value: {{ include "shardraft.endpoints" $root | quote }}}
-      {{- if ne $root.Values.tls.mode "none" }}
-      - {name: SHARDRAFT_CERTIFICATES, value: /etc/shardraft/admin}
-      {{- end }}
-    resources:
-      requests: {cpu: 100m, memory: 128Mi}
-    volumeMounts:
-      {{- include "shardraft.mounts" $secrets | nindent 6 }}
-volumes:
-  {{- with last . }}
-  - {name: data, persistentVolumeClaim: {claimName: {{ quote . }}}}
-  {{- else }}
-  - {name: data, emptyDir: {}}
-  {{- end }}
-  {{- include "shardraft.volumes" $secrets | nindent 2 }}
+{{ include "shardraft.podTemplate" (list (include "shardraft.defaultAdminPod" .) (.root.Values.jobs).podTemplate) }}
+{{- end }}
+
+{{- define "shardraft.defaultAdminPod" -}}
+{{- $root := .root }}{{ $secrets := dict "admin" "admin" -}}
+metadata:
+  {{- include "shardraft.podLabels" (list $root .component (print (include "shardraft.name" $root) "-" .component)) | nindent 2 }}
+  annotations: {{ toJson $root.Values.podAnnotations }}
+spec:
+  restartPolicy: Never
+  {{- include "shardraft.pod" $root | nindent 2 }}
+  {{- include "shardraft.nodes" $root.Values.hosts | nindent 2 }}
+  containers:
+    - name: admin
+      {{- include "shardraft.container" $root | nindent 6 }}
+      command:
+        {{- .command | toYaml | nindent 8 }}
+      terminationMessagePolicy: FallbackToLogsOnError
+      env:
+        - {name: SHARDRAFT_ENDPOINT, value: {{ include "shardraft.endpoints" $root | quote }}}
+        {{- if ne $root.Values.tls.mode "none" }}
+        - {name: SHARDRAFT_CERTIFICATES, value: /etc/shardraft/admin}
+        {{- end }}
+      resources:
+        {{- /* After --reuse-values, a release of an earlier chart lacks the defaults of values.yaml. */}}
+        {{- $jobs := $root.Values.jobs | default (fromYaml "resources: {requests: {cpu: 100m, memory: 128Mi}}") }}
+        {{- toYaml $jobs.resources | nindent 8 }}
+      volumeMounts:
+        {{- include "shardraft.mounts" (list $root $secrets) | nindent 8 }}
+  volumes:
+    {{- with .claim }}
+    - {name: data, persistentVolumeClaim: {claimName: {{ quote . }}}}
+    {{- else }}
+    - {name: data, emptyDir: {}}
+    {{- end }}
+    {{- include "shardraft.volumes" (list $root $secrets .isSecretOptional) | nindent 4 }}
 {{- end }}
 
 {{/* A shell script that waits until its pod is deleted. */}}

@@ -1,6 +1,6 @@
-{{- $name := .Release.Name }}
+{{- $name := include "shardraft.name" . }}
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,39}$" $name) }}
-{{- fail "the release's name is part of DNS names: begin it with a letter, and use at most 40 letters, digits and dashes" }}
+{{- fail "the release's name, or fullnameOverride if you set it, is part of DNS names: begin it with a letter, and use at most 40 letters, digits and dashes" }}
 {{- end }}
 {{- if lt (int .Values.hosts.replicas) (int .Values.founders) }}
 {{- fail (printf "hosts.replicas cannot be lower than founders, which is %v. A new cluster of one host needs founders=1" .Values.founders) }}
@@ -13,15 +13,28 @@
 {{- fail "five voters need founders=5" }}
 {{- end }}
 {{- $installed := (lookup "v1" "ConfigMap" .Release.Namespace $name).data | default dict }}
+{{- /* An upgrade may add a store as a dependency. The chart's name is its alias, which distinguishes two stores of one release. */}}
+{{- if and .Release.IsUpgrade (not $installed.founders) }}
+{{- range (lookup "v1" "ConfigMap" .Release.Namespace "").items }}
+{{- $isInRelease := eq (dig "metadata" "annotations" "meta.helm.sh/release-name" "" .) $.Release.Name }}
+{{- if and $isInRelease (dig "data" "founders" "" .) (eq (dig "data" "chart" $.Chart.Name .) $.Chart.Name) }}
+{{- fail (printf "the store's name is fixed at installation: changing it from %q to %q would found an empty store. Set fullnameOverride=%s" .metadata.name $name .metadata.name) }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- $fixed := merge (pick .Values "founders" "shards" "partitioning") (dict
       "tls" (eq .Values.tls.mode "none" | ternary "off" "on")
       "SHARDRAFT_HOST_VOTERS" (get $variables "SHARDRAFT_HOST_VOTERS" | default 3)
       "SHARDRAFT_HOST_CLUSTER" (get $variables "SHARDRAFT_HOST_CLUSTER" | default "shardraft")
-      "hosts.storage" .Values.hosts.storage "hosts.storageClass" (.Values.hosts.storageClass | default "")) }}
+      "hosts.storageClass" (.Values.hosts.storageClass | default "")) }}
 {{- range $key, $value := $fixed }}
 {{- if and (hasKey $installed $key) (ne (get $installed $key) (toString $value)) }}
 {{- fail (printf "%s is fixed at installation, and cannot change from %q to %q. If you changed it, undo that change. If you omitted your earlier values, add --reset-then-reuse-values" $key (get $installed $key) (toString $value)) }}
 {{- end }}
+{{- end }}
+{{- $storage := get $installed "hosts.storage" | default .Values.hosts.storage }}
+{{- if and (ne $storage .Values.hosts.storage) (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) }}
+{{- fail (printf "hosts.storage cannot change from %q to %q while the StatefulSet exists. Follow \"Enlarging the volumes\" in docs/kubernetes-operations.md. If you omitted your earlier values, add --reset-then-reuse-values" $storage .Values.hosts.storage) }}
 {{- end }}
 {{- if lt (int .Values.hosts.processes) (int $installed.processes) }}
 {{- fail (printf "hosts.processes cannot be lowered from %s, because each process holds replicas" $installed.processes) }}
@@ -30,11 +43,14 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $name }}
+  {{- include "shardraft.labels" (list $ "config") | nindent 2 }}
 data:
   # The next upgrade compares its values with these.
   {{- range $key, $value := $fixed }}
   {{ $key }}: {{ quote $value }}
   {{- end }}
+  chart: {{ quote .Chart.Name }}
+  hosts.storage: {{ quote .Values.hosts.storage }}
   processes: {{ quote .Values.hosts.processes }}
   learners: {{ quote .Values.learners.replicas }}
   settings.toml: {{ .Values.settings | default "" | quote }}
