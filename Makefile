@@ -302,6 +302,7 @@ container-deps:
 # PLAIN=1 tests the image as the Dockerfile built it. REUSE=1 keeps the last such build.
 ## the image, Compose and the Helm chart; STORIES=WORD selects tests, TREE=DIR takes prebuilt code; needs root
 test-containers: $(VENV)/developing $(if $(TREE),,$(COMPILE))
+	$(INSTALL) --group deploy
 	$(BIN)/python -m tests.containers images $(if $(REUSE),--reuse) $(if $(TREE)$(COMPILE),--tree $(or $(TREE),$(COMPILED)))
 	$(BIN)/python -m pytest tests/containers/rendering.py tests/containers/docker_stories.py \
 		tests/containers/kubernetes_stories.py $(if $(STORIES),-k "$(STORIES)")

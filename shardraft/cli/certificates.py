@@ -208,7 +208,8 @@ def secrets_command(
     command again without --init. A renewal keeps --cluster-domain and --serves unless you give them.
 
     \b
-    shardraft certificates secrets prod --namespace db --init | kubectl apply -f -
+    shardraft certificates secrets prod --namespace db --init | kubectl create -f -
+    shardraft certificates secrets prod --namespace db | kubectl apply -f -
     """
     stored = _prepare_authority(folder, Release(release, namespace), init)
     wanted = Release(release, namespace, cluster_domain or stored.cluster_domain, serves or stored.serves)
