@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 from shardraft.host.pending import Pending
 from shardraft.kv.commands import DELETE, KEEP, PUT_EXPIRING, Batch
 from shardraft.requests.locks import CLAIM_ID_BYTES
-from shardraft.shards.keyspace import LOCKS
+from shardraft.shards.keyspace import LOCKS, RENEWAL_MARKER_SUFFIX
 
 GROUPS_MAX: Final = 2
 """The most uncommitted groups of one lock. The remaining log batches are left for its releases."""
@@ -29,10 +29,12 @@ def _lock_of(batch: Batch) -> bytes:
     kinds = batch.kinds
     if not kinds or (kinds[0] != PUT_EXPIRING and kinds[0] != KEEP) or LOCKS not in batch.keys[0]:
         return b""
-    if kinds.count(PUT_EXPIRING) != len(kinds) and 2 * kinds.count(_WITHDRAWAL) != len(kinds):
+    claims = [index for index, key in enumerate(batch.keys) if not key.endswith(RENEWAL_MARKER_SUFFIX)]
+    kinds = bytes([kinds[index] for index in claims])
+    if not kinds or (kinds.count(PUT_EXPIRING) != len(kinds) and 2 * kinds.count(_WITHDRAWAL) != len(kinds)):
         return b""
     prefix = batch.keys[0][:-CLAIM_ID_BYTES]
-    return prefix if all(key[:-CLAIM_ID_BYTES] == prefix for key in batch.keys) else b""
+    return prefix if all(batch.keys[index][:-CLAIM_ID_BYTES] == prefix for index in claims) else b""
 
 
 class ClaimWrites:

@@ -10,6 +10,8 @@ from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT, with_ttl
 from shardraft.requests import Consistency, OrderedScanRequest
 from shardraft.shards.keyspace import RENEWAL_MARKER_SUFFIX, prefix_range
 from shardraft_router.core import Call, RouterLimits
+from shardraft_router.core.locks.claims import Terms
+from shardraft_router.core.locks.repeatable import RepeatableClaim
 from shardraft_router.core.ordered_pages import ScanOptions
 from shardraft_router.core.overload import CALM_US, Backoff
 from shardraft_router.core.scan_plans import plan_scan
@@ -39,6 +41,13 @@ def test_an_overloaded_host_refuses_a_new_claim_but_not_a_renewal_marker():
         put = world.core.locks.write(PUT, b"claim" + suffix, b"", ANY_REVISION, world.now_us + 10_000_000)
         world.pass_time(1)
         assert (put.done, put.error) == (is_served, None)
+
+
+def test_an_overloaded_host_refuses_a_new_claim_with_an_id():
+    world = refuse_new_requests(one_shard())
+    attempt = RepeatableClaim(world.core.locks, Terms(b"{job}", b"", 60_000, 10**7, 0), list, b"id")
+    world.pass_time(1)
+    assert (attempt.fencing, attempt.error) == (0, None)
 
 
 def test_refused_writes_share_a_later_batch_and_are_applied_once():

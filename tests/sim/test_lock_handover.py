@@ -10,6 +10,7 @@ from shardraft.sim.disk import SimDisk
 from shardraft.types import NEVER_US
 from shardraft_router.core import RouterLimits
 from tests.sim.test_lock_contention import claim, hold, started
+from tests.sim.test_repeated_acquisitions import attempt
 
 SYNC_US = 20_000
 
@@ -66,6 +67,12 @@ def test_only_small_writes_are_delayed(cluster, name_bytes, commits):
     assert not all(each.fencing for each in waiters)
     cluster.run(seconds=SYNC_US / 1e6)
     assert all(each.fencing for each in waiters)
+
+
+def test_claims_with_a_marker_are_grouped_too(cluster):
+    waiters = [attempt(client, b"%d" % client.node) for client in routers(cluster, GROUPS_MAX + 1)]
+    cluster.run(seconds=1.5 * SYNC_US / 1e6)
+    assert sum(each.fencing != 0 for each in waiters) == GROUPS_MAX
 
 
 def test_delayed_waiters_join_the_queue_of_the_next_leader(cluster):

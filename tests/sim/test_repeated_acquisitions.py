@@ -5,14 +5,14 @@ from random import Random
 import pytest
 
 from shardraft.errors import DeadlineExceeded, InvalidArgument, LockHeld
-from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, with_ttl
+from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, KEEP, PUT_EXPIRING, with_ttl
 from shardraft.requests.locks import CLAIM_ID_BYTES, LockRequest, renewal_marker_of
 from shardraft.sim.network import LinkQuality
 from shardraft.sim.workloads.locks import refuse_lock_requests
 from shardraft.types import NEVER_US
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.locks.claims import Phase, Terms
-from shardraft_router.core.locks.repeatable import RepeatableClaim
+from shardraft_router.core.locks.repeatable import LISTED_ATTEMPTS_MAX, RepeatableClaim
 from tests.sim.test_lock_contention import claim, hold, release, started
 from tests.sim.test_watches import requests_to
 
@@ -127,10 +127,139 @@ def test_a_repeat_before_or_after_a_disconnect_keeps_the_claim_until_it_ends_too
     assert stored(cluster, first.key) == (0, 0)
 
 
-def test_an_attempt_that_ends_leaves_a_claim_that_has_become_first():
+def behind_a_holder():
     cluster = started()
     holder, client = hold(cluster), gateway(cluster)
-    first = queued(cluster, attempt(client))
+    return cluster, holder, client, queued(cluster, attempt(client))
+
+
+def write(cluster, *writes):
+    call = cluster.client().core.write_atomic(writes, cluster.client().clock.now_us() + 3_000_000)
+    cluster.client().pump()
+    cluster.run_until(lambda: call.done)
+    assert call.error is None
+    return call.revisions
+
+
+def renew_as_earlier_gateway(cluster, made):
+    """After these writes, a repeat in a gateway of 0.7.0 or 0.8.0 grants the claim without another one."""
+    marker = renewal_marker_of(made.key)
+    (revision,) = write(cluster, (PUT_EXPIRING, marker, with_ttl(8_000), ANY_REVISION))
+    write(cluster, (KEEP, made.key, with_ttl(LONG_MS), made.fencing), (DELETE, marker, b"", revision))
+
+
+def test_a_free_lock_takes_one_round_trip_and_no_marker_remains():
+    cluster = started()
+    cluster.world.network.special[cluster.client().node, 1] = LinkQuality(delay_us=100_000)
+    began_ms = cluster.now_ms
+    granted = finished(cluster, attempt(cluster.client()))
+    assert cluster.now_ms - began_ms < 200
+    refused = finished(cluster, attempt(cluster.client(), b"other", give_up_us=0))
+    assert [stored(cluster, renewal_marker_of(each.key)) for each in (granted, refused)] == [(0, 0)] * 2
+
+
+@pytest.mark.parametrize("repeat", ["none", "overlapping", "later", "interrupted"])
+def test_a_first_claim_is_withdrawn_once_all_its_attempts_have_left(repeat):
+    cluster, holder, client, first = behind_a_holder()
+    other = gateway(cluster)
+    later = queued(cluster, claim(other))
+    if repeat == "later":
+        disconnect(client, first)
+    if repeat == "interrupted":  # The repeat never learns that its renewal was applied.
+        cluster.world.network.special[1, other.node] = LinkQuality(delay_us=50_000)
+        second, before = attempt(other), stored(cluster, first.key)
+        cluster.run_until(lambda: stored(cluster, first.key) != before)
+        disconnect(other, second)
+    elif repeat != "none":
+        disconnect(other, queued(cluster, attempt(other)))
+    disconnect(client, first)
+    release(cluster, holder)
+    cluster.run_until(lambda: later.is_acquired, seconds_max=6)
+    assert stored(cluster, renewal_marker_of(first.key)) == (0, 0)
+
+
+def test_a_claim_is_withdrawn_if_its_caller_leaves_during_the_put():
+    cluster = started()
+    cluster.world.network.special[cluster.client().node, 1] = LinkQuality(delay_us=100_000)
+    first = attempt(cluster.client())
+    cluster.run(seconds=0.01)
+    disconnect(cluster.client(), first)
+    cluster.run_until(lambda: stored(cluster, first.key)[0])
+    cluster.run_until(lambda: not stored(cluster, first.key)[0], seconds_max=6)
+
+
+@pytest.mark.parametrize("outage_after_seconds", [0, 1])
+def test_an_abandoned_claim_is_withdrawn_after_an_outage(outage_after_seconds):
+    cluster, _, client, first = behind_a_holder()
+    disconnect(client, first)
+    cluster.run(seconds=outage_after_seconds)
+    cluster.crash(1)
+    cluster.run(seconds=20)
+    cluster.restart(1)
+    cluster.run_until(lambda: not stored(cluster, first.key)[0], seconds_max=15)
+
+
+@pytest.mark.parametrize("delay_seconds", [None, 0, 4])
+def test_a_claim_that_a_repeat_has_granted_stays(delay_seconds):
+    """Without a delay, the repeat overlaps, grants without a write, and cannot delete the marker afterwards."""
+    cluster, holder, client, first = behind_a_holder()
+    other = gateway(cluster)
+    if delay_seconds is None:
+        repeat = queued(cluster, attempt(other))
+        cluster.run(seconds=0.05)
+        cluster.world.network.special[other.node, 1] = LinkQuality(delay_us=60_000_000)
+    disconnect(client, first)
+    release(cluster, holder)
+    if delay_seconds is not None:
+        cluster.run(seconds=delay_seconds)
+        repeat = attempt(other)
+    cluster.run(seconds=7)
+    assert (repeat.is_acquired, stored(cluster, first.key)[0]) == (True, first.fencing)
+
+
+@pytest.mark.parametrize("renewal_seconds", [None, 0.15, 0.25, 1, 5.35])
+def test_a_first_claim_that_an_earlier_gateway_may_have_granted_stays(renewal_seconds):
+    """The renewal precedes the disconnect, or falls between two of the requests that follow it."""
+    cluster, holder, client, first = behind_a_holder()
+    if renewal_seconds is None:
+        renew_as_earlier_gateway(cluster, first)
+        disconnect(client, queued(cluster, attempt(client)))  # This repeat must not start a new list.
+    cluster.world.network.special[client.node, 1] = LinkQuality(delay_us=100_000)
+    disconnect(client, first)
+    release(cluster, holder)
+    if renewal_seconds is not None:
+        cluster.run(seconds=renewal_seconds)
+        renew_as_earlier_gateway(cluster, first)
+    cluster.run(seconds=7)
+    assert stored(cluster, first.key)[0] == first.fencing
+
+
+def test_the_list_of_a_deleted_claim_proves_nothing_about_the_next_claim():
+    cluster, holder, client, first = behind_a_holder()
+    disconnect(client, first)
+    cluster.run(seconds=0.1)
+    write(cluster, (DELETE, first.key, b"", first.fencing))
+    (fencing,) = write(cluster, (PUT_EXPIRING, first.key, with_ttl(LONG_MS), ABSENT))  # As an earlier gateway does.
+    disconnect(client, queued(cluster, attempt(client)))
+    release(cluster, holder)
+    cluster.run(seconds=7)
+    assert stored(cluster, first.key)[0] == fencing
+
+
+@pytest.mark.heavy
+def test_a_full_list_is_dropped_and_a_waiting_claim_is_still_withdrawn():
+    cluster, _, client, first = behind_a_holder()
+    for _ in range(LISTED_ATTEMPTS_MAX):
+        assert stored(cluster, renewal_marker_of(first.key))[0]
+        queued(cluster, attempt(client)).detach()
+    assert stored(cluster, renewal_marker_of(first.key)) == (0, 0)
+    disconnect(client, first)
+    cluster.run_until(lambda: not stored(cluster, first.key)[0], seconds_max=6)
+
+
+def test_an_attempt_without_a_list_leaves_a_claim_that_has_become_first():
+    cluster, holder, client, first = behind_a_holder()
+    renew_as_earlier_gateway(cluster, first)
     disconnect(client, first)
     cluster.run(seconds=1)
     cluster.world.network.special[1, client.node] = LinkQuality(delay_us=200_000)

@@ -139,7 +139,7 @@ class MapWait(Call):
 class AtomicCall(Call):
     """A caller's atomic batch. Once it has succeeded, ``revisions`` has the revision of each operation."""
 
-    __slots__ = ("conditions", "conflict_at", "cross_shard", "is_withdrawal", "keys", "kinds", "revisions", "values")
+    __slots__ = ("conditions", "conflict_at", "cross_shard", "is_claim_write", "keys", "kinds", "revisions", "values")
 
     def __init__(
         self,
@@ -158,8 +158,8 @@ class AtomicCall(Call):
         self.conflict_at = -1
         """The index of the operation whose condition failed; -1 if there was no conflict."""
         self.cross_shard = False
-        self.is_withdrawal = False
-        """Whether the batch only removes a waiter from a lock's queue, so that no release needs to wait for it."""
+        self.is_claim_write = False
+        """Whether the batch only joins or leaves a lock's queue, so that no release needs to wait for it."""
 
 
 class ReadCall(Call):

@@ -159,7 +159,7 @@ def _served_by(parts: Sequence[Call]) -> list[Call]:
 
 def _program_calls(part: Call) -> Sequence[Call]:
     """Return the program's calls that ``part`` serves; none if it only maintains a lock or a registration."""
-    if isinstance(part, UrgentWrite) or (isinstance(part, AtomicCall) and part.is_withdrawal):
+    if isinstance(part, UrgentWrite) or (isinstance(part, AtomicCall) and part.is_claim_write):
         return []
     if isinstance(part, SumWrite):
         return part.calls

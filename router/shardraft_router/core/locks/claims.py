@@ -16,7 +16,7 @@ from shardraft.errors import Conflict, InvalidArgument, LeaseLost, LockHeld, Ove
 from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT_EXPIRING, with_ttl
 from shardraft.reporting import shown
 from shardraft.requests import Consistency
-from shardraft.requests.locks import CLAIM_ID_BYTES, LockReply, LockRequest
+from shardraft.requests.locks import CLAIM_ID_BYTES, LockReply, LockRequest, renewal_marker_of
 from shardraft.shards.keyspace import LOCKS, KeyRange, Partitioning, prefix_range
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, Revision
@@ -35,7 +35,6 @@ from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.limits import check_value, not_bytes
 from shardraft_router.core.locks.queries import Contender, LocalWaiters, LockQuery, describe_holder, reply_from_scan
 from shardraft_router.core.tasks import CoreTasks, Steps
-from shardraft_router.core.transactions.workspace import Operation
 from shardraft_router.core.watches.start import Watches
 from shardraft_router.core.writes import WriteLane
 
@@ -413,7 +412,7 @@ class Claim:
         self._never_waits = False
         self._withdrawal: AtomicCall | None = None
         """The latest conditional delete of ``key``."""
-        self._put: WriteCall | None = None
+        self._put: Call | None = None
         """The put of ``key``."""
         self._early_query: LockQuery | None = None
         self._held_query: LockQuery | None = None
@@ -548,7 +547,9 @@ class Claim:
             why = "the claim keeps leaving the lock's queue; answers probably take longer than its ttl_seconds"
             self._late_cause = None if self._may_wait else Unavailable(why)
             self._tasks.spawn(locks.remove(self.key, self._terms.timeout_us))
-        put = self._put_key(locks.fresh_key(self.lock), ANY_REVISION, waiters.count == 1 or not self._may_wait)
+        self.key, value = locks.fresh_key(self.lock), with_ttl(self._terms.ttl_ms, self._terms.name)
+        put = self._put = locks.write(PUT_EXPIRING, self.key, value, ANY_REVISION, self._request_deadline_us)
+        self._query_early(waiters.count == 1 or not self._may_wait)
         yield from self._await(put)
         if not self._continues(Phase.JOINING):
             return
@@ -559,15 +560,12 @@ class Claim:
         else:
             yield from self._back_off_or_fail(put.error)
 
-    def _put_key(self, key: bytes, condition: int, may_be_next: bool) -> WriteCall:
-        self.key, value = key, with_ttl(self._terms.ttl_ms, self._terms.name)
-        put = self._put = self._locks.write(PUT_EXPIRING, key, value, condition, self._request_deadline_us)
+    def _query_early(self, may_be_next: bool) -> None:
         # Send the lock query together with the put, so that acquiring a free lock takes one round trip. Under
         # overload or without space, the put may never be sent, and the query would only add to the load.
-        lane = self._locks.core.write_lane(put.key)
+        lane = self._locks.lane_of(self.key)
         asks_early = may_be_next and not lane.backoff.is_active and not lane.paused.until_us
         self._early_query = self._query_leader(self._may_wait) if asks_early else None
-        return put
 
     def _joined(self, fencing: Revision, sent_us: int, until_us: int) -> None:
         self.fencing, self.until_us = fencing, until_us
@@ -690,7 +688,7 @@ class Claim:
         if not holder_stays:
             ahead, revision = reply.previous, reply.previous_revision
         longest_us = self._tasks.now_us + 1000 * self._locks.exchange.limits.timeout_ms_max
-        call = self._withdrawal = self._delete_behind(ahead, revision, min(self.deadline_us, longest_us), [])
+        call = self._withdrawal = self._delete_behind(ahead, revision, min(self.deadline_us, longest_us))
         self._enter(Phase.WITHDRAWING)
         if self._held_query is None or self._held_query.is_done:
             self._query_leader(True)
@@ -703,11 +701,15 @@ class Claim:
         elif self.is_in(Phase.WITHDRAWING):
             self._enter(Phase.WAITING)
 
-    def _delete_behind(self, ahead: bytes, revision: Revision, deadline_us: int, more: list[Operation]) -> AtomicCall:
-        """Delete ``key`` and apply ``more``, on the condition that the claim ``ahead`` exists with ``revision``."""
-        guard = (KEEP, self._locks.claim_key(self.lock, ahead), b"", revision)
-        call = self._locks.core.write_atomic([guard, (DELETE, self.key, b"", self.fencing), *more], deadline_us)
-        call.is_withdrawal = True
+    def _delete_behind(
+        self, ahead: bytes, revision: Revision, deadline_us: int, marker_revision: int = ANY_REVISION
+    ) -> AtomicCall:
+        """Delete ``key`` and any marker, on the condition that the claim ``ahead`` exists with ``revision``."""
+        writes = [(KEEP, self._locks.claim_key(self.lock, ahead), b"", revision), (DELETE, self.key, b"", self.fencing)]
+        if marker := renewal_marker_of(self.key):
+            writes.append((DELETE, marker, b"", marker_revision))
+        call = self._locks.core.write_atomic(writes, deadline_us)
+        call.is_claim_write = True
         return call
 
     def _sleep_until(self, until_us: int) -> Call:

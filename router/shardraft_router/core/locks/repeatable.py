@@ -1,7 +1,8 @@
 """Acquisitions that the caller names with an id, so that it can repeat them (docs/protocol/locks.md).
 
 All attempts of one acquisition share one key. They may overlap, and run in different routers. Another attempt may have
-granted the lock at any time, so an attempt must never remove the key of a first claim, or make it expire sooner.
+granted the lock at any time, so an attempt never makes the key expire sooner. It removes a first claim only if the
+marker's list of attempts proves that none has granted it.
 """
 
 from __future__ import annotations
@@ -10,13 +11,14 @@ from collections.abc import Callable, Generator
 from hashlib import sha256
 from typing import Final
 
-from shardraft.errors import Conflict, InvalidArgument, LockHeld, ShardraftError
+from shardraft.errors import Conflict, InvalidArgument, LeaseLost, LockHeld, ShardraftError
 from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, KEEP, PUT_EXPIRING, TTL_MS_MAX, with_ttl
 from shardraft.requests import Consistency
 from shardraft.requests.locks import CLAIM_ID_BYTES, REPEATABLE_ID_PREFIX, LockReply
 from shardraft.shards.keyspace import LOCKS, RENEWAL_MARKER_SUFFIX
 from shardraft.types import Revision
-from shardraft_router.core.calls import Call, WriteCall
+from shardraft_router.core.calls import Call, ReadCall
+from shardraft_router.core.exchange import FINAL_ERRORS
 from shardraft_router.core.locks.claims import Claim, Locks, Phase, Terms
 from shardraft_router.core.locks.queries import LocalWaiters
 from shardraft_router.core.paused_puts import may_lack_space
@@ -25,7 +27,11 @@ from shardraft_router.core.tasks import Steps
 REPEAT_US_MAX: Final = 5_000_000
 """How long a waiting claim keeps its place for a repeat, after an attempt has ended without a decision."""
 _LEAVING: Final = b"leaving"
-"""The value of the marker during that time. The claim is withdrawn only if no other attempt changes the marker."""
+"""Begins the marker's value during that time. The claim is withdrawn only if no other attempt changes the marker."""
+_LIST: Final = b"attempts:"
+"""Precedes the names of all attempts that have granted the claim, or can grant it without changing the marker."""
+LISTED_ATTEMPTS_MAX: Final = 64
+"""A list with this many names is dropped, which bounds the size of a marker."""
 _FULL_LEASE_PERCENT: Final = 99
 """After a wait, a claim with less of its lease left is renewed before the grant, so that the caller gets it all."""
 
@@ -39,11 +45,13 @@ class RepeatableClaim(Claim):
             raise InvalidArgument(f"with an id, the name of a lock has at most {bytes_max} bytes, with the braces")
         super().__init__(locks, terms, on_change)
         self._claim_id = (REPEATABLE_ID_PREFIX + sha256(acquisition_id).hexdigest().encode())[:CLAIM_ID_BYTES]
+        self._attempt_name = self._marker = b""
         self._renewals_running = 0
 
     def release(self) -> None:
         """End this attempt. Its caller does not wait for the withdrawal, which a repeat can still prevent."""
-        if self.fencing and not (self.is_released or self.is_acquired or isinstance(self.error, LockHeld)):
+        may_have_key = self._put is not None and self._put.sent and not isinstance(self.error, (LockHeld, LeaseLost))
+        if may_have_key and not (self.is_released or self.is_acquired):
             self._tasks.spawn(self._leave_queue())
         self.detach()
 
@@ -54,12 +62,20 @@ class RepeatableClaim(Claim):
             # The caller may have held and released the lock meanwhile. A new claim would then be for nobody.
             self._fail(self.loss("the claim of this id has expired, or was withdrawn or released"))
             return
-        sent_us, put = self._tasks.now_us, self._put_key(self._locks.claim_key(self.lock, self._claim_id), ABSENT, True)
+        locks, sent_us, ttl_ms = self._locks, self._tasks.now_us, self._terms.ttl_ms
+        self.key = locks.claim_key(self.lock, self._claim_id)
+        self._marker = self.key + RENEWAL_MARKER_SUFFIX
+        self._attempt_name = locks.fresh_key(self.lock)[-CLAIM_ID_BYTES:]
+        create = (PUT_EXPIRING, self.key, with_ttl(ttl_ms, self._terms.name), ABSENT)
+        mark = (PUT_EXPIRING, self._marker, with_ttl(ttl_ms, _LIST + self._attempt_name), ANY_REVISION)
+        put = locks.core.write_atomic([create, mark], self._request_deadline_us)
+        self._put, put.is_claim_write = put, True
+        self._query_early(True)
         yield from self._await(put)
         if self.is_ended:
             return
         if put.error is None:
-            self._joined(put.revision, sent_us, sent_us + self._lease_us)
+            self._joined(put.revisions[0], sent_us, sent_us + self._lease_us)
         elif isinstance(put.error, Conflict) and put.error.found_revision:
             self._joined(put.error.found_revision, sent_us, 0)  # The key may be about to expire.
             yield from self._extend(self.fencing)
@@ -73,14 +89,13 @@ class RepeatableClaim(Claim):
             yield from self._check_position()
 
     def _prevent_withdrawals(self) -> Steps:
-        """Delete the marker of any attempt that ends while this one waits. The next renewal could come too late."""
-        marker = self.key + RENEWAL_MARKER_SUFFIX
+        """Renew the claim if another attempt ends while this one waits. The next renewal could come too late."""
         yield self._tasks.sleep(REPEAT_US_MAX // 3)
         while not self.is_ended:
-            read = self._locks.core.read(marker, Consistency.LINEARIZABLE, self._request_deadline_us)
+            read = self._read(self._marker, self._request_deadline_us)
             yield from self._await(read)
-            if read.error is None and read.values[0] == _LEAVING:
-                yield self._locks.write(DELETE, marker, b"", read.revisions[0], self._request_deadline_us)
+            if read.error is None and (read.values[0] or b"").startswith(_LEAVING):
+                yield from self._keep(self.fencing)
             yield self._tasks.sleep(REPEAT_US_MAX // 3)
 
     def _act_on(self, reply: LockReply) -> Steps:
@@ -93,6 +108,8 @@ class RepeatableClaim(Claim):
                 yield from self._back_off_or_fail(error)
                 return
         yield from Claim._act_on(self, reply)
+        if self.is_acquired:  # The holder's release would leave the marker behind.
+            yield self._locks.write(DELETE, self._marker, b"", ANY_REVISION, self._request_deadline_us)
 
     # --- the lease
 
@@ -120,20 +137,27 @@ class RepeatableClaim(Claim):
         """
         if not self._should_renew(fencing):
             return None
-        core, marker = self._locks.core, self.key + RENEWAL_MARKER_SUFFIX
-        mark = self._put_marker(b"", deadline_us)
-        yield from self._await(mark)
-        if mark.error is not None or self.is_ended:
-            return mark.error
-        read = core.read(self.key, Consistency.LINEARIZABLE, deadline_us)
-        read.wants_ttl = True
+        marker = self._read(self._marker, deadline_us)
+        yield from self._await(marker)
+        if marker.error is not None or self.is_ended:
+            return marker.error
+        others, revision = self._other_attempts(marker, fencing), marker.revisions[0]
+        if others is None:
+            empty = with_ttl((self._terms.timeout_us + REPEAT_US_MAX) // 1000)
+            mark = self._locks.write(PUT_EXPIRING, self._marker, empty, ANY_REVISION, deadline_us)
+            yield from self._await(mark)
+            if mark.error is not None or self.is_ended:
+                return mark.error
+            revision = mark.revision
+        read = self._read(self.key, deadline_us)
         yield from self._await(read)
         if read.error is not None or self.is_ended:
             return read.error
         ttl_ms = min(max(self._terms.ttl_ms, (read.ttl_ms or 0) + 1), TTL_MS_MAX)  # The read may have rounded down.
         sent_us = self._tasks.now_us
-        writes = [(KEEP, self.key, with_ttl(ttl_ms), fencing), (DELETE, marker, b"", mark.revision)]
-        keep = core.write_atomic(writes, deadline_us)
+        value = b"" if others is None else with_ttl(ttl_ms, _LIST + b" ".join([*others, self._attempt_name]))
+        change = (PUT_EXPIRING if value else DELETE, self._marker, value, revision)
+        keep = self._locks.core.write_atomic([(KEEP, self.key, with_ttl(ttl_ms), fencing), change], deadline_us)
         yield from self._await(keep)
         if keep.error is None:
             self.until_us = max(self.until_us, sent_us + self._lease_us)
@@ -141,26 +165,65 @@ class RepeatableClaim(Claim):
             self.key_is_gone()
         return keep.error
 
-    def _put_marker(self, value: bytes, deadline_us: int) -> WriteCall:
-        value = with_ttl((self._terms.timeout_us + REPEAT_US_MAX) // 1000, value)
-        return self._locks.write(PUT_EXPIRING, self.key + RENEWAL_MARKER_SUFFIX, value, ANY_REVISION, deadline_us)
+    def _read(self, key: bytes, deadline_us: int) -> ReadCall:
+        read = self._locks.core.read(key, Consistency.LINEARIZABLE, deadline_us)
+        read.wants_ttl = True
+        return read
+
+    def _other_attempts(self, marker: ReadCall, fencing: Revision) -> list[bytes] | None:
+        """Return the names of the other attempts that may grant the claim, or None if they are unknown."""
+        _, has_list, names = (marker.values[0] or b"").partition(_LIST)
+        if not has_list or marker.revisions[0] < fencing or len(names.split()) >= LISTED_ATTEMPTS_MAX:
+            return None
+        return [name for name in names.split() if name != self._attempt_name]
+
+    # --- ending the attempt
 
     def _leave_queue(self) -> Steps:
-        """Delete the key if no other attempt takes it over, and a claim is still ahead. Otherwise it may expire."""
-        mark = self._put_marker(_LEAVING, self._tasks.now_us + max(self._terms.timeout_us, REPEAT_US_MAX))
+        tasks, failures = self._tasks, 0
+        expiry_us = tasks.now_us + 1000 * self._terms.ttl_ms
+        if not self.fencing:  # The put may still be in flight.
+            yield from self._locks.settle_writes(self.key, expiry_us)
+        error = yield from self._try_to_leave()
+        while error is not None and not isinstance(error, FINAL_ERRORS) and tasks.now_us < expiry_us:
+            failures += 1
+            yield tasks.sleep(tasks.conflict_wait_us(failures))
+            error = yield from self._try_to_leave()
+
+    def _try_to_leave(self) -> Generator[Call, None, ShardraftError | None]:
+        """Delete the key, unless a repeat takes it over or it may have been granted. Returns a reason to retry."""
+        core, tasks, timeout_us = self._locks.core, self._tasks, max(self._terms.timeout_us, REPEAT_US_MAX)
+        claim = self._read(self.key, tasks.now_us + timeout_us)
+        yield claim
+        marker = self._read(self._marker, claim.deadline_us)
+        yield marker
+        if claim.error or marker.error or not claim.revisions[0] or self.fencing not in (0, claim.revisions[0]):
+            return claim.error or marker.error
+        self.fencing = claim.revisions[0]
+        others, revision = self._other_attempts(marker, self.fencing), marker.revisions[0] or ABSENT
+        value = with_ttl(claim.ttl_ms or 1, _LEAVING if others is None else _LEAVING + _LIST + b" ".join(others))
+        guard = (KEEP, self.key, b"", self.fencing)
+        mark = core.write_atomic([guard, (PUT_EXPIRING, self._marker, value, revision)], tasks.now_us + timeout_us)
+        mark.is_claim_write = True
         yield mark
-        marker, is_due = self.key + RENEWAL_MARKER_SUFFIX, True
         if mark.error is None:
-            yield self._tasks.sleep(REPEAT_US_MAX)
+            revision = mark.revisions[1]
+            yield tasks.sleep(REPEAT_US_MAX)
         elif not may_lack_space(mark.error.__cause__):  # A shard without space has refused all repeats meanwhile.
-            return
-        deadline_us = self._tasks.now_us + self._terms.timeout_us
-        unmark = (DELETE, marker, b"", mark.revision or ABSENT)
-        yield self._locks.core.read(marker, Consistency.LINEARIZABLE, deadline_us)  # Unlike a query, finds the leader.
-        while is_due:
+            return mark.error
+        deadline_us = tasks.now_us + timeout_us
+        if others == []:
+            writes = [(DELETE, self.key, b"", self.fencing), (DELETE, self._marker, b"", revision)]
+            withdrawal = core.write_atomic(writes, deadline_us)
+            yield withdrawal
+            return None if isinstance(withdrawal.error, Conflict) else withdrawal.error
+        read = self._read(self._marker, deadline_us)  # Unlike a query, a read finds the leader.
+        yield read
+        while True:
             reply = yield from self._locks.read_position(self.lock, self._claim_id, self.fencing, deadline_us)
             if reply is None or reply.claim_revision != self.fencing or not reply.previous:
-                return
-            withdrawal = self._delete_behind(reply.previous, reply.previous_revision, deadline_us, [unmark])
+                return read.error
+            withdrawal = self._delete_behind(reply.previous, reply.previous_revision, deadline_us, revision)
             yield withdrawal
-            is_due = withdrawal.conflict_at == 0  # The preceding claim has left first.
+            if withdrawal.conflict_at != 0:  # Otherwise the preceding claim has left first.
+                return None if isinstance(withdrawal.error, Conflict) else withdrawal.error
