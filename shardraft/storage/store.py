@@ -59,7 +59,7 @@ SPLIT_GROWTH_MAX: Final = 16
 A snapshot or ``shrink`` leaves full pages, which a single small row splits. That at most doubles the state.
 """
 SCARCE_MERGE_RATIO: Final = 4
-"""While disk space is scarce, a flush merges this many times as many records as it writes, so the runs dwindle."""
+"""While disk space is scarce, a flush merges this many times the cost that it adds, so the runs dwindle."""
 QUOTA_MARGIN_BYTES: Final = 4 << 20
 """The room below a learner's quota that a step of background work needs, in addition to that for a merge."""
 
@@ -315,13 +315,13 @@ class DiskStore:
     def commit_state(self, batch: StateBatch) -> None:
         while len(self._state.run_sizes) == RUNS_MAX and (runs := self._fitting_runs()):
             self._state.merge_oldest(runs)
-        records = self._state.commit(batch)
+        cost = self._state.commit(batch)
         if self._is_scarce(self._measure()):
-            budget = SCARCE_MERGE_RATIO * records
-            while budget > 0 and (runs := self._fitting_runs()):
+            budget = SCARCE_MERGE_RATIO * cost
+            while (budget > 0 or self._state.is_merge_behind) and (runs := self._fitting_runs()):
                 budget -= self._state.merge_oldest(runs)
         else:
-            self._state.merge_after_flush(records)
+            self._state.merge_after_flush(cost)
         if _is_large(batch):
             self._maintenance.postpone_merge()
         self._build_index()  # A build that ran out of disk space resumes here, if the host never becomes idle.

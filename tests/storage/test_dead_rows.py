@@ -10,6 +10,7 @@ from shardraft.kv.time_slice import TIME_SLICE_US
 from shardraft.shards.keyspace import Partitioning, prefix_range
 from shardraft.storage.state import writing
 from shardraft.storage.state.merge_demand import MergeDemand
+from shardraft.storage.state.merge_schedule import ROW_COST
 from shardraft.storage.state.merging import DEAD_BATCHES_MAX
 from tests.contracts.store_walks import WalkedHost
 from tests.kv.replica import delete, put
@@ -196,7 +197,7 @@ def test_a_step_of_a_merge_passes_more_deletions_if_they_change_nothing(disk_wor
     host.flush()
     merger = host.store.state._merger
     merger.start()
-    assert merger.merge(1, 10, 1 << 20, is_indexing=False) == 10 * batches
+    assert merger.merge(1, 10, 1 << 20, is_indexing=False) == pytest.approx(10 * batches * ROW_COST, rel=0.02)
     host.store.state.purge()
     assert not list(host.store.scan(1, b"", b""))
 

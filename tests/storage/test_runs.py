@@ -207,7 +207,7 @@ def test_a_flush_merges_first_if_all_run_databases_are_in_use(
             flush_at_random(store, table, random, index, 20)
         assert len(store._state._runs) == RUNS_MAX
     flush_at_random(store, table, random, RUNS_MAX + 1, 20)
-    assert len(store._state._runs) == 1
+    assert len(store._state._runs) == RUNS_MAX - 1, "the flush waited for two runs, and not for all"
     assert_holds(store, table)
 
 

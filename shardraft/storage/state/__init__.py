@@ -20,6 +20,7 @@ all of its state except its keys and expiry rows. ``storage.layout`` has the for
 - ``lookups``: finds keys in the runs and the main tree, and verifies failed lookups.
 - ``writing``: ``StateEnvironment``, for flushes, snapshot installs and splits. It decides when runs are merged.
 - ``merging``: verifies runs, and merges them into the main tree.
+- ``merge_schedule``: how much of a merge each flush does.
 - ``merge_demand``: lets reads that keep skipping dead rows request a merge.
 - ``sweeping``: deletes the rows that no shard owns.
 - ``runs``: flushed rows that are not yet merged into the main tree.

@@ -30,6 +30,7 @@ from shardraft.storage.state.block_sizes import ONE_BLOCK, PAGE_BLOCK_BYTES, is_
 from shardraft.storage.state.digests import STEP_BYTES_MAX, DigestedTree, read_rows
 from shardraft.storage.state.key_index import Bounds, block_at, bounds_of, covers, ranges_in
 from shardraft.storage.state.lookups import seek
+from shardraft.storage.state.merge_schedule import cost_of_blocks, count_in
 from shardraft.storage.state.reading import StateReader
 from shardraft.storage.state.runs import DELETED, Row
 
@@ -103,7 +104,7 @@ class Indexer:
     def merge(self, transaction: Transaction, runs: Sequence[Database], start: bytes) -> tuple[bytes | None, int]:
         """Merge some blocks of ``runs``, newest first, into the main tree, from the user key ``start`` on.
 
-        Returns the user key at which to continue or None at the end, and the number of blocks written.
+        Returns the user key at which to continue or None at the end, and the cost (``merge_schedule``).
         """
         if not self._kept:
             return None, 0
@@ -111,7 +112,8 @@ class Indexer:
         for _, changes in merge_index(blocks, start, end, None, ONE_BLOCK, False):
             stopped_at, rows = self._rows_for(transaction, changes, WRITTEN_PAGES_MAX)
             self._tree.put(transaction, rows)
-            return stopped_at or end or None, len(rows)
+            merged = merge_index((changes,), start, stopped_at or end, None, ONE_BLOCK, False)
+            return stopped_at or end or None, cost_of_blocks(len(rows), sum(count_in(block) for _, block in merged))
         return end or None, 0
 
     def _rows_for(

@@ -13,13 +13,9 @@ from shardraft.storage.layout import INDEX_END, RUNS_KEY, Digests, RunSum, encod
 from shardraft.storage.state.digests import DigestedTree
 from shardraft.storage.state.indexing import Indexer
 from shardraft.storage.state.lookups import absent_keys
+from shardraft.storage.state.merge_schedule import RUNS_PER_FLUSH_MAX, MergeSchedule, cost_of_leaves, cost_of_rows
 from shardraft.storage.state.runs import RUN_NAMES, RUNS_MAX, BufferTransaction, Row, RunNumbers, check_run, next_rows
 
-_BLOCKS_PER_ROW: Final = 8
-"""A flush counts this many merged blocks of the key index as one merged row.
-
-Each row may change a block of its own, and merging must keep up with flushing even then.
-"""
 DEAD_BATCHES_MAX: Final = 16
 """A batch of mostly needless deletions writes little, so up to this many of them count as one, and share its sync."""
 
@@ -64,8 +60,18 @@ class Merger:
         """The last database key that the current merge has written. Not persisted: a merge restarts after a crash."""
         self._blocks_merged_to: bytes | None = None
         """The user key at which the current merge continues with the key index, or None if it has merged all of it."""
+        self.schedule = MergeSchedule((), 0)
+        """The schedule of the current merge."""
+        with state.readahead.bulk_read(), state.lmdb.begin(buffers=True) as reader, state.error_context("runs"):
+            self._costs = {run: cost_of_leaves(reader.cursor(state.database(RUN_NAMES[run]))) for run in digests.runs}
 
-    def record_filled(self, run: int) -> None:
+    @property
+    def cost_of_runs(self) -> int:
+        """The cost of merging all visible runs from their start."""
+        return sum(self._costs[run] for run in self._digests.runs)
+
+    def record_filled(self, run: int, cost: int) -> None:
+        self._costs[run] = cost
         self._checked.discard(run)
         self._filled_at[run] = time.monotonic()
 
@@ -97,15 +103,18 @@ class Merger:
         return self.check_next_run(run for run in self.runs if self._filled_at.get(run, filled_by) <= filled_by)
 
     def start(self, runs_max: int = RUNS_MAX) -> None:
-        """Start a merge of the oldest ``runs_max`` visible runs, unless a merge is in progress."""
+        """Start a merge of at most ``runs_max`` of the oldest visible runs, unless a merge is in progress."""
         if not self.runs:
-            self.runs, self._merged_to, self._blocks_merged_to = tuple(self._digests.runs)[-runs_max:], INDEX_END, b""
+            flushes = 1 + RUNS_MAX - len(self._digests.runs)
+            self.runs = tuple(self._digests.runs)[-min(runs_max, RUNS_PER_FLUSH_MAX * flushes) :]
+            self._merged_to, self._blocks_merged_to = INDEX_END, b""
+            self.schedule = MergeSchedule([self._costs[run] for run in self.runs], flushes)
 
     def merge(self, batches: int, rows_max: int, bytes_max: int, *, is_indexing: bool) -> int:
-        """Merge batches of rows, each within the limits, in one transaction. Returns the number of rows.
+        """Merge batches of rows, each within the limits, in one transaction. Returns their cost, at least 1.
 
-        Once all rows are merged, it merges blocks of the key index instead, and returns their cost as a number of rows.
-        After those, it drops the oldest run of the merge and returns 0. The caller must then publish the list of runs.
+        Once all rows are merged, it merges blocks of the key index instead. After those, it drops the oldest run of the
+        merge and returns 0. The caller must then publish the list of runs.
         """
         state = self._state
         merging = [state.database(RUN_NAMES[run]) for run in self.runs]
@@ -115,8 +124,8 @@ class Merger:
                     self._merge_batch(transaction, reader, merging, rows_max, bytes_max) for _ in range(batches)
                 )
             if not merged and is_indexing and self._blocks_merged_to is not None:
-                self._blocks_merged_to, blocks = self._indexer.merge(transaction, merging, self._blocks_merged_to)
-                merged = 1 + blocks // _BLOCKS_PER_ROW
+                self._blocks_merged_to, cost = self._indexer.merge(transaction, merging, self._blocks_merged_to)
+                merged = max(1, cost)
             if not merged:
                 # Drop one run per transaction, because each drop takes milliseconds. Drop the oldest first: without the
                 # newer runs, its stale rows would shadow the merged values.
@@ -125,12 +134,13 @@ class Merger:
                 transaction.put(RUNS_KEY, encode_runs(tuple(self._digests.runs)), db=state.database(META))
         if not merged:
             self.runs = self.runs[:-1]
+        self.schedule.remaining -= merged
         return merged
 
     def _merge_batch(
         self, transaction: Transaction, reader: BufferTransaction, runs: list[Database], rows_max: int, bytes_max: int
     ) -> int:
-        """Write the next rows of ``runs`` to the main tree, within the limits. Returns the number of rows read."""
+        """Write the next rows of ``runs`` to the main tree, within the limits. Returns the cost of the rows read."""
         merged = 0
         for _ in range(DEAD_BATCHES_MAX):
             rows = next_rows(reader, runs, self._merged_to, rows_max, bytes_max)
@@ -140,7 +150,7 @@ class Merger:
             if needed:
                 self._key_tree.put(transaction, needed)
             self._merged_to = rows[-1][0]
-            merged += len(rows)
+            merged += cost_of_rows(rows)
             if 2 * len(needed) >= len(rows):
                 break
             rows_max -= len(needed)

@@ -65,6 +65,7 @@ from shardraft.storage.state.digests import DigestedTree, compare_digests
 from shardraft.storage.state.expiries import expiry_rows
 from shardraft.storage.state.indexing import Indexer, rows_for_run
 from shardraft.storage.state.lookups import absent_keys
+from shardraft.storage.state.merge_schedule import ROW_COST, cost_of_leaves
 from shardraft.storage.state.merging import Merger, verify_run
 from shardraft.storage.state.namespaces import (
     AFTER_ALL_KEYS,
@@ -230,13 +231,12 @@ class StateEnvironment(StateReader):
     def commit(self, batch: StateBatch) -> int:
         """Flush the changes of all shards in ``batch`` atomically, and delete some rows that no shard owns.
 
-        Returns the number of records. Raises ``StorageError``.
+        Returns the cost of merging that the flush has added (``merge_schedule``). Raises ``StorageError``.
         """
         self._pace.begin_flush()
-        images = sorted(batch.images, key=_shard_of)
+        images, cost_before = sorted(batch.images, key=_shard_of), self._merger.cost_of_runs
         records = sum(len(image.changes) for image in images)
         if self.level < RENEWALS_LEVEL and any(image.renewals for image in images):
-            records += sum(len(image.renewals) for image in images)
             self._add_rewriting_run(images)
         elif records > SMALL_FLUSH_RECORDS_MAX or (records and self._runs):
             self._add_run(images, is_small=records <= SMALL_FLUSH_RECORDS_MAX)
@@ -253,20 +253,26 @@ class StateEnvironment(StateReader):
             self._update_range(image.state)
         self.sweep()
         self._measure_rows()
-        return records
+        return max(records * ROW_COST, self._merger.cost_of_runs - cost_before)
 
-    def merge_after_flush(self, records: int) -> None:
-        """Merge 25 % more than the ``records`` of a flush, if a merge is due.
+    def merge_after_flush(self, cost: int) -> None:
+        """If a merge is due, merge the ``cost`` that a flush has added, up to one share of the merge.
 
-        So merging keeps up with flushing, and no flush takes so long that applying entries has to wait for it.
+        A cheap flush uses a run database too, so it merges more than it has added if the merge is behind its schedule.
         """
-        budget = records + records // 4
-        while budget > 0 and self._start_merge_if_due():
+        self._start_merge_if_due()
+        budget = min(cost, self._merger.schedule.share)
+        while self._merging and (budget > 0 or self.is_merge_behind):
             self._pace.begin_transaction()
             budget -= self._check_or_merge(MERGED_UNDER_PRESSURE if self._pace.is_saturated else 1)
 
+    @property
+    def is_merge_behind(self) -> bool:
+        """Whether the current merge must advance now, or a later flush would have more than its share."""
+        return bool(self._merging) and self._merger.schedule.is_behind(RUNS_MAX - len(self._runs))
+
     def merge_oldest(self, runs_max: int) -> int:
-        """Do one step of the current merge, or of a new one of up to ``runs_max`` runs. Returns the rows merged."""
+        """Do one step of the current merge, or of a new one of up to ``runs_max`` runs. Returns its cost."""
         self._merger.start(runs_max)
         return self._check_or_merge(1)
 
@@ -416,7 +422,7 @@ class StateEnvironment(StateReader):
         with self.readahead.bulk_read(), self.writing() as transaction:
             if transaction.stat(run)["entries"]:
                 transaction.drop(run, delete=False)
-        found = EMPTY_SUM
+        found, cost = EMPTY_SUM, 0
         is_all = False
         while not is_all:
             self._pace.begin_transaction()
@@ -427,9 +433,10 @@ class StateEnvironment(StateReader):
                     leaves = next(slices, [])
                     cursor.putmulti(leaves, append=True)
                     found = add_to_sum(found, leaves)
+                    cost += cost_of_leaves(leaves)
                     size += sum(map(len, map(_leaf_in, leaves)))
                     is_all = not leaves
-        self._merger.record_filled(number)
+        self._merger.record_filled(number, cost)
         return found
 
     def _run_to_fill(self) -> int:
@@ -499,11 +506,9 @@ class StateEnvironment(StateReader):
             each = [transaction.stat(self._run_databases[run]) for run in runs]
         return sum(run["psize"] * (run["leaf_pages"] + run["overflow_pages"]) for run in each)
 
-    def _start_merge_if_due(self) -> bool:
-        """Start a merge if there are at least ``MERGED_RUNS`` runs. Returns whether a merge is in progress."""
+    def _start_merge_if_due(self) -> None:
         if len(self._runs) >= MERGED_RUNS:
             self._merger.start()
-        return bool(self._merging)
 
     @property
     def merging_runs(self) -> int:

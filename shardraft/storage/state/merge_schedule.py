@@ -1,0 +1,61 @@
+"""Spreads a merge over flushes, so that it ends before they have used all run databases.
+
+Applying entries waits for a slow flush, so no flush may be left with a large part of a merge. The *cost* of merging is
+an estimate of the bytes written. It counts rows as well as bytes, because either can dominate.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import chain
+from typing import Final
+
+from shardraft.storage.layout import INDEX_END
+from shardraft.storage.state.runs import LEAF_BYTES_MAX, Row
+
+ROW_COST: Final = 1024
+"""The cost of a row beyond its size. It dirties a page of the main tree, which it usually shares with a few others."""
+INDEX_SHARE: Final = 4
+"""The cost of a run includes 1 / ``INDEX_SHARE`` of the cost of its rows for the key index."""
+RUNS_PER_FLUSH_MAX: Final = 2
+"""A merge takes at most this many runs for each flush that can share it.
+
+This matters after a restart, which loses the progress of a merge and may leave few run databases free.
+"""
+
+
+def cost_of_leaves(leaves: Iterable[tuple[bytes | memoryview, bytes | memoryview]]) -> int:
+    """Return an upper bound on ``cost_of_rows`` plus ``cost_of_blocks`` for these (key, leaf) pairs of a run."""
+    cost = sum(len(leaf) + ROW_COST * count_in(leaf) for key, leaf in leaves if bytes(key) >= INDEX_END)
+    return cost + cost // INDEX_SHARE
+
+
+def cost_of_rows(rows: Sequence[Row]) -> int:
+    return ROW_COST * len(rows) + sum(map(len, chain.from_iterable(rows)))
+
+
+def cost_of_blocks(blocks: int, entries: int) -> int:
+    """Return the cost of writing ``blocks`` of the key index for ``entries`` of the runs.
+
+    It never exceeds what ``cost_of_leaves`` includes for them. Otherwise the merge would seem further along than it is.
+    """
+    return min(blocks * LEAF_BYTES_MAX, entries * ROW_COST // INDEX_SHARE)
+
+
+def count_in(packed: bytes | memoryview) -> int:
+    """Return the number of rows in a leaf, or of entries in a block. Both formats begin with it."""
+    return int.from_bytes(packed[:4], "little")
+
+
+class MergeSchedule:
+    """The progress of one merge, whose runs have these ``costs`` and which at most ``flushes`` flushes can share."""
+
+    def __init__(self, costs: Sequence[int], flushes: int) -> None:
+        self.remaining = sum(costs)
+        """An upper bound on the cost of the rest of the merge, because shadowed rows cost nothing."""
+        self.share = 1 + self.remaining // max(1, min(len(costs), flushes))
+        """The cost that one flush may have to merge."""
+
+    def is_behind(self, free_runs: int) -> bool:
+        """Returns whether the flushes that fill the ``free_runs`` could not end the merge with a share each."""
+        return not free_runs or self.remaining > free_runs * self.share

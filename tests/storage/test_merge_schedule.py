@@ -1,0 +1,99 @@
+"""No flush is left with a large part of a merge, whatever the sizes of the values and their order."""
+
+from itertools import count
+
+import pytest
+
+from shardraft.kv.commands import Stored
+from shardraft.storage.state import digests, writing
+from shardraft.storage.state.merge_schedule import RUNS_PER_FLUSH_MAX, cost_of_blocks, cost_of_leaves, cost_of_rows
+from shardraft.storage.state.runs import MERGED_RUNS, RUNS_MAX, leaves_of
+from shardraft.storage.store import SCARCE_MERGE_RATIO, DiskStore
+from tests.contracts.store_world import SHARD_MAP, flush, scanned, state_at
+
+SMALL, LARGE, TINY = (100, 10), (5, 20_000), (3, 10)
+"""Kinds of flushes: the number of rows, and the size of each value."""
+
+
+class Load:
+    """Flushes new keys, and records the largest merge of any flush, in runs of ``SMALL`` or of ``LARGE``."""
+
+    def __init__(self, world, monkeypatch):
+        monkeypatch.setattr(writing, "SMALL_FLUSH_RECORDS_MAX", 2)
+        monkeypatch.setattr(writing, "MERGE_RECORDS_MAX", 20)
+        monkeypatch.setattr(writing, "TRANSACTION_BYTES_MAX", 20_000)
+        monkeypatch.setattr(writing, "MERGED_UNDER_PRESSURE", 1)
+        self.store, self.indexes, self.table = world.make_store(), count(1), {}
+        self.store.save_shard_map(SHARD_MAP)
+        self.store.recover()
+        self.merged, self.runs_merged_max = [], 0
+        put_rows = digests.put_rows
+        monkeypatch.setattr(digests, "put_rows", lambda tree, rows: (self.merged.extend(rows), put_rows(tree, rows)))
+
+    def flush(self, kinds):
+        for rows, size in kinds:
+            index = next(self.indexes)
+            changes = {b"%03d %03d" % (index, number): Stored(index, bytes(size)) for number in range(rows)}
+            self.table |= changes
+            self.merged.clear()
+            flush(self.store, state_at(1, index), changes, number=index)
+            large_runs = sum(len(record) for _, record in self.merged) / (LARGE[0] * LARGE[1])
+            self.runs_merged_max = max(self.runs_merged_max, len(self.merged) / SMALL[0], large_runs)
+        assert dict(scanned(self.store, 1)) == self.table
+
+
+@pytest.fixture
+def load(disk_world, monkeypatch):
+    return Load(disk_world, monkeypatch)
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize(
+    "kinds",
+    [
+        pytest.param([SMALL] * 8 + [LARGE] * 10, id="large after small"),
+        pytest.param([LARGE] * 8 + [SMALL] * 10, id="small after large"),
+        pytest.param([SMALL] * 8 + [TINY] * 10, id="tiny after small"),
+        pytest.param([LARGE] * 8 + [TINY] * 8 + [SMALL] * 18, id="tiny between"),
+        pytest.param([SMALL, TINY, LARGE] * 10, id="alternating"),
+    ],
+)
+def test_each_flush_merges_about_one_run(load, kinds):
+    load.flush(kinds)
+    assert 0 < load.runs_merged_max <= 1.6
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("runs", [12, 14, 15])
+def test_a_merge_that_restarts_with_few_free_runs_catches_up_in_steps(load, disk_world, monkeypatch, runs):
+    with monkeypatch.context() as never_merged:
+        never_merged.setattr(writing, "MERGED_RUNS", RUNS_MAX)
+        load.flush([SMALL] * runs)
+    load.store = disk_world.crash(load.store)
+    load.store.recover()
+    load.flush([TINY] * 16)
+    assert load.runs_merged_max <= 1.4 * RUNS_PER_FLUSH_MAX
+    assert max(load.store.state.run_sizes) == min(load.store.state.run_sizes), "only tiny runs remain"
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize(("first", "then"), [(SMALL, TINY), (LARGE, SMALL)])
+def test_merges_stay_bounded_while_disk_space_is_scarce(load, monkeypatch, first, then):
+    load.flush([first] * MERGED_RUNS)
+    monkeypatch.setattr(DiskStore, "_is_scarce", lambda *_: True)
+    load.flush([then] * 10)
+    assert load.runs_merged_max <= 1.4 * (1 if then is TINY else SCARCE_MERGE_RATIO)
+
+
+def test_a_tiny_flush_does_only_one_step_of_a_merge_that_has_time(load):
+    load.flush([SMALL] * 3)
+    load.store.state.merge_oldest(3)
+    load.flush([TINY] * 2)
+    assert len(load.merged) == writing.MERGE_RECORDS_MAX
+
+
+def test_the_cost_of_a_run_covers_its_rows_and_a_block_of_the_key_index_for_each():
+    prefix, changes = b"\0\0\0\1", {b"%03d" % number: bytes(number) for number in range(200)}
+    cost = sum(map(cost_of_leaves, leaves_of(prefix, changes, 1000)))
+    merged = cost_of_rows([(prefix + key, record) for key, record in changes.items()]) + cost_of_blocks(200, 200)
+    assert merged <= cost <= 1.1 * merged
