@@ -136,6 +136,16 @@ def test_reads_of_live_keys_request_nothing(disk_world, low_limits):
     assert not host.store.state.is_merge_requested
 
 
+@pytest.mark.parametrize("is_state_large", [False, True])
+def test_many_deletions_in_a_small_state_are_merged_before_the_first_read(disk_world, low_limits, is_state_large):
+    host = UsedHost(disk_world, shards=1)
+    host.apply([put(b"other", bytes(DEAD * DEAD_ROW_BYTES if is_state_large else 1))])
+    host.churn([b"jobs/%d" % number for number in range(DEAD)])
+    host.flush()
+    host.serve_requests()
+    assert bool(host.store.state.runs_bytes()) is is_state_large
+
+
 def test_a_requested_merge_waits_for_disk_space(disk_world, low_limits, monkeypatch):
     host = UsedHost(disk_world, shards=1)
     host.churn([b"jobs/%d" % number for number in range(DEAD)])

@@ -21,7 +21,7 @@ all of its state except its keys and expiry rows. ``storage.layout`` has the for
 - ``writing``: ``StateEnvironment``, for flushes, snapshot installs and splits. It decides when runs are merged.
 - ``merging``: verifies runs, and merges them into the main tree.
 - ``merge_schedule``: how much of a merge each flush does.
-- ``merge_demand``: lets reads that keep skipping dead rows request a merge.
+- ``merge_demand``: requests an early merge if dead rows justify it.
 - ``sweeping``: deletes the rows that no shard owns.
 - ``runs``: flushed rows that are not yet merged into the main tree.
 - ``namespaces``: the key prefix and range of each shard, and this host's replica ids and marks.

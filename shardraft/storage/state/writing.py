@@ -253,6 +253,7 @@ class StateEnvironment(StateReader):
             self._update_range(image.state)
         self.sweep()
         self._measure_rows()
+        self.merge_demand.flushed(images)
         return max(records * ROW_COST, self._merger.cost_of_runs - cost_before)
 
     def merge_after_flush(self, cost: int) -> None:
@@ -280,7 +281,9 @@ class StateEnvironment(StateReader):
         with self.reading(META) as transaction:
             trees = [transaction.stat(database) for database in (self._keys, *self._runs_to_read)]
         self.readahead.set_size(sum(tree["entries"] for tree in trees), sum(tree["overflow_pages"] for tree in trees))
-        self._long_scans.set_size(sum(tree["psize"] * (tree["leaf_pages"] + tree["overflow_pages"]) for tree in trees))
+        state_bytes = sum(tree["psize"] * (tree["leaf_pages"] + tree["overflow_pages"]) for tree in trees)
+        self._long_scans.set_size(state_bytes)
+        self.merge_demand.state_bytes = state_bytes
 
     def _update_range(self, state: MachineState) -> None:
         """Update the cached key range of a shard after ``state`` is persisted.
