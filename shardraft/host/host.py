@@ -115,6 +115,7 @@ class Host:
         self.host = recovered.identity.host
         self.config = config
         self._time_slice = TimeSlice(read_clock)
+        self._store = store
         context = HostContext(self.host, recovered.identity.incarnation, config, store, codec, self._time_slice)
         self._context = context
         context.local_time = local_time
@@ -431,6 +432,7 @@ class Host:
             self.disk_space.notify(self.voters[event.shard], event.now_us)
         elif not self.splits.handles_installed(event):
             self.snapshots.installed(event)
+            self.replicas[event.shard].machine.size.correct(self._store.installed_bytes(event.shard))
 
     def _disk_space(self, event: events.DiskSpace) -> None:
         self.disk_space.measured(event.usage, event.now_us)

@@ -257,6 +257,13 @@ class Store(LogReader, Protocol):
         """
         ...
 
+    def installed_bytes(self, shard: ShardId) -> int:
+        """Return the size of the keys and records in the snapshot of ``shard`` that was installed last.
+
+        Any thread may call this, after ``install_snapshot`` has succeeded since the store was opened.
+        """
+        ...
+
     def split_shard(self, parent: MachineState, child: MachineState) -> None:
         """Store both states in one synced transaction. The parent's keys in the child's range become the child's.
 

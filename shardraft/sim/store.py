@@ -17,7 +17,7 @@ from shardraft.host.identity.incarnations import KnownIncarnations, Start
 from shardraft.host.ports import Convert, Recovered, RecoveredShard, Tombstone, first_state, shards_created_on
 from shardraft.host.turn import DiskUsage, LogBatch, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry, Stored
-from shardraft.kv.records import decode_record, encode_record
+from shardraft.kv.records import decode_record, encode_record, row_bytes
 from shardraft.kv.renewals import renewed
 from shardraft.kv.scan import ROW_BYTES, IndexedKeys, RowIterator, user_key_in
 from shardraft.kv.state_machine import MachineImage, MachineState
@@ -199,6 +199,7 @@ class SimStore:
         self._spooled: dict[int, list[bytes]] = {}
         self._pinned: dict[int, tuple[MachineState, list[bytes]]] = {}
         self._staged: dict[ShardId, StagedSnapshot] = {}
+        self._installed_bytes: dict[ShardId, int] = {}
         if shard_map is not None:
             self.save_shard_map(shard_map)
 
@@ -579,7 +580,11 @@ class SimStore:
         kept.is_indexed = False
         self.states[kept.state.shard] = kept
         self.logs.setdefault(kept.state.shard, StoredLog())
+        self._installed_bytes[shard] = sum([row_bytes(key, stored) for key, stored in items.items()])
         return kept.state
+
+    def installed_bytes(self, shard: ShardId) -> int:
+        return self._installed_bytes[shard]
 
     def split_shard(self, parent: MachineState, child: MachineState) -> None:
         """Divide the parent's keys between the parent and the child. This is the first step of installing a split."""

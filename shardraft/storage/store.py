@@ -459,6 +459,9 @@ class DiskStore:
         with self._state.readahead.bulk_read():
             return self._incoming.install(shard, index, term, convert or (lambda state: state))
 
+    def installed_bytes(self, shard: ShardId) -> int:
+        return self._incoming.installed_bytes[shard]
+
     def split_shard(self, parent: MachineState, child: MachineState) -> None:
         self._state.split_shard(parent, child)
 

@@ -21,6 +21,7 @@ from shardraft.placement.splits import finishing_request, starting_request
 from shardraft.placement.state import state_of
 from shardraft.raft.entry import EntryKind
 from shardraft.requests import Consistency, ReadRequest
+from shardraft.requests.admin import CompactRequest
 from shardraft.requests.placement import HostReportRequest, PushMapRequest, map_of, map_to_push
 from shardraft.shards.keyspace import Partitioning
 from shardraft.shards.lineage import SMALL_GAP
@@ -233,6 +234,34 @@ def test_a_guess_after_a_restart_is_corrected_once_the_shard_has_shrunk():
     assert planned.shards()[0].is_measuring
     planned.cluster.run(0.5)
     assert planned.size() == 2500 * ROW_BYTES
+
+
+@pytest.mark.heavy
+def test_the_size_is_exact_after_a_snapshot_whatever_else_the_state_holds():
+    planned = Planned(hosts=3, reshaping=False)
+    cluster, leader = planned.cluster, planned.cluster.leader_of(1)
+    follower = next(process for process in cluster.processes.values() if process is not leader)
+    cluster.loses = lambda source, target, _: follower.host.host in (source, target)
+    planned.put(names(2500))
+    cluster.run(3)  # The leader retains its log for a follower that has answered recently.
+    planned.send_request(leader, CompactRequest(1, 1, 1000))
+    cluster.run(1)
+    cluster.loses = lambda *_: False
+    cluster.run(3)
+    assert follower.store.chunks_staged
+    follower.host.step(DiskSpace(cluster.now_us, attrs.evolve(follower.store.disk_usage(), state_bytes=1 << 22)))
+    planned.send_request(follower, HostReportRequest(1))
+    assert follower.host.reporter.size_of(1) == 2500 * ROW_BYTES
+    assert follower.host.measuring.is_idle
+
+
+def test_a_guess_beside_shards_of_known_size_is_measured_because_it_includes_their_overhead():
+    planned = Planned(Partitioning.HASH, shards=2, reshaping=False)
+    planned.put(names(2400))
+    planned.cluster.leader_of(1).host.voters[1].machine.adopt_size(SizeEstimate(None))
+    assert planned.shards()[0].is_measuring
+    planned.cluster.run(0.5)
+    assert planned.size() == 2400 * ROW_BYTES
 
 
 def test_each_cancelled_split_doubles_the_wait_up_to_a_limit():

@@ -111,6 +111,7 @@ class ShardSizes:
     def _guess_others(self, sizes: dict[ShardId, int], state_bytes: int, shard_map: ShardMap) -> None:
         """Add the shards without a base to ``sizes``, by dividing the rest of ``state_bytes`` among them."""
         halvings, is_known = _halvings(shard_map), state_bytes > 0
+        known_bytes = sum(sizes.values())
         weights: dict[ShardId, int] = {}
         for shard, sample in self._samples.items():
             machine = self._voters[shard].machine
@@ -132,6 +133,9 @@ class ShardSizes:
             sizes[shard] = max(0, self._samples[shard].read_bytes + share + estimate.buffered_bytes)
             if is_known and weight:  # Otherwise the next report guesses again, with better information.
                 estimate.guess(sizes[shard])
+                # The share includes the store's overhead for the shards of known size, which may equal their size.
+                error_bytes = known_bytes * weight // total
+                estimate.variance = error_bytes * error_bytes
 
     def to_measure(self, shard_map: ShardMap, split_bytes: int, now_us: int) -> list[Voter]:
         """Return the local voters whose shards need a measurement: leaders first, then the largest first.

@@ -14,6 +14,7 @@ are two ways of staging. Both need only a few megabytes of memory, whatever the 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -58,6 +59,8 @@ class CheckedSnapshot:
         self.next_number = 1
         self._missing_bytes = self._manifest.following_bytes
         """The total size of the chunks not yet received, or 0 if the manifest does not state it."""
+        self.size_bytes = 0
+        """The size of the keys and records received so far."""
         self._digest = self._keys = 0
         self._last_key = b""
         self._state_parts: list[bytes] = []
@@ -124,6 +127,7 @@ class CheckedSnapshot:
             raise SnapshotRefused(f"a snapshot of shard {self._manifest.shard} holds a key outside its range")
         self._last_key = last
         self._keys += len(records)
+        self.size_bytes += sum(map(len, chain.from_iterable(records)))
         return records
 
     def complete_state(self) -> MachineState:
@@ -273,6 +277,8 @@ class IncomingSnapshots:
         self._staged: dict[ShardId, _StagedSnapshot] = {}
         self._refused: dict[ShardId, SnapshotRefused] = {}
         """For each shard, the first reason why its snapshot was rejected, saved so that ``install`` can report it."""
+        self.installed_bytes: dict[ShardId, int] = {}
+        """For each shard, the size of the snapshot that was installed last. Any thread may read it."""
 
     def stage(self, shard: ShardId, number: int, data: bytes) -> None:
         """Verify and stage one chunk. Chunk 0 starts a new snapshot, and all others must arrive in order.
@@ -333,7 +339,9 @@ class IncomingSnapshots:
         if staged is None:
             raise SnapshotRefused(str(refused) if refused is not None else f"no snapshot of shard {shard} is staged")
         try:
-            return staged.install(index, term, convert)
+            state = staged.install(index, term, convert)
+            self.installed_bytes[shard] = staged.snapshot.size_bytes
+            return state
         finally:
             self.discard(shard)
 
