@@ -58,6 +58,6 @@ jobs:
         with:
           name: ${{ matrix.stage }}
           path: |
-            tests/sim/regressions
+            build/soak
             build/screenshots
             build/system

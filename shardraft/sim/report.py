@@ -43,6 +43,8 @@ class Report:
     """The number of snapshots installed."""
     recovery_ms: int
     """The time from healing until every shard had a leader and accepted a write, and all replicas had caught up."""
+    slow_recoveries: list[str]
+    """What recovered only after the simulator's bound, such as "replicas" or "watchers"."""
     checked: dict[str, int]
     """The number of times that each check was made, by name."""
 
@@ -52,6 +54,7 @@ class Report:
         kinds = ", ".join(f"{name} {count}" for name, count in self.faults_by_kind.items())
         frames = f"{self.frames_lost} lost, {self.frames_doubled} doubled, {self.frames_late} late"
         checked = ", ".join(f"{name} {count}" for name, count in self.checked.items())
+        slow = f"; slower than expected: {', '.join(self.slow_recoveries)}" if self.slow_recoveries else ""
         return [
             f"seed {self.seed}: {self.hosts} hosts, {self.shards} shards{learners}, {self.seconds:g} simulated seconds",
             f"{self.events} events, {self.faults} faults, {self.copies} copies installed",
@@ -60,7 +63,7 @@ class Report:
             f"writes: {self.acknowledged} acknowledged, {self.refused} refused, {self.unknown} of unknown outcome",
             f"retried operations answered without applying them twice: {self.duplicates}",
             f"reads: {self.reads} linearizable, {self.stale_reads} stale",
-            f"recovered {self.recovery_ms} ms after healing",
+            f"recovered {self.recovery_ms} ms after healing{slow}",
             f"checked: {checked}",
             f"trace hash {self.trace_hash}",
         ]

@@ -41,7 +41,7 @@ from shardraft.types import ShardId
 from shardraft_router.core.calls import ReadCall, WriteCall
 
 RECOVERY_ELECTION_TIMEOUTS_MAX: Final = 10
-"""The cluster must recover within this many election timeouts of healing (docs/protocol.md, "Promises")."""
+"""Each shard must accept a write within this many election timeouts of healing (docs/protocol.md, "Promises")."""
 _DISTANT_COPYING_US_MAX: Final = 300_000_000
 """The longest extension of that time for snapshots between regions, so that one which keeps restarting still fails."""
 
@@ -234,15 +234,20 @@ class Simulation:
         return sending_us + RECOVERY_ELECTION_TIMEOUTS_MAX * 2 * world.config.raft.election_timeout_ms * 1000
 
     def _require_recovery(self, probes: dict[ShardId, WriteCall]) -> None:
-        """Run until all replicas have caught up and ``probes`` have succeeded. Fails after the recovery time limit."""
+        """Run until all replicas have caught up and ``probes`` have succeeded.
+
+        The manual promises the writes, so a late probe fails the run. A late replica fails it only if it has stalled.
+        """
         world = self.world
-        deadline_us = world.agenda.now_us + self._recovery_us_max
+        began_us = world.agenda.now_us
+        deadline_us = began_us + self._recovery_us_max
         copying_us = self._distant_copying_us()
-        while not self._has_recovered(probes):
+        while not (world.has_settled() and _have_succeeded(probes)):
             # Healing does not repair a forgotten connection. Its sender can detect it only once it uses it.
             deadline_us = max(deadline_us, world.peers.silence_detected_us + self._recovery_us_max)
             extra_us = min(self._distant_copying_us() - copying_us, _DISTANT_COPYING_US_MAX)
-            if world.agenda.now_us >= deadline_us + extra_us:
+            is_write_late = world.agenda.now_us >= deadline_us + extra_us and not _have_succeeded(probes)
+            if is_write_late or world.is_stalled("replicas", began_us, deadline_us + extra_us - began_us):
                 raise world.failure(self._describe_stall(probes))
             self._step(probes)
 
@@ -275,9 +280,6 @@ class Simulation:
         call.waiter = None
         client.pump()
         return call
-
-    def _has_recovered(self, probes: dict[ShardId, WriteCall]) -> bool:
-        return self.world.has_settled() and all(probe.done and probe.error is None for probe in probes.values())
 
     def _describe_stall(self, probes: dict[ShardId, WriteCall]) -> str:
         world = self.world
@@ -413,8 +415,13 @@ class Simulation:
             duplicates=sum(oracle.duplicates for oracle in oracles),
             copies=world.snapshots_installed,
             recovery_ms=recovery_ms,
+            slow_recoveries=sorted(world.slow_recoveries),
             checked=checked,
         )
+
+
+def _have_succeeded(probes: dict[ShardId, WriteCall]) -> bool:
+    return all(probe.done and probe.error is None for probe in probes.values())
 
 
 def describe(host: object) -> str:

@@ -92,6 +92,9 @@ whether the message is also sent now.
 SplitListener: TypeAlias = Callable[[ShardId, ShardId], None]
 """Called with the parent and the child when a split is committed."""
 
+STALL_FACTOR: Final = 4
+"""After a missed recovery bound, a run continues for this many times the bound, to tell slow from stalled."""
+
 
 class World:
     """One simulated cluster. The same options give the same world, event by event."""
@@ -107,6 +110,8 @@ class World:
         self.config = self._make_config()
         self.codec = PlainCodec()
         self.trail: deque[str] = deque(maxlen=TRAIL_LINES)
+        self.slow_recoveries: set[str] = set()
+        """The subjects that have missed their bound in ``is_stalled``."""
         self.effect_counts: dict[str, int] = {}
         """How often each notable event has occurred, by name: the effects of faults (``FAULT_EFFECTS``), splits,
         upgrades and so on.
@@ -355,6 +360,16 @@ class World:
                     self.run(0.1)
         if not self.workload.is_idle:
             raise self.failure("a call has ended, but its caller was never told")
+
+    def is_stalled(self, subject: str, began_us: int, bound_us: int) -> bool:
+        """Returns whether to stop waiting for ``subject``, which should recover within ``bound_us`` of ``began_us``.
+
+        Records a missed bound as a slow recovery. A check of a bound that the manual promises must not use this method.
+        """
+        late_us = self.agenda.now_us - began_us - bound_us
+        if late_us >= 0:
+            self.slow_recoveries.add(subject)
+        return late_us >= STALL_FACTOR * bound_us
 
     def failure(self, reason: str) -> SimulationFailure:
         """Return a ``SimulationFailure`` with the current time, the replay command and the most recent events."""

@@ -1,7 +1,7 @@
 """Runs simulations with new seeds on all cores for a given time (``make sim-soak MINUTES=30``).
 
 Half of the CPU time goes to small worlds, which find other bugs than large ones do. Each failure is saved at once in
-``regressions``, where the tests run it from then on, and is then shrunk. Exits with code 1 if any simulation failed.
+``build/soak``, and is then shrunk. Exits with code 1 if any simulation failed, or if too many recovered slowly.
 Ctrl-C stops the run early and prints the summary; without a failure, the exit code is then 130.
 """
 
@@ -29,8 +29,10 @@ from shardraft.sim.faults.parents import KINDS as TREE
 from shardraft.sim.faults.schedule import name_of
 from shardraft.sim.options import SimulationOptions, draw_modes, feature_flags
 from shardraft.sim.run import Simulation, shrink, simulate
-from tests.sim.regression_files import DIRECTORY, save
 
+DIRECTORY = Path(__file__).parents[2] / "build/soak"
+SLOW_PERCENT_MAX = 1
+"""An unlucky world may recover slowly. If more seeds do, the product has become slower."""
 REPORT_SECONDS = 10.0
 POLL_SECONDS = 0.02
 MOVES = ("give number twice", "remove beside stopped", "replace all others", "return unheard")
@@ -125,21 +127,31 @@ class Outcome:
     reason: str = ""
     """Why the simulation failed; empty if it passed."""
     can_shrink: bool = False
+    slow_recoveries: tuple[str, ...] = ()
 
 
 def run(options: SimulationOptions, is_small: bool, cpu_seconds_max: float = CPU_SECONDS_MAX) -> Outcome:
     """Run one simulation in a worker process."""
-    began, reason, can_shrink = time.process_time(), "", False
+    began, reason, can_shrink, slow = time.process_time(), "", False, ()
     try:
         with cpu_limit(cpu_seconds_max):
-            simulate(options)
+            slow = tuple(simulate(options).slow_recoveries)
     except SimulationFailure as failure:
         reason, can_shrink = failure.reason, True
     except CpuTimeExceeded:
         reason = f"the simulation did not end within {cpu_seconds_max:g} s of CPU time"
     except Exception as error:
         reason = f"the simulator raised {error!r}"
-    return Outcome(options, is_small, time.process_time() - began, reason, can_shrink)
+    return Outcome(options, is_small, time.process_time() - began, reason, can_shrink, slow)
+
+
+def save(options: SimulationOptions, reason: str, directory: Path) -> Path:
+    """Append a failure and the command that replays it to the file of its seed, and return the file's path."""
+    directory.mkdir(parents=True, exist_ok=True)
+    path = directory / f"seed-{options.seed}.txt"
+    with path.open("a") as file:
+        file.write(f"{reason}\n{options.replay}\n")
+    return path
 
 
 def shrink_saved(failed: Outcome, directory: Path) -> None:
@@ -148,19 +160,18 @@ def shrink_saved(failed: Outcome, directory: Path) -> None:
     with suppress(CpuTimeExceeded, Exception), cpu_limit(CPU_SECONDS_MAX):
         shrunk = shrink(failed.options)
     if shrunk is not None:
-        # Shrinking may have led to a different failure, which must not replace the original.
-        is_same = shrunk.failure.reason == failed.reason
-        save(shrunk.options, shrunk.failure.reason, directory, suffix="" if is_same else "-shrunk")
+        save(shrunk.options, shrunk.failure.reason, directory)
         print(f"shrunk: {shrunk.failure.reason}\n  {shrunk.options.replay}", flush=True)
 
 
 class Soak:
-    """Counts the finished simulations, and saves the failures as regression files."""
+    """Counts the finished simulations, and saves the failures."""
 
     def __init__(self, directory: Path, report: Callable[[str], None]) -> None:
         self.done = 0
         self.small = 0
         self.failed = 0
+        self.slow = 0
         self.is_interrupted = False
         self._cpu_seconds = 0.0
         self._small_cpu_seconds = 0.0
@@ -172,6 +183,10 @@ class Soak:
     def needs_small_world(self) -> bool:
         return 2 * self._small_cpu_seconds <= self._cpu_seconds
 
+    @property
+    def is_too_slow(self) -> bool:
+        return 100 * self.slow > SLOW_PERCENT_MAX * self.done
+
     def record(self, outcome: Outcome) -> None:
         self.done += 1
         self.small += outcome.is_small
@@ -181,9 +196,12 @@ class Soak:
             self.failed += 1
             path = save(outcome.options, outcome.reason, self._directory)
             self._report(f"FAILED: {outcome.reason}\n  {outcome.options.replay}\n  kept as {path}")
+        elif outcome.slow_recoveries:
+            self.slow += 1
+            self._report(f"slow recovery of {', '.join(outcome.slow_recoveries)}\n  {outcome.options.replay}")
 
     def summary(self) -> str:
-        seeds = f"{self.done} seeds, {self.failed} failed"
+        seeds = f"{self.done} seeds, {self.failed} failed, {self.slow} slow"
         small = f"{self.small} small worlds took {self._small_cpu_seconds:.0f} of {self._cpu_seconds:.0f} CPU seconds"
         return f"{time.monotonic() - self._begun:5.0f} s: {seeds}; {small}"
 
@@ -264,7 +282,9 @@ def main() -> int:
     print(f"seeds from {first} on, {arguments.minutes:g} minutes, {arguments.processes} processes", flush=True)
     ended = soak(arguments.minutes, first, arguments.processes, arguments.small)
     print(ended.summary())
-    if ended.failed:
+    if ended.is_too_slow:
+        print(f"FAILED: more than {SLOW_PERCENT_MAX} % of the seeds recovered slowly")
+    if ended.failed or ended.is_too_slow:
         return 1
     return 130 if ended.is_interrupted else 0
 

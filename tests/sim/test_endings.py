@@ -47,3 +47,30 @@ def test_a_majority_without_progress_fails_the_run():
     simulation.world.agenda.after(2_000_001, simulation.world.cut, [*both_ways([1], [2, 3]), *both_ways([2], [3])])
     with pytest.raises(SimulationFailure, match="no progress in shard 1 without hosts"):
         simulation.run()
+
+
+def healing_late(hosts, seconds):
+    """Return a simulation in which ``hosts`` stay paused for ``seconds`` after healing. Its recovery bound is 10 s."""
+    simulation = small_world()
+    world = simulation.world
+    for host in hosts:
+        world.agenda.after(2_000_001, world.processes[host].pause, seconds * 1_000_000)
+    return simulation
+
+
+@pytest.mark.parametrize(("seconds", "slow"), [(5, []), (12, ["replicas"]), (45, ["replicas"])])
+def test_a_replica_that_catches_up_late_is_reported_as_slow(seconds, slow):
+    report = healing_late([3], seconds).run()
+    assert report.slow_recoveries == slow
+    assert ("slower than expected: replicas" in "".join(report.lines())) == bool(slow)
+
+
+def test_a_replica_that_is_behind_after_five_times_the_bound_fails_the_run():
+    with pytest.raises(SimulationFailure, match="3 has not caught up"):
+        healing_late([3], 55).run()
+
+
+def test_a_late_write_fails_the_run_at_the_bound():
+    with pytest.raises(SimulationFailure, match="a write to shard 1 did not succeed") as failed:
+        healing_late([2, 3], 12).run()
+    assert failed.value.time_us == 12_000_000

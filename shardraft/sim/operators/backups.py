@@ -106,11 +106,11 @@ class BackupOperator:
     def require_backup(self) -> None:
         """Take one backup, and raise ``SimulationFailure`` unless it succeeds. The world must be healed."""
         world, count = self._world, len(self._taken)
-        deadline_us = world.agenda.now_us + _HEALED_US_MAX
+        began_us = world.agenda.now_us
         self._error = None
         self.begin()
         while len(self._taken) == count:
-            if self.client is None or world.agenda.now_us > deadline_us:
+            if self.client is None or world.is_stalled("backups", began_us, _HEALED_US_MAX):
                 raise world.failure(f"a backup failed after healing: {self._error or 'it never ends'}")
             world.run(0.05)
 

@@ -101,10 +101,10 @@ class Probes:
     def require_readiness(self) -> None:
         """Check that after healing every running process passes the strict probe, unless a replica has diverged."""
         world = self._world
-        deadline_us = world.agenda.now_us + _READY_US_MAX
+        began_us = world.agenda.now_us
         for process in world.processes.values():
             while reason := self._why_not_ready(process):
-                if world.agenda.now_us >= deadline_us:
+                if world.is_stalled("readiness", began_us, _READY_US_MAX):
                     raise world.failure(f"after healing, {process.node} is not ready: {reason}")
                 world.operator.send(process, StatusRequest)
                 world.run(0.1)

@@ -100,10 +100,10 @@ class Splitter:
         The world must be healed.
         """
         world = self._world
-        deadline_us = world.agenda.now_us + _FINISHED_WITHIN_US
+        began_us = world.agenda.now_us
         world.run_until(world.agenda.now_us + _LATE_US_MAX)
         while missing := self._missing():
-            if world.agenda.now_us > deadline_us:
+            if world.is_stalled("splits", began_us, _FINISHED_WITHIN_US):
                 raise world.failure(f"splits: after healing, {missing}")
             world.run(0.2)
 

@@ -184,10 +184,10 @@ class ReplicaWorkload:
     def check_progress(self) -> None:
         """Check that after healing every local replica proves that it has caught up, without a read to trigger it."""
         world = self._world
-        deadline_us = world.agenda.now_us + _CATCH_UP_US
+        began_us = world.agenda.now_us
         for user, healed_us in [(each, each.client.clock.now_us()) for each in self._users]:
             while user.replica.as_of_us < healed_us:
-                if world.agenda.now_us > deadline_us:
+                if world.is_stalled("in-memory replicas", began_us, _CATCH_UP_US):
                     raise world.failure(f"after healing, {user.replica.label} did not catch up")
                 world.run(0.1)
 

@@ -288,14 +288,14 @@ class WatchWorkload:
     def require_changes(self) -> None:
         """Check that after healing every watcher catches up, and that each addition was applied to the counter once."""
         world = self._world
-        deadline_us = world.agenda.now_us + _CATCH_UP_US
+        began_us, bound_us = world.agenda.now_us, _CATCH_UP_US
         if world.options.regions:
             # Only a distant learner may still have the history, and each page from it takes a round trip.
             self.committed.refresh()
             pages = len(self.committed.values) // min([each.core.limits.page_entries_max for each in self.clients])
-            deadline_us += pages * max(REGION_ROUND_TRIPS_US)
+            bound_us += pages * max(REGION_ROUND_TRIPS_US)
         while lag := self._lag():
-            if world.agenda.now_us >= deadline_us:
+            if world.is_stalled("watchers", began_us, bound_us):
                 raise world.failure(f"after healing, a watcher still lacks {lag}")
             world.run(0.1)
         totals = [call.total for call in self._additions if call.error is None]

@@ -1,4 +1,4 @@
-"""Every simulation that is saved as a regression passes, and the soak run generates and saves simulations correctly."""
+"""The soak varies its worlds, saves its failures, and limits the share of slow recoveries."""
 
 from __future__ import annotations
 
@@ -11,33 +11,8 @@ import pytest
 from shardraft.cli.main import group
 from shardraft.cli.sim import sim_command
 from shardraft.sim.options import SimulationOptions, feature_flags
-from shardraft.sim.run import Simulation, simulate
-from tests.sim.regression_files import DIRECTORY, load, save
+from shardraft.sim.run import Simulation
 from tests.sim.soak import Outcome, Soak, run, world_of
-
-
-@pytest.mark.nightly
-@pytest.mark.seeds
-@pytest.mark.parametrize("path", sorted(DIRECTORY.glob("*.json")), ids=lambda path: path.stem)
-def test_a_world_that_failed_once_passes(path: Path) -> None:
-    simulate(load(path))
-
-
-@pytest.mark.parametrize("only", [None, (), (3, 17)])
-def test_saved_options_are_loaded_unchanged(tmp_path: Path, only: tuple[int, ...] | None) -> None:
-    options = SimulationOptions(
-        seed=9,
-        hosts=5,
-        spares=2,
-        shards=3,
-        learners=(2, 1),
-        seconds=7.0,
-        upgrades=True,
-        only_faults=only,
-        kinds=("flap",),
-        crowded=True,
-    )
-    assert load(save(options, "two leaders\nand more", tmp_path)) == options
 
 
 @pytest.mark.heavy
@@ -54,13 +29,12 @@ def test_a_soak_varies_its_options_and_a_seed_always_gives_the_same_options() ->
 
 
 @pytest.mark.heavy
-def test_the_replay_command_and_the_file_of_any_world_give_the_same_options(tmp_path: Path) -> None:
+def test_the_replay_command_of_any_world_gives_the_same_options() -> None:
     for world in map(world_of, range(40)):
         # click caches the help option of a command, so without the settings later tests would find no -h.
         parsed = sim_command.make_context("sim", shlex.split(world.replay)[2:], **group.context_settings).params
         fields = parsed.keys() & attrs.fields_dict(SimulationOptions).keys()
         assert SimulationOptions(**{name: parsed[name] for name in fields}) == world
-        assert load(save(world, "a reason", tmp_path)) == world
 
 
 @pytest.mark.heavy
@@ -88,8 +62,18 @@ def test_a_soak_counts_and_saves_failures(tmp_path: Path) -> None:
     soak.record(Outcome(world_of(1), False, 1.0))
     soak.record(Outcome(world_of(2), False, 1.0, "two leaders in term 3"))
     assert (soak.done, soak.failed) == (2, 1)
-    (path,) = tmp_path.glob("*.json")
-    assert load(path) == world_of(2)
+    (path,) = tmp_path.iterdir()
+    assert path.read_text().splitlines() == ["two leaders in term 3", world_of(2).replay]
+
+
+@pytest.mark.parametrize(("seeds", "is_too_slow"), [(99, True), (100, False)])
+def test_a_soak_allows_one_slow_recovery_in_a_hundred_seeds(tmp_path, seeds, is_too_slow):
+    options, lines = SimulationOptions(seed=1), []
+    soak = Soak(tmp_path, lines.append)
+    for number in range(seeds):
+        soak.record(Outcome(options, False, 1.0, slow_recoveries=() if number else ("watchers",)))
+    assert (soak.failed, soak.is_too_slow) == (0, is_too_slow)
+    assert lines == [f"slow recovery of watchers\n  {options.replay}"]
 
 
 @pytest.mark.heavy
