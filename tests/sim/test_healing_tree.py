@@ -7,10 +7,11 @@ from collections import Counter
 import pytest
 
 from shardraft.config import HostConfig, Limits, RaftConfig
+from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.faults.parents import KINDS, is_following, read_at, sources_of
 from shardraft.sim.network import LinkQuality, both_ways
 from shardraft.sim.options import SimulationOptions
-from shardraft.sim.run import simulate
+from shardraft.sim.run import Simulation, simulate
 from shardraft.sim.workloads.keys import WorkloadOptions
 from shardraft.types import HostId
 from tests.sim.cluster import Cluster
@@ -267,3 +268,30 @@ def test_the_tree_heals_while_the_fault_lasts(mode: str) -> None:
         reports = [report for report in reports if report.copies]
     for name in ("healed_learners", "kept_parents"):
         assert sum(report.checked[name] for report in reports), name
+
+
+def quiet_tree(**options):
+    workload = WorkloadOptions(clients=1, tasks=1, think_ms=200)
+    return Simulation(SimulationOptions(shards=1, kinds=("kill parent",), seconds=12, workload=workload, **options))
+
+
+@pytest.mark.heavy
+def test_a_learner_that_is_stuck_although_it_has_space_fails_the_run():
+    simulation = quiet_tree(seed=1, learners=(1,))
+    world = simulation.world
+    (process,) = world.learners()
+
+    def pause_once_the_parent_is_down():
+        if not all(voter.is_up for voter in world.voters()):
+            process.host.tree.learner.set_pause_reason("of a bug", process.clock.now_us())
+        world.agenda.after(10_000, pause_once_the_parent_is_down)
+
+    world.agenda.after(10_000, pause_once_the_parent_is_down)
+    with pytest.raises(SimulationFailure, match="the tree has not healed"):
+        simulation.run()
+
+
+@pytest.mark.seeds
+@pytest.mark.parametrize("seed", range(3))
+def test_a_learner_without_space_need_not_keep_its_parent(seed):
+    assert quiet_tree(seed=seed, learners=(2, 2), modes=("low space",)).run().faults_by_kind["kill parent"]

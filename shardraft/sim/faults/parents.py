@@ -180,8 +180,7 @@ class ParentFaults:
     def _exempt_paused_learners(self, before: dict[HostId, dict[ShardId, HostId]]) -> None:
         """A learner without space closes its links, and sends its children away."""
         for process in self._world.learners():
-            learner = None if process.host is None else process.host.tree.learner
-            if learner is not None and learner.stuck:
+            if process.host is not None and process.host.disk_space.is_low:
                 children = [node for node, sources in before.items() if process.node in sources.values()]
                 self._exempt.update([process.node, *children])
 
