@@ -6,7 +6,6 @@ import attrs
 import pytest
 
 from shardraft.errors import Unavailable
-from shardraft.learner.siblings import ALONE_ROUNDS_MIN
 from shardraft.requests import ChangesRequest, Consistency, ScanRequest
 from shardraft.shards.directory import Directory
 from shardraft.shards.keyspace import prefix_range
@@ -14,18 +13,11 @@ from shardraft.sim.network import both_ways
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft_router.core.freshness import Demand
-from shardraft_router.core.routing.proof_search import (
-    CHECKS_MAX,
-    LEARNERS_PER_PAUSE,
-    OMITTED_US_MAX,
-    SEARCH_PAUSE_US,
-    VISITS_MAX,
-    ProofNeed,
-)
+from shardraft_router.core.routing.proof_search import ProofNeed
 from shardraft_router.core.watches.local_replica import ReplicaOptions
 from tests.router.cluster import FakeCluster, World
 from tests.sim.cluster import Cluster
-from tests.sim.test_letting_go import RELEASE_SECONDS, dials_of
+from tests.sim.test_letting_go import dials_of
 from tests.sim.test_local_replicas import is_local, open_replica
 from tests.sim.test_replica_choice import VOTERS, client_in, read
 from tests.sim.test_watches import LEARNER, SHORT_LOG, cut_logs, requests_to, take, watch
@@ -33,6 +25,18 @@ from tests.sim.test_watches import LEARNER, SHORT_LOG, cut_logs, requests_to, ta
 pytestmark = pytest.mark.heavy
 
 FIVE_MINUTES = Demand(300_000_000)
+
+# The numbers in docs/protocol/watches.md, docs/protocol/routing.md and docs/protocol/tree.md. They are not imported,
+# so that a changed constant of the product fails these tests.
+VISITS_MAX = 3
+CHECKS_MAX = 32
+LEARNERS_PER_PAUSE = 20
+SEARCH_PAUSE_US_MIN = 5_000_000
+LATE_SEARCH_INTERVAL_SECONDS_MIN = 30
+OMITTED_SECONDS_MAX = 600
+ALONE_ROUNDS_MIN = 2
+RELEASE_SECONDS = 11
+"""A connection hold expires after 5 s without use, and the router may notice that 5 s later."""
 
 
 def tree(*learners, **options):
@@ -86,7 +90,7 @@ def test_a_fleet_keeps_its_connections_through_an_outage_of_all_voters(parts, se
     dials = [dials_of(client) for client in clients]
     polls = [requests_to(cluster, node, ChangesRequest) for node in cluster.learners()]
     assert most_connections(cluster, clients, seconds) <= 2 * before.total()
-    searches_max = 1 + seconds * 1e6 // (0.75 * SEARCH_PAUSE_US[1])
+    searches_max = 1 + seconds // LATE_SEARCH_INTERVAL_SECONDS_MIN
     assert max(each[node] for each in dials for node in [*VOTERS, *cluster.learners()]) <= searches_max
     assert sum(map(len, polls)) <= before.total() * seconds / 5
     cluster.restart(*VOTERS)
@@ -210,7 +214,7 @@ def test_a_watch_finds_a_rebooted_learner_that_is_not_listed_again_yet(fault, se
 
 @pytest.mark.parametrize("margin_seconds", [-10, 70])
 def test_a_search_tries_a_learner_only_if_it_departed_shortly_before_the_outage(margin_seconds):
-    cluster, client, _, other = watch_after_a_departure(OMITTED_US_MAX / 1e6 + margin_seconds)
+    cluster, client, _, other = watch_after_a_departure(OMITTED_SECONDS_MAX + margin_seconds)
     cluster.crash(LEARNER)
     cluster.run(seconds=90)
     dials = dials_of(client)
@@ -469,7 +473,7 @@ def test_the_pause_between_searches_grows_in_a_large_tree():
     replicas.proof_search.add(need, world.now_us, world.now_us)
     world.pass_time(1)
     assert len(world.sent) == len(learners) + len(VOTERS)
-    assert need.search_us - need.searched_us == 3 * SEARCH_PAUSE_US[0]
+    assert need.search_us - need.searched_us == 3 * SEARCH_PAUSE_US_MIN
 
 
 def test_a_watch_does_not_return_to_a_learner_that_is_still_cut_off():
