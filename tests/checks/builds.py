@@ -18,8 +18,6 @@ _UNIT_TESTS = (
 _FAST_PATH_TESTS = "blocking tls/test_handshakes.py tls/test_records.py"
 _CLUSTER_TESTS = "blocking cli drills gateway process sim system tls tunnel upgrade"
 """The slow tests in these directories run real hosts, which need much less CPU time when compiled."""
-_PLAIN_TESTS = "process/test_bad_clients.py"
-"""Its floods and its bound on memory suit a plain host. A compiled one reads more before it closes a connection."""
 
 
 @cache
@@ -30,7 +28,7 @@ def _is_among(file, paths):
 def runs_compiled(file, markers, fixtures=()):
     if "seeds" in markers:
         return True
-    if "replaces_code" in markers or _is_among(file, _PLAIN_TESTS):
+    if "replaces_code" in markers:
         return False
     if _is_among(file, _UNIT_TESTS):
         return True

@@ -102,10 +102,12 @@ def memory_bytes(pid: int) -> int:
 
 
 @contextmanager
-def others_unharmed(cluster: ProcessCluster, target: HostId) -> Iterator[None]:
+def others_unharmed(
+    cluster: ProcessCluster, target: HostId, growth_bytes_max: int = GROWTH_BYTES_MAX
+) -> Iterator[None]:
     """Assert that the body does not harm the cluster.
 
-    Afterwards all processes must still run, the memory of ``target`` must have grown by less than ``GROWTH_BYTES_MAX``,
+    Afterwards all processes must still run, the memory of ``target`` must have grown by less than ``growth_bytes_max``,
     the term of ``SHARD`` must be unchanged, and another client must be able to write and read.
     """
     process = cluster.processes[target]
@@ -118,7 +120,7 @@ def others_unharmed(cluster: ProcessCluster, target: HostId) -> Iterator[None]:
         yield
         assert all(each.runs for each in cluster.processes.values())
         assert [each.pid for each in cluster.processes.values()] == pids
-        assert memory_bytes(process.pid) - memory < GROWTH_BYTES_MAX
+        assert memory_bytes(process.pid) - memory < growth_bytes_max
         value = secrets.token_bytes(8)
         answer = other.ask(write(batch([BYSTANDER], [value])))
         assert isinstance(answer, WriteReply), answer

@@ -31,13 +31,16 @@ from shardraft.requests import (
 from shardraft.types import HostId
 from shardraft.wire.client import encode_request
 from shardraft.wire.peer import encode_peer_frame
+from tests.eventually import eventually
 from tests.process.attack import KEY, KEY_OF_ANOTHER_SHARD, SHARD, batch, others_unharmed, read, refusal, refused, write
 from tests.process.cluster import ProcessCluster
-from tests.process.wire_client import WireClient
+from tests.process.wire_client import WireClient, ask
 
 pytestmark = pytest.mark.slow
 
 LEARNER: HostId = 101
+FLOOD_GROWTH_BYTES_MAX = 96 << 20
+"""A compiled host can reach ``inbox_events_max`` and ``requests_in_flight_max`` before its refusals fill the outbox."""
 
 
 @pytest.fixture
@@ -134,11 +137,22 @@ def test_a_truncated_request_closes_the_connection(client: WireClient) -> None:
     assert client.is_closed()
 
 
-def test_a_client_that_never_reads_is_disconnected_before_it_uses_much_memory(client: WireClient) -> None:
-    assert isinstance(client.ask(write(batch([KEY], [bytes(1 << 20)]))), WriteReply)
-    flood = encode_request(read([KEY])) * 100_000
-    with pytest.raises((ConnectionResetError, BrokenPipeError)):
-        client.send(flood)
+def flood(client: WireClient) -> None:
+    """Send more reads than would fit within the memory bound, even undecoded."""
+    requests = encode_request(read([KEY])) * 10_000
+    for _ in range(2 * FLOOD_GROWTH_BYTES_MAX // len(requests)):
+        client.send(requests)
+
+
+def test_a_client_that_never_reads_is_disconnected_before_it_uses_much_memory(
+    attacked: ProcessCluster, leader: HostId
+) -> None:
+    with others_unharmed(attacked, leader, FLOOD_GROWTH_BYTES_MAX), WireClient(attacked.endpoints[leader]) as client:
+        assert isinstance(client.hello().ask(write(batch([KEY], [bytes(1 << 20)]))), WriteReply)
+        with pytest.raises((ConnectionResetError, BrokenPipeError)):
+            flood(client)
+        # Until the host has dropped the flood's waiting requests, it may refuse those of others.
+        eventually(lambda: isinstance(ask(attacked.endpoints[leader], read([KEY])), ReadReply))
 
 
 def test_a_follower_rejects_writes_and_linearizable_reads_with_a_leader_hint(
