@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import errno
 import os
+import re
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from fnmatch import fnmatchcase
+from itertools import accumulate
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +19,22 @@ FILE_BYTES_MAX: Final = 16 << 20
 """A larger file is rejected without being read, because its value could not fit into a frame."""
 EXCLUDED: Final = "left out: by --exclude"
 _BAD_NAME: Final = (errno.EEXIST, errno.EISDIR, errno.ENOTDIR, errno.ENAMETOOLONG, errno.EINVAL, errno.EILSEQ)
+_BAD_NAME_ON_WINDOWS: Final = (errno.EACCES, errno.ENOENT)
+"""The errors of Windows for a file that has the name of a directory, and for a path that is too long."""
+_RESERVED_ON_WINDOWS: Final = re.compile(
+    r"""
+    [\\:*?"<>|\x00-\x1f]    # Separators, drives, alternate data streams, and forbidden characters.
+    | [\udc80-\udcff]       # Bytes that are not UTF-8.
+    | [. ]$                 # Windows drops these from the end of a name.
+    | ^(aux|con|conin\$|conout\$|nul|prn|(com|lpt)[0-9¹²³])[ ]*(\.|$)  # Devices, also with a suffix.
+    """,
+    re.IGNORECASE | re.VERBOSE,
+)
+
+
+def path_of_key(key: bytes) -> str:
+    """Decode ``key`` like ``os.fsdecode``, which on Windows would raise for bytes that are not UTF-8."""
+    return key.decode(sys.getfilesystemencoding(), "surrogateescape")
 
 
 def is_excluded(path: str, patterns: Sequence[str]) -> bool:
@@ -65,37 +84,45 @@ def records_of_directory(directory: Path, paths: Iterable[Path]) -> Iterator[Rec
             yield Record(key, InvalidArgument(f"the file cannot be read: {error.strerror}"))
 
 
-def write_file(directory: Path, name: bytes, value: bytes) -> bool:
-    """Create the file ``name`` below ``directory``.
+class DirectoryWriter:
+    """Fills an empty directory with files, each under exactly the name that was given."""
 
-    Returns False if ``name`` is not a valid relative path, or conflicts with an existing file or directory.
-    """
-    if not _is_relative_path(name):
-        return False
-    path = directory / os.fsdecode(name)
-    try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        with path.open("xb") as file:
-            file.write(value)
-    except OSError as error:
-        if error.errno not in _BAD_NAME:
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self._created: set[str] = set()
+        """The subdirectories by their exact names. The file system may accept others, such as ``A`` for ``a``."""
+
+    def write_file(self, name: bytes, value: bytes) -> bool:
+        """Create the file ``name``.
+
+        Returns False if ``name`` is not a valid relative path, or conflicts with an existing file or directory.
+        """
+        return self._create(name, value)
+
+    def make_directory(self, name: bytes) -> bool:
+        """Create the directory ``name``, unless it exists. Returns False as ``write_file`` does."""
+        return not name or self._create(name.removesuffix(b"/"), None)
+
+    def _create(self, name: bytes, value: bytes | None) -> bool:
+        parts = path_of_key(name).split("/")
+        if not all(map(_is_file_name, parts)):
+            return False
+        try:
+            for directory in accumulate(parts if value is None else parts[:-1], os.path.join):
+                if directory not in self._created:
+                    (self._root / directory).mkdir()
+                    self._created.add(directory)
+            if value is not None:
+                with self._root.joinpath(*parts).open("xb") as file:
+                    file.write(value)
+        except OSError as error:
+            if error.errno in _BAD_NAME or (sys.platform == "win32" and error.errno in _BAD_NAME_ON_WINDOWS):
+                return False
             raise
+        return True
+
+
+def _is_file_name(name: str) -> bool:
+    if sys.platform == "win32" and _RESERVED_ON_WINDOWS.search(name):
         return False
-    return True
-
-
-def make_directory(directory: Path, name: bytes) -> bool:
-    """Create the directory ``name`` below ``directory``, unless it exists. Returns False as ``write_file`` does."""
-    if name and not _is_relative_path(name.removesuffix(b"/")):
-        return False
-    try:
-        (directory / os.fsdecode(name)).mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        if error.errno not in _BAD_NAME:
-            raise
-        return False
-    return True
-
-
-def _is_relative_path(name: bytes) -> bool:
-    return b"\0" not in name and not {b"", b".", b".."} & set(name.split(b"/"))
+    return "\0" not in name and name not in ("", ".", "..")

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import trio
 
-from shardraft.bulk.directories import EXCLUDED, is_excluded
+from shardraft.bulk.directories import EXCLUDED, is_excluded, path_of_key
 from shardraft.bulk.records import BadRecord, ImportWarnings, Record, UnreadableSource, fields_of, skip_internal_key
 from shardraft.errors import Conflict, InvalidArgument, PartialWrite, ShardraftError
 from shardraft.reporting import EXIT_UNKNOWN, exit_code_of, line_of
@@ -228,7 +228,7 @@ def prepared(
     for record in records:
         if isinstance(record, BadRecord):
             yield record
-        elif excluded and is_excluded(os.fsdecode(record.key), excluded):
+        elif excluded and is_excluded(path_of_key(record.key), excluded):
             warnings.add(EXCLUDED, record.key)
         elif not skip_internal_key(prefix + record.key, warnings):
             if hash(record.key) in seen:

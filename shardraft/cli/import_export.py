@@ -18,11 +18,11 @@ import click
 
 from shardraft.bulk.directories import (
     EXCLUDED,
+    DirectoryWriter,
     files_below,
     is_excluded,
-    make_directory,
+    path_of_key,
     records_of_directory,
-    write_file,
 )
 from shardraft.bulk.formats import records_of_file
 from shardraft.bulk.importing import NOT_WRITTEN, UNKNOWN, Import, Pipe, prepared
@@ -295,7 +295,7 @@ def export_command(
         warn_if_stale(backup, prefix_range(start))
     warnings = ImportWarnings()
     written = failed = 0
-    is_directory = file != "-" and (file.endswith("/") or Path(file).is_dir())
+    is_directory = file != "-" and (file.endswith(("/", os.sep)) or Path(file).is_dir())
     # A progress bar would overwrite records that go to the same terminal.
     is_on_screen = file == "-" and os.isatty(1)
     with (
@@ -304,7 +304,7 @@ def export_command(
         nullcontext(lambda _: None) if is_on_screen else progress("exporting", None) as advance,
     ):
         for key, value, ttl_seconds in with_progress(items, advance):
-            if excluded and is_excluded(os.fsdecode(key), excluded):
+            if excluded and is_excluded(path_of_key(key), excluded):
                 warnings.add(EXCLUDED, key)
             elif skip_internal_key(key, warnings):
                 continue
@@ -334,21 +334,22 @@ def _into_directory(path: Path, prefix: bytes, warnings: ImportWarnings) -> Iter
     if path.exists() and any(path.iterdir()):
         raise click.UsageError(f"{path} is not empty, and an export overwrites nothing: name a new directory")
     # If the prefix ends inside a word, strip it only up to its last slash: "rep" must not turn "report" into "ort".
-    skipped = prefix.rfind(b"/") + 1 if os.fsdecode(prefix)[-1:].isalnum() else len(prefix)
+    skipped = prefix.rfind(b"/") + 1 if path_of_key(prefix)[-1:].isalnum() else len(prefix)
 
     def write(key: bytes, value: bytes, ttl_seconds: float | None) -> bool:
         if key.endswith(b"/") and not value:  # Consul stores a folder as such a key.
-            is_written = make_directory(directory, key[skipped:])
+            is_written = writer.make_directory(key[skipped:])
         else:
-            is_written = write_file(directory, key[skipped:], value)
+            is_written = writer.write_file(key[skipped:], value)
         if not is_written:
-            warnings.add("left out: keys that are not relative paths, or that are both a file and a directory", key)
+            warnings.add("left out: keys that are not valid relative paths, or that collide with another key", key)
         elif ttl_seconds is not None:
             warnings.add("left out: the time to live of keys that expire", key)
         return is_written
 
     with _staged_directory(follow_links(path)) as directory:
         directory.mkdir(parents=True, exist_ok=True)
+        writer = DirectoryWriter(directory)
         yield write
 
 

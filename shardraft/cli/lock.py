@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from shardraft_router.blocking import Lease
 
 _POLL_SECONDS: Final = 0.05
+_BATCH_SUFFIXES: Final = (".bat", ".cmd")
 
 
 class _LockCommand(click.Command):
@@ -89,8 +90,7 @@ def lock_command(
     """
     if grace is not None and not grace <= ttl / 2:
         raise click.UsageError(f"--grace must be at most half of --ttl ({ttl:g} s); raise --ttl")
-    if shutil.which(command[0]) is None:
-        raise click.UsageError(f"cannot run {shown(os.fsencode(command[0]))}: not found, or not executable")
+    _check_program(command[0])
     lock, holder_name = os.fsencode(name), os.fsencode(holder or f"{socket.gethostname()}:{os.getpid()}")
     with waiter_signals():
         from shardraft_router.blocking import open_router  # A reload signal may arrive during this slow import.
@@ -101,6 +101,16 @@ def lock_command(
                 print(f"waiting for {shown(lock)}, held by {current}", file=sys.stderr)
             with router.lock(lock, name=holder_name, ttl_seconds=ttl, wait_seconds=wait) as lease:
                 return _supervise(command, lease, shown(lock), ttl / 5 if grace is None else grace)
+
+
+def _check_program(program: str) -> None:
+    path, name = shutil.which(program), shown(os.fsencode(program))
+    if path is None:
+        raise click.UsageError(f"cannot run {name}: not found, or not executable")
+    # ``which`` tries each suffix in PATHEXT, as a shell does, but Windows itself appends only ".exe".
+    lacks_suffix = path.lower().endswith(_BATCH_SUFFIXES) and not program.lower().endswith(_BATCH_SUFFIXES)
+    if lacks_suffix and shutil.which(f"{program}.exe") is None:
+        raise click.UsageError(f'cannot run {name}: it is a batch file, so put "cmd /c" before it')
 
 
 def _supervise(command: Sequence[str], lease: Lease, name: str, grace_seconds: float) -> int:

@@ -197,7 +197,8 @@ def run(arguments: Sequence[str] | None = None, data_dir: os.PathLike[str] | Non
     An embedded host passes the ``data_dir`` that it has already opened, which then replaces ``--data-dir``.
     """
     try:
-        result = group.main(arguments, prog_name="shardraft", standalone_mode=False, obj=data_dir)
+        # On Windows, click would expand variables and wildcards in every argument, including keys and values.
+        result = group.main(arguments, "shardraft", standalone_mode=False, windows_expand_args=False, obj=data_dir)
         if sys.stdout is not None:  # It is None if the shell closed it (">&-").
             sys.stdout.flush()
     except _MissingCommand as error:

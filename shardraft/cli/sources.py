@@ -14,6 +14,7 @@ from shardraft.bulk.records import ImportWarnings
 from shardraft.cli.common import blocking_router, target_of
 from shardraft.cli.paths import UserPath
 from shardraft.cli.selecting import single_option
+from shardraft.platform.processes import NEEDS_WSL
 from shardraft.shards.keyspace import KeyRange
 
 if TYPE_CHECKING:
@@ -40,6 +41,8 @@ def optional_backup(source: Path | None, *, stale: bool) -> Backup | None:
 
 def source_backup(source: Path) -> Backup:
     """Verify the backup that ``--from`` names."""
+    if sys.platform == "win32":
+        raise click.ClickException(f"--from {NEEDS_WSL}")
     from shardraft.cli.backup import checked_backup  # Windows cannot import this, but can read from a cluster.
 
     if str(source) != "-" and not source.is_file():

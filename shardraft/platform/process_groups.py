@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Final
 
+from shardraft.platform import windows_jobs
+
 _FORWARDED: Final = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGWINCH")
 _WATCHDOG: Final = 'read group && { read finished || kill -s KILL -- "-$group"; }'
 """A shell script that reads a process group id, and kills that group if its input ends before a second line.
@@ -19,7 +21,7 @@ That happens when this process is killed, because it holds the other end of the 
 
 
 class ProcessGroup:
-    """A running command and its descendants. On Windows, only the command itself."""
+    """A running command and its descendants. On Windows, the methods reach only the command itself."""
 
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         self._process = process
@@ -56,26 +58,31 @@ class ProcessGroup:
 def run_group(command: Sequence[str], environment: Mapping[str, str]) -> Iterator[ProcessGroup]:
     """Start ``command`` in its own session, and forward this process's signals to it.
 
-    The command's process group is killed if the ``with`` block raises or this process dies.
+    The command's process group, or on Windows its job, is killed if the ``with`` block raises or this process dies.
     """
     group: ProcessGroup | None = None
     early_signals: list[int] = []
     with ExitStack() as stack:
-        announce = None
-        if sys.platform != "win32":
+        if sys.platform == "win32":
+            job = stack.enter_context(windows_jobs.open_job())
+            announce, flags = None, windows_jobs.CREATE_SUSPENDED
+        else:
             # Set up signal forwarding and the watchdog first: the command is running before ``Popen`` returns, and must
             # never be orphaned.
             _forward_signals(lambda number: group.send(number) if group else early_signals.append(number), stack)
-            announce = stack.enter_context(_watchdog())
+            announce, flags = stack.enter_context(_watchdog()), 0
         process = subprocess.Popen(
             command,
             env=environment,
             start_new_session=True,
             close_fds=False,
+            creationflags=flags,
             preexec_fn=announce,  # The function takes no lock, so it is safe although other threads exist.
         )
         group = ProcessGroup(process)
         try:
+            if sys.platform == "win32":
+                job.add_and_resume(process.pid)
             for number in early_signals:
                 group.send(number)
             yield group

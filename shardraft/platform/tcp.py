@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import socket
 import sys
 from pathlib import Path
@@ -23,6 +24,8 @@ CONNECT_STARTED: Final = (0, errno.EINPROGRESS, getattr(errno, "WSAEWOULDBLOCK",
 SOCKETS_ARE_FILES: Final = sys.platform != "win32"
 """Whether ``os.write`` accepts a socket's descriptor."""
 
+_REFUSED_ON_WINDOWS: Final = (1225, 10061)
+"""ERROR_CONNECTION_REFUSED and WSAECONNREFUSED."""
 _LISTEN: Final = "0A"
 _UNNAMED_OPTIONS: Final = {
     "linux": {"TCP_USER_TIMEOUT": 18, "TCP_NOTSENT_LOWAT": 25},  # conda-forge builds Python against old headers.
@@ -42,10 +45,24 @@ def set_tcp_option(tcp: Any, name: str, value: int) -> None:
 
 
 def tcp_info(tcp: Any, size: int) -> bytes | None:
-    """The first ``size`` bytes of Linux's ``struct tcp_info``; None on other systems."""
+    """The first ``size`` bytes of Linux's ``struct tcp_info``; None if the system does not provide them."""
     if sys.platform == "linux" and hasattr(socket, "TCP_INFO"):
-        return bytes(tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, size))
+        info = bytes(tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, size))
+        if len(info) == size:  # qemu-user returns only four bytes.
+            return info
     return None
+
+
+def describe_socket_error(error: OSError) -> str:
+    """Return the system's description of an error that has an ``errno``."""
+    assert error.errno is not None
+    # ``os.strerror`` does not know the codes of Windows, and Python maps most of them to EINVAL.
+    if sys.platform == "win32" and (error.winerror or error.errno >= errno.WSABASEERR):
+        import ctypes
+
+        code = error.winerror or error.errno
+        return "Connection refused" if code in _REFUSED_ON_WINDOWS else ctypes.FormatError(code).rstrip(".")
+    return os.strerror(error.errno)
 
 
 def is_listening(port: int) -> bool:

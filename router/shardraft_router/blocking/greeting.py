@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+import sys
 from contextlib import suppress
 from typing import Any
 
@@ -63,6 +64,9 @@ class Greeting:
         del self.unsent[: tcp.send(self.unsent, NO_SIGPIPE)]
 
     def _read(self, tcp: socket.socket) -> bytes:
+        # On Windows, ``recv`` does not report why the socket failed to connect.
+        if sys.platform == "win32" and self.unsent and (code := tcp.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)):
+            raise OSError(code, os.strerror(code))
         data = tcp.recv(RECEIVE_BYTES)
         if not data:
             raise ProtocolError(ErrorCode.UNAVAILABLE, "the host closed the connection")

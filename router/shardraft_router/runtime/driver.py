@@ -21,6 +21,7 @@ import attrs
 
 from shardraft.errors import Applied, DeadlineExceeded, InvalidArgument, ProtocolError, Unavailable
 from shardraft.platform.names import describe_slow_lookup
+from shardraft.platform.tcp import describe_socket_error
 from shardraft.requests import ClientReply
 from shardraft.requests.clients import NAME_CHARACTERS_MAX, printable_name
 from shardraft.tls.credentials import Credentials
@@ -761,7 +762,7 @@ def why_failed(error: Exception) -> str:
     while (deeper := cause.exceptions[0] if isinstance(cause, BaseExceptionGroup) else cause.__cause__) is not None:
         cause = deeper
     if isinstance(cause, OSError) and cause.errno is not None and cause.errno > 0:
-        return os.strerror(cause.errno)  # Each library words the same errno differently, and at greater length.
+        return describe_socket_error(cause)  # Each library words the same errno differently, and at greater length.
     if isinstance(cause, OSError) and cause.strerror:
         return cause.strerror
     return str(cause) or type(cause).__name__
