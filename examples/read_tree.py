@@ -4,11 +4,12 @@
 
 Starts a local cluster of three hosts and one learner, and reads the same keys from the leaders and then from the
 learner. Then a second learner joins below the first, and two more below the second. The router stays open, and needs no
-settings to find them. The table shows the reads and the CPU time of each process.
+settings to find them. The table shows the reads of each process, and on Linux its CPU time.
 """
 
 from __future__ import annotations
 
+import math
 import os
 import socket
 import subprocess
@@ -48,10 +49,19 @@ class Phase:
     served_by: Counter[str] = attrs.field(factory=Counter)
     cpu_seconds: dict[str, float] = attrs.field(factory=dict)
 
+    def cell(self, process: str) -> str:
+        """Format the reads and the CPU time of a process. The cell is empty if the process had not joined yet."""
+        if (seconds := self.cpu_seconds.get(process)) is None:
+            return ""
+        return f"{self.served_by[process]:,} / " + ("?" if math.isnan(seconds) else f"{seconds:.2f}")
+
 
 def cpu_seconds_of(pid: int) -> float:
-    """Return the user and system CPU time of a process."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    """Return the user and system CPU time of a process, or NaN on a system without ``/proc``, such as macOS."""
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    except FileNotFoundError:
+        return math.nan
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
@@ -128,11 +138,7 @@ def show(phases: list[Phase], tiers: dict[str, int]) -> None:
     for column in ("process", "tier", *(phase.name for phase in phases)):
         table.add_column(column, justify="right")
     for name, tier in tiers.items():
-        cells = [
-            f"{phase.served_by[name]:,} / {phase.cpu_seconds[name]:.2f}" if name in phase.cpu_seconds else ""
-            for phase in phases
-        ]
-        table.add_row(name, str(tier), *cells)
+        table.add_row(name, str(tier), *(phase.cell(name) for phase in phases))
     console.print(table)
 
 

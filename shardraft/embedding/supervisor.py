@@ -32,6 +32,7 @@ from shardraft.embedding.directory import (
     is_file_at,
     open_lock,
 )
+from shardraft.platform.processes import strip_traceback_border
 
 LOG_BYTES_MAX: Final = 16 << 20
 """At this size, ``host.log`` is rotated to ``host.log.1``."""
@@ -146,7 +147,8 @@ class Supervisor:
 
     def _read_output(self, output: IO[bytes]) -> None:
         for raw in output:
-            line = self._last_line = raw.decode(errors="replace").rstrip()
+            line = raw.decode(errors="replace").rstrip()
+            self._last_line = strip_traceback_border(line) or self._last_line
             self._write_log(line)
             level, event, fields = match.groups() if (match := _EVENT.fullmatch(line)) else ("", "", "")
             if event == "starting":

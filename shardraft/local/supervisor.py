@@ -17,7 +17,7 @@ from typing import IO, Final
 import trio
 
 from shardraft.local.fork_server import FORK_SERVER
-from shardraft.platform.processes import process_exists
+from shardraft.platform.processes import process_exists, strip_traceback_border
 from shardraft.server.processes.supervisor import STOP_SECONDS_MAX, BaseSupervisor, Child, ChildCommand
 
 LOG_BYTES_MAX: Final = 16 << 20
@@ -93,7 +93,7 @@ class Supervisor(BaseSupervisor):
     def _handle_line(self, child: Child, line: str) -> None:
         if not line:
             return
-        child.last_line = line
+        child.last_line = strip_traceback_border(line) or child.last_line
         level = level_of(line)
         if level in self.echoed_levels:
             self._print_line(f"{child.name}: {line}")

@@ -56,11 +56,16 @@ def write_parts(descriptor: int, parts: tuple[bytes, ...], offset: int) -> int:
 
 
 def allocate(descriptor: int, size: int) -> None:
-    """Extend a new file to ``size`` zero bytes. On Linux this also reserves the disk space."""
+    """Extend a new file to ``size`` zero bytes. This also reserves the disk space, where the system can."""
     if sys.platform == "linux" and hasattr(os, "posix_fallocate"):
-        os.posix_fallocate(descriptor, 0, size)
-    else:
-        os.ftruncate(descriptor, size)
+        try:
+            os.posix_fallocate(descriptor, 0, size)
+            return
+        except OSError as error:
+            # glibc emulates the call on a file system that lacks it, but musl does not.
+            if error.errno not in (errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL):
+                raise
+    os.ftruncate(descriptor, size)
 
 
 def drop_cached_pages(descriptor: int) -> None:

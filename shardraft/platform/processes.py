@@ -33,6 +33,14 @@ def process_exists(pid: int) -> bool:
     return True
 
 
+def strip_traceback_border(line: str) -> str:
+    """Remove the border that Python draws around an exception group from a line of a child's output.
+
+    The last line that keeps any text then names the error, as in an ordinary traceback.
+    """
+    return line.lstrip(" |+-")
+
+
 def resident_bytes() -> int | None:
     """Return the resident memory of this process, or None on a system without Linux's ``/proc``."""
     try:

@@ -10,6 +10,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, Literal
@@ -17,6 +18,7 @@ from typing import Final, Literal
 import anyio
 import attrs
 import click
+import lmdb
 from anyio.to_thread import run_sync
 
 from shardraft.admin.view import view_of
@@ -159,6 +161,7 @@ class BlockingCluster(_Processes):
         fork = self._forks.pop(self._node_of(host).host, None)
         if fork is not None:
             fork.close()
+            _remove_semaphores(self.data_dir / self._node_of(host).name)  # The test may delete this directory next.
 
     def restart(self, host: HostId) -> None:
         """Restart a host or learner with its data, killing it first if it is running, and wait until it responds."""
@@ -289,6 +292,7 @@ class _Starting:
             while self._forks:
                 self._forks.popitem()[1].close()
             if self._data_dir is not None:
+                _remove_semaphores(self._data_dir)
                 shutil.rmtree(self._data_dir, ignore_errors=True)
                 self._data_dir = None
 
@@ -302,6 +306,17 @@ class _Starting:
     async def __aexit__(self, *_: object) -> None:
         with anyio.CancelScope(shield=True):
             await run_sync(self.__exit__)
+
+
+def _remove_semaphores(directory: Path) -> None:
+    """Remove the named semaphores of the killed hosts whose data is below ``directory``.
+
+    On macOS, LMDB removes them only when it closes an environment, and the whole machine has 10,000.
+    """
+    for path, _, names in os.walk(directory):
+        if "lock.mdb" in names:
+            with suppress(lmdb.Error):  # The test may have damaged the files.
+                lmdb.open(os.fsencode(path), readonly=True, create=False, lib_version=0).close()
 
 
 def _toml_of(tables: Tables) -> str:

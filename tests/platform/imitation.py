@@ -20,7 +20,9 @@ remove(select, "EPOLLRDHUP")  # trio needs the rest of epoll on Linux.
 remove(socket, "TCP_KEEPIDLE TCP_INFO TCP_USER_TIMEOUT SOCK_SEQPACKET MSG_NOSIGNAL")
 """
 MACOS = f"""{_REMOVE}
-import fcntl
+import fcntl, resource
+remove(os, "memfd_create sched_setaffinity pidfd_open unshare setxattr getxattr")
+remove(resource, "RUSAGE_THREAD prlimit")
 fcntl.F_FULLFSYNC = fcntl.F_GETFD
 def hide_proc(event, arguments):
     if event == "open" and str(arguments[0]).startswith("/proc/"):
