@@ -34,6 +34,13 @@ from tests.rules import ROOT
 FLAGS = ["--disable-gpu", "--disable-quic", "--disable-background-networking", "--disable-component-update"]
 VIEWPORT = {"width": 1360, "height": 900}
 MARKUP = "<img src=x onerror=alert(1)>\"'&amp;<script>alert(2)</script>"
+ODD_FOLDERS = {
+    **{name.encode(): name for name in ("", "..", "<img src=x onerror=alert(1)>", "a+b &prefix=%41#?", "Zürich")},
+    "\ufeff\u202e\n".encode(): r"\u{feff}\u{202e}\n",
+    b"\xff\0": r"\xff\x00",
+}
+"""Names of folders, each with the text that the page shows."""
+NAMES = "#key-list td:first-child"
 RECORD_STREAMS = """
 window.streams = [];
 window.EventSource = class extends EventSource {
@@ -206,6 +213,7 @@ def test_keys_and_locks_work_by_keyboard_under_a_sub_path(browser, cluster):
         tab_to(page, page.get_by_role("link", name="Keys"))
         page.keyboard.press("Enter")
         rows = page.locator("#key-list tbody tr")
+        page.get_by_role("button", name="Search").press("Enter")
         expect(rows).to_have_count(50)
         page.locator("#keys-next").press("Enter")
         expect(rows).to_have_count(13)
@@ -252,6 +260,109 @@ def test_keys_and_locks_work_by_keyboard_under_a_sub_path(browser, cluster):
         page.reload()
         expect(page.locator("html")).to_have_attribute("data-theme", "dark")
         expect(page.locator("#theme")).to_have_text("Light theme")
+
+
+@pytest.fixture(scope="module")
+def folders():
+    """A cluster in which 100,000 keys sort before ``{config}/``."""
+    with testing.cluster(hosts=1, shards=4) as cluster:
+        with blocking.open_router(cluster.endpoints, timeout_seconds=60) as router:
+            for user in range(100):
+                router.put_many({f"users/{user:02}/{order:03}": b"paid" for order in range(1000)})
+            router.put_many({"motd": b"hello", "{config}/": b"own", "{config}/db/url": b"db1", "{config}/z": b"last"})
+            router.put_many({b"odd/" + name + b"/\xfe": b"found" for name in ODD_FOLDERS})
+            router.put_many({"long/" + "k" * 475: b"longest", "long/" + "f" * 474 + "/": b"own"})
+            router.put_many({f"large/{n:02}": b"x" * (1 << 20) for n in range(12)} | {"large/y/": b"", "large/z": b"1"})
+        yield cluster
+
+
+@pytest.fixture
+def folder_page(browser, folders):
+    with served(Gateway(folders.endpoints)) as call, page_of(browser, f"http://127.0.0.1:{call.port}/") as page:
+        yield page
+
+
+def test_folders_have_breadcrumbs_pages_and_urls(folder_page):
+    page, methods = folder_page, set()
+    names, crumbs = page.locator(NAMES), page.locator("#breadcrumbs li")
+    page.on("request", lambda request: methods.add(request.method))
+    page.goto("ui/#/keys")
+    expect(names).to_have_text(["large/", "long/", "motd", "odd/", "users/", "{config}/"])
+    audit(page, "folders")
+    tab_to(page, page.get_by_role("link", name="{config}/"))
+    page.keyboard.press("Enter")
+    expect(page.locator("#key-list td.data")).to_have_text(["{config}/", "own", "db/", "folder", "z", "last"])
+    expect(page.locator("#key-list")).to_be_focused()
+    page.go_back()
+    page.get_by_role("link", name="users/").click()
+    expect(names).to_have_text([f"{user:02}/" for user in range(50)])
+    page.locator("#keys-next").click()
+    expect(names).to_have_text([f"{user}/" for user in range(50, 100)])
+    expect(page.locator("#keys-next")).to_be_disabled()
+    page.get_by_role("link", name="77/").click()
+    expect(crumbs).to_have_text(["All folders", "users/", "77/"])
+    assert page.url.endswith("/ui/#/keys?folder=users/77/")
+    for button, first in ("next", "000"), ("previous", "050"):
+        expect(names.first).to_have_text(first)
+        page.locator(f"#keys-{button}").click()
+    page.get_by_role("button", name="007").click()
+    expect(page.locator("#value-title")).to_have_text("users/77/007")
+    page.keyboard.press("Escape")
+    page.get_by_label("Key prefix").fill("users/77/99")
+    page.keyboard.press("Enter")
+    expect(names).to_have_text([f"users/77/{order}" for order in range(990, 1000)])
+    crumbs.get_by_role("link", name="users/").click()
+    expect(names.first).to_have_text("00/")
+    assert methods == {"GET"}
+
+
+def test_any_bytes_can_name_a_folder(folder_page):
+    page = folder_page
+    page.goto("ui/#/keys?folder=odd/")
+    shown = [f"{ODD_FOLDERS[name]}/" for name in sorted(ODD_FOLDERS, key=lambda name: name + b"/")]
+    expect(page.locator(NAMES)).to_have_text(shown)
+    audit(page, "odd-folders")
+    for name in shown:
+        page.get_by_role("link", name=name, exact=True).click()
+        page.reload()
+        expect(page.locator("#breadcrumbs li")).to_have_text(["All folders", "odd/", name])
+        expect(page.locator("#key-list td.data")).to_have_text([r"\xfe", "found"])
+        expect(page.locator("main img")).to_have_count(0)
+        page.get_by_role("link", name="odd/").click()
+    page.set_viewport_size({"width": 390, "height": 800})
+    page.goto("ui/#/keys?folder=long/")
+    expect(page.locator("#key-list")).to_contain_text("longest")
+    page.locator("#key-list a").click()
+    expect(page.locator("#key-list")).to_contain_text("own")
+    audit(page, "long-folder")
+
+
+def test_a_folder_lists_all_keys_but_loads_only_some_large_values(folder_page):
+    page = folder_page
+    page.goto("ui/#/keys?folder=large/")
+    expect(page.locator(NAMES)).to_have_text([*(f"{n:02}" for n in range(12)), "y/", "z"])
+    expect(page.locator("#key-list tr").last).to_contain_text("not loaded")
+    audit(page, "large-values")
+    page.get_by_role("link", name="z", exact=True).click()
+    expect(page.locator("#key-list td.data")).to_have_text(["large/z", "1"])
+
+
+@pytest.mark.parametrize(("prefix", "folder", "links"), [("{config}/", "db/", ["{config}/"]), ("users/7", "77/", [])])
+def test_folders_start_at_the_prefix_of_an_access_token(browser, folders, tmp_path, prefix, folder, links):
+    file = tmp_path / "tokens.json"
+    password = {"username": "", "password": add_token(file, "ada", f"read:{prefix}")}
+    with (
+        served(Gateway(folders.endpoints, tokens=file)) as guarded,
+        page_of(browser, f"http://127.0.0.1:{guarded.port}", http_credentials=password) as page,
+    ):
+        page.goto("/ui/#/keys")
+        page.get_by_role("link", name=folder).click()
+        expect(page.locator("#key-list")).to_contain_text(re.compile("db1|paid"))
+        expect(page.locator("#breadcrumbs a")).to_have_text(links)
+        audit(page, f"token-folder-{folder[:-1]}")
+        page.goto("/ui/#/keys?folder=odd/")
+        expect(page.locator("#key-notice")).to_contain_text("may not read outside")
+        expect(page.locator(NAMES)).to_have_count(0)
 
 
 def test_the_feed_replaces_a_silent_stream_but_not_one_with_events(browser, cluster, call):
@@ -397,7 +508,7 @@ def test_with_tls_the_page_shows_only_what_the_certificate_allows(browser, role)
                 page.goto("/ui/")
                 expect(page.locator("#planner")).to_contain_text("coordinates" if role == "admin" else "admin role")
                 page.get_by_role("link", name="Keys").click()
-                expect(page.locator("#key-list button")).to_have_text(["shop/a"])
+                expect(page.locator("#key-list button")).to_have_text(["a"])
                 page.goto("/ui/#/keys?prefix=bank/")
                 expect(page.locator("#key-notice")).to_contain_text("outside its prefix")
                 expect(page.locator("#key-list button")).to_have_count(0)
@@ -415,7 +526,7 @@ def test_a_browser_signs_in_with_an_access_token(browser, cluster, call, tmp_pat
             expect(page.locator("#viewer")).to_have_text("ada · write role")
             expect(page.locator("#planner")).to_contain_text("admin role")
             page.get_by_role("link", name="Keys").click()
-            expect(page.locator("#key-list button")).to_have_text(["shop/a"])
+            expect(page.locator("#key-list button")).to_have_text(["a"])
             expect(page.locator("#changes")).to_contain_text("Watching for changes")
             call("PUT", "/v1/kv/shop/b", b"2")
             expect(page.locator("#changes")).to_contain_text("shop/b")
@@ -441,7 +552,7 @@ def test_the_page_works_with_credentials_in_its_url(browser, cluster, call, tmp_
         page.goto(f"http://ada:{secret}@127.0.0.1:{guarded.port}{path}")
         expect(page.locator("#viewer")).to_have_text("ada · read role")
         page.get_by_role("link", name="Keys").click()
-        expect(page.locator("#key-list button")).to_have_text(["url/a", "url/deeper/a"])
+        expect(page.locator(NAMES)).to_have_text(["a", "deeper/"])
         page.locator("#keys input").first.fill("url/deeper/")
         page.keyboard.press("Enter")
         expect(page.locator("#key-list button")).to_have_text(["url/deeper/a"])
@@ -449,4 +560,4 @@ def test_the_page_works_with_credentials_in_its_url(browser, cluster, call, tmp_
         call("PUT", "/v1/kv/url/deeper/b", b"2")
         expect(page.locator("#changes")).to_contain_text("url/deeper/b")
         page.go_back()
-        expect(page.locator("#key-list button")).to_have_count(3)
+        expect(page.locator(NAMES)).to_have_text(["a", "deeper/"])

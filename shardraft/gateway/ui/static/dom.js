@@ -49,7 +49,7 @@ function patch(target, source) {
 export function onActivate(id, handle) {
   const activate = (event) => {
     const item = event.target.closest("[data-item]");
-    if (!item) return;
+    if (!item || item.matches("a[href]")) return; // The browser follows a link, possibly in a new tab.
     event.preventDefault();
     handle(item.dataset.item);
   };

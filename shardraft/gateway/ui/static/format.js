@@ -77,7 +77,3 @@ export function indentedJson(text) {
     return token === ":" ? ": " : token;
   }).join("");
 }
-
-/** The bytes that the API sends as `name` or `name_base64`, percent-encoded for a query. */
-export const bytesAsQuery = (item, name) =>
-  name in item ? encodeURIComponent(item[name]) : atob(item[`${name}_base64`]).replace(/./gs, (b) => `%${hex(b)}`);

@@ -1,25 +1,28 @@
 // The read-only key browser. It uses the public API, so roles and prefixes apply as they do there.
 
 import { Poller, getJson } from "./api.js";
+import { bytesOf, percentEncode } from "./bytes.js";
 import { ChangeFeed } from "./changes.js";
 import { byId, empty, html, notice, onActivate, render, table } from "./dom.js";
-import { byteLength, bytesAsQuery, bytesAsText, duration, indentedJson, size } from "./format.js";
+import { breadcrumbs, folderLink, loadFolder, nameInFolder } from "./folders.js";
+import { byteLength, bytesAsText, duration, indentedJson, size } from "./format.js";
 
 const PAGE_KEYS = 50;
 const PREVIEW_LENGTH_MAX = 120;
 const BINARY_PREVIEW_BYTES_MAX = 8;
 const VALUE_LENGTH_MAX = 65536;
-let prefix, cursors, list, feed;
+// A folder can take many scans to list. So changes reload a page only after a pause of this many times its load time.
+const RELOAD_PAUSE_FACTOR = 10;
+let prefix, isSearch, cursors, list, feed;
 
-/** Shows the keys under a percent-encoded prefix. Returns a function that stops all requests. */
-export function openKeys(newPrefix) {
-  if (newPrefix !== prefix) {
-    prefix = newPrefix;
-    cursors = [];
-    feed = new ChangeFeed(prefix);
-  }
+/** Shows a folder, or for a search all keys with a prefix. Returns a function that stops all requests. */
+export function openKeys(selection) {
+  if (selection.prefix !== prefix) feed = new ChangeFeed(percentEncode(selection.prefix));
+  if (selection.prefix !== prefix || selection.isSearch !== isSearch) cursors = [];
+  ({ prefix, isSearch } = selection);
+  render("breadcrumbs", breadcrumbs(prefix, selection.viewerPrefix, isSearch));
   openPage();
-  feed.open(() => list.refresh());
+  feed.open(() => list.data && list.ageSeconds >= RELOAD_PAUSE_FACTOR * list.data.loadSeconds && list.refresh());
   const timer = setInterval(renderList, 1000);
   return () => {
     clearInterval(timer);
@@ -29,20 +32,26 @@ export function openKeys(newPrefix) {
 }
 
 function openPage() {
-  const url = `../v1/kv?prefix=${prefix}&limit=${PAGE_KEYS}&timeout=3${cursors.length ? `&cursor=${cursors.at(-1)}` : ""}`;
+  const loadPage = (isSearch ? loadSearch : loadFolder).bind(null, prefix, PAGE_KEYS, cursors.at(-1));
   list?.stop();
   // It polls as well, because a watch does not report a renewed TTL.
-  list = new Poller({ load: () => load(url), pauseSeconds: () => 5, staleSeconds: () => 12, onUpdate: renderList });
+  list = new Poller({ load: () => load(loadPage), pauseSeconds: () => 5, staleSeconds: () => 12, onUpdate: renderList });
   renderList();
 }
 
-async function load(url) {
+const loadSearch = (searched, limit, cursor, options) =>
+  getJson(`../v1/kv?prefix=${percentEncode(searched)}&limit=${limit}&${options}${cursor ? `&cursor=${cursor}` : ""}`);
+
+async function load(loadPage) {
+  const startedAt = Date.now();
+  let page;
   try {
-    return await getJson(url);
+    page = await loadPage("timeout=3");
   } catch (error) {
     if (error.status !== 503) throw error;
-    return { ...(await getJson(`${url}&policy=stale`)), staleReason: error.message };
+    page = { ...(await loadPage("timeout=3&policy=stale")), staleReason: error.message };
   }
+  return { ...page, loadSeconds: (Date.now() - startedAt) / 1000 };
 }
 
 function renderList() {
@@ -55,20 +64,32 @@ function renderList() {
   if (!data) return render("key-list", !list.error && empty("Loading…"));
   if (!data.items.length) return render("key-list", empty(prefix ? "No keys have this prefix." : "There are no keys."));
   const columns = { Key: "data", Value: "data", Size: "number", Revision: "number", TTL: "number" };
-  render("key-list", table(columns, data.items.map((item) => [
-    html("button", { class: "link", "data-item": bytesAsQuery(item, "key") }, bytesAsText(item, "key")),
+  render("key-list", table(columns, data.items.map(cellsOf)));
+}
+
+function cellsOf(item) {
+  const key = bytesOf(item, "key");
+  const name = isSearch ? bytesAsText(item, "key") : nameInFolder(key, prefix);
+  const withoutValue = (link, note) => [link, html("em", { class: "note" }, note), "", "", ""];
+  if (item.isFolder) return withoutValue(folderLink(key, html("strong", {}, name)), "folder");
+  if (!("revision" in item)) {
+    const search = html("a", { href: `#/keys?prefix=${percentEncode(key)}`, "data-item": percentEncode(key) }, name);
+    return withoutValue(search, "not loaded: select the key");
+  }
+  return [
+    html("button", { class: "link", "data-item": percentEncode(key) }, name),
     bytesAsText(item, "value", isBinary(item) ? BINARY_PREVIEW_BYTES_MAX : PREVIEW_LENGTH_MAX) ||
       html("em", { class: "note" }, "empty"),
     size(byteLength(item, "value")),
     item.revision,
     "ttl_seconds" in item ? duration(item.ttl_seconds) : html("span", { class: "note" }, "none"),
-  ])));
+  ];
 }
 
 const isBinary = (item) => !("value" in item) || item.value.slice(0, PREVIEW_LENGTH_MAX).includes("\0");
 
 onActivate("key-list", (key) => {
-  const item = list.data.items.find((each) => bytesAsQuery(each, "key") === key);
+  const item = list.data.items.find((each) => percentEncode(bytesOf(each, "key")) === key);
   const indented = item.value?.length <= VALUE_LENGTH_MAX && indentedJson(item.value);
   const shown = indented ? { value: indented } : item;
   render("value-title", bytesAsText(item, "key"));

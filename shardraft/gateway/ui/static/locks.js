@@ -1,6 +1,7 @@
 // The locks that are held, with their holders.
 
 import { Poller, getJson } from "./api.js";
+import { percentEncode } from "./bytes.js";
 import { empty, html, notice, render, table } from "./dom.js";
 import { bytesAsText, count, duration } from "./format.js";
 
@@ -8,11 +9,11 @@ const COLUMNS = {
   Lock: "data", Holder: "data", Client: "data", "Fencing number": "number", "Expires in": "number", Waiting: "number",
 };
 
-/** Shows the locks under a percent-encoded prefix. Returns a function that stops all requests. */
-export function openLocks(prefix) {
+/** Shows the locks under a prefix. Returns a function that stops all requests. */
+export function openLocks({ prefix }) {
   const update = () => render("lock-list", list.warning, list.data ? content(list.data) : !list.error && empty("Loading…"));
   const list = new Poller({
-    load: () => getJson(`api/locks?prefix=${prefix}`),
+    load: () => getJson(`api/locks?prefix=${percentEncode(prefix)}`),
     pauseSeconds: () => 3,
     staleSeconds: () => 10,
     onUpdate: update,

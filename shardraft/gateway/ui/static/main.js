@@ -1,6 +1,7 @@
 // Polls the cluster and switches between the views. The view and its prefix are in the URL, so that links work.
 
 import { Poller, getJson } from "./api.js";
+import { bytesOf, keyItem, queryParameter } from "./bytes.js";
 import { renderCharts } from "./charts.js";
 import { byId, empty, render } from "./dom.js";
 import { renderEvents } from "./events.js";
@@ -59,9 +60,11 @@ function navigate() {
   closeList = null;
   // A watch in each background tab would use up the six connections that a browser opens to one server.
   if (LISTS.has(view) && !document.hidden) {
-    const prefix = new URLSearchParams(query).get("prefix") || cluster.data.viewer?.prefix || "";
-    byId(view).querySelector("input").value = prefix;
-    closeList = LISTS.get(view)(encodeURIComponent(prefix));
+    const viewerPrefix = cluster.data.viewer ? bytesOf(cluster.data.viewer, "prefix") : "";
+    const searched = queryParameter(query, "prefix");
+    const prefix = (searched ?? queryParameter(query, "folder")) || viewerPrefix;
+    byId(view).querySelector("input").value = keyItem(prefix).key ?? "";
+    closeList = LISTS.get(view)({ prefix, viewerPrefix, isSearch: searched !== undefined });
   }
   renderCluster();
 }
