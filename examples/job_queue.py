@@ -7,12 +7,17 @@
 All commands use the cluster that SHARDRAFT_ENDPOINT names, or that of ``shardraft dev``. A worker claims a job with a
 key that has a TTL, and renews the key while it works. If the worker crashes, its claim expires and another worker takes
 over. So a job may *run* twice, but only the worker that still holds the claim can store a result.
+
+If all workers tried to claim the oldest job, all but one would fail each time. So a worker picks at random from a
+window of the oldest free jobs. The window grows after a conflict, and shrinks back to one job while claims succeed.
+It ends at most WINDOW_JOBS_MAX job numbers after the oldest free job, so newer jobs cannot starve that job.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import random
 import sys
 
 from shardraft_router import Change, Conflict, Delete, Keep, Put, Router, Transaction, open_router
@@ -23,6 +28,7 @@ JOBS = OPEN + b"job/"
 CLAIMS = OPEN + b"claim/"
 DONE = b"{jobs}/done/"
 CLAIM_SECONDS = 5
+WINDOW_JOBS_MAX = 128
 
 
 async def submit(router: Router, texts: list[str]) -> None:
@@ -60,8 +66,15 @@ async def run_job(router: Router, job: Change, seconds: float) -> None:
     print("finished", int(name), flush=True)
 
 
+def choose_job(free: list[bytes], window: int) -> bytes:
+    oldest = sorted(free)[:window]
+    end = int(oldest[0].removeprefix(JOBS)) + WINDOW_JOBS_MAX
+    return random.choice([key for key in oldest if int(key.removeprefix(JOBS)) < end])
+
+
 async def work(router: Router, seconds: float) -> None:
     known: dict[bytes, Change] = {}
+    window = 1.0
     async with router.follow(prefix=OPEN, outage_seconds_max=None) as changes:
         # Whether an attempt succeeds or conflicts, some key changes, and that change triggers the next attempt.
         async for first in changes:
@@ -70,9 +83,16 @@ async def work(router: Router, seconds: float) -> None:
                 if change.value is None:
                     del known[change.key]
             free = [key for key in known if key.startswith(JOBS) and key.replace(JOBS, CLAIMS) not in known]
-            if free:
-                with contextlib.suppress(Conflict):
-                    await run_job(router, known[min(free)], seconds)
+            if not free:
+                continue
+            key = choose_job(free, int(window))
+            try:
+                await run_job(router, known[key], seconds)
+            except Conflict:
+                window = min(WINDOW_JOBS_MAX, window * 4)
+            else:
+                window = max(1, window * 0.9)
+                del known[key]  # The job must not look free until the watch reports its deletion.
 
 
 async def main(arguments: list[str]) -> None:
