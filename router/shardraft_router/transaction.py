@@ -35,6 +35,8 @@ Result = TypeVar("Result")
 Pair = TypeVar("Pair")
 Other = TypeVar("Other")
 
+_USUAL_ATTEMPTS_MAX: Final = 2
+"""Under contention a function normally runs twice. One that runs more often may conflict with its own plain writes."""
 _ENCLOSING: Final[ContextVar[Transaction | None]] = ContextVar("shardraft_transaction", default=None)
 """The attempt whose function is running in this task or thread, or started this task."""
 ENTERED_LEASES: Final[ContextVar[tuple[weakref.ref[Lease], ...]]] = ContextVar("shardraft leases", default=())
@@ -341,6 +343,11 @@ async def run_attempts(transaction: Transaction, function: Callable[[Transaction
             driver.dispatcher.flush_soon()
             run.begin()
             transaction = Transaction(driver, run, signal, transaction._write)
+    except DeadlineExceeded as timeout:
+        if run.attempts > _USUAL_ATTEMPTS_MAX:
+            remark = f"the function ran {run.attempts} times; any writes outside the transaction were repeated"
+            timeout.args = (f"{timeout}; {remark}",)
+        raise
     finally:
         transaction._timeout = None  # Its traceback refers to the transaction.
         run.workspace.forget_error()
