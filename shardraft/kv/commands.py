@@ -51,6 +51,7 @@ RANGE_CHECKS_MAX: Final = 4096
 """The most range checks in a batch or snapshot read. They do not count towards ``batch_operations_max``."""
 COUNTED_KEYS_MAX: Final = 65_536
 """The most keys that the range checks of a batch may expect in total. Ranges may overlap, and each is counted."""
+LARGE_VALUE_REMEDY: Final = "split the value, or raise the setting value_bytes_max, which allows up to 8.8 MiB"
 KINDS: Final = bytes((PUT, DELETE, PUT_EXPIRING, KEEP, ADD, CHECK_RANGE))
 """The kinds of operations, one byte each in ``Batch.kinds``. Numbers are never reused."""
 
@@ -393,7 +394,9 @@ def _check_operations(batch: Batch, limits: Limits, slot_bytes: int, ranges_byte
     if key_bytes_max > limits.key_bytes_max + SLOT_BYTES:
         raise InvalidArgument(f"a key is longer than {limits.key_bytes_max} bytes")
     if value_bytes_max > limits.value_bytes_max:
-        raise TooLarge(f"a value of {value_bytes_max} bytes is above the limit of {limits.value_bytes_max}")
+        raise TooLarge(
+            f"a value of {value_bytes_max} bytes is above the limit of {limits.value_bytes_max}: {LARGE_VALUE_REMEDY}"
+        )
     batch_bytes = ranges_bytes + keys_bytes + values_bytes - slot_bytes * len(batch.keys)
     if batch_bytes > limits.batch_bytes_max:
         raise TooLarge(f"a batch of {batch_bytes} bytes is above the limit of {limits.batch_bytes_max}")

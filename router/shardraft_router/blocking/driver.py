@@ -22,7 +22,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from shardraft.errors import Applied, Unavailable
+from shardraft.errors import Applied, TooLarge, Unavailable
 from shardraft.platform.polling import READABLE, Poll, Waker, new_immediate_poll, new_poll
 from shardraft.platform.processes import after_fork_in_child
 from shardraft.types import NEVER_US
@@ -42,6 +42,8 @@ _Polled = dict[int, tuple[PolledConnection, Socket]]
 
 _WAIT_US_MAX: Final = 1_000_000
 """The longest single wait. OS timeouts pause while the machine is suspended, but the router's clock keeps running."""
+RECONNECT_US_MAX: Final = 10_000_000
+"""How long the background thread tries to reconnect after a call has raised ``TooLarge``."""
 _THREADS_INSIDE: Final[dict[int, BlockingDriver]] = {}
 """The ids of the threads that are in the middle of a call of any router, each with the driver of that call.
 
@@ -128,6 +130,8 @@ class BlockingDriver(Driver):
         """
         self._background: _Sleeper | None = None
         self._background_due_us = NEVER_US
+        self._reconnection: tuple[Signal, int] | None = None
+        """While the background thread reconnects, the signal that ends that work, and its deadline."""
         self._driven_us = now_us()
         self.fast_path = FastPath(self.dispatcher, partial(self.call, self._await_flight))
         self._handover = Handover(self.fast_path, self.dispatcher, self._connections, _Sleeper())
@@ -152,6 +156,9 @@ class BlockingDriver(Driver):
         try:
             self._enter()
             return function(*arguments, **named)
+        except TooLarge:
+            self._work(self._reconnect_in_background)
+            raise
         finally:
             self._leave()
 
@@ -409,6 +416,27 @@ class BlockingDriver(Driver):
             now = now_us()
             self.core.tick(now)
             self._pump(now)
+        if self._reconnection is not None:
+            self._check_reconnection(*self._reconnection)
+
+    def _reconnect_in_background(self) -> None:
+        """Reconnect if all connections are lost, because the hosts may have restarted with a higher limit on values.
+
+        A call that raises ``TooLarge`` does not wait, so a program that only retries it would never drive the core.
+        """
+        if self._reconnection is None and self.core.shard_map is not None and not self._is_connected():
+            ended = self.signal()
+            self._reconnection = ended, now_us() + RECONNECT_US_MAX
+            self.run_until(ended, now_us())
+
+    def _check_reconnection(self, ended: Signal, deadline_us: int) -> None:
+        # A new connection requests the shard map, and the next call reads the reply in ``_catch_up``.
+        if self._is_connected() or now_us() >= deadline_us:
+            self._reconnection = None
+            ended.set()
+
+    def _is_connected(self) -> bool:
+        return any(connection.only_reads for connection in self._connections.values())
 
     def _read_arrived(self) -> bool:
         """Read from the sockets without waiting, and return whether any was ready."""

@@ -9,7 +9,7 @@ import attrs
 
 from shardraft.config import CLIENT_BATCH_BYTES_MAX, CLIENT_OPERATIONS_MAX, CLIENT_TIMEOUT_MS_MAX, check_numbers
 from shardraft.errors import InvalidArgument, TooLarge
-from shardraft.kv.commands import PUT, PUT_EXPIRING, TTL_BYTES, TTL_MS_MAX, with_ttl
+from shardraft.kv.commands import LARGE_VALUE_REMEDY, PUT, PUT_EXPIRING, TTL_BYTES, TTL_MS_MAX, with_ttl
 from shardraft_router.core.arguments import Given, int_of, plain, strict_seconds_of
 
 STATE_BYTES_MAX: Final = 64 << 20
@@ -149,7 +149,7 @@ def check_value(given: Given, limits: RouterLimits, kind: int = PUT) -> bytes:
     value = _value_of(given)
     size = len(value) - (TTL_BYTES if kind == PUT_EXPIRING else 0)
     if size > limits.value_bytes_max:
-        raise TooLarge(f"a value of {size} bytes is above the limit of {limits.value_bytes_max}")
+        raise TooLarge(f"a value of {size} bytes is above the limit of {limits.value_bytes_max}: {LARGE_VALUE_REMEDY}")
     return value
 
 
