@@ -23,6 +23,7 @@ from shardraft.host.voter import Voter
 from shardraft.levels import FEATURE_LEVEL
 from shardraft.raft.core import Raft
 from shardraft.raft.messages import AppendEntries, Heartbeat
+from shardraft.raft.ranking import HostPreferences
 from shardraft.raft.ready import Refused
 from shardraft.types import TERM_MAX
 from tests.host.cluster import Cluster, Process
@@ -80,6 +81,20 @@ def test_a_follower_that_needs_a_snapshot_gets_it_from_another_follower() -> Non
     assert scenario.senders() == [scenario.source.host.host]
     assert all(type(chunk) is DelegatedChunk for _, chunk in scenario.sent)
     assert (count_events(scenario.leader, "copy begun"), count_events(scenario.source, "copy begun")) == (0, 1)
+
+
+@pytest.mark.parametrize(
+    ("priorities", "sender"),
+    [((1, 0, 1), "leader"), ((1, 0, 0), "source"), ((1, 1, 0), "source"), ((1, 1, 2), "source")],
+)
+def test_no_follower_sends_if_both_the_leader_and_the_target_have_a_higher_priority(priorities, sender) -> None:
+    scenario = Delegating()
+    hosts = [each.host.host for each in (scenario.leader, scenario.source, scenario.slow)]
+    preferences = HostPreferences(frozenset(), dict(zip(hosts, priorities, strict=True)), 1)
+    scenario.leader.host.voters[SHARD].raft.preferences = preferences
+    scenario.come_back()
+    assert scenario.run_until_installed() < 1
+    assert scenario.senders() == [getattr(scenario, sender).host.host]
 
 
 def test_a_snapshot_has_the_format_of_the_feature_level_in_use() -> None:

@@ -63,7 +63,11 @@ class SnapshotDelegations:
     def delegate(self, voter: Voter, target: ReplicaId, now_us: int) -> bool:
         """Delegate a snapshot transfer to ``target`` to the best source. Returns False if no follower can send it."""
         index_min = voter.log.first_index - 1
+        # Operators give distant hosts a lower leader priority, so a host below both the leader and the target is
+        # probably far from them.
+        priority_min = min(_priority_of(voter, voter.raft.replica), _priority_of(voter, target))
         sources = snapshot_sources(voter, target, index_min, now_us)
+        sources = [each for each in sources if _priority_of(voter, each.replica) >= priority_min]
         if not sources:
             return False
         source = min(
@@ -197,6 +201,10 @@ class SnapshotDelegations:
         host = voter.host_of(delegation.target)
         text = f"{what}, from host {voter.host_of(delegation.source)} to host {host}"
         self._outbox.log_events.append(SnapshotLogEvent(voter.shard, host, text))
+
+
+def _priority_of(voter: Voter, replica: ReplicaId) -> int:
+    return voter.raft.preferences.priority_of(voter.host_of(replica))
 
 
 @attrs.define(slots=True, eq=False)
