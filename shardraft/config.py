@@ -258,12 +258,15 @@ class Limits:
     snapshot transfer and the catch-up after it, only ``host_log_bytes_max`` applies.
     """
     log_hold_ms_max: int = 30_000
-    """No log is retained for a follower that has been silent for this long."""
+    """No log is retained for a follower that has been silent for this long, or for a learner that has not advanced
+    for this long after its snapshot.
+    """
     host_log_bytes_max: int = 4 << 30
     """The maximum total size of the logs of all shards of a host; above it, the largest logs are compacted early."""
     host_log_entries_max: int = 4_000_000
     """The maximum total number of entries in the logs of a host, each of which takes about 50 bytes of memory; above
-    it, the longest logs are compacted early. Entries are still retained for lagging followers.
+    it, the longest logs are compacted early. Entries are still retained for lagging followers, and up to twice this
+    number for learners after a snapshot.
     """
     host_log_bytes_min: int = 8 << 20
     """When disk space is low, the limit on the total size of a host's logs is reduced, but never below this."""

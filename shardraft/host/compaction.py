@@ -2,10 +2,12 @@
 
 A log is compacted when it exceeds a size limit, and never beyond the flushed ``last_applied`` (docs/protocol/log.md,
 "Applied state"). Entries are *retained* longer for replicas that would otherwise need a snapshot: a leader retains them
-for each follower that responded recently, and any replica for the current and recent receivers of its snapshots.
+for each follower that responded recently. Any replica retains them after its snapshots, and for each learner that
+advances while it catches up after a snapshot.
 
 Retention is limited, so that a slow or dead replica cannot pin a log. The limit is ``log_held_bytes_max``, or the log's
-share of ``host_log_bytes_max`` during a snapshot transfer. Low disk space lowers the limit for all logs together.
+share of ``host_log_bytes_max`` during a snapshot transfer and the catch-up. Low disk space lowers the limit for all
+logs together. At the host's limit, the entries that only learners need are dropped first.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from shardraft.host.replica import Replica
 from shardraft.host.turn import DiskUsage, SnapshotLogEvent
 from shardraft.host.voter import Voter
 from shardraft.raft.log import RaftLog
-from shardraft.types import NO_REPLICA, Index, ReplicaId, ShardId, Term
+from shardraft.types import NO_HOST, HostId, Index, ShardId, Term
 
 _POLL_AGAIN_US: Final = 100_000
 """An oversized log that could not be compacted is checked again after this time, or after the next flush."""
@@ -39,6 +41,15 @@ The overhead arises because old entries are moved out of the log's files gradual
 REVIEWED_LOGS_MAX: Final = 32
 """The most oversized logs that a review compacts in one step. Evenly loaded shards all reach a limit at once."""
 
+LEARNER_ENTRIES_FACTOR: Final = 2
+"""Entries are retained for learners until the logs have this multiple of ``host_log_entries_max``, which bounds memory.
+
+The factor exceeds 1 because logs of small entries stay near that limit without any learner.
+"""
+
+_Needs = dict[HostId, Index]
+"""For each host or learner, the index above which it needs the entries of a log."""
+
 Compact = Callable[[tuple[ShardId, Index, Term]], None]
 
 
@@ -52,8 +63,9 @@ class Compaction:
         self._snapshots = context.snapshots
         self._compact = context.commits.compact
         self._outbox = context.outbox
+        self._feed = context.tree.feed
         self._hold_us = context.config.limits.log_hold_ms_max * 1000
-        self._snapshot_receivers: dict[ShardId, set[ReplicaId]] = {}
+        self._snapshot_receivers: dict[ShardId, set[HostId]] = {}
         """By shard, the followers that are receiving a snapshot or still catching up after one."""
         self._logs_bytes_max = context.config.limits.host_log_bytes_max
         """The current limit for all logs together: ``host_log_bytes_max``, or less on low disk space."""
@@ -72,6 +84,7 @@ class Compaction:
         While ``unreviewed`` is not empty, each turn must call ``continue_review``.
         """
         logs = [replica.log for replica in self._replicas.values()]
+        self._drop_learners_at_host_limit(logs, now_us)
         self.share_space([log.log_bytes for log in logs])
         self._log_entries_max = even_share([_length_of(log) for log in logs], self._limits.host_log_entries_max)
         self.unreviewed = [log.shard for log in reversed(logs) if log.log_bytes > self._bytes_max_of(log)]
@@ -82,6 +95,30 @@ class Compaction:
             replica = self._replicas.get(self.unreviewed.pop())
             if replica is not None:
                 self.consider(replica, now_us)
+
+    def _exceed_host_limit(self, logs: list[RaftLog]) -> bool:
+        entries_max = LEARNER_ENTRIES_FACTOR * self._limits.host_log_entries_max
+        log_bytes, entries = sum([log.log_bytes for log in logs]), sum([_length_of(log) for log in logs])
+        return log_bytes > self._logs_bytes_max or entries > entries_max
+
+    def _drop_learners_at_host_limit(self, logs: list[RaftLog], now_us: int) -> None:
+        """Drop entries that only learners need until ``logs`` fit: the largest log first, and its slowest learner."""
+        if not self._exceed_host_limit(logs):
+            return
+        oversized = [(-log.log_bytes, log.shard) for log in logs if log.log_bytes > self._bytes_max_of(log)]
+        for _, shard in sorted(oversized):
+            replica = self._replicas[shard]
+            learners = self._learner_needs(replica, now_us)
+            if replica.installing or not learners:
+                continue
+            followers = self._follower_needs(replica, now_us)
+            wanted = self._wanted_index(replica, followers, {})
+            if min(learners.values()) >= wanted:
+                continue
+            for index in [*sorted(learners.values()), wanted]:
+                self._compact_to(replica, min(index, wanted), followers, learners)
+                if not self._exceed_host_limit(logs):
+                    return
 
     def _bytes_max_of(self, log: RaftLog) -> int:
         """Return the size above which ``log`` is compacted. A limit on entries counts at their average size."""
@@ -121,93 +158,95 @@ class Compaction:
         log = replica.log
         if replica.installing or log.log_bytes <= self._bytes_max_of(log):
             return
-        needs = self._needs(replica, now_us)
-        retained_above = min(needs.values(), default=None)
-        if retained_above is None or not self._may_retain(replica) or _is_worth_compacting(log, retained_above):
-            compaction = compaction_at(replica, self._compaction_index(replica, retained_above))
-            if compaction is not None:
-                self._log_dropped_followers(replica, needs, compaction[1])
-                replica.compact(compaction[1])
-                replica.compaction_due_us = 0
-                self._compact(compaction)
-                return
+        followers, learners = self._follower_needs(replica, now_us), self._learner_needs(replica, now_us)
+        is_retained = _retains_nearly_all(log, followers, self._follower_bytes_max(replica))
+        is_retained = is_retained or _retains_nearly_all(log, learners, self.retained_bytes_max)
         replica.compaction_due_us = now_us + _POLL_AGAIN_US
+        if not is_retained:
+            self._compact_to(replica, self._wanted_index(replica, followers, learners), followers, learners)
 
-    def _compaction_index(self, replica: Replica, retained_above: Index | None) -> Index:
-        """Return the last index to drop, which is below the log's first index if nothing can be dropped.
-
-        The result never exceeds the flushed index. If that prevents a compaction, a flush is requested.
-        """
+    def _wanted_index(self, replica: Replica, followers: _Needs, learners: _Needs) -> Index:
+        """Return the last index to drop, which is below the log's first index if nothing can be dropped."""
         log, bytes_max = replica.log, self._bytes_max_of(replica.log)
         # Compact to three quarters of the limit. That keeps compactions rare, and leaves enough entries for a replica
         # that was briefly disconnected.
         wanted = log.cut_for_bytes(bytes_max - bytes_max // 4)
-        if retained_above is None or retained_above >= wanted:
+        if min(followers.values(), default=wanted) >= wanted:
             self._snapshot_receivers.pop(replica.shard, None)  # The snapshot receivers have caught up.
-        elif self._may_retain(replica):
-            wanted = retained_above
-        else:
-            wanted = max(retained_above, log.cut_for_bytes(self._retention_limit(replica) - bytes_max // 4))
+        for needs, limit in [(followers, self._follower_bytes_max(replica)), (learners, self.retained_bytes_max)]:
+            retained_above = min(needs.values(), default=wanted)
+            if retained_above < wanted and log.log_bytes > limit:
+                retained_above = max(retained_above, log.cut_for_bytes(limit - bytes_max // 4))
+            wanted = min(wanted, retained_above)
+        return wanted
+
+    def _compact_to(self, replica: Replica, wanted: Index, followers: _Needs, learners: _Needs) -> None:
+        """Drop the entries up to ``wanted`` that are flushed, and request a flush if others remain."""
         cut = min(wanted, replica.machine.flushed_index)
         if cut < wanted:
             self._flusher.want()
-        return cut
+        compaction = compaction_at(replica, cut)
+        if compaction is not None:
+            self._log_dropped(replica, "follower", followers, cut)
+            self._log_dropped(replica, "learner", learners, cut)
+            replica.compact(cut)
+            replica.compaction_due_us = 0
+            self._compact(compaction)
 
-    def _may_retain(self, replica: Replica) -> bool:
-        return replica.log.log_bytes <= self._retention_limit(replica)
-
-    def _retention_limit(self, replica: Replica) -> int:
-        """Return the size up to which the log of ``replica`` may grow to retain entries for other replicas.
+    def _follower_bytes_max(self, replica: Replica) -> int:
+        """Return the size up to which the log of ``replica`` may grow to retain entries for followers.
 
         While a replica receives a snapshot or catches up after one, only the host's limit applies. A lower limit could
         be exceeded during every transfer, so the receiver would need one snapshot after another.
         """
-        if replica.shard in self._snapshot_receivers or self._snapshots.needed_above(replica.shard) is not None:
+        if replica.shard in self._snapshot_receivers:
             return self.retained_bytes_max
         return max(self.log_bytes_max, min(self.retained_bytes_max, self._limits.log_held_bytes_max))
 
-    def _needs(self, replica: Replica, now_us: int) -> dict[ReplicaId, Index]:
-        """Return, for each follower that responded recently, the index above which it needs the entries.
+    def _learner_needs(self, replica: Replica, now_us: int) -> _Needs:
+        """Return the needs of the learners that are catching up, have advanced recently, and can continue from the log.
 
-        The key ``NO_REPLICA`` stands for the receivers of snapshots that this replica sends. Also updates
-        ``_snapshot_receivers``.
+        The key ``NO_HOST`` stands for the current and future receivers of this replica's snapshots. A follower among
+        them does not depend on that key, because its leader retains its entries.
         """
-        shard, snapshots = replica.shard, self._snapshots
-        needs = {}
-        above = snapshots.needed_above(shard)
+        compacted = replica.log.first_index - 1
+        needs = self._feed.catching_up(replica.shard, now_us - self._hold_us)
+        above = self._snapshots.needed_above(replica.shard, compacted)
         if above is not None:
-            needs[NO_REPLICA] = above
+            needs[NO_HOST] = above
+        return {host: index for host, index in needs.items() if index >= compacted}
+
+    def _follower_needs(self, replica: Replica, now_us: int) -> _Needs:
+        """Return the needs of the followers that responded recently. Also updates ``_snapshot_receivers``."""
+        shard, snapshots = replica.shard, self._snapshots
+        needs: _Needs = {}
         if not isinstance(replica, Voter) or replica.raft.leading is None:
             self._snapshot_receivers.pop(shard, None)
             return needs
         leader = replica.raft.leading
         alive = [each for each in leader.followers if now_us - leader.quiescence.active_us(each) < self._hold_us]
         for progress in alive:
-            needs[progress.replica] = progress.match_index
-            if progress.in_snapshot and not snapshots.is_in_flight_to(shard, progress.replica):
-                del needs[progress.replica]  # The follower will need a new snapshot anyway.
-            elif progress.in_snapshot:
+            host = replica.host_of(progress.replica)
+            if not progress.in_snapshot:
+                needs[host] = progress.match_index
+            elif snapshots.is_in_flight_to(shard, progress.replica):
                 # The follower will continue after the snapshot's index. While that is unknown (0), retain everything
                 # above its match index.
-                needs[progress.replica] = max(
-                    progress.match_index, snapshots.index_in_flight_to(shard, progress.replica)
-                )
-                self._snapshot_receivers.setdefault(shard, set()).add(progress.replica)
+                needs[host] = max(progress.match_index, snapshots.index_in_flight_to(shard, progress.replica))
+                self._snapshot_receivers.setdefault(shard, set()).add(host)
         if shard in self._snapshot_receivers and not self._snapshot_receivers[shard].intersection(needs):
             del self._snapshot_receivers[shard]
         return needs
 
-    def _log_dropped_followers(self, replica: Replica, needs: dict[ReplicaId, Index], cut: Index) -> None:
-        """Log each follower that will need a snapshot because the log is compacted up to ``cut``.
+    def _log_dropped(self, replica: Replica, kind: str, needs: _Needs, cut: Index) -> None:
+        """Log each follower or learner that will need a snapshot because the log is compacted up to ``cut``.
 
-        An operator can prevent that with a higher limit, or with a faster disk for the follower.
+        An operator can prevent that with a higher limit, or with a faster disk or link for that replica.
         """
-        if not isinstance(replica, Voter):
-            return
-        for follower, index in sorted(needs.items()):
-            if follower != NO_REPLICA and replica.log.first_index - 1 <= index < cut:
-                what = f"a log of {replica.log.log_bytes} bytes is cut at {cut}, the follower is at {index}"
-                self._outbox.log_events.append(SnapshotLogEvent(replica.shard, replica.host_of(follower), what))
+        for host, index in sorted(needs.items()):
+            if host != NO_HOST and replica.log.first_index - 1 <= index < cut:
+                what = f"a log of {replica.log.log_bytes} bytes is cut at {cut}, the {kind} is at {index}"
+                self._outbox.log_events.append(SnapshotLogEvent(replica.shard, host, what))
 
 
 def compaction_at(replica: Replica, cut: Index) -> tuple[ShardId, Index, Term] | None:
@@ -227,5 +266,8 @@ def _length_of(log: RaftLog) -> int:
     return log.last_index - log.first_index + 1
 
 
-def _is_worth_compacting(log: RaftLog, retained_above: Index) -> bool:
-    return (retained_above - log.first_index + 1) * _COMPACTED_SHARE_MIN >= _length_of(log)
+def _retains_nearly_all(log: RaftLog, needs: _Needs, bytes_max: int) -> bool:
+    """Returns whether ``log`` is within ``bytes_max``, and ``needs`` leave too few entries to be worth a compaction."""
+    if not needs or log.log_bytes > bytes_max:
+        return False
+    return (min(needs.values()) - log.first_index + 1) * _COMPACTED_SHARE_MIN < _length_of(log)

@@ -16,12 +16,14 @@ Only entries up to the commit index are sent. Because they are committed, it is 
 applied or even persisted them.
 
 Each child has a flow-control window in bytes. A slow child is fed from memory, then from the stored log, and finally
-with a snapshot. It neither delays its neighbors nor prevents compaction.
+with a snapshot. It does not delay its neighbors, and delays compaction only while it catches up after a snapshot.
 """
 
 from __future__ import annotations
 
 from typing import Final
+
+import attrs
 
 from shardraft.config import Limits
 from shardraft.errors import ErrorCode, ProtocolError
@@ -60,6 +62,15 @@ _REFERRED_MAX: Final = 4
 """The maximum number of alternative parents listed in the ``Referral`` that rejects a learner for lack of capacity."""
 
 
+@attrs.frozen(slots=True)
+class _Interrupted:
+    """The progress of a learner whose link has closed while it was catching up after a snapshot."""
+
+    advanced_us: int
+    indexes: dict[ShardId, Index]
+    """The acknowledged index of each shard that was receiving entries."""
+
+
 class Feed:
     """Feeds committed entries to all children of one host.
 
@@ -85,6 +96,8 @@ class Feed:
         """The links by connection, at most one per learner. This includes guests, which connect only for a proof or a
         snapshot.
         """
+        self._interrupted: dict[HostId, _Interrupted] = {}
+        """The learners whose link has closed while they were catching up, until they have caught up. Oldest first."""
         self._dirty: dict[int, Link] = {}
         """The links whose outbox is not empty."""
         self._pending: dict[ShardId, ShardFeed] = {}
@@ -240,6 +253,9 @@ class Feed:
         if feed is None or link.is_rejected or attach.shard in self._withheld:
             link.post(AttachReply(attach.shard, AttachOutcome.UNKNOWN_SHARD, 0))
             return AttachOutcome.UNKNOWN_SHARD
+        former = link.cursors.get(attach.shard)
+        if former is not None and attach.applied_index >= former.next_index:
+            link.advanced_us = self._now_us  # The child has installed a neighbor's snapshot.
         outcome = feed.attach(link, attach)
         self._peer_snapshots_due = True
         if outcome is AttachOutcome.DIVERGED:
@@ -261,11 +277,28 @@ class Feed:
         cursor = link.cursors.get(ack.shard) if link is not None else None
         if link is None or cursor is None:
             return
+        if link.is_catching_up and ack.applied_index > cursor.acknowledged_index:
+            link.advanced_us = self._now_us
+            if not (link.waiting or self._has_unsent_entries(link)):
+                link.is_catching_up = False
+                self._interrupted.pop(link.child, None)
         cursor.acknowledge(ack.applied_index)
         feed = self._shards[ack.shard]
         if cursor.state is CursorState.SHARD_FULL and feed.has_capacity(cursor):
             self._reopen(ack.shard, cursor)
         self._reopen_waiting(link)
+
+    def is_receiving(self, connection: int, now_us: int) -> None:
+        """Count a partly received frame of entries as an advance. One frame can hold a whole window."""
+        link = self._links.get(connection)
+        if link is not None and link.in_flight_bytes:
+            link.advanced_us = now_us
+
+    def _has_unsent_entries(self, link: Link) -> bool:
+        return any(
+            cursor.is_streaming and cursor.next_index <= self._shards[shard].commit_index
+            for shard, cursor in link.cursors.items()
+        )
 
     def snapshot_finished(self, connection: int, shard: ShardId, index: Index) -> None:
         """Record that the child has installed a snapshot of ``shard`` at ``index``.
@@ -278,6 +311,7 @@ class Feed:
             return
         feed = self._shards[shard]
         feed.snapshot_finished(cursor, index)
+        link.advanced_us = self._now_us
         self._peer_snapshots_due = True
         self._pending[shard] = feed
         self._reopen_waiting(link)
@@ -308,12 +342,23 @@ class Feed:
         link = self._links.pop(connection, None)
         if link is None:
             return
+        if link.is_catching_up:
+            self._remember(link)
         for shard in tuple(link.cursors):
             self._shards[shard].detach(link)
         self._dirty.pop(connection, None)
         if not link.is_guest:
             self._log_event(WHOLE_LINK, link, "the child left")
             self._list_descendants()
+
+    def _remember(self, link: Link) -> None:
+        """Keep the progress of a closing link, so that a brief break does not cost its learner another snapshot."""
+        indexes = {shard: cursor.acknowledged_index for shard, cursor in link.cursors.items() if cursor.is_streaming}
+        if link.advanced_us is None or not indexes:
+            return
+        self._interrupted[link.child] = _Interrupted(link.advanced_us, indexes)
+        if len(self._interrupted) > self._limits.children_max + self._limits.guests_max:
+            del self._interrupted[next(iter(self._interrupted))]
 
     # Output.
 
@@ -388,6 +433,20 @@ class Feed:
 
     # Status.
 
+    def catching_up(self, shard: ShardId, since_us: int) -> dict[HostId, Index]:
+        """Return the acknowledged index of each learner that is catching up and has advanced after ``since_us``."""
+        indexes = {
+            child: interrupted.indexes[shard]
+            for child, interrupted in self._interrupted.items()
+            if interrupted.advanced_us > since_us and shard in interrupted.indexes
+        }
+        for link in self._links.values():
+            if link.is_catching_up and link.advanced_us is not None and link.advanced_us > since_us:
+                cursor = link.cursors.get(shard)
+                if cursor is not None and cursor.is_streaming:
+                    indexes[link.child] = cursor.acknowledged_index
+        return indexes
+
     def children(self) -> tuple[ChildStatus, ...]:
         """Return the status of each child, in the order in which they connected.
 
@@ -413,6 +472,9 @@ class Feed:
         self.check_capacity(hello.child, hello.level)
         link = Link(connection, hello.child, hello.endpoint, hello.descendants, self._dirty)
         link.level, link.parts = hello.level, hello.parts
+        interrupted = self._interrupted.get(hello.child)
+        if interrupted is not None:
+            link.is_catching_up, link.advanced_us = True, interrupted.advanced_us
         link.heartbeat_us = max(self._heartbeat_us, hello.silence_ms * 1000 // _HEARTBEATS_PER_TIMEOUT)
         self._heartbeat_due_us = min(self._heartbeat_due_us, self._now_us + link.heartbeat_us)
         self._links[connection] = link

@@ -220,7 +220,7 @@ class Learner:
         """
         followed = self._shards[shard]
         followed.acknowledged_index = followed.persisted_index = followed.replica.last_index
-        followed.stalled_since_us = followed.partial = None
+        followed.stalled_since_us = None
         followed.blocked_since_us, followed.is_blocked = None, False
         self._sources.due_us = 0
         self._report_storage_failure()
@@ -565,8 +565,8 @@ class Learner:
             # one, or the new source's window would stay closed.
             followed.acknowledged_index = message.entries[0].index - 1
             self._acks[message.shard] = followed
-        if followed.peer_snapshot is not None:
-            self._sources.due_us = 0
+        if followed.partial is not None or followed.peer_snapshot is not None:
+            self._sources.backlog_received(followed, message.commit_index)
 
     def _heartbeat(self, link: Uplink, message: FeedHeartbeat) -> None:
         for shard, commit_index in message.commit_indexes:

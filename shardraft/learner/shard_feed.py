@@ -81,6 +81,13 @@ class Link:
     """Whether the learner was refused as a child for lack of capacity. Each ``Attach`` then gets ``UNKNOWN_SHARD``."""
     parts: int = 0
     pause_reason: str = ""
+    is_catching_up: bool = False
+    """Whether the learner has needed a snapshot, and has not been sent all committed entries since.
+
+    This covers all its shards, because the snapshot or backlog of one delays the others on the same link.
+    """
+    advanced_us: int | None = None
+    """When the learner last installed a snapshot or received entries. Current only while ``is_catching_up``."""
 
     @property
     def learner(self) -> HostId:
@@ -121,6 +128,10 @@ class Cursor:
     awaited_index: Index = 0
     """The commit index at the time ``awaited_us``. Both are renewed only after the child has acknowledged it."""
     awaited_us: int = 0
+
+    @property
+    def is_streaming(self) -> bool:
+        return self.state.outcome is AttachOutcome.STREAMING
 
     def behind_us(self, now_us: int) -> int:
         """Return a lower bound on the age of the oldest entry that the child has not acknowledged."""
@@ -339,6 +350,7 @@ class ShardFeed:
             cursor.link.waiting[self.shard] = cursor
             if state is CursorState.COPYING:
                 self.snapshots_wanted[connection] = self.shard
+                cursor.link.is_catching_up = True
 
     def _leave(self, cursor: Cursor) -> None:
         connection = cursor.link.connection

@@ -105,14 +105,17 @@ class PeerSnapshot:
     index: Index | None = None
     """The index that the log must reach before the shard switches back from the neighbor to its parent.
 
-    It is the neighbor's commit index, or 0 if the link to the neighbor was lost. None until the snapshot is installed
-    and the neighbor has sent its next ``AttachReply``.
+    It is the neighbor's latest commit index, or 0 if the link to the neighbor was lost. None until the snapshot is
+    installed and the neighbor has sent its next ``AttachReply``.
     """
 
 
 @attrs.define(slots=True, eq=False)
 class PartialSnapshot:
-    """A snapshot that a parent has begun to send. Only that host can send the rest."""
+    """A snapshot that a parent has begun to send, until the shard has caught up after it.
+
+    Only that host can send the rest, and only it retains the entries after the snapshot.
+    """
 
     host: HostId
     endpoint: str
@@ -454,7 +457,9 @@ class Sources:
         followed.following = followed.last_logged = following
         followed.parent_commit_index = max(followed.parent_commit_index, reply.commit_index)
         self.due_us = 0
-        if following is not Following.COPYING:
+        has_backlog = following is Following.STREAMING and followed.replica.last_index < reply.commit_index
+        is_sender = followed.partial is not None and followed.partial.host == link.host
+        if following is not Following.COPYING and not (has_backlog and is_sender):
             followed.partial = None
         if not followed.is_replicating:
             self._end_trial(followed)
@@ -465,6 +470,14 @@ class Sources:
         elif followed.is_replicating:
             followed.searching_since_us, followed.rounds, followed.is_new = None, 0, False
             followed.lacking.clear()
+
+    def backlog_received(self, followed: FollowedShard, commit_index: Index) -> None:
+        """Handle entries after a snapshot. The shard depends on the sender until it reaches ``commit_index``."""
+        if followed.peer_snapshot is not None:
+            followed.peer_snapshot.index = commit_index
+        if followed.replica.last_index >= commit_index:
+            followed.partial = None
+            self.due_us = 0
 
     def _source_lacks_shard(self, followed: FollowedShard, link: Uplink, now_us: int) -> None:
         """Handle ``UNKNOWN_SHARD`` from the source.

@@ -157,7 +157,7 @@ KNOWN = {
         "old-copy-let-in",
     ),
     "cluster identity": ("identity-check-skipped", "rejoin-as-former-replica"),
-    "the read tree": ("cut-off-parent-kept", "first-answer-moves-a-learner"),
+    "the read tree": ("cut-off-parent-kept", "first-answer-moves-a-learner", "learner-backlog-compacted"),
     "recovery": (
         "recovery-drops-the-tail",
         "recovery-repeats-revisions",

@@ -268,19 +268,19 @@ class OutboundSnapshots:
         """Whether another transfer to a follower would have to wait because of ``snapshots_max``."""
         return sum([key[1] != NO_HOST for key in (*self._transfers, *self._waiting)]) >= self._limits.snapshots_max
 
-    def needed_above(self, shard: ShardId) -> Index | None:
+    def needed_above(self, shard: ShardId, compacted: Index = 0) -> Index | None:
         """Return the lowest index of a snapshot of ``shard`` that is in use or retained. Later entries must stay in the
         log.
 
-        Returns 0 while a snapshot is being spooled, because its index is unknown, and None if there is no snapshot. A
-        snapshot is retained for ``snapshot_keep_ms`` after its last transfer, which gives the receivers time to fetch
-        the entries after it.
+        Snapshots below ``compacted``, the index up to which the log is compacted, do not count. Returns ``compacted``
+        while a snapshot is being spooled, because its index is unknown, and None if there is no snapshot.
         """
         needed = None
         for snapshot in self._snapshots.values():
             if snapshot.shard == shard and (snapshot.senders or snapshot.is_current):
-                index = snapshot.spooled.index if snapshot.spooled is not None else 0
-                needed = index if needed is None else min(needed, index)
+                index = snapshot.spooled.index if snapshot.spooled is not None else compacted
+                if index >= compacted:
+                    needed = index if needed is None else min(needed, index)
         return needed
 
     def index_in_flight_to(self, shard: ShardId, host: HostId) -> Index:

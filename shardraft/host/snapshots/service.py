@@ -116,8 +116,9 @@ class SnapshotService:
         self._outbound.is_receiving(host, 0, now_us)
 
     def link_is_receiving(self, connection: int, now_us: int) -> None:
-        """Extend the transfer timeouts for the learner on ``connection``, which is receiving a large frame."""
+        """Extend the timeouts for the learner on ``connection``, which is receiving a large frame."""
         self._outbound.is_receiving(NO_HOST, connection, now_us)
+        self._tree.feed.is_receiving(connection, now_us)
 
     def spooled(self, event: SnapshotSpooled) -> None:
         self._outbound.spooled(event)
@@ -132,12 +133,13 @@ class SnapshotService:
     def sends_to_follower(self, shard: ShardId) -> bool:
         return self._outbound.sends_to_follower(shard)
 
-    def needed_above(self, shard: ShardId) -> Index | None:
+    def needed_above(self, shard: ShardId, compacted: Index = 0) -> Index | None:
         """Return the index above which current and recent receivers of this host's snapshots need the log.
 
-        Returns None if there is no snapshot of ``shard``, and 0 while one is being spooled.
+        Returns None if there is no snapshot of ``shard`` at ``compacted`` or later, and ``compacted`` while one is
+        being spooled.
         """
-        return self._outbound.needed_above(shard)
+        return self._outbound.needed_above(shard, compacted)
 
     def drop_unused(self, shard: ShardId, now_us: int) -> None:
         """Drop the snapshots of ``shard`` that no transfer uses, so that they stop delaying log compaction."""
