@@ -17,6 +17,7 @@ from tests.system.world import HOSTS, PROGRAMS, SPLIT_BYTES, id_of
 ROOT = Path(__file__).parents[2]
 SHARDRAFT = [sys.executable, "-m", "shardraft"]
 DISK_MIB = 2048
+LEASE_MS = 400
 PATIENCE_SECONDS = 180
 """The wait for something that normally takes seconds. Even a very busy machine must not exceed it."""
 
@@ -169,6 +170,8 @@ class Cluster:
         identity, disk = identity or node, self.disk(node)
         planner = _PLANNER | ({"split_bytes": SPLIT_BYTES} if self.world.grows else {})
         tables = {"limits": self.limits[node], "planner": planner}
+        if self.world.has_leases and identity in HOSTS:
+            tables["raft"] = {"lease_ms": LEASE_MS}
         settings = [f"{table}.{name} = {value}\n" for table, each in tables.items() for name, value in each.items()]
         config = self.directory / "logs" / f"{node}.toml"
         config.write_text("".join(settings))
@@ -202,6 +205,7 @@ class Cluster:
         assert node in (*PROGRAMS, "flood")
         settings = {"seed": world.seed, "accounts": world.accounts, "certificates": self.certificates("program")}
         settings |= {"endpoints": endpoints, "gateway": gateway}
+        settings["servers"] = {self.endpoints([each]): each for each in world.servers}
         program = [sys.executable, "-m", "tests.system.programs"]
         return [*program, self.directory, self._process_name(node), json.dumps(settings)]
 

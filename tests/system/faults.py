@@ -10,13 +10,23 @@ from itertools import permutations
 from random import Random
 
 from shardraft_router.blocking import ShardraftError
+from tests.system.checks.conditions import RECOVERY_SECONDS
 from tests.system.clock import now, pause
 from tests.system.cluster import DISK_MIB
 from tests.system.world import HOSTS, MIXING_PROGRAMS, shuffled_forever
 
 BRIEF_SECONDS = (0.3, 1.5, 3, 6)
-LASTING_SECONDS = {"isolate_learners": (40, 40, 40, 105), "cut_links": (27,), "shrink_disks": (22,), "overload": (12,)}
+LASTING_SECONDS = {
+    "kill": (*BRIEF_SECONDS, 14, 60),
+    "reboot_learners": (70,),
+    "isolate_learners": (40, 40, 40, 105),
+    "cut_links": (27,),
+    "shrink_disks": (22,),
+    "overload": (12,),
+}
 """Long enough to exceed the bounds that the checks of harm set for each fault."""
+FIRST_REBOOT_SECONDS = 40
+"""Long enough for routers to get a list of learners without those that are down."""
 CONNECTION_SECONDS_MAX = 25
 """Under one-way loss, a connection may take twice ``unacknowledged_ms_max`` to close."""
 REFUSING_PUTS_MIB, REFUSING_ALL_MIB = 200, 40
@@ -31,6 +41,8 @@ class Faults:
             kinds += [self.isolate, self.isolate_learners, self.cut_links, self.shrink_disks, self.shrink_disks]
         else:
             kinds.append(self.demand_space)
+        if not are_brief:
+            kinds.append(self.reboot_learners)
         self._kinds = [kind for kind in kinds if not only or kind.__name__ in only]
         self._shapes = shuffled_forever(self._random, ["one link", "one way", "bridge", "ring"])
 
@@ -42,7 +54,8 @@ class Faults:
                 return
             durations = LASTING_SECONDS.get(first.__name__, (*BRIEF_SECONDS, 14))
             seconds = random.choice(BRIEF_SECONDS if self._are_brief else durations)
-            others = [kind for kind in dict.fromkeys(self._kinds) if kind not in (first, self.overload)]
+            excluded = first, self.overload, self.reboot_learners
+            others = [kind for kind in dict.fromkeys(self._kinds) if kind not in excluded]
             with ExitStack() as episode:
                 episode.enter_context(first())
                 for kind in random.sample(others, min(len(others), random.choice([0, 0, 0, 1, 1, 2]))):
@@ -76,6 +89,15 @@ class Faults:
             for node in nodes:
                 cluster.start(node)
             cluster.await_ready(nodes, 5)
+
+    def reboot_learners(self):
+        """Kill the second tier, and the other learners soon after it has returned."""
+        learners = self._cluster.world.learners
+        lower = [learner for learner, parents in learners.items() if parents[0] in learners]
+        with self.kill(lower):
+            pause(FIRST_REBOOT_SECONDS)
+        pause(RECOVERY_SECONDS + 3)  # Otherwise the checks would expect nothing of either tier.
+        return self.kill([learner for learner in self._cluster.learners if learner not in lower])
 
     def kill_leader(self):
         """Kill a leader, at times with the archiver, which must then resume at another host."""

@@ -4,7 +4,7 @@ from dataclasses import replace
 from itertools import count
 
 from tests.system import keyspace
-from tests.system.history import OK, Event, History
+from tests.system.history import OK, UNKNOWN, Event, History
 from tests.system.report import Report
 from tests.system.world import draw_world
 
@@ -40,6 +40,21 @@ def changes(moment, *received):
 
 def fault(name, began, ended, *impaired, **fields):
     return event("fault", began, ended, name=name, impaired=impaired, **fields)
+
+
+def ttls(listed, last_leader="a"):
+    reads = [("a", 3), (last_leader, 2.9)]
+    return event("ttls", 2, 2.1, ttl=5, due=5, reads=reads, listed=[listed], is_linearizable=True)
+
+
+def abandoned_wait(released):
+    """An HTTP waiter leaves at 2, the holder releases at ``released``, and the waiter's claim is still there at 20."""
+    return [
+        call("block", 0, released, lock="first", name="holder", has_many_requests=True),
+        event("lease", 0, released, lock="first", name="holder", fencing=1, valid_until=99),
+        call("block", 1, 2, process="http.1", lock="first", name="waiter", outcome=UNKNOWN, error="Disconnected"),
+        call("claims", 20, names=["waiter"]),
+    ]
 
 
 def judged(*events, world=WORLD):

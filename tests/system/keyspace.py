@@ -6,6 +6,8 @@ KEYS, COUNTERS, ACCOUNTS, RECEIPTS = "keys/", "counters/", "accounts/", "receipt
 EXPIRING, SERVICES, BULK, GROWTH = "expiring/", "services/", "bulk/", "growth/"
 TAGS = range(6)
 CONTENDED_LOCKS = ("first", "second", "third")
+ABANDONED_LOCK = "abandoned"
+LISTED_LOCKS = (*CONTENDED_LOCKS, ABANDONED_LOCK)
 BALANCE = 1000
 
 # Each write with an unknown outcome makes more results legal. So programs regularly move on to new keys.

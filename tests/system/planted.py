@@ -10,6 +10,7 @@ import tempfile
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from tests.system.checks import HARM
 from tests.system.cluster import ROOT
 from tests.system.network import has_namespaces
 from tests.system.report import Report
@@ -79,6 +80,25 @@ BUGS = {
         ],
         {"copies_miss_nothing"},
     ),
+    "abandoned-claim": Bug(
+        "A gateway withdraws the claim of a waiter that has left only while another claim is ahead.",
+        ["gateway"],
+        [(f"{_ROUTER}/core/locks/repeatable.py", "if others == []:", "if False:")],
+        {"ended_blocks_leave_nothing"},
+        steps=["none"],
+        faults=["none"],
+    ),
+    "outdated-ttls": Bug(
+        "One voter answers a list of keys with TTLs, also for the shards that it only follows.",
+        ["asyncio", "trio", "threads", "script"],
+        [
+            (f"{_ROUTER}/core/first_pages.py", "if reply.ttls_ms:", "if False:"),
+            (f"{_ROUTER}/core/first_pages.py", "any(each.reply.ttls_ms for each in page.replies)", "False"),
+        ],
+        {"lists_report_current_ttls"},
+        steps=["none"],
+        faults=["none"],
+    ),
 }
 
 
@@ -92,12 +112,12 @@ def plant(bug, tree):
 def is_found(bug, scratch):
     plant(bug, scratch / "tree")
     for seed in SEEDS:
-        world = replace(draw_world(seed, has_release=False), shards=SHARDS, partitioning="hash")
+        world = replace(draw_world(seed, has_release=False), shards=SHARDS, partitioning="hash", has_leases=False)
         print(world)
         (directory := scratch / str(seed)).mkdir()
         options = {"trees": dict.fromkeys(bug.nodes, scratch / "tree"), "steps": bug.steps, "faults": bug.faults}
         record_run(directory, world, seconds=SECONDS, judges_harm=False, has_namespaces=has_namespaces(), **options)
-        if judge_run(directory, Report(judges_harm=False)) & bug.checks:
+        if judge_run(directory, Report(judges_harm=not bug.checks.isdisjoint(HARM))) & bug.checks:
             return True
     return False
 

@@ -45,7 +45,7 @@ class Report:
                     counts["undecided"] += 1
                 elif name in checks.HARM and judgment.period and has_stalled(history, world, judgment):
                     counts["not judged because the machine stalled"] += 1
-                elif fault := known_fault_of(name, judgment, world):
+                elif fault := known_fault_of(name, judgment, history, world):
                     counts[f'excused as the release\'s fault "{fault}"'] += 1
                 else:
                     counts["FAILED"] += 1
@@ -82,6 +82,6 @@ def describe_failures(failures, history):
 
 
 def describe_event(event, origin):
-    fields = {name: f"{value - origin:.3f}" if name in _TIMES else value for name, value in event.items()}
+    fields = {name: f"{value - origin:.3f}" if name in _TIMES and value else value for name, value in event.items()}
     shown = [f"{name}={value}"[:FIELD_CHARACTERS_SHOWN] for name, value in fields.items() if name not in _NOT_SHOWN]
     return f"{event.began - origin:.3f} to {event.ended - origin:.3f} {event.id} {event.kind}: {' '.join(shown)}"

@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.system import cluster_steps, data_steps, keyspace
-from tests.system.clock import now, wait_until
+from tests.system.clock import now, pause, wait_until
 from tests.system.cluster import PATIENCE_SECONDS, Cluster
 from tests.system.ending import end_run
 from tests.system.faults import Faults
@@ -67,6 +67,7 @@ def exercise(cluster, settings):
         duties = cluster_steps.STEPS + cluster_steps.GROWING_STEPS * cluster.world.grows, data_steps.STEPS
         operating = [pool.submit(operator.work_until, deadline, steps, settings["steps"]) for steps in duties]
         Faults(cluster, are_brief=not settings["judges_harm"], only=settings["faults"]).inject_until(deadline)
+        pause(deadline - now())  # A run may have neither faults nor steps.
         for thread in operating:
             thread.result()
         end_run(operator, judges_harm=settings["judges_harm"])

@@ -5,7 +5,21 @@ import math
 import pytest
 
 from tests.system import checks
-from tests.system.histories import BEAT, KEY, OTHER_KEY, call, changes, event, fault, judged, read, stream, write
+from tests.system.histories import (
+    BEAT,
+    KEY,
+    OTHER_KEY,
+    abandoned_wait,
+    call,
+    changes,
+    event,
+    fault,
+    judged,
+    read,
+    stream,
+    ttls,
+    write,
+)
 from tests.system.history import NOT_APPLIED, UNKNOWN
 
 ANN, BOB = "accounts/{0}", "accounts/{1}"
@@ -63,6 +77,10 @@ def beat_arrives(moment):
     return changes(moment, (BEAT, "beat", 5))
 
 
+def age(moment, as_of):
+    return event("age", moment, stream="stream", as_of=as_of)
+
+
 def command(code, errors=""):
     return event("command", 1, 2, words=["backup", "-"], code=code, errors=errors)
 
@@ -83,6 +101,7 @@ CASES = {
     "keys_are_linearizable": [
         (TWO_WRITES, read(3, "b", 2), read(3, "a", 1)),
         (TWO_WRITES, read(3, "a", 1, age=1), read(3, "a", 1, age=0.2)),
+        (TWO_WRITES, read(3, "a", 1, None, ages={KEY: 1}), read(3, "a", 1, None, ages={KEY: 0.2})),
         (TWO_WRITES, write(3, "c", 3, if_revision=2), write(3, "c", 3, if_revision=1)),
         ([*TWO_WRITES, read(4, None, 0)], write(3, None, 3), write(3, None, None, outcome=NOT_APPLIED)),
     ],
@@ -102,6 +121,12 @@ CASES = {
         ([add(1, 1)], snapshot({"counters/1": "1"}), snapshot({})),
     ],
     "keys_never_expire_early": [([], call("expiry", 1, due=2, is_present=True), call("expiry", 1, due=2))],
+    "results_are_consistent": [
+        *[([], ttls(3), ttls(wrong)) for wrong in (None, 2, 6)],
+        *[([], read(1, None, 0, ages={KEY: 0.4}), read(1, None, 0, ages={KEY: wrong})) for wrong in (None, 1)],
+    ],
+    "lists_report_current_ttls": [([ttls(2.95)], ttls(3.1, last_leader="b"), ttls(3.1))],
+    "watches_report_true_ages": [([stream(0, 9), beat(1), age(2, 1), beat_arrives(4)], age(5, 2), age(3, 2))],
     "watches_miss_nothing": [
         ([stream(0, 9), *TWO_WRITES], changes(3, A, B), changes(3, B)),
         ([stream(0, 9), *TWO_WRITES], changes(3, A), changes(3, A, A)),
@@ -175,6 +200,7 @@ CASES = {
         )
     ],
     "streams_become_current": [
+        *[([stream(0, 99)], age(50, 47), age(50, wrong)) for wrong in (None, 30)],
         (
             [stream(0, 200, process="fleet.1"), fault("partition", 9, 200, "learner-201"), beat(10)],
             *map(beat_arrives, (25, 50)),
@@ -209,6 +235,11 @@ def test_a_check_tells_a_good_history_from_a_bad_one(check, case):
     failures, _ = judged(*common, bad)
     assert check in failures
     assert failures[check][0].events
+
+
+@pytest.mark.parametrize(("released", "may_be_granted"), [(1.5, True), (2.5, True), (5, False)])
+def test_the_claim_of_an_http_waiter_may_stay_only_if_it_may_have_been_granted(released, may_be_granted):
+    assert ("ended_blocks_leave_nothing" not in judged(*abandoned_wait(released))[0]) == may_be_granted
 
 
 def test_every_check_has_a_case():

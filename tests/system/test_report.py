@@ -9,7 +9,7 @@ import pytest
 
 from tests.system import checks
 from tests.system.cluster import ROOT
-from tests.system.histories import WORLD, event, fault, judged, read, write
+from tests.system.histories import WORLD, abandoned_wait, event, fault, judged, read, stream, ttls, write
 from tests.system.history import History, Recorder
 from tests.system.planted import BUGS
 from tests.system.report import Report, describe_failures
@@ -71,13 +71,27 @@ def test_a_report_of_safety_ignores_harm():
     assert not Report(judges_harm=False).judge(History([LOST_LOCK]), WORLD)
 
 
-def test_a_known_fault_is_excused_only_in_a_released_process_and_only_with_its_cause():
-    small_disk, released = fault("small disk", 10, 40), replace(WORLD, released=["trio"])
-    failures, report = judged(LOST_LOCK, small_disk, world=released)
+FAILED_WATCH = [
+    stream(0, 120, process="fleet.1", only_learner="learner-101", error="Unavailable"),
+    fault("kill", 60, 130, "learner-101"),
+]
+
+
+@pytest.mark.parametrize(
+    ("node", "with_cause", "without_cause"),
+    [
+        ("gateway", abandoned_wait(5), abandoned_wait(15)),
+        ("trio", [ttls(4)], [ttls(6)]),
+        ("fleet", [*FAILED_WATCH, fault("kill", 10, 50, "learner-201")], FAILED_WATCH),
+    ],
+)
+def test_a_known_fault_is_excused_only_in_a_released_process_and_only_with_its_cause(node, with_cause, without_cause):
+    released = replace(WORLD, released=[node])
+    failures, report = judged(*with_cause, world=released)
     assert not failures
-    assert "refused puts block renewals" in report.summary()
-    assert judged(LOST_LOCK, world=released)[0]
-    assert judged(LOST_LOCK, small_disk, world=replace(WORLD, released=["host-1", "gateway"]))[0]
+    assert "excused as the release's fault" in report.summary()
+    assert judged(*without_cause, world=released)[0]
+    assert judged(*with_cause, world=replace(WORLD, released=["host-1", "asyncio"]))[0]
 
 
 def test_the_world_of_a_landing_runs_only_this_version():
@@ -92,17 +106,9 @@ def test_the_world_for_cut_links_has_enough_hosts_for_each_shape():
 
 @pytest.mark.parametrize("name", BUGS)
 def test_a_planted_bug_fits_the_source(name):
-    assert BUGS[name].checks <= checks.SAFETY.keys()
+    assert BUGS[name].checks <= (checks.SAFETY | checks.HARM).keys()
     for path, correct, _ in BUGS[name].edits:
         assert (ROOT / path).read_text().count(correct) == 1, path
-
-
-@pytest.mark.parametrize(("released", "is_excused"), [("host-2", True), ("host-1", False)])
-def test_a_lingering_connection_is_excused_only_if_its_other_end_runs_the_release(released, is_excused):
-    ends = [["host-1", "host-2"]]
-    cut = event("fault", 20, 47, name="cut links", impaired=[], shape="one way", directions=ends, connected=ends)
-    failures, _ = judged(cut, world=replace(WORLD, released=(released,)))
-    assert ("cut_connections_close" not in failures) == is_excused
 
 
 @pytest.mark.parametrize(

@@ -30,6 +30,7 @@ class World:
     """Whether one shard on three hosts must grow by itself to ``GROWN_SHARDS`` on ``HOSTS_MAX`` hosts."""
     released: list
     """The nodes that run the last release."""
+    has_leases: bool = False
 
     @property
     def servers(self):
@@ -47,8 +48,8 @@ class World:
     def __str__(self):
         return (
             f"seed {self.seed}: {len(self.hosts)} hosts, {len(self.learners)} learners, {self.shards} "
-            f"{self.partitioning} shards{', growing' * self.grows}{', TLS' * self.has_tls}; "
-            f"released: {', '.join(self.released) or 'none'}"
+            f"{self.partitioning} shards{', growing' * self.grows}{', TLS' * self.has_tls}"
+            f"{', leader leases' * self.has_leases}; released: {', '.join(self.released) or 'none'}"
         )
 
 
@@ -76,6 +77,7 @@ def draw_world(seed, *, has_release):
         accounts=random.choice([8, 40, 40, 1000]),
         grows=grows,
         released=[node for node in candidates if random.random() < released_share],
+        has_leases=seed % 4 == 3,  # Not drawn either.
     )
 
 

@@ -6,8 +6,9 @@ from collections import defaultdict
 from tests.system import keyspace
 from tests.system.checks.conditions import Conditions
 from tests.system.checks.judgment import Judgment
+from tests.system.checks.keys import ROUNDING_SECONDS
 from tests.system.checks.locks import breaks
-from tests.system.checks.streams import Versions
+from tests.system.checks.streams import beat_delays
 
 LATE_SECONDS_MAX = 3
 """Beyond a call's timeout."""
@@ -16,6 +17,12 @@ RELEASE_SECONDS = 2
 """A release tells its caller of a broken lock if the shard answers within this time (docs/locks.md)."""
 CLEANUP_SECONDS_MAX = 6
 """A release may wait for earlier writes, whose timeouts are at most 5 s."""
+REPEAT_SECONDS, DISCONNECT_SECONDS_MAX = 5, 2
+"""How long a gateway waits for the repeat of an acquisition, and may take to notice that its caller has left."""
+HEALTHY_AGE_SECONDS_MAX = 10
+"""The age of a healthy watch stays below about four seconds (docs/watches.md)."""
+DISCOVERY_SECONDS = 30
+"""The time in which a list of learners becomes complete."""
 NEW_ROUTER_STALE_SECONDS_MAX, STALE_SECONDS_MAX = 30, 100
 """A new router finds a current replica within 15 s, and any other within 90 s. A learner may need 10 s for a parent."""
 OUTAGE_SECONDS_MAX = 20
@@ -76,14 +83,28 @@ def ended_blocks_leave_nothing(history, world):
     last_listings = {name: listing for listing in history.of("claims") for name in listing.names or ()}
     last_listed = max((listing.began for listing in history.of("claims") if listing.names is not None), default=0)
     for block in history.of("block"):
-        is_listed = block.lock in (None, *keyspace.CONTENDED_LOCKS)
-        # The manual lets a claim expire if its router closes, or if an HTTP caller has not learned the outcome.
-        is_exempt = block.closes_early or (block.node == "http" and block.error not in (None, "LockHeld"))
+        is_listed = block.lock in (None, *keyspace.LISTED_LOCKS)
+        has_left = block.node == "http" and block.error not in (None, "LockHeld")
+        # The manual lets a claim expire if its router closes, or if a gateway may have granted it.
+        is_exempt = block.closes_early or (has_left and not _was_behind_a_holder(history, block))
         period = block.ended, block.ended + CLEANUP_SECONDS_MAX
+        if has_left:  # A gateway that dies during any of the attempts leaves the claim to expire.
+            period = block.began, period[1] + REPEAT_SECONDS
         if is_listed and not is_exempt and block.ended < math.inf and not _is_disturbed(history, block.node, period):
             listing = last_listings.get(block.name, block)
             holds = listing.began < period[1] if last_listed >= period[1] else None
             yield Judgment(holds, "the block has left its key", [block, listing], period)
+
+
+def _was_behind_a_holder(history, block):
+    """Return whether another block held the lock for as long as the gateway could have granted it to this one."""
+    return any(
+        lease.began < block.began
+        and block.ended + DISCONNECT_SECONDS_MAX < min(lease.ended, lease.valid_until)
+        and (lease.lock, lease.fencing) not in breaks(history)
+        for lease in history.of("lease")
+        if lease.lock == block.lock
+    )
 
 
 def _is_disturbed(history, node, period):
@@ -91,34 +112,51 @@ def _is_disturbed(history, node, period):
     return not conditions.can_write(node) or "cut links" in conditions.names
 
 
-def _beat_delays(history):
-    """Yield (stream, beat, arrival) for each beat during each stream. A beat that never came arrives at the end."""
-    revisions, deliveries = Versions(history).revisions, history.grouped("changes", "stream")
-    beats = [write for write in history.of("write") if write.probe and write.is_ok]
+def lists_report_current_ttls(history, world):
+    """A TTL only falls while one leader stays. A new leader may continue from an earlier time."""
+    for event in history.of("ttls"):
+        if event.is_linearizable and event.listed and len(event.reads) == 2:
+            leaders, ttls = zip(*event.reads, strict=True)
+            is_steady = leaders[0] == leaders[1] and Conditions(history, event.began, event.ended).names <= {"start"}
+            if is_steady and None not in (*ttls, *event.listed):
+                holds = event.listed[0] <= max(ttls) + ROUNDING_SECONDS
+                yield Judgment(holds, "the list reports a longer TTL than an earlier read", [event])
+
+
+def _knows_current_replica(history, world, stream, conditions):
+    """A router that was given one learner knows the others only if they were up when it first asked for them."""
+    if stream.only_learner in conditions.impaired:
+        opening = Conditions(history, stream.router_opened - DISCOVERY_SECONDS, stream.began + LATE_SECONDS_MAX)
+        if not opening.impaired.isdisjoint(world.servers):
+            return False
+    return conditions.reaches_current_replica(stream.node, world)
+
+
+def _healthy_ages(history, world):
+    ages = history.grouped("age", "stream")
     for stream in history.of("stream"):
-        arrivals, end = defaultdict(list), history.end_of(stream)
-        for event in deliveries[stream.id]:
-            for key, value, _ in event.changes:
-                arrivals[key].append((revisions.get((key, value), 0), event.began))
-        for beat in beats:
-            if stream.began < beat.began and beat.ended < end:
-                times = [
-                    next((moment for revision, moment in arrivals[key] if revision >= needed), end)
-                    for key, needed in beat.revisions.items()
-                    if key.startswith(stream.prefix)
-                ]
-                yield stream, beat, max(times)
+        for age in ages[stream.id]:
+            start = age.began - NEW_ROUTER_STALE_SECONDS_MAX
+            conditions = Conditions(history, start, age.began)
+            is_healthy = (
+                conditions.impaired.isdisjoint([*world.servers, age.node]) and "cut links" not in conditions.names
+            )
+            if stream.began < start and is_healthy:
+                period = age.began - HEALTHY_AGE_SECONDS_MAX, age.began
+                holds = age.as_of is not None and age.as_of >= period[0]
+                yield Judgment(holds, f"a healthy {stream.mode} reports a high age, or none", [age, stream], period)
 
 
 def streams_become_current(history, world):
+    yield from _healthy_ages(history, world)
     reported = set()
-    for stream, beat, arrival in _beat_delays(history):
+    for stream, beat, arrival in beat_delays(history):
         # Whatever began shortly before the beat is the router's first fault, and not an earlier one.
         since_opening = [each for each in history.of("fault") if each.overlaps(stream.router_opened, beat.ended - 5)]
         is_new = stream.node != "http" and all(fault.name == "start" for fault in since_opening)
         period = beat.ended, beat.ended + (NEW_ROUTER_STALE_SECONDS_MAX if is_new else STALE_SECONDS_MAX)
         conditions = Conditions(history, beat.ended, min(arrival, period[1]))
-        if stream.id not in reported and conditions.reaches_current_replica(stream.node, world):
+        if stream.id not in reported and _knows_current_replica(history, world, stream, conditions):
             problem = f"the {stream.mode} was stale for {arrival - beat.ended:.0f} s beside a current replica"
             is_undecided = arrival == history.end_of(stream) <= period[1]
             holds = None if is_undecided else arrival <= period[1]
@@ -141,7 +179,7 @@ def streams_continue(history, world):
             is_discarded = any(_discards_history(e) for e in history.of("step", "fault") if e.began < stream.ended)
             if is_discarded or stream.resumed or stream.node == "http" or len(conditions.impaired) > 1:
                 continue
-        if stream.ended < math.inf and conditions.reaches_current_replica(stream.node, world):
+        if stream.ended < math.inf and _knows_current_replica(history, world, stream, conditions):
             problem = f"the {stream.mode} raised {stream.error} beside a current replica"
             yield Judgment(not stream.error, problem, [stream, *conditions.faults], period)
 
@@ -172,7 +210,7 @@ def cut_links_are_bypassed(history, world):
         return conditions.names == {"cut links"} and call.probe != "audits" and not is_paused
 
     yield from _judge_probes(history, CUT_LINK_SECONDS_MAX, is_judged)
-    for stream, beat, arrival in _beat_delays(history):
+    for stream, beat, arrival in beat_delays(history):
         period = beat.ended, beat.ended + CUT_LINK_STALE_SECONDS_MAX
         if stream.node == "leaf" and (conditions := Conditions(history, *period)).names == {"cut links"}:
             problem = f"the watch at a learner was stale for {arrival - beat.ended:.0f} s"

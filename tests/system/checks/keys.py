@@ -10,6 +10,11 @@ from shardraft.sim.checks.linearizable import Verdict, check_key
 from tests.system import keyspace
 from tests.system.checks.judgment import Judgment
 
+ROUNDING_SECONDS = 0.01
+"""Hosts round TTLs and ages to milliseconds."""
+DRIFT_FACTOR = 1.01
+"""A reported age includes margins for clock drift."""
+
 
 def position(seconds):
     """Return a time as the simulator's checkers need it."""
@@ -85,9 +90,10 @@ def _write_operations(history):
 def _read_operations(history):
     """A read that may be some seconds old is like a linearizable read that began that much earlier."""
     for event in history.of("read"):
-        if event.is_ok and event.age is not None:
-            times = position(event.began - event.age), position(event.ended)
-            for key, (value, revision) in event.found.items():
+        for key, (value, revision) in (event.found or {}).items():
+            # Both the policy's bound and the age that the result reports must hold.
+            if ages := [age for age in (event.age, (event.ages or {}).get(key)) if age is not None]:
+                times = position(event.began - min(ages)), position(event.ended)
                 yield (
                     Operation(key.encode(), OperationKind.GET, *times, value and value.encode(), revision=revision),
                     event,
@@ -142,6 +148,19 @@ def _judge_total(additions, counter, total, event, as_of):
     least = (earlier[-1].total if earlier else 0) + (event.kind == "add")
     most = sum(each.may_have_applied and each.began <= event.ended for each in additions)
     return Judgment(least <= total <= most, f"{counter} is {total}, and not {least} to {most}", [event, *earlier[-1:]])
+
+
+def results_are_consistent(history, world):
+    """A reported age fits the read's policy, and a reported TTL fits the put."""
+    for read in history.of("read"):
+        if read.ages and read.age is not None:
+            age_max = DRIFT_FACTOR * (read.age + read.ended - read.began) + ROUNDING_SECONDS
+            holds = all(age is not None and 0 <= age <= age_max for age in read.ages.values())
+            yield Judgment(holds, "the reported age exceeds the policy's bound and the call's duration", [read])
+    for event in history.of("ttls"):
+        for ttl in (*event.listed, *(ttl for _, ttl in event.reads)):
+            least, most = event.due - event.ended - ROUNDING_SECONDS, event.ttl + ROUNDING_SECONDS
+            yield Judgment(ttl is not None and least <= ttl <= most, f"the key cannot have the TTL {ttl}", [event])
 
 
 def keys_never_expire_early(history, world):

@@ -74,6 +74,32 @@ def _gaps(stream, received, versions):
                 yield Judgment(False, f"the {stream.mode} skipped revision {revision} of {key}", [stream, event])
 
 
+def beat_delays(history):
+    """Yield (stream, beat, arrival) for each beat during each stream. A beat that never came arrives at the end."""
+    revisions, deliveries = Versions(history).revisions, history.grouped("changes", "stream")
+    beats = [write for write in history.of("write") if write.probe and write.is_ok]
+    for stream in history.of("stream"):
+        arrivals, end = defaultdict(list), history.end_of(stream)
+        for event in deliveries[stream.id]:
+            for key, value, _ in event.changes:
+                arrivals[key].append((revisions.get((key, value), 0), event.began))
+        for beat in beats:
+            if stream.began < beat.began and beat.ended < end:
+                times = [
+                    next((moment for revision, moment in arrivals[key] if revision >= needed), end)
+                    for key, needed in beat.revisions.items()
+                    if key.startswith(stream.prefix)
+                ]
+                yield stream, beat, max(times)
+
+
+def watches_report_true_ages(history, world):
+    ages = history.grouped("age", "stream")
+    for stream, beat, arrival in beat_delays(history):
+        if age := next((each for each in ages[stream.id] if each.as_of and each.as_of > beat.ended), None):
+            yield Judgment(arrival <= age.began, f"the {stream.mode} lacks a write that its age covers", [age, beat])
+
+
 def copies_miss_nothing(history, world):
     """A copy has what was acknowledged before its ``as_of``. Without that, it has what preceded its own beats."""
     versions = Versions(history)

@@ -21,7 +21,7 @@ REQUESTS_PER_SECOND = 5
 
 # The weight of each workload.
 COMMON = {keys.put: 10, keys.delete: 3, keys.batch: 4, keys.read: 12, keys.scan: 3, keys.count: 0.3, keys.add: 8}
-COMMON |= {keys.expire: 1, bank.transfer: 5, locks.contend: 4, locks.challenge: 0.5}
+COMMON |= {keys.expire: 1, keys.list_ttl: 1, bank.transfer: 5, locks.contend: 4, locks.challenge: 0.5}
 ROUTER_ONLY = {keys.put_many: 2, keys.get_many: 2, keys.read_own_write: 2, bank.audit: 0.3, locks.register: 2}
 
 
@@ -80,6 +80,7 @@ async def http(program, node):
     async with program.open_caller() as caller:
         caller.spawn(serve_requests, COMMON | {keys.burst: 3})
         caller.spawn(repeat, locks.hold_lock, f"held-{node}", False)
+        caller.spawn(partial(repeat, pause_seconds_max=8), locks.abandon_a_wait)
         caller.spawn(repeat, consume, [streams.watch])
         caller.spawn(repeat, consume, [streams.follow])
 
@@ -91,11 +92,12 @@ async def measure_outages(program, node):
 
 
 async def fleet(program, node):
-    """Many routers reach only the learners, and each keeps one key current."""
+    """Many routers reach only the learners, and each keeps one key current. Half are given only one learner."""
 
     async def member():
         workload = program.random.choice([partial(streams.watch, resumes=False), streams.follow, streams.replicate])
-        async with program.open_caller() as caller:
+        endpoint = program.random.choice(program.settings.endpoints.split(","))
+        async with program.open_caller(only_endpoint=program.random.choice([endpoint, None])) as caller:
             await repeat(caller, workload, keyspace.beat_key(program.random.choice(keyspace.TAGS)), math.inf)
 
     for _ in range(FLEET_ROUTERS):

@@ -2,6 +2,7 @@
 
 import traceback
 from contextlib import asynccontextmanager
+from copy import copy
 from functools import partial
 from random import Random
 
@@ -43,10 +44,12 @@ class Program:
         return self._backup_file.exists()
 
     @asynccontextmanager
-    async def open_caller(self, *, closes_early=False, **options):
+    async def open_caller(self, *, closes_early=False, only_endpoint=None, **options):
         """Open a router. Unless it ``closes_early``, it stays open until the caller's tasks have ended."""
-        async with self.runtime.open_router(self.settings, **options) as router:
-            caller = Caller(self, router, closes_early)
+        settings = copy(self.settings)
+        settings.endpoints = only_endpoint or settings.endpoints
+        async with self.runtime.open_router(settings, **options) as router:
+            caller = Caller(self, router, closes_early, settings.servers.get(only_endpoint))
             yield caller
             while caller.tasks and not closes_early:
                 await self.runtime.pause(0.2)
@@ -56,10 +59,12 @@ class Program:
 class Caller:
     """One router, and the tasks that share it."""
 
-    def __init__(self, program, router, closes_early):
+    def __init__(self, program, router, closes_early, only_learner):
         self.program, self.router, self.closes_early = program, router, closes_early
         self.runtime, self.recorder, self.random = program.runtime, program.recorder, program.random
         self.opened, self.is_closed = now(), False
+        self.only_learner = only_learner
+        """The only server whose address the router was given, or None."""
         self.tasks = set()
 
     def spawn(self, workload, *arguments):

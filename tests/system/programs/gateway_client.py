@@ -35,6 +35,10 @@ def _policy_query(policy):
     return {"policy": "stale"} if isinstance(policy, Stale) else {}
 
 
+def _age_in(headers):
+    return float(headers["Shardraft-Age"]) if "Shardraft-Age" in headers else None
+
+
 class GatewayClient:
     def __init__(self, address, certificates):
         self._address, self._tls, self._idle = address, None, []
@@ -96,8 +100,8 @@ class GatewayClient:
         except GatewayError as error:
             if error.code != "not_found":
                 raise
-            return SimpleNamespace(value=None, revision=0)
-        return SimpleNamespace(value=value, revision=int(headers["Shardraft-Revision"]))
+            return SimpleNamespace(value=None, revision=0, age_seconds=None)
+        return SimpleNamespace(value=value, revision=int(headers["Shardraft-Revision"]), age_seconds=_age_in(headers))
 
     def get(self, key, **options):
         return self.read(key, **options).value
@@ -122,13 +126,19 @@ class GatewayClient:
     def count(self, **options):
         return self.send("GET", "count", **options)["count"]
 
-    def scan_page(self, policy, reverse, **options):
-        page = self.send("GET", "kv", reverse=str(reverse).lower(), **_policy_query(policy), **options)
+    def scan_page(self, policy, reverse=False, **options):
+        headers, body = self._request("GET", "kv", reverse=str(reverse).lower(), **_policy_query(policy), **options)
+        page = json.loads(body)
         items = [
-            SimpleNamespace(key=item["key"].encode(), value=item["value"].encode(), revision=item["revision"])
+            SimpleNamespace(
+                key=item["key"].encode(),
+                value=item["value"].encode(),
+                revision=item["revision"],
+                ttl_seconds=item.get("ttl_seconds"),
+            )
             for item in page["items"]
         ]
-        return SimpleNamespace(items=items, cursor=page["cursor"])
+        return SimpleNamespace(items=items, cursor=page["cursor"], age_seconds=_age_in(headers))
 
     def transact(self, function, timeout_seconds):
         """Make one attempt, with the revisions of its reads as the conditions of a batch."""
@@ -168,11 +178,11 @@ class _Lease:
 
     _CLOCK_DRIFT = 0.002
 
-    def __init__(self, client, lock, ttl_seconds, wait_seconds, name, timeout_seconds):
+    def __init__(self, client, lock, ttl_seconds, wait_seconds, name, timeout_seconds, repeats=True):
         self._client, self._lock, self._path, self._ttl_seconds = client, lock, f"locks/{lock}", ttl_seconds
         self._query = {"wait": wait_seconds, "holder": name, "id": uuid.uuid4().hex, "timeout_seconds": timeout_seconds}
         self._is_released = threading.Event()
-        self._valid_until = 0
+        self._valid_until, self._repeats = 0, repeats
 
     @property
     def seconds_left(self):
@@ -182,7 +192,7 @@ class _Lease:
         try:
             self.fencing = self._extend("POST", **self._query)["fencing"]
         except GatewayError as error:
-            if error.code in ("lock_held", "lease_lost"):
+            if error.code in ("lock_held", "lease_lost") or not self._repeats:
                 raise
             self.fencing = self._extend("POST", **self._query)["fencing"]  # The id makes a repeat safe.
         threading.Thread(target=self._renew, daemon=True).start()

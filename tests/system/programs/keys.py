@@ -1,11 +1,12 @@
 """Calls on keys, counters, keys that expire and a state machine. Every written value is unique."""
 
-from shardraft_router import Bounded, Linearizable, Put, Stale, command
+from shardraft_router import Bounded, Linearizable, Put, Reading, Stale, command
 from tests.system import keyspace
 from tests.system.clock import now
 from tests.system.history import UNKNOWN
 from tests.system.keyspace import text_of
 from tests.system.programs.caller import ERRORS, describe
+from tests.system.programs.runtimes import Http
 
 LARGE_VALUE_BYTES = 40_000
 """Too large for the fast path, and for one TLS record."""
@@ -30,6 +31,15 @@ def _policy(caller):
 def _found(keys, items):
     """Return the value and the revision of each key. ``items`` may lack the absent keys."""
     return {key: (text_of(items[key].value), items[key].revision or 0) if key in items else (None, 0) for key in keys}
+
+
+def _check_fields(caller, key, reading):
+    """Check the fields of a permanent key's reading that need no other event."""
+    server = caller.program.settings.servers.get(reading.served_by, "")
+    has_applied = reading.value is None or reading.applied_index > 0
+    found = reading.key, reading.ttl_seconds, server.partition("-")[0], has_applied
+    expected = key.encode(), None, "learner" if reading.tier else "host", True
+    caller.recorder.expect("results_are_consistent", f"a reading of {key}", found, expected)
 
 
 async def put(caller, key=None):
@@ -80,7 +90,10 @@ async def read(caller, key=None):
     async def call(**options):
         reading = await caller.router.read(key, policy, **options)
         caller.program.revisions[key] = reading.revision
-        return {"found": _found([key], {key: reading})}
+        if isinstance(reading, Reading):
+            _check_fields(caller, key, reading)
+        has_age = isinstance(reading, Reading) or reading.revision  # The HTTP client drops the headers of a 404.
+        return {"found": _found([key], {key: reading}), "ages": {key: reading.age_seconds} if has_age else {}}
 
     await caller.call("read", call, age=age)
 
@@ -100,7 +113,8 @@ async def get_many(caller):
 
     async def call(**options):
         items = await caller.router.get_many(keys, policy, revisions=True, **options)
-        return {"found": _found(keys, {key.decode(): item for key, item in items.items()})}
+        items = {key.decode(): item for key, item in items.items()}
+        return {"found": _found(keys, items), "ages": {key: item.age_seconds for key, item in items.items()}}
 
     await caller.call("read", call, age=age)
 
@@ -117,7 +131,11 @@ async def scan(caller):
         items = [item for page in pages for item in page.items]
         listed = [item.key for item in items]
         caller.recorder.expect("scans_list_each_key_once", "a scan", listed, sorted(set(listed), reverse=reverse))
-        return {"found": _found(keys, {item.key.decode(): item for item in items})}
+        expiring = [item.key for item in items if item.ttl_seconds is not None]
+        caller.recorder.expect("results_are_consistent", "the permanent keys with a TTL", expiring, [])
+        ages = [page.age_seconds for page in pages]
+        ages = dict.fromkeys(keys, None if None in ages else max(ages))
+        return {"found": _found(keys, {item.key.decode(): item for item in items}), "ages": ages}
 
     await caller.call("read", call, age=age, has_many_requests=True)
 
@@ -169,6 +187,30 @@ async def expire(caller):
         return {"due": due, "is_present": await router.get(key, **options) is not None}
 
     await caller.call("expiry", call, key=key, has_many_requests=True)
+
+
+async def list_ttl(caller):
+    """List a key with a TTL a few times, between two reads at its leader. A read over HTTP reports no TTL."""
+    router, key, ttl = caller.router, keyspace.EXPIRING + caller.recorder.unique(), caller.random.uniform(2, 5)
+
+    async def read_at_leader(**options):
+        readings = [] if isinstance(caller.runtime, Http) else [await router.read(key, **options)]
+        return [(each.served_by, each.ttl_seconds) for each in readings if each.value]
+
+    async def call(**options):
+        due = now() + ttl
+        await router.put(key, b"listed", ttl_seconds=ttl, **options)
+        for _ in range(3):
+            await caller.pause_up_to(0.3)
+            began, (policy, _) = now(), _policy(caller)
+            reads = await read_at_leader(**options)
+            page = await router.scan_page(prefix=keyspace.EXPIRING, policy=policy, limit=200, **options)
+            reads += await read_at_leader(**options)
+            listed = [item.ttl_seconds for item in page.items if item.key == key.encode()]
+            fields = {"ttl": ttl, "due": due, "reads": reads, "listed": listed}
+            caller.recorder.note("ttls", began=began, is_linearizable=isinstance(policy, Linearizable), **fields)
+
+    await caller.call("list", call, key=key, has_many_requests=True)
 
 
 class Tally:

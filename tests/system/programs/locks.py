@@ -10,6 +10,8 @@ from tests.system.programs.runtimes import Asyncio
 TTL_SECONDS = 10
 """The default, which the manual says is enough to survive a failover."""
 HOLD_SECONDS_MAX = 60
+ABANDONED_TTL_SECONDS = 30
+"""Long enough to tell a withdrawal from an expiry."""
 
 
 async def _call_block(caller, function, name, **fields):
@@ -74,6 +76,29 @@ async def contend(caller, lock=None, wait_seconds=None, **fields):
 async def challenge(caller):
     """Try the lock that another program holds for long."""
     await contend(caller, f"held-{caller.random.choice(['asyncio', 'trio', 'threads', 'http'])}")
+
+
+async def abandon_a_wait(caller):
+    """An HTTP waiter disconnects, and the holder releases the lock while the gateway still waits for a repeat."""
+    lock, holder, waiter = keyspace.ABANDONED_LOCK, caller.recorder.unique(), caller.recorder.unique()
+    claim = partial(caller.router.lock, lock, wait_seconds=5)
+
+    async def wait(**options):
+        repeats = caller.random.random() < 0.5
+        async with claim(name=waiter, ttl_seconds=ABANDONED_TTL_SECONDS, repeats=repeats, **options):
+            pass
+
+    async def leave(**options):
+        await caller.runtime.cancel_after(10 ** caller.random.uniform(-2.5, 0), partial(wait, **options))
+
+    async def hold(**options):
+        async with claim(name=holder, ttl_seconds=TTL_SECONDS, **options) as lease:
+            with _recorded_lease(caller, lease, lock, holder) as held:
+                await _call_block(caller, leave, waiter, lock=lock)
+                await caller.runtime.pause(caller.random.uniform(2, 4))
+                _is_valid(caller, lease, held)
+
+    await _call_block(caller, hold, holder, lock=lock)
 
 
 async def _hold(caller, is_held, **fields):

@@ -38,11 +38,11 @@ async def audit(caller):
 
 
 async def list_claims(caller):
-    """Record the names of all claims on the contended locks, and of all registrations."""
+    """Record the names of all claims on ``LISTED_LOCKS``, and of all registrations."""
 
     async def call(**options):
         names = [key async for key, _ in caller.router.scan(prefix=keyspace.SERVICES, **options)]
-        for each in keyspace.CONTENDED_LOCKS:
+        for each in keyspace.LISTED_LOCKS:
             names += [contender.name for contender in await caller.router.contenders(each, **options)]
         return {"names": [name.decode() for name in names]}
 

@@ -9,14 +9,22 @@ from tests.system.keyspace import text_of
 from tests.system.programs.caller import ERRORS, describe
 
 COPY_INTERVAL_SECONDS = 3
+AGE_INTERVAL_SECONDS = 1
 _FOLLOWS_WITH_POLICY = tuple(map(int, __version__.split(".")[:2])) >= (0, 7)
+
+
+def _as_of(source):
+    """Return the time up to which the source claims to have all changes. A stall here only makes that time earlier."""
+    moment, age = now(), source.age_seconds
+    return None if age is None else moment - age
 
 
 class _Stream:
     def __init__(self, caller, events, mode, prefix, seconds):
         self._caller, self._events, self._deadline = caller, events, now() + seconds
         self._fields = {"mode": mode, "prefix": prefix, "router_opened": caller.opened}
-        self._copied = 0
+        self._fields["only_learner"] = caller.only_learner
+        self._copied = self._age_read = 0
         self.event = None
 
     @property
@@ -27,6 +35,12 @@ class _Stream:
         self.event = self.event or self._events.enter_context(self._caller.recorder.during("stream", **self._fields))
 
     async def receive(self, source):
+        if hasattr(source, "age_seconds") and now() > self._age_read + AGE_INTERVAL_SECONDS:
+            self._age_read = now()
+            as_of, ready = _as_of(source), source.take()  # The age covers the changes that are ready.
+            changes = self._record_taken(ready) if ready else []
+            self._caller.recorder.note("age", stream=self.event.id, as_of=as_of)
+            return changes
         first = await source.next(timeout_seconds=0.5)
         if first is None:
             return []
@@ -34,16 +48,22 @@ class _Stream:
         try:
             changes += source.take()
         finally:
-            changes = [(each.key.decode(), text_of(each.value), each.revision) for each in (first, *changes)]
-            self.record(changes)
+            changes = self._record_taken([first, *changes])
+        return changes
+
+    def _record_taken(self, taken):
+        changes = [(each.key.decode(), text_of(each.value), each.revision) for each in taken]
+        self.record(changes)
         return changes
 
     def record(self, changes):
         self._caller.recorder.note("changes", stream=self.event.id, changes=changes)
 
-    def record_copy(self, contents):
+    def record_copy(self, contents, as_of=None):
         if self.event.prefix == keyspace.KEYS and now() > self._copied + COPY_INTERVAL_SECONDS:
-            self._copied = self._caller.recorder.note("copy", stream=self.event.id, contents=contents).began
+            self._copied = self._caller.recorder.note(
+                "copy", stream=self.event.id, contents=contents, as_of=as_of
+            ).began
 
 
 @contextmanager
@@ -95,9 +115,10 @@ async def replicate(caller, prefix, seconds):
         async with caller.router.open_replica(prefix, Stale()) as replica:
             stream.begin()
             while stream.continues:
+                as_of = caller.random.choice([_as_of(replica), None])  # Without it, the copy is judged by its beats.
                 earlier, contents = contents, await read_all(Stale())
                 stream.record([(key, value, None) for key, value in contents.items() - earlier.items()])
-                stream.record_copy(contents)
+                stream.record_copy(contents, as_of)
                 if prefix == keyspace.KEYS and caller.random.random() < 0.2:
                     await caller.call("copy", read_bounded, timeout=1, has_many_requests=True)
                 await caller.pause_up_to(1)
