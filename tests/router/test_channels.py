@@ -77,7 +77,7 @@ async def test_frames_arrive_in_order_whether_they_are_sent_immediately_or_queue
         tasks.start_soon(outbox.keep_sending)
         for index, frame in enumerate(frames):
             outbox.put(frame)
-            if index % 50 == 49:
+            if index in (49, 99):  # Under asyncio, the other end may read everything during such a pause.
                 await anyio.wait_all_tasks_blocked()
         assert outbox.busy
         while len(received) < FRAMES * FRAME_BYTES:
