@@ -9,6 +9,7 @@ and durability guarantee. Start reading at ``__main__``.
 - ``systems``: one adapter per measured system.
 - ``proxied_cluster``: a cluster behind nginx, for ``tunnel`` and the tests.
 - ``used_store``: the steps of ``size`` that measure a store with deleted keys, and queues.
+- ``story``: the step of ``size`` that loads, repairs, copies and restores a cluster beside a checked bystander.
 - ``capacity``: two programs that estimate how capacity grows with hosts and learners.
 
 The other modules are separate programs (``python -m bench.NAME``):

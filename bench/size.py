@@ -6,7 +6,8 @@ space per million keys. The final table omits each round whose disk reads contra
 machine reclaims idle page cache.
 
 The steps ``used`` and ``queue`` (``used_store``) each start an empty host for each ``--partitioning``, and ignore
-``--keys``. They run only if ``--steps`` names them.
+``--keys``. They run only if ``--steps`` names them. So does ``story``, which starts a cluster for each of
+``--megabytes``, needs 15 times that much disk space, and keeps only its logs in ``--directory``.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ import shardraft
 from bench.harness.machine import describe_machine
 from bench.harness.process import cpu_seconds, own_seconds, read_bytes
 from bench.harness.saved import Cell, Figure, Rows, save_table
+from bench.story.steps import run_stories
 from bench.used_store import compare_with_fresh, run_queues
 from shardraft.local.layout import free_ports
 from shardraft_router import ShardraftError
@@ -312,13 +314,14 @@ def main() -> None:
     parser.add_argument(
         "--steps",
         nargs="+",
-        choices=STEPS + USED_STEPS,
+        choices=(*STEPS, *USED_STEPS, "story"),
         default=[*STEPS],
-        help="default: all but used and queue; load runs if needed",
+        help="default: all but used, queue and story; load runs if needed",
     )
     parser.add_argument(
         "--partitioning", nargs="+", choices=("hash", "range"), default=["hash", "range"], help="for used and queue"
     )
+    parser.add_argument("--megabytes", default="200,2000", help="sizes of the story, from 20 (default: %(default)s)")
     parser.add_argument("--minutes", type=int, default=10, help="how long the queues run (default: %(default)s)")
     parser.add_argument("--rounds", type=int, default=1, help="how often to measure each size (default: %(default)s)")
     parser.add_argument("--cache", nargs="+", choices=("uncached", "cached"), default=["uncached", "cached"])
@@ -345,6 +348,8 @@ def main() -> None:
         for partitioning in arguments.partitioning if step in arguments.steps else ():
             rows += run_used_step(step, partitioning, arguments.minutes, arguments.directory)
         save_table("used-store", ["partitioning", "the worst call, against a fresh store"], rows)
+    if "story" in arguments.steps:
+        run_stories([int(size) for size in arguments.megabytes.split(",")], arguments.directory)
 
 
 if __name__ == "__main__":

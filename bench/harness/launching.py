@@ -80,12 +80,22 @@ class Processes:
         self._running[name].send_signal(signal.SIGKILL)
         self._running[name].wait()
 
+    def remove(self, name: str) -> None:
+        """Kill a process for good, so that ``check`` does not report it."""
+        self.kill(name)
+        del self._running[name]
+
     def start_again(self, name: str) -> None:
         self.start(name, self._commands[name])
 
     @property
     def pids(self) -> list[int]:
         return [process.pid for process in self._running.values()]
+
+    @property
+    def pids_by_name(self) -> dict[str, int]:
+        """Any thread may read this."""
+        return {name: process.pid for name, process in self._running.copy().items()}
 
     @property
     def names(self) -> list[str]:

@@ -40,6 +40,11 @@ def rss_bytes(pid: int) -> int:
     return 1024 * _number(Path(f"/proc/{pid}/smaps_rollup"), "Rss:")
 
 
+def anonymous_bytes(pid: int) -> int:
+    """Resident memory without the pages of mapped files, which the kernel can reclaim."""
+    return 1024 * _number(Path(f"/proc/{pid}/status"), "RssAnon:")
+
+
 def _number(path: Path, field: str) -> int:
     try:
         text = path.read_text()

@@ -1,0 +1,86 @@
+"""Measures the steps of the story, and judges them. A missed target is printed, but only a failure fails the run."""
+
+from __future__ import annotations
+
+import resource
+import threading
+import time
+from collections.abc import Callable
+
+import attrs
+
+from bench.harness.launching import Processes, StartError
+from bench.harness.process import anonymous_bytes, cpu_seconds
+from bench.story.bystander import Bystander
+from bench.story.data import StoryError
+from shardraft_router import ShardraftError
+
+ANONYMOUS_MIB_MAX = 512
+TARGET_CALL_SECONDS = 2.0
+TARGET_CPU_GROWTH = 1.3
+"""How much more CPU time per megabyte a step may take with more data."""
+_SAMPLE_SECONDS = 0.1
+HEADER = "step              wall s    CPU s  worst call s  peak anonymous MiB of each server"
+
+
+@attrs.frozen
+class Step:
+    name: str
+    seconds: float
+    cpu_seconds: float
+    """Of the servers and the commands, without the clients and the link."""
+    worst_call_seconds: float
+    peak_mib: dict[str, int]
+    errors: list[str]
+
+    def __str__(self) -> str:
+        peaks = " ".join(f"{server}={mib}" for server, mib in self.peak_mib.items())
+        return f"{self.name:15}{self.seconds:9.1f}{self.cpu_seconds:9.1f}{self.worst_call_seconds:14.2f}  {peaks}"
+
+    def failures(self) -> list[str]:
+        large = {server: mib for server, mib in self.peak_mib.items() if mib >= ANONYMOUS_MIB_MAX}
+        return self.errors + [f"server {server} used {mib} MiB of anonymous memory" for server, mib in large.items()]
+
+
+def _cpu_seconds(servers: Processes) -> float:
+    exited = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return exited.ru_utime + exited.ru_stime + sum(map(cpu_seconds, servers.pids))
+
+
+def measure(name: str, action: Callable[[], None], servers: Processes, bystander: Bystander) -> tuple[Step, bool]:
+    """Run ``action``. Returns its measurements, and whether it has finished."""
+    peak_mib: dict[str, int] = {}
+    is_over, errors = threading.Event(), []
+
+    def sample_memory() -> None:
+        while True:
+            for server, pid in servers.pids_by_name.items():
+                peak_mib[server] = max(peak_mib.get(server, 0), anonymous_bytes(pid) >> 20)
+            if is_over.wait(_SAMPLE_SECONDS):
+                return
+
+    sampler = threading.Thread(target=sample_memory)
+    began, cpu_before = time.monotonic(), _cpu_seconds(servers)
+    sampler.start()
+    try:
+        action()
+        servers.check()
+    except (ShardraftError, StartError, StoryError) as error:
+        errors.append(f"{type(error).__name__}: {error}")
+    finally:
+        is_over.set()
+        sampler.join()
+    seconds, cpu, calls = time.monotonic() - began, _cpu_seconds(servers) - cpu_before, bystander.take_calls()
+    return Step(name, seconds, cpu, calls.worst_seconds, peak_mib, errors + calls.failures), not errors
+
+
+def missed_targets(stories: dict[int, list[Step]]) -> list[str]:
+    """Describe the targets that the stories, by their megabytes, have missed. The smallest is the base for CPU time."""
+    missed, smallest = [], min(stories)
+    for megabytes, steps in stories.items():
+        slow = [step for step in steps if step.worst_call_seconds >= TARGET_CALL_SECONDS]
+        missed += [f"{megabytes} MB, {step.name}: a call took {step.worst_call_seconds:.1f} s" for step in slow]
+        for step, base in zip(steps, stories[smallest], strict=False):
+            if (growth := step.cpu_seconds / base.cpu_seconds) > TARGET_CPU_GROWTH * megabytes / smallest:
+                missed.append(f"{megabytes} MB, {step.name}: {growth:.1f} times the CPU time of {smallest} MB")
+    return missed
