@@ -1,4 +1,4 @@
-"""Setup for all tests: plugins, Hypothesis, SIGINT, timeouts, the environment and the garbage collector."""
+"""Setup for all tests: plugins, Hypothesis, SIGINT, limits, markers, the environment and the garbage collector."""
 
 from __future__ import annotations
 
@@ -8,7 +8,11 @@ import signal
 import pytest
 from hypothesis import HealthCheck, settings
 
+from shardraft.platform.files import raise_open_files_limit
+from tests.dev_cluster import HAS_PROC
+
 pytest_plugins = ["tests.checks.builds", "tests.checks.shuffling", "tests.checks.skips"]
+collect_ignore = ["stages"]
 
 SCENARIO_SECONDS_MAX = 3600
 """The timeout in files that are not named ``test_*.py``. Their tests compile, install, or run for many rounds."""
@@ -18,6 +22,8 @@ _first_cases = {}
 # Hypothesis must generate the same examples in each run, and must not fail because the machine is busy.
 settings.register_profile("seeded", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("seeded")
+
+raise_open_files_limit(4096)  # The default of macOS is 256.
 
 # A shell starts background jobs with SIGINT ignored, and child processes would inherit that. A test that interrupts a
 # child would then wait forever.
@@ -38,6 +44,8 @@ def _hide_the_developers_cluster(tmp_path_factory):
 def pytest_itemcollected(item):
     if not item.path.name.startswith("test_"):
         item.add_marker(pytest.mark.timeout(SCENARIO_SECONDS_MAX))
+    if item.get_closest_marker("linux") and not HAS_PROC:  # The imitation of macOS cannot change sys.platform.
+        item.add_marker(pytest.mark.skip(reason="needs Linux"))
     if item.get_closest_marker("sweep") and _first_cases.setdefault(item.function, item) is not item:
         item.add_marker(pytest.mark.heavy)
 

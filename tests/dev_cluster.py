@@ -16,15 +16,24 @@ from tests.eventually import eventually
 
 SHARDRAFT = (sys.executable, "-m", "shardraft")
 STOP_SECONDS_MAX = 30.0
+HAS_PROC = os.path.exists("/proc/self")
+
+
+def process_state(pid: int) -> str:
+    """Return the state of a process as ``ps`` shows it, such as "T" for stopped, or "" if it does not exist."""
+    if not HAS_PROC:
+        command = ["ps", "-o", "stat=", "-p", str(pid)]
+        return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()[:1]
+    try:
+        status = Path(f"/proc/{pid}/stat").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return ""
+    return status.rpartition(")")[2].split()[0]
 
 
 def is_running(pid: int) -> bool:
     """Returns whether the process is running. A zombie does not count as running."""
-    try:
-        status = Path(f"/proc/{pid}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
-        return False
-    return status.rpartition(")")[2].split()[0] != "Z"
+    return process_state(pid) not in ("", "Z")
 
 
 class DevCluster:

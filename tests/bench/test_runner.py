@@ -112,6 +112,7 @@ def test_free_ports_are_all_different() -> None:
     assert len(set(free_ports(20))) == 20
 
 
+@pytest.mark.linux
 def test_the_meter_measures_the_cpu_and_memory_of_a_process() -> None:
     meter = Meter([os.getpid()])
     meter.begin()

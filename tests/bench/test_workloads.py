@@ -14,6 +14,8 @@ from bench.harness.workloads import run_row
 from bench.harness.zipfian import Zipfian
 from tests.bench.fake import FakeClient, FakeServers, FakeSystem, fast_row
 
+pytestmark = pytest.mark.linux
+
 ROWS = {
     Kind.PUTS: fast_row(Kind.PUTS, in_flight=4),
     Kind.BATCHES: fast_row(Kind.BATCHES, in_flight=3, batch=10),

@@ -6,12 +6,12 @@ import os
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 
 from shardraft import testing
 from shardraft_router.blocking import Router, open_router
+from tests.dev_cluster import process_state
 from tests.eventually import eventually
 
 
@@ -33,7 +33,7 @@ def paused(cluster: testing.BlockingCluster) -> Iterator[None]:
     pid = cluster.pids[1]
     os.kill(pid, signal.SIGSTOP)
     try:
-        eventually(lambda: ") T " in Path(f"/proc/{pid}/stat").read_text())
+        eventually(lambda: process_state(pid) == "T")
         yield
     finally:
         os.kill(pid, signal.SIGCONT)

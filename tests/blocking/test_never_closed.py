@@ -38,7 +38,7 @@ def sessions(router):
 
 
 def descriptors():
-    return set(os.listdir("/proc/self/fd"))
+    return set(os.listdir("/dev/fd"))
 
 
 def recipe(number):
@@ -368,7 +368,7 @@ def test_a_loop_whose_close_method_was_taken_early_is_released_by_the_next_loop(
             close = loop.close
             loop.run_until_complete(router.add(KEY))
             close()
-            counts.add(len(os.listdir("/proc/self/fd")))
+            counts.add(len(os.listdir("/dev/fd")))
         assert len(counts) == 1, counts
         os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # At exit, asyncio reports the tasks that it has abandoned.
         """,

@@ -99,6 +99,7 @@ def selected_tests(base):
     except (FileNotFoundError, SyntaxError) as error:
         sys.exit(f"error: cannot compare with {base}: {error}")
     ordinary = [test for test in tests if Path(test.partition("::")[0]).name.startswith("test_")]
+    ordinary = [test for test in ordinary if not test.startswith("tests/stages/")]
     for test in tests:
         print(test if test in ordinary else f"{test} is left out: it runs only through another file or its own target")
     return ordinary
@@ -109,7 +110,7 @@ def main(arguments=None):
     parser.add_argument("tests", nargs="*", help="files or tests to repeat instead of the changed ones")
     parser.add_argument("--base", help="the commit before the change (default: as in .ci/run)")
     parser.add_argument("--rounds", type=int, default=20, help="default: %(default)s")
-    load = BUSY_PER_CORE * len(os.sched_getaffinity(0))
+    load = BUSY_PER_CORE * (len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count())
     parser.add_argument("--load", type=int, default=load, help="the number of busy processes (default: %(default)s)")
     options = parser.parse_args(arguments)
     if options.rounds < 1 or options.load < 0:

@@ -54,6 +54,7 @@ def test_expired_access_tokens_do_not_hide_one_that_expires_soon():
     assert warning.endswith("shows 2 more")
 
 
+@pytest.mark.linux
 def test_a_token_file_that_is_mounted_alone_warns_and_admits_nobody_once_replaced(cluster, tmp_path, caplog):
     outside, inside = tmp_path / "tokens.json", tmp_path / "mounted.json"
     leaked, other = (add_token(outside, name, "read", days=365) for name in ("leaked", "other"))

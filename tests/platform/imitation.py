@@ -7,7 +7,7 @@ import _socket
 vars(_socket).pop("TCP_NOTSENT_LOWAT", None)
 """
 _REMOVE = """
-import asyncio, concurrent.futures.thread, os, random, select, signal, socket, sys, time
+import os, select, signal, socket, sys, time
 def remove(module, names):
     for name in names.split():
         vars(module).pop(name, None)
@@ -30,6 +30,7 @@ def hide_proc(event, arguments):
 sys.addaudithook(hide_proc)
 """
 WINDOWS = f"""{_REMOVE}
+import asyncio, concurrent.futures.thread, random
 sys.modules.update(fcntl=None, termios=None, resource=None)
 remove(time, "CLOCK_MONOTONIC clock_gettime clock_gettime_ns")
 remove(os, "register_at_fork")

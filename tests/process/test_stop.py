@@ -11,6 +11,7 @@ import pytest
 from shardraft.host.ports import RecoveredShard
 from shardraft.server.startup_check import LONG_CHECK_BYTES_MIN
 from shardraft.storage.store import open_store
+from tests.dev_cluster import process_state
 from tests.eventually import eventually
 from tests.process.cluster import ProcessCluster, process_cluster
 from tests.process.server_process import ServerProcess
@@ -67,7 +68,7 @@ def test_the_startup_check_of_a_large_state_is_logged_and_can_be_interrupted(tmp
         process.start()
         process.wait_for_event("checking-state", mib=LONG_CHECK_BYTES_MIN >> 20, percent=100)
         # Python does not notice a signal that arrives just before a system call that blocks forever.
-        eventually(lambda: ") S " in Path(f"/proc/{process.pid}/stat").read_text())
+        eventually(lambda: process_state(process.pid) == "S")
         assert process.stop() == 0
         kept.rename(book)
         process.start()

@@ -29,6 +29,7 @@ async def calls_to(endpoint, is_blocking):
 
 
 @pytest.mark.parametrize("broken", [silent, refusing, closed])
+@pytest.mark.linux
 async def test_a_router_does_not_wait_for_the_timeout_of_the_first_address(monkeypatch, is_blocking, broken):
     resolve_name_to(monkeypatch, "127.0.0.2", "127.0.0.1")
     monkeypatch.setattr(hello_wait, "CONNECT_SECONDS_MAX", 3600)
@@ -42,6 +43,7 @@ async def test_a_router_does_not_wait_for_the_timeout_of_the_first_address(monke
                         assert received.read()  # This returns only because the router has closed the connection.
 
 
+@pytest.mark.linux
 async def test_a_closed_port_does_not_hide_the_reason_for_a_refusal(monkeypatch, is_blocking):
     resolve_name_to(monkeypatch, "127.0.0.2", "127.0.0.1", "127.0.0.3")
     port = reserve_port()

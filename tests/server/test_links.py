@@ -202,6 +202,7 @@ async def test_a_peer_at_feature_level_0_need_not_send_keepalives(linked: Linked
     await theirs.aclose()
 
 
+@pytest.mark.linux
 async def test_a_keepalive_does_not_wake_the_loop_but_a_close_does(linked: Linked) -> None:
     theirs = await linked.accepted()
     await theirs.send_all(KEEPALIVE_FRAME)

@@ -88,6 +88,7 @@ async def test_a_socket_closed_by_its_peer_is_readable(poller: Poller, pairs: Pa
     assert heard == [b""]
 
 
+@pytest.mark.linux
 async def test_an_on_close_reader_is_not_called_before_the_peer_closes(poller: Poller, pairs: Pairs) -> None:
     heard: list[bytes] = []
     ours, theirs = pairs[0]

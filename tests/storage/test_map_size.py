@@ -79,6 +79,7 @@ def test_a_snapshot_stops_pausing_once_the_state_file_has_grown(disk_world, monk
     assert bool(pauses) == is_paced
 
 
+@pytest.mark.linux
 def test_spooled_snapshots_keep_no_file_open(disk_world):
     store = used_store(disk_world)
     store.spool_snapshot(1, 1)

@@ -43,6 +43,7 @@ class ForgetfulDisk:
             path.write_bytes(held.read_bytes())
 
 
+@pytest.mark.linux
 def test_a_start_reads_every_file_from_the_disk(
     used: Path, disk_world: DiskWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -39,6 +39,7 @@ def record_readahead(monkeypatch, store, module, name):
 
 
 @pytest.mark.parametrize("work", [lambda store: store.spool_snapshot(1, 1, 1), lambda store: store.state.scrub()])
+@pytest.mark.linux
 def test_readahead_is_on_only_during_a_snapshot_or_a_scrub(disk_world, monkeypatch, work):
     store = started_store(disk_world)
     write_all(store, 1)
@@ -50,6 +51,7 @@ def test_readahead_is_on_only_during_a_snapshot_or_a_scrub(disk_world, monkeypat
 
 
 @pytest.mark.parametrize("step", ["add_to_sum", "merge_leaves"])
+@pytest.mark.linux
 def test_runs_are_verified_and_merged_with_readahead(disk_world, monkeypatch, step):
     monkeypatch.setattr("shardraft.storage.state.writing.SMALL_FLUSH_RECORDS_MAX", 1)
     store = started_store(disk_world)
@@ -59,6 +61,7 @@ def test_runs_are_verified_and_merged_with_readahead(disk_world, monkeypatch, st
     assert found == {True}
 
 
+@pytest.mark.linux
 def test_a_get_during_a_bulk_read_has_no_readahead(disk_world, monkeypatch):
     store = started_store(disk_world)
     write_all(store, 1)
@@ -69,6 +72,7 @@ def test_a_get_during_a_bulk_read_has_no_readahead(disk_world, monkeypatch):
     assert found == {False}
 
 
+@pytest.mark.linux
 def test_a_state_of_large_values_keeps_readahead(disk_world):
     store = started_store(disk_world)
     flush(store, state_at(1, 1), {b"a": Stored(1, bytes(LARGE_ROW_PAGES_MIN * PAGE_BYTES))})
@@ -94,6 +98,7 @@ def test_a_lookup_that_outlasts_a_bulk_read_leaves_readahead_off():
 @pytest.mark.slow
 @pytest.mark.parametrize("reverse", [False, True])
 @pytest.mark.parametrize(("partitioning", "step"), [(Partitioning.HASH, "IndexRead"), (Partitioning.RANGE, "seek")])
+@pytest.mark.linux
 def test_a_long_scan_reads_ahead_but_lists_beside_it_do_not(disk_world, monkeypatch, partitioning, step, reverse):
     host = WalkedHost(disk_world, partitioning, shards=1)
     host.apply([put(b"%03d" % number, bytes(LONG_SCAN_BYTES_MIN // 100)) for number in range(250)])

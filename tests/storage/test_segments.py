@@ -136,6 +136,7 @@ def test_a_segment_is_deleted_once_no_log_needs_it(log: SegmentedLog, tmp_path: 
     assert again(log, tmp_path)[1].summary.first_index == 31
 
 
+@pytest.mark.linux
 def test_an_empty_commit_deletes_unneeded_segments(log: SegmentedLog, tmp_path: Path) -> None:
     fill(log, 1, 1, 30)
     log.commit(batch(compactions=((1, 30, 1),)))
@@ -157,6 +158,7 @@ def open_segments(log: SegmentedLog) -> int:
 
 
 @pytest.mark.heavy
+@pytest.mark.linux
 def test_a_long_log_has_few_files_open(log: SegmentedLog) -> None:
     fill(log, 1, 1, 400)
     assert len(numbers(log)) > 2 * segments.READ_OPEN_MAX

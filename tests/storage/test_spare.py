@@ -110,7 +110,9 @@ def test_zeros_are_written_only_for_a_log_that_grows_slowly(spare: Spare, clock:
         assert spare.take(segment_bytes)
 
 
-@pytest.mark.parametrize("step", ["pwrite", "posix_fallocate", "fsync", "rename"])
+@pytest.mark.parametrize(
+    "step", ["pwrite", pytest.param("posix_fallocate", marks=pytest.mark.linux), "fsync", "rename"]
+)
 def test_an_io_error_discards_the_spare(
     spare: Spare, clock: Clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:

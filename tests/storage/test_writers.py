@@ -98,6 +98,7 @@ def test_stop_finishes_submitted_writes_and_refuses_later_ones(writer: Writer, f
         writer.write(fd, (b"x",), 0)
 
 
+@pytest.mark.linux
 def test_a_write_to_a_full_device_reports_enospc(writer: Writer) -> None:
     fd = os.open("/dev/full", os.O_RDWR)
     writer.write(fd, (b"x" * 100,), 0)

@@ -30,6 +30,7 @@ def outside(tmp_path):
 
 
 @pytest.mark.parametrize("name", FILES)
+@pytest.mark.linux
 def test_a_tls_file_that_is_mounted_alone_only_warns(outside, tmp_path, name):
     inside = shutil.copytree(outside, tmp_path / "inside", ignore=shutil.ignore_patterns(name))
     assert Credentials(outside).warning() == ""
@@ -43,6 +44,7 @@ def test_a_tls_file_that_is_mounted_alone_only_warns(outside, tmp_path, name):
         assert credentials.revocations.current()
 
 
+@pytest.mark.linux
 def test_an_https_certificate_that_is_mounted_alone_only_warns(outside, tmp_path):
     certificate, key = tmp_path / "chain.pem", tmp_path / "key.pem"
     with mounted_alone({certificate: outside / "tls.crt", key: outside / "tls.key"}):

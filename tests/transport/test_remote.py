@@ -58,19 +58,23 @@ async def dial(monkeypatch, first, second, role=Role.PEER, attempts=1):
 
 
 @pytest.mark.parametrize("broken", [silent, refusing, closed, host(9)])
+@pytest.mark.linux
 async def test_one_attempt_reaches_the_address_that_works(monkeypatch, broken):
     assert await dial(monkeypatch, broken, host(1)) == ([1], [])
 
 
+@pytest.mark.linux
 async def test_an_unwanted_host_is_passed_to_the_caller_if_no_other_answers(monkeypatch):
     assert await dial(monkeypatch, host(9), closed) == ([9], [])
 
 
+@pytest.mark.linux
 async def test_a_closed_port_does_not_hide_the_reason_for_a_refusal(monkeypatch):
     _, [refusal] = await dial(monkeypatch, closed, refusing)
     assert "this host is full" in refusal.text
 
 
+@pytest.mark.linux
 async def test_the_retries_of_a_learner_reach_every_parent(monkeypatch):
     reached, _ = await dial(monkeypatch, host(1), host(2), Role.LEARNER, attempts=12)
     assert set(reached) == {1, 2}

@@ -38,6 +38,7 @@ async def test_a_connection_is_dead_after_long_unacknowledged_retransmissions(st
     assert is_dead_connection(state, TIMEOUT_MS) is is_dead
 
 
+@pytest.mark.linux
 async def test_a_peer_that_does_not_read_is_not_considered_dead() -> None:
     [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
     ours = await trio.open_tcp_stream("127.0.0.1", listener.socket.getsockname()[1])

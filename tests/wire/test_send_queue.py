@@ -5,10 +5,13 @@ from __future__ import annotations
 import socket
 from contextlib import suppress
 
+import pytest
+
 from shardraft.platform.tcp import unsent_bytes
 from shardraft.wire.send_queue import SendQueue
 
 
+@pytest.mark.linux
 def test_unsent_bytes_counts_what_the_receiver_has_no_buffer_space_for() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as ours:
         theirs, _ = listener.accept()
