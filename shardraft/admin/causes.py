@@ -216,7 +216,13 @@ class Cause(Enum):
         "start or reconnect the hosts that it waits for, and stop no other host meanwhile; "
         "if it is empty, keep the other hosts' data, which may be the only copy, and see docs/founding.md",
     )
-    TWO_CLUSTERS = Remedy("", _CLUSTERS_PAGE, "decide which cluster to keep; see docs/disks.md")
+    TWO_CLUSTERS = Remedy("A process has met it.", _CLUSTERS_PAGE, "decide which cluster to keep; see docs/disks.md")
+    MIXED_ENDPOINTS = Remedy(
+        "The client has met it. For example, each host without `--id` and `--peer` founds its own cluster.",
+        "founding.md#hosts-that-founded-separate-clusters",
+        "give clients the endpoints of only one cluster; if these hosts should be one cluster, export each one's data, "
+        "keep one, and start the others on empty data directories, with a new --id and --join",
+    )
     REJECTED = Remedy(
         "",
         _CHECK_PAGE,

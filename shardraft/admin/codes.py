@@ -131,9 +131,9 @@ _DEGRADED: Final = {
         ),
     ),
     "founding-conflict": Code(
-        "A process has met another cluster at the address of a peer or a parent.",
+        "Another cluster answers at the address of a peer or a parent, or at one of the client's endpoints.",
         "host 3 is not ready: ...",
-        (Cause.TWO_CLUSTERS,),
+        (Cause.TWO_CLUSTERS, Cause.MIXED_ENDPOINTS),
     ),
     "transactions-stuck": Code(
         "Transactions across shards hold keys, and cannot finish.",

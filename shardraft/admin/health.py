@@ -134,7 +134,10 @@ def health_of(
     if state is not None and not view.address_problem:
         findings += [*_stuck_split(diagnosis, state), *_cancelled_splits(state), *_dominant_shard(state)]
     findings = [*joined_findings(findings, view), *expectation_findings(view)]
-    # The verdict must not depend on the client's endpoints.
+    if view.foreign_endpoints:
+        reason = f"the endpoints belong to different clusters: another answers at {', '.join(view.foreign_endpoints)}"
+        findings.append(finding_of("degraded", _CONFLICT, Cause.MIXED_ENDPOINTS, reason))
+    # The verdict must not depend on which learners the client's endpoints name.
     optional = set(view.unlisted_learners).difference(view.expected_learners)
     findings = [
         attrs.evolve(each, severity="warning") if each.hosts and optional.issuperset(each.hosts) else each

@@ -196,6 +196,8 @@ class ClusterView:
     """Whether a restored cluster refuses the client at some address of the client's own cluster."""
     foreign_hosts: tuple[HostId, ...] = ()
     """The unreachable voter hosts at whose addresses another cluster has answered the client or another host."""
+    foreign_endpoints: tuple[str, ...] = ()
+    """The client's endpoints at which another cluster has answered, except the addresses in ``unreachable``."""
 
     def unreachable_as_value(self) -> list[dict[str, str]]:
         """The unreachable processes as JSON."""

@@ -33,6 +33,8 @@ Result = TypeVar("Result")
 _WAIT_SECONDS_MIN: Final = 0.1
 _WAIT_SECONDS_MAX: Final = 5.0
 """The wait between rounds of connection attempts doubles from the minimum up to this maximum."""
+PEER_WARNING_SECONDS: Final = 7.0
+"""A host that ``--peer`` omits warns at its first attempt after this long. Until then the founders may be starting."""
 
 CHECKS_AT_ONCE_MAX: Final = 16
 """Limit on concurrent address checks, so that clients cannot make a host open unlimited connections.
@@ -174,9 +176,17 @@ async def _ask_in_turn(
 ) -> Result:
     attempt = 0
     wait_seconds = _WAIT_SECONDS_MIN
+    began, may_warn = trio.current_time(), options.joins_founders and not options.process_index
     while True:
         attempt += 1
         for endpoint in endpoints:
+            if may_warn and trio.current_time() >= began + PEER_WARNING_SECONDS:
+                may_warn = False
+                reason = (
+                    "no cluster answers, probably because --peer does not name this host. To found a cluster, give "
+                    "every founder the same --peer list, including itself. An added host keeps waiting for the founders"
+                )
+                telemetry.warn("founding-waits", reason=reason)
             try:
                 return await request_once(
                     endpoint, frame_bytes_max, ask, options.config, options.dialing, options.via, is_wanted=is_wanted

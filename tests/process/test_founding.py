@@ -17,6 +17,7 @@ from shardraft.cli.main import run
 from shardraft.errors import ShardraftError
 from shardraft.shards.parts import is_drawn_id
 from shardraft_router.blocking import command, open_router
+from tests.drills.drill import cleared, drill, printed_findings, reported
 from tests.eventually import eventually
 from tests.process.cluster import ProcessCluster, ServerProcess, free_endpoint
 
@@ -332,3 +333,27 @@ def test_pods_with_one_command_line_and_one_secret_serve_before_and_after_a_rene
     eventually(lambda: probe("/readyz") == 200, within_seconds=60)
     assert probe("/readyz?strict=true") == 503
     assert (probe("/readyz?strict=false&other=1"), probe("/readyz?strict=maybe")) == (200, 400)
+
+
+@drill("founding-conflict")
+@pytest.mark.parametrize("shards", [1, 2])
+def test_health_reports_endpoints_of_different_clusters(cluster, shards):
+    first, second = cluster.endpoints[1], cluster.endpoints[2]
+    restart_with(cluster, 1, f"--peer=1={first}", "--shards=1")
+    # The same options give the same cluster id, as for two hosts without --id. Only the founding ids differ then.
+    other = ServerProcess("host", 1, second, cluster.directory / "2", f"--peer=1={second}", f"--shards={shards}")
+    cluster.processes[2].destroy()
+    cluster.processes[2] = other
+    other.start()
+    with open_router(str(first), timeout_seconds=30) as router:
+        router.put("seat", b"ann")
+    findings = printed_findings(first, second, cluster.endpoints[3])
+    finding = reported(findings, "founding-conflict", remedy="empty data directories, with a new --id and --join")
+    assert finding.severity == "degraded"
+    assert str(cluster.endpoints[3]) not in finding.reason, "an endpoint that is down proves nothing"
+    other.kill()
+    shutil.rmtree(other.data_dir)
+    restart_with(cluster, 2, f"--join={first}").wait_for_event("founding-id-stored")
+    cleared(findings, "founding-conflict")
+    with open_router(str(second), timeout_seconds=30) as router:
+        assert router.get("seat") == b"ann"

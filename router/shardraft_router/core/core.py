@@ -362,6 +362,10 @@ class RouterCore:
         """The endpoints that the router was opened with."""
         return tuple([seed.endpoint for seed in self._links.seeds])
 
+    def seed_failures(self) -> dict[str, str]:
+        """Return why the last connection to each seed has failed, or "" if it has not."""
+        return {seed.endpoint: seed.reason for seed in self._links.seeds}
+
     def write_lane(self, routing_key: bytes) -> WriteLane:
         """Return the write lane of the shard that owns ``routing_key``. The shard map must be known."""
         assert self._lanes is not None

@@ -41,6 +41,7 @@ _NEW_SHARD_POLL_SECONDS: Final = 0.1
 SEED_WAIT_US_MAX: Final = 1_000_000
 """How long a view with voters waits for an unlisted seed. A cut-off learner spends half of this waiting for proofs."""
 _SEED_POLL_SECONDS: Final = 0.005
+_MISMATCHES: Final = (Reason.CLUSTER_MISMATCH, Reason.OTHER_CLUSTER_ID)
 
 
 async def call_hosts(
@@ -224,6 +225,7 @@ async def _collect_once(driver: Driver, deadline_us: int, *, prove_ages: bool, l
     reached = {call.reply.host: call.endpoint for call in calls if isinstance(call.reply, StatusReply)}
     listed = {*learner_ids.values(), *(child.host for reply in replies for child in reply.children)}
     roots = [each for each in replies if each.tier and not each.parts and each.host not in listed]
+    foreign = {seed for seed, error in driver.core.seed_failures().items() if reason_in(error) in _MISMATCHES}
     return attrs.evolve(
         view,
         edges=tuple(
@@ -233,6 +235,7 @@ async def _collect_once(driver: Driver, deadline_us: int, *, prove_ages: bool, l
         address_problem=problem,
         is_refused_after_restore=any(map(is_from_restored_cluster, reasons.values())),
         foreign_hosts=_foreign_hosts(view),
+        foreign_endpoints=tuple(sorted(foreign.difference(each.endpoint for each in unreachable))),
         timestamp_seconds=time.time(),
         learner_addresses=driver.core.learners,
         unlisted_learners=tuple(host for root in roots for host in (root.host, *root.descendants)),
@@ -244,8 +247,7 @@ def _foreign_hosts(view: ClusterView) -> tuple[HostId, ...]:
     """Return ``ClusterView.foreign_hosts``. The hosts' errors count too, as the client may not reach that address."""
     own = {each.host: each.reason for each in view.unreachable if not each.is_learner}
     of_peers = [(peer.host, peer.error) for reply in view.hosts for peer in reply.peers if peer.host in own]
-    mismatches = (Reason.CLUSTER_MISMATCH, Reason.OTHER_CLUSTER_ID)
-    return tuple(sorted({host for host, error in (*own.items(), *of_peers) if reason_in(error) in mismatches}))
+    return tuple(sorted({host for host, error in (*own.items(), *of_peers) if reason_in(error) in _MISMATCHES}))
 
 
 async def _find_id_conflicts(driver: Driver, replies: list[StatusReply], deadline_us: int) -> tuple[IdConflict, ...]:
