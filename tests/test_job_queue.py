@@ -1,18 +1,20 @@
-"""How the workers of ``examples/job_queue.py`` choose jobs, on an imitated store and a simulated clock."""
+"""How the workers of ``examples/job_queue.py`` choose jobs, on an imitated store."""
 
 import runpy
 from contextlib import asynccontextmanager
 from random import Random
-from types import SimpleNamespace
-
-import trio
-import trio.testing
+from types import SimpleNamespace, coroutine
 
 from shardraft_router import Conflict
 from tests.rules import ROOT
 
 EXAMPLE = runpy.run_path(str(ROOT / "examples/job_queue.py"))["work"].__globals__
 JOBS, CLAIMS = EXAMPLE["JOBS"], EXAMPLE["CLAIMS"]
+
+
+@coroutine
+def round_trip():
+    yield
 
 
 class Changes:
@@ -34,7 +36,6 @@ class Queue:
 
     def __init__(self, jobs, backlog):
         self.claims, self.started = 0, []
-        self._random = Random(1)
         submissions = [SimpleNamespace(key=JOBS + b"%08d" % number, value=b"") for number in range(jobs)]
         self._log, self._later = submissions[:backlog], submissions[backlog:]
 
@@ -44,27 +45,29 @@ class Queue:
 
     async def run_job(self, job, _seconds):
         self.claims += 1
-        await trio.sleep(self._random.uniform(1, 2))
+        await round_trip()
         if (number := int(job.key.removeprefix(JOBS))) in self.started:
             raise Conflict(found_revision=1)
         self.started.append(number)
         claim = job.key.replace(JOBS, CLAIMS)
         self._log.append(SimpleNamespace(key=claim, value=b""))
-        await trio.sleep(self._random.uniform(1, 2))
+        await round_trip()
         self._log += [SimpleNamespace(key=key, value=None) for key in (job.key, claim)]
         if self._later:
             self._log.append(self._later.pop(0))
 
 
 def drain(queue, workers):
-    async def run_workers():
-        async with trio.open_nursery() as nursery:
-            for worker in range(workers):
-                nursery.start_soon(EXAMPLE["work"], queue, 0)
-                await trio.sleep(worker / 1000)  # trio would start simultaneous tasks in a random order.
-
-    EXAMPLE.update(run_job=Queue.run_job, random=Random(2))
-    trio.run(run_workers, clock=trio.testing.MockClock(autojump_threshold=0))
+    """Interleave the workers' round trips in a seeded order, until no changes are left."""
+    random = Random(1)
+    EXAMPLE.update(run_job=Queue.run_job, random=random)
+    running = [EXAMPLE["work"](queue, 0) for _ in range(workers)]
+    while running:
+        worker = random.choice(running)
+        try:
+            worker.send(None)
+        except StopIteration:
+            running.remove(worker)
     return queue
 
 
