@@ -41,6 +41,10 @@ struct RescueRequest {
   # user. Older clients do neither, so the host logs a warning.
   completedBackupUs @12 :UInt64;
   # With `pause`: if not 0, the client has stored and verified a backup that began at this Unix time, in microseconds.
+  resumable @13 :Bool;
+  # With `fetch` and `pin`: whether the host retains the new snapshots briefly after the connection closes.
+  fetchId @14 :UInt64;
+  # With `fetch` and `pause`: if not 0, the snapshots of this `RescueReply.fetchId` first move to this connection.
 }
 
 struct Pin {
@@ -149,6 +153,8 @@ struct RescueReply {
   # The end of the snapshot's key range.
   knowsEnd @7 :Bool;
   # Whether `end` is set; false from versions without splits.
+  fetchId @8 :UInt64;
+  # In the reply to a resumable `fetch` or `pin`: identifies the connection's snapshots. 0 from 0.8.0 and earlier.
 }
 
 struct ArchivedRequest {

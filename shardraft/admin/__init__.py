@@ -15,6 +15,7 @@ Start with ``procedure``, then read ``operations``.
 - ``inventory``: finding and downloading replicas without a leader.
 - ``backup``: taking a backup.
 - ``cut``: choosing snapshots that agree on transactions.
+- ``downloads``: downloading a backup's snapshots over connections that may break.
 - ``recover``: forced recovery of shards that lost their majority.
 - ``recover_splits``: the shard map that a recovery continues with.
 - ``recover_health``: fenced hosts and unmapped keys after an interrupted or faulty recovery.

@@ -8,7 +8,8 @@ from functools import partial
 from typing import Final, Protocol, TypeVar, runtime_checkable
 
 from shardraft.admin.cut import CutPoint, notify, pin_cut, read_indexes
-from shardraft.admin.inventory import Inventory, Node, catch_up_warnings, fetch_snapshot, hold_splits, take_inventory
+from shardraft.admin.downloads import Disconnected, Downloads
+from shardraft.admin.inventory import Inventory, Node, catch_up_warnings, hold_splits, take_inventory
 from shardraft.admin.procedure import OnProgress, Procedure, Result, Sleep, invoke, listed, new_deadline, now, report
 from shardraft.errors import ShardraftError, Unavailable, Unimplemented
 from shardraft.reporting import line_of, size_in_words
@@ -84,7 +85,10 @@ def back_up(
             sink.record_stale(stale)
         sink.begin(shard_map, wall_us, founding)
 
-    yield from _Backup(found, sink, begin, stale, on_progress).run()
+    try:
+        yield from _Backup(found, sink, begin, stale, on_progress).run()
+    except Disconnected as error:
+        raise Unavailable(str(error)) from None
     result = yield from invoke(sink.finish)
     if not stale:  # A stale backup may lack acknowledged writes, so it must not silence the alert about old backups.
         yield from notify(found, found.hosts, PauseRequest(0, completed_backup_us=wall_us))
@@ -97,6 +101,10 @@ class _Restart(Exception):
 
 class _RangeMoved(_Restart):
     """Raised if a split has made a snapshot's key range differ from the shard map in the backup file's header."""
+
+
+class _SnapshotLost(Exception):
+    """Raised if a source offers a snapshot that has other transactions than the pinned snapshot."""
 
 
 class _Backup:
@@ -123,8 +131,9 @@ class _Backup:
         self._on_progress = on_progress
         self._needs_cut = not stale and any(each.transaction_index for each in found.holdings)
         self._cut: dict[ShardId, CutPoint] = {}
+        self._downloads = Downloads(found, {})
         self._failures: Counter[HostId] = Counter()
-        self._keepalive_us = 0
+        self._held_us = 0
         self._saved_from: dict[ShardId, ReplicaInfo] = {}
 
     def run(self) -> Procedure[None]:
@@ -152,7 +161,7 @@ class _Backup:
         )
 
     def _attempt(self, pause_ms: int) -> Procedure[None]:
-        self._cut, self._saved_from = {}, {}
+        self._cut, self._saved_from, self._downloads = {}, {}, Downloads(self._found, {})
         yield from hold_splits(self._found, is_held=True)
         yield from self._retry(self._check_data if self._stale else self._check_map)
         shard_map = _stale_map(self._found) if self._stale else self._found.shard_map
@@ -165,6 +174,7 @@ class _Backup:
                 self._cut = yield from pin_cut(self._found, pause_ms, self._failures)
             except ShardraftError as error:
                 raise _Restart(line_of(error)) from error
+            self._downloads = Downloads(self._found, self._cut)
             yield from hold_splits(self._found, is_held=False)
         for shard in self._shards:
             yield from self._retry(partial(self._save_shard, shard))
@@ -195,15 +205,22 @@ class _Backup:
     def _release(self) -> Procedure[None]:
         """Make the hosts allow splits again, and drop the snapshots that they retain for this backup.
 
-        Closing the connections would do the same, but the router's connections may outlive this procedure.
+        Closing the connections would do the same after a delay, but the router's connections may outlive this
+        procedure.
         """
         yield from hold_splits(self._found, is_held=False)
         if self._needs_cut or self._found.shard_map.may_split:
             yield from notify(self._found, self._found.nodes, PinRequest(0))
+        elif self._downloads.fetch_ids:
+            yield from notify(self._found, self._downloads.fetch_ids, PinRequest(0))
 
     def _refresh(self) -> Procedure[None]:
         yield Sleep(_RETRY_US)
-        self._found = yield from take_inventory(self._found.endpoints)
+        try:
+            self._found = yield from take_inventory(self._found.endpoints)
+        except Unavailable:
+            yield from self._downloads.reconnect()
+            self._found = yield from take_inventory(self._found.endpoints)
 
     def _retry(self, step: Callable[[], Procedure[object]]) -> Procedure[None]:
         deadline_us = 0
@@ -260,27 +277,33 @@ class _Backup:
     def _download(self, node: Node, shard: Shard, index: Index) -> Procedure[int]:
         size_bytes = 0
 
-        def write(number: int, chunk: bytes) -> Procedure[None]:
+        def write(chunk: bytes) -> Procedure[None]:
             nonlocal size_bytes
             size_bytes += len(chunk)
             yield from invoke(self._sink.write, chunk)
             yield from report(self._on_progress, size_bytes=len(chunk))
-            yield from self._keep_alive()
+            yield from self._renew_split_hold()
 
-        yield from fetch_snapshot(node.endpoint, shard.shard, index, write, partial(self._check, shard))
+        try:
+            yield from self._downloads.download(node, shard.shard, index, partial(self._check, shard), write)
+        except _SnapshotLost:
+            host = self._cut[shard.shard].pinned_on
+            self._failures[host] += 1
+            cause = yield from self._downloads.cause_of_loss(host)
+            raise _Restart(f"the snapshot of shard {shard.shard} was lost: {cause}") from None
         return size_bytes
 
-    def _keep_alive(self) -> Procedure[None]:
-        if not (self._cut or self._found.shard_map.may_split) or (now_us := (yield from now())) < self._keepalive_us:
+    def _renew_split_hold(self) -> Procedure[None]:
+        """Renew the hold periodically, and after each break, because it ends with its connection."""
+        if self._cut or not self._found.shard_map.may_split:
             return
-        self._keepalive_us = now_us + _KEEPALIVE_US
-        if self._cut:
-            yield from notify(self._found, {each.pinned_on for each in self._cut.values()}, PauseRequest(0, 0))
-        else:
+        now_us = yield from now()
+        if now_us >= self._held_us + _KEEPALIVE_US or self._downloads.broken_us > self._held_us:
+            self._held_us = now_us
             yield from hold_splits(self._found, is_held=True)
 
     def _check(self, mapped: Shard, snapshot: RecoveryReply) -> None:
-        """Raise ``_Restart`` if ``snapshot`` would be inconsistent with the other snapshots of this backup.
+        """Raise ``_Restart`` or ``_SnapshotLost`` if ``snapshot`` would be inconsistent with the other snapshots.
 
         A snapshot that was taken later than the pinned snapshot is acceptable, unless a split or a cross-shard
         transaction has changed the shard in between.
@@ -293,8 +316,7 @@ class _Backup:
             if snapshot.transaction_index and not self._stale:
                 raise _Restart("the cluster ran its first cross-shard transaction")
         elif snapshot.transaction_index != point.transaction_index:
-            self._failures[point.pinned_on] += 1
-            raise _Restart(f"the snapshot of shard {shard} was lost: host {point.pinned_on} failed or lacks disk space")
+            raise _SnapshotLost
 
 
 def _stale_sources(found: Inventory) -> list[ReplicaInfo]:

@@ -40,6 +40,8 @@ class CutPoint:
     index: Index
     transaction_index: Index
     pinned_on: HostId
+    fetch_id: int = 0
+    """The id of that host's pinned snapshots, or 0 if its version cannot resume a download."""
 
 
 def pin_cut(found: Inventory, pause_ms: int, failures: Counter[HostId]) -> Procedure[dict[ShardId, CutPoint]]:
@@ -53,7 +55,7 @@ def pin_cut(found: Inventory, pause_ms: int, failures: Counter[HostId]) -> Proce
     try:
         before = yield from _drain(found, deadline_us)
         cut = _choose_sources(found, before, failures)
-        yield from _pin(found, cut, failures)
+        cut = yield from _pin(found, cut, failures)
         after = yield from _read_states(found)
     except ShardraftError:
         yield from notify(found, found.hosts, PauseRequest(0, 0))
@@ -121,8 +123,10 @@ def _choose_sources(
     return cut
 
 
-def _pin(found: Inventory, cut: dict[ShardId, CutPoint], failures: Counter[HostId]) -> Procedure[None]:
-    """Make the hosts that ``cut`` names take their snapshots, and retain them for download.
+def _pin(
+    found: Inventory, cut: dict[ShardId, CutPoint], failures: Counter[HostId]
+) -> Procedure[dict[ShardId, CutPoint]]:
+    """Make the hosts that ``cut`` names take and retain their snapshots. Returns ``cut`` with the fetch ids.
 
     The requests have no deadline, because the router would mistake a slow flush for a dead connection. The host limits
     the wait itself.
@@ -131,15 +135,18 @@ def _pin(found: Inventory, cut: dict[ShardId, CutPoint], failures: Counter[HostI
     sent = []
     for host in hosts:
         wanted = tuple((shard, point.index) for shard, point in cut.items() if point.pinned_on == host)
-        sent.append(Send(found.nodes[host].endpoint, PinRequest(0, wanted)))
+        sent.append(Send(found.nodes[host].endpoint, PinRequest(0, wanted, is_resumable=True)))
         yield sent[-1]
-    errors = []
+    errors, fetch_ids = [], {}
     for host, outcome in zip(hosts, (yield Receive(sent)), strict=True):
         if isinstance(outcome, ShardraftError):
             failures[host] += 1
             errors.append(f"{found.nodes[host].name}: {outcome}")
+        else:
+            fetch_ids[host] = expect(outcome, RecoveryReply).fetch_id
     if errors:
         raise Unavailable("; ".join(errors))
+    return {shard: attrs.evolve(point, fetch_id=fetch_ids[point.pinned_on]) for shard, point in cut.items()}
 
 
 def _read_states(found: Inventory) -> Procedure[list[ReplicaInfo]]:

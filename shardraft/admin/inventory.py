@@ -192,22 +192,29 @@ def fetch_snapshot(
     shard: ShardId,
     index_min: Index,
     take: Callable[[int, bytes], Procedure[None]],
-    check: Callable[[RecoveryReply], None] = lambda first: None,
 ) -> Procedure[RecoveryReply]:
     """Download a snapshot at ``index_min`` or later, and pass each chunk and its number to ``take``.
 
-    Returns the first reply, which has the snapshot's index and term. ``check`` may reject it before the download.
+    Returns the first reply, which has the snapshot's index and term.
     """
     first = yield from request_one(
         endpoint, FetchRequest(0, shard, 0, index_min, knows_transactions=True), RecoveryReply
     )
-    check(first)
     yield from take(0, first.data)
+    yield from fetch_chunks(endpoint, shard, first, 1, take)
+    return first
+
+
+def fetch_chunks(
+    endpoint: str, shard: ShardId, first: RecoveryReply, start: int, take: Callable[[int, bytes], Procedure[None]]
+) -> Procedure[None]:
+    """Download the snapshot that began with the reply ``first``, from chunk ``start`` to its end."""
     in_flight: deque[Send] = deque()
-    for number in range(1, first.chunks):
+    for number in range(start, first.chunks):
         while len(in_flight) < min(CHUNKS_IN_FLIGHT_MAX, first.chunks - number):
-            in_flight.append(Send(endpoint, FetchRequest(0, shard, number + len(in_flight))))
+            in_flight.append(Send(endpoint, FetchRequest(0, shard, number + len(in_flight), fetch_id=first.fetch_id)))
             yield in_flight[-1]
         (outcome,) = yield Receive([in_flight.popleft()])
+        if not isinstance(outcome, RecoveryReply) and in_flight:
+            yield Receive(list(in_flight))  # Otherwise the caller's next request would wait behind these chunks.
         yield from take(number, expect(outcome, RecoveryReply).data)
-    return first

@@ -357,7 +357,7 @@ class Host:
         self.tree.connection_closed(event.connection, event.now_us)
         self.snapshots.connection_closed(event.connection, event.now_us)
         self.archivers.connection_closed(event.connection)
-        self.backups.connection_closed(event.connection)
+        self.backups.connection_closed(event.connection, event.now_us)
         self.reads.connection_closed(event.connection)
         self.proofs.connection_closed(event.connection)
         self.polls.connection_closed(event.connection)

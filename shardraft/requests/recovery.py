@@ -13,6 +13,8 @@ from shardraft.types import NO_REPLICA, HostId, Index, Member, Membership, Repli
 
 PAUSE_MS_MAX: Final = 16_000
 """The longest ``PauseRequest.duration_ms`` that a host accepts."""
+RESUME_US_MAX: Final = 30_000_000
+"""How long a host retains resumable snapshots after their connection has closed, and a backup tries to reconnect."""
 _UNKNOWN = Membership((), ())
 
 
@@ -103,6 +105,13 @@ class FetchRequest(RecoveryRequest):
     number: int
     index_min: Index = 0
     knows_transactions: bool = False
+    is_resumable: bool = False
+    """Whether a new snapshot outlives its connection by ``RESUME_US_MAX``.
+
+    It also outlives its last chunk, which may be lost, until the client requests or pins other snapshots.
+    """
+    fetch_id: int = 0
+    """If not 0, the snapshots of this ``RecoveryReply.fetch_id`` first move to this connection."""
 
 
 @attrs.frozen(slots=True)
@@ -113,6 +122,8 @@ class PinRequest(RecoveryRequest):
     """
 
     shards: tuple[tuple[ShardId, Index], ...] = ()
+    is_resumable: bool = False
+    """As in ``FetchRequest``."""
 
 
 @attrs.frozen(slots=True)
@@ -126,6 +137,8 @@ class PauseRequest(RecoveryRequest):
     duration_ms: int = 0
     completed_backup_us: int = 0
     """If not 0, the client has stored and verified a backup that began at this Unix time. Used only for a metric."""
+    fetch_id: int = 0
+    """As in ``FetchRequest``. If the host has dropped those snapshots, it replies with a ``Conflict`` that says why."""
 
 
 @attrs.frozen(slots=True)
@@ -216,6 +229,8 @@ class RecoveryReply(AdminReply):
     """
     end: bytes | None = None
     """The end of the snapshot's key range; None from versions without splits."""
+    fetch_id: int = 0
+    """Identifies the connection's snapshots if they are resumable, also in the reply to a ``PinRequest``."""
 
 
 KINDS: Final[list[RequestKind]] = [

@@ -79,7 +79,8 @@ class ConnectionAudit:
             self._fetched.clear()
             return False
         if isinstance(request, recovery.FetchRequest):
-            return request.number == 0 and self._begins_backup(request.shard)
+            is_resumed = request.fetch_id != 0 and not self._fetched
+            return (request.number == 0 or is_resumed) and self._begins_backup(request.shard)
         if isinstance(request, archive.ArchivedRequest | archive.EntriesRequest):
             was_archiver, self._is_archiver = self._is_archiver, True
             return not was_archiver

@@ -37,11 +37,14 @@ def encode_recovery_request(request: RecoveryRequest) -> bytes:
     if isinstance(request, FetchRequest):
         body.shard, body.number, body.fetch = request.shard, request.number, request.index_min
         body.knowsTransactions = request.knows_transactions
+        body.resumable, body.fetchId = request.is_resumable, request.fetch_id
     elif isinstance(request, PinRequest):
+        body.resumable = request.is_resumable
         for pin, wanted in zip(body.init("pin", len(request.shards)), request.shards, strict=True):
             pin.shard, pin.indexMin = wanted
     elif isinstance(request, PauseRequest):
         body.pause, body.completedBackupUs = request.duration_ms, request.completed_backup_us
+        body.fetchId = request.fetch_id
     elif isinstance(request, HoldSplitsRequest):
         body.holdSplits = request.is_held
     elif isinstance(request, ReplayRequest):
@@ -73,11 +76,13 @@ def decode_recovery_request(request_id: int, message: Any) -> ClientRequest:
     if which == "inventory":
         return InventoryRequest(request_id)
     if which == "fetch":
-        return FetchRequest(request_id, body.shard, body.number, body.fetch, body.knowsTransactions)
+        return FetchRequest(
+            request_id, body.shard, body.number, body.fetch, body.knowsTransactions, body.resumable, body.fetchId
+        )
     if which == "pin":
-        return PinRequest(request_id, tuple([(pin.shard, pin.indexMin) for pin in body.pin]))
+        return PinRequest(request_id, tuple([(pin.shard, pin.indexMin) for pin in body.pin]), body.resumable)
     if which == "pause":
-        return PauseRequest(request_id, body.pause, body.completedBackupUs)
+        return PauseRequest(request_id, body.pause, body.completedBackupUs, body.fetchId)
     if which == "holdSplits":
         return HoldSplitsRequest(request_id, body.holdSplits)
     if which == "replayFor":
@@ -107,7 +112,7 @@ def encode_recovery_reply(reply: RecoveryReply) -> bytes:
     message.requestId = reply.request_id
     body = message.init("rescue")
     body.index, body.term, body.chunks, body.data = reply.index, reply.term, reply.chunks, reply.data
-    body.transactionIndex = reply.transaction_index
+    body.transactionIndex, body.fetchId = reply.transaction_index, reply.fetch_id
     _write_end(body, reply.end)
     for item, info in zip(body.init("holdings", len(reply.holdings)), reply.holdings, strict=True):
         item.host, item.shard, item.lineage = info.host, info.shard, info.lineage
@@ -170,4 +175,5 @@ def decode_recovery_reply(request_id: int, body: Any) -> ClientReply:
         body.data,
         body.transactionIndex,
         _read_end(body),
+        body.fetchId,
     )

@@ -84,6 +84,10 @@ class Scenario:
     def sources(self):
         return [each.node for each in self.world.voters() if each.is_up and each.host.backups.fetches]
 
+    def source_of(self, shard):
+        fetches = {host: self.cluster.host(host).backups.fetches.values() for host in self.sources()}
+        return next(host for host in fetches if any(shard in each.snapshots for each in fetches[host]))
+
 
 class Sink:
     def begin(self, *_):
@@ -141,7 +145,7 @@ def test_a_lost_pin_restarts_the_backup_only_if_transactions_ran_since(is_busy):
             if is_busy:
                 scenario.transact()
                 flush(scenario)
-            scenario.cluster.crash(*scenario.sources())
+            scenario.cluster.crash(scenario.source_of(2))
 
     assert (scenario.back_up(crash_the_source), scenario.restarts) == ([[b"%d" % is_busy]] * 2, is_busy)
 

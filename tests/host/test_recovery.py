@@ -11,6 +11,7 @@ from shardraft.admin.recover import can_elect
 from shardraft.errors import Conflict, InvalidArgument, Overloaded, Unavailable
 from shardraft.host.control.backups import (
     APPLY_US_MAX,
+    DROP_REASONS_MAX,
     FETCH_IDLE_US_MAX,
     FETCHES_MAX,
     PINNED_BYTES_MIN,
@@ -21,6 +22,7 @@ from shardraft.host.free_space import FreeSpace
 from shardraft.host.turn import DiskUsage
 from shardraft.requests import ClientRequest, ErrorReply
 from shardraft.requests.recovery import (
+    RESUME_US_MAX,
     FenceRequest,
     FetchRequest,
     ForceRecoverRequest,
@@ -73,6 +75,63 @@ def test_backup_snapshots_are_limited_and_dropped_on_disconnect_or_idle_timeout(
     cluster.run(1)
     assert not process.store._spooled
     assert send_request(cluster, FetchRequest(1, 1, 1), 9) is Conflict
+
+
+RESUMABLE = FetchRequest(1, 1, 0, index_min=2, is_resumable=True)
+
+
+def drop_reason(cluster: Cluster, fetch_id: int) -> str:
+    assert send_request(cluster, PauseRequest(1, fetch_id=fetch_id), 99) is Conflict
+    return str(cluster.processes[1].replies[0].error)
+
+
+@pytest.mark.parametrize("has_noticed", [False, True])
+def test_even_the_last_chunk_can_be_fetched_again_on_a_new_connection(cluster: Cluster, has_noticed: bool) -> None:
+    first = send_request(cluster, RESUMABLE)
+    last = FetchRequest(1, 1, first.chunks - 1, fetch_id=first.fetch_id)
+    data = send_request(cluster, last).data
+    if has_noticed:
+        cluster.processes[1].host.step(ConnectionClosed(cluster.now_us, 1))
+    assert send_request(cluster, last, 2).data == data
+    cluster.now_us += 2 * RESUME_US_MAX
+    cluster.run(0.2)
+    assert send_request(cluster, last, 2).data == data
+
+
+@pytest.mark.parametrize("is_resumable", [False, True])
+def test_only_a_resumable_snapshot_outlives_its_connection_and_not_for_long(cluster: Cluster, is_resumable) -> None:
+    process = cluster.processes[1]
+    first = send_request(cluster, attrs.evolve(RESUMABLE, is_resumable=is_resumable))
+    process.host.step(ConnectionClosed(cluster.now_us, 1))
+    cluster.now_us += RESUME_US_MAX - 1_000_000
+    cluster.run(0.5)
+    assert bool(process.store._spooled) == is_resumable
+    cluster.run(2)
+    assert not process.store._spooled
+    if is_resumable:
+        assert drop_reason(cluster, first.fetch_id) == "the connection was broken for 30 s"
+
+
+@pytest.mark.parametrize("lacks", ["a place", "disk space"])
+def test_a_new_backup_evicts_a_disconnected_one_only_if_it_lacks_room(cluster: Cluster, lacks: str) -> None:
+    host = cluster.processes[1].host
+    first = send_request(cluster, RESUMABLE)
+    host.step(ConnectionClosed(cluster.now_us, 1))
+    for connection in range(2, FETCHES_MAX + 1 if lacks == "a place" else 3):
+        send_request(cluster, RESUMABLE, connection)
+    assert 1 in host.backups.fetches
+    if lacks == "disk space":
+        host.step(DiskSpace(cluster.now_us, DiskUsage(host.config.limits.disk_free_bytes_min // 2, state_bytes=1000)))
+    assert send_request(cluster, RESUMABLE, 9).chunks
+    assert "another backup evicted" in drop_reason(cluster, first.fetch_id)
+
+
+def test_a_host_remembers_only_the_latest_reasons_for_dropping_snapshots(cluster: Cluster) -> None:
+    ids = [
+        send_request(cluster, PinRequest(1, ((1, 2),), is_resumable=True)).fetch_id for _ in range(DROP_REASONS_MAX + 2)
+    ]
+    assert "no longer has" in drop_reason(cluster, ids[0])
+    assert "another backup" in drop_reason(cluster, ids[1])
 
 
 def test_all_pinned_snapshots_are_spooled_ahead_of_the_client() -> None:

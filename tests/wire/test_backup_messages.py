@@ -44,3 +44,10 @@ def test_transaction_fields_of_replies_round_trip():
 def test_whether_a_replica_has_caught_up_round_trips_and_may_be_unknown():
     reply = RecoveryReply(1, tuple(ReplicaInfo(*range(1, 9), has_caught_up=each) for each in (None, False, True)))
     assert decode_reply(encode_reply(reply)) == reply
+
+
+def test_the_fields_for_resuming_round_trip():
+    fetch = FetchRequest(1, 2, 3, is_resumable=True, fetch_id=2**60)
+    for request in (fetch, PinRequest(1, is_resumable=True), PauseRequest(1, fetch_id=2**60)):
+        assert decode_request(encode_request(request)) == request
+    assert decode_reply(encode_reply(RecoveryReply(1, fetch_id=2**60))).fetch_id == 2**60

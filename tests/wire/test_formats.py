@@ -60,6 +60,11 @@ def test_messages_of_version_0_6_0_are_understood(path: Path) -> None:
     assert form.decode(path.read_bytes()) == form.sample
 
 
+def test_a_backup_request_from_before_resuming_is_understood() -> None:
+    form = FORMATS["request_backup_completed"]
+    assert form.decode((GOLDEN / "older" / "request_backup_completed_0_8_0.bin").read_bytes()) == form.sample
+
+
 def test_a_reservation_from_before_ranges_has_none() -> None:
     form = FORMATS["request_reserve"]
     older = (GOLDEN / "older" / "request_reserve_0_2_0.bin").read_bytes()

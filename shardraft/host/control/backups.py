@@ -4,6 +4,8 @@ A snapshot is first *pinned*, which fixes its contents and takes constant time, 
 pins many shards at once while transactions are paused (``admin.cut``). The store cannot reuse pages while anything is
 pinned, so snapshots are spooled ahead of the client as far as disk space allows. If they must wait for the client
 instead, the growth of the state file is limited (``PINNED_BYTES_MIN``).
+
+The snapshots of one connection form a *fetch*. A client can move a resumable fetch to a new connection by its id.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from shardraft.levels import FEATURE_LEVEL
 from shardraft.requests import ErrorReply
 from shardraft.requests.recovery import (
     PAUSE_MS_MAX,
+    RESUME_US_MAX,
     FetchRequest,
     HoldSplitsRequest,
     PauseRequest,
@@ -47,6 +50,8 @@ PINNED_BYTES_MIN: Final = 64 << 20
 """While pinned snapshots wait for their client, the state file may grow until its free pages take this much, or half as
 much as its data if that is more. Then the snapshots are dropped.
 """
+DROP_REASONS_MAX: Final = 64
+"""For how many dropped fetches a host remembers the reason, to tell a client that returns."""
 
 
 @attrs.define(slots=True)
@@ -70,6 +75,12 @@ class _Fetch:
     waiting: FetchRequest | PinRequest | None
     """The request that has not been answered yet, if any."""
     active_us: int
+    fetch_id: int = 0
+    """0 unless the fetch is resumable."""
+    closed_us: int | None = None
+    """When the connection closed. None while the fetch has an open connection."""
+    sent_shard: ShardId | None = None
+    """The shard whose snapshot is retained only in case its last chunks were lost."""
     is_pinned: bool = False
     queued: list[ShardId] = attrs.field(factory=list)
     """The shards whose snapshots are pinned, but not yet being spooled."""
@@ -99,12 +110,18 @@ class Backups:
         self._split_holds_us: dict[int, int] = {}
         """When each connection's hold on splits ends."""
         self.fetches: dict[int, _Fetch] = {}
-        """The fetches in progress, by connection. ``turn`` is needed only while this is not empty."""
+        """The fetches in progress, by their latest connection. ``turn`` is needed only while this is not empty."""
+        self._first_fetch_id = self._last_fetch_id = context.first_number
+        self._drop_reasons: dict[int, str] = {}
+        """By fetch id, oldest first."""
 
     def pause(self, connection: int, request: PauseRequest, now_us: int) -> None:
         if request.duration_ms > PAUSE_MS_MAX:
             error = InvalidArgument(f"transactions can be paused for at most {PAUSE_MS_MAX} ms")
             self._outbox.reply(connection, ErrorReply(request.request_id, error))
+            return
+        if not self._resume(connection, request.fetch_id):
+            self._reply_dropped(connection, request)
             return
         if request.completed_backup_us:
             gauges = self._outbox.counters.storage_gauges
@@ -131,27 +148,77 @@ class Backups:
 
     def pin(self, connection: int, request: PinRequest, now_us: int) -> None:
         snapshots = {shard: _Snapshot(index) for shard, index in request.shards}
-        self._begin(connection, _Fetch(snapshots, request, now_us))
+        self._begin(connection, snapshots, request, now_us)
 
     def fetch(self, connection: int, request: FetchRequest, now_us: int) -> None:
         """Handle a request for a chunk. Chunk 0 waits for this connection's pinned snapshot, or for a new one."""
+        if not self._resume(connection, request.fetch_id) and request.number:
+            self._reply_dropped(connection, request)
+            return
         fetch = self.fetches.get(connection)
         snapshot = None if fetch is None else fetch.snapshots.get(request.shard)
         if request.number:
             self._send(connection, request, now_us)
         elif fetch is None or fetch.waiting is not None or snapshot is None or snapshot.index_min != request.index_min:
-            self._begin(connection, _Fetch({request.shard: _Snapshot(request.index_min)}, request, now_us))
+            self._begin(connection, {request.shard: _Snapshot(request.index_min)}, request, now_us)
         else:
             fetch.waiting = request
+            if fetch.sent_shard is not None and fetch.sent_shard != request.shard:
+                self._drop_snapshot(fetch, fetch.sent_shard)
+                fetch.sent_shard = None
 
-    def _begin(self, connection: int, fetch: _Fetch) -> None:
+    def _resume(self, connection: int, fetch_id: int) -> bool:
+        """Move the fetch with ``fetch_id`` to ``connection``, unless the id is 0. Returns False if it was dropped.
+
+        The former connection may still be open, because the client can notice a break before this host does.
+        """
+        if not fetch_id:
+            return True
+        for former, fetch in list(self.fetches.items()):
+            if fetch.fetch_id != fetch_id:
+                continue
+            if former != connection:
+                self._drop(connection, Conflict("another backup resumed on this connection"))
+                self._fail_waiting(former, fetch, Conflict("the backup resumed on another connection"))
+                self.fetches[connection] = self.fetches.pop(former)
+                fetch.closed_us = None
+            return True
+        return False
+
+    def _reply_dropped(self, connection: int, request: FetchRequest | PauseRequest) -> None:
+        is_earlier = request.fetch_id <= self._first_fetch_id
+        unknown = "this host has restarted" if is_earlier else "this host no longer has the snapshots"
+        error = Conflict(self._drop_reasons.get(request.fetch_id, unknown))
+        self._outbox.reply(connection, ErrorReply(request.request_id, error))
+
+    def _begin(
+        self, connection: int, snapshots: dict[ShardId, _Snapshot], request: FetchRequest | PinRequest, now_us: int
+    ) -> None:
         self._drop(connection, Conflict("another backup or recovery started on this connection"))
-        self.fetches[connection] = fetch
-        if fetch.snapshots and len(self.fetches) > FETCHES_MAX:
+        fetch = self.fetches[connection] = _Fetch(snapshots, request, now_us)
+        if not snapshots:
+            return
+        if request.is_resumable:
+            self._last_fetch_id += 1
+            fetch.fetch_id = self._last_fetch_id
+        self._evict_disconnected()
+        if len(self.fetches) > FETCHES_MAX:
             self._drop(connection, Overloaded(f"this host serves at most {FETCHES_MAX} backups at a time"))
 
-    def connection_closed(self, connection: int) -> None:
-        self._drop(connection)
+    def _evict_disconnected(self) -> None:
+        """Drop the fetches without a connection whose place or disk space a new fetch may need."""
+        usage = self._disk.usage
+        lacks_space = usage is not None and self._disk.spare_bytes() <= usage.state_bytes
+        for connection, fetch in list(self.fetches.items()):
+            if fetch.closed_us is not None and (lacks_space or len(self.fetches) > FETCHES_MAX):
+                self._drop(connection, Overloaded("the connection broke, and another backup evicted the snapshots"))
+
+    def connection_closed(self, connection: int, now_us: int) -> None:
+        fetch = self.fetches.get(connection)
+        if fetch is not None and fetch.fetch_id and fetch.is_pinned:
+            fetch.closed_us, fetch.waiting = now_us, None
+        else:
+            self._drop(connection)
         self._split_holds_us.pop(connection, None)
         if self._pauses_us.pop(connection, 0):
             self._apply_pauses()
@@ -174,7 +241,9 @@ class Backups:
                     fetch.waiting = None
                     self._send(connection, request, now_us)
             elif not fetch.snapshots or now_us - fetch.active_us > FETCH_IDLE_US_MAX:
-                self._drop(connection)
+                self._drop(connection, Unavailable(f"the backup was idle for {FETCH_IDLE_US_MAX // 1_000_000} s"))
+            elif fetch.closed_us is not None and now_us - fetch.closed_us > RESUME_US_MAX:
+                self._drop(connection, Unavailable(f"the connection was broken for {RESUME_US_MAX // 1_000_000} s"))
 
     def _file_bytes(self) -> int:
         usage = self._disk.usage
@@ -221,7 +290,7 @@ class Backups:
         self._store.pin_snapshots({snapshot.snapshot_id: shard for shard, snapshot in fetch.snapshots.items()})
         fetch.is_pinned, fetch.queued, fetch.file_bytes = True, list(fetch.snapshots), self._file_bytes()
         if isinstance(fetch.waiting, PinRequest):
-            self._outbox.reply(connection, RecoveryReply(fetch.waiting.request_id))
+            self._outbox.reply(connection, RecoveryReply(fetch.waiting.request_id, fetch_id=fetch.fetch_id))
             fetch.waiting = None
 
     def _spool_next(self, fetch: _Fetch) -> bool:
@@ -286,13 +355,25 @@ class Backups:
             data,
             snapshot.transaction_index,
             snapshot.end,
+            fetch.fetch_id,
         )
         self._outbox.reply(connection, reply)
-        if request.number == spooled.chunks - 1:
-            del fetch.snapshots[request.shard]
-            self._outbox.snapshots.append(DropSnapshot(spooled.snapshot_id))
+        if request.number < spooled.chunks - 1:
+            return
+        if fetch.fetch_id:
+            fetch.sent_shard = request.shard
+        else:
+            self._drop_snapshot(fetch, request.shard)
             if not fetch.snapshots:
                 self._drop(connection)
+
+    def _drop_snapshot(self, fetch: _Fetch, shard: ShardId) -> None:
+        self._outbox.snapshots.append(DropSnapshot(fetch.snapshots.pop(shard).snapshot_id))
+
+    def _fail_waiting(self, connection: int, fetch: _Fetch, error: ShardraftError) -> None:
+        if fetch.waiting is not None:
+            self._outbox.reply(connection, ErrorReply(fetch.waiting.request_id, error))
+            fetch.waiting = None
 
     def _refuse(self, connection: int, request: FetchRequest, error: ShardraftError) -> None:
         self._outbox.reply(connection, ErrorReply(request.request_id, error))
@@ -303,7 +384,11 @@ class Backups:
         fetch = self.fetches.pop(connection, None)
         if fetch is None:
             return
-        if error is not None and fetch.waiting is not None:
-            self._outbox.reply(connection, ErrorReply(fetch.waiting.request_id, error))
+        if error is not None:
+            self._fail_waiting(connection, fetch, error)
+            if fetch.fetch_id:
+                self._drop_reasons[fetch.fetch_id] = str(error)
+            if len(self._drop_reasons) > DROP_REASONS_MAX:
+                del self._drop_reasons[next(iter(self._drop_reasons))]
         if fetch.is_pinned:
             self._outbox.snapshots.extend([DropSnapshot(snapshot.snapshot_id) for snapshot in fetch.snapshots.values()])
