@@ -130,3 +130,7 @@ def test_the_rate_limit_remembers_only_the_logged_callers_of_one_window():
     limit = LogLimit(lines_max=3)
     for now in (0, 60):
         assert sum(limit.allow(now, f"{now}-{number}") for number in range(100)) == len(limit._lines) == 3
+
+
+def test_a_backup_that_resumes_on_a_new_connection_logs_one_line():
+    assert actions(*[FetchRequest(0, 1, number, fetch_id=7) for number in (5, 6)]) == ["backup"]
