@@ -31,6 +31,7 @@ from shardraft.server.boot import (
     open_voter_store,
     prepare_rejoin,
 )
+from shardraft.server.config_file import limits_without_effect
 from shardraft.server.disk import as_storage_error
 from shardraft.server.joining import fetch_cluster_id, fetch_learners, fetch_map_from_process_0, fetch_shard_map
 from shardraft.server.open_files import fit_open_files
@@ -322,6 +323,8 @@ def run(options: ServerOptions) -> int:
     except InvalidArgument as error:
         telemetry.fail(error)
         return EXIT_USAGE
+    for name, highest in limits_without_effect(config.limits).items():
+        telemetry.warn("limit-without-effect", setting=name, configured=getattr(config.limits, name), effective=highest)
     exit_code = EXIT_REFUSED
     try:
         options = attrs.evolve(options, config=fit_address_space(config, telemetry, is_learner=bool(options.parents)))

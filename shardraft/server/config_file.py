@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import attrs
 
-from shardraft.config import CLIENT_FRAME_BYTES_MAX, FORMER_SETTINGS, KEY_BYTES_STORED_MAX, HostConfig
+from shardraft.config import CLIENT_FRAME_BYTES_MAX, FORMER_SETTINGS, KEY_BYTES_STORED_MAX, HostConfig, Limits
 from shardraft.errors import InvalidArgument
 
 CONFIG_BYTES_MAX: Final = 1 << 20
@@ -209,4 +209,18 @@ def _raise_limits_for_values(limits: dict[str, int]) -> None:
     most = CLIENT_FRAME_BYTES_MAX * 4 // 5 - limits.get("page_bytes_max", defaults.page_bytes_max)
     if value_bytes > most > 0:
         raise ValueError(f"value_bytes_max must be at most {most}: no client takes a page with a larger value")
-    limits.setdefault("batch_bytes_max", max(defaults.batch_bytes_max, value_bytes + KEY_BYTES_STORED_MAX))
+    limits.setdefault("batch_bytes_max", _batch_bytes_for(value_bytes))
+
+
+def _batch_bytes_for(value_bytes: int) -> int:
+    return max(_DEFAULTS.limits.batch_bytes_max, value_bytes + KEY_BYTES_STORED_MAX)
+
+
+def limits_without_effect(limits: Limits) -> dict[str, int]:
+    """Return the settings that allow more than any client sends, each with the highest value that has an effect."""
+    effective = {
+        "key_bytes_max": _DEFAULTS.limits.key_bytes_max,
+        "batch_operations_max": _DEFAULTS.limits.batch_operations_max,
+        "batch_bytes_max": _batch_bytes_for(limits.value_bytes_max),
+    }
+    return {name: highest for name, highest in effective.items() if getattr(limits, name) > highest}
