@@ -25,6 +25,9 @@ settings.load_profile("seeded")
 
 raise_open_files_limit(4096)  # The default of macOS is 256.
 
+# With Python's default of 700 objects, the garbage collector takes a fifth of the time for collecting the tests.
+gc.set_threshold(20_000)
+
 # A shell starts background jobs with SIGINT ignored, and child processes would inherit that. A test that interrupts a
 # child would then wait forever.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

@@ -9,7 +9,9 @@ from shardraft_router.core import Call
 @contextmanager
 def no_cycles():
     """Fail if the block leaves a call, or an error that this project has raised, in a reference cycle."""
-    gc.freeze()  # Earlier objects are not examined, which also keeps the collection short.
+    # Earlier objects are not examined. They stay frozen, because gc.unfreeze would also undo the freezing in
+    # tests/conftest.py, and each later collection would visit all modules and tests.
+    gc.freeze()
     gc.set_debug(gc.DEBUG_SAVEALL)
     try:
         yield
@@ -18,7 +20,6 @@ def no_cycles():
     finally:
         gc.set_debug(0)
         gc.garbage.clear()
-        gc.unfreeze()
     assert leaked == [], leaked
 
 

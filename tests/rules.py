@@ -243,6 +243,8 @@ def sleeps(name: str, text: str) -> list[str]:
 
     A test that sleeps wastes time on a fast machine, and fails on a slow one.
     """
+    if "sleep" not in text:  # Walking every file's syntax tree would take seconds.
+        return []
     return [
         f"{name}:{node.lineno}"
         for node in ast.walk(_parse(text))
