@@ -78,6 +78,7 @@ def labeled(domains):
     return cluster, admin
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("dead", [(), (5,), (4, 5)])
 def test_all_hosts_of_a_domain_are_removed(dead):
     cluster, admin = labeled("abcdd")

@@ -26,6 +26,7 @@ def started(**options):
     return cluster, SimAdmin(cluster.world, ENDPOINTS)
 
 
+@pytest.mark.heavy
 def test_a_dead_host_is_replaced_in_a_limited_number_of_shards_at_a_time():
     shards = CONCURRENT_SHARDS_MAX + 1
     cluster, admin = started(spares=1, shards=shards)

@@ -108,6 +108,7 @@ def test_reshape_waits_for_a_host_that_is_still_starting():
     assert cluster.now_ms > 2_000
 
 
+@pytest.mark.heavy
 def test_an_unfinished_split_is_reported_blocks_others_and_is_not_repeated():
     cluster, admin = started(shards=2)
     cluster.world.silenced.add(2)
@@ -180,6 +181,7 @@ def test_a_member_change_includes_a_shard_that_is_created_meanwhile():
     assert [(each.shard, each.voters) for each in results] == [(1, (1, 2, 3, 4)), (2, (1, 2, 3, 4))]
 
 
+@pytest.mark.heavy
 @drill("split-cancelled")
 def test_a_split_is_retried_until_the_timeout_while_transactions_are_open():
     cluster, admin = started(shards=2)

@@ -256,7 +256,7 @@ def test_health_and_metrics_name_the_shard_that_a_stuck_transaction_waits_for():
 @pytest.mark.parametrize("received", range(3))
 @pytest.mark.parametrize("is_answered", [False, True])
 @pytest.mark.parametrize("shard", [1, 2])
-@pytest.mark.sweep
+@pytest.mark.heavy
 def test_recovery_frees_all_keys_and_applies_nothing_twice(shard, is_answered, received):
     """The survivor gets only the first ``received`` entries of a transaction that the healthy shard applies."""
     scenario = with_one_shard_at_risk(shard)

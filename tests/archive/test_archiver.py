@@ -44,6 +44,7 @@ def current_file(archive, suffix):
     return files.base_paths(archive.path)[-1].with_suffix(suffix)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("suffix", [".segment", ".base", ".backup"])
 @pytest.mark.parametrize("finder", ["running", "restarted", "once"])
 def test_a_missing_file_is_noticed_within_a_minute_and_a_new_base_is_taken(archive, suffix, finder):
@@ -93,6 +94,7 @@ def test_a_clock_that_was_wrong_for_a_while_leaves_a_gap(archive, capsys, error_
     assert {path.suffix for path in archive.path.iterdir()} == {".base", ".backup", ".segment", ".lock"}
 
 
+@pytest.mark.heavy
 def test_the_dates_before_a_lasting_correction_have_its_size_as_uncertainty(archive):
     archive.clock_error_us = -HOUR_US
     archive.start()
@@ -118,6 +120,7 @@ def test_neither_a_small_step_nor_an_outage_is_a_jump(archive):
     assert (len(Timeline(archive.path).periods), len(files.base_paths(archive.path))) == (1, 1)
 
 
+@pytest.mark.heavy
 def test_an_idle_archive_writes_a_file_a_minute_and_exports_only_what_is_stored(archive):
     archive.start()
     work(archive)
@@ -177,6 +180,7 @@ def test_a_copy_loses_the_merged_and_the_expired_files(archive, tmp_path):
     assert names_in(tmp_path / "bucket") == names_in(archive.path)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("loss", ["*", "*.segment", "damaged merge", "merge not uploaded"])
 def test_a_damaged_or_emptied_directory_makes_nothing_obsolete(archive, tmp_path, loss):
     archive.start()

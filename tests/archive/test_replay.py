@@ -240,6 +240,7 @@ DAMAGE = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("damage", DAMAGE)
 def test_an_incomplete_copy_restores_what_check_lists(archive, rounds, damage, check, capsys):
     DAMAGE[damage](rounds[2])
@@ -255,6 +256,7 @@ def test_an_incomplete_copy_restores_what_check_lists(archive, rounds, damage, c
     assert str(refused.value).endswith(f"to {time_of(2)}")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("damage", DAMAGE)
 def test_an_earlier_base_replaces_a_damaged_one(archive, rounds, damage, check):
     DAMAGE[damage](backup := archive.add_base(3))
@@ -308,6 +310,7 @@ def test_a_segment_that_is_missing_just_before_a_base_is_a_problem(archive, roun
     assert [rounds[3].name in problem for problem in check()["problems"]] == [True]
 
 
+@pytest.mark.heavy
 def test_a_gap_divides_the_periods_and_the_history(archive, rounds, history, check):
     archive.add_base(3)
     rounds[1].unlink()
@@ -319,6 +322,7 @@ def test_a_gap_divides_the_periods_and_the_history(archive, rounds, history, che
     assert f"to {time_of(1)}, and from {time_of(3)}" in history.notes
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("write", "problem"), [((b"{k}a", b"1"), None), ((b"{k}a", b"2"), "key {k}a"), ((b"{k}0", b"1"), "key {k}0")]
 )

@@ -88,6 +88,7 @@ def test_the_memory_limit_applies_while_opening_and_afterwards(router):
         assert replica.open().get("big/1") == bytes(795)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("policy", [None, Stale()])
 def test_a_thread_never_sees_part_of_a_batch_that_spans_pages(router, policy):
     router.delete_prefix("{batch}")

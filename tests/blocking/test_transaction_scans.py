@@ -96,6 +96,7 @@ def attempts_with(router, prefix, change, writes, **options):
     return len(seen)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("writes", [False, True])
 @pytest.mark.parametrize("form", ["%s/", "{%s}/"])
 def test_a_transaction_runs_again_only_if_the_range_up_to_its_limit_changes(router, form, writes):
@@ -217,6 +218,7 @@ def shop(request):
             yield reader, writer
 
 
+@pytest.mark.heavy
 def test_a_certificate_must_cover_the_range_and_need_not_allow_writes(shop):
     (reader, writer), seen = shop, []
 
@@ -335,6 +337,7 @@ def test_a_caught_refusal_of_a_scan_is_validated(router, writes, reverse):
     assert seen == [True, True, False]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("writes", [False, True])
 def test_repeated_and_overlapping_scans_count_once(router, writes):
     router.put_many({b"again/%04d" % number + bytes(50): b"" for number in range(4000)})
@@ -402,6 +405,7 @@ def test_an_interrupt_at_the_start_of_the_function_does_not_nest_later_transacti
     assert _ENCLOSING.get() is None
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("writes", [False, True])
 def test_overlapping_scans_that_were_too_large_count_once(router, writes):
     router.put_many({b"crowded/%04d" % number + bytes(50): b"" for number in range(4200)})

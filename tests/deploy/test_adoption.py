@@ -60,6 +60,7 @@ def options_in(path):
     return {name.split("_", 2)[2]: value for name, value in read_environment(path).items()}
 
 
+@pytest.mark.heavy
 def test_the_description_follows_the_files_and_later_updates_keep_the_variables(cluster):
     outcome = cluster.adopt()
     assert [(each.id, str(each.endpoint), each.processes, each.zone, each.parents) for each in outcome.machines] == [
@@ -79,6 +80,7 @@ def test_the_description_follows_the_files_and_later_updates_keep_the_variables(
     assert (cluster.prod / "ops/ca.crt").read_bytes() == (cluster.pki / "ca.crt").read_bytes()
 
 
+@pytest.mark.heavy
 def test_access_tokens_are_kept_by_following_the_warning(cluster):
     cluster.append("host-9.env", "SHARDRAFT_HOST_HTTP_TOKENS=/etc/shardraft/tokens.json")
     installed = cluster.folder / "tokens.json"
@@ -95,6 +97,7 @@ def test_the_assumed_defaults_are_those_of_the_host():
     assert (defaults["shards"], defaults["cluster_token"]) == (adoption._SHARDS_DEFAULT, adoption._TOKEN_DEFAULT)
 
 
+@pytest.mark.heavy
 def test_files_from_windows_are_read_and_a_missing_founder_is_named(cluster, capsys):
     (cluster.folder / "host-7.env").unlink()
     assert run(["certificates", "revoke", f"--dir={cluster.pki}", "host-7"]) == 0
@@ -144,6 +147,7 @@ def test_an_interruption_leaves_no_directory_and_a_used_directory_is_refused(clu
         cluster.adopt()
 
 
+@pytest.mark.heavy
 def test_only_the_described_machine_is_taken_over(cluster):
     cluster.adopt()
     directory, data_dir = cluster.prod / "10.0.0.2", cluster.folder / "data"

@@ -37,6 +37,7 @@ def options_of(directory):
     return {name.removeprefix(command.prefix): value for name, value in variables.items()}
 
 
+@pytest.mark.heavy
 def test_it_chooses_ids_domains_shards_and_parents_and_prints_the_next_steps(capsys):
     assert init(HOSTS, "--learner=10.0.0.4,10.0.0.5", "--parent=10.0.0.5=10.0.0.4", "--processes=4") == 0
     hosts = [options_of(f"10.0.0.{number}") for number in (1, 2, 3)]
@@ -53,6 +54,7 @@ def test_it_chooses_ids_domains_shards_and_parents_and_prints_the_next_steps(cap
     assert errors == ""
 
 
+@pytest.mark.heavy
 def test_each_key_is_on_one_machine_and_only_the_archiver_is_an_administrator():
     assert init(HOSTS, "--learner=10.0.0.4", "--archiver=10.0.0.4", "--keep=30d", "--tokens") == 0
     files = [path for path in PROD.glob("10.*/**/*") if path.is_file()]
@@ -78,6 +80,7 @@ def test_it_takes_names_ipv6_ports_and_zones():
     assert options_of("xn--bcher-kva.example")["PARENT"].startswith("[fd00::2]:7500,")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("hosts", "founders"), [(1, 1), (2, 1), (4, 3), (6, 5)])
 def test_hosts_beyond_the_founders_join(hosts, founders, capsys):
     assert init(*(f"--host=10.0.0.{number + 1}" for number in range(hosts)), "--json") == 0
@@ -187,6 +190,7 @@ def test_five_machines_have_three_voters_and_the_files_of_earlier_versions(capsy
     assert "VOTERS" not in options_of("10.0.0.1")
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("zones", "processes", "losses", "warns"), [("aabbc", 2, 2, False), ("aaabc", 1, 2, True), ("aaabc", 2, 1, False)]
 )

@@ -126,6 +126,7 @@ def machine(tmp_path):
     return Machine(tmp_path / "machine")
 
 
+@pytest.mark.heavy
 def test_an_installation_starts_the_service_and_a_repeat_does_nothing(prod, machine):
     machine.install(prod / HOST, found=True)
     assert (machine.commands[0][0], machine.verbs, machine.permit) == ("useradd", ["restart", "enable"], "found")
@@ -297,6 +298,7 @@ def test_invalid_options_are_refused_before_any_step(prod, machine, monkeypatch,
     assert machine.files() == {}
 
 
+@pytest.mark.heavy
 def test_an_environment_file_from_windows_is_installed_as_plain_text(prod, machine):
     path = prod / HOST / "host-1.env"
     clean = path.read_text()
@@ -340,11 +342,13 @@ def test_a_newer_revocation_list_is_kept_and_an_older_one_replaced(prod, machine
     assert target.read_bytes() == newer
 
 
+@pytest.mark.heavy
 def test_two_installations_do_not_run_on_one_machine(prod, machine):
     with _locked(machine.lock_path), pytest.raises(Conflict, match="is running on this machine"):
         machine.install(prod / HOST)
 
 
+@pytest.mark.heavy
 def test_without_systemd_only_advice_is_printed(prod, machine):
     machine.is_systemd, lines = False, []
     with pytest.raises(Conflict, match="nothing was installed"):

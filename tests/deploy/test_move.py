@@ -42,6 +42,7 @@ def check_moved(prod):
     assert [name for name, data in contents(prod).items() if b"10.0.0.3" in bytes(name) + data] == []
 
 
+@pytest.mark.heavy
 def test_a_founder_moves_with_its_children_and_its_archiver_and_a_repeat_changes_nothing(prod, capsys):
     assert run(["deploy", "move", str(prod), "10.0.0.3", "10.0.0.13", "--json"]) == 0
     printed = json.loads(capsys.readouterr().out)
@@ -53,6 +54,7 @@ def test_a_founder_moves_with_its_children_and_its_archiver_and_a_repeat_changes
     assert contents(prod) == before
 
 
+@pytest.mark.heavy
 def test_the_gateway_loses_the_old_address_and_keeps_added_names(prod):
     Authority(prod / "ca").issue("gateway-3", "write", serves=["10.0.0.3", "kv.example"])
     move_machine(prod, "10.0.0.3", "fd00::3")
@@ -62,6 +64,7 @@ def test_the_gateway_loses_the_old_address_and_keeps_added_names(prod):
     assert [str(name.value) for name in names][1:] == ["fd00::3", "kv.example"]
 
 
+@pytest.mark.heavy
 def test_the_operators_own_mention_of_the_old_address_is_reported(prod):
     with open(prod / "10.0.0.3/host-3.env", "a") as file:
         file.write("SHARDRAFT_HOST_ADVERTISE=10.0.0.3:7500\n")
@@ -69,11 +72,13 @@ def test_the_operators_own_mention_of_the_old_address_is_reported(prod):
     assert "SHARDRAFT_HOST_ADVERTISE still names 10.0.0.3:" in warning
 
 
+@pytest.mark.heavy
 def test_only_the_port_changes(prod):
     move_machine(prod, "10.0.0.3", "10.0.0.3:7400")
     assert read_environment(prod / "10.0.0.1/host-1.env")["SHARDRAFT_HOST_PEER"].endswith(",3=10.0.0.3:7400")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [

@@ -97,6 +97,7 @@ def test_a_refused_change_writes_and_revokes_nothing(prod, original, changes, ca
     assert contents(prod) == contents(original)
 
 
+@pytest.mark.heavy
 def test_only_certificates_that_expire_soon_are_renewed(prod):
     authority, now = Authority(prod / "ca"), datetime.now(UTC)
     authority.issue("host-2", "host", host=2, begins=now - timedelta(days=340))
@@ -185,6 +186,7 @@ def test_an_unchanged_token_file_keeps_its_time_after_the_directory_was_copied(p
     assert read_manifest(prod / "10.0.0.1").tokens_modified == read_manifest(original / "10.0.0.1").tokens_modified
 
 
+@pytest.mark.heavy
 def test_a_new_machine_without_the_settings_file_of_its_role_gets_a_warning(prod):
     with (prod / "10.0.0.2/host-2.env").open("a") as file:
         file.write("SHARDRAFT_HOST_CONFIG=/etc/shardraft/settings.toml\n")

@@ -8,6 +8,7 @@ from tests.fuzzing.connections import fuzz_connections
 CASES = 300
 
 
+@pytest.mark.heavy
 def test_a_connection_serves_only_the_requests_that_another_parser_finds():
     assert fuzz_connections(1, CASES) > CASES
 

@@ -19,6 +19,7 @@ def targets(tmp_path_factory):
     return all_targets(tmp_path_factory.mktemp("fuzzing"))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", all_targets(Path()))
 def test_damaged_input_is_decoded_or_refused(targets, name):
     assert 0 < fuzz(targets[name], 1, INPUTS) < INPUTS

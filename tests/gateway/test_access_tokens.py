@@ -65,6 +65,7 @@ def batch(*operations):
     return {"body": json.dumps({"operations": operations}), "Content_Type": "application/json"}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("route", [*ROUTES, *UI_ROUTES], ids=lambda route: f"{route.method} {route.path}")
 def test_every_route_checks_the_access_token(guarded, file, route):
     name = f"{route.method} {route.path}"

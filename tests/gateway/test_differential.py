@@ -150,6 +150,7 @@ def servers(request, cluster, tmp_path_factory):
         yield [Side(own, call, is_own=True), Side(mounted, reference, is_own=False)], credentials
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(2, 100))])
 def test_both_servers_give_the_same_responses_and_count_the_same(servers, router, seed):
     sides, credentials = servers

@@ -91,6 +91,7 @@ def flood(call, connection, data):
             return
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", FLOODS)
 def test_memory_is_bounded_while_a_caller_sends_without_end_and_never_reads(call, gateway, kind):
     first, piece = FLOODS[kind]

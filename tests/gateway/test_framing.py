@@ -91,6 +91,7 @@ def statuses_of(connection):
     return [int(status) for status in re.findall(rb"HTTP/1\.1 (\d+) ", read_until_closed(connection))]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("offer", [(), H2C_OFFER], ids=["plain", "h2c"])
 @pytest.mark.parametrize("kind", AMBIGUOUS)
 def test_ambiguous_framing_is_refused_and_ends_the_connection(call, kind, offer):

@@ -128,6 +128,7 @@ def outcome_of(call, route, name, given, fields):
         return 200, None
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("route", [*ROUTES, *UI_ROUTES], ids=lambda route: route.handle.__name__)
 def test_an_odd_value_fails_only_its_own_request(call, route):
     with other_clients(call, route.handle.__name__):

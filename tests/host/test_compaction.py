@@ -62,6 +62,7 @@ def count_events(process: Process, what: str) -> int:
     return sum(1 for event in process.log_events if isinstance(event, SnapshotLogEvent) and what in event.what)
 
 
+@pytest.mark.heavy
 def test_a_follower_with_a_slow_disk_catches_up_from_the_log() -> None:
     scenario = LaggingFollower()
     scenario.slow.is_syncing = False
@@ -74,6 +75,7 @@ def test_a_follower_with_a_slow_disk_catches_up_from_the_log() -> None:
     assert scenario.log.log_bytes <= LIMITS.log_bytes_max, "nobody needs the others any more"
 
 
+@pytest.mark.heavy
 def test_a_follower_that_was_briefly_down_needs_no_snapshot() -> None:
     scenario = LaggingFollower()
     scenario.leave()
@@ -116,6 +118,7 @@ def test_retained_entries_never_exceed_the_log_limit_of_the_host() -> None:
     assert 20_000 - 8_000 <= scenario.log.log_bytes <= 21_000
 
 
+@pytest.mark.heavy
 def test_a_log_with_retained_entries_is_not_compacted_entry_by_entry() -> None:
     """The slow follower acknowledges one entry at a time, and stays a constant distance behind the leader."""
     scenario = LaggingFollower()

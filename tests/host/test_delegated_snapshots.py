@@ -172,6 +172,7 @@ def test_the_leader_sends_the_snapshot_at_once_if_the_source_is_at_its_transfer_
     assert count_events(scenario.leader, "the order failed") == 1
 
 
+@pytest.mark.heavy
 def test_a_transfer_resumes_after_the_link_to_the_source_recovers() -> None:
     scenario = Delegating(attrs.evolve(SLOW, snapshot_chunk_bytes=500))
     scenario.come_back()
@@ -282,6 +283,7 @@ def test_a_chunk_that_matches_the_delegation_is_staged(ordered: Delegating) -> N
     assert [type(command).__name__ for command in turn.snapshots] == ["StageChunk"]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("wrong", ["order", "term", "impossible term", "source"])
 def test_a_chunk_that_does_not_match_the_delegation_is_refused_and_logged(ordered: Delegating, wrong: str) -> None:
     term = raft_of(ordered.slow).term
@@ -310,6 +312,7 @@ def test_a_leader_refuses_a_delegated_chunk(ordered: Delegating) -> None:
     assert (turn.snapshots, state_of(ordered.leader)) == ((), before)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("wrong", ["sender", "later term", "earlier term", "source is target"])
 def test_a_delegation_that_is_invalid_or_not_from_the_current_leader_has_no_effect(
     ordered: Delegating, wrong: str
@@ -385,6 +388,7 @@ def test_a_source_first_flushes_up_to_the_index_that_the_delegation_requires() -
 # How a leader validates the replies to its delegations.
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("wrong", ["sender", "index", "unknown order"])
 @pytest.mark.parametrize("outcome", SnapshotDelegationOutcome)
 def test_an_invalid_reply_does_not_end_a_delegation(outcome: SnapshotDelegationOutcome, wrong: str) -> None:

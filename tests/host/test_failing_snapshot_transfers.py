@@ -77,6 +77,7 @@ def test_if_no_host_can_send_a_snapshot_the_follower_waits_and_the_leader_still_
     assert scenario.caught_up()
 
 
+@pytest.mark.heavy
 def test_a_follower_without_disk_space_refuses_at_once_and_the_transfers_back_off() -> None:
     scenario = Delegating(AGAIN)
     scenario.slow.store.snapshot_space_bytes = 0
@@ -90,6 +91,7 @@ def test_a_follower_without_disk_space_refuses_at_once_and_the_transfers_back_of
     assert scenario.caught_up()
 
 
+@pytest.mark.heavy
 def test_a_snapshot_for_a_lost_replica_is_refused_and_frees_its_slot() -> None:
     scenario = Delegating()
     cluster, emptied, senders = scenario.cluster, scenario.slow, (scenario.source, scenario.leader)

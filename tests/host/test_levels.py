@@ -89,6 +89,7 @@ def test_level_1_comes_into_use_even_if_a_host_does_not_support_level_2() -> Non
     assert levels(cluster) == [(2, 2)] * 3
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("cross_shard", [False, True])
 @pytest.mark.parametrize(("hold", "first_error"), [(LEVEL_NOT_HELD, Overloaded), (0, InvalidArgument)])
 def test_a_write_may_be_retried_while_newly_connected_hosts_agree_on_the_level(cross_shard, hold, first_error):

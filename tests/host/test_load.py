@@ -106,6 +106,7 @@ def test_transactions_count_against_a_boundary_that_divides_their_keys(last_key,
     assert bool(after_windows(spread(), spread(), record=record).boundary) == has_boundary
 
 
+@pytest.mark.heavy
 def test_a_queue_whose_consumers_scan_from_its_prefix_has_no_boundary():
     cluster = Cluster(1, 1, partitioning=Partitioning.RANGE)
     cluster.run(3)

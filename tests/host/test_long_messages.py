@@ -72,6 +72,7 @@ def slow_leader(config: HostConfig | None = None) -> tuple[SlowLeader, Process]:
     return cluster, leader
 
 
+@pytest.mark.heavy
 def test_a_write_is_committed_over_a_link_whose_delay_exceeds_the_election_timeout() -> None:
     cluster, leader = slow_leader()
     put(cluster, leader, 1, b"k")

@@ -121,6 +121,7 @@ def test_the_conflict_of_the_first_shard_is_reported_although_its_vote_is_last(c
     assert reply().result.outcomes.index(Outcome.CONFLICT) == 1
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("is_blocked", [False, True])
 @pytest.mark.parametrize("lost", [TryPrepare, Prepare, Vote, Apply, OpenList])
 def test_a_restart_at_any_stage_applies_the_transaction_once(cluster, lost, is_blocked):

@@ -108,6 +108,7 @@ class Planned:
         return "\n".join(map(describe, plan(state_of(self.host_reports()))))
 
 
+@pytest.mark.heavy
 @BOTH
 def test_a_large_shard_is_split_until_all_parts_are_small_enough(partitioning):
     planned = Planned(partitioning, hosts=3, split_bytes=300 * ROW_BYTES)
@@ -127,6 +128,7 @@ def test_nothing_is_measured_or_split_while_reshaping_is_off():
     assert [(shard.measured_bytes, shard.is_measuring) for shard in planned.shards()] == [(0, False)]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("partitioning", "boundary"), [(Partitioning.RANGE, b"03"), (Partitioning.HASH, b"\1\x80")])
 def test_uneven_halves_have_their_own_sizes(partitioning, boundary):
     planned = Planned(partitioning)
@@ -191,7 +193,7 @@ def test_deletes_and_expiry_reduce_the_size_before_and_after_a_flush():
 
 
 @BOTH
-@pytest.mark.sweep
+@pytest.mark.heavy
 def test_the_size_does_not_jump_at_flushes_measurements_and_splits(partitioning):
     planned, keys = Planned(partitioning, hosts=3, split_bytes=5000 * ROW_BYTES), names(8000)
     for end in range(1000, 8001, 1000):
@@ -297,7 +299,7 @@ def cancel(planned, request):
 
 
 @pytest.mark.parametrize(("keys", "shards"), [(100, 2), (1, 1)])
-@pytest.mark.sweep
+@pytest.mark.heavy
 def test_reads_split_a_shard_unless_they_are_for_one_key(keys, shards):
     planned, random = Planned(hosts=3, load_window_ms=500, busy_operations_per_second=100), Random(1)
     for _ in range(7):
@@ -307,6 +309,7 @@ def test_reads_split_a_shard_unless_they_are_for_one_key(keys, shards):
     assert len(planned.shards()) == shards
 
 
+@pytest.mark.heavy
 def test_two_shards_with_many_reads_end_up_with_different_leaders():
     planned = Planned(hosts=3, shards=6, reshaping=False, load_window_ms=500, busy_operations_per_second=10)
     before = planned.shards()

@@ -151,6 +151,7 @@ def test_a_partitioned_replica_refuses_after_a_wait_then_at_once_and_later_recov
     chain.answer(chain.leaf, chain.read(chain.leaf, 0))
 
 
+@pytest.mark.heavy
 def test_a_lost_proof_request_is_retransmitted_unchanged_and_not_forever(chain: Chain) -> None:
     chain.is_cut = True
     chain.read(chain.leaf, 0)

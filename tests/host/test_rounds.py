@@ -90,6 +90,7 @@ def test_idle_groups_send_only_host_level_rounds(cluster: CountingCluster) -> No
     assert cluster.log_events_of(Campaigned) == []
 
 
+@pytest.mark.heavy
 def test_a_hundred_idle_groups_cost_as_many_messages_as_two() -> None:
     cluster = CountingCluster(shards=100)
     cluster.run(3)

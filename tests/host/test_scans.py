@@ -37,6 +37,7 @@ words = st.sampled_from([b"", *WORDS])
 slots = st.sampled_from([b"\0\0", b"\0\1", b"\0\xff", b"\1\0", b"\xff\xff"])
 
 
+@pytest.mark.heavy
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(
     keys=st.sets(st.tuples(slots, st.sampled_from(WORDS)).map(b"".join), min_size=1),

@@ -451,6 +451,7 @@ class Transfer:
         self.send(reply)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(60))
 def test_under_network_faults_and_restarts_a_snapshot_is_installed_intact_or_not_at_all(seed: int) -> None:
     transfer = Transfer(seed)

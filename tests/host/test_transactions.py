@@ -89,6 +89,7 @@ def test_conflicting_transactions_on_a_hot_key_fail_in_one_entry(cluster):
     assert cluster.machine(1).last_applied - before == 2
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("lost", [Prepare, Vote, Apply, Receipt, OpenList])
 @pytest.mark.parametrize("is_flushed", [False, True])
 def test_a_restart_at_any_stage_applies_the_transaction_once(cluster, lost, is_flushed):

@@ -122,6 +122,7 @@ def test_a_replica_that_lacks_a_row_has_another_hash() -> None:
     assert whole.machine.applied_hash != lacking.machine.applied_hash
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(10))
 def test_replicas_expire_the_same_keys_regardless_of_when_they_flush(seed: int) -> None:
     random, steady, restless = Random(seed), Replica(), Replica()

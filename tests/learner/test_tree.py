@@ -114,7 +114,7 @@ def run(tree: Tree, steps: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-@pytest.mark.sweep
+@pytest.mark.heavy
 def test_learners_apply_a_gapless_prefix_under_faults_and_catch_up_afterwards(seed: int) -> None:
     tree = Tree(seed)
     run(tree, 400)

@@ -38,6 +38,7 @@ def test_only_an_ordinary_page_has_a_digest(octets):
     assert all(octets.digest_page(page_of(ROWS)[:size]) is None for size in range(128))
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("octets", BOTH)
 def test_no_changed_byte_of_a_page_hides_a_row(octets):
     page = page_of(ROWS)

@@ -119,6 +119,7 @@ def test_items_that_overflow_a_pointer_are_rejected(octets: Any) -> None:
         octets.pack_items([large[1:]] * 9)
 
 
+@pytest.mark.heavy
 def test_unpacking_rejects_more_items_than_the_limit(octets: Any) -> None:
     for count, after in ((ITEMS_MAX, ITEMS_MAX), (ITEMS_MAX + 1, -1)):
         found: list[bytes] = []
@@ -131,6 +132,7 @@ def test_unpacking_rejects_a_list_outside_the_message(octets: Any, start: int, c
     assert octets.unpack_items(bytes(8) + octets.pack_items([b"some", b"items"]), start, count, []) == -1
 
 
+@pytest.mark.heavy
 @given(st.binary(max_size=30), ITEMS, ITEMS, st.integers(0, 3), st.permutations([0, 1, 3, 4]))
 def test_fields_are_decoded_in_any_layout_order(
     data: bytes, items: list[bytes], others: list[bytes], data_words: int, order: list[int]
@@ -171,6 +173,7 @@ def test_a_message_with_another_layout_decodes_to_none(octets: Any, message: byt
     assert octets.take_columns(message, KINDS) is None
 
 
+@pytest.mark.heavy
 @given(
     ITEMS,
     st.binary(max_size=30),
@@ -214,6 +217,7 @@ def test_put_records_equals_putting_each_record_separately(
         assert size + more_bytes == sum(len(key) + len(value or b"") for key, value in buffer.items())
 
 
+@pytest.mark.heavy
 @given(st.binary(max_size=20), st.binary(max_size=80), st.integers(0, NUMBER_MAX), st.data())
 def test_a_record_round_trips_and_a_corrupt_one_opens_as_none(
     key: bytes, value: bytes, number: int, data: st.DataObject
@@ -249,6 +253,7 @@ def test_columns_of_different_lengths_are_refused(octets: Any) -> None:
     assert buffer == {}
 
 
+@pytest.mark.heavy
 @given(st.lists(st.binary(max_size=3), min_size=1), st.binary(max_size=3), st.binary(max_size=3))
 def test_keys_are_within_a_range_when_each_is(keys: list[bytes], start: bytes, end: bytes) -> None:
     for octets in BOTH:
@@ -357,6 +362,7 @@ def test_measure_rejects_an_empty_list(octets: Any) -> None:
         octets.measure([])
 
 
+@pytest.mark.heavy
 @given(st.lists(st.binary(max_size=30), min_size=1, max_size=9), st.binary(max_size=9), st.integers(0, 255))
 def test_measure_and_is_all_match_their_definitions(items: list[bytes], data: bytes, byte: int) -> None:
     sizes = [len(item) for item in items]

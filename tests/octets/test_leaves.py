@@ -44,6 +44,7 @@ def test_sort_places_returns_the_indexes_in_key_order(keys: list[bytes]) -> None
         assert [keys[index] for index in indexes] == sorted(keys)
 
 
+@pytest.mark.heavy
 @given(RUN, st.integers(0, 120), st.integers(1, 300))
 def test_each_row_is_in_the_first_leaf_whose_last_key_is_not_smaller(
     records: Records, leaf_bytes_max: int, bytes_max: int

@@ -141,6 +141,7 @@ def large(hosts, domains, situation):
     return attrs.evolve(machines([str(host % domains) for host in range(hosts)], "1", dead), shards=tuple(shards))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("domains", [1, 3, 1000])
 @pytest.mark.parametrize("situation", ["steady", "doubled", "outage"])
 def test_the_cost_of_a_plan_grows_about_linearly(domains, situation):

@@ -164,6 +164,7 @@ def test_a_machine_keeps_its_name_after_its_first_host_was_removed():
     assert selected_hosts("machine:3", {1003: "z", 2003: "z"}, {1003: "c:2", 2003: "c:3"}) == (1003, 2003)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("machines", [3, 1000])
 @pytest.mark.parametrize("situation", ["steady", "doubled", "outage"])
 def test_the_cost_of_a_plan_for_one_zone_grows_about_linearly(machines, situation):

@@ -128,6 +128,7 @@ def test_an_invalid_configuration_is_refused_before_it_is_appended(role: Role, p
         check_refused(cluster.raft(1), AppendEntries(SHARD, term, 2, 1, 0, 0, 0, (entry,)), cluster.now_us)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("role", Role)
 @pytest.mark.parametrize("kind", MESSAGES)
 @pytest.mark.parametrize("term", [1, 2, 5])
@@ -199,6 +200,7 @@ def follow(dice: random.Random, given: tuple[Entry, ...]) -> dict[str, Any]:
     return {"entries": tuple(row), "prev_log_index": first - 1, "prev_log_term": previous}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("role", Role)
 @pytest.mark.parametrize("seed", range(12))
 def test_random_messages_cause_no_crash_and_refused_ones_have_no_effect(role: Role, seed: int) -> None:

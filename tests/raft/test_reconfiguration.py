@@ -123,6 +123,7 @@ def test_acknowledgements_of_a_removed_replica_are_not_counted() -> None:
 # Failures during a change
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("turns", range(0, 28, 2))
 @pytest.mark.parametrize("victim", [1, 2])
 def test_the_next_leader_completes_a_change(turns: int, victim: int) -> None:

@@ -277,6 +277,7 @@ CALLS: dict[str, Callable[[Router], Awaitable[object]]] = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
 async def test_a_call_frees_its_slot_however_it_ends(call: Callable[[Router], Awaitable[object]]) -> None:
     async with (

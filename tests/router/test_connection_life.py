@@ -115,6 +115,7 @@ async def put_twice(server):
         assert not router._driver.is_closing
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("action", [close, drop])
 async def test_an_async_router_outlives_a_connection(interruptions, action):
     await at_every_step(interruptions, action, put_twice)

@@ -53,6 +53,7 @@ def world():
     return World(FakeCluster(), limits=RouterLimits(batches_in_flight_max=2)).ready()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("write", WRITES)
 @pytest.mark.parametrize("refusal", REFUSALS)
 def test_a_release_waits_for_a_refused_write(world, write, refusal):

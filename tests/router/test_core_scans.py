@@ -90,6 +90,7 @@ def seen(request: pytest.FixtureRequest) -> World:
     return world
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("ordered", [True, False])
 @pytest.mark.parametrize(
     ("prefix", "start", "end"),
@@ -186,6 +187,7 @@ def test_a_reverse_scan_of_range_shards_asks_only_the_shards_that_it_reaches() -
     assert len(world.sent) == 1
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("reverse", [False, True])
 @pytest.mark.parametrize("event", ["split", "leader change", "old host"])
 @pytest.mark.parametrize("after_waits", [0, 1, 4])

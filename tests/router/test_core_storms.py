@@ -162,6 +162,7 @@ def test_under_random_faults_outcomes_are_true_and_operations_apply_at_most_once
     assert outcomes["unknown"] + outcomes["no"] > 5
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(5))
 def test_after_random_faults_the_router_works_and_then_becomes_idle(seed: int) -> None:
     storm = Storm.of(seed)

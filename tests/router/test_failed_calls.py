@@ -54,6 +54,7 @@ def refuse_all(cluster, is_timeout):
     return 0.01 if is_timeout else 30
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 @pytest.mark.parametrize("name", CALLS)
 async def test_an_async_call(name, is_timeout):
@@ -66,6 +67,7 @@ async def test_an_async_call(name, is_timeout):
             await router.status()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("anyio_backend", ["trio"])
 @pytest.mark.parametrize("name", CALLS)
 async def test_a_blocking_call(name, is_timeout):

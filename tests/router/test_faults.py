@@ -50,6 +50,7 @@ async def test_a_fault_fails_every_waiting_call(monkeypatch, is_core_inconsisten
         await router.aclose()
 
 
+@pytest.mark.heavy
 @pytest.mark.anyio
 async def test_an_idle_router_frees_its_last_reply():
     async with serving(shards=1) as server, open_router(server.endpoints, timeout_seconds=60) as router:

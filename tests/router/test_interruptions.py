@@ -25,6 +25,7 @@ BLOCKS = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("block", BLOCKS)
 @pytest.mark.parametrize(("anyio_backend", "is_native"), [("asyncio", True), ("asyncio", False), ("trio", False)])
 async def test_a_block_that_is_cancelled_at_any_await_leaves_no_key(block, is_native):

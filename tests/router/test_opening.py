@@ -136,6 +136,7 @@ async def test_calls_of_other_tasks_end_when_the_router_is_closed(server: FakeSe
     assert "closed" in str(error)
 
 
+@pytest.mark.sweep
 @pytest.mark.anyio
 @pytest.mark.parametrize("moment", ["at once", "when a host was asked"])
 @pytest.mark.parametrize(
@@ -296,6 +297,7 @@ def modules_after(code: str) -> set[str]:
     return set(ran.stdout.split())
 
 
+@pytest.mark.heavy
 def test_the_core_loads_neither_an_event_loop_nor_a_codec() -> None:
     loaded = modules_after("import shardraft_router.core")
     assert not loaded & {"anyio", "trio", "asyncio", "capnp", "lmdb"}

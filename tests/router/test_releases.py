@@ -42,6 +42,7 @@ WRITES = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("write", WRITES)
 async def test_a_release_follows_a_write_that_waits_for_a_call_slot(write):
     async with serving(hosts=1, shards=1) as server, open_router(server.endpoints, in_flight_max=1) as router:
@@ -148,6 +149,7 @@ async def test_a_transaction_that_runs_again_can_take_and_release_a_lock():
         assert await router.get("key") == b"done"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("has_block", [False, True])
 @pytest.mark.parametrize("is_nested", [False, True])
 @pytest.mark.parametrize("wanted", ["job", "other"])
@@ -261,6 +263,7 @@ def refuse_marked_puts(endpoint, request, retry_after_ms=60_000):
     return encode_reply(ErrorReply(request.request_id, Overloaded(retry_after_ms=retry_after_ms))) if is_put else None
 
 
+@pytest.mark.heavy
 async def test_deletes_and_renewals_succeed_while_refused_puts_hold_all_call_slots():
     async with serving(hosts=1, shards=1) as server, open_router(server.endpoints, in_flight_max=1) as router:
         key, fencing = await router.lock("job", ttl_seconds=600).acquire_detached()

@@ -75,6 +75,7 @@ def test_a_routing_key_is_the_slot_and_then_the_key() -> None:
     assert routing_key(b"foo", RANGE, 1_024) == b"foo"
 
 
+@pytest.mark.heavy
 @settings(deadline=None, derandomize=True)
 @given(key=st.binary(max_size=40), slots=st.integers(1, SLOTS_MAX), partitioning=st.sampled_from(Partitioning))
 def test_a_routing_key_gives_the_users_key_back(key: bytes, slots: int, partitioning: Partitioning) -> None:

@@ -34,6 +34,7 @@ def test_leaderships_return_once_the_clients_are_admitted(has_planner):
     assert len(cluster.host(1).leads()) == len(led) > 0
 
 
+@pytest.mark.heavy
 def test_an_endless_storm_postpones_them_only_for_a_limited_time():
     cluster, led = restarted()
     report(cluster, POSTPONE_SECONDS)
@@ -42,6 +43,7 @@ def test_an_endless_storm_postpones_them_only_for_a_limited_time():
     assert cluster.host(1).leads() == led
 
 
+@pytest.mark.heavy
 def test_the_host_still_campaigns():
     cluster, _ = restarted(shards=24)
     report(cluster, 3)

@@ -9,7 +9,7 @@ from shardraft.sim.run import Simulation
 
 
 @pytest.mark.parametrize("seed", range(6))
-@pytest.mark.sweep
+@pytest.mark.heavy
 def test_without_faults_calls_are_admitted_in_order_and_no_host_is_disconnected(seed: int) -> None:
     simulation = Simulation(SimulationOptions(seed=seed, seconds=2.0, only_faults=(), crowded=True))
     report = simulation.run()

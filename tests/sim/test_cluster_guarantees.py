@@ -292,6 +292,7 @@ def test_a_second_tier_learner_is_fed_without_its_only_parent_and_keeps_serving(
     assert cluster.get_everywhere(b"k") == b"new"
 
 
+@pytest.mark.heavy
 def test_a_learner_gets_a_snapshot_when_the_entries_it_needs_are_compacted() -> None:
     cluster = Cluster(learners=(1,), config=SMALL_LOG)
     (learner,) = cluster.learners()
@@ -318,6 +319,7 @@ def test_a_follower_gets_a_snapshot_when_the_entries_it_needs_are_compacted() ->
     assert cluster.get_everywhere(b"filler-79") == b"." * 100
 
 
+@pytest.mark.heavy
 def test_a_follower_catches_up_although_the_leader_dies_during_a_snapshot_transfer() -> None:
     cluster = Cluster(config=SMALL_LOG)
     cluster.elect()
@@ -334,6 +336,7 @@ def test_a_follower_catches_up_although_the_leader_dies_during_a_snapshot_transf
     assert cluster.get_everywhere(b"filler-199") == b"." * 100
 
 
+@pytest.mark.heavy
 def test_the_log_is_compacted_at_its_limit_and_never_past_what_is_flushed() -> None:
     cluster = Cluster(config=SMALL_LOG)
     fill(cluster, 200)

@@ -18,7 +18,7 @@ from shardraft.sim.run import simulate
         (["--kinds=reuse address"], "reuse address"),
     ],
 )
-@pytest.mark.sweep
+@pytest.mark.heavy
 def test_an_impossible_combination_is_refused_before_any_event(flags, problem, capsys):
     assert main.run(["sim", "--trace", *flags]) == 2
     output = capsys.readouterr()
@@ -45,6 +45,7 @@ def test_upgrades_finish_with_a_lost_host_and_a_spare_that_never_joins(seed, lev
     assert "lose host" in simulate(options).faults_by_kind
 
 
+@pytest.mark.heavy
 def test_watchers_run_without_faults():
     assert simulate(SimulationOptions(seed=0, seconds=0.6, learners=(), watchers=2, only_faults=())).faults == 0
 

@@ -51,6 +51,7 @@ def test_a_thousand_contenders_keep_the_throughput_of_ten(cluster):
     assert cluster.read(KEY) == b"1010"
 
 
+@pytest.mark.heavy
 def test_throughput_holds_when_the_queue_is_longer_than_the_timeout(cluster):
     client, crowd = cluster.client(), []
     rate = finish(cluster, start(client, [increment] * 10))
@@ -104,6 +105,7 @@ def test_a_slow_router_does_not_wait_for_a_busy_one_to_finish(cluster):
     assert not cluster.host(1).reservations.queues
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.seeds) for seed in range(1, 6))])
 def test_contention_among_faults(seed):
     report = simulate(SimulationOptions(seed=seed, seconds=6.0 if seed else 2.0, learners=(), contention=True))

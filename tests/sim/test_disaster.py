@@ -13,6 +13,7 @@ from shardraft.sim.workloads.recovery_clients import RecoveryClients
 from shardraft.sim.world import World
 
 
+@pytest.mark.heavy
 def test_a_cluster_is_recovered_after_losing_its_majority() -> None:
     report = simulate(SimulationOptions(seed=0, seconds=1.0, faults=False, disaster=True))
     assert any(kind.startswith("recovery") for kind in report.faults_by_kind)

@@ -11,6 +11,7 @@ def checked(seed, hosts=3, listener=None):
     return simulate(options, listener=listener).checked
 
 
+@pytest.mark.heavy
 def test_an_intact_disk_keeps_its_entries():
     assert checked(1)["entries_protected"] > 0
 

@@ -18,17 +18,19 @@ MIXES = [
 ]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("rival", SOURCES)
 def test_a_scanning_writer_commits_beside_every_source(rival):
     Contest(0, shards=3, round_trip_ms=20).check("scanning_writer", [rival])
 
 
-@pytest.mark.sweep
+@pytest.mark.heavy
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_scenario(name):
     SCENARIOS[name](0)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("source", ["put", "batch", "expiry", "split"])
 def test_overlapping_reservations_delay_a_change_only_until_the_recess(source):
     seconds = Contest(0, shards=1, round_trip_ms=2).check(source, ["reservation"])

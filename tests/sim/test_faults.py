@@ -56,6 +56,7 @@ def test_a_process_recovers_from_a_crash_at_any_crash_point(point: Point, times:
     assert cluster.get_everywhere(b"filler-29") == b"." * 100
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("point", SNAPSHOT_POINTS)
 def test_a_process_recovers_from_a_crash_during_a_snapshot_transfer(point: Point) -> None:
     cluster = Cluster(config=SMALL_LOG)

@@ -101,6 +101,7 @@ def test_deletes_free_disk_space_when_all_hosts_are_low_on_it() -> None:
     cluster.write(b"more", b"." * 1_000)
 
 
+@pytest.mark.heavy
 def test_a_follower_with_a_smaller_disk_pauses_and_catches_up_once_space_is_added() -> None:
     cluster = Cluster(config=SMALL)
     cluster.elect()
@@ -117,6 +118,7 @@ def test_a_follower_with_a_smaller_disk_pauses_and_catches_up_once_space_is_adde
     assert not cluster.host(3).disk_space.misses_entries
 
 
+@pytest.mark.heavy
 def test_a_busy_leader_with_a_larger_disk_refuses_puts_while_its_followers_can_still_delete() -> None:
     cluster = Cluster(config=SMALL)
     cluster.elect()

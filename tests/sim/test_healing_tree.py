@@ -64,6 +64,7 @@ class Scenario(Cluster):
         return sent
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("fault", "seconds"), [("dead", 0.2), ("silent", 1.2), ("cut off", 1.5)])
 def test_a_learner_leaves_a_failed_parent_and_keeps_its_own_children(fault: str, seconds: float) -> None:
     scenario = Scenario(BRANCHES).begin()
@@ -99,6 +100,7 @@ def test_only_the_first_tier_leaves_a_voter_that_is_cut_off() -> None:
     assert scenario.has_all(105)
 
 
+@pytest.mark.heavy
 def test_an_election_causes_no_change_of_parent() -> None:
     scenario = Scenario(BRANCHES).begin()
     before = scenario.parents()

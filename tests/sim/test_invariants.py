@@ -361,6 +361,7 @@ def test_a_cluster_that_does_not_recover_is_noticed(monkeypatch: pytest.MonkeyPa
         Simulation(SimulationOptions(seed=1, seconds=0.2, faults=False)).run()
 
 
+@pytest.mark.heavy
 @pytest.mark.replaces_code
 def test_an_unexpected_exception_is_a_failure_with_a_replay_command(monkeypatch: pytest.MonkeyPatch) -> None:
     def bug(self: RaftLog, entry: Any) -> None:

@@ -73,6 +73,7 @@ def test_a_learner_flushes_sooner_near_its_quota_and_keeps_a_reserve():
         assert [each.code for each in findings(cluster)] == ([] if state_bytes < usable_bytes else ["disk-space"])
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("room_bytes", "do_fit"), [(LEARNER_RESERVE_BYTES // 2, True), (1 << 20, False)])
 def test_a_paused_learner_applies_the_entries_that_it_has_received_while_they_fit(room_bytes, do_fit):
     cluster = Cluster(learners=(1,))
@@ -173,6 +174,7 @@ def test_reads_avoid_only_the_part_that_lags():
     assert {101, 2101} & set().union(*served[4:])
 
 
+@pytest.mark.heavy
 def test_firewalled_parts_are_judged_by_their_parents():
     cluster = divided_tree(1)
     parts = cluster.learners()

@@ -95,6 +95,7 @@ def test_change_several_returns_false_when_the_leader_rejects_the_change() -> No
     cluster.settle()
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("kind", ["silence leader", "restart followers", "keep one follower", "bring back leader"])
 def test_leader_faults_are_not_injected_into_a_cluster_of_one_host(kind: str) -> None:
     options = SimulationOptions(seed=3, hosts=1, shards=1, learners=(), seconds=4.0, kinds=(kind,))

@@ -47,6 +47,7 @@ def sources(cluster, *nodes):
     return {shard: host for node in nodes for shard, host in sources_of(cluster.process(node)).items()}
 
 
+@pytest.mark.heavy
 def test_each_shard_has_one_part_which_also_gets_the_shards_split_from_it():
     cluster = tree(1, 1, 1, splits=True)
     cluster.split(cluster.split(1, b"\x00\x40"), b"\x00\x80")

@@ -102,6 +102,7 @@ def test_an_idle_watcher_finds_a_nearer_learner_that_starts_later():
     cluster.run_until(lambda: connections(cluster, client) == {101}, seconds_max=1_200)
 
 
+@pytest.mark.heavy
 def test_a_watcher_backs_off_from_a_dead_voter_that_it_does_not_need():
     cluster = tree()
     client = client_in(cluster)

@@ -275,6 +275,7 @@ def _change_something(history: list[Operation], random: Random) -> None:
     history[position] = operation
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(8))
 def test_the_checker_agrees_with_a_naive_checker(seed: int) -> None:
     random = Random(seed)

@@ -22,6 +22,7 @@ def narrow(cluster: Cluster, directions: list[Direction], bytes_per_second: int)
         cluster.world.network.special[direction] = LinkQuality(bytes_per_second=bytes_per_second)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("log_bytes_max", [80_000, 1 << 20], ids=["by copies", "by entries"])
 def test_a_learner_catches_up_over_a_slow_link_while_its_shard_takes_other_writes(log_bytes_max: int) -> None:
     """A value takes one second to arrive, which is the timeout for a silent parent. A snapshot chunk may take two."""

@@ -68,6 +68,7 @@ def test_a_free_lock_takes_one_round_trip(give_up_us):
     assert 100 <= cluster.now_ms - began_ms < 200
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("count", "routers"), [(10, 10), (100, 100), (400, 4)])
 def test_passing_a_lock_on_takes_one_write_and_at_most_one_query_for_any_queue_length(count, routers):
     cluster, served = started(), []

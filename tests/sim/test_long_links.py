@@ -45,6 +45,7 @@ def read(cluster, client, age_us_max):
     return call.tier, cluster.now_ms - began_ms
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("tiers", [0, 1, 2])
 def test_a_distant_in_memory_replica_reads_from_memory(tiers):
     cluster, client = branch(tiers, 300)

@@ -41,6 +41,7 @@ def test_a_voter_is_added_while_the_shard_keeps_serving() -> None:
     assert cluster.get_everywhere(b"during-19") == b"v"
 
 
+@pytest.mark.heavy
 def test_a_new_server_catches_up_before_it_becomes_a_voter() -> None:
     """Section 6 has "a new phase ... in which the new servers join the cluster as non-voting members".
 

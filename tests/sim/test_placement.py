@@ -173,6 +173,7 @@ def test_labels_are_not_pushed_again_and_again_to_a_version_that_drops_them():
     assert Coordinator(1, first.config).decide(reports, 0).behind == (2,)
 
 
+@pytest.mark.heavy
 def test_leaders_stay_off_a_distant_host_also_when_another_host_stops():
     world = grown(spares=0, shards=6, distant="a")
     assert leaders(world) == {2, 3}

@@ -42,6 +42,7 @@ def is_consecutive(pairs):
     return numbers == list(range(numbers[0], numbers[0] + len(numbers)))
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("limit", "reverse"), [(None, False), (2, False), (2, True)])
 def test_a_slow_reader_of_a_busy_range_commits_in_its_second_attempt(cluster, limit, reverse):
     client, pairs = cluster.client(), []

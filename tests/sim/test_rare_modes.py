@@ -41,6 +41,7 @@ def test_no_seed_adds_modes_to_faults_that_are_given(given):
     assert not any(SimulationOptions(seed=seed, **given).chosen_modes for seed in range(20))
 
 
+@pytest.mark.heavy
 def test_an_unknown_mode_is_refused_with_the_known_ones(capsys):
     assert main.run(["sim", "--modes=panic"]) == 2
     assert "low space" in capsys.readouterr().err

@@ -58,6 +58,7 @@ def connections(cluster, client):
     return {cluster.world.process_at(endpoint).node for endpoint in client._streams}
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("policy", [Consistency.STALE, Demand(5_000_000)])
 @pytest.mark.parametrize(("region", "near"), [(0, VOTERS), (1, {101, 103}), (2, {102, 104})])
 def test_reads_stay_in_the_region_whatever_the_tier(region, near, policy):
@@ -69,6 +70,7 @@ def test_reads_stay_in_the_region_whatever_the_tier(region, near, policy):
     assert cluster.now_ms - began_ms < 2_000, "the fallback budget must not apply to the nearest voters"
 
 
+@pytest.mark.heavy
 def test_the_own_learner_is_found_among_many_firewalled_branches():
     cluster = tree(12, regions=12)
     for _ in range(4):
@@ -114,6 +116,7 @@ def test_a_silent_learner_delays_one_read_briefly(learners, policy):
     assert cluster.now_ms - began_ms < 10 * 5 + 2 * RouterLimits().hedge_ms_min
 
 
+@pytest.mark.heavy
 def test_a_reader_keeps_no_connection_to_a_voter_and_gets_each_map_once():
     cluster = tree(2)
     client, inputs = client_in(cluster), Counter()
@@ -152,6 +155,7 @@ def test_the_watches_of_routers_with_one_endpoint_spread(learners, seed, nodes):
     assert all(3 <= cluster.host(node).polls.count <= 20 for node in nodes)
 
 
+@pytest.mark.heavy
 def test_a_router_with_a_preferred_learner_looks_for_an_alternative_only_later():
     cluster = tree(2)
     client = client_in(cluster, seeds=[101])

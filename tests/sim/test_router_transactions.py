@@ -65,6 +65,7 @@ def test_transactions_wait_in_their_own_queue(cluster):
     assert not any(call.error for call in calls)
 
 
+@pytest.mark.heavy
 def test_a_blocked_key_delays_no_other_key(cluster):
     client, host, stuck = cluster.client(), cluster.host(1), key_in(cluster, 2)
     batch(cluster, [key_in(cluster, 1), stuck])

@@ -204,6 +204,7 @@ def test_closing_fails_the_sent_and_the_unsent_pages(lister):
     assert all(isinstance(page.error, DeadlineExceeded) for page in pages)
 
 
+@pytest.mark.heavy
 def test_long_lists_go_to_the_leaders(cluster, lister):
     cluster.wait(*[cluster.put(b"key/long-%d" % number, b"") for number in range(SHORT_ROWS_MAX)])
     assert len(lister.list()) == 1

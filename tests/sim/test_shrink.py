@@ -71,6 +71,7 @@ def test_a_run_is_shortened_only_if_it_still_fails(monkeypatch, needs_duration, 
     assert shrink(OPTIONS).options.seconds == seconds
 
 
+@pytest.mark.heavy
 def test_a_passing_seed_is_not_shrunk() -> None:
     assert shrink(attrs.evolve(OPTIONS, seconds=2.0)) is None
 

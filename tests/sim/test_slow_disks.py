@@ -17,7 +17,7 @@ from shardraft_router.core.core import RouterCore
 from tests.sim.slow_disk_scenarios import SlowCluster, all_disks_are_slow, leader_crashes, majority_hangs
 
 
-@pytest.mark.sweep
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("hosts", "tasks", "seconds"),
     [(1, 8, 2), (3, 8, 2), (3, 1, 2), (5, 8, 2), (3, 8, 1.2), (3, 1, 0.7), (3, 8, 0.55), (3, 8, 0.3)],
@@ -158,6 +158,7 @@ def test_a_hung_leader_steps_down_even_if_nothing_commits():
     cluster.run_until(lambda: not cluster.leads(1), seconds_max=1.2)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("hung", "crashed"), [((2, 3), ()), ((1, 2), ()), ((1, 2, 3), ()), ((2, 3), (1,))])
 def test_ttls_pause_while_the_disks_of_a_majority_hang(hung, crashed):
     majority_hangs(1, hung, crashed)

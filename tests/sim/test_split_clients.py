@@ -125,6 +125,7 @@ def test_a_session_that_was_opened_after_the_split_retries_in_the_child(scene):
     assert scene.versions(scene.high) == [(revision, b"once")]
 
 
+@pytest.mark.heavy
 def test_splits_in_a_row_pause_a_writer_only_briefly(scene):
     client, pauses_ms = scene.router(), []
     for shard, boundary in [(1, QUARTER), (2, MIDDLE), (3, THREE_QUARTERS)]:

@@ -22,7 +22,7 @@ def parents(cluster):
 
 
 @pytest.mark.parametrize("seed", range(3))
-@pytest.mark.sweep
+@pytest.mark.heavy
 def test_no_learner_turns_to_another_parent_for_a_new_shard(seed):
     cluster = tree(seed)
     before = parents(cluster)
@@ -36,7 +36,7 @@ def test_no_learner_turns_to_another_parent_for_a_new_shard(seed):
 
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("tier", [0, 1, 2])
-@pytest.mark.sweep
+@pytest.mark.heavy
 def test_learners_return_to_a_parent_that_was_slow_to_split(tier, restarts):
     cluster = tree()
     before = parents(cluster)

@@ -43,6 +43,7 @@ def causal(cluster, client):
     return Demand(None, is_causal=True)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("is_causal", [False, True])
 @pytest.mark.parametrize(
     ("stop", "seconds"), [(pause, 1), (stop_applying, STUCK_SECONDS + 1), (cut_off, STUCK_SECONDS + 1)]

@@ -41,6 +41,7 @@ def hand_over(cluster, host):
     return throttling
 
 
+@pytest.mark.heavy
 def test_a_throttled_host_spreads_its_leaderships_until_it_has_recovered():
     cluster = started()
     before = cluster.host(1).leads()

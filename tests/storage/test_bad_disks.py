@@ -163,6 +163,7 @@ DAMAGES: dict[str, tuple[Damage, str]] = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", sorted(DAMAGES))
 def test_a_damaged_state_file_is_refused(used: Path, name: str) -> None:
     damage, words = DAMAGES[name]
@@ -186,6 +187,7 @@ LOG_DAMAGES: dict[str, tuple[Damage, str]] = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", sorted(LOG_DAMAGES))
 def test_a_damaged_log_segment_is_refused(used: Path, name: str) -> None:
     damage, words = LOG_DAMAGES[name]

@@ -105,6 +105,7 @@ def test_a_flipped_bit_in_a_spooled_snapshot_is_detected(used: Path, disk_world:
         store.read_chunk(1, 1)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("database", "key", "name"),
     [

@@ -175,6 +175,7 @@ def test_a_small_flush_keeps_only_the_deletions_that_hide_an_older_value(disk_wo
     host.check()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("is_put_flushed", [False, True])
 @pytest.mark.parametrize("merge_steps", range(4))
 def test_a_key_that_is_deleted_again_after_an_interrupted_merge_stays_deleted(

@@ -168,7 +168,7 @@ def test_a_sweep_of_large_values_is_limited_by_bytes(disk_world, monkeypatch):
 
 
 @pytest.mark.parametrize("seed", range(6))
-@pytest.mark.sweep
+@pytest.mark.heavy
 def test_digests_stay_correct_under_random_writes_even_during_an_audit(disk_world, monkeypatch, seed):
     for name, value in (("writing.SMALL_FLUSH_RECORDS", 20), ("writing.MERGE_RECORDS", 16), ("digests.STEP_ROWS", 25)):
         monkeypatch.setattr(f"shardraft.storage.state.{name}_MAX", value)

@@ -92,6 +92,7 @@ def test_no_merge_begins_without_space_and_flushes_wait_once_all_runs_are_used(d
     assert disk.store.state.run_sizes == ()
 
 
+@pytest.mark.heavy
 def test_an_interrupted_joint_merge_can_be_repeated_one_run_at_a_time(disk, disk_world):
     disk.add_runs(4)
     disk.store.state.merge_oldest(4)

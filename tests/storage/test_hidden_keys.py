@@ -78,6 +78,7 @@ def pages_of(data: bytearray, kind: int) -> list[int]:
     return [at for at in range(2 * PAGE_BYTES, len(data), PAGE_BYTES) if data[at + 10] == kind]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("flip", [flip_a_key, flip_a_separator, lower_a_separator])
 def test_a_flipped_bit_hides_no_key(directory: Path, disk_world: DiskWorld, flip: Callable[[bytearray], None]) -> None:
     change(directory, flip)

@@ -143,6 +143,7 @@ def test_a_snapshot_needs_only_its_own_size_in_free_space(disk_world: DiskWorld,
         assert target._paths.free_bytes() >= 100_000
 
 
+@pytest.mark.heavy
 def test_a_snapshot_that_does_not_fit_is_refused_at_its_first_chunks(
     disk_world: DiskWorld, disks: dict[Path, int], level: int
 ) -> None:

@@ -20,6 +20,7 @@ def put_others(host, batch):
     host.apply([put(b"%s/%d/%d" % (kind, batch, number)) for kind in (b"carts", b"~orders") for number in range(100)])
 
 
+@pytest.mark.heavy
 @pytest.mark.replaces_code
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_short_slices_add_little_work_beside_runs_and_buffers_of_other_keys(disk_world, monkeypatch, layout):

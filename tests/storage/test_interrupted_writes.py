@@ -87,6 +87,7 @@ def to_the_next_sector(at: int) -> int:
     return -at % SECTOR_BYTES
 
 
+@pytest.mark.heavy
 @pytest.mark.replaces_code
 def test_a_seal_that_was_torn_is_written_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(segments, "SEGMENT_BYTES_MIN", 2048)

@@ -68,6 +68,7 @@ def end_at(call: int, patch: pytest.MonkeyPatch) -> None:
     patch.setattr(former_log.shutil, "rmtree", counted(shutil.rmtree))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("call", range(6))
 def test_a_crash_between_any_two_steps_loses_nothing(
     directory: Path, monkeypatch: pytest.MonkeyPatch, call: int

@@ -114,6 +114,7 @@ def test_blocks_in_flight_are_recovered_up_to_the_first_torn_one(
         disk_world.close(once_more)
 
 
+@pytest.mark.heavy
 def test_a_torn_first_write_of_a_new_segment_is_dropped(disk_world: DiskWorld) -> None:
     """The head and the first block are written with one call, and a crash may lose any of their sectors."""
     store = used_store(disk_world)

@@ -68,6 +68,7 @@ def test_a_start_reads_every_file_from_the_disk(
     assert (used / "peers.json").read_text() == "held"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", ["", "identity", "log", "log/segment-00000001", "state", "state/data.mdb"])
 def test_a_failed_sync_at_startup_aborts_before_anything_is_changed(
     used: Path, monkeypatch: pytest.MonkeyPatch, name: str

@@ -101,7 +101,7 @@ def without_values(machine):
 
 
 @pytest.mark.parametrize("seed", range(3))
-@pytest.mark.sweep
+@pytest.mark.heavy
 def test_large_values_expire_exactly_like_small_ones_across_an_upgrade(disk_world, seed):
     random, small, large = Random(seed), Shard(disk_world, 1), Shard(disk_world, 1)
     small.prefetches = False

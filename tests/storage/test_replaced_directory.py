@@ -67,6 +67,7 @@ def opened_at(live: Path, disk_world: DiskWorld, *, is_symlink: bool = False) ->
     return store
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("replace", [rename_directory, rename_parent, switch_symlink, move_contents])
 def test_a_store_never_touches_the_directory_that_replaced_its_own(disk_world, used, tmp_path, replace):
     live = tmp_path / "parent" / "live"

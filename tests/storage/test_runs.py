@@ -62,7 +62,7 @@ def assert_holds(store: DiskStore, table: Table) -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-@pytest.mark.sweep
+@pytest.mark.heavy
 def test_reads_return_the_newest_value_across_flushes_merges_and_crashes(
     store: DiskStore, disk_world: DiskWorld, seed: int
 ) -> None:
@@ -117,7 +117,7 @@ def test_an_idle_store_merges_all_runs_in_small_steps(store: DiskStore) -> None:
 
 
 @pytest.mark.parametrize("crashes", [True, False])
-@pytest.mark.sweep
+@pytest.mark.heavy
 def test_a_flush_or_a_crash_during_an_idle_merge_loses_nothing(
     store: DiskStore, disk_world: DiskWorld, crashes: bool
 ) -> None:
@@ -211,6 +211,7 @@ def test_a_flush_merges_first_if_all_run_databases_are_in_use(
     assert_holds(store, table)
 
 
+@pytest.mark.sweep
 def test_a_snapshot_includes_runs_and_the_main_tree_and_its_install_replaces_both(
     store: DiskStore, disk_world: DiskWorld
 ) -> None:
@@ -359,7 +360,7 @@ def test_a_reader_finds_everything_while_a_run_is_replaced(store: DiskStore, mon
     assert {key: store.get(1, key) for key in table} == before, "who still knows the former list has them from there"
 
 
-@pytest.mark.sweep
+@pytest.mark.heavy
 def test_merge_transactions_are_larger_while_flushes_saturate_the_thread(
     store: DiskStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -70,6 +70,7 @@ def contents(directory: Path) -> dict[bytes, Stored]:
         return dict(scanned(store, 1))
 
 
+@pytest.mark.heavy
 def test_deletions_in_runs_and_partly_empty_pages_are_freed(tmp_path, monkeypatch):
     monkeypatch.setattr(writing, "SMALL_FLUSH_RECORDS_MAX", 100)
     monkeypatch.setattr(shrink, "COPY_BYTES_MAX", 100_000)

@@ -86,6 +86,7 @@ def test_reads_are_consistent_while_another_thread_flushes(store: DiskStore) -> 
     assert store.get(1, b"000") == Stored(11, b"x")
 
 
+@pytest.mark.heavy
 def test_a_snapshot_can_be_spooled_during_a_flush(store: DiskStore) -> None:
     flush(store, state_at(1, 5), {b"%05d" % key: Stored(1, b"old" * 30) for key in range(5000)})
     spooled: list[tuple[int, int, int]] = []

@@ -36,6 +36,7 @@ def fail(*_, **__):
     raise OSError(errno.EIO, "Input/output error")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("name", "reason"),
     [

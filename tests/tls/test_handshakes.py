@@ -115,6 +115,7 @@ def pair(host: Credentials, guest: Path) -> tuple[TlsSession, TlsSession]:
     return server, client
 
 
+@pytest.mark.heavy
 def test_a_change_of_ca_needs_no_restart(ca: Authority, host: Credentials, tmp_path: Path) -> None:
     second = Authority.create(tmp_path / "second", "prod")
     old, new, renewed = ca.issue("app", "read"), second.issue("app", "read"), second.issue("host-1", "host", host=1)

@@ -133,6 +133,7 @@ def test_sealing_within_a_key_update_ends_the_session_instead_of_raising(host, t
     assert (server.seal(b"reply"), server.is_over) == (b"", True)
 
 
+@pytest.mark.heavy
 def test_records_and_sessions_leak_no_memory(sessions, host):
     def exchange(count):
         for _ in range(count):

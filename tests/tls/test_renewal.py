@@ -74,6 +74,7 @@ DEFECTS = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("chain", "words"), DEFECTS.values(), ids=DEFECTS)
 def test_a_defective_certificate_is_not_loaded_over_a_working_one(folder, chain, words, capsys):
     credentials = Credentials(folder)

@@ -203,6 +203,7 @@ async def test_hosts_go_first_then_handshakes_in_progress_then_new_clients(nurse
     assert [pacer.take_longest_wait_seconds() for _ in range(2)] == [waited, 0]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("first_bytes", [b"", b"shardraft-host"])
 @pytest.mark.parametrize(
     ("loop_idle_share", "share"), [(IDLE_HANDSHAKE_SHARE, HANDSHAKE_SHARE), (0.9, IDLE_HANDSHAKE_SHARE)]

@@ -28,6 +28,7 @@ STORED = ("identity", "machine_state", "shard_map")
 FLIPS = 20_000
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", sorted(FORMATS))
 def test_flipped_bits_give_a_value_or_a_typed_error(name: str) -> None:
     form, chance = FORMATS[name], random.Random(name)
@@ -63,6 +64,7 @@ def test_random_bytes_are_refused(name: str) -> None:
         refused(FORMATS[name].decode, chance.randbytes(length))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", STORED)
 def test_damage_under_a_valid_checksum_gives_a_value_or_a_storage_error(name: str) -> None:
     form, chance = FORMATS[name], random.Random(name)

@@ -192,6 +192,7 @@ def all_below(base: type) -> set[type]:
     return set(base.__subclasses__()).union(*map(all_below, base.__subclasses__()))
 
 
+@pytest.mark.heavy
 def test_every_message_between_hosts_has_a_kind_and_a_sample() -> None:
     of_peers = (*samples.PEER_MESSAGES, *samples.DELEGATION_MESSAGES, *samples.LEVEL_NOTICES, *samples.PROOFS)
     of_peers += (*samples.TRANSACTION_MESSAGES, *samples.DIRECTORY_UPDATES)

@@ -88,6 +88,7 @@ def test_a_huge_list_of_empty_structs_is_refused_in_bounded_memory(count: int) -
         refused(decode_reply, framed(segment))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "decode", [decode_peer_frame, decode_link_frame, decode_request, decode_reply, CapnpBatchCodec().decode_batch]
 )

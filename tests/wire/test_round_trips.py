@@ -67,6 +67,7 @@ def test_messages_of_the_read_tree_round_trip_in_order(messages: tuple[LinkMessa
     assert decode_link_frame(one_frame(encode_link_frame(messages))) == messages
 
 
+@pytest.mark.heavy
 @given(strategies.hellos)
 def test_a_hello_round_trips(hello: Hello) -> None:
     assert decode_hello(encode_hello(hello)) == hello

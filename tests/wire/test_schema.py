@@ -81,6 +81,7 @@ def modules_after_importing(module: str) -> set[str]:
     return set(subprocess.run(command, capture_output=True, text=True, check=True).stdout.split())
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("module", ["client", "framing", "hello"])
 def test_a_client_needs_neither_trio_nor_lmdb_nor_raft(module: str) -> None:
     imported = modules_after_importing(f"shardraft.wire.{module}")
