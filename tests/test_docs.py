@@ -434,7 +434,7 @@ def test_every_python_name_in_the_programmers_and_internal_pages_exists() -> Non
     for page in (*PROGRAMMERS_PAGES, *INTERNALS, *(name for name in PAGES if name.startswith("protocol/"))):
         named = set(re.findall(r"`([A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*)`", FENCED.sub("", PAGES[page])))
         names = {name for name in named if re.search(r"\w[._]\w|[a-z][A-Z]", name) and not name.endswith(FILE_ENDINGS)}
-        assert {name for name in names - known if not name.startswith("SHARDRAFT_")} == set(), page
+        assert {name for name in names - known if not name.startswith(("SHARDRAFT_", "re.", "struct."))} == set(), page
 
 
 def names_of_the_code() -> set[str]:
