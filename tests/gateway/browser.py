@@ -365,6 +365,25 @@ def test_folders_start_at_the_prefix_of_an_access_token(browser, folders, tmp_pa
         expect(page.locator(NAMES)).to_have_count(0)
 
 
+def test_a_change_just_after_a_slow_load_is_listed_before_the_next_poll(browser, cluster, call):
+    call("PUT", "/v1/kv/slow/a", b"")
+    with page_of(browser, f"http://127.0.0.1:{call.port}/") as page:
+        page.clock.install()
+        page.add_init_script(RECORD_STREAMS)
+        page.goto("ui/#/keys?prefix=slow/a")
+        expect(page.locator(NAMES)).to_have_text(["slow/a"])
+        page.clock.pause_at(page.evaluate("Date.now()") / 1000 + 20)
+        page.route(re.compile("/v1/children"), lambda route: (page.clock.run_for(200), route.continue_()), times=1)
+        page.get_by_role("link", name="slow/").click()
+        expect(page.locator(NAMES)).to_have_text(["a"])
+        expect(page.locator("#changes")).to_contain_text("Watching")
+        page.evaluate("() => { window.put = new Promise(done => streams.at(-1).addEventListener('put', done)) }")
+        call("PUT", "/v1/kv/slow/b", b"")
+        page.evaluate("window.put")
+        page.clock.run_for(4000)
+        expect(page.locator(NAMES)).to_have_text(["a", "b"])
+
+
 def test_the_feed_replaces_a_silent_stream_but_not_one_with_events(browser, cluster, call):
     with blocking.open_router(cluster.endpoints) as router, page_of(browser, f"http://127.0.0.1:{call.port}/") as page:
         page.clock.install()

@@ -22,8 +22,15 @@ export function openKeys(selection) {
   ({ prefix, isSearch } = selection);
   render("breadcrumbs", breadcrumbs(prefix, selection.viewerPrefix, isSearch));
   openPage();
-  feed.open(() => list.data && list.ageSeconds >= RELOAD_PAUSE_FACTOR * list.data.loadSeconds && list.refresh());
-  const timer = setInterval(renderList, 1000);
+  let hasChanged = false;
+  feed.open(() => (hasChanged = true));
+  const timer = setInterval(() => {
+    if (hasChanged && list.data && list.ageSeconds >= RELOAD_PAUSE_FACTOR * list.data.loadSeconds) {
+      hasChanged = false;
+      list.refresh();
+    }
+    renderList();
+  }, 1000);
   return () => {
     clearInterval(timer);
     feed.close();
