@@ -239,7 +239,8 @@ def test_a_check_tells_a_good_history_from_a_bad_one(check, case):
 
 @pytest.mark.parametrize(("released", "may_be_granted"), [(1.5, True), (2.5, True), (5, False)])
 def test_the_claim_of_an_http_waiter_may_stay_only_if_it_may_have_been_granted(released, may_be_granted):
-    assert ("ended_blocks_leave_nothing" not in judged(*abandoned_wait(released))[0]) == may_be_granted
+    failures, _ = judged(fault("start", 0, 1, "http"), *abandoned_wait(released))
+    assert ("ended_blocks_leave_nothing" not in failures) == may_be_granted
 
 
 def test_every_check_has_a_case():

@@ -109,6 +109,8 @@ def _was_behind_a_holder(history, block):
 
 def _is_disturbed(history, node, period):
     conditions = Conditions(history, *period)
+    if node == "http" and conditions.names == {"start"}:  # The gateway cleans up, and it starts before the programs.
+        return False
     return not conditions.can_write(node) or "cut links" in conditions.names
 
 
