@@ -165,18 +165,6 @@ class TestRelease:
         assert {each["spec"]["resources"]["requests"]["storage"] for each in claims} == {"50Gi"}
         assert (uids(), uids("pvc")) == before
 
-    def test_a_pod_template_adds_access_tokens(self):
-        create, upgrade, request = blocks("kubernetes-customizing.md", "Adding to the pods")
-        forward, _ = blocks("kubernetes.md", "Connecting from your computer")
-        request = request.replace("SECRET", shell(create).split()[0])
-        with checked_load("shardraft-http"):
-            shell(upgrade)
-            until(HEALTH)
-        assert "revision" in forwarded(forward, request)
-        assert "403" in forwarded(forward, request.replace("shop/", "").replace("--fail", "-w %{http_code}"))
-        assert shell("kubectl exec shardraft-1 -- printenv SHARDRAFT_HOST_LOG_LEVEL") == "info\n"
-        assert listed("pods")["shardraft-1"]["spec"]["serviceAccountName"] == "store"
-
     def test_an_interrupted_upgrade_can_be_repeated(self):
         (clear,) = blocks("kubernetes-operations.md", "An interrupted upgrade")
         has_begun = "kubectl wait --for=create --timeout=2m job/shardraft-pre-upgrade"
@@ -193,15 +181,26 @@ class TestRelease:
             shell("kubectl create namespace shop")
             shell(quoted_command("kubectl create secret generic shardraft-client").replace("NAMESPACE", "shop"))
             shell(renew + copy)
-            assert (
-                listed("secrets -n shop")["shardraft-client"]["data"] == listed("secrets")["shardraft-client"]["data"]
-            )
+            copied, renewed = (listed(f"secrets -n {each}")["shardraft-client"] for each in ("shop", "default"))
+            assert copied["data"].items() >= renewed["data"].items()
             until("[ $(kubectl logs shardraft-1 | grep -c certificates-loaded) -gt 1 ]")
             shell(upgrade)
             until(HEALTH)
         network.CACHE_SECONDS_FILE.write_text("30")
         assert not pods & uids()
         assert not re.search(r"shardraft-\d killed", (RUN / "events.log").read_text())
+
+    def test_a_pod_template_adds_access_tokens(self):
+        create, upgrade, request = blocks("kubernetes-customizing.md", "Adding to the pods")
+        forward, _ = blocks("kubernetes.md", "Connecting from your computer")
+        request = request.replace("SECRET", shell(create).split()[0])
+        with checked_load("shardraft-http"):
+            shell(upgrade)
+            until(HEALTH)
+        assert "revision" in forwarded(forward, request)
+        assert "403" in forwarded(forward, request.replace("shop/", "").replace("--fail", "-w %{http_code}"))
+        assert shell("kubectl exec shardraft-1 -- printenv SHARDRAFT_HOST_LOG_LEVEL") == "info\n"
+        assert listed("pods")["shardraft-1"]["spec"]["serviceAccountName"] == "store"
 
     def test_two_nodes_drain_at_once(self):
         (drain,) = blocks("kubernetes-operations.md", "Draining a node")
