@@ -41,6 +41,10 @@ def append_to(owner, name):
     owner.names.append(name)
 
 
+def names_of(owner):
+    return owner.names
+
+
 class Clerk:
     def record(self, owner, name):
         append_to(owner, name)
@@ -112,6 +116,14 @@ def test_a_replay_onto_a_changed_container_is_reported_and_never_saved(cluster, 
         saving(lambda self, data: setattr(self, "names", data["names"])),
         saving(lambda self, data: setattr(type(self), "names", data["names"])),
         saving(lambda self, data: self.names.extend(data["names"])),
+        {
+            "snapshot": lambda self: {name: list(getattr(self, name)) for name in ("names",)},
+            "restore": lambda self, data: [setattr(self, name, value) for name, value in data.items()],
+        },
+        {
+            "snapshot": lambda self: names_of(self).copy(),
+            "restore": lambda self, data: names_of(self).extend(data),
+        },
         {"change": lambda self, name: setattr(self, "names", [*self.names, name])},
         {"__init__": lambda self: setattr(self, "names", self.names)},
     ],
@@ -287,4 +299,19 @@ def test_a_lazy_constant_does_not_stop_snapshots(cluster, options, hooks):
 @pytest.mark.parametrize("change", [compile_first_argument, enable_filter, create_memo])
 def test_an_attribute_that_begins_as_none_and_may_be_state_stops_snapshots(cluster, change):
     assert "Users.names has changed" in add(Copy(cluster, users(change=change, names=None))).warnings[0]
+    assert not stored(cluster, KEYS.chunks)
+
+
+def test_a_pattern_that_is_compiled_from_the_state_stops_snapshots(cluster):
+    class Filter:
+        def __init__(self):
+            self.words = []
+
+    def compile_words(self, name):
+        self.words.append(name)
+        if self.names is None:
+            type(self).names = re.compile("|".join(self.words))
+
+    cls = users(change=compile_words, names=None, __init__=Filter.__init__)
+    assert "Users.names has changed" in add(Copy(cluster, cls)).warnings[0]
     assert not stored(cluster, KEYS.chunks)

@@ -26,7 +26,10 @@ class AttributeUse:
         self.assigned = _assigned_in(others)
         self.only_in_init = _names_in(initializers) - _names_in(others)
         self.named_by_hooks = _names_reached_from(cls, {"__init__", "snapshot", "restore"})
-        self.lazily_assigned = self.assigned.difference(*map(_eagerly_assigned_in, others))
+        if _may_hide_names(self.named_by_hooks, methods):
+            self.named_by_hooks |= _names_in(others)
+        fields = _assigned_in(initializers)
+        self.lazily_assigned = self.assigned.difference(*[_eagerly_assigned_in(code, fields) for code in others])
 
 
 def assigned_attributes(cls: type[Any]) -> set[str] | None:
@@ -50,13 +53,13 @@ def _assigned_in(codes: list[CodeType]) -> set[str]:
     return {each.argval for code in codes for each in dis.get_instructions(code) if each.opname == "STORE_ATTR"}
 
 
-def _eagerly_assigned_in(code: CodeType) -> Iterator[str]:
-    """Yield the attributes that ``code`` assigns without reading them first, or possibly from its arguments."""
+def _eagerly_assigned_in(code: CodeType, fields: set[str]) -> Iterator[str]:
+    """Yield the attributes that ``code`` assigns before reading them, or possibly from arguments or ``fields``."""
     has_arguments = any(inspect.getargs(code)[1:]) or code.co_argcount + code.co_kwonlyargcount > 1
     read: set[str] = set()
     for each in dis.get_instructions(code):
         if each.opname == "LOAD_ATTR":
-            read.add(each.argval)
+            read = set() if each.argval in fields else read | {each.argval}
         elif each.opname == "STORE_ATTR" and each.argval not in read:
             yield each.argval
         elif has_arguments and each.opcode in (*dis.haslocal, *dis.hasfree):
@@ -71,6 +74,13 @@ def _names_reached_from(cls: type[Any], names: set[str]) -> set[str]:
     functions += [accessor for each in members if type(each) is property for accessor in (each.fget, each.fset)]
     reached = names | _names_in(_code_of(functions))
     return names if reached == names else _names_reached_from(cls, reached)
+
+
+def _may_hide_names(names: set[str], methods: list[Any]) -> bool:
+    """Return whether code that uses ``names`` may reach further attributes, by reflection or in a free function."""
+    scopes = [getattr(inspect.unwrap(each), "__globals__", {}) for each in methods]
+    calls_function = any(type(scope.get(name)) is FunctionType for scope in scopes for name in names)
+    return calls_function or not names.isdisjoint({"getattr", "setattr", "vars", "__dict__", "attrgetter"})
 
 
 def _names_in(codes: list[CodeType]) -> set[str]:
