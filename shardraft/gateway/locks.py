@@ -77,7 +77,11 @@ async def release_lock(request: HttpRequest) -> HttpResponse:
     fencing, revision = request.arguments["fencing"], None
     with suppress(Conflict):  # The key has expired meanwhile.
         # With the condition, the router marks the delete as a release, which an overloaded host does not refuse.
-        revision = await request.router.delete(key, if_revision=fencing, timeout_seconds=request.timeout_seconds)
+        if (marker := renewal_marker_of(key)) is None:
+            revision = await request.router.delete(key, if_revision=fencing, timeout_seconds=request.timeout_seconds)
+        else:
+            deletes = [Delete(key, if_revision=fencing), Delete(marker)]
+            revision = (await request.router.batch(deletes, timeout_seconds=request.timeout_seconds))[0]
     return json_response({"deleted": revision is not None, "revision": revision})
 
 

@@ -19,6 +19,7 @@ GROUPS_MAX: Final = 2
 DELAYED_BYTES_MAX: Final = 4096
 """A larger write is never delayed, because ``uncommitted_bytes_max`` does not count delayed writes."""
 
+_RENEWAL: Final = bytes([KEEP, PUT_EXPIRING])
 _WITHDRAWAL: Final = bytes([KEEP, DELETE])
 
 Write: TypeAlias = tuple[Pending, Batch]
@@ -30,6 +31,8 @@ def _lock_of(batch: Batch) -> bytes:
     if not kinds or (kinds[0] != PUT_EXPIRING and kinds[0] != KEEP) or LOCKS not in batch.keys[0]:
         return b""
     claims = [index for index, key in enumerate(batch.keys) if not key.endswith(RENEWAL_MARKER_SUFFIX)]
+    if _RENEWAL in kinds:  # Without their markers, a renewal and a release would look like a withdrawal.
+        return b""
     kinds = bytes([kinds[index] for index in claims])
     if not kinds or (kinds.count(PUT_EXPIRING) != len(kinds) and 2 * kinds.count(_WITHDRAWAL) != len(kinds)):
         return b""

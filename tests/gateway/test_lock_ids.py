@@ -21,6 +21,15 @@ def test_a_repeat_gets_the_same_fencing_number_and_keeps_the_longer_ttl(cluster:
     assert call("GET", "/v1/locks/repeated").status == 404
 
 
+def test_the_release_deletes_the_marker(cluster: BlockingCluster, call: Caller) -> None:
+    fencing = call("POST", "/v1/locks/marked?ttl=600&id=a").json["fencing"]
+    with blocking.open_router(cluster.endpoints) as router:
+        marker = router.contenders("marked")[0].key + b"~"
+        assert router.get(marker) is not None
+        assert call("DELETE", f"/v1/locks/marked?fencing={fencing}").json["revision"] > fencing
+        assert router.get(marker) is None
+
+
 def test_a_waiter_whose_claim_has_vanished_fails(cluster: BlockingCluster, call: Caller) -> None:
     call("POST", "/v1/locks/vanishing?ttl=600")
     with (

@@ -6,11 +6,12 @@ import pytest
 
 from shardraft.errors import LockHeld
 from shardraft.host.claim_writes import DELAYED_BYTES_MAX, GROUPS_MAX
+from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT_EXPIRING, with_ttl
 from shardraft.sim.disk import SimDisk
 from shardraft.types import NEVER_US
 from shardraft_router.core import RouterLimits
 from tests.sim.test_lock_contention import claim, hold, started
-from tests.sim.test_repeated_acquisitions import attempt
+from tests.sim.test_repeated_acquisitions import attempt, finished, queued
 
 SYNC_US = 20_000
 
@@ -73,6 +74,23 @@ def test_claims_with_a_marker_are_grouped_too(cluster):
     waiters = [attempt(client, b"%d" % client.node) for client in routers(cluster, GROUPS_MAX + 1)]
     cluster.run(seconds=1.5 * SYNC_US / 1e6)
     assert sum(each.fencing != 0 for each in waiters) == GROUPS_MAX
+
+
+def test_a_release_that_shares_a_batch_with_a_renewal_is_not_delayed(cluster):
+    gateway, *others = routers(cluster, GROUPS_MAX + 1)
+    holder, waiter = finished(cluster, attempt(gateway, b"a")), queued(cluster, attempt(gateway, b"b"))
+    for client in others:
+        attempt(client, b"%d" % client.node)
+    cluster.run(seconds=0.1 * SYNC_US / 1e6)
+    for key, value, first, second in (
+        (waiter.key, with_ttl(9_000), KEEP, PUT_EXPIRING),
+        (holder.key, b"", DELETE, DELETE),
+    ):
+        writes = [(first, key, value, ANY_REVISION), (second, key + b"~", value, ANY_REVISION)]
+        call = gateway.core.write_atomic(writes, NEVER_US)
+    gateway.pump()
+    cluster.run(seconds=1.5 * SYNC_US / 1e6)
+    assert (call.done, call.error) == (True, None)
 
 
 def test_delayed_waiters_join_the_queue_of_the_next_leader(cluster):

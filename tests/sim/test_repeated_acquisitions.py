@@ -5,14 +5,17 @@ from random import Random
 import pytest
 
 from shardraft.errors import DeadlineExceeded, InvalidArgument, LockHeld
-from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, KEEP, PUT_EXPIRING, with_ttl
+from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, KEEP, PUT, PUT_EXPIRING, with_ttl
+from shardraft.requests import ReadRequest
 from shardraft.requests.locks import CLAIM_ID_BYTES, LockRequest, renewal_marker_of
+from shardraft.shards.keyspace import Partitioning
 from shardraft.sim.network import LinkQuality
 from shardraft.sim.workloads.locks import refuse_lock_requests
 from shardraft.types import NEVER_US
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.locks.claims import Phase, Terms
 from shardraft_router.core.locks.repeatable import LISTED_ATTEMPTS_MAX, RepeatableClaim
+from shardraft_router.core.prefix_deletion import is_protected
 from tests.sim.test_lock_contention import claim, hold, release, started
 from tests.sim.test_watches import requests_to
 
@@ -71,7 +74,7 @@ def test_a_repeat_gets_the_same_fencing_number_and_renews_the_claim(give_up_us):
     repeat = finished(cluster, attempt(gateway(cluster), give_up_us=give_up_us))
     assert (first.is_acquired, repeat.is_acquired, repeat.fencing) == (True, True, first.fencing)
     assert stored(cluster, first.key)[1] >= expires_ms + 900
-    assert stored(cluster, renewal_marker_of(first.key)) == (0, 0)
+    assert stored(cluster, renewal_marker_of(first.key))[1] == stored(cluster, first.key)[1]
     assert isinstance(finished(cluster, attempt(gateway(cluster), b"other", give_up_us=0)).error, LockHeld)
 
 
@@ -148,14 +151,67 @@ def renew_as_earlier_gateway(cluster, made):
     write(cluster, (KEEP, made.key, with_ttl(LONG_MS), made.fencing), (DELETE, marker, b"", revision))
 
 
-def test_a_free_lock_takes_one_round_trip_and_no_marker_remains():
+def test_a_free_lock_takes_one_round_trip_and_one_write():
     cluster = started()
     cluster.world.network.special[cluster.client().node, 1] = LinkQuality(delay_us=100_000)
     began_ms = cluster.now_ms
     granted = finished(cluster, attempt(cluster.client()))
     assert cluster.now_ms - began_ms < 200
     refused = finished(cluster, attempt(cluster.client(), b"other", give_up_us=0))
-    assert [stored(cluster, renewal_marker_of(each.key)) for each in (granted, refused)] == [(0, 0)] * 2
+    assert [stored(cluster, renewal_marker_of(each.key))[0] for each in (granted, refused)] == [granted.fencing + 1, 0]
+
+
+def test_an_attempt_overtakes_the_queued_writes_of_its_gateway():
+    cluster = started()
+    client = cluster.client()
+    cluster.world.network.special[client.node, 1] = LinkQuality(delay_us=100_000)
+    for number in range(2 * RouterLimits().batches_in_flight_max):
+        last = client.track(client.core.write(PUT, b"%d" % number, b"", ANY_REVISION, NEVER_US))
+        client.pump()
+        cluster.run(seconds=0.002)
+    assert finished(cluster, attempt(client)).is_acquired
+    assert not last.done
+
+
+def test_attempts_do_not_delay_the_other_writes_of_their_gateway():
+    cluster = started()
+    client = cluster.client()
+    cluster.world.network.special[client.node, 1] = LinkQuality(delay_us=100_000)
+    for number in range(RouterLimits().batches_in_flight_max):
+        attempt(client, b"%d" % number)
+        cluster.run(seconds=0.002)
+    began_ms = cluster.now_ms
+    write(cluster, (PUT, b"key", b"", ANY_REVISION))
+    assert cluster.now_ms - began_ms < 150
+
+
+def test_a_repeat_that_leaves_during_its_put_does_not_disturb_a_waiting_attempt():
+    cluster, _, client, first = behind_a_holder()
+    before = stored(cluster, renewal_marker_of(first.key))
+    cluster.world.network.special[client.node, 1] = LinkQuality(delay_us=100_000)
+    repeat = attempt(client)
+    cluster.run(seconds=0.01)
+    disconnect(client, repeat)
+    cluster.run(seconds=1)
+    assert stored(cluster, renewal_marker_of(first.key)) == before
+
+
+def test_an_attempt_whose_put_was_refused_sends_nothing_afterwards():
+    cluster = started(hosts=3)
+    client, leader = cluster.client(), cluster.elect()
+    for follower in cluster.followers():
+        cluster.crash(follower)
+    cluster.run(seconds=5)
+    assert finished(cluster, attempt(client)).error.applied == "no"
+    reads = requests_to(cluster, leader, ReadRequest)
+    cluster.run(seconds=10)
+    assert not reads
+
+
+def test_the_deletion_of_a_prefix_skips_the_marker_of_a_claim():
+    marker = renewal_marker_of(b"{shop}.locks/" + b"0" * CLAIM_ID_BYTES)
+    assert is_protected(marker, b"{shop}", Partitioning.RANGE)
+    assert not is_protected(marker, b"{shop}.locks/", Partitioning.RANGE)
 
 
 @pytest.mark.parametrize("repeat", ["none", "overlapping", "later", "interrupted"])
@@ -201,7 +257,7 @@ def test_an_abandoned_claim_is_withdrawn_after_an_outage(outage_after_seconds):
 
 @pytest.mark.parametrize("delay_seconds", [None, 0, 4])
 def test_a_claim_that_a_repeat_has_granted_stays(delay_seconds):
-    """Without a delay, the repeat overlaps, grants without a write, and cannot delete the marker afterwards."""
+    """Without a delay, the repeat overlaps, and grants without a write."""
     cluster, holder, client, first = behind_a_holder()
     other = gateway(cluster)
     if delay_seconds is None:

@@ -162,6 +162,12 @@ class AtomicCall(Call):
         """Whether the batch only joins or leaves a lock's queue, so that no release needs to wait for it."""
 
 
+class UrgentAtomicCall(AtomicCall):
+    """The put of a new claim together with its marker. It overtakes queued writes, like an ``UrgentWrite``."""
+
+    __slots__ = ()
+
+
 class ReadCall(Call):
     """A read of one or more keys.
 

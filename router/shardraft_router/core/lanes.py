@@ -17,6 +17,7 @@ from shardraft_router.core.calls import (
     PutsCall,
     ReadCall,
     ReadGroup,
+    UrgentAtomicCall,
     UrgentWrite,
     WriteCall,
     WriteGroup,
@@ -198,7 +199,12 @@ class Lanes:
     def _route_atomic(self, call: AtomicCall) -> None:
         shards = self._shards_of(call.keys)
         call.cross_shard = len(shards) > 1
-        (self._transaction_lane(shards[0]) if call.cross_shard else self.writes[shards[0]]).submit(call)
+        if call.cross_shard:
+            self._transaction_lane(shards[0]).submit(call)
+        elif isinstance(call, UrgentAtomicCall):
+            self.writes[shards[0]].submit_urgent(call)
+        else:
+            self.writes[shards[0]].submit(call)
 
     def _transaction_lane(self, shard: ShardId) -> TransactionLane:
         if shard not in self.transactions:

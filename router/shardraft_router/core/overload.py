@@ -11,11 +11,20 @@ from random import Random
 from typing import Final
 
 from shardraft.errors import DeadlineExceeded, Overloaded, ShardraftError
-from shardraft.kv.commands import ANY_REVISION, CHECK_RANGE, DELETE, KEEP, PUT_EXPIRING
+from shardraft.kv.commands import ANY_REVISION, CHECK_RANGE, DELETE, KEEP
 from shardraft.requests.error_texts import Reason, has_reason
 from shardraft.shards.keyspace import RENEWAL_MARKER_SUFFIX
 from shardraft.types import HostId
-from shardraft_router.core.calls import AtomicCall, Call, ReadCall, ReadGroup, SnapshotReadCall, UrgentWrite, WriteCall
+from shardraft_router.core.calls import (
+    AtomicCall,
+    Call,
+    ReadCall,
+    ReadGroup,
+    SnapshotReadCall,
+    UrgentAtomicCall,
+    UrgentWrite,
+    WriteCall,
+)
 
 CALM_US: Final = 5_000_000
 """A backoff ends after this long without a refusal."""
@@ -58,7 +67,7 @@ def write_continues(call: Call) -> bool:
         return call.kind == KEEP or (isinstance(call, UrgentWrite) and call.key.endswith(RENEWAL_MARKER_SUFFIX))
     if not isinstance(call, AtomicCall):
         return False
-    if call.kinds[0] == PUT_EXPIRING and call.keys[-1] == call.keys[0] + RENEWAL_MARKER_SUFFIX:
+    if isinstance(call, UrgentAtomicCall):
         return False  # A new claim with an id has a condition, but has read nothing.
     is_blind = call.conditions.count(ANY_REVISION) == len(call.conditions) and CHECK_RANGE not in call.kinds
     return not is_blind or call.kinds.count(KEEP) == len(call.kinds)

@@ -8,7 +8,7 @@ from typing import Final
 
 from shardraft.kv.commands import ANY_REVISION, DELETE
 from shardraft.requests import Consistency
-from shardraft.shards.keyspace import LOCKS, Partitioning, prefix_range
+from shardraft.shards.keyspace import LOCKS, RENEWAL_MARKER_SUFFIX, Partitioning, prefix_range
 from shardraft_router.core.calls import WriteCall, detached
 from shardraft_router.core.core import RouterCore
 from shardraft_router.core.ordered_pages import ScanOptions
@@ -23,6 +23,7 @@ def is_protected(key: bytes, prefix: bytes, partitioning: Partitioning) -> bool:
     """Returns whether ``delete_prefix`` must skip ``key``: a lock's key, unless ``prefix`` includes its ``.locks/``."""
     if LOCKS not in key:
         return False
+    key = key.removesuffix(RENEWAL_MARKER_SUFFIX)
     match = _LEADING.fullmatch(key)
     if match is None and partitioning is Partitioning.RANGE:
         match = _AFTER_NAME.fullmatch(key)

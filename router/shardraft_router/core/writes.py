@@ -37,7 +37,15 @@ from shardraft_router.core.batches import (
     singles,
     take_atomic_calls,
 )
-from shardraft_router.core.calls import AtomicCall, Call, PutsCall, RequestFactory, UrgentWrite, WriteCall
+from shardraft_router.core.calls import (
+    AtomicCall,
+    Call,
+    PutsCall,
+    RequestFactory,
+    UrgentAtomicCall,
+    UrgentWrite,
+    WriteCall,
+)
 from shardraft_router.core.counters import SumWrite
 from shardraft_router.core.exchange import (
     FINAL_ERRORS,
@@ -150,7 +158,7 @@ class WriteLane:
         self.is_listed = True
         self._exchange.writing_lanes.append(self)
 
-    def submit_urgent(self, call: WriteCall) -> None:
+    def submit_urgent(self, call: PendingWrite) -> None:
         """Queue a routed call ahead of all others. The next flush sends it regardless of the in-flight limit."""
         self.urgent.append(call)
         self._exchange.queue(self)
@@ -317,8 +325,8 @@ class WriteLane:
 
     def _resume_puts(self) -> None:
         paused = self.paused
-        self.urgent += [call for call in paused.calls if isinstance(call, UrgentWrite)]
-        self.pending[:0] = [call for call in paused.calls if not isinstance(call, UrgentWrite)]
+        self.urgent += [call for call in paused.calls if _is_urgent(call)]
+        self.pending[:0] = [call for call in paused.calls if not _is_urgent(call)]
         self.waiting += paused.batches
         paused.until_us, paused.calls, paused.batches = 0, [], []
 
@@ -818,8 +826,12 @@ def _may_be_background(call: Call) -> bool:
     return isinstance(call, UrgentWrite | CoreTask) or (call.group is not None and _may_be_background(call.group))
 
 
+def _is_urgent(call: Call) -> bool:
+    return isinstance(call, (UrgentWrite, UrgentAtomicCall))
+
+
 def _is_ordinary(batch: FrozenBatch) -> bool:
-    return not isinstance(batch.calls[0], UrgentWrite)
+    return not _is_urgent(batch.calls[0])
 
 
 def _sequence(batch: FrozenBatch) -> int:

@@ -13,16 +13,16 @@ from typing import Final, Protocol
 import attrs
 
 from shardraft.errors import Conflict, InvalidArgument, LeaseLost, LockHeld, Overloaded, ShardraftError, Unavailable
-from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT_EXPIRING, with_ttl
+from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, KEEP, PUT_EXPIRING, with_ttl
 from shardraft.reporting import shown
 from shardraft.requests import Consistency
 from shardraft.requests.locks import CLAIM_ID_BYTES, LockReply, LockRequest, renewal_marker_of
-from shardraft.shards.keyspace import LOCKS, KeyRange, Partitioning, prefix_range
+from shardraft.shards.keyspace import LOCKS, RENEWAL_MARKER_SUFFIX, KeyRange, Partitioning, prefix_range
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, Revision
 from shardraft_router.core.arguments import Given
 from shardraft_router.core.batches import Session, SessionSource
-from shardraft_router.core.calls import AtomicCall, Call, PageCall, ReadCall, UrgentWrite, WriteCall
+from shardraft_router.core.calls import AtomicCall, Call, PageCall, ReadCall, UrgentAtomicCall, UrgentWrite, WriteCall
 from shardraft_router.core.earlier_writes import EarlierWrites, UnrelatedWrites, WriteQueues
 from shardraft_router.core.exchange import (
     FINAL_ERRORS,
@@ -108,6 +108,8 @@ class LockCore(WriteQueues, Protocol):
     def write_atomic(self, writes: Sequence[tuple[int, Given, Given, int]], deadline_us: int) -> AtomicCall: ...
 
     def read(self, key: Given, consistency: Freshness, deadline_us: int) -> ReadCall: ...
+
+    def submit_routed(self, call: Call) -> None: ...
 
     def submit_page(self, call: PageCall) -> None: ...
 
@@ -287,6 +289,15 @@ class Locks:
 
     def claim_key(self, lock: bytes, claim_id: bytes) -> bytes:
         return self._prefix(lock) + claim_id
+
+    def put_with_marker(self, key: bytes, value: bytes, marker_value: bytes, deadline_us: int) -> AtomicCall:
+        """Create the claim ``key`` and its marker ahead of all queued writes, unless the claim exists."""
+        routing = self._shard_map.routing_key(key)
+        kinds, keys = bytes([PUT_EXPIRING, PUT_EXPIRING]), (routing, routing + RENEWAL_MARKER_SUFFIX)
+        call = UrgentAtomicCall(kinds, keys, (value, marker_value), (ABSENT, ANY_REVISION), deadline_us)
+        call.is_claim_write = True
+        self.core.submit_routed(call)
+        return call
 
     def write(self, kind: int, key: bytes, value: bytes, condition: int, deadline_us: int) -> WriteCall:
         """Write a claim's key ahead of all queued writes, because a renewal behind a bulk load would arrive too

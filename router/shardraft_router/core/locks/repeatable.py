@@ -50,8 +50,10 @@ class RepeatableClaim(Claim):
 
     def release(self) -> None:
         """End this attempt. Its caller does not wait for the withdrawal, which a repeat can still prevent."""
-        may_have_key = self._put is not None and self._put.sent and not isinstance(self.error, (LockHeld, LeaseLost))
-        if may_have_key and not (self.is_released or self.is_acquired):
+        put = self._put
+        may_have_put = put is not None and put.sent and (put.error is None or put.error.applied != "no")
+        is_decided = self.is_released or self.is_acquired or isinstance(self.error, (LockHeld, LeaseLost))
+        if (self.fencing or may_have_put) and not is_decided:
             self._tasks.spawn(self._leave_queue())
         self.detach()
 
@@ -66,10 +68,9 @@ class RepeatableClaim(Claim):
         self.key = locks.claim_key(self.lock, self._claim_id)
         self._marker = self.key + RENEWAL_MARKER_SUFFIX
         self._attempt_name = locks.fresh_key(self.lock)[-CLAIM_ID_BYTES:]
-        create = (PUT_EXPIRING, self.key, with_ttl(ttl_ms, self._terms.name), ABSENT)
-        mark = (PUT_EXPIRING, self._marker, with_ttl(ttl_ms, _LIST + self._attempt_name), ANY_REVISION)
-        put = locks.core.write_atomic([create, mark], self._request_deadline_us)
-        self._put, put.is_claim_write = put, True
+        value, attempts = with_ttl(ttl_ms, self._terms.name), with_ttl(ttl_ms, _LIST + self._attempt_name)
+        put = locks.put_with_marker(self.key, value, attempts, self._request_deadline_us)
+        self._put = put
         self._query_early(True)
         yield from self._await(put)
         if self.is_ended:
@@ -108,8 +109,6 @@ class RepeatableClaim(Claim):
                 yield from self._back_off_or_fail(error)
                 return
         yield from Claim._act_on(self, reply)
-        if self.is_acquired:  # The holder's release would leave the marker behind.
-            yield self._locks.write(DELETE, self._marker, b"", ANY_REVISION, self._request_deadline_us)
 
     # --- the lease
 
@@ -199,6 +198,8 @@ class RepeatableClaim(Claim):
         yield marker
         if claim.error or marker.error or not claim.revisions[0] or self.fencing not in (0, claim.revisions[0]):
             return claim.error or marker.error
+        if not self.fencing and self._attempt_name not in (marker.values[0] or b""):
+            return None  # Another attempt has created or renewed the claim, and will withdraw it if necessary.
         self.fencing = claim.revisions[0]
         others, revision = self._other_attempts(marker, self.fencing), marker.revisions[0] or ABSENT
         value = with_ttl(claim.ttl_ms or 1, _LEAVING if others is None else _LEAVING + _LIST + b" ".join(others))
