@@ -3,6 +3,7 @@
 import json
 import re
 import runpy
+import shutil
 import socket
 import subprocess
 import sys
@@ -25,9 +26,9 @@ def run(command):
     return subprocess.run(command.split(), cwd=EXAMPLES, env=path, capture_output=True, text=True, check=False)
 
 
-def rendered(arguments):
+def rendered(arguments, chart="chart"):
     """Return the objects of ``helm template``, by KIND/NAME."""
-    result = run(f"helm template {arguments} chart")
+    result = run(f"helm template {arguments} {chart}")
     assert result.returncode == 0, result.stderr
     return {f"{each['kind']}/{each['metadata']['name']}": each for each in yaml.safe_load_all(result.stdout)}
 
@@ -116,6 +117,28 @@ def test_every_pod_takes_limits_and_a_template_and_has_no_limits_by_default():
     pods = filter(None, map(pod_of, rendered(f"store {ALL_KINDS} --set {','.join(values)}").values()))
     found = [(pod["spec"]["priorityClassName"], pod["spec"]["containers"][0]["resources"]["limits"]) for pod in pods]
     assert found == [("high", {"cpu": 2})] * 5
+
+
+def test_jobs_have_the_app_label_of_their_pods():
+    objects = rendered("store --set backup.claim=backups")
+    jobs = objects["CronJob/store-backup"]["spec"]["jobTemplate"], objects["Job/store-pre-upgrade"]
+    assert [job["metadata"]["labels"].get("app") for job in jobs] == ["store-backup", "store-hook"]
+
+
+def test_the_helpers_of_a_parent_chart_with_the_same_name_change_nothing(tmp_path):
+    parent = tmp_path / "shardraft"
+    assert run(f"helm create {parent}").returncode == 0
+    shutil.copytree(EXAMPLES / "chart", parent / "charts/shardraft")
+    assert rendered("store", parent).items() >= rendered("store").items()
+
+
+@pytest.mark.parametrize("values", ["shards=8", "jobs.podTemplate.spec.priorityClassName=high"])
+def test_jobs_keep_their_requests_with_the_reused_values_of_an_earlier_chart(tmp_path, values):
+    chart = shutil.copytree(EXAMPLES / "chart", tmp_path / "chart")
+    defaults = yaml.safe_load((chart / "values.yaml").read_text())
+    del defaults["jobs"], defaults["hooks"]
+    (chart / "values.yaml").write_text(json.dumps(defaults))
+    assert rendered(f"store --set {values}", chart) == rendered(f"store --set {values}")
 
 
 def test_a_pod_template_changes_only_what_it_names(tmp_path):

@@ -1,5 +1,10 @@
+{{/*
+A parent chart's templates replace those with the same names, and the parent may be named shardraft too.
+So avoid the names that "helm create" defines, such as shardraft.name and shardraft.labels.
+*/}}
+
 {{/* The name of the store, with which the names of all its objects begin. */}}
-{{- define "shardraft.name" }}{{ .Values.fullnameOverride | default .Release.Name }}{{ end }}
+{{- define "shardraft.store" }}{{ .Values.fullnameOverride | default .Release.Name }}{{ end }}
 
 {{/* The labels of both objects and pods, as JSON. Takes the root and the component. */}}
 {{- define "shardraft.commonLabels" -}}
@@ -10,12 +15,17 @@
 {{- end }}
 
 {{/* Takes the root and the component. Never use it in a selector or a claim template, because those are immutable. */}}
-{{- define "shardraft.labels" -}}
+{{- define "shardraft.objectLabels" -}}
 {{- $chart := (first .).Chart }}
 {{- $chartLabel := print $chart.Name "-" $chart.Version | replace "+" "_" | trunc 63 | trimAll "-_." }}
 {{- $versions := dict "helm.sh/chart" $chartLabel "app.kubernetes.io/version" $chart.AppVersion }}
+{{- $labels := include "shardraft.commonLabels" . | fromJson | mergeOverwrite $versions }}
+{{- if has (last .) (list "backup" "hook") }}
+{{- /* Users select Jobs by this label of their pods, which Kubernetes copies only to a Job without labels. */}}
+{{- $_ := set $labels "app" (print (include "shardraft.store" (first .)) "-" (last .)) }}
+{{- end }}
 {{- if not (first .).Values.plainManifest -}}
-labels: {{ include "shardraft.commonLabels" . | fromJson | mergeOverwrite $versions | toJson }}
+labels: {{ toJson $labels }}
 {{- end }}
 {{- end }}
 
@@ -34,7 +44,7 @@ labels: {{ set (include "shardraft.commonLabels" . | fromJson) "app" (last .) | 
 {{/* The founders' addresses, separated by commas. They are ClusterIP Services, so a cached name never goes stale. */}}
 {{- define "shardraft.endpoints" -}}
 {{- range $index := until (int .Values.founders) -}}
-{{ if $index }},{{ end }}{{ include "shardraft.name" $ }}-{{ add1 $index }}.{{ $.Release.Namespace }}.svc:7400
+{{ if $index }},{{ end }}{{ include "shardraft.store" $ }}-{{ add1 $index }}.{{ $.Release.Namespace }}.svc:7400
 {{- end -}}
 {{- end }}
 
@@ -93,7 +103,7 @@ annotations: {{ toJson $all }}
 {{- /* The list names at least nine pods, so that scaling within that number restarts none. */}}
 {{- range $pod := until (int (max 9 $values.hosts.replicas)) }}
 {{- range until (int $values.hosts.processes) }}
-- --http-tunnel-allow={{ include "shardraft.name" $root }}-{{ add1 $pod }}.{{ $root.Release.Namespace }}.svc:{{ add 7400 . }}
+- --http-tunnel-allow={{ include "shardraft.store" $root }}-{{ add1 $pod }}.{{ $root.Release.Namespace }}.svc:{{ add 7400 . }}
 {{- end }}
 {{- end }}
 {{- end }}
@@ -166,8 +176,8 @@ livenessProbe:
 - name: {{ $volume }}
   projected:
     sources:
-      - secret: {name: {{ include "shardraft.name" $root }}-{{ $suffix }}{{ if $isOptional }}, optional: true{{ end }}}
-      - secret: {name: {{ include "shardraft.name" $root }}-revocations, optional: true, items: [{key: ca.crl, path: ca.crl}]}
+      - secret: {name: {{ include "shardraft.store" $root }}-{{ $suffix }}{{ if $isOptional }}, optional: true{{ end }}}
+      - secret: {name: {{ include "shardraft.store" $root }}-revocations, optional: true, items: [{key: ca.crl, path: ca.crl}]}
 {{- end }}
 {{- end }}
 {{- end }}
@@ -183,7 +193,7 @@ and optionally claim and isSecretOptional.
 {{- define "shardraft.defaultAdminPod" -}}
 {{- $root := .root }}{{ $secrets := dict "admin" "admin" -}}
 metadata:
-  {{- include "shardraft.podLabels" (list $root .component (print (include "shardraft.name" $root) "-" .component)) | nindent 2 }}
+  {{- include "shardraft.podLabels" (list $root .component (print (include "shardraft.store" $root) "-" .component)) | nindent 2 }}
   annotations: {{ toJson $root.Values.podAnnotations }}
 spec:
   restartPolicy: Never
@@ -202,8 +212,7 @@ spec:
         {{- end }}
       resources:
         {{- /* After --reuse-values, a release of an earlier chart lacks the defaults of values.yaml. */}}
-        {{- $jobs := $root.Values.jobs | default (fromYaml "resources: {requests: {cpu: 100m, memory: 128Mi}}") }}
-        {{- toYaml $jobs.resources | nindent 8 }}
+        {{- ($root.Values.jobs).resources | default (fromYaml "requests: {cpu: 100m, memory: 128Mi}") | toYaml | nindent 8 }}
       volumeMounts:
         {{- include "shardraft.mounts" (list $root $secrets) | nindent 8 }}
   volumes:

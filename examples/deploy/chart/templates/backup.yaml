@@ -2,15 +2,15 @@
 apiVersion: batch/v1
 kind: CronJob
 metadata:
-  name: {{ include "shardraft.name" $ }}-backup
-  {{- include "shardraft.labels" (list $ "backup") | nindent 2 }}
+  name: {{ include "shardraft.store" $ }}-backup
+  {{- include "shardraft.objectLabels" (list $ "backup") | nindent 2 }}
 spec:
   schedule: {{ quote $.Values.backup.schedule }}
   suspend: {{ $.Values.restoring }}
   concurrencyPolicy: Forbid
   jobTemplate:
     metadata:
-      {{- include "shardraft.labels" (list $ "backup") | nindent 6 }}
+      {{- include "shardraft.objectLabels" (list $ "backup") | nindent 6 }}
     spec:
       backoffLimit: 2
       # A Job whose pod cannot start would otherwise suppress all later backups. This is 23 hours.
@@ -25,7 +25,7 @@ apiVersion: v1
 kind: Pod
 {{- $idle := list "sh" "-c" (include "shardraft.idle" $) }}
 {{- $pod := include "shardraft.adminPod" (dict "root" $ "component" "backups" "command" $idle "claim" .) | fromYaml }}
-{{- $_ := set $pod.metadata "name" (print (include "shardraft.name" $) "-backups") }}
+{{- $_ := set $pod.metadata "name" (print (include "shardraft.store" $) "-backups") }}
 {{ toYaml $pod }}
 {{- end }}
 {{- end }}

@@ -1,6 +1,6 @@
 {{- if eq .Values.tls.mode "certManager" }}
 {{- $_ := required "tls.mode=certManager needs tls.issuerRef.name, the name of a CA issuer" .Values.tls.issuerRef.name }}
-{{- $name := include "shardraft.name" . }}
+{{- $name := include "shardraft.store" . }}
 {{- /* A process accepts only certificates with its own cluster name, which has at most 40 characters. */}}
 {{- $cluster := $name }}
 {{- $certificate := lookup "cert-manager.io/v1" "Certificate" .Release.Namespace (print $name "-hosts") }}
@@ -25,7 +25,7 @@ apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
   name: {{ $name }}-{{ $suffix }}
-  {{- include "shardraft.labels" (list $ "certificate") | nindent 2 }}
+  {{- include "shardraft.objectLabels" (list $ "certificate") | nindent 2 }}
 spec:
   secretName: {{ $name }}-{{ $suffix }}
   commonName: {{ $name }}-{{ $suffix }}

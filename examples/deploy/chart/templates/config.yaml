@@ -1,4 +1,4 @@
-{{- $name := include "shardraft.name" . }}
+{{- $name := include "shardraft.store" . }}
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,39}$" $name) }}
 {{- fail "the release's name, or fullnameOverride if you set it, is part of DNS names: begin it with a letter, and use at most 40 letters, digits and dashes" }}
 {{- end }}
@@ -43,7 +43,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $name }}
-  {{- include "shardraft.labels" (list $ "config") | nindent 2 }}
+  {{- include "shardraft.objectLabels" (list $ "config") | nindent 2 }}
 data:
   # The next upgrade compares its values with these.
   {{- range $key, $value := $fixed }}

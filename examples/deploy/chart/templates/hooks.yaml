@@ -1,4 +1,4 @@
-{{- $name := include "shardraft.name" . }}
+{{- $name := include "shardraft.store" . }}
 {{- $replicas := int .Values.hosts.replicas }}
 {{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
 {{- $former := dig "spec" "replicas" $replicas $installed | int }}
@@ -34,7 +34,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   name: {{ $name }}-{{ $event }}
-  {{- include "shardraft.labels" (list $ "hook") | nindent 2 }}
+  {{- include "shardraft.objectLabels" (list $ "hook") | nindent 2 }}
   annotations:
     helm.sh/hook: {{ $event }}
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded

@@ -1,4 +1,4 @@
-{{- $name := include "shardraft.name" . }}
+{{- $name := include "shardraft.store" . }}
 {{- $hosts := .Values.hosts }}
 {{- /* Users of the plain manifest raise the number of processes by editing only the variable. */}}
 {{- $ports := empty .Values.plainManifest | ternary (int $hosts.processes) 16 -}}
@@ -7,7 +7,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}
-  {{- include "shardraft.labels" (list $ "host") | nindent 2 }}
+  {{- include "shardraft.objectLabels" (list $ "host") | nindent 2 }}
 spec:
   clusterIP: None
   # A host that is not ready still answers stale reads and the commands that repair a cluster.
@@ -20,7 +20,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-http
-  {{- include "shardraft.labels" (list $ "host") | nindent 2 }}
+  {{- include "shardraft.objectLabels" (list $ "host") | nindent 2 }}
 spec:
   selector: {app: {{ $name }}}
   ports:
@@ -32,7 +32,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-{{ add1 . }}
-  {{- include "shardraft.labels" (list $ "host") | nindent 2 }}
+  {{- include "shardraft.objectLabels" (list $ "host") | nindent 2 }}
 spec:
   # Hosts must find each other before any of them can become ready.
   publishNotReadyAddresses: true
@@ -47,7 +47,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ $name }}
-  {{- include "shardraft.labels" (list $ "host") | nindent 2 }}
+  {{- include "shardraft.objectLabels" (list $ "host") | nindent 2 }}
 spec:
   maxUnavailable: 1
   # The last surviving host is not ready. AlwaysAllow would let a drain evict it.
@@ -59,7 +59,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
-  {{- include "shardraft.labels" (list $ "host") | nindent 2 }}
+  {{- include "shardraft.objectLabels" (list $ "host") | nindent 2 }}
 spec:
   serviceName: {{ $name }}
   replicas: {{ $hosts.replicas }}
@@ -92,7 +92,7 @@ spec:
           requests: {storage: {{ $hosts.storage }}}
 
 {{- define "shardraft.defaultHostPod" -}}
-{{- $name := include "shardraft.name" . }}
+{{- $name := include "shardraft.store" . }}
 {{- $hosts := .Values.hosts }}
 {{- $hasFiles := or .Values.settings .Values.restoring }}
 {{- $secrets := dict "host" "hosts" "gateway" "gateway" }}

@@ -1,8 +1,8 @@
-{{- $name := print (include "shardraft.name" .) "-learner" }}
+{{- $name := print (include "shardraft.store" .) "-learner" }}
 {{- $learners := .Values.learners }}
 {{- /* Keep the count of kubectl scale or of an autoscaler, unless this upgrade changes the value. */}}
 {{- $replicas := $learners.replicas }}
-{{- $former := lookup "v1" "ConfigMap" .Release.Namespace (include "shardraft.name" .) | dig "data" "learners" "" }}
+{{- $former := lookup "v1" "ConfigMap" .Release.Namespace (include "shardraft.store" .) | dig "data" "learners" "" }}
 {{- if eq $former (toString $replicas) }}
 {{- $replicas = lookup "apps/v1" "Deployment" .Release.Namespace $name | dig "spec" "replicas" $replicas }}
 {{- end -}}
@@ -10,7 +10,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-http
-  {{- include "shardraft.labels" (list $ "learner") | nindent 2 }}
+  {{- include "shardraft.objectLabels" (list $ "learner") | nindent 2 }}
 spec:
   selector: {app: {{ $name }}}
   {{- if eq $learners.kind "DaemonSet" }}
@@ -23,7 +23,7 @@ apiVersion: apps/v1
 kind: {{ $learners.kind }}
 metadata:
   name: {{ $name }}
-  {{- include "shardraft.labels" (list $ "learner") | nindent 2 }}
+  {{- include "shardraft.objectLabels" (list $ "learner") | nindent 2 }}
 spec:
   {{- if and (eq $learners.kind "Deployment") (not $learners.autoscaled) }}
   replicas: {{ $replicas }}
@@ -38,7 +38,7 @@ spec:
     {{- include "shardraft.podTemplate" (list (include "shardraft.defaultLearnerPod" .) $learners.podTemplate) | nindent 4 }}
 
 {{- define "shardraft.defaultLearnerPod" -}}
-{{- $name := print (include "shardraft.name" .) "-learner" }}
+{{- $name := print (include "shardraft.store" .) "-learner" }}
 {{- $learners := .Values.learners }}
 {{- $secrets := list . (dict "learner" "learners" "gateway" "gateway") -}}
 metadata:
@@ -72,6 +72,6 @@ spec:
         - {name: files, mountPath: /etc/shardraft/files, readOnly: true}
   volumes:
     - {name: data, emptyDir: {}}
-    - {name: files, configMap: {name: {{ include "shardraft.name" . }}, items: [{key: settings.toml, path: settings.toml}]}}
+    - {name: files, configMap: {name: {{ include "shardraft.store" . }}, items: [{key: settings.toml, path: settings.toml}]}}
     {{- include "shardraft.volumes" $secrets | nindent 4 }}
 {{- end }}
