@@ -90,6 +90,7 @@ async def test_frames_arrive_in_order_whether_they_are_sent_immediately_or_queue
     assert received == b"".join(frames)
 
 
+@pytest.mark.linux
 async def test_unsent_bytes_counts_data_that_the_peer_has_not_accepted() -> None:
     size = 40_000_000
     with socket.create_server(("127.0.0.1", 0)) as listener:

@@ -108,6 +108,7 @@ def test_free_space_is_limited_by_the_disk_and_by_the_lmdb_map(used: Path) -> No
     small_map.close()
 
 
+@pytest.mark.linux
 def test_a_full_state_accepts_deletes_and_reuses_the_freed_space(used: Path) -> None:
     """The map needs headroom: a delete writes pages before it frees any, and accepted writes must still be flushed."""
     store = open_store(used, cluster_id=CLUSTER, host=HOST, limits=Limits(state_bytes_max=4 * MIB))

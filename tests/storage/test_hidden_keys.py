@@ -96,6 +96,7 @@ def test_a_flipped_bit_hides_no_key(directory: Path, disk_world: DiskWorld, flip
 
 
 @pytest.mark.parametrize("step", [-1, 1], ids=["lower", "higher"])
+@pytest.mark.linux
 def test_a_changed_separator_of_a_run_is_detected_by_scrubbing_and_at_startup(disk_world: DiskWorld, step: int) -> None:
     """The leaves are intact, so the run still matches its digest."""
 
@@ -121,6 +122,7 @@ def test_a_changed_separator_of_a_run_is_detected_by_scrubbing_and_at_startup(di
 
 
 @pytest.mark.parametrize("flip", [flip_a_separator, lower_a_separator])
+@pytest.mark.linux
 def test_a_flipped_separator_hides_no_renewal_or_expiry(tmp_path: Path, flip: Callable[[bytearray], None]) -> None:
     prefix = SHARD_KEY.pack(1)
     renewals = [(prefix + RENEWAL_MARK + key, encode_record(key, Expiring(1, b"", 5))) for key in KEYS]
@@ -247,6 +249,7 @@ def test_each_flipped_bit_of_headers_offsets_and_page_numbers_is_noticed(disk_wo
     check_pages(state, [b"keys"])
 
 
+@pytest.mark.linux
 def test_an_earlier_version_of_a_page_is_noticed(disk_world: DiskWorld) -> None:
     """The rows of the older page are intact, sorted and equal in number, so only digests and the page check
     detect it.

@@ -256,6 +256,7 @@ def flush_each(hosts, operations, count):
     ],
 )
 @pytest.mark.sweep
+@pytest.mark.linux
 def test_the_index_takes_at_most_its_keys_and_40_bytes_each(
     disk_world, monkeypatch, lengths, is_random, is_sorted, is_run
 ):

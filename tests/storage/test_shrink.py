@@ -81,6 +81,7 @@ def test_deletions_in_runs_and_partly_empty_pages_are_freed(tmp_path, monkeypatc
     assert contents(tmp_path) == KEPT
 
 
+@pytest.mark.linux
 def test_the_keys_of_a_removed_replica_are_freed(tmp_path):
     with opened(filled(tmp_path)) as store:
         store.remove_replica(1, store.recover().shards[0].replica)
@@ -89,6 +90,7 @@ def test_the_keys_of_a_removed_replica_are_freed(tmp_path):
 
 @pytest.mark.parametrize(("hosts", "commit_index", "left"), [(1, 0, 1000), (3, 2, 1000), (3, 1, 2000), (3, 0, 3000)])
 @pytest.mark.sweep
+@pytest.mark.linux
 def test_only_committed_deletions_are_applied_from_the_log(tmp_path, hosts, commit_index, left):
     log_deletes(filled(tmp_path, hosts=hosts), commit_index=commit_index)
     result = shrink_state(tmp_path)
