@@ -239,6 +239,10 @@ system-deps:
 test-cold: $(VENV)/developing $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m pytest -s $(if $(COMPILE),-o pythonpath=) tests/process/cold_state.py
 
+## load, repair, copy and restore 200 MB and 2 GB beside a lock holder; MEGABYTES=N,N; needs 30 GB of disk
+test-scale: $(VENV)/running $(COMPILE)
+	$(AS_COMPILED) $(BIN)/python -m bench.size --steps story --directory build/scale $(if $(MEGABYTES),--megabytes $(MEGABYTES))
+
 ## 250 routers per core, or ROUTERS=N, keep their watches and registrations while each host restarts
 test-routers: $(VENV)/developing $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m pytest -s $(if $(COMPILE),-o pythonpath=) tests/process/many_routers.py
