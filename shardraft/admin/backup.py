@@ -131,7 +131,7 @@ class _Backup:
         self._on_progress = on_progress
         self._needs_cut = not stale and any(each.transaction_index for each in found.holdings)
         self._cut: dict[ShardId, CutPoint] = {}
-        self._downloads = Downloads(found, {})
+        self._downloads = Downloads(found, {}, stale=stale)
         self._failures: Counter[HostId] = Counter()
         self._held_us = 0
         self._saved_from: dict[ShardId, ReplicaInfo] = {}
@@ -161,7 +161,7 @@ class _Backup:
         )
 
     def _attempt(self, pause_ms: int) -> Procedure[None]:
-        self._cut, self._saved_from, self._downloads = {}, {}, Downloads(self._found, {})
+        self._cut, self._saved_from, self._downloads = {}, {}, Downloads(self._found, {}, stale=self._stale)
         yield from hold_splits(self._found, is_held=True)
         yield from self._retry(self._check_data if self._stale else self._check_map)
         shard_map = _stale_map(self._found) if self._stale else self._found.shard_map

@@ -30,9 +30,10 @@ class Disconnected(Exception):
 class Downloads:
     """The downloads of one attempt of a backup. ``cut`` has its pinned snapshots, if there are any."""
 
-    def __init__(self, found: Inventory, cut: Mapping[ShardId, CutPoint]) -> None:
+    def __init__(self, found: Inventory, cut: Mapping[ShardId, CutPoint], *, stale: bool = False) -> None:
         self._nodes = dict(found.nodes)
-        self._hosts = found.hosts or list(found.nodes)
+        self._hosts = list(found.nodes) if stale or not found.hosts else found.hosts
+        """The processes whose answer shows that the backup can continue. A stale backup needs only a learner."""
         self._pinned = {point.pinned_on: point.fetch_id for point in cut.values()}
         self._unsaved = {shard: point.pinned_on for shard, point in cut.items()}
         """The host of each pinned snapshot that is still needed."""
