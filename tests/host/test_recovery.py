@@ -98,6 +98,17 @@ def test_even_the_last_chunk_can_be_fetched_again_on_a_new_connection(cluster: C
     assert send_request(cluster, last, 2).data == data
 
 
+def test_a_delayed_request_on_the_former_connection_does_not_disturb_a_resumed_backup() -> None:
+    hosts = Cluster(shards=2)
+    hosts.run(3)
+    fetch_id = send_request(hosts, PinRequest(1, ((1, 0), (2, 0)), is_resumable=True)).fetch_id
+    for shard in (1, 2):
+        chunks = send_request(hosts, FetchRequest(1, shard, 0, fetch_id=fetch_id), 2).chunks
+        send_request(hosts, FetchRequest(1, shard, chunks - 1, fetch_id=fetch_id), 2)
+    assert send_request(hosts, FetchRequest(1, 1, 1, fetch_id=fetch_id), 1) is Conflict
+    assert send_request(hosts, FetchRequest(1, 2, 0, fetch_id=fetch_id), 2).fetch_id == fetch_id
+
+
 @pytest.mark.parametrize("is_resumable", [False, True])
 def test_only_a_resumable_snapshot_outlives_its_connection_and_not_for_long(cluster: Cluster, is_resumable) -> None:
     process = cluster.processes[1]

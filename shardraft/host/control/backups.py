@@ -168,14 +168,15 @@ class Backups:
                 fetch.sent_shard = None
 
     def _resume(self, connection: int, fetch_id: int) -> bool:
-        """Move the fetch with ``fetch_id`` to ``connection``, unless the id is 0. Returns False if it was dropped.
+        """Move the fetch with ``fetch_id`` to ``connection``, unless the id is 0. Returns False if it cannot move.
 
         The former connection may still be open, because the client can notice a break before this host does.
+        Its delayed requests must not take the fetch back, so a fetch moves only to a later connection.
         """
         if not fetch_id:
             return True
         for former, fetch in list(self.fetches.items()):
-            if fetch.fetch_id != fetch_id:
+            if fetch.fetch_id != fetch_id or connection < former:
                 continue
             if former != connection:
                 self._drop(connection, Conflict("another backup resumed on this connection"))
