@@ -365,11 +365,14 @@ class World:
         """Returns whether to stop waiting for ``subject``, which should recover within ``bound_us`` of ``began_us``.
 
         Records a missed bound as a slow recovery. A check of a bound that the manual promises must not use this method.
+        A shard without a leader gets no extra time: the promised writes may be checked only after this wait.
         """
         late_us = self.agenda.now_us - began_us - bound_us
-        if late_us >= 0:
-            self.slow_recoveries.add(subject)
-        return late_us >= STALL_FACTOR * bound_us
+        if late_us < 0:
+            return False
+        self.slow_recoveries.add(subject)
+        lacks_leader = any(self.leader_of(shard.shard) is None for shard in self.shard_map.shards)
+        return lacks_leader or late_us >= STALL_FACTOR * bound_us
 
     def failure(self, reason: str) -> SimulationFailure:
         """Return a ``SimulationFailure`` with the current time, the replay command and the most recent events."""

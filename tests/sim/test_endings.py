@@ -74,3 +74,13 @@ def test_a_late_write_fails_the_run_at_the_bound():
     with pytest.raises(SimulationFailure, match="a write to shard 1 did not succeed") as failed:
         healing_late([2, 3], 12).run()
     assert failed.value.time_us == 12_000_000
+
+
+def test_a_late_election_fails_the_run_even_if_the_writes_wait_for_the_replicas():
+    simulation = small_world()
+    simulation.faults.moves.leaves_silence = True  # Healing is then three seconds later.
+    for host in (2, 3):
+        simulation.world.agenda.after(5_000_001, simulation.world.processes[host].pause, 20_000_000)
+    simulation.world.agenda.after(4_999_999, simulation.world.crash, 1)
+    with pytest.raises(SimulationFailure, match="shard 1 has no leader"):
+        simulation.run()
