@@ -49,6 +49,9 @@ class Clerk:
     def record(self, owner, name):
         append_to(owner, name)
 
+    def read(self, owner):
+        return owner.names
+
 
 def saving(restore):
     return {"snapshot": lambda self: {"names": list(self.names)}, "restore": restore}
@@ -123,6 +126,10 @@ def test_a_replay_onto_a_changed_container_is_reported_and_never_saved(cluster, 
         {
             "snapshot": lambda self: names_of(self).copy(),
             "restore": lambda self, data: names_of(self).extend(data),
+        },
+        {
+            "snapshot": lambda self: Clerk().read(self).copy(),
+            "restore": lambda self, data: Clerk().read(self).extend(data),
         },
         {"change": lambda self, name: setattr(self, "names", [*self.names, name])},
         {"__init__": lambda self: setattr(self, "names", self.names)},

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import dis
 import inspect
+import sys
 from collections.abc import Collection, Iterable, Iterator
-from types import CodeType, FunctionType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any
 from zlib import crc32
 
@@ -26,7 +27,7 @@ class AttributeUse:
         self.assigned = _assigned_in(others)
         self.only_in_init = _names_in(initializers) - _names_in(others)
         self.named_by_hooks = _names_reached_from(cls, {"__init__", "snapshot", "restore"})
-        if _may_hide_names(self.named_by_hooks, methods):
+        if _may_hide_names(_names_reached_from(cls, {"snapshot", "restore"}) - {cls.__name__}, methods):
             self.named_by_hooks |= _names_in(others)
         fields = _assigned_in(initializers)
         self.lazily_assigned = self.assigned.difference(*[_eagerly_assigned_in(code, fields) for code in others])
@@ -77,10 +78,14 @@ def _names_reached_from(cls: type[Any], names: set[str]) -> set[str]:
 
 
 def _may_hide_names(names: set[str], methods: list[Any]) -> bool:
-    """Return whether code that uses ``names`` may reach further attributes, by reflection or in a free function."""
+    """Return whether code that uses ``names`` may reach further attributes, by reflection or in outside code."""
     scopes = [getattr(inspect.unwrap(each), "__globals__", {}) for each in methods]
-    calls_function = any(type(scope.get(name)) is FunctionType for scope in scopes for name in names)
-    return calls_function or not names.isdisjoint({"getattr", "setattr", "vars", "__dict__", "attrgetter"})
+    used = [scope[name] for scope in scopes for name in names if name in scope]
+    modules = [
+        inspect.getmodule(each if type(each) in (FunctionType, ModuleType, type) else type(each)) for each in used
+    ]
+    calls_outside = any(not each or each.__name__.partition(".")[0] not in sys.stdlib_module_names for each in modules)
+    return calls_outside or not names.isdisjoint({"getattr", "setattr", "vars", "__dict__", "attrgetter"})
 
 
 def _names_in(codes: list[CodeType]) -> set[str]:
