@@ -123,6 +123,10 @@ class Downloads:
             if answered and now_us >= source_deadline_us:
                 return False
             if not answered and now_us >= deadline_us:
+                if learners := [host for host in self._nodes if host not in fetch_ids]:  # They may have the same data.
+                    self._hosts = list(self._nodes)
+                    fetch_ids |= dict.fromkeys(learners, 0)
+                    continue
                 causes = "; ".join(f"{self._nodes[host].name}: {each}" for host, each in outcomes.items())
                 raise Disconnected(
                     f"the connection broke, and no host can be reached after {RESUME_US_MAX // 1_000_000} s "

@@ -121,6 +121,13 @@ def test_a_stale_backup_continues_from_a_learner_when_the_last_host_dies():
     assert scenario.cluster.now_ms - began_ms < SOURCE_WAIT_US_MAX / 1000 + 2_000
 
 
+def test_a_consistent_backup_finishes_from_a_learner_when_no_host_returns():
+    scenario = Scenario(hosts=1, learners=(1,))
+    scenario.transact()
+    scenario.cluster.run(seconds=1)
+    assert scenario.back_up(lambda: scenario.cluster.crash(1)) == [[b"0"], [b"0"]]
+
+
 def test_a_restart_of_the_source_is_named():
     scenario = Breaking()
 
