@@ -58,6 +58,31 @@ jobs:
             'compiling/**', 'pyproject.toml', 'hatch_build.py', 'constraints.txt') }}
       - run: .ci/run ${{ matrix.stages }}
 
+  # No job needs this one, so it does not gate a release. Windows runs no hosts, so its checks use no cluster.
+  other-systems:
+    name: ${{ matrix.runner }}
+    continue-on-error: true
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - {runner: macos-15, checks: macos_hosts.py}
+          - {runner: windows-2025, checks: windows_offline.py}
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
+        with:
+          python-version: "3.12"
+      - run: python -m pip install --constraint constraints.txt . pytest
+      - run: python -m pytest ${{ matrix.checks }}
+        working-directory: tests/stages/platforms/guest
+      - if: runner.os == 'macOS' && !cancelled()
+        run: python examples/demo.py
+
   wheels:
     # Each wheel is a full compilation, so pull requests skip this.
     if: github.event_name != 'pull_request'
