@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import dis
 import inspect
-import sys
 from collections.abc import Collection, Iterable, Iterator
-from types import CodeType, FunctionType, ModuleType
+from types import CodeType, FunctionType
 from typing import Any
 from zlib import crc32
 
@@ -80,11 +79,7 @@ def _names_reached_from(cls: type[Any], names: set[str]) -> set[str]:
 def _may_hide_names(names: set[str], methods: list[Any]) -> bool:
     """Return whether code that uses ``names`` may reach further attributes, by reflection or in outside code."""
     scopes = [getattr(inspect.unwrap(each), "__globals__", {}) for each in methods]
-    used = [scope[name] for scope in scopes for name in names if name in scope]
-    modules = [
-        inspect.getmodule(each if type(each) in (FunctionType, ModuleType, type) else type(each)) for each in used
-    ]
-    calls_outside = any(not each or each.__name__.partition(".")[0] not in sys.stdlib_module_names for each in modules)
+    calls_outside = any(type(scope[name]) not in IMMUTABLE_SCALARS for scope in scopes for name in names & scope.keys())
     return calls_outside or not names.isdisjoint({"getattr", "setattr", "vars", "__dict__", "attrgetter"})
 
 
