@@ -182,6 +182,13 @@ check-platforms: $(VENV)/developing
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin shardraft router/shardraft_router
 	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 router/shardraft_router
 
+# PLATFORMS_CACHE=DIR moves the downloads from build/platforms.
+## Windows under Wine, ARM64 under qemu, and the limits of macOS; TESTS=PATH; needs x86-64, root and micromamba
+test-platforms: $(VENV)/developing
+	command -v wine && command -v qemu-aarch64 && command -v aarch64-linux-gnu-gcc && command -v ps \
+		|| $(call APT_INSTALL,wine wine64 qemu-user gcc-aarch64-linux-gnu libc6-dev-arm64-cross procps)
+	$(BIN)/python -m pytest $(or $(TESTS),tests/stages/platforms)
+
 ## branch coverage without child processes, much faster on Python 3.14; TESTS=PATH
 coverage: $(VENV)/developing
 	$(BIN)/coverage run -m pytest -m "$(ORDINARY) and not slow" $(TESTS)

@@ -45,7 +45,7 @@ jobs:
           ref: cdfbeed3149e6dd1c7881853d8ed5993ffcd6be2
           path: build/conformance/etcd-raft
           persist-credentials: false
-      - if: matrix.stage == 'containers'
+      - if: matrix.stage == 'containers' || matrix.stage == 'platforms'
         uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with:
           init-shell: none
