@@ -7,6 +7,7 @@ import difflib
 import re
 import tomllib
 import unicodedata
+from decimal import Decimal
 from itertools import accumulate
 from pathlib import Path
 from typing import Any, Final
@@ -168,7 +169,10 @@ def _write_instead(name: str, amount: str) -> str:
     unit = {"k": "kib", "m": "mib" if family == "bytes" else "min", "g": "gib"}.get(found[2], found[2])
     if unit not in _UNITS or _family(unit) != family:
         return f"; the unit is {family}"
-    return f"; the unit is {family}: write {name} = {round(float(found[1]) * _UNITS[unit][1]):_}"
+    exact = Decimal(found[1]) * Decimal(_UNITS[unit][1])
+    # A size is rounded down, because "8.8 MiB" would otherwise exceed the ceiling of value_bytes_max by one byte.
+    converted = int(exact) if family == "bytes" else round(exact)
+    return f"; the unit is {family}: write {name} = {converted:_}"
 
 
 def _character_in_line(text: str, error: tomllib.TOMLDecodeError) -> str:

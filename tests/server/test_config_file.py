@@ -76,6 +76,8 @@ def test_a_file_with_an_invalid_encoding_is_rejected(path: Path) -> None:
     ("line", "hint"),
     [
         ('value_bytes_max = "4 MiB"', "bytes: write value_bytes_max = 4_194_304"),
+        ('value_bytes_max = "8.8 MiB"', "bytes: write value_bytes_max = 9_227_468"),  # The ceiling.
+        ('value_bytes_max = "4.1 MB"', "bytes: write value_bytes_max = 4_100_000"),
         ("value_bytes_max = 4MB  # photos", "bytes: write value_bytes_max = 4_000_000"),
         ("value_mb_max = 4", "bytes: write value_bytes_max = 4_000_000"),
         ("value_bytes_max = 4s", "bytes"),
