@@ -322,3 +322,18 @@ def test_a_pattern_that_is_compiled_from_the_state_stops_snapshots(cluster):
     cls = users(change=compile_words, names=None, __init__=Filter.__init__)
     assert "Users.names has changed" in add(Copy(cluster, cls)).warnings[0]
     assert not stored(cluster, KEYS.chunks)
+
+
+def test_a_pattern_from_a_method_that_reads_state_stops_snapshots(cluster):
+    class Filter:
+        def __init__(self):
+            self.words = []
+
+    def compile_source(self, name):
+        self.words.append(name)
+        if self.names is None:
+            type(self).names = re.compile(self.source())
+
+    cls = users(change=compile_source, names=None, __init__=Filter.__init__, source=lambda self: "|".join(self.words))
+    assert "Users.names has changed" in add(Copy(cluster, cls)).warnings[0]
+    assert not stored(cluster, KEYS.chunks)

@@ -29,6 +29,8 @@ class AttributeUse:
         if _may_hide_names(_names_reached_from(cls, {"snapshot", "restore"}) - {cls.__name__}, methods):
             self.named_by_hooks |= _names_in(others)
         fields = _assigned_in(initializers)
+        # A method or property that reads a field may return state too.
+        fields |= {name for base in cls.__mro__ for name in vars(base) if fields & _names_reached_from(cls, {name})}
         self.lazily_assigned = self.assigned.difference(*[_eagerly_assigned_in(code, fields) for code in others])
 
 
@@ -58,7 +60,7 @@ def _eagerly_assigned_in(code: CodeType, fields: set[str]) -> Iterator[str]:
     has_arguments = any(inspect.getargs(code)[1:]) or code.co_argcount + code.co_kwonlyargcount > 1
     read: set[str] = set()
     for each in dis.get_instructions(code):
-        if each.opname == "LOAD_ATTR":
+        if each.opname in ("LOAD_ATTR", "LOAD_METHOD"):
             read = set() if each.argval in fields else read | {each.argval}
         elif each.opname == "STORE_ATTR" and each.argval not in read:
             yield each.argval
