@@ -452,7 +452,8 @@ def test_a_release_of_0_8_0_keeps_its_data_names_selectors_and_clients():
     start_application("0.8.0")
     until(HEALTH)
     before, pods = identities(), uids()
-    assert "would found an empty store" in refusal(f"{UPGRADE} --set fullnameOverride=store")
+    output = refusal(f"{UPGRADE} --set fullnameOverride=store")
+    assert 'would found an empty store. If "store" is a second store, upgrade without it first' in output
     assert 'Set it to "shardraft"' in refusal(f"{UPGRADE} --set tls.clusterName=other")
     assert "shardraft-pre-upgrade" in shell(UPGRADE.replace("reset-then-", "") + " --dry-run=server")
     with checked_load("shardraft-http"):

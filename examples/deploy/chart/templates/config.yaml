@@ -18,7 +18,12 @@
 {{- range (lookup "v1" "ConfigMap" .Release.Namespace "").items }}
 {{- $isInRelease := eq (dig "metadata" "annotations" "meta.helm.sh/release-name" "" .) $.Release.Name }}
 {{- if and $isInRelease (dig "data" "founders" "" .) (eq (dig "data" "chart" $.Chart.Name .) $.Chart.Name) }}
-{{- fail (printf "the store's name is fixed at installation: changing it from %q to %q would found an empty store. Set fullnameOverride=%s" .metadata.name $name .metadata.name) }}
+{{- $advice := print "Set fullnameOverride=" .metadata.name }}
+{{- /* The chart of 0.8.0 recorded no alias, so a second store cannot be distinguished from a renamed one. */}}
+{{- if not .data.chart }}
+{{- $advice = printf "If %q is a second store, upgrade without it first, and add it in another upgrade. Otherwise set fullnameOverride=%s" $name .metadata.name }}
+{{- end }}
+{{- fail (printf "the store's name is fixed at installation: changing it from %q to %q would found an empty store. %s" .metadata.name $name $advice) }}
 {{- end }}
 {{- end }}
 {{- end }}
