@@ -283,6 +283,17 @@ def compile_first_argument(self, name):
         type(self).names = re.compile(name)
 
 
+def compile_instance(self, name):
+    if self.names is None:
+        type(self).names = re.compile(str(len(vars(self))))
+
+
+def compile_later_field(self, name):
+    self.last = name
+    if self.names is None:
+        type(self).names = re.compile(self.last)
+
+
 def enable_filter(self, name):
     type(self).names = re.compile("[0-9]+")
 
@@ -303,7 +314,9 @@ def test_a_lazy_constant_does_not_stop_snapshots(cluster, options, hooks):
     assert stored(cluster, KEYS.chunks)
 
 
-@pytest.mark.parametrize("change", [compile_first_argument, enable_filter, create_memo])
+@pytest.mark.parametrize(
+    "change", [compile_first_argument, compile_instance, compile_later_field, enable_filter, create_memo]
+)
 def test_an_attribute_that_begins_as_none_and_may_be_state_stops_snapshots(cluster, change):
     assert "Users.names has changed" in add(Copy(cluster, users(change=change, names=None))).warnings[0]
     assert not stored(cluster, KEYS.chunks)

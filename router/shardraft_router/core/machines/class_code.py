@@ -28,7 +28,7 @@ class AttributeUse:
         self.named_by_hooks = _names_reached_from(cls, {"__init__", "snapshot", "restore"})
         if _may_hide_names(_names_reached_from(cls, {"snapshot", "restore"}) - {cls.__name__}, methods):
             self.named_by_hooks |= _names_in(others)
-        fields = _assigned_in(initializers)
+        fields = _assigned_in(initializers) | self.assigned.difference(*map(vars, cls.__mro__))
         # A method or property that reads a field may return state too.
         fields |= {name for base in cls.__mro__ for name in vars(base) if fields & _names_reached_from(cls, {name})}
         self.lazily_assigned = self.assigned.difference(*[_eagerly_assigned_in(code, fields) for code in others])
@@ -58,15 +58,20 @@ def _assigned_in(codes: list[CodeType]) -> set[str]:
 def _eagerly_assigned_in(code: CodeType, fields: set[str]) -> Iterator[str]:
     """Yield the attributes that ``code`` assigns before reading them, or possibly from arguments or ``fields``."""
     has_arguments = any(inspect.getargs(code)[1:]) or code.co_argcount + code.co_kwonlyargcount > 1
+    may_see_state = has_arguments or not fields.isdisjoint(code.co_names)
     read: set[str] = set()
-    for each in dis.get_instructions(code):
+    steps = list(dis.get_instructions(code))
+    for previous, each, following in zip(steps, steps[1:], steps[2:], strict=False):
         if each.opname in ("LOAD_ATTR", "LOAD_METHOD"):
             read = set() if each.argval in fields else read | {each.argval}
         elif each.opname == "STORE_ATTR" and each.argval not in read:
             yield each.argval
-        elif has_arguments and each.opcode in (*dis.haslocal, *dis.hasfree):
-            # A free variable is usually the class itself. Any local variable but ``self`` may hold an argument.
-            read = read if each.argval in (code.co_varnames[0], *code.co_freevars) else set()
+        elif each.opcode in (*dis.haslocal, *dis.hasfree):
+            if each.argval in code.co_varnames[: min(1, code.co_argcount)]:  # A callee may read any field of ``self``.
+                is_constant = previous.argval == "type" or following.opname.endswith(("_ATTR", "_METHOD"))
+            else:  # A free variable is usually the class itself.
+                is_constant = not may_see_state or each.argval in code.co_freevars
+            read = read if is_constant else set()
 
 
 def _names_reached_from(cls: type[Any], names: set[str]) -> set[str]:
