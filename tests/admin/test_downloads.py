@@ -139,6 +139,7 @@ def test_a_restart_of_the_source_is_named():
     assert "this host has restarted" in scenario.cause
 
 
+@pytest.mark.replaces_code
 def test_with_hosts_that_ignore_the_fields_for_resuming_a_backup_starts_again_and_says_why():
     scenario = Breaking()
 
@@ -153,6 +154,7 @@ def test_with_hosts_that_ignore_the_fields_for_resuming_a_backup_starts_again_an
 
 
 @pytest.mark.parametrize("losses", [RESUMPTIONS_MAX, RESUMPTIONS_MAX + 1])
+@pytest.mark.replaces_code
 def test_a_source_whose_chunk_never_arrives_is_replaced(losses):
     scenario, errors = Breaking(is_pinned=False), [Unavailable("the connection broke")] * losses
 
