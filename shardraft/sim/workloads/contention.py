@@ -11,13 +11,14 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Final
 
-from shardraft.errors import Conflict, ShardraftError
+from shardraft.errors import Conflict, SessionExpired, ShardraftError
 from shardraft.kv.commands import ABSENT, ANY_REVISION, PUT
 from shardraft.requests import Consistency
 from shardraft.shards.keyspace import LOCKS
 from shardraft.sim.checks.oracle import ShardOracle
 from shardraft.sim.client import SimClient
 from shardraft.sim.failure import SimulationFailure
+from shardraft.sim.options import FULL_SESSIONS
 from shardraft.sim.workloads.transactions import SimTransaction, simulated_work
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.prefix_deletion import PrefixDeletion
@@ -99,6 +100,9 @@ class ContentionWorkload:
     def _succeeded(self, kind: str, error: ShardraftError | None) -> bool:
         if error is None:
             self.counts[kind] = self.counts.get(kind, 0) + 1
+        elif FULL_SESSIONS in self._world.modes and isinstance(error, SessionExpired) and error.applied == "unknown":
+            # An injected eviction outlasts the healing. If a connection then closes, the router must not retry.
+            return False
         elif self._is_healed:
             raise SimulationFailure(f"no progress under contention: one of the {kind} failed after healing ({error!r})")
         return error is None
