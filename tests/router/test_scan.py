@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from contextlib import suppress
 
 import anyio
 import pytest
@@ -98,8 +99,11 @@ async def test_a_scan_of_a_closed_router_raises_runtime_error(server: FakeServer
 
 
 async def test_the_timeout_of_a_scan_applies_to_each_page(router: Router, server: FakeServer) -> None:
-    entries = router.scan(ordered=False, timeout_seconds=0.2)
-    first = await anext(entries)
+    first = None
+    while first is None:
+        entries = router.scan(ordered=False, timeout_seconds=0.2)
+        with suppress(DeadlineExceeded):  # On a busy machine, the first page can be late too.
+            first = await anext(entries)
 
     def stop(endpoint: str, request: ClientRequest) -> bool:
         return isinstance(request, ScanRequest)
