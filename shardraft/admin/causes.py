@@ -222,6 +222,7 @@ class Cause(Enum):
         "founding.md#hosts-that-founded-separate-clusters",
         "give clients the endpoints of only one cluster; if these hosts should be one cluster, export each one's data, "
         "keep one, and start the others on empty data directories, with a new --id and --join",
+        "remove the endpoints that are not machines of that deployment",
     )
     REJECTED = Remedy(
         "",
