@@ -1,5 +1,7 @@
 """Runs docs/docker.md in the lab, and checks that the image behaves as a container should."""
 
+import re
+
 import pytest
 
 from tests.containers import lab
@@ -27,6 +29,19 @@ def test_one_container_keeps_its_data_in_its_volume():
     start += awaiting_health("docker exec store shardraft health\n")
     assert shell(start + use + remove).split()[-2:] == ["blue", "healthy"]
     assert shell(f"{start}docker exec store shardraft get color\n{remove}").split()[-1] == "blue"
+
+
+def test_a_bind_mount_must_belong_to_the_images_user():
+    start, use, remove = blocks("docker.md", "One container")
+    page = (lab.ROOT / "docs/docker.md").read_text().replace("/srv/", f"{lab.HOME}/srv/")
+    mount, create = re.search(r"A bind mount, such as `(.+?)`[^`]+`sudo (.+?)`", page).groups()
+    start = re.sub(r"-v \S+", mount, start)
+    shell("mkdir -p srv/store")  # Docker creates a missing directory for root.
+    assert "Permission denied" in refusal(start.replace(" -d ", " "))
+    start += awaiting_health("docker exec store shardraft health\n")
+    shell(f"docker rm store; {create}; {start}{use}{remove}")
+    assert shell(f"{start}docker exec store shardraft get color\n{remove}").split()[-1] == "blue"
+    assert (lab.HOME / "srv/store/data").is_dir()
 
 
 def test_client_commands_work_through_any_port_beside_another_store():
