@@ -516,17 +516,27 @@ def test_syncs_in_the_order_of_argo_cd_under_a_quota_on_limits():
 
 
 @pytest.mark.usefixtures("empty_lab")
-def test_an_application_gains_two_stores_as_dependencies():
+def test_an_application_gains_two_stores_as_dependencies_and_cannot_rename_them():
     shell("helm create shop; helm install shop shop --set replicaCount=0; cp -r examples/deploy/chart shop/charts/")
-    chart = yaml.safe_load((HOME / "shop/Chart.yaml").read_text()) | {"dependencies": []}
-    upgrade = "helm upgrade shop shop --reset-then-reuse-values --wait"
-    for alias in ("carts", "orders"):
-        chart["dependencies"].append({"name": "shardraft", "version": "*", "alias": alias})
-        (HOME / "shop/Chart.yaml").write_text(json.dumps(chart))
-        store = {"fullnameOverride": alias, "tls": {"mode": "none"}, "founders": 1, "hosts": {"replicas": 1}}
-        shell(f"{upgrade} --values -", json.dumps({alias: store}))
-        until(f"kubectl exec {alias}-1 -- shardraft health")
-    assert "Set fullnameOverride=orders" in refusal(f"{upgrade} --set orders.fullnameOverride=sales")
+    chart = yaml.safe_load((HOME / "shop/Chart.yaml").read_text())
+
+    def upgrade_to(**names_by_alias):
+        dependencies = [{"name": "shardraft", "version": "*", "alias": alias} for alias in names_by_alias]
+        (HOME / "shop/Chart.yaml").write_text(json.dumps(chart | {"dependencies": dependencies}))
+        store = {"tls": {"mode": "none"}, "founders": 1, "hosts": {"replicas": 1}}
+        values = {alias: store | {"fullnameOverride": name} for alias, name in names_by_alias.items()}
+        (HOME / "stores.json").write_text(json.dumps(values))
+        return "helm upgrade shop shop --set replicaCount=0 --values stores.json --wait"
+
+    shell(upgrade_to(carts="carts"))
+    until("kubectl exec carts-1 -- shardraft health")
+    shell(upgrade_to(carts="carts", orders="orders"))
+    until("kubectl exec orders-1 -- shardraft put color blue")
+    assert "Set fullnameOverride=orders" in refusal(upgrade_to(carts="carts", orders="sales"))
+    assert "set fullnameOverride=orders" in refusal(upgrade_to(carts="carts", sales="sales"))
+    shell(upgrade_to(carts="carts", sales="orders"))
+    assert until("kubectl exec orders-1 -- shardraft get color").strip() == "blue"
+    shell(upgrade_to(carts="carts", sales="orders", users="users") + " --dry-run=server")
 
 
 @pytest.mark.usefixtures("empty_lab")

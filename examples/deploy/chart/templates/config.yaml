@@ -13,17 +13,19 @@
 {{- fail "five voters need founders=5" }}
 {{- end }}
 {{- $installed := (lookup "v1" "ConfigMap" .Release.Namespace $name).data | default dict }}
-{{- /* An upgrade may add a store as a dependency. The chart's name is its alias, which distinguishes two stores of one release. */}}
+{{- /* An upgrade may add a store only if each installed store keeps its own copy of the chart. A copy's path contains its alias. */}}
 {{- if and .Release.IsUpgrade (not $installed.founders) }}
 {{- range (lookup "v1" "ConfigMap" .Release.Namespace "").items }}
 {{- $isInRelease := eq (dig "metadata" "annotations" "meta.helm.sh/release-name" "" .) $.Release.Name }}
-{{- if and $isInRelease (dig "data" "founders" "" .) (eq (dig "data" "chart" $.Chart.Name .) $.Chart.Name) }}
-{{- $advice := print "Set fullnameOverride=" .metadata.name }}
-{{- /* The chart of 0.8.0 recorded no alias, so a second store cannot be distinguished from a renamed one. */}}
-{{- if not .data.chart }}
-{{- $advice = printf "If %q is a second store, upgrade without it first, and add it in another upgrade. Otherwise set fullnameOverride=%s" $name .metadata.name }}
+{{- if and $isInRelease (dig "data" "founders" "" .) }}
+{{- $problem := printf "the store's name is fixed at installation: changing it from %q to %q would found an empty store" .metadata.name $name }}
+{{- /* The chart of 0.8.0 recorded no path, so its copy is never found. */}}
+{{- $path := .data.chartPath | default "" }}
+{{- if eq $path $.Template.BasePath }}
+{{- fail (printf "%s. Set fullnameOverride=%s" $problem .metadata.name) }}
+{{- else if not (include "shardraft.isPresent" (list $ $path)) }}
+{{- fail (printf "%s. If %q is a second store, upgrade without it first, and add it in another upgrade. Otherwise set fullnameOverride=%s" $problem $name .metadata.name) }}
 {{- end }}
-{{- fail (printf "the store's name is fixed at installation: changing it from %q to %q would found an empty store. %s" .metadata.name $name $advice) }}
 {{- end }}
 {{- end }}
 {{- end }}
@@ -54,7 +56,7 @@ data:
   {{- range $key, $value := $fixed }}
   {{ $key }}: {{ quote $value }}
   {{- end }}
-  chart: {{ quote .Chart.Name }}
+  chartPath: {{ quote .Template.BasePath }}
   hosts.storage: {{ quote .Values.hosts.storage }}
   processes: {{ quote .Values.hosts.processes }}
   learners: {{ quote .Values.learners.replicas }}
