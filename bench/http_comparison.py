@@ -223,9 +223,10 @@ def compare_systems(installations: Mapping[str, Installation], options: argparse
             if ETCD_JSON in measured:
                 rate_rows.append([ROWS[row], *cells_of(rates, OURS, ETCD_JSON, ETCD_GRPC)])
             cpu_rows.append([ROWS[row], *cells_of(costs, OURS, *baselines, ETCD_GRPC)])
-    save_table("http", ["per second", OURS, ETCD_JSON, "ratio", ETCD_GRPC, "ratio"], rate_rows)
+    json_label, grpc_label = (f"etcd {etcd_version()}, {interface}" for interface in ("JSON gateway", "gRPC"))
+    save_table("http", ["per second", OURS, json_label, "ratio", grpc_label, "ratio"], rate_rows)
     baseline = [f"version {installations[BASELINE].version}", "ratio"] if baselines else []
-    save_table("http-cpu", ["µs of CPU time in all servers", OURS, *baseline, ETCD_GRPC, "ratio"], cpu_rows)
+    save_table("http-cpu", ["µs of CPU time in all servers", OURS, *baseline, grpc_label, "ratio"], cpu_rows)
 
 
 def load_busiest_process(gateway: Server, connections: int, seconds: float) -> Round:

@@ -36,8 +36,8 @@ MISSING: Final = "not measured"
 def save_tables(results: Results, out: Path) -> None:
     etcd = next((line.outcome.version.partition(",")[0] for line in results if line.outcome.system == "etcd"), "etcd")
     save_table("blocking", ["workload", OWN, etcd, "ratio"], _blocking(results), out)
-    save_table("asynchronous", ["workload", OWN, "etcd", "Redis"], _asynchronous(results), out)
-    save_table("failover-and-memory", ["", OWN, "etcd"], _failover_and_memory(results), out)
+    save_table("asynchronous", ["workload", OWN, etcd, "Redis"], _asynchronous(results), out)
+    save_table("failover-and-memory", ["", OWN, etcd], _failover_and_memory(results), out)
     save_table("contention", ["tasks", *CONTENTION_COLUMNS.values()], _contention(results), out)
 
 

@@ -72,7 +72,7 @@ def start(peers: list[Peer], processes: int, stack: ExitStack) -> dict[str, Work
 
 
 def cells_of(rates: dict[str, list[float]]) -> list[Cell]:
-    """Return each system's rate, shardraft's ratio to etcd, and the systems that are conclusively faster."""
+    """Return shardraft's ratio to etcd, the systems that are conclusively faster, and each system's rate."""
     # Ranges in eight columns would not fit on a page. The saved table has all rounds.
     medians: list[Cell] = [
         attrs.evolve(Figure.of(each, ",.0f"), lowest=None, highest=None) if each else "omitted"
@@ -81,7 +81,7 @@ def cells_of(rates: dict[str, list[float]]) -> list[Cell]:
     ours = rates[Shardraft.name]
     ratios = {name: Figure.ratio(ours, each) for name, each in rates.items() if each and name != Leased.name}
     faster = [name for name, ratio in ratios.items() if ratio.median < 1 and not ratio.is_inconclusive]
-    return [*medians, ratios.get(Etcd.name, "not measured"), ", ".join(faster)]
+    return [ratios.get(Etcd.name, "not measured"), ", ".join(faster), *medians]
 
 
 def measure(peers: list[Peer], workers: dict[str, Workers], options: argparse.Namespace) -> list[list[Cell]]:
@@ -116,7 +116,7 @@ def main() -> None:
     options = parser.parse_args()
     peers = installed(options.systems)
     guarantees = [[peer.name, peer.version, peer.writes, peer.reads, peer.locks] for peer in peers]
-    header = ["calls per second", *[peer.name for peer in peers], "ratio to etcd", "faster than shardraft"]
+    header = ["calls per second", "ratio to etcd", "faster than shardraft", *[peer.name for peer in peers]]
     print(*header, sep=" | ", flush=True)
     try:
         with ExitStack() as stack:

@@ -39,7 +39,7 @@ def test_a_lost_increment_a_lost_put_and_an_incomplete_list_fail_the_run():
 
 def test_a_row_names_the_other_systems_that_are_conclusively_faster():
     rates = {"shardraft": [4, 4], "with leases": [9, 9], "etcd": [2, 2], "NATS": [3, 9], "Valkey": [5, 7]}
-    assert list(map(str, cells_of(rates))) == ["4", "9", "2", "6", "6", "2.00 (2.00 to 2.00)", "Valkey"]
+    assert list(map(str, cells_of(rates))) == ["2.00 (2.00 to 2.00)", "Valkey", "4", "9", "2", "6", "6"]
 
 
 def test_a_missing_system_is_skipped_with_its_reason(monkeypatch, capsys):

@@ -14,6 +14,7 @@ from bench.harness.rows import Cluster
 from bench.profile_puts import stacks_by_thread
 from bench.systems import all_systems, find_system
 from bench.systems import etcd_messages as messages
+from bench.systems.etcd import etcd_program, etcd_version
 from bench.systems.redis_benchmark import _bucket_counts
 from bench.systems.slow_sync import SlowDisk
 
@@ -113,3 +114,17 @@ def test_the_slow_disk_delays_only_syncs_and_synchronous_writes(
     ran = subprocess.run(command, capture_output=True, text=True, check=True)
     assert (float(ran.stdout) >= 1.5) is is_slow
     assert (tmp_path / "file").exists()
+
+
+@pytest.mark.parametrize("given", [".", "etcd"])
+def test_etcd_bin_selects_the_program_and_never_falls_back_to_another(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, given: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("ETCD_BIN", given)
+    with pytest.raises(SystemExit, match="ETCD_BIN"):
+        etcd_program()
+    program = tmp_path / "etcd"
+    program.write_text("#!/bin/sh\necho etcd Version: 3.9.99\n")
+    program.chmod(0o755)
+    assert (etcd_program(), etcd_version()) == (str(program), "3.9.99")
