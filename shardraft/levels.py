@@ -55,7 +55,10 @@ RANGES_LEVEL: Final = 4
 PARALLEL_PREPARE_LEVEL: Final = 5
 """The message ``TryPrepare``, and the vote ``BLOCKED``."""
 
-FEATURE_LEVEL: Final = 5
+PARALLEL_COMMIT_LEVEL: Final = 6
+"""``Begin.is_staged``, the step ``Resolve`` and the vote ``REFUSED``. Every leader leaves ``NUMBER_GAP``."""
+
+FEATURE_LEVEL: Final = 6
 """The highest feature level that this version supports; each hello announces it.
 
 A level's features may be sent only to peers that support that level. Versions that predate feature levels have level 0.

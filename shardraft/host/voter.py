@@ -172,8 +172,6 @@ class Voter(Replica):
         """The transaction entries that this replica applied as leader, for ``host.transactions`` to take."""
         self.proposed_steps: dict[tuple[Term, Index], list[Step]] = {}
         """The steps of the transaction entries that this replica proposed, so that applying need not decode them."""
-        self.before_append: Callable[[int], None] | None = None
-        """Called with the time before a plain write is appended, while a transaction has reserved the next index."""
         self.is_draining = False
         """Whether a split is waiting for open transactions to finish, so that no new one may take a hold."""
         self.transaction_durations = TransactionDurations()
@@ -294,8 +292,6 @@ class Voter(Replica):
         return len(due) > 0
 
     def _append(self, pending: Pending, batch: Batch, payload: bytes, now_us: int) -> None:
-        if self.before_append is not None:
-            self.before_append(now_us)
         entry = self.raft.propose(EntryKind.BATCH, payload, now_us)
         pending.batch = batch
         pending.term = entry.term

@@ -359,6 +359,7 @@ class Leader(RoleState):
         "followers",
         "heartbeat_timer",
         "lease",
+        "opening_index",
         "progress",
         "push",
         "quiescence",
@@ -383,6 +384,8 @@ class Leader(RoleState):
         self.commit_timer = CommitTimer()
         self._disk_check_index: Index = 0
         """The last empty entry that ``_check_disk`` appended."""
+        self.opening_index: Index = log.last_index + 1
+        """The index of the no-op that opens this term."""
         self.committed_own_term = False
         """Whether an entry of this term is committed.
 

@@ -12,7 +12,7 @@ import attrs
 
 from shardraft.config import Limits
 from shardraft.errors import Conflict
-from shardraft.host.events import PeerFrameReceived
+from shardraft.host.events import PeerDisconnected, PeerFrameReceived
 from shardraft.host.transactions.messages import TryPrepare, Vote, decode_items, encode_item
 from shardraft.kv.commands import ABSENT, ANY_REVISION, KEEP, PUT, PUT_EXPIRING, with_ttl
 from shardraft.kv.transactions.steps import Apply, OpenList, Prepare
@@ -492,4 +492,87 @@ def snapshot_read_exceeds_the_share_of_a_shard(scene):
     scene.client.pump()
     if scene.wait(read).error is not None or list(read.values) != [None, *[value] * 4, None]:
         raise scene.world.failure(f"transaction progress: a snapshot read that fits one reply failed: {read.error}")
+    scene.check()
+
+
+@scenario
+def new_leader_gets_an_outdated_refusal_after_apply(scene):
+    call, vote = outdated_conflict(scene)
+    leader = scene.cluster.leader(1)
+    scene.isolate_at_first_apply()
+    scene.dropped = set()
+    scene.deliver(scene.first(Apply))
+    scene.dropped = {Vote}
+    scene.cluster.elect_other_than(leader)
+    scene.world.run(0.1)
+    scene.deliver(vote)
+    scene.world.run(0.3)
+    scene.check()
+    assert call.error is None
+
+
+def deliver_at(scene, host, kind):
+    """Deliver all messages of this kind so far to ``host``, which need not lead any more."""
+    for message in [each for each in scene.sent if carries(each, kind)]:
+        scene.cluster.process(host).take(PeerFrameReceived, message.from_host, (message,))
+    scene.world.run(0.02)
+
+
+@scenario
+def deposed_leader_prepares_after_a_refusal(scene):
+    scene.dropped = {Prepare, OpenList}
+    scene.write(scene.a, scene.b, seconds=0.02)
+    prepare, leader = scene.first(Prepare), scene.cluster.leader(1)
+    scene.world.run(0.03)
+    scene.cluster.isolate(leader)
+    for host in scene.cluster.followers(1):
+        scene.cluster.process(host).take(PeerDisconnected, leader)  # They need not wait for an election timeout.
+    scene.first(Vote)
+    scene.world.run(0.02)
+    assert scene.cluster.leads(leader)
+    scene.sent = []
+    scene.deliver(prepare)
+    scene.first(Vote)
+    deliver_at(scene, leader, Vote)
+    deliver_at(scene, PARTICIPANT_HOST, Apply)
+    scene.check()
+
+
+@scenario
+def begin_is_lost_after_all_votes(scene):
+    finished_transaction(scene)
+    leader = scene.cluster.leader(1)
+    scene.cluster.cut_one_way(leader, *scene.cluster.followers(1))
+    scene.write(scene.a, scene.b, seconds=0.1)
+    scene.cluster.elect_other_than(leader)
+    scene.world.run(0.3)
+    scene.check()
+
+
+@scenario
+def new_leader_reaches_the_indexes_of_lost_begins(scene):
+    """Each lost ``Begin`` leaves a hold on another key. None may vouch for a later batch whose condition is false."""
+    finished_transaction(scene)
+    leader = scene.cluster.leader(1)
+    scene.cluster.cut_one_way(leader, *scene.cluster.followers(1))
+    scene.dropped = {OpenList}
+    for number in range(24):
+        scene.write(*[b"{%s}%d" % (key, number) for key in (scene.a, scene.b)], seconds=0.1)
+        scene.world.run(0.002)
+    scene.cluster.elect_other_than(leader)
+    scene.wait(scene.write(scene.a, scene.b, conditions={scene.b: ABSENT}))
+    scene.check()
+
+
+@scenario
+def new_leader_gets_all_votes_behind_an_abort(scene):
+    _, conflict = outdated_conflict(scene)
+    scene.world.run(0.3)
+    prepared, leader = [each for each in scene.sent if carries(each, Vote)][-1], scene.cluster.leader(1)
+    for host in scene.cluster.followers(1):
+        scene.cluster.cut_one_way(host, leader)
+    scene.deliver(conflict)
+    scene.world.on_elected = lambda process: scene.deliver(prepared)
+    scene.cluster.elect_other_than(leader)
+    scene.world.run(0.3)
     scene.check()

@@ -1,7 +1,7 @@
 """The leaders' side of transactions: two-phase commit across shards, and the queues for contended keys.
 
-Nothing in this package is replicated, and safety must never depend on its memory: a new leader continues from the
-applied state in ``kv.transactions``.
+Nothing in this package is replicated, so it must be safe to lose its memory at the end of a term: a new leader
+continues from the applied state in ``kv.transactions``.
 
 - ``service``: runs the transactions of all local leaders in each turn.
 - ``leader``: connects the wait queue, the coordinator and the participant of one shard.

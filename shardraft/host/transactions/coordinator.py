@@ -1,6 +1,6 @@
 """The coordinator's side of two-phase commit, at a shard's leader.
 
-It reports outcomes and sends ``Apply`` only from applied state. Only ``Prepare`` may precede the record.
+It reports outcomes only from applied state. ``Prepare`` may precede the record, and ``Apply`` may precede ``Commit``.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from shardraft.kv.transactions.steps import (
     End,
     OpenList,
     Prepare,
+    Resolve,
     Status,
     part_to_apply,
     part_to_prepare,
@@ -40,9 +41,9 @@ from shardraft.requests.error_texts import KEY_HELD, OUTCOME_LOST, Reason, with_
 from shardraft.types import NEVER_US, ShardId
 
 RESEND_US: Final = 100_000
-"""An unanswered ``Prepare`` or ``Apply`` is resent after this time."""
+"""An unanswered ``Prepare``, ``Resolve`` or ``Apply`` is resent after this time."""
 SILENCE_ELECTIONS_MAX: Final = 2
-"""An uncommitted transaction is aborted once a participant has been silent for this many election timeouts."""
+"""A transaction that is not in doubt is aborted once a participant is silent for this many election timeouts."""
 TRY_WAIT_US_MAX: Final = 1_000_000
 """The longest wait of a ``TryPrepare``, which limits how long transactions wait for each other in a cycle."""
 TRY_WAIT_US_MIN: Final = 50_000
@@ -59,6 +60,8 @@ _READ_TRANSFER_US: Final = 300_000
 """The time that is added to the resend and abort timeouts of a snapshot read, whose values are of unknown size."""
 _UNREACHABLE_RETRY_MS: Final = 250
 _SILENCE_MEMORY_US: Final = 2_000_000
+_PERMANENT_VOTES: Final = (Status.OK, Status.REFUSED, Status.FINISHED)
+"""The votes that follow from a participant's replicated state, which no later ``Prepare`` can change."""
 
 
 def refusal_error(status: Status, participant: ShardId, voter: Voter) -> ShardraftError:
@@ -110,6 +113,10 @@ class _Progress:
         self.asked = 1
         """The number of leading ``shards`` that this leader has asked to prepare."""
         self.is_preparing = False
+        self.is_applying = False
+        """Whether this leader has sent ``Apply``. It never proposes ``Abort`` afterwards."""
+        self.is_in_doubt = False
+        """Whether an earlier leader may have sent ``Apply``, so that only ``_PERMANENT_VOTES`` count."""
         self.was_blocked = False
         self.try_wait_us = 0
         self.votes: dict[ShardId, Vote] = {}
@@ -191,10 +198,14 @@ class Coordinator:
         for number in self._machine.transactions.records:
             self.begun(number, now_us, in_order=False)  # An earlier leader may have asked all shards.
 
+    def is_in_doubt(self, number: int, begin: Begin) -> bool:
+        """Returns whether an earlier leader may have sent ``Apply`` although the record is not committed."""
+        return begin.is_staged and self._proposals.is_inherited(number)
+
     # Transactions whose ``Begin`` is not applied yet.
 
     def prepare_early(self, number: int, step: Begin, now_us: int) -> None:
-        """Start to prepare the participants of ``step``, for which ``number`` is reserved.
+        """Start to prepare the participants of ``step``, which is appended under ``number``.
 
         The ``Commit`` or ``Abort`` that follows has no effect unless ``step`` creates the record with that number.
         """
@@ -218,9 +229,11 @@ class Coordinator:
         if number in self.open:
             self.open[number].record = record  # It replaces the provisional record of ``prepare_early``.
             self.open[number].awaits_begin = False
+            self._apply_early(self.open[number], now_us)
             return
         progress = self.open[number] = _Progress(number, record, now_us - (self._machine.time_us - record.time_us))
         progress.try_wait_us = try_wait_us(len(progress.shards), commit_us)
+        progress.is_in_doubt = self.is_in_doubt(number, record.begin)
         if record.is_committed:
             self.committed(number, now_us)
         else:
@@ -232,10 +245,11 @@ class Coordinator:
             return
         progress.is_preparing = False
         self.receipt(self._shard, Receipt(number, own))
-        self._send_applies(progress, now_us, is_retry=False)
+        if not progress.is_applying:
+            self._send_applies(progress, now_us, is_retry=False)
 
     def finished(self, step: End | Abort) -> list[tuple[Pending, Begin]]:
-        """Answer the transaction's clients. If it was blocked, return them instead, to begin it again in order."""
+        """Answer the transaction's clients. If it was blocked or refused, return them instead, to begin it again."""
         progress, context = self.open.pop(step.number, None), self._context
         if progress is None:
             return []
@@ -327,6 +341,7 @@ class Coordinator:
             self._reads.start((self._shard, progress.number), own)
         else:
             self._proposals.add(Commit(progress.number, own))
+            self._apply_early(progress, now_us)
 
     def own_part_read(self, vote: Vote) -> None:
         """Finish a snapshot read, whose last values are those of the coordinator's own part."""
@@ -335,7 +350,10 @@ class Coordinator:
             self._proposals.add(End(progress.number))
 
     def _send_prepares(self, progress: _Progress, now_us: int, *, is_retry: bool) -> None:
-        """Send a ``Prepare`` to each asked shard that has not voted. Only the last one waits without a time limit."""
+        """Send a ``Prepare`` to each asked shard that has not voted. Only the last one waits without a time limit.
+
+        A transaction in doubt gets ``Resolve`` instead, which never waits for a hold.
+        """
         # All votes are in flight together, so they share the size of one reply.
         read_bytes_max = self._context.config.limits.page_bytes_max // (len(progress.shards) - 1)
         progress.transfer_us = _READ_TRANSFER_US if progress.is_read else 0
@@ -348,6 +366,10 @@ class Coordinator:
                 # client's retry would wait for that hold until the participant asks.
                 self._contacted.add(shard)
                 self.send_open_list(shard)
+            if progress.is_in_doubt:
+                resolve = Resolve(self._shard, progress.number)
+                self._context.messenger.send(self._shard, shard, resolve, is_retry=is_retry)
+                continue
             part = part_to_prepare(progress.batch, progress.positions[shard])
             progress.transfer_us += _US_PER_BYTE * sum([len(key) for key in part.keys])
             step = Prepare(self._shard, progress.number, part, progress.is_read)
@@ -359,6 +381,8 @@ class Coordinator:
         progress = self.open.get(vote.number)
         if progress is None or not progress.is_preparing or shard not in progress.positions:
             return
+        if progress.is_in_doubt and vote.status not in _PERMANENT_VOTES:
+            return  # A repeated ``Prepare`` of the earlier leader may have succeeded since.
         if vote.status is not Status.WAITING:
             progress.votes.setdefault(shard, vote)
         elif shard == progress.waiting_for and progress.is_awaited:
@@ -373,7 +397,7 @@ class Coordinator:
                 progress.prepared, progress.replied_us = progress.prepared + 1, now_us
                 if progress.prepared == progress.asked:
                     self._prepare_next(progress, now_us, in_order=True)
-        elif vote.status is Status.BLOCKED:
+        elif vote.status in (Status.BLOCKED, Status.REFUSED):
             # The holds in later shards must go before it waits. Only the end of a transaction releases holds safely.
             progress.was_blocked = True
             self._abort(progress, None)
@@ -416,9 +440,19 @@ class Coordinator:
 
     # Phase two.
 
+    def _apply_early(self, progress: _Progress, now_us: int) -> None:
+        """Send ``Apply`` once the record and all holds exist. No later leader can then get a refusal.
+
+        An inherited transaction waits for its ``Commit``, because an earlier leader's ``Abort`` may be in the log.
+        """
+        is_prepared = progress.prepared == len(progress.shards) and not progress.awaits_begin
+        if is_prepared and progress.record.begin.is_staged and not (progress.is_in_doubt or progress.is_applying):
+            self._send_applies(progress, now_us, is_retry=False)
+
     def _send_applies(self, progress: _Progress, now_us: int, *, is_retry: bool) -> None:
+        progress.is_applying = True
         progress.resend_us = now_us + RESEND_US + _US_PER_BYTE * progress.record.size_bytes
-        for shard in progress.shards:
+        for shard in progress.shards[1:]:
             if shard not in progress.receipts:
                 step = Apply(self._shard, progress.number, part_to_apply(progress.batch, progress.positions[shard]))
                 self._context.messenger.send(self._shard, shard, step, is_retry=is_retry)
@@ -447,6 +481,10 @@ class Coordinator:
         records = self._machine.transactions.records
         numbers = tuple([number for number, record in records.items() if shard in record.begin.shards])
         self._to_notify.pop(shard, None)
+        if not self._proposals.is_gap_applied:
+            # A lost ``Begin`` may have left a hold whose number is in the gap. Only a later list releases that hold.
+            self._proposals.fill_gap()
+            self._to_notify[shard] = None
         self._context.messenger.send(self._shard, shard, OpenList(self._shard, self._machine.last_applied, numbers))
 
     def tick(self, now_us: int) -> None:
@@ -459,7 +497,7 @@ class Coordinator:
                 continue
             if not progress.is_preparing:
                 self._send_applies(progress, now_us, is_retry=True)
-            elif now_us - progress.replied_us < self._silence_us_max + progress.transfer_us:
+            elif progress.is_in_doubt or now_us - progress.replied_us < self._silence_us_max + progress.transfer_us:
                 self._send_prepares(progress, now_us, is_retry=True)
             else:
                 self._context.silent_since_us[progress.waiting_for] = now_us

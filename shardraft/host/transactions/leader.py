@@ -11,7 +11,7 @@ from shardraft.host.transactions.coordinator import Coordinator, refusal_error
 from shardraft.host.transactions.held_keys import key_held_error
 from shardraft.host.transactions.messages import DelaySplits, Item, Receipt, TryPrepare, Vote
 from shardraft.host.transactions.participant import Participant
-from shardraft.host.transactions.proposals import Proposals
+from shardraft.host.transactions.proposals import NUMBER_GAP, Proposals
 from shardraft.host.transactions.snapshot_reads import SnapshotReads
 from shardraft.host.transactions.wait_queue import Waiter, WaitQueue
 from shardraft.host.voter import Voter, session_error
@@ -24,6 +24,7 @@ from shardraft.kv.transactions.steps import (
     End,
     OpenList,
     Prepare,
+    Resolve,
     Status,
     Step,
     StepResult,
@@ -31,12 +32,13 @@ from shardraft.kv.transactions.steps import (
     positions_in,
 )
 from shardraft.kv.transactions.table import Hold
+from shardraft.levels import PARALLEL_COMMIT_LEVEL
 from shardraft.requests import ReadRequest, WriteRequest
 from shardraft.requests.snapshot_reads import batch_of_read
 from shardraft.types import ShardId
 
-EARLY_RANGE_SHARDS_MAX: Final = 8
-"""The most shards of a transaction that is prepared early although the coordinator's part has a range.
+EARLY_SHARDS_MAX: Final = 8
+"""The most shards of a transaction that is prepared early.
 
 An early ``TryPrepare`` does not wait, and with more shards, being blocked costs far more than the saved commit.
 """
@@ -72,7 +74,6 @@ class TransactionLeader:
         """Fail all waiting clients with ``NotLeader``, so that they retry at the next leader."""
         voter = self.voter
         voter.proposed_steps.clear()
-        voter.before_append = None
         clients = [waiter.pending for waiter in self._queue.waiters if waiter.pending is not None]
         for client in clients + [each for progress in self.coordinator.open.values() for each in progress.clients]:
             error = NotLeader(leader=voter.raft.leader_host, applied=client.applied, shard=voter.shard)
@@ -125,7 +126,8 @@ class TransactionLeader:
         elif (no_space := self._context.disk.part_refusal(self.voter, batch)) is not None:
             self._context.pending.fail(client, no_space)
         else:
-            step = Begin(batch, [shard_map.shard_of(key).shard for key in batch.keys], is_read)
+            is_staged = not is_read and self._context.levels.in_use >= PARALLEL_COMMIT_LEVEL
+            step = Begin(batch, [shard_map.shard_of(key).shard for key in batch.keys], is_read, is_staged)
             error = self.coordinator.silent_participant_error(step, now_us)
             if error is not None:
                 self._context.pending.fail(client, error)
@@ -150,6 +152,8 @@ class TransactionLeader:
             self._participant.prepare(item, now_us)
         elif isinstance(item, TryPrepare):
             self._participant.try_prepare(item, now_us)
+        elif isinstance(item, Resolve):
+            self._participant.resolve(item)
         elif isinstance(item, Vote):
             self.coordinator.vote(sender, item, now_us)
         elif isinstance(item, Apply):
@@ -166,13 +170,15 @@ class TransactionLeader:
     # Applied steps.
 
     def applied(self, step: Step, outcome: StepResult, waiter: Waiter | None, now_us: int) -> None:
-        if waiter is not None and waiter.reserved_number:
-            if outcome.status is not Status.OK or outcome.number != waiter.reserved_number:
-                self.coordinator.abandon(waiter.reserved_number)
-            waiter.reserved_number = 0
+        if waiter is not None:
+            number, waiter.number = waiter.number, 0
+            if number in self.coordinator.open and (outcome.status is not Status.OK or outcome.number != number):
+                self.coordinator.abandon(number)
         if waiter is not None and outcome.status is Status.KEY_HELD:
             _wait_again(waiter)
         elif isinstance(step, Begin):
+            if step.is_staged:
+                self._context.shards_with_gap.add(self.voter.shard)
             if outcome.status is Status.OK:
                 commit_us = 0 if waiter is None else now_us - waiter.proposed_us
                 self.coordinator.begun(outcome.number, now_us, waiter is not None and waiter.in_order, commit_us)
@@ -182,6 +188,8 @@ class TransactionLeader:
             if waiter is not None:
                 self._queue.remove(waiter)
                 self._participant.vote(step, outcome)
+        elif isinstance(step, Resolve):
+            self._participant.resolved(step, outcome.status)
         elif isinstance(step, Commit):
             self.coordinator.committed(step.number, now_us)
         elif isinstance(step, Apply):
@@ -190,7 +198,9 @@ class TransactionLeader:
             self._participant.open_list_applied(step)
         elif isinstance(step, (End, Abort)) and outcome.status is Status.OK:
             for client, begin in self.coordinator.finished(step):
-                self._begin(client, begin.batch, now_us, is_read=begin.is_read, in_order=True)
+                # A refused ``Resolve`` is no sign of contention, so it does not justify a commit per shard.
+                in_order = not self.coordinator.is_in_doubt(step.number, begin)
+                self._begin(client, begin.batch, now_us, is_read=begin.is_read, in_order=in_order)
 
     def _answer_begin(self, waiter: Waiter, outcome: StepResult) -> None:
         client = waiter.pending
@@ -226,7 +236,7 @@ class TransactionLeader:
             step, client = waiter.step, waiter.pending
             if step is not None:
                 waiter.is_proposed, waiter.proposed_us = True, now_us
-                self._add_step(step, waiter, now_us)
+                self.proposals.add(step, waiter)
                 if client is not None and not step.is_read:
                     client.batch = step.batch  # From now on a timeout leaves the outcome unknown.
             elif client is not None:
@@ -234,9 +244,12 @@ class TransactionLeader:
                 self.voter.append_deferred(client, waiter.part, now_us)
         self._participant.refuse_blocked(now_us)
         if is_paused:
-            # A backup is waiting for the open records to end, and cannot see a ``Begin`` that is only queued.
-            self.proposals.is_urgent = True
-        return (self.proposals.is_urgent and self.proposals.propose(now_us)) or bool(ready)
+            self.proposals.is_urgent = True  # A backup is waiting for the open records to end.
+        has_proposed = self.proposals.is_urgent and self.proposals.propose(now_us)
+        for waiter in ready:
+            if isinstance(waiter.step, Begin) and waiter.number and self._may_prepare_early(waiter.step, waiter):
+                self.coordinator.prepare_early(waiter.number, waiter.step, now_us)
+        return has_proposed or bool(ready)
 
     def _refuse_ended_sessions(self) -> None:
         """Fail the waiting writes that would open an ended session again. ``WaitQueue.select`` then removes them."""
@@ -245,23 +258,17 @@ class TransactionLeader:
             if client is not None and client.is_session_ended and not waiter.is_proposed:
                 self._context.pending.fail(client, session_error(Refusal.SESSION_EXPIRED, self.voter.shard))
 
-    def _add_step(self, step: Begin | Prepare, waiter: Waiter, now_us: int) -> None:
-        """Queue a waiter's step. If possible, a ``Begin`` waits for the votes, to share one entry with ``Commit``."""
-        if isinstance(step, Begin) and not step.is_read and self._may_prepare_early(step, waiter):
-            waiter.reserved_number = self.proposals.reserve(step, waiter)
-            if waiter.reserved_number:
-                self.coordinator.prepare_early(waiter.reserved_number, step, now_us)
-        else:
-            self.proposals.add(step, waiter)
-
     def _may_prepare_early(self, step: Begin, waiter: Waiter) -> bool:
         # After a split has aborted a slow transaction, the early ``Prepare`` of its retry would meet the old holds
         # before they are released. It would be refused, and splits would no longer wait for the transaction.
-        if waiter.in_order or not self.coordinator.restarts.is_idle:
+        if step.is_read or waiter.in_order or not self.coordinator.restarts.is_idle:
             return False
-        if waiter.ranges and len(set(step.shards)) > EARLY_RANGE_SHARDS_MAX:
+        if len(set(step.shards)) > EARLY_SHARDS_MAX:
             return False
-        return self.proposals.can_reserve and self._queue.will_take_hold(waiter)
+        gap = NUMBER_GAP if self.voter.shard in self._context.shards_with_gap else 1
+        return (
+            self.proposals.is_unique(waiter.number, gap) and waiter.takes_hold and not self._queue.will_conflict(waiter)
+        )
 
     def _read_parts(self) -> None:
         for coordinator, vote in self.reads.advance():

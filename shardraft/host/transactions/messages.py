@@ -10,7 +10,7 @@ import attrs
 
 from shardraft.kv.commands import BatchResult
 from shardraft.kv.transactions.encoding import Reader, Writer
-from shardraft.kv.transactions.steps import Apply, OpenList, Prepare, Status, encode_step, read_step
+from shardraft.kv.transactions.steps import Apply, OpenList, Prepare, Resolve, Status, encode_step, read_step
 from shardraft.types import Revision
 
 AWAITS_FLUSH: Final = b"flush"
@@ -76,7 +76,9 @@ class RouteSignal(IntEnum):
     """The sending shard gets no replies, so the receiving host should search for a route back to it."""
 
 
-Item: TypeAlias = Prepare | TryPrepare | Apply | OpenList | Vote | Receipt | OpenListRequest | DelaySplits | RouteSignal
+Item: TypeAlias = (
+    Prepare | TryPrepare | Resolve | Apply | OpenList | Vote | Receipt | OpenListRequest | DelaySplits | RouteSignal
+)
 
 
 _VOTE: Final = 32
@@ -143,6 +145,6 @@ def _read_item(reader: Reader) -> Item:
             raise ValueError("a TryPrepare must contain a Prepare")
         return TryPrepare(step, number, wait_us)
     step = read_step(reader, header)
-    if isinstance(step, (Prepare, Apply, OpenList)):
+    if isinstance(step, (Prepare, Resolve, Apply, OpenList)):
         return step
     raise ValueError(f"a transaction step of kind {kind} is never sent to another shard")

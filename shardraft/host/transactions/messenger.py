@@ -16,7 +16,7 @@ from shardraft.host.transactions.messages import (
     encode_item,
 )
 from shardraft.host.transactions.routes import ANSWER, QUERY, Routes
-from shardraft.kv.transactions.steps import LOST_RESULT, Apply, OpenList
+from shardraft.kv.transactions.steps import LOST_RESULT, Apply, OpenList, Resolve, Status
 from shardraft.types import NO_HOST, HostId, ShardId
 
 HOPS_MAX: Final = 2
@@ -69,6 +69,8 @@ class Messenger:
         """
         if isinstance(item, Apply):
             self.inbox.append((receiver, sender, Receipt(item.number, LOST_RESULT)))
+        elif isinstance(item, Resolve):
+            self.inbox.append((receiver, sender, Vote(item.number, Status.FINISHED)))
         elif isinstance(item, OpenListRequest):
             self.inbox.append((receiver, sender, OpenList(receiver, _ABOVE_ALL_INDEXES, ())))
 

@@ -11,7 +11,16 @@ from shardraft.host.transactions.proposals import Proposals
 from shardraft.host.transactions.snapshot_reads import SnapshotReads
 from shardraft.host.transactions.wait_queue import Waiter, WaitQueue
 from shardraft.host.voter import Voter
-from shardraft.kv.transactions.steps import LOST_RESULT, Apply, OpenList, Prepare, Status, StepResult, TransactionId
+from shardraft.kv.transactions.steps import (
+    LOST_RESULT,
+    Apply,
+    OpenList,
+    Prepare,
+    Resolve,
+    Status,
+    StepResult,
+    TransactionId,
+)
 from shardraft.types import ShardId
 
 INQUIRY_US: Final = 250_000
@@ -37,6 +46,7 @@ class Participant:
         self._trying: dict[TransactionId, TryPrepare] = {}
         """The transactions in ``_preparing`` that may wait only for a limited time."""
         self._applying: dict[TransactionId, None] = {}
+        self._resolving: set[TransactionId] = set()
         self._seen: dict[TransactionId, None] = {}
         """The transactions that had a hold or a stored result here at the previous periodic check.
 
@@ -50,11 +60,9 @@ class Participant:
         transaction = step.coordinator, step.number
         if transaction in self._preparing:
             self._context.messenger.send(self._voter.shard, step.coordinator, Vote(step.number, Status.WAITING))
-        elif self._machine.transactions.is_finished(transaction):
-            self.vote(step, StepResult(Status.FINISHED))
-        elif transaction in self._machine.transactions.holds or transaction in self._machine.transactions.receipts:
+        elif (status := self._machine.transactions.vote_on(transaction)) is not None:
             # A forced recovery may have lost the ``Commit``. Any refusal would then abort a partly applied transaction.
-            self.vote(step, StepResult(Status.OK))
+            self.vote(step, StepResult(status))
         elif (no_space := self._context.disk.part_refusal(self._voter, step.batch)) is not None:
             if no_space.retry_after_ms == FLUSH_RETRY_MS:
                 # Routers retry ``FULL`` soon, which suits a wait for a flush.
@@ -104,6 +112,19 @@ class Participant:
         if tried is not None and tried.step.is_read and vote.status is Status.OK and not _fits(vote, tried):
             vote = Vote(vote.number, Status.BLOCKED)
         self._context.messenger.send(self._voter.shard, coordinator, vote)
+
+    def resolve(self, step: Resolve) -> None:
+        """Send a permanent vote. A refusal goes through the log, because a ``Prepare`` may precede or follow it."""
+        transaction = step.coordinator, step.number
+        if (status := self._machine.transactions.vote_on(transaction)) is not None:
+            self.resolved(step, status)
+        elif transaction not in self._resolving:
+            self._resolving.add(transaction)
+            self._proposals.add(step)
+
+    def resolved(self, step: Resolve, status: Status) -> None:
+        self._resolving.discard((step.coordinator, step.number))
+        self._context.messenger.send(self._voter.shard, step.coordinator, Vote(step.number, status))
 
     def apply(self, step: Apply) -> None:
         transaction = step.coordinator, step.number

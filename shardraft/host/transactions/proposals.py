@@ -15,13 +15,22 @@ from shardraft.types import Index
 
 ENTRY_BYTES_MAX: Final = 1 << 20
 """Steps share an entry up to this size. A larger step gets its own."""
+NUMBER_GAP: Final = 16
+"""A leader's first ``Begin`` is at least this many indexes above the no-op that opens its term.
+
+Each leader relies on the gap of its successors, so a different value needs a new feature level.
+"""
 
 
 class Proposals:
     """Queues a leader's transaction steps until they are appended, and tracks their waiters until they are applied."""
 
     def __init__(self, voter: Voter) -> None:
+        assert voter.raft.leading is not None
         self.is_urgent = False
+        self._gap_end = voter.raft.leading.opening_index + NUMBER_GAP - 1
+        """The last index whose transaction numbers an earlier leader may have sent to participants."""
+        self._must_fill_gap = False
         self._voter = voter
         self._steps: list[Step] = []
         self._encoded: list[bytes] = []
@@ -42,6 +51,8 @@ class Proposals:
         self._encoded.append(encode_step(step))
         self._waiters.append(waiter)
         self.is_urgent |= is_urgent
+        if isinstance(step, Begin):
+            self.fill_gap()
 
     def tick(self) -> None:
         """Make the queued steps urgent if one has waited for a whole tick, or if a split waits for them.
@@ -51,53 +62,48 @@ class Proposals:
         self.is_urgent |= self._has_waited or self._voter.is_draining
         self._has_waited = bool(self._steps)
 
+    def fill_gap(self) -> None:
+        """Fill the rest of the number gap with no-ops before the next step. Only a coordinator needs them."""
+        self._must_fill_gap = self.is_urgent = True
+
     @property
-    def can_reserve(self) -> bool:
-        """Whether no other leader can ever put a transaction step at the log's next index.
+    def is_gap_applied(self) -> bool:
+        return self._voter.machine.last_applied >= self._gap_end
 
-        That is so if the last entry, which is of this term, is committed. Every later leader then has that entry, so
-        its own entries begin at the next index at the earliest, and the first of them is a no-op.
+    def is_inherited(self, number: int) -> bool:
+        """Returns whether an earlier leader began the transaction ``number``."""
+        return number >> POSITION_BITS <= self._gap_end
+
+    def is_unique(self, number: int, gap: int) -> bool:
+        """Returns whether no other transaction can get ``number``, even if its appended ``Begin`` is lost.
+
+        Every later leader has the applied entries of this term, so its no-op is above them. The caller guarantees that
+        the first ``Begin`` of such a leader is at least ``gap`` indexes above that no-op.
         """
-        return self._voter.machine.last_applied == self._voter.raft.log.last_index
-
-    def reserve(self, step: Begin, waiter: Waiter) -> int:
-        """Queue ``step`` without urgency, and return the number that its transaction gets in the log's next entry.
-
-        No other transaction ever gets that number, even if the entry is lost or an entry of another kind takes its
-        index. Returns 0, and queues the step as urgent, if it does not fit into the next entry.
-        """
-        assert self.can_reserve
-        self.add(step, waiter, is_urgent=False)
-        if self._next_count() < len(self._steps):
-            self.is_urgent = True
-            return 0
-        self._voter.before_append = self._append_reserved
-        return (self._voter.raft.log.last_index + 1) << POSITION_BITS | (len(self._steps) - 1)
-
-    def _append_reserved(self, now_us: int) -> None:
-        """Append the reserved entry before a plain write takes its index, which would waste the early ``Prepare``.
-
-        Even if another entry has taken the index, the ``Begin`` must precede a batch that ends its session.
-        """
-        self._voter.before_append = None
-        self.propose(now_us)
+        return self.is_gap_applied and number >> POSITION_BITS <= self._voter.machine.last_applied + gap
 
     def propose(self, now_us: int) -> bool:
         """Append as many queued steps as Raft accepts. Returns whether any were appended."""
-        has_proposed = False
-        while self._steps:
-            count = self._next_count()
-            try:
-                entry = self._voter.raft.propose(EntryKind.TRANSACTION, b"".join(self._encoded[:count]), now_us)
-            except Overloaded:
-                return has_proposed  # The next tick tries again.
-            self._voter.proposed_steps[entry.term, entry.index] = self._steps[:count]
-            self._in_flight[entry.index] = self._waiters[:count]
-            del self._steps[:count], self._encoded[:count], self._waiters[:count]
-            self._voter.before_append = None
-            has_proposed = True
-        self.is_urgent = self._has_waited = False
-        return has_proposed
+        raft = self._voter.raft
+        last_index = raft.log.last_index
+        try:
+            while self._must_fill_gap and raft.log.last_index < self._gap_end:
+                raft.propose(EntryKind.NOOP, b"", now_us)
+            while self._steps:
+                self._append(self._next_count(), now_us)
+            self.is_urgent = self._has_waited = False
+        except Overloaded:
+            pass  # The next tick tries again.
+        return raft.log.last_index > last_index
+
+    def _append(self, count: int, now_us: int) -> None:
+        entry = self._voter.raft.propose(EntryKind.TRANSACTION, b"".join(self._encoded[:count]), now_us)
+        self._voter.proposed_steps[entry.term, entry.index] = self._steps[:count]
+        waiters = self._in_flight[entry.index] = self._waiters[:count]
+        del self._steps[:count], self._encoded[:count], self._waiters[:count]
+        for position, waiter in enumerate(waiters):
+            if waiter is not None:
+                waiter.number = entry.index << POSITION_BITS | position
 
     def _next_count(self) -> int:
         size, has_written = 0, False

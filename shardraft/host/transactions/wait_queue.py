@@ -53,8 +53,8 @@ class Waiter:
         self.has_waited = False
         self.is_proposed = False
         self.proposed_us = now_us
-        self.reserved_number = 0
-        """The number under which the participants of a proposed ``Begin`` are already being prepared, or 0."""
+        self.number = 0
+        """The index and position of the step while it is appended but not applied; otherwise 0."""
         self.in_order = False
         """Whether the participants of a ``Begin`` must be prepared one at a time, because one was blocked before."""
         self.takes_hold = True
@@ -228,7 +228,7 @@ class WaitQueue:
                 waiter.has_waited = True
                 waiting.add_keys(waiter)
             elif in_flight.add_record(waiter):
-                waiter.takes_hold = waiter.step is not None and not self._will_conflict(waiter)
+                waiter.takes_hold = waiter.step is not None and not (waiter.has_waited and self.will_conflict(waiter))
                 if waiter.takes_hold:
                     in_flight.add_keys(waiter)
                 ready.append(waiter)
@@ -273,28 +273,18 @@ class WaitQueue:
         """
         step, table = waiter.step, self._machine.transactions
         if isinstance(step, Prepare):
-            transaction = step.coordinator, step.number
-            return transaction in table.holds or transaction in table.receipts or table.is_finished(transaction)
+            return table.vote_on((step.coordinator, step.number)) is not None
         if step is None or step.is_read:
             return False
         return table.number_of(step.batch) > 0 or self._machine.sessions.result_of(step.batch) is not None
 
-    def will_take_hold(self, waiter: Waiter) -> bool:
-        """Returns whether a cheap check shows that a selected waiter's conditions hold in the applied state.
-
-        Range checks are assumed to hold, because counting keys is not cheap. A wrong guess only costs entries.
-        """
-        if not waiter.takes_hold or not self._may_predict(waiter):
-            return False
-        return find_conflict(self._machine, waiter.part) is None
-
-    def _will_conflict(self, waiter: Waiter) -> bool:
-        """Returns whether a waiter that has waited for a key is already known to fail its conditions.
+    def will_conflict(self, waiter: Waiter) -> bool:
+        """Returns whether a cheap check shows that a waiter fails its conditions on keys.
 
         On a hot key, most waiters have stale conditions. Predicting that lets them all fail in one entry, instead of
         one commit each.
         """
-        return waiter.has_waited and self._may_predict(waiter) and find_conflict(self._machine, waiter.part) is not None
+        return self._may_predict(waiter) and find_conflict(self._machine, waiter.part) is not None
 
     def _may_predict(self, waiter: Waiter) -> bool:
         """Returns whether the waiter's conditions may be read now. Skipping a prediction only costs entries."""

@@ -22,6 +22,7 @@ from shardraft.kv.prefetch import PREFETCH_OPERATIONS_MIN
 from shardraft.kv.state_machine import ShardStateMachine
 from shardraft.kv.transactions.encoding import POSITION_BITS
 from shardraft.kv.transactions.steps import (
+    LOST_RESULT,
     Abort,
     Apply,
     Begin,
@@ -29,6 +30,7 @@ from shardraft.kv.transactions.steps import (
     End,
     OpenList,
     Prepare,
+    Resolve,
     Status,
     Step,
     StepResult,
@@ -52,7 +54,7 @@ def prefetch_steps(machine: ShardStateMachine, steps: Sequence[Step]) -> bool:
     checked: list[Batch] = []
     operations = 0
     for step in steps:
-        if isinstance(step, (End, Abort, OpenList)) or (isinstance(step, (Begin, Prepare)) and step.is_read):
+        if isinstance(step, (End, Abort, OpenList, Resolve)) or (isinstance(step, (Begin, Prepare)) and step.is_read):
             continue
         batches.append(step.batch)
         operations += len(step.batch.kinds)
@@ -85,7 +87,7 @@ def apply_steps(
     for position, step in enumerate(steps):
         if isinstance(step, Begin):
             results.append(_begin(machine, step, index << POSITION_BITS | position))
-        elif isinstance(step, Prepare):
+        elif isinstance(step, (Prepare, Resolve)):
             results.append(_prepare(machine, step))
         elif isinstance(step, Commit):
             results.append(_commit(machine, step))
@@ -128,12 +130,13 @@ def _begin(machine: ShardStateMachine, step: Begin, number: int) -> StepResult:
     return StepResult(Status.OK, number)
 
 
-def _prepare(machine: ShardStateMachine, step: Prepare) -> StepResult:
+def _prepare(machine: ShardStateMachine, step: Prepare | Resolve) -> StepResult:
     table, transaction = machine.transactions, (step.coordinator, step.number)
-    if table.is_finished(transaction):
-        return _FINISHED
-    if transaction in table.holds or transaction in table.receipts:
-        return _OK
+    if (status := table.vote_on(transaction)) is not None:
+        return StepResult(status)
+    if isinstance(step, Resolve):
+        table.receipts[transaction] = LOST_RESULT
+        return StepResult(Status.REFUSED)
     return _hold(machine, transaction, step.batch)
 
 

@@ -35,6 +35,11 @@ class Begin:
     shards: Sequence[ShardId]
     is_read: bool = False
     """Whether the transaction is a snapshot read, which has no session, takes only shared holds and never commits."""
+    is_staged: bool = False
+    """Whether the leader that appends this step may send ``Apply`` before ``Commit`` is applied.
+
+    A later leader may then abort the transaction only after a participant has answered ``Resolve`` with REFUSED.
+    """
 
 
 @attrs.frozen(slots=True)
@@ -51,6 +56,17 @@ class Prepare:
 
 
 @attrs.frozen(slots=True)
+class Resolve:
+    """The step in which a participant refuses a transaction permanently, unless it has prepared it.
+
+    The refusal is stored as a receipt without outcomes, so an open list drops it like any other.
+    """
+
+    coordinator: ShardId
+    number: int
+
+
+@attrs.frozen(slots=True)
 class Commit:
     """The step in which the coordinator commits a transaction, if it is still open, and applies its own part.
 
@@ -63,7 +79,7 @@ class Commit:
 
 @attrs.frozen(slots=True)
 class Apply:
-    """The step in which a participant writes its part of a committed transaction, and releases its hold.
+    """The step in which a participant writes its part, and releases its hold. The transaction can no longer abort.
 
     The participant stores the part's result (a *receipt*), so that a repeated ``Apply`` does not write again.
     """
@@ -113,7 +129,7 @@ class OpenList:
         return number >> POSITION_BITS <= self.index and number not in self.numbers
 
 
-Step: TypeAlias = Begin | Prepare | Commit | Apply | End | Abort | OpenList
+Step: TypeAlias = Begin | Prepare | Resolve | Commit | Apply | End | Abort | OpenList
 
 
 class Status(IntEnum):
@@ -144,6 +160,8 @@ class Status(IntEnum):
     """The leader rejected the step because it is low on disk space. Used only in replies, never for an applied step."""
     BLOCKED = 12
     """A ``TryPrepare`` would have to wait, or its values exceed its share of the reply. Used only in replies."""
+    REFUSED = 13
+    """The participant has applied ``Resolve`` before any hold, so it never prepares the transaction."""
 
 
 @attrs.frozen(slots=True)
@@ -192,18 +210,22 @@ _APPLY: Final = 4
 _END: Final = 5
 _ABORT: Final = 6
 _OPEN_LIST: Final = 7
+_STAGED_BEGIN: Final = 8
+_RESOLVE: Final = 9
 
 
 def encode_step(step: Step) -> bytes:
     """Encode one step. An entry's payload is the concatenation of its encoded steps."""
     writer = Writer()
     if isinstance(step, Begin):
-        writer.header(_BEGIN, int(step.is_read), 0, 0)
+        writer.header(_STAGED_BEGIN if step.is_staged else _BEGIN, int(step.is_read), 0, 0)
         writer.batch(step.batch)
         writer.numbers(step.shards)
     elif isinstance(step, Prepare):
         writer.header(_PREPARE, int(step.is_read), step.coordinator, step.number)
         writer.batch(step.batch)
+    elif isinstance(step, Resolve):
+        writer.header(_RESOLVE, 0, step.coordinator, step.number)
     elif isinstance(step, Commit):
         writer.header(_COMMIT, 0, 0, step.number)
         writer.batch(step.batch)
@@ -232,8 +254,10 @@ def decode_steps(payload: bytes, start: int = 0) -> list[Step]:
 
 def read_step(reader: Reader, header: tuple[int, int, int, int]) -> Step:
     kind, flag, shard, number = header
-    if kind == _BEGIN:
-        return Begin(reader.batch(), reader.numbers(), flag != 0)
+    if kind in (_BEGIN, _STAGED_BEGIN):
+        return Begin(reader.batch(), reader.numbers(), flag != 0, kind == _STAGED_BEGIN)
+    if kind == _RESOLVE:
+        return Resolve(shard, number)
     if kind == _PREPARE:
         return Prepare(shard, number, reader.batch(), flag != 0)
     if kind == _COMMIT:

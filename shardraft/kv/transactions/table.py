@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 from shardraft.kv.commands import CHECK_RANGE, KEEP, Batch, BatchResult, ranges_of
 from shardraft.kv.ranges import RangeQuery, SortedKeys, decode_query, encode_query
 from shardraft.kv.transactions.encoding import POSITION_BITS, Reader, Writer
-from shardraft.kv.transactions.steps import Begin, OpenList, TransactionId, encode_step, read_step
+from shardraft.kv.transactions.steps import Begin, OpenList, Status, TransactionId, encode_step, read_step
 from shardraft.octets.functions import measure
 from shardraft.types import Index, SessionId, ShardId
 
@@ -40,6 +40,7 @@ _RECORD: Final = 17
 _HOLD: Final = 18
 _RECEIPT: Final = 19
 _HOLD_WITH_RANGES: Final = 20
+_STAGED_RECORD: Final = 21
 
 
 def key_modes(batch: Batch) -> KeyModes:
@@ -130,7 +131,10 @@ class TransactionTable:
         A transaction is never in both ``holds`` and ``receipts``.
         """
         self.receipts: dict[TransactionId, BatchResult] = {}
-        """The results of the parts that were applied here, so that a repeated ``Apply`` does not write again."""
+        """The results of the parts that were applied here, so that a repeated ``Apply`` does not write again.
+
+        A result without outcomes is a permanent refusal (``Resolve``), and nothing was applied for it.
+        """
         self._open_lists: dict[ShardId, bytes] = {}
         """The latest list of open transactions from each coordinator, encoded, unless ``_new_lists`` has a later one.
 
@@ -276,6 +280,14 @@ class TransactionTable:
         known = self.open_list(transaction[0])
         return known is not None and known.is_finished(transaction[1])
 
+    def vote_on(self, transaction: TransactionId) -> Status | None:
+        """Return this shard's permanent vote, or None if it may still prepare or refuse the transaction."""
+        if self.is_finished(transaction):
+            return Status.FINISHED
+        if transaction in self.receipts:
+            return Status.OK if self.receipts[transaction].outcomes else Status.REFUSED
+        return Status.OK if transaction in self.holds else None
+
     def merge(self, received: OpenList) -> None:
         """Store a coordinator's list of open transactions, unless the stored list is at least as recent.
 
@@ -308,7 +320,7 @@ class TransactionTable:
         if self.last_step_index:
             writer.header(_LAST_STEP, 0, 0, self.last_step_index << POSITION_BITS)
         for number, record in self.records.items():
-            writer.header(_RECORD, int(record.is_committed), 0, number)
+            writer.header(_STAGED_RECORD if record.begin.is_staged else _RECORD, int(record.is_committed), 0, number)
             writer.numbers([record.time_us, int(record.begin.is_read), *record.begin.shards])
             writer.batch(record.begin.batch)
         for (coordinator, number), hold in self.holds.items():
@@ -332,9 +344,9 @@ class TransactionTable:
             kind, flag, coordinator, number = header
             if kind == _LAST_STEP:
                 self.last_step_index = number >> POSITION_BITS
-            elif kind == _RECORD:
+            elif kind in (_RECORD, _STAGED_RECORD):
                 numbers = reader.numbers()
-                begin = Begin(reader.batch(), numbers[2:], numbers[1] != 0)
+                begin = Begin(reader.batch(), numbers[2:], numbers[1] != 0, is_staged=kind == _STAGED_RECORD)
                 self.add_record(number, TransactionRecord(begin, numbers[0], flag != 0))
             elif kind in (_HOLD, _HOLD_WITH_RANGES):
                 numbers, strings = reader.numbers(), reader.strings()

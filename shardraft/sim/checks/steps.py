@@ -18,6 +18,7 @@ from shardraft.kv.transactions.steps import (
     End,
     OpenList,
     Prepare,
+    Resolve,
     TransactionId,
     decode_steps,
 )
@@ -56,6 +57,7 @@ class StepOracle:
         self._ranges: dict[TransactionId, list[RangeQuery]] = {}
         """The ranges of each transaction. They are held only while the transaction is in ``_holds``."""
         self._applied: set[TransactionId] = set()
+        self._resolved: set[TransactionId] = set()
         self._open_lists: dict[ShardId, list[OpenList]] = {}
 
     @property
@@ -82,6 +84,8 @@ class StepOracle:
                 self._begin((self._shard, number), step)
             elif isinstance(step, Prepare):
                 self._prepare((step.coordinator, step.number), step.batch)
+            elif isinstance(step, Resolve):
+                self._resolved.add((step.coordinator, step.number))
             elif isinstance(step, Commit):
                 self.commits += int((self._shard, step.number) in self._holds)
                 self._write((self._shard, step.number), step.batch)
@@ -110,7 +114,7 @@ class StepOracle:
         if transaction in self._holds or transaction in self._applied or self._is_finished(transaction):
             return
         positions = list(range(len(part.keys)))
-        if not self._data.owns(part, positions) or self.blocks(part, positions):
+        if transaction in self._resolved or not self._data.owns(part, positions) or self.blocks(part, positions):
             return
         if self._data.conditions_hold(part, positions):
             self._hold(transaction, part, positions)

@@ -8,7 +8,7 @@ from random import Random
 
 from shardraft.host.messages import TransactionMessage
 from shardraft.host.transactions.messages import Receipt, TryPrepare, Vote, decode_items
-from shardraft.kv.transactions.steps import Apply, OpenList, Prepare
+from shardraft.kv.transactions.steps import Apply, OpenList, Prepare, Resolve
 from shardraft.sim.faults.disks import Schedule
 from shardraft.sim.world import StepFilter
 
@@ -49,7 +49,7 @@ class TransactionFaults:
     def _block_steps(self) -> None:
         """For a while, drop one kind of transaction message, either to all shards or to one shard."""
         random = self._schedule.random
-        kinds: list[type] = [Prepare, TryPrepare, Vote, Apply, Apply, Receipt, OpenList]
+        kinds: list[type] = [Prepare, TryPrepare, Resolve, Vote, Apply, Apply, Receipt, OpenList]
         kind, shard = random.choice(kinds), random.choice((0, random.choice(self._world.shard_map.shards).shard))
         self._world.record(f"no {kind.__name__} reaches " + (f"shard {shard}" if shard else "any shard"))
         self._install(lambda message, send: shard not in (0, message.shard) or not carries(message, kind))
