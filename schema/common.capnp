@@ -73,6 +73,8 @@ struct Hello {
   # Clients only: whether a learner that becomes stranded may say so in an error reply with `requestId` 0.
   acceptsDirectory @16 :Bool;
   # Voter hosts only: whether the sender knows the message `directoryUpdate` (peer.capnp).
+  wantsCompression @17 :Bool;
+  # Learners only: whether the receiver should compress the frames that it sends.
 }
 
 struct PeerIdentity {
@@ -138,6 +140,8 @@ struct HelloReply {
   # Whether the sender is a stranded learner. A new client prefers the cluster of any other endpoint.
   isCutOff @13 :Bool;
   # Whether the sender is a learner that knows no path to a voter host. It may not have noticed a restore yet.
+  compresses @14 :Bool;
+  # Whether all further frames from the replying host come in compressed blocks (shardraft/wire/compression.py).
 }
 
 enum ErrorCode {

@@ -16,18 +16,27 @@ DELAY_SECONDS = 0.01
 """The delay in each direction."""
 OUTAGE_SECONDS = 1.0
 _READ_BYTES = 64 << 10
-_QUEUED_READS_MAX = 32
-"""Enough to fill the link. The limit makes a sender wait for a slow receiver."""
+_QUEUED_ROUND_TRIPS = 4
+"""The size of a relay's queue, which is enough to fill the link. The limit makes a sender wait for a slow receiver."""
 
 
 class Link:
     """Relays connections to ``ports`` until ``stack`` closes. All of them are reset after every ``break_bytes``."""
 
-    def __init__(self, stack: ExitStack, ports: Iterable[int], break_bytes: int) -> None:
+    def __init__(
+        self,
+        stack: ExitStack,
+        ports: Iterable[int],
+        break_bytes: int,
+        bytes_per_second: int = BYTES_PER_SECOND,
+        delay_seconds: float = DELAY_SECONDS,
+    ) -> None:
         self.routes: dict[int, int] = {}
         """The port of the relay to each of ``ports``."""
         self.carried_bytes = self.breaks = 0
         self._break_bytes = break_bytes
+        self._bytes_per_second, self._delay_seconds = bytes_per_second, delay_seconds
+        self._queued_reads_max = 2 + int(_QUEUED_ROUND_TRIPS * 2 * delay_seconds * bytes_per_second / _READ_BYTES)
         self._idle_at = self._repaired_at = 0.0
         self._connections: set[asyncio.Task[None]] = set()
         runner = stack.enter_context(asyncio.Runner())
@@ -55,7 +64,7 @@ class Link:
             stack.callback(host_writer.transport.abort)
             tasks = []
             for source, target in (reader, host_writer), (host_reader, writer):
-                queue: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(_QUEUED_READS_MAX)
+                queue: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(self._queued_reads_max)
                 tasks += [asyncio.create_task(self._send(source, queue)), asyncio.create_task(_deliver(queue, target))]
             for task in tasks:
                 stack.callback(task.cancel)
@@ -63,8 +72,8 @@ class Link:
 
     async def _send(self, reader: asyncio.StreamReader, queue: asyncio.Queue[tuple[float, bytes]]) -> None:
         while data := await reader.read(_READ_BYTES):
-            self._idle_at = max(self._idle_at, time.monotonic()) + len(data) / BYTES_PER_SECOND
-            await queue.put((self._idle_at + DELAY_SECONDS, data))
+            self._idle_at = max(self._idle_at, time.monotonic()) + len(data) / self._bytes_per_second
+            await queue.put((self._idle_at + self._delay_seconds, data))
             self.carried_bytes += len(data)
             if self.carried_bytes // self._break_bytes > self.breaks:
                 self.breaks += 1

@@ -88,6 +88,13 @@ _CHANGE_OPTIONS = (
         metavar="LEARNER=PARENT,...",
         help="Let a learner replicate from these machines instead, such as other learners; may be repeated.",
     ),
+    click.option(
+        "--compress",
+        multiple=True,
+        callback=_items,
+        metavar="LEARNER,...",
+        help="Let these learners ask their parents to compress snapshots and entries.",
+    ),
     single_option(
         "--processes",
         remedy="all hosts get the same number",

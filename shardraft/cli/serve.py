@@ -357,6 +357,11 @@ def _part(text: str) -> tuple[int, int]:
     help="The host or learner to replicate from. Further addresses are used if it fails or lacks a shard.",
 )
 @click.option(
+    "--compress",
+    is_flag=True,
+    help="Ask parents to compress snapshots and entries. This saves bandwidth, and costs them CPU time.",
+)
+@click.option(
     "--processes",
     type=click.IntRange(1, PROCESSES_MAX),
     metavar="N",

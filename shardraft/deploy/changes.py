@@ -37,6 +37,8 @@ class Changes:
     """Each as ``ADDRESS[:PORT][@ZONE]``."""
     parents: Sequence[tuple[str, str]] = ()
     """Pairs of a learner's address and a parent's, in order of preference. They replace that learner's parents."""
+    compress: Sequence[str] = ()
+    """The addresses of further learners that ask for compression."""
     clients: Sequence[Client] = ()
     processes: int | None = None
     """The number of processes of every host machine."""
@@ -88,7 +90,7 @@ def with_changes(description: Description, changes: Changes, used_ids: Collectio
     names = ("access_tokens", "archive_keep", "certificate_days", "data_dir", "archive_dir")
     return attrs.evolve(
         description,
-        machines=_with_parents(machines, changes.parents),
+        machines=_with_parents(_with_compression(machines, changes.compress), changes.parents),
         clients=_with_clients(description.clients, changes.clients),
         archiver=archiver,
         **{name: value for name in names if (value := getattr(changes, name)) is not None},
@@ -180,6 +182,13 @@ def _is_described(description: Description, text: str, role: str, parts: int | N
             "Give the same settings, or forget the machine first"
         )
     return True
+
+
+def _with_compression(machines: Sequence[Machine], learners: Sequence[str]) -> list[Machine]:
+    addresses = {parse_address(learner).host for learner in learners}
+    if unknown := addresses - {machine.address for machine in machines}:
+        raise InvalidArgument(f"--compress names {min(unknown)}, which is not a learner of the cluster")
+    return [attrs.evolve(each, compress=True) if each.address in addresses else each for each in machines]
 
 
 def _with_parents(machines: Sequence[Machine], pairs: Sequence[tuple[str, str]]) -> tuple[Machine, ...]:

@@ -56,6 +56,8 @@ class Machine:
     zone: str = ""
     parents: tuple[str, ...] = ()
     """The addresses of a learner's parents, in order of preference. If there are none, hosts are its parents."""
+    compress: bool = attrs.field(default=False, metadata=OPTIONAL)
+    """Whether a learner asks its parents for compression."""
     gateway_role: str = attrs.field(default="write", metadata=OPTIONAL)
     gateway_prefix: str = attrs.field(default="", metadata=OPTIONAL)
     """The role and the prefix of the gateway's certificate limit the rights of all its callers."""
@@ -78,6 +80,8 @@ class Machine:
             )
         if self.parents and self.role == "host":
             raise InvalidArgument(f"{self.address} is a host, and only a learner has parents")
+        if self.compress and self.role == "host":
+            raise InvalidArgument(f"{self.address} is a host, and only a learner can ask for compression")
         if self.gateway_role not in CLIENT_ROLES:
             raise InvalidArgument(
                 f"the role of the gateway of {self.address} must be read, write or admin, not {self.gateway_role!r}"

@@ -73,7 +73,10 @@ def service_variables(description: Description, machine: Machine) -> dict[str, s
 
 def _membership_options(description: Description, machine: Machine) -> dict[str, str]:
     if machine.role == "learner":
-        return {"PARENT": _endpoint_list(parents_of(description, machine))}
+        return {
+            "PARENT": _endpoint_list(parents_of(description, machine)),
+            "COMPRESS": "true" if machine.compress else "",
+        }
     # Only "deploy install --found" lets a host found the cluster, so that empty disks never found a second one.
     common = {"DOMAIN": machine.domain, "NO_BOOTSTRAP": "true"}
     if description.is_founder(machine):

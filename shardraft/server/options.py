@@ -46,6 +46,8 @@ class ServerOptions:
     """Whether ``join`` has the addresses of a ``--peer`` list that does not name this host."""
     parents: tuple[Endpoint, ...] = ()
     """The parents that a learner may attach to, in order of preference."""
+    compress: bool = False
+    """Whether a learner asks its parents to compress what they send."""
     shards: int = 8
     voters: int = VOTERS
     """The number of voters per shard at the founding, unless there are fewer founders."""

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
+import attrs
 import trio
 
 from shardraft.errors import StorageError
@@ -326,7 +327,7 @@ class Running:
 
     def _make_hello(self) -> Hello:
         role = Role.LEARNER if self._options.parents else Role.PEER
-        return hello_of(self._identity, role, self._endpoint)
+        return attrs.evolve(hello_of(self._identity, role, self._endpoint), wants_compression=self._options.compress)
 
     def _send_levels(self) -> None:
         self._connections.send_levels()

@@ -7,6 +7,7 @@ Start reading at ``connection``.
 
 - ``connection``: one connection's reader, writer and shutdown.
 - ``flow``: the non-blocking part of a connection: framing, encryption and the outbox.
+- ``compression``: compresses the frames for a learner between the turns of the main loop.
 - ``handshake``: the hello exchange, and accepting TLS.
 - ``listener``: accepts and serves inbound connections.
 - ``accept_queue``: the accepted sockets whose handshakes have not begun; closes abandoned ones.

@@ -18,6 +18,7 @@ from shardraft.platform.tcp import unsent_bytes
 from shardraft.requests.pacing import ReplyWindow
 from shardraft.tls.credentials import Credentials
 from shardraft.tls.session import NO_HOLDER, TlsSession, begins_tls
+from shardraft.transport.compression import CompressionPacer, CompressionQueue
 from shardraft.transport.flow import NO_SOCKET, RECEIVE_BYTES, Flow, Reading, nothing
 from shardraft.transport.sockets import is_cut_off, reset_on_close, shorten_keepalive
 
@@ -83,6 +84,7 @@ class Connection:
         self._peeked = first_bytes
         self._may_begin_tls = False
         self.send = self._flow.send
+        self._compression: CompressionQueue | None = None
         self.timing = timing or TransportConfig()
         self._linger_seconds = self.timing.linger_ms / 1000
         self._unread: list[bytes] = []
@@ -111,7 +113,7 @@ class Connection:
     @property
     def outbox_bytes(self) -> int:
         """Number of bytes accepted by ``send`` but not yet passed to the kernel."""
-        return self._flow.outbox_bytes
+        return self._flow.outbox_bytes + (0 if self._compression is None else self._compression.queued_bytes)
 
     @property
     def is_closing(self) -> bool:
@@ -137,6 +139,11 @@ class Connection:
         self._flow.on_window_open = on_open
         return self._flow.window
 
+    def start_compressing(self, pacer: CompressionPacer) -> None:
+        """Compress all further frames. This replaces ``send``, so call it before passing that function on."""
+        self._compression = CompressionQueue(self._flow, pacer, self._wakeup.unpark)
+        self.send = self._compression.send
+
     async def accept_websocket(self) -> None:
         """Switch to WebSocket if the other side begins with a request for the tunnel. Raises ``ProtocolError``."""
         first = await self._receive_more()
@@ -152,7 +159,7 @@ class Connection:
         """Send a WebSocket ping, if the connection uses WebSocket, so that proxies do not close it as idle."""
         if (websocket := self._flow.websocket) is not None:
             websocket.ping()
-            self.send(b"")
+            self._flow.send(b"")
 
     async def accept_tls(self, credentials: Credentials, wait_for_slot: Callable[[bytes], Awaitable[None]]) -> None:
         """Perform the TLS handshake if the other side begins one. Raises ``ProtocolError``.
@@ -276,9 +283,12 @@ class Connection:
         try:
             while True:
                 while not flow.outbox:
-                    if flow.is_closing:
+                    if self._compression is not None and self._compression.queued_bytes:
+                        await self._compression.write_block()
+                    elif flow.is_closing:
                         return
-                    await self._wakeup.park()
+                    else:
+                        await self._wakeup.park()
                 data = flow.take_outbox()
                 await self._stream.send_all(data)
                 flow.sent(len(data))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from random import Random
 from typing import NoReturn, Protocol
 
@@ -20,6 +21,7 @@ from shardraft.transport.remote import Remote, any_answer
 from shardraft.transport.via import Connect, why_not_dialed
 from shardraft.tunnel.urls import TunnelUrl
 from shardraft.types import Endpoint
+from shardraft.wire.compression import BlockDecoder
 from shardraft.wire.hello import HELLO_BYTES_MAX, Hello, HelloReply, Role
 
 
@@ -145,16 +147,25 @@ class Dialer:
 
     async def _run_connection(self, connection: Connection) -> None:
         reply = await self._hello(connection)
+        take: Callable[[list[bytes]], None] = self._caller.received
+        if reply.compresses:
+            take = partial(self._take_blocks, BlockDecoder(self._limits.frame_bytes_max))
         began = trio.current_time()
         self._connection = connection
         self._caller.connected(connection, reply)
         try:
-            await connection.serve_frames(self._caller.received, self._readers, self._caller.received_partial)
+            await connection.serve_frames(take, self._readers, self._caller.received_partial)
         finally:
             if trio.current_time() - began >= self._timing.settled_ms_min / 1000:
                 self._failures = 0
             self._connection = None
             self._caller.disconnected()
+
+    def _take_blocks(self, decoder: BlockDecoder, blocks: list[bytes]) -> None:
+        if frames := decoder.feed(blocks):
+            self._caller.received(frames)
+        else:
+            self._caller.received_partial()
 
     async def _hello(self, connection: Connection) -> HelloReply:
         seconds = self._timing.handshake_timeout_ms / 1000

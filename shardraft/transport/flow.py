@@ -125,8 +125,17 @@ class Flow:
         Returns False, and queues nothing, if the outbox would exceed ``outbox_bytes_max`` or the connection is closing.
         The caller then drops the frames of a peer (Raft retries), or closes the connection of a client.
         """
-        if self.is_closing or self.outbox_bytes + len(data) > self.outbox_bytes_max:
+        if not self.accepts(len(data)):
             return False
+        self.write(data)
+        return True
+
+    def accepts(self, size: int) -> bool:
+        """Returns whether ``send`` would accept ``size`` bytes."""
+        return not self.is_closing and self.outbox_bytes + size <= self.outbox_bytes_max
+
+    def write(self, data: bytes) -> None:
+        """Send or queue data that was already accepted, even if the connection has since begun to close."""
         tls = self.tls
         if tls is not None:
             data = tls.seal(data)  # Encrypt only after the capacity check, because a TLS record cannot be dropped.
@@ -138,13 +147,12 @@ class Flow:
             if sent == len(data):
                 if 2 * sent > WINDOW_BYTES_MIN:
                     self.window.transmitted(sent, 0)
-                return True
+                return
             data, self._head_bytes = data[sent:], sent
         self.outbox.append(data)
         self.outbox_bytes += len(data)
         self.window.unsent_bytes = self.outbox_bytes
         self._on_queued()
-        return True
 
     def _send_at_once(self, data: bytes) -> int:
         """Write as much as the kernel accepts without blocking, and return the number of bytes written.

@@ -20,6 +20,7 @@ from shardraft.wire.hello import (
     Hello,
     HelloRefused,
     HelloReply,
+    Role,
     choose_version,
     decode_hello,
     decode_hello_reply,
@@ -30,7 +31,7 @@ from shardraft.wire.hello import (
 Admission: TypeAlias = Callable[[Hello], HelloReply]
 """Returns the reply to a hello with a supported version, or raises ``ProtocolError`` to reject it.
 
-The caller fills in the reply's version.
+The caller fills in the reply's ``version`` and ``compresses``.
 """
 
 
@@ -83,7 +84,12 @@ async def shake_hands_as_server(
 def encoded_reply_to(hello: Hello, admit: Admission) -> bytes:
     """Return the frame that accepts ``hello``. Raises ``ProtocolError`` if the hello is rejected."""
     version = choose_version(hello)
-    return encode_hello_reply(attrs.evolve(admit(hello), version=version))
+    return encode_hello_reply(attrs.evolve(admit(hello), version=version, compresses=gets_compression(hello)))
+
+
+def gets_compression(hello: Hello) -> bool:
+    """Returns whether to compress the frames for the sender of ``hello``."""
+    return hello.wants_compression and hello.role is Role.LEARNER and not hello.is_probe
 
 
 async def shake_hands_as_client(connection: Connection, hello: Hello) -> HelloReply:

@@ -20,6 +20,7 @@ from shardraft.requests import ErrorReply
 from shardraft.tls.credentials import Credentials
 from shardraft.transport.accept_queue import AcceptQueue
 from shardraft.transport.budget import CountingListener
+from shardraft.transport.compression import CompressionPacer
 from shardraft.transport.connection import Connection
 from shardraft.transport.flow import nothing
 from shardraft.transport.handshake import (
@@ -27,6 +28,7 @@ from shardraft.transport.handshake import (
     TlsAcceptor,
     encoded_refusal,
     encoded_reply_to,
+    gets_compression,
     refuse,
     shake_hands_as_server,
 )
@@ -83,6 +85,7 @@ class Listener:
         self.pools = ConnectionPools(*sizes, gateway)
         self._sockets_max = inbound_sockets_max(*sizes)
         self.pacer = HandshakePacer(handshakes_per_pass(timing.refusals_max), loop_idle_us)
+        self._compression_pacer = CompressionPacer()
         self.abandoned_total = 0
         """The number of connections that the other side closed before their handshakes began."""
         self._start_handler: Callable[[trio.abc.Stream, bytes, bool], None]
@@ -224,6 +227,8 @@ class Listener:
 
     async def _run_connection(self, connection: Connection) -> None:
         hello = await self._hello(connection)
+        if gets_compression(hello):
+            connection.start_compressing(self._compression_pacer)
         peer = None if connection.tls is None else connection.tls.peer
         if peer is not None and not peer.principal.host and (warning := peer.warning()):
             self._record(ClientCertificateEnds(connection.remote, warning, *connection.holder))

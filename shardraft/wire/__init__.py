@@ -4,10 +4,11 @@ This is the only package that uses Cap'n Proto. Each frame is decoded once, into
 bounded by its length. Decoders raise only typed errors whose texts are safe to send: ``ProtocolError`` or
 ``InvalidArgument`` for received data, and ``StorageError`` for data from the local disk.
 
-The package never opens connections or data files, and only ``FrameDecoder`` and ``SendQueue`` have state between
-frames. It checks the format of a message, never its meaning: the receiver checks terms, limits and permissions.
+The package never opens connections or data files, and only ``framing``, ``compression`` and ``send_queue`` have state
+between frames. It checks a message's format, never its meaning: the receiver checks terms, limits and permissions.
 
 - ``framing``: splits a byte stream into frames.
+- ``compression``: the compressed blocks that a learner can request.
 - ``hello``: the first message of a connection, and its reply.
 - ``client``: the entry point for messages between clients and hosts.
 - ``requests``, ``replies``: the codecs of all client requests and replies.

@@ -69,6 +69,8 @@ class Hello:
     """Whether a learner may tell this client, without a request, that it has become stranded."""
     accepts_directory: bool = False
     """Whether this voter host knows ``DirectoryUpdate``."""
+    wants_compression: bool = False
+    """Whether this learner asks its parent to compress the frames that it sends."""
 
 
 @attrs.frozen(slots=True)
@@ -98,6 +100,8 @@ class HelloReply:
     identity: PeerIdentity | None = None
     is_stranded: bool = False
     is_cut_off: bool = False
+    compresses: bool = False
+    """Whether all further frames from the accepting side come in the blocks of ``wire.compression``."""
 
 
 def choose_version(hello: Hello) -> int:
@@ -130,6 +134,7 @@ def encode_hello(hello: Hello) -> bytes:
     message.isProbe = hello.is_probe
     message.acceptsNotice = hello.accepts_notice
     message.acceptsDirectory = hello.accepts_directory
+    message.wantsCompression = hello.wants_compression
     message.purpose = int(hello.purpose)
     if hello.client_name:
         message.clientName = hello.client_name
@@ -165,6 +170,7 @@ def decode_hello(frame: bytes) -> Hello:
             is_probe=message.isProbe,
             accepts_notice=message.acceptsNotice,
             accepts_directory=message.acceptsDirectory,
+            wants_compression=message.wantsCompression,
             purpose=Purpose(message.purpose) if message.purpose <= Purpose.OWN_GATEWAY else Purpose.DATA,
             client_name=message.clientName,
         )
@@ -181,6 +187,7 @@ def encode_hello_reply(reply: HelloReply) -> bytes:
     message.tier = reply.tier
     message.isStranded = reply.is_stranded
     message.isCutOff = reply.is_cut_off
+    message.compresses = reply.compresses
     message.incarnation = reply.incarnation
     message.bootNonce = reply.boot_nonce
     message.featureLevel = reply.feature_level
@@ -206,6 +213,7 @@ def decode_hello_reply(frame: bytes) -> HelloReply:
             tier=message.tier,
             is_stranded=message.isStranded,
             is_cut_off=message.isCutOff,
+            compresses=message.compresses,
             incarnation=message.incarnation,
             boot_nonce=message.bootNonce,
             feature_level=message.featureLevel,

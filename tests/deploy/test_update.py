@@ -321,3 +321,21 @@ def test_the_expect_commands_follow_the_learners_and_the_archiver(prod, capsys):
     assert run(["deploy", "update", str(prod), "--archiver=10.0.0.5", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["expect_commands"] == [f"{expect} archive"]
     assert update_deployment(prod, Changes(archiver="10.0.0.6")).expect_arguments == ()
+
+
+@pytest.mark.slow
+def test_compression_changes_only_the_named_learner_and_can_be_turned_off(prod):
+    assert "compress" not in (prod / "cluster.json").read_text()  # Earlier versions refuse unknown fields.
+    assert listed(update_deployment(prod, Changes(compress=["10.0.0.4"]))) == ["10.0.0.4"]
+    assert run(["deploy", "update", str(prod), "--compress", "10.0.0.5"]) == 0
+    paths = [prod / each / read_manifest(prod / each).environment_file for each in MACHINES[3:]]
+    assert [read_environment(path)["SHARDRAFT_LEARNER_COMPRESS"] for path in paths] == ["true", "true"]
+    paths[0].write_text(paths[0].read_text().replace("COMPRESS=true", "COMPRESS=false"))
+    assert listed(update_deployment(prod)) == ["10.0.0.4"]
+    assert read_environment(paths[0])["SHARDRAFT_LEARNER_COMPRESS"] == "false"
+
+
+@pytest.mark.parametrize(("address", "text"), [("10.0.0.1", "only a learner can"), ("10.0.0.9", "not a learner")])
+def test_only_a_learner_gets_compression(original, address, text):
+    with pytest.raises(InvalidArgument, match=text):
+        with_changes(read_description(original), Changes(compress=[address]))

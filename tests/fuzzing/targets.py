@@ -26,6 +26,7 @@ from shardraft.storage.backup_file import MAGIC, read_backup
 from shardraft.storage.snapshots.files import add_to_digest, decode_manifest, encode_manifest
 from shardraft.wire import stored
 from shardraft.wire.client import decode_reply, decode_request, encode_request
+from shardraft.wire.compression import BlockDecoder, BlockEncoder
 from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.hello import decode_hello, decode_hello_reply
 from shardraft.wire.maps import UNCACHED_SHARDS_MAX
@@ -78,11 +79,22 @@ def _frames():
         decoder = FrameDecoder(1 << 16)
         return [decoder.feed(piece) for piece in (stream[:3], stream[3:21], stream[21:])]
 
+    def compress(frame):
+        encoder = BlockEncoder()
+        return b"".join(map(encoder.encode, (frame[:21], frame[21:], frame * 20)))
+
+    def decompress(stream):
+        return list(map(BlockDecoder(1 << 16).feed, split(stream)))
+
     # Only frames with few messages reach the hand-written decoder.
     peer = [encode_peer_frame((each,)) for each in (*samples.PEER_MESSAGES, *samples.TRANSACTION_MESSAGES)]
     link = [encode_link_frame((each,)) for each in samples.LINK_MESSAGES]
     return {
         "stream": Target(split, [frame * 2 for frame in _golden("request")], ProtocolError),
+        "compressed stream": Target(decompress, list(map(compress, link)), ProtocolError),
+        "compressed stream, valid checksum": Target(
+            lambda frame: decompress(compress(frame[:4096])), link, ProtocolError
+        ),
         "hello": Target(decode_hello, _golden("hello"), ProtocolError),
         "hello reply": Target(decode_hello_reply, _golden("hello_reply"), ProtocolError),
         "request": Target(decode_request, _golden("request") + _all_kinds(load("client").Request), ProtocolError),

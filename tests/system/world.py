@@ -41,6 +41,11 @@ class World:
     def nodes(self):
         return [*self.servers, *PROGRAMS, "flood", "gateway", "archiver", "rehearsal"]
 
+    def wants_compression(self, node):
+        """Return whether the node is a learner with compression. Every other one is, so that a tree has both kinds."""
+        learners = [*self.learners, *ADDED_LEARNERS]
+        return node in learners[self.seed % 2 :: 2] and node not in self.released
+
     def hidden_from(self, program):
         """Return the servers that a firewall hides from the program."""
         return {"fleet": HOSTS, "leaf": [each for each in self.servers if each != LEAF_LEARNER]}.get(program, [])

@@ -13,7 +13,9 @@ from tests.process.cluster import ProcessCluster
 pytestmark = pytest.mark.slow
 
 
-def test_snapshots_and_entries_pass_through_both_versions(tmp_path: Path, released: Path) -> None:
+def test_snapshots_and_entries_pass_through_both_versions(tmp_path: Path, released: Path, monkeypatch) -> None:
+    # Earlier parents must send plain data, and earlier children must receive it.
+    monkeypatch.setenv("SHARDRAFT_LEARNER_COMPRESS", "true")
     limits = "[limits]\nlog_bytes_max = 4000\nflush_age_ms_max = 50\n"
     learners = {101: (1,), 102: (101, 1), 103: (102,)}
     cluster = ProcessCluster(tmp_path, hosts=1, shards=1, learners=learners, limits=limits)
