@@ -673,6 +673,21 @@ struct ChildStatus {
   # Why the child has paused replication; empty if it has not.
 }
 
+struct SnapshotProgress {
+  # The progress of one snapshot transfer.
+
+  host @0 :UInt32;
+  # The receiver's host id.
+  shard @1 :UInt32;
+  # The shard id.
+  copiedBytes @2 :UInt64;
+  # The bytes that have arrived. A sender estimates them from the acknowledged chunks.
+  totalBytes @3 :UInt64;
+  # The size of the snapshot; 0 if it is unknown.
+  idleMs @4 :UInt64;
+  # The time since the last new chunk arrived.
+}
+
 struct IdConflict {
   # An id that several running learners have.
 
@@ -761,6 +776,10 @@ struct StatusReply {
   # 1 if a learner has a path to a voter host, 2 if it is cut off, and 3 if it is stranded. Otherwise unknown.
   refusedLearners @22 :List(UInt32);
   # The learners of another cluster that this process of a restored cluster has recently refused.
+  hasSnapshots @23 :Bool;
+  # Whether the process reports `snapshots`. Versions up to 0.8.0 do not.
+  snapshots @24 :List(SnapshotProgress);
+  # The snapshots that this process is receiving, and those that it is sending to its children.
 }
 
 struct RecentEvent {

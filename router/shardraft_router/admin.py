@@ -13,7 +13,7 @@ from shardraft.admin import checks, expectations, operations, splits
 from shardraft.admin.backup import BackupSink, back_up
 from shardraft.admin.certificate_health import CallerCertificate
 from shardraft.admin.health import Health, health_of, needs_planner_state
-from shardraft.admin.members import WITHIN_SECONDS, MemberChange, ShardChange, change_hosts, remove_hosts
+from shardraft.admin.members import MemberChange, ShardChange, change_hosts, remove_hosts
 from shardraft.admin.procedure import OnProgress, Procedure, Result, invoke
 from shardraft.admin.recover import RecoveryPlan, SavedBackup, recover
 from shardraft.admin.selection import Selection
@@ -94,7 +94,11 @@ def _check_progress(on_progress: OnProgress) -> None:
 
 
 def _change_hosts(
-    change: MemberChange, shard: ShardId | None, address: str | None, within_seconds: Duration, on_progress: OnProgress
+    change: MemberChange,
+    shard: ShardId | None,
+    address: str | None,
+    within_seconds: Duration | None,
+    on_progress: OnProgress,
 ) -> Procedure[tuple[ShardChange, ...]]:
     """Check the arguments that adding and replacing a host share, and return the procedure."""
     _check_progress(on_progress)
@@ -102,7 +106,7 @@ def _change_hosts(
         change,
         shard=None if shard is None else _number_of(shard, "shard"),
         address=None if address is None else _address_of(address, "address"),
-        within_seconds=seconds_of(within_seconds, "within_seconds"),
+        within_seconds=None if within_seconds is None else seconds_of(within_seconds, "within_seconds"),
         on_progress=on_progress,
     )
 
@@ -344,7 +348,7 @@ class Admin:
         *,
         shard: ShardId | None = None,
         address: str | None = None,
-        within_seconds: Duration = WITHIN_SECONDS,
+        within_seconds: Duration | None = None,
         on_progress: OnProgress = None,
         timeout_seconds: Duration | None = None,
     ) -> tuple[ShardChange, ...]:
@@ -352,6 +356,8 @@ class Admin:
 
         The host must be running; give ``address`` only if it has moved. Returns the shards that changed. If some
         shards fail, the others continue and the first error is raised at the end.
+
+        By default, the wait ends after ten minutes in which no snapshot transfer has exceeded its furthest progress.
         """
         change = MemberChange(add=_number_of(host, "host", lowest=1))
         procedure = _change_hosts(change, shard, address, within_seconds, on_progress)
@@ -362,7 +368,7 @@ class Admin:
         host: Selection,
         *,
         shard: ShardId | None = None,
-        within_seconds: Duration = WITHIN_SECONDS,
+        within_seconds: Duration | None = None,
         on_progress: OnProgress = None,
         timeout_seconds: Duration | None = None,
     ) -> tuple[ShardChange, ...]:
@@ -374,7 +380,7 @@ class Admin:
         procedure = remove_hosts(
             _selection_of(host, "host", lowest=1),
             shard=None if shard is None else _number_of(shard, "shard"),
-            within_seconds=seconds_of(within_seconds, "within_seconds"),
+            within_seconds=None if within_seconds is None else seconds_of(within_seconds, "within_seconds"),
             on_progress=on_progress,
         )
         return await self._run(procedure, timeout_seconds)
@@ -386,7 +392,7 @@ class Admin:
         *,
         shard: ShardId | None = None,
         address: str | None = None,
-        within_seconds: Duration = WITHIN_SECONDS,
+        within_seconds: Duration | None = None,
         on_progress: OnProgress = None,
         timeout_seconds: Duration | None = None,
     ) -> tuple[ShardChange, ...]:

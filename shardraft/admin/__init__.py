@@ -20,6 +20,7 @@ Start with ``procedure``, then read ``operations``.
 - ``recover_splits``: the shard map that a recovery continues with.
 - ``recover_health``: fenced hosts and unmapped keys after an interrupted or faulty recovery.
 - ``view``: the cluster view, built from status replies.
+- ``copies``: the progress of snapshot transfers, and how long commands wait for them.
 - ``availability``: the conditions of each voter, and the table of which voters count toward a quorum.
 - ``contact``: whether unreachable hosts are lost, or only unreachable from here.
 - ``redundancy``: the voters and machines that shards should have.

@@ -391,6 +391,12 @@ class Cause(Enum):
         f"after the copy, empty its data directory, and run {_REJOIN}",
     )
     LEARNER_SLOW = Remedy("The learner has a parent, but does not keep up.", _LAG_PAGE, _FIND_LINK, _DIVIDE_LEARNER)
+    LEARNER_COPYING = Remedy(
+        "The learner is still copying the data.",
+        _LAG_PAGE,
+        "keep it running, and follow the copy with `shardraft tree`; "
+        "if no copy advances, check its link, its log and its parent's log",
+    )
     LEARNER_SILENT = Remedy(
         "Its parent reports that the learner does not keep up.",
         _LAG_PAGE,

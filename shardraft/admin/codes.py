@@ -148,7 +148,14 @@ _DEGRADED: Final = {
     "learner-unreachable": Code(
         "A learner, or one of its parts, does not answer this client.",
         "learner 101 is unreachable (10.0.0.4:7400: connection refused)",
-        (Cause.LEARNER_DOWN, Cause.LEARNER_SILENT, Cause.LEARNER_HIDDEN, Cause.PART_DOWN, Cause.PART_SILENT),
+        (
+            Cause.LEARNER_DOWN,
+            Cause.LEARNER_SILENT,
+            Cause.LEARNER_COPYING,
+            Cause.LEARNER_HIDDEN,
+            Cause.PART_DOWN,
+            Cause.PART_SILENT,
+        ),
     ),
     "learner-missing": Code(
         "An [expected learner](monitoring.md#learners) is not in the read tree.",
@@ -156,7 +163,9 @@ _DEGRADED: Final = {
         (Cause.LEARNER_MISSING,),
     ),
     "learner-stale": Code(
-        "A learner serves old data.", "learner 101 may be 45 s behind", (Cause.LEARNER_SLOW, Cause.NO_PARENT)
+        "A learner serves old data.",
+        "learner 101 may be 45 s behind",
+        (Cause.LEARNER_SLOW, Cause.LEARNER_COPYING, Cause.NO_PARENT),
     ),
     "learner-id-conflict": Code(
         "Several running learners have one id.",

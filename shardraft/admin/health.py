@@ -11,6 +11,7 @@ from shardraft.admin.availability import Need
 from shardraft.admin.causes import Cause
 from shardraft.admin.certificate_health import CallerCertificate, certificate_findings
 from shardraft.admin.contact import Contact
+from shardraft.admin.copies import copies_to_hosts, with_copies
 from shardraft.admin.diagnosis import Diagnosis
 from shardraft.admin.expectation_health import expectation_findings
 from shardraft.admin.findings import Finding as Finding
@@ -307,7 +308,8 @@ def _of_process(diagnosis: Diagnosis, reply: StatusReply) -> Iterator[Finding]:
             yield _unready(diagnosis, reply, DIVERGED, f"{name} has diverged from the cluster")
     elif not readiness.ready and not (readiness.code == CATCHING_UP and is_paused(reply)):
         # Waiting does not help a paused learner, which has a finding of its own.
-        yield _unready(diagnosis, reply, readiness.code, f"{name} is not ready: {readiness.reason}")
+        reason = with_copies(f"{name} is not ready: {readiness.reason}", copies_to_hosts([reply]))
+        yield _unready(diagnosis, reply, readiness.code, reason)
     # A founder that waits for the others reports that it is ready or catching up. Only the strict probe says why.
     is_unexplained = readiness.ready or (readiness.code == CATCHING_UP and readiness.strict_reason != readiness.reason)
     if readiness.strict_reason and is_unexplained:

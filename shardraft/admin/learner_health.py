@@ -6,11 +6,12 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from shardraft.admin.causes import Cause
+from shardraft.admin.copies import Copy, copies_in, with_copies
 from shardraft.admin.findings import Finding, finding_of
 from shardraft.admin.learner_parts import DOWN, Part, parts_of
 from shardraft.admin.view import IN_SYNC_LAG_ENTRIES_MAX, ClusterView, LearnerView, Unreachable
 from shardraft.reporting import counted
-from shardraft.requests.admin import AT_QUOTA, ChildStatus, IdConflict, StatusReply, named
+from shardraft.requests.admin import AT_QUOTA, CATCHING_UP, ChildStatus, IdConflict, StatusReply, named
 from shardraft.shards.parts import holds_shard
 from shardraft.types import NO_HOST, HostId
 
@@ -23,12 +24,14 @@ def learner_findings(view: ClusterView) -> Iterator[Finding]:
     yield from _id_conflicts(view)
     pause_reasons = {reply.host: reply.room.reason for reply in view.processes if is_paused(reply)}
     cut_off = {reply.host for reply in view.processes if dict(reply.counters).get("tree_has_substitute_parent")}
+    new = {reply.host for reply in view.processes if _lacks_first_copy(reply)}
+    copies = copies_in(view.processes)
     for learner in view.learners:
         if learner.host in pause_reasons:
             yield _paused(learner.host, pause_reasons[learner.host])
         elif staleness := _staleness(learner):
-            cause = Cause.NO_PARENT if learner.parent == NO_HOST else Cause.LEARNER_SLOW
-            yield finding_of("degraded", "learner-stale", cause, f"learner {learner.host} {staleness}", [learner.host])
+            own = [each for each in copies if each.host == learner.host]
+            yield _stale(learner, staleness, own, is_new=learner.host in new)
         if learner.host in cut_off and learner.parent != NO_HOST:
             reason = (
                 f"learner {learner.host} has a substitute parent, because its parents and the voters cannot feed it"
@@ -64,6 +67,23 @@ def _paused(host: HostId, pause_reason: str) -> Finding:
     cause = Cause.LEARNER_AT_QUOTA if pause_reason.endswith(AT_QUOTA) else Cause.LEARNER_DISK_FULL
     reason = f"learner {host} has paused replication, because {pause_reason}"
     return finding_of("degraded", "disk-space", cause, reason, [host])
+
+
+def _lacks_first_copy(reply: StatusReply) -> bool:
+    return reply.readiness.code == CATCHING_UP and any(not shard.applied_index for shard in reply.shards)
+
+
+def _stale(learner: LearnerView, staleness: str, copies: Sequence[Copy], *, is_new: bool) -> Finding:
+    cause = Cause.LEARNER_SLOW
+    if learner.parent == NO_HOST:
+        cause = Cause.NO_PARENT
+    elif is_new:
+        # A repeated snapshot may mean that the learner is too slow, but the first one does not.
+        cause = Cause.LEARNER_COPYING
+        is_advancing = any(each.is_advancing for each in copies)
+        staleness = "has not finished its first copy" + (", which is advancing" if is_advancing else "")
+    reason = with_copies(f"learner {learner.host} {staleness}", copies)
+    return finding_of("degraded", "learner-stale", cause, reason, [learner.host])
 
 
 def _staleness(learner: LearnerView) -> str:
@@ -148,8 +168,12 @@ def _reported_problem(view: ClusterView, reports: Sequence[ChildStatus]) -> Find
         problem = f"is {lag_entries:,} entries behind"
     else:
         return None
+    copies = [each for each in copies_in(view.processes) if each.host == host]
+    is_advancing = any(each.is_advancing for each in copies)
     if not reports[0].endpoint:
         reason = f"learner {host} {problem}, according to its parent"
-        return finding_of("degraded", "learner-stale", Cause.LEARNER_SLOW, reason, [host])
+        cause = Cause.LEARNER_COPYING if is_advancing else Cause.LEARNER_SLOW
+        return finding_of("degraded", "learner-stale", cause, with_copies(reason, copies), [host])
     reason = f"learner {host} is unreachable at {reports[0].endpoint}, and according to its parent it {problem}"
-    return finding_of("degraded", "learner-unreachable", Cause.LEARNER_SILENT, reason, [host])
+    cause = Cause.LEARNER_COPYING if is_advancing else Cause.LEARNER_SILENT
+    return finding_of("degraded", "learner-unreachable", cause, with_copies(reason, copies), [host])

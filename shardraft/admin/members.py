@@ -12,6 +12,7 @@ import attrs
 
 from shardraft.admin import operations
 from shardraft.admin.checks import member_warnings
+from shardraft.admin.copies import REPORT_SECONDS, Copy, CopyDeadline, copies_to_hosts, copy_lines, with_copies
 from shardraft.admin.procedure import (
     OnProgress,
     Procedure,
@@ -39,8 +40,6 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, HostId, ShardId
 
 CONCURRENT_SHARDS_MAX: Final = 8
-WITHIN_SECONDS: Final = 600.0
-"""The default time to wait for a membership change to complete in all shards."""
 _POLL_US: Final = 250_000
 _FORGET_ATTEMPTS: Final = 8
 
@@ -92,7 +91,7 @@ def change_hosts(
     *,
     shard: ShardId | None = None,
     address: str | None = None,
-    within_seconds: float = WITHIN_SECONDS,
+    within_seconds: float | None = None,
     on_progress: OnProgress = None,
     leaving: Sequence[HostId] = (),
 ) -> Procedure[tuple[ShardChange, ...]]:
@@ -102,7 +101,7 @@ def change_hosts(
     """
     if change.add == change.remove:
         raise InvalidArgument(f"host {change.add} cannot replace itself: give the new host an id of its own")
-    until_us = (yield from now()) + within_seconds * 1e6
+    deadline = CopyDeadline(within_seconds, (yield from now()) / 1e6)
     cluster = yield from _view()
     if change.add and address is None:
         cluster = yield from _await_new_host(change.add, cluster, on_progress)
@@ -123,7 +122,7 @@ def change_hosts(
         yield from report(on_progress, warning)
     if planner and change.add in planner.hosts and planner.hosts[change.add].drain:
         yield from operations.set_mark(MarkKind.DRAIN, change.add, 0)
-    rollout = _Rollout(change, planner, until_us, on_progress, is_for_all_shards=shard is None)
+    rollout = _Rollout(change, planner, deadline, on_progress, is_for_all_shards=shard is None)
     yield from rollout.run(shards, cluster.shard_map)
     if change.remove and shard is None:
         if planner and change.remove in planner.hosts:
@@ -140,11 +139,11 @@ def remove_hosts(
     selection: Selection,
     *,
     shard: ShardId | None = None,
-    within_seconds: float = WITHIN_SECONDS,
+    within_seconds: float | None = None,
     on_progress: OnProgress = None,
 ) -> Procedure[tuple[ShardChange, ...]]:
     """Remove the selected hosts one after the other, and stop at the first that fails."""
-    until_us = (yield from now()) + within_seconds * 1e6
+    began_us = yield from now()
     cluster = yield from _view()
     reachable = {reply.host for reply in cluster.hosts}
     # Dead hosts go first: while they still count as voters, a shard may need the running ones for its quorum.
@@ -155,7 +154,8 @@ def remove_hosts(
         yield from _prepare_removals(hosts, shard, cluster)
     results: list[ShardChange] = []
     for host in hosts:
-        seconds = (until_us - (yield from now())) / 1e6
+        elapsed_seconds = ((yield from now()) - began_us) / 1e6
+        seconds = None if within_seconds is None else within_seconds - elapsed_seconds
         change = MemberChange(remove=host)
         results += yield from change_hosts(
             change, shard=shard, within_seconds=seconds, on_progress=on_progress, leaving=hosts
@@ -320,7 +320,7 @@ class _Rollout:
         self,
         change: MemberChange,
         planner: ClusterState | None,
-        until_us: float,
+        deadline: CopyDeadline,
         on_progress: OnProgress,
         *,
         is_for_all_shards: bool,
@@ -332,7 +332,9 @@ class _Rollout:
         self._usable = (
             [each.host for each in planner.hosts.values() if each.answers and not each.drain] if planner else []
         )
-        self._until_us = until_us
+        self._deadline = deadline
+        self._copies: list[Copy] = []
+        self._reported_us = 0
         self._on_progress = on_progress
         self._active: dict[ShardId, _Task] = {}
         self._shard_map: ShardMap | None = None
@@ -341,6 +343,7 @@ class _Rollout:
 
     def run(self, shards: Sequence[ShardView], shard_map: ShardMap | None) -> Procedure[None]:
         self._shard_map = shard_map
+        self._reported_us = yield from now()
         queue = deque(each.shard for each in shards if self._change.applies_to(each))
         seen = {each.shard for each in shards}
         while queue or self._active:
@@ -356,6 +359,7 @@ class _Rollout:
                 new = [each for each in views.values() if each.shard not in seen and each.voters]
                 seen.update(each.shard for each in new)
                 queue.extend(each.shard for each in new if self._change.applies_to(each))
+            yield from self._observe_copies(cluster)
             for task in list(self._active.values()):
                 step = self._follow if task.refusal is None else self._retry
                 yield from self._guarded(task, step(task, views.get(task.shard)))
@@ -364,6 +368,17 @@ class _Rollout:
         for result in self.results:
             if result.error is not None:
                 raise result.error
+
+    def _observe_copies(self, cluster: ClusterView) -> Procedure[None]:
+        now_us = yield from now()
+        # The new host's copies of other shards count too, because the awaited ones may be queued behind them.
+        copies = copies_to_hosts(cluster.hosts)
+        self._copies = [each for each in copies if each.shard in self._active or each.host == self._change.add]
+        self._deadline.observe(self._copies, now_us / 1e6)
+        if now_us - self._reported_us >= REPORT_SECONDS * 1_000_000:
+            self._reported_us = now_us
+            for line in copy_lines(self._copies):
+                yield from report(self._on_progress, line)
 
     def _guarded(self, task: _Task, step: Procedure[None]) -> Procedure[None]:
         try:
@@ -381,7 +396,7 @@ class _Rollout:
         try:
             yield from operations.change_members(task.shard, task.change.add, task.change.remove, self._shard_map)
         except (Conflict, InvalidArgument) as error:
-            if not may_retry or (yield from now()) >= self._until_us:
+            if not may_retry or self._deadline.has_passed((yield from now()) / 1e6):
                 raise
             task.refusal = error
 
@@ -421,6 +436,7 @@ class _Rollout:
             if step != task.step:
                 task.step = step
                 yield from report(self._on_progress, f"shard {task.shard}: {step}")
-        if now_us >= self._until_us:
+        if self._deadline.has_passed(now_us / 1e6):
             text = f"not done yet ({task.step or 'no leader is known'}); the change continues in the background"
-            raise DeadlineExceeded(text, shard=task.shard)
+            copies = [each for each in self._copies if each.shard == task.shard]
+            raise DeadlineExceeded(with_copies(text, copies), shard=task.shard)

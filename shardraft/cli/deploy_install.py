@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from shardraft.admin.copies import WAIT_SECONDS_DEFAULT
 from shardraft.cli.common import json_flag, print_done, print_json
 from shardraft.cli.environment import EnvironmentCommand
 from shardraft.cli.paths import UserPath
@@ -41,10 +42,9 @@ from shardraft.errors import InvalidArgument
     "--timeout",
     "timeout_seconds",
     type=click.IntRange(1, 86_400),
-    default=600,
-    show_default=True,
     metavar="SECONDS",
-    help="The limit of each wait: for a safe stop, and for the machine to catch up.",
+    help="The limit of each wait: for a safe stop, and for the machine to catch up."
+    f"  [default: {WAIT_SECONDS_DEFAULT}, extended while a copy advances]",
 )
 @json_flag("Print the steps and the outcome as JSON.")
 def install_command(directory: Path, as_json: bool, **options: Any) -> None:

@@ -12,11 +12,12 @@ from typing import Any
 
 import click
 
+from shardraft.admin.copies import WAIT_SECONDS_DEFAULT
 from shardraft.cli.common import print_done
 from shardraft.cli.paths import UserPath
 from shardraft.cli.selecting import single_option
 from shardraft.deploy.description import read_description
-from shardraft.deploy.rollout import TIMEOUT_SECONDS_DEFAULT, Rollout, RolloutOptions
+from shardraft.deploy.rollout import Rollout, RolloutOptions
 from shardraft.errors import InvalidArgument, ShardraftError, Unavailable
 from shardraft.reporting import counted
 
@@ -48,10 +49,9 @@ from shardraft.reporting import counted
     "--timeout",
     "timeout_seconds",
     type=click.IntRange(1, 86_400),
-    default=TIMEOUT_SECONDS_DEFAULT,
-    show_default=True,
     metavar="SECONDS",
-    help="The limit of each wait on a machine: for an earlier rollout, for a safe stop, and for catching up.",
+    help="The limit of each wait on a machine: for an earlier rollout, for a safe stop, and for catching up."
+    f"  [default: {WAIT_SECONDS_DEFAULT}, extended while a copy advances]",
 )
 def rollout_command(directory: Path, names: tuple[str, ...], **options: Any) -> None:
     """Install or upgrade the machines over SSH.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shlex
 import sys
 import time
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from shardraft.admin.checks import check_planner_is_on, drain_warnings, find_host, shards_on
+from shardraft.admin.copies import REPORT_SECONDS, copies_to_hosts, copy_lines
 from shardraft.admin.selection import selected_hosts
 from shardraft.cli.common import (
     json_of,
@@ -31,6 +33,8 @@ if TYPE_CHECKING:
     from shardraft_router import Router
 
 _POLL_SECONDS: Final = 0.5
+_STATUS_SECONDS_MAX: Final = 3.0
+"""Limits the request for the progress of copies, because the drained host may never answer it."""
 
 
 @click.command("drain")
@@ -98,7 +102,8 @@ def drain_command(
 async def _await_empty(router: Router, hosts: tuple[HostId, ...], within_seconds: float | None) -> None:
     import trio
 
-    began = time.monotonic()
+    reported = time.monotonic()
+    deadline = reported + (math.inf if within_seconds is None else within_seconds)
     printed: set[str] = set()
     held: set[ShardId] | None = None
     while True:
@@ -120,6 +125,11 @@ async def _await_empty(router: Router, hosts: tuple[HostId, ...], within_seconds
             if line not in printed:
                 print(line, file=sys.stderr, flush=True)
         printed.update(lines)
-        if within_seconds is not None and time.monotonic() - began >= within_seconds:
+        if (left_seconds := deadline - time.monotonic()) <= 0:
             raise DeadlineExceeded(f"{lines[0]}; the drain continues")
+        if time.monotonic() - reported >= REPORT_SECONDS and left_seconds > _STATUS_SECONDS_MAX:
+            view = await router.admin.view(learners=False, timeout_seconds=_STATUS_SECONDS_MAX)
+            for line in copy_lines(each for each in copies_to_hosts(view.hosts) if each.shard in held):
+                print(line, file=sys.stderr, flush=True)
+            reported = time.monotonic()
         await trio.sleep(_POLL_SECONDS)

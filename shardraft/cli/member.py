@@ -7,7 +7,8 @@ from typing import Any, TypeVar
 
 import click
 
-from shardraft.admin.members import WITHIN_SECONDS, ShardChange, not_updated_message, removed_host_in
+from shardraft.admin.copies import WAIT_SECONDS_DEFAULT
+from shardraft.admin.members import ShardChange, not_updated_message, removed_host_in
 from shardraft.admin.procedure import Progress, listed
 from shardraft.cli.common import endpoint as endpoint_type
 from shardraft.cli.common import json_option, positive_id, print_done, print_json, target_of, target_options
@@ -64,10 +65,9 @@ def member_options(command: Decorated) -> Decorated:
             "--within",
             "within_seconds",
             type=click.FloatRange(0, min_open=True),
-            default=WITHIN_SECONDS,
-            show_default=True,
             metavar="SECONDS",
-            help="How long to wait for completion. Changes that have started continue after that.",
+            help="How long to wait for completion. Changes that have started continue after that."
+            f"  [default: {WAIT_SECONDS_DEFAULT}, extended while a copy advances]",
         ),
         json_option,
         single_option("--shard", type=positive_id, metavar="N", help="Change only this shard.  [default: all shards]"),

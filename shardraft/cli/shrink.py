@@ -27,6 +27,9 @@ def shrink_command(data_dir: Path, as_json: bool) -> int:
     A running host reuses that space for new keys, but its state file never shrinks. This command rewrites the file,
     and needs as much free space as the live keys take. It is safe to interrupt, and the files keep their owner.
 
+    The log keeps its size. As an optional last step, run shardraft compact once all hosts are running again. That
+    destroys the history for undoing mistakes and for resuming watches.
+
     In a directory of --processes, it shrinks the state of each process in turn, and --json prints the totals.
     """
     from shardraft.storage.directory import data_directory_in

@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from shardraft.admin.copies import copies_as_value, copies_in, copy_lines
 from shardraft.admin.health import conflict_findings, describe_disk_status, domain_warnings
 from shardraft.admin.redundancy import machine_losses_survived
 from shardraft.admin.view import ClusterView, ShardView, change_of, level_in_words
@@ -111,6 +112,7 @@ def as_value(view: ClusterView) -> dict[str, Any]:
             }
             for learner in view.learners
         ],
+        "copies": copies_as_value(view.processes),
         "machine_losses_survived": machine_losses_survived(view),
         "unreachable": view.unreachable_as_value(),
     }
@@ -189,6 +191,8 @@ def _print_tables(view: ClusterView) -> None:
         console.print("... marks the last digits of a long number; --json has all of them\n", highlight=False)
     if view.learners:
         print_table(console, ("learner", "tier", "parent", "entries behind", "version"), _learner_rows(view))
+    for line in copy_lines(copies_in(view.processes)):
+        console.print(Text(line), soft_wrap=True)
     for each in view.unreachable:
         # Bypass rich's markup, which would mistake an IPv6 address in brackets for a tag.
         console.print(Text.assemble(("unreachable", "red"), f" {each}"))

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import attrs
 import click
 
+from shardraft.admin.copies import copies_as_value, copies_in, copy_lines
 from shardraft.admin.expectation_health import archive_problem
 from shardraft.admin.learner_parts import (
     Part,
@@ -104,6 +105,7 @@ def _ranges(numbers: Sequence[int]) -> str:
 def _as_value(view: ClusterView) -> dict[str, Any]:
     return {
         "tree": tree_as_value(view),
+        "copies": copies_as_value(view.processes),
         "parts": parts_as_value(view),
         "unreachable": view.unreachable_as_value(),
         "missing": view.missing_learners,
@@ -113,7 +115,7 @@ def _as_value(view: ClusterView) -> dict[str, Any]:
 
 
 def _as_text(view: ClusterView) -> str:
-    lines = draw(view)
+    lines = draw(view) + copy_lines(copies_in(view.processes))
     if view.processes and not view.edges and not view.missing_learners:
         lines.append("no learners; `shardraft learner --help` says how to start one")
     text = "\n".join([*lines, *_absences(view), *(f"unreachable {each}" for each in view.unreachable)])

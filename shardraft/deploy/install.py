@@ -54,7 +54,7 @@ class InstallOptions:
     rejoin: bool = False
     dry_run: bool = False
     force: bool = False
-    timeout_seconds: float = 600.0
+    timeout_seconds: float | None = None
 
 
 class Installation:

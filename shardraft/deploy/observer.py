@@ -9,6 +9,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+import attrs
+
+from shardraft.admin.copies import copies_in
 from shardraft.admin.view import ClusterView
 from shardraft.deploy.manifest import GATEWAY, Manifest
 from shardraft.deploy.verdicts import (
@@ -128,7 +131,7 @@ class Observer:
             return Verdict(State.STARTING, next(iter(silent.values()), "it has not told systemd that it is up"))
         if verdict.state is State.UP and (problem := self._why_no_gateway()):
             return Verdict(State.FAULTY, problem)
-        return verdict
+        return attrs.evolve(verdict, copies=tuple(each for each in copies_in(statuses) if each.host in self._own))
 
     def _directory_of(self, host: int) -> Path:
         manifest = self._manifest

@@ -13,6 +13,7 @@ from typing import Final
 
 import attrs
 
+from shardraft.admin.copies import WAIT_SECONDS_DEFAULT
 from shardraft.deploy.addresses import directory_name, parse_address
 from shardraft.deploy.description import AUTHORITY, read_description
 from shardraft.deploy.files import locked_directory
@@ -24,7 +25,6 @@ from shardraft.deploy.rollout_order import clear_marks, mark_unfinished, rollout
 from shardraft.deploy.ssh import Upload
 from shardraft.errors import Conflict, InvalidArgument, Unavailable
 
-TIMEOUT_SECONDS_DEFAULT: Final = 600
 _WHEEL_NAME: Final = re.compile(r"shardraft-([0-9][\w.+]*)(?:-[\w.]+){3,4}\.whl", re.ASCII)
 
 
@@ -35,12 +35,12 @@ class RolloutOptions:
     rejoin: bool = False
     force: bool = False
     dry_run: bool = False
-    timeout_seconds: int = TIMEOUT_SECONDS_DEFAULT
+    timeout_seconds: int | None = None
 
     def flags(self, *, may_found: bool) -> list[str]:
         """Return the options that ``deploy rollout`` and ``deploy install`` share."""
         given = {"--found": self.found and may_found, "--rejoin": self.rejoin, "--force": self.force}
-        given[f"--timeout={self.timeout_seconds}"] = self.timeout_seconds != TIMEOUT_SECONDS_DEFAULT
+        given[f"--timeout={self.timeout_seconds}"] = self.timeout_seconds is not None
         return [flag for flag, is_given in given.items() if is_given]
 
 
@@ -106,7 +106,7 @@ class Rollout:
         try:
             if manifest.role == "host":
                 mark_unfinished(target.directory)
-            upload.install(manifest.role, self._environment, options.timeout_seconds, arguments)
+            upload.install(manifest.role, self._environment, options.timeout_seconds or WAIT_SECONDS_DEFAULT, arguments)
         except (Unavailable, KeyboardInterrupt):
             upload.discard()  # The command that deletes the upload may not have started.
             raise

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from shardraft.admin.copies import WAIT_SECONDS_DEFAULT
 from shardraft.deploy.observer import Observer
 from shardraft.deploy.system import System
 from shardraft.deploy.units import ARCHIVE_UNIT, STOP_SECONDS_MAX
@@ -20,7 +21,7 @@ _RESTART_SECONDS_MIN: Final = STOP_SECONDS_MAX + 45.0
 
 
 class Services:
-    def __init__(self, system: System, timeout_seconds: float, report: Callable[[str], None]) -> None:
+    def __init__(self, system: System, timeout_seconds: float | None, report: Callable[[str], None]) -> None:
         self._system, self._timeout_seconds, self._report = system, timeout_seconds, report
 
     def _wait(self, goal: str) -> Wait:
@@ -34,7 +35,7 @@ class Services:
 
         try:
             with observer.cluster() as cluster:
-                wait, seconds = self._wait("for a safe stop"), self._timeout_seconds
+                wait, seconds = self._wait("for a safe stop"), self._timeout_seconds or WAIT_SECONDS_DEFAULT
                 await_safe_stop(cluster, wait, seconds, record_mark, owns_mark=owns_mark, is_harmless=is_harmless)
         except DeadlineExceeded as error:
             raise Conflict(
@@ -60,7 +61,8 @@ class Services:
         if former.has_failed:
             self._system.run("systemctl", "reset-failed", unit)  # Otherwise the limit on starts may refuse this one.
         self._system.run("systemctl", "restart", "--no-block", unit)
-        wait = Wait(f"for {unit} to start", max(self._timeout_seconds, _RESTART_SECONDS_MIN), lambda _: None)
+        seconds = max(self._timeout_seconds or WAIT_SECONDS_DEFAULT, _RESTART_SECONDS_MIN)
+        wait = Wait(f"for {unit} to start", seconds, lambda _: None)
         while self._system.unit_state(unit).invocation in ("", former.invocation):
             wait.pause("systemd has not started it; see systemctl list-jobs, and check that its volume is mounted")
 
@@ -104,7 +106,7 @@ class Services:
             else:
                 alone_since = None
             try:
-                wait.pause(verdict.reason)
+                wait.pause(verdict.reason, verdict.copies)
             except DeadlineExceeded as error:
                 return verdict if verdict.state is State.AWAITS_PEERS else Verdict(verdict.state, str(error))
 

@@ -10,6 +10,7 @@ import attrs
 
 from shardraft.admin.availability import Need
 from shardraft.admin.contact import contact_of
+from shardraft.admin.copies import Copy
 from shardraft.admin.health import health_of
 from shardraft.admin.view import ClusterView
 from shardraft.archive.states import ARCHIVING, RETRYING, STRANDED, state_in
@@ -45,6 +46,8 @@ class Verdict:
     reason: str = ""
     is_certain: bool = False
     """Whether a longer wait for its peers is pointless."""
+    copies: tuple[Copy, ...] = ()
+    """The snapshots that its processes are receiving."""
 
 
 def is_peer_expired(error: str) -> bool:

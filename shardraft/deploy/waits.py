@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
+from shardraft.admin.copies import Copy, CopyDeadline, copies_to_hosts, with_copies
 from shardraft.admin.health import check_stop
 from shardraft.deploy.manifest import Manifest
 from shardraft.errors import Conflict, DeadlineExceeded, ShardraftError
@@ -33,16 +34,20 @@ AWAY_MARGIN_SECONDS: Final = 60.0
 class Wait:
     """Paces the attempts of one wait, and reports its progress."""
 
-    def __init__(self, goal: str, timeout_seconds: float, report: Callable[[str], None]) -> None:
-        self._goal, self._timeout_seconds, self._report = goal, timeout_seconds, report
-        self._began = time.monotonic()
-        self._reported = self._began - REPORT_SECONDS
+    def __init__(self, goal: str, timeout_seconds: float | None, report: Callable[[str], None]) -> None:
+        self._goal, self._report = goal, report
+        now = time.monotonic()
+        self._deadline = CopyDeadline(timeout_seconds, now)
+        self._reported = now - REPORT_SECONDS
 
-    def pause(self, obstacle: str) -> None:
+    def pause(self, obstacle: str, copies: Sequence[Copy] = ()) -> None:
         """Pause before the next attempt. Raises ``DeadlineExceeded`` with ``obstacle`` if the time is up."""
         now = time.monotonic()
-        if now - self._began >= self._timeout_seconds:
-            raise DeadlineExceeded(f"gave up after {self._timeout_seconds:g} s of waiting {self._goal}: {obstacle}")
+        self._deadline.observe(copies, now)
+        obstacle = with_copies(obstacle, copies)
+        if self._deadline.has_passed(now):
+            seconds = self._deadline.timeout_seconds
+            raise DeadlineExceeded(f"gave up after {seconds:g} s of waiting {self._goal}: {obstacle}")
         if now - self._reported >= REPORT_SECONDS:
             self._report(f"waiting {self._goal}: {obstacle}")
             self._reported = now
@@ -55,6 +60,8 @@ class Cluster:
     def __init__(self, router: Router, manifest: Manifest) -> None:
         self._router = router
         self._own = set(process_ids(manifest.id, manifest.processes))
+        self.copies: Sequence[Copy] = ()
+        """The copies to voters that ``why_not_stop`` saw last. A stop may have to wait for them."""
 
     def is_away(self) -> bool:
         """Returns whether all hosts of the machine are in maintenance mode. Raises ``ShardraftError``."""
@@ -71,6 +78,7 @@ class Cluster:
         # Read the marks first. A machine clears its mark only after it has caught up, which the view then shows.
         hosts = state_of(self._router.admin.survey()).hosts
         view = self._router.admin.view(learners=False)
+        self.copies = copies_to_hosts(view.hosts)
         own = sorted(self._own.intersection(hosts))
         if not own:
             return ""
@@ -140,4 +148,4 @@ def await_safe_stop(
             obstacle = str(error)
         if is_harmless():
             return
-        wait.pause(obstacle)
+        wait.pause(obstacle, cluster.copies)

@@ -118,6 +118,7 @@ class Clients:
         self._throttling = context.throttling
         self._sync_times = context.sync_times
         self._reporter = context.reporter
+        self._snapshots = context.snapshots
         self._readiness = context.readiness
         self._transactions = context.transactions
         self._reservations = context.reservations
@@ -391,6 +392,7 @@ class Clients:
             descendants=tuple([each.host for each in tree.feed.descendants]),
             upstream=tree.upstream,
             refused_learners=tree.refused_learners.current(now_us),
+            snapshots=self._snapshots.progress(now_us),
         )
         self._outbox.reply(connection, reply)
 

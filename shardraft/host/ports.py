@@ -232,6 +232,10 @@ class Store(LogReader, Protocol):
 
     def drop_snapshot(self, snapshot_id: int) -> None: ...
 
+    def snapshot_bytes(self, first_chunk: bytes) -> int | None:
+        """Return the size of the snapshot that begins with ``first_chunk``, or None if that does not state it."""
+        ...
+
     def stage_chunk(self, shard: ShardId, number: int, data: bytes) -> None:
         """Store one chunk of an incoming snapshot. The shard's current state stays readable.
 

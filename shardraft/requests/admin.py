@@ -235,6 +235,20 @@ class ChildStatus:
     """The child's ``DiskStatus.reason`` if it has paused replication; otherwise empty."""
 
 
+@attrs.frozen(slots=True)
+class SnapshotProgress:
+    """``host`` has received ``copied_bytes`` of a snapshot of ``shard``, the last of them ``idle_ms`` ago.
+
+    ``total_bytes`` is None if the snapshot does not state its size.
+    """
+
+    host: HostId
+    shard: ShardId
+    copied_bytes: int
+    total_bytes: int | None
+    idle_ms: int
+
+
 ID_CONFLICT_REMEDY: Final = (
     "start one of them with another --id and an empty data directory; "
     "a learner with several parts also uses its id plus 1000, 2000 and so on"
@@ -425,6 +439,8 @@ class StatusReply(AdminReply):
     upstream: Upstream = Upstream.UNKNOWN
     refused_learners: tuple[HostId, ...] = ()
     """The learners of another cluster that this process of a restored cluster has recently refused."""
+    snapshots: tuple[SnapshotProgress, ...] | None = None
+    """The snapshots that this process is receiving, or sending to its children. None up to version 0.8.0."""
 
 
 @attrs.frozen(slots=True)

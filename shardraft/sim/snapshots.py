@@ -80,6 +80,11 @@ def _chunk(number: int, count: int, snapshot_checksum: int, piece: bytes) -> byt
     return zlib.crc32(rest).to_bytes(4, "little") + rest
 
 
+def estimated_bytes(first_chunk: bytes) -> int | None:
+    """Return the size of a snapshot, rounded up to whole chunks, or None if ``first_chunk`` has no header."""
+    return len(first_chunk) * int(_HEADER.unpack_from(first_chunk)[2]) if len(first_chunk) >= _HEADER.size else None
+
+
 class StagedSnapshot:
     """The chunks of one snapshot received so far, in order."""
 

@@ -27,7 +27,7 @@ from shardraft.raft.entry import EntryError, decode_entry
 from shardraft.raft.ready import HardState, LogSummary, LogWrite
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange, Partitioning
 from shardraft.shards.shard_map import ShardMap
-from shardraft.sim.snapshots import StagedSnapshot, encode_snapshot
+from shardraft.sim.snapshots import StagedSnapshot, encode_snapshot, estimated_bytes
 from shardraft.types import (
     INTEGER_MAX,
     LEVEL_NOT_HELD,
@@ -558,6 +558,9 @@ class SimStore:
         """Forget a spooled snapshot."""
         self._spooled.pop(snapshot_id, None)
         self._pinned.pop(snapshot_id, None)
+
+    def snapshot_bytes(self, first_chunk: bytes) -> int | None:
+        return estimated_bytes(first_chunk)
 
     def stage_chunk(self, shard: ShardId, number: int, data: bytes) -> None:
         """Stage a received chunk. Chunk 0 starts a new snapshot; any other chunk must follow the previous one."""

@@ -44,6 +44,7 @@ from shardraft.storage.maintenance import Maintenance
 from shardraft.storage.map_size import map_bytes_for
 from shardraft.storage.ownership import inherit_owner
 from shardraft.storage.shared_space import SharedSpace
+from shardraft.storage.snapshots.files import stated_bytes
 from shardraft.storage.snapshots.incoming import IncomingSnapshots
 from shardraft.storage.snapshots.outgoing import OutgoingSnapshots
 from shardraft.storage.state.pages import OnChecked
@@ -447,6 +448,9 @@ class DiskStore:
 
     def drop_snapshot(self, snapshot_id: int) -> None:
         self._outgoing.drop(snapshot_id)
+
+    def snapshot_bytes(self, first_chunk: bytes) -> int | None:
+        return stated_bytes(first_chunk)
 
     def stage_chunk(self, shard: ShardId, number: int, data: bytes) -> None:
         self.snapshot_chunks += 1

@@ -32,7 +32,7 @@ from shardraft.requests import (
     StatusReply,
     WriteReply,
 )
-from shardraft.requests.admin import IdConflict, RecentEvent, StuckTransactions
+from shardraft.requests.admin import IdConflict, RecentEvent, SnapshotProgress, StuckTransactions
 from shardraft.requests.clients import ClientsReply
 from shardraft.requests.placement import HostReport
 from shardraft.requests.recovery import RecoveryReply
@@ -204,7 +204,7 @@ def _encode_status(reply: StatusReply) -> bytes:
     address_bytes = sum(48 + 4 * len(child.endpoint) for child in reply.children)
     members = sum(32 * len(shard.membership.members) + 32 * len(shard.followers) for shard in reply.shards)
     members += 4 * (len(reply.level.awaited) + len(reply.former_learners) + len(reply.descendants) + len(reply.fenced))
-    members += 4 * len(reply.level.unstarted_founders)
+    members += 4 * len(reply.level.unstarted_founders) + 40 * len(reply.snapshots or ())
     texts = [reply.version, reply.room.reason, *[name for name, _ in reply.counters]]
     texts += [reply.build, reply.domain, reply.readiness.code, reply.readiness.reason, reply.readiness.conflict]
     texts += [reply.readiness.strict_reason or "", reply.certificate_warning, *[peer.error for peer in reply.peers]]
@@ -225,12 +225,9 @@ def _encode_status(reply: StatusReply) -> bytes:
     if reply.id_conflicts:
         for item, conflict in zip(status.init("idConflicts", len(reply.id_conflicts)), reply.id_conflicts, strict=True):
             item.host, item.endpoints = conflict.host, list(conflict.endpoints)
-    level = status.init("level")
-    level.known, level.raised, level.inUse = reply.level.known, reply.level.raised, reply.level.in_use
-    level.hold = reply.level.hold
-    level.awaited = reply.level.awaited
-    if reply.level.unstarted_founders:
-        level.unstartedFounders = reply.level.unstarted_founders
+    if reply.snapshots is not None:
+        _write_snapshots(status, reply.snapshots)
+    _write_level_status(status.init("level"), reply.level)
     disk = status.init("room")
     if reply.room.free_bytes is not None:
         disk.freeBytes = reply.room.free_bytes
@@ -258,6 +255,25 @@ def _encode_status(reply: StatusReply) -> bytes:
         for item, (name, value) in zip(status.init("counters", len(reply.counters)), reply.counters, strict=True):
             item.name, item.value = name, value
     return _framed(message)
+
+
+def _write_level_status(builder: Any, level: LevelStatus) -> None:
+    builder.known, builder.raised, builder.inUse = level.known, level.raised, level.in_use
+    builder.hold = level.hold
+    builder.awaited = level.awaited
+    if level.unstarted_founders:
+        builder.unstartedFounders = level.unstarted_founders
+
+
+def _write_snapshots(status: Any, snapshots: tuple[SnapshotProgress, ...]) -> None:
+    status.hasSnapshots = True
+    for item, each in zip(status.init("snapshots", len(snapshots)), snapshots, strict=True):
+        item.host, item.shard, item.idleMs = each.host, each.shard, each.idle_ms
+        item.copiedBytes, item.totalBytes = each.copied_bytes, each.total_bytes or 0
+
+
+def _read_snapshot(reader: Any) -> SnapshotProgress:
+    return SnapshotProgress(reader.host, reader.shard, reader.copiedBytes, reader.totalBytes or None, reader.idleMs)
 
 
 def _write_child_status(builder: Any, child: ChildStatus) -> None:
@@ -347,6 +363,7 @@ def _decode_status(request_id: int, reader: Any) -> ClientReply:
         descendants=tuple(reader.descendants),
         upstream=upstream_of(reader.upstream),
         refused_learners=tuple(reader.refusedLearners),
+        snapshots=tuple([_read_snapshot(item) for item in reader.snapshots]) if reader.hasSnapshots else None,
     )
 
 

@@ -8,6 +8,7 @@ from shardraft.errors import SnapshotFailed, SnapshotRefused
 from shardraft.host.ports import RecoveredShard, Store, first_state
 from shardraft.kv.commands import Stored
 from shardraft.kv.records import row_bytes
+from shardraft.levels import STATE_CHUNKS_LEVEL
 from shardraft.raft.ready import HardState, LogSummary, LogWrite
 from shardraft.types import Index, Term
 from tests.contracts.store_world import (
@@ -296,3 +297,9 @@ class StoreSnapshotsContract(StoreFixtures):
         for number in range(chunks):
             target.stage_chunk(1, number, filled.read_chunk(7, number))
         assert target.install_snapshot(1, index, term) == state_at(1, 40, 3, SESSIONS)
+
+    def test_the_first_chunk_states_the_size_of_a_snapshot(self, filled: Store) -> None:
+        _, _, count = filled.spool_snapshot(1, 1, STATE_CHUNKS_LEVEL)
+        chunks = [filled.read_chunk(1, number) for number in range(count)]
+        assert 0 <= filled.snapshot_bytes(chunks[0]) - sum(map(len, chunks)) < CHUNK_BYTES
+        assert filled.snapshot_bytes(b"garbage") is None

@@ -256,7 +256,7 @@ def await_three_voters(site, hosts):
 
 def restart_and_shrink(site):
     spare, restart, finish = blocks("maintenance.md", "Rolling restarts")
-    before_shrink, shrink, after_shrink = blocks("disks.md", "Reclaiming disk space")
+    before_shrink, shrink, after_shrink, compact = blocks("disks.md", "Reclaiming disk space")
     for first, work, last in ((spare, restart, finish), (before_shrink, shrink, after_shrink)):
         before = site.network[2].unit("shardraft-host@2", "InvocationID")
         site.follow(first)
@@ -264,6 +264,7 @@ def restart_and_shrink(site):
         site.follow(last)
         assert site.network[2].unit("shardraft-host@2", "InvocationID") != before
     assert " away " not in site.follow("shardraft hosts")
+    assert "flushed through index" in site.follow(compact)
 
 
 def repair_host_3(site):

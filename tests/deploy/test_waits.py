@@ -16,6 +16,8 @@ from tests.admin.test_health import cluster
 class Machine:
     """One machine's view of a cluster that can spare only one machine. ``before`` runs before each request."""
 
+    copies = ()
+
     def __init__(self, name, marks, before=lambda: None):
         self.name, self.marks, self.before = name, marks, before
 

@@ -42,6 +42,23 @@ def test_an_advertised_address_is_corrected(site):
     site.cleared("learner-unreachable")
 
 
+@drill("learner-stale")
+def test_a_learner_is_kept_running_during_its_first_copy(site):
+    site.configure(snapshot_chunk_bytes=4096, snapshot_bytes_per_second_max=4096)
+    site.found(machines=(1,))
+    site.write(1024, 4096)
+    site.run("compact")
+    site.add_learner(101)
+    site.wait(lambda: "KiB of 4 MiB)" in site.run("tree"))
+    assert "first copy, which is advancing" in site.reported("learner-stale", "keep it running").reason
+    assert site.wait(lambda: site.status(1).snapshots)[0].total_bytes == site.status(101).snapshots[0].total_bytes
+    site.configure()  # Without the rate limit, the copy ends soon.
+    site.restart(1)
+    site.wait(lambda: site.status(101).readiness.ready)
+    site.cleared("learner-stale")
+    assert "copying" not in site.run("tree")
+
+
 @drill("learner-id-conflict")
 def test_one_of_two_learners_gets_another_id(site):
     site.found(machines=(1,))

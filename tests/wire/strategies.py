@@ -85,7 +85,7 @@ from shardraft.requests import (
     WriteReply,
     WriteRequest,
 )
-from shardraft.requests.admin import RecentEvent
+from shardraft.requests.admin import RecentEvent, SnapshotProgress
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import HostAddress, Partitioning, ShardMap
 from shardraft.types import TERM_MAX, Member, Membership
@@ -224,6 +224,7 @@ replies = st.one_of(
         build=texts,
         readiness=st.builds(Readiness, st.none() | st.booleans(), texts, texts, texts, st.none() | texts),
         domain=texts,
+        snapshots=st.none() | tuples_of(st.builds(SnapshotProgress, u32, u32, u64, st.none() | u64.filter(bool), u64)),
     ),
     st.builds(TransferReply, u64, u32, u64),
     st.builds(CompactReply, u64, u64, u64, u64, u64, u64),

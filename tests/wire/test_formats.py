@@ -82,6 +82,10 @@ def test_the_changes_of_version_0_3_0_have_no_ages() -> None:
     assert list(decoded.shards) == [attrs.evolve(each, age_us=None) for each in samples.REPLIES["changes"].shards]
 
 
+def test_the_snapshots_of_version_0_8_0_are_unknown() -> None:
+    assert decode_reply((GOLDEN / "older" / "reply_status_0_8_0.bin").read_bytes()).snapshots is None
+
+
 def test_the_links_of_version_0_2_0_are_unknown() -> None:
     decoded = decode_reply((GOLDEN / "older" / "reply_status_0_2_0.bin").read_bytes())
     assert decoded == samples.REPLIES["status"]

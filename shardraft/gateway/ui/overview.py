@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from shardraft.admin.contact import contact_of
+from shardraft.admin.copies import copies_in, grouped_copies
 from shardraft.admin.health import health_of, needs_planner_state
 from shardraft.admin.slowness_health import slowness_codes
 from shardraft.admin.view import ClusterView, ShardView, change_of
@@ -28,6 +29,7 @@ def overview_of(view: ClusterView, rates: Rates, state: ClusterState | None = No
         "health": health_of(view, None, state if needs_planner_state(view) else None).as_value(),
         "hosts": _hosts(view, rates),
         "shards": [_shard(shard, rates, unjudged) | {"parent": parents.get(shard.shard)} for shard in view.shards],
+        "copies": _copies(view),
         **learner_tree(view, {reply.host: _usage(reply, rates) for reply in view.processes}),
     }
 
@@ -95,6 +97,19 @@ def _hosts(view: ClusterView, rates: Rates) -> list[dict[str, Any]]:
         for reply in view.hosts
     }
     return [fields | details.get(host, {}) for host, fields in hosts.items()]
+
+
+def _copies(view: ClusterView) -> list[dict[str, Any]]:
+    return [
+        {
+            "receiver": copy.receiver,
+            "shards": shards,
+            "progress": copy.progress_in_words(),
+            "copied_bytes": copy.copied_bytes,
+            "total_bytes": copy.total_bytes,
+        }
+        for copy, shards in grouped_copies(copies_in(view.processes))
+    ]
 
 
 def _usage(reply: StatusReply, rates: Rates) -> dict[str, float | None]:

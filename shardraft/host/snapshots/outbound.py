@@ -292,6 +292,9 @@ class OutboundSnapshots:
         """Returns whether a snapshot of ``shard`` is being sent to a follower."""
         return any(key[0] == shard and key[1] != NO_HOST for key in self._transfers)
 
+    def senders_to_learners(self) -> list[SnapshotSender]:
+        return [transfer.sender for key, transfer in self._transfers.items() if key[1] == NO_HOST]
+
     def is_spooling(self, shard: ShardId) -> bool:
         """Returns whether a snapshot of ``shard`` has been requested from the store and is not complete yet."""
         return any(snapshot.shard == shard and snapshot.spooled is None for snapshot in self._snapshots.values())

@@ -30,6 +30,7 @@ from shardraft.host.voter import Voter
 from shardraft.kv.state_machine import MachineState
 from shardraft.raft.core import Raft
 from shardraft.raft.membership import decode_membership
+from shardraft.requests.admin import SnapshotProgress
 from shardraft.types import NO_HOST, HostId, Index, Membership, ReplicaId, ShardId
 
 
@@ -43,6 +44,8 @@ class SnapshotService:
         self._flusher = context.flusher
         self._tree = context.tree
         self._voters = context.voters
+        self._replicas = context.replicas
+        self._store = context.store
         self._touch = context.touch
         self.delegations = SnapshotDelegations(context, self._send_ourselves)
         self._delegated = DelegatedSnapshots(context, outbound)
@@ -57,6 +60,19 @@ class SnapshotService:
         """The installs that wait for their replica's flush and log writes (see ``begin_installs``)."""
         self.deadline_us: int | None = None
         """When ``turn`` is next due, as computed by the last call. None if no timer is pending."""
+
+    def progress(self, now_us: int) -> tuple[SnapshotProgress, ...]:
+        """Return the progress of the incoming snapshots, and of those to children, which a client may not reach."""
+        feed, store = self._tree.feed, self._store
+        found = [
+            receiver.progress(feed.host, self._replicas[shard].commit_index, store.snapshot_bytes, now_us)
+            for shard, receiver in self._receivers.items()
+            if shard in self._replicas
+        ]
+        for sender in self._outbound.senders_to_learners():
+            children = [each.child for each in feed.children() if each.connection == sender.target.connection]
+            found += [sender.progress(child, store.snapshot_bytes, now_us) for child in children]
+        return tuple([each for each in found if each is not None])
 
     # Sending.
 

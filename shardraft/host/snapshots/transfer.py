@@ -22,10 +22,14 @@ from shardraft.host.events import SnapshotSpooled
 from shardraft.host.messages import DelegatedChunk, SnapshotChunk, SnapshotChunkReply
 from shardraft.host.turn import InstallSnapshot, StageChunk
 from shardraft.octets.functions import crc32
+from shardraft.requests.admin import SnapshotProgress
 from shardraft.types import NO_HOST, NO_REPLICA, HostId, Index, ReplicaId, ShardId, Term
 
 ReadChunk = Callable[[int, int], bytes]
 """``Store.read_chunk``: takes a snapshot id and a chunk number, and returns the chunk's bytes."""
+
+SnapshotBytes = Callable[[bytes], int | None]
+"""``Store.snapshot_bytes``: takes a snapshot's first chunk, and returns the snapshot's size if it is known."""
 
 _BAD_CHECKSUMS_MAX: Final = 2
 """After this many checksum failures of one chunk, the receiver assumes that the snapshot is corrupt and rejects it."""
@@ -173,6 +177,20 @@ class SnapshotSender:
         """
         self._waits_since_us: int | None = None
         """When the current wait for the receiver began. None while no reply is outstanding."""
+        self._first_chunk = b""
+        self._advanced_us = 0
+
+    def progress(self, receiver: HostId, snapshot_bytes: SnapshotBytes, now_us: int) -> SnapshotProgress | None:
+        """Return the progress, or None if it is unknown.
+
+        The bytes are estimated, because a resumed transfer never reads the chunks that the receiver already has.
+        """
+        total_bytes = snapshot_bytes(self._first_chunk) if self._next_number else None
+        if self._spooled is None or total_bytes is None:
+            return None
+        copied_bytes = total_bytes * self._next_number // self._spooled.chunks
+        idle_ms = max(0, now_us - self._advanced_us) // 1000
+        return SnapshotProgress(receiver, self.target.shard, copied_bytes, total_bytes, idle_ms)
 
     @property
     def percent(self) -> int:
@@ -216,6 +234,7 @@ class SnapshotSender:
             self._reported_number = number
             if number > self._next_number:
                 self._next_number = number
+                self._advanced_us = now_us
                 self._sent_number = max(self._sent_number, number)
                 self._going_back_to = None
                 self._resend_timeout.answered(number, now_us)
@@ -264,6 +283,8 @@ class SnapshotSender:
         assert self._spooled is not None
         assert self.has_chunk, "no chunk is ready to be sent"
         chunk = self._chunk(self._spooled, self._sent_number)
+        if chunk.number == 0:
+            self._first_chunk = chunk.data
         self._resend_timeout.sent(self._sent_number, now_us)
         self._sent_number += 1
         if self._waits_since_us is None:
@@ -354,6 +375,19 @@ class SnapshotReceiver:
         """
         self._bad_in_a_row = 0
         self._received_us = 0
+        self._first_chunk = b""
+        self._copied_bytes = 0
+        self._advanced_us = 0
+
+    def progress(
+        self, host: HostId, commit_index: Index, snapshot_bytes: SnapshotBytes, now_us: int
+    ) -> SnapshotProgress | None:
+        """Return the progress of the current snapshot. None if there is none, or the replica no longer needs it."""
+        if self._receiving is None or self._receiving.index <= commit_index:
+            return None
+        total_bytes = self._copied_bytes if self.installing else snapshot_bytes(self._first_chunk)
+        idle_ms = max(0, now_us - self._advanced_us) // 1000
+        return SnapshotProgress(host, self.shard, self._copied_bytes, total_bytes, idle_ms)
 
     @property
     def installing(self) -> bool:
@@ -460,6 +494,7 @@ class SnapshotReceiver:
             return Received(_reply(chunk, 0))
         self._receiving = key
         self._receipt += 1
+        self._first_chunk, self._copied_bytes = chunk.data, 0
         self._refusal = _reply(chunk, 0, refused=True)
         self._next_number = 0
         self._awaited = None
@@ -483,6 +518,8 @@ class SnapshotReceiver:
     def _in_order(self, chunk: SnapshotChunk) -> Received:
         self._bad_in_a_row = 0
         self._next_number += 1
+        self._copied_bytes += len(chunk.data)
+        self._advanced_us = self._received_us
         is_last = self._next_number == chunk.chunks
         is_awaited = not is_last and self._awaited is None and self._next_number % self._unstaged_max == 0
         if is_awaited:
@@ -490,7 +527,7 @@ class SnapshotReceiver:
         stage = StageChunk(self.shard, chunk.number, chunk.data, self._receipt, is_awaited)
         if not is_last:
             return Received(None if self._awaited is not None else _reply(chunk, self._next_number), (stage,))
-        self._installing = chunk
+        self._installing, self._first_chunk = chunk, b""
         self._install_number += 1
         install = InstallSnapshot(self.shard, self._install_number, chunk.index, chunk.index_term)
         return Received(None, (stage, install))

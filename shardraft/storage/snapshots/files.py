@@ -107,6 +107,15 @@ def decode_manifest(chunk: bytes) -> Manifest:
     return Manifest(shard, chunks, keys, digest, state_bytes, rest)
 
 
+def stated_bytes(first_chunk: bytes) -> int | None:
+    """Return the size of all chunks of a snapshot, or None if its manifest is invalid or does not state it."""
+    try:
+        following_bytes = decode_manifest(first_chunk).following_bytes
+    except SnapshotRefused:
+        return None
+    return len(first_chunk) + following_bytes if following_bytes else None
+
+
 def encode_state(state: bytes, chunk_bytes: int) -> Iterator[bytes]:
     """Split an encoded machine state into chunks, numbered from 1, to follow a short manifest."""
     for number, at in enumerate(range(0, len(state), chunk_bytes), 1):

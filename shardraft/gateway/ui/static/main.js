@@ -3,6 +3,7 @@
 import { Poller, getJson } from "./api.js";
 import { bytesOf, keyItem, queryParameter } from "./bytes.js";
 import { renderCharts } from "./charts.js";
+import { renderCopies } from "./copies.js";
 import { byId, empty, render } from "./dom.js";
 import { renderEvents } from "./events.js";
 import { capitalize, duration } from "./format.js";
@@ -17,7 +18,7 @@ import { renderTree } from "./tree.js";
 import "./theme.js";
 
 const BACKGROUND_PAUSE_SECONDS = 15;
-const OVERVIEW = [renderCharts, renderHosts, renderEvents, renderGrid, renderTree, renderPlanner];
+const OVERVIEW = [renderCharts, renderCopies, renderHosts, renderEvents, renderGrid, renderTree, renderPlanner];
 const LISTS = new Map([["keys", openKeys], ["locks", openLocks]]);
 let view = null;
 let closeList = null;

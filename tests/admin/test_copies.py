@@ -1,0 +1,124 @@
+"""Operators see the progress of snapshot transfers, and commands wait while those advance."""
+
+from types import SimpleNamespace
+
+import attrs
+import pytest
+
+from shardraft.admin import operations
+from shardraft.admin.copies import IDLE_SECONDS_MAX, WAIT_SECONDS_DEFAULT, Copy, CopyDeadline, copies_in, copy_lines
+from shardraft.admin.health import health_of
+from shardraft.admin.members import MemberChange, change_hosts
+from shardraft.admin.view import Unreachable, view_of
+from shardraft.cli import status, tree
+from shardraft.config import HostConfig, Limits
+from shardraft.deploy.rollout import RolloutOptions
+from shardraft.deploy.services import Services
+from shardraft.deploy.system import UnitState
+from shardraft.deploy.verdicts import State, Verdict
+from shardraft.errors import DeadlineExceeded
+from shardraft.requests.admin import CATCHING_UP, ChildStatus, FollowerStatus, Readiness, SnapshotProgress
+from tests.admin.test_health import cluster
+from tests.admin.test_view import STAGING, process, shard
+from tests.drills.test_simulated import SimulatedSite
+
+PROGRESS = SnapshotProgress(101, 1, 3 << 20, 8 << 20, IDLE_SECONDS_MAX * 1000)
+
+
+def learner(snapshots, applied=0, shards=(1,)):
+    replicas = [attrs.evolve(shard(each, "learner", applied=applied), following="copying", parent=1) for each in shards]
+    reply = process(101, *replicas, tier=1, parent=1)
+    return attrs.evolve(reply, snapshots=snapshots, readiness=Readiness(False, CATCHING_UP, "it is new"))
+
+
+@pytest.mark.parametrize(
+    ("snapshots", "copied_bytes", "words", "is_advancing"),
+    [
+        (None, None, "progress unknown", False),
+        ((), 0, "waiting for the sender", False),
+        ((PROGRESS,), 3 << 20, "3 MiB of 8 MiB", True),
+        ((attrs.evolve(PROGRESS, total_bytes=None),), 3 << 20, "3 MiB of an unknown total", True),
+        ((attrs.evolve(PROGRESS, total_bytes=3 << 20),), 3 << 20, "3 MiB of 3 MiB, installing", True),
+        ((attrs.evolve(PROGRESS, idle_ms=31_000),), 3 << 20, "3 MiB of 8 MiB, stalled for 31 s", False),
+    ],
+)
+def test_status_tree_and_health_show_a_first_copy(capsys, snapshots, copied_bytes, words, is_advancing):
+    view, line = view_of([*cluster(), learner(snapshots)]), f"learner 101 is copying shard 1 ({words})"
+    status._print_tables(view)
+    assert line in capsys.readouterr().out
+    assert line in tree._as_text(view)
+    for value in (status.as_value(view), tree._as_value(view)):
+        assert [each["copied_bytes"] for each in value["copies"]] == [copied_bytes]
+    health = str(health_of(view))
+    assert line in health
+    assert ("first copy, which is advancing" in health) == is_advancing
+    assert "empty" not in health
+
+
+def test_a_learner_that_needs_another_snapshot_may_be_too_slow():
+    assert "--processes" in str(health_of(view_of([*cluster(), learner((PROGRESS,), applied=1)])))
+
+
+@pytest.mark.parametrize("endpoint", ["", "h:101"])
+def test_the_parent_reports_the_copy_of_an_unreachable_learner(endpoint):
+    first, *others = cluster()
+    parent = attrs.evolve(first, children=(ChildStatus(101, endpoint, 1, 10, True, ()),), snapshots=(PROGRESS,))
+    unreachable = [Unreachable(101, endpoint, "no answer", True)] if endpoint else []
+    (finding,) = health_of(view_of([parent, *others], None, unreachable)).findings
+    assert finding.reason.endswith("learner 101 is copying shard 1 (3 MiB of 8 MiB)")
+    assert finding.remedy.startswith("keep it running")
+
+
+def test_queued_shards_are_listed_together():
+    (line,) = copy_lines(copies_in([learner((PROGRESS,), shards=range(1, 100))]))
+    assert line == "learner 101 is copying shard 1 (3 MiB of 8 MiB), shards 2-99 (waiting for the sender)"
+
+
+def test_the_progress_of_an_older_voter_is_unknown_and_a_dead_one_copies_nothing():
+    leader = process(1, shard(1, "leader", membership=STAGING, followers=(FollowerStatus(4, 0, 0, True),)))
+    assert copies_in([leader, process(9)]) == [Copy(9, False, 1, None, None)]
+    assert copies_in([leader]) == []
+
+
+@pytest.mark.parametrize(("later_bytes", "extension"), [([6], 1), ([5], 0), ([None], 0), ([1, 4, 5], 0), ([1, 6], 2)])
+def test_only_the_furthest_progress_extends_the_default_timeout(later_bytes, extension):
+    deadline = CopyDeadline(None, 0)
+    for seconds, copied_bytes in enumerate([5, *later_bytes]):
+        deadline.observe([Copy(4, False, 1, copied_bytes)], seconds)
+    assert not deadline.has_passed(WAIT_SECONDS_DEFAULT + extension - 0.5)
+    assert deadline.has_passed(WAIT_SECONDS_DEFAULT + extension)
+
+
+@pytest.mark.parametrize(("timeout_seconds", "state"), [(None, State.UP), (WAIT_SECONDS_DEFAULT, State.STARTING)])
+def test_an_installation_outlasts_a_long_copy_unless_it_has_a_timeout(monkeypatch, timeout_seconds, state):
+    pauses, lines = [], []
+    clock = SimpleNamespace(monotonic=lambda: 100 * len(pauses), sleep=pauses.append)
+    monkeypatch.setattr("shardraft.deploy.waits.time", clock)
+    verdicts = (Verdict(State.STARTING, "behind", copies=(Copy(4, False, 1, size, 20, 0),)) for size in range(1, 20))
+    observer = SimpleNamespace(judge=lambda is_active: next(verdicts, Verdict(State.UP)))
+    services = Services(SimpleNamespace(unit_state=lambda _: UnitState("active")), timeout_seconds, lines.append)
+    assert services.await_start("unit", "host 4", observer).state is state
+    assert lines[1] == "waiting for host 4: behind; host 4 is copying shard 1 (2 B of 20 B)"
+
+
+def test_a_rollout_passes_on_only_an_explicit_timeout():
+    assert RolloutOptions().flags(may_found=False) == []
+    assert RolloutOptions(timeout_seconds=600).flags(may_found=False) == ["--timeout=600"]
+
+
+@pytest.mark.heavy
+@pytest.mark.replaces_code
+def test_adding_a_host_outlasts_a_long_copy_unless_it_has_a_timeout(monkeypatch):
+    monkeypatch.setattr("shardraft.admin.copies.WAIT_SECONDS_DEFAULT", 2)
+    limits = Limits(snapshot_chunk_bytes=4096, snapshot_bytes_per_second_max=10_000)
+    site, events = SimulatedSite(spares=1, config=HostConfig(limits=limits)), []
+    site.write(b"large", bytes(100_000))
+    site.settle()
+    for host in (1, 2, 3):
+        site._admin.run(operations.compact(1, host))
+    with pytest.raises(DeadlineExceeded, match=r"host 4 is copying shard 1 \(.* KiB of 10\d.* KiB\)"):
+        site._admin.run(change_hosts(MemberChange(add=4), within_seconds=2))
+    (result,) = site._admin.run(change_hosts(MemberChange(add=4), on_progress=events.append))
+    assert result.voters == (1, 2, 3, 4)
+    assert sum("host 4 is copying shard 1" in each.message for each in events) == 1
+    assert copies_in(site.view().processes) == []
