@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 import attrs
@@ -113,16 +113,16 @@ class CopyDeadline:
         self._is_fixed = timeout_seconds is not None
         self.timeout_seconds = WAIT_SECONDS_DEFAULT if timeout_seconds is None else timeout_seconds
         self._since_seconds = now_seconds
-        self._furthest_bytes: dict[tuple[HostId, ShardId], int] = {}
+        self._furthest_bytes: dict[Hashable, int] = {}
         """Only bytes beyond these are progress, or a copy that keeps starting again would prolong the wait forever."""
 
     def observe(self, copies: Iterable[Copy], now_seconds: float) -> None:
-        if self._is_fixed:
-            return
         for each in copies:
-            if each.copied_bytes and each.copied_bytes > self._furthest_bytes.get((each.host, each.shard), 0):
-                self._furthest_bytes[each.host, each.shard] = each.copied_bytes
-                self._since_seconds = now_seconds
+            self.observe_bytes((each.host, each.shard), each.copied_bytes, now_seconds)
+
+    def observe_bytes(self, key: Hashable, copied_bytes: int | None, now_seconds: float) -> None:
+        if not self._is_fixed and copied_bytes and copied_bytes > self._furthest_bytes.get(key, 0):
+            self._furthest_bytes[key], self._since_seconds = copied_bytes, now_seconds
 
     def has_passed(self, now_seconds: float) -> bool:
         return now_seconds - self._since_seconds >= self.timeout_seconds

@@ -13,12 +13,21 @@ from typing import Final
 
 import attrs
 
-from shardraft.admin.procedure import Procedure, Sleep, invoke, known_founding_id, known_map, new_deadline, now
+from shardraft.admin.procedure import (
+    Procedure,
+    Progress,
+    Sleep,
+    invoke,
+    known_founding_id,
+    known_map,
+    new_deadline,
+    now,
+)
 from shardraft.archive.copying import Copier
 from shardraft.archive.eras import STEP_US_MAX, DateClock, jump_while_stopped
 from shardraft.archive.schedule import ROUND_INTERVAL_US, Backlog, JobSchedule
 from shardraft.archive.segments import Base, Segment
-from shardraft.archive.states import ARCHIVING, CATCHING_UP, RETRYING, STRANDED, status_line
+from shardraft.archive.states import ARCHIVING, CATCHING_UP, RETRYING, STRANDED, base_progress, status_line
 from shardraft.archiving import files
 from shardraft.archiving.dates import format_duration, format_time
 from shardraft.archiving.directory import ArchiveDirectory
@@ -81,6 +90,8 @@ class Archiver:
         self._has_checked_clock = False
         self._has_copied = False
         self._rounds = 0
+        self._base_bytes = 0
+        """The bytes that the running job has copied of a base."""
 
     def run(self) -> Procedure[None]:
         problem, finished_rounds, final_rounds = "", 0, 0
@@ -107,7 +118,8 @@ class Archiver:
                 problem, deadline_us = "", (yield from new_deadline())
                 finished_rounds = 0 if self.copier.is_behind or self._is_waiting() else finished_rounds + 1
             is_behind = self.copier.is_behind or self.copier.needs_base
-            self._report(RETRYING if problem else CATCHING_UP if is_behind else ARCHIVING, problem)
+            detail = problem or (base_progress(self._base_bytes) if self._base_bytes else "")
+            self._report(RETRYING if problem else CATCHING_UP if is_behind else ARCHIVING, detail)
             if final_rounds >= (1 if problem else 2):
                 return
             yield from self._collect_job()
@@ -266,7 +278,7 @@ class Archiver:
         usable = None if copier.needs_base else copier.base
         if is_healthy and self._schedule.starts_base((yield from now()), date_us, usable):
             target = files.backup_path(self.directory.new_base_path(date_us))
-            self._job = self._machinery.submit(partial(self._machinery.back_up, target, self._check_stopping))
+            self._job = self._machinery.submit(partial(self._machinery.back_up, target, self._base_advanced))
         elif self._schedule.starts_tidying(date_us):
             keep_us = self._keep_us if self._deletes_history else None
             tidy = partial(self.directory.tidy, date_us, keep_us, self._check_stopping, self.directory.eras)
@@ -275,7 +287,7 @@ class Archiver:
     def _collect_job(self) -> Procedure[None]:
         if self._job is None or not self._job.done():
             return
-        job, self._job = self._job, None
+        job, self._job, self._base_bytes = self._job, None, 0
         try:
             backup = job.result()
             if backup is not None:
@@ -311,6 +323,11 @@ class Archiver:
         cluster_id = backup.shard_map.cluster_id
         base = self.copier.describe_base(cluster_id, backup.founding_id, taken_us, states, backup.digest, ended_us)
         return attrs.evolve(base, eras=self.directory.eras)
+
+    def _base_advanced(self, progress: object) -> None:
+        if isinstance(progress, Progress):
+            self._base_bytes += progress.size_bytes
+        self._check_stopping(progress)
 
     def _check_stopping(self, progress: object) -> None:
         if self.is_stopping:

@@ -106,7 +106,7 @@ class Services:
             else:
                 alone_since = None
             try:
-                wait.pause(verdict.reason, verdict.copies)
+                wait.pause(verdict.reason, verdict.copies, verdict.base_bytes)
             except DeadlineExceeded as error:
                 return verdict if verdict.state is State.AWAITS_PEERS else Verdict(verdict.state, str(error))
 

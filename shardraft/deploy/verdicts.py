@@ -13,9 +13,9 @@ from shardraft.admin.contact import contact_of
 from shardraft.admin.copies import Copy
 from shardraft.admin.health import health_of
 from shardraft.admin.view import ClusterView
-from shardraft.archive.states import ARCHIVING, RETRYING, STRANDED, state_in
+from shardraft.archive.states import ARCHIVING, RETRYING, STRANDED, base_bytes_in, state_in
 from shardraft.deploy.system import UnitState
-from shardraft.reporting import EXIT_UNAVAILABLE
+from shardraft.reporting import EXIT_UNAVAILABLE, size_in_words
 from shardraft.requests.admin import CATCHING_UP, REFUSED, StatusReply, named
 from shardraft.types import NO_HOST, HostId, ShardId, Upstream
 
@@ -48,6 +48,8 @@ class Verdict:
     """Whether a longer wait for its peers is pointless."""
     copies: tuple[Copy, ...] = ()
     """The snapshots that its processes are receiving."""
+    base_bytes: int | None = None
+    """The bytes that the archiver has copied of the base that it is taking."""
 
 
 def is_peer_expired(error: str) -> bool:
@@ -121,6 +123,8 @@ def judge_archiver(unit: UnitState, earlier_status: str, cluster_problem: str) -
             return Verdict(State.STOPPED)
     elif unit.status in ("", earlier_status):
         return Verdict(State.STARTING, "it has not finished a round of copying yet")
+    elif state not in (ARCHIVING, RETRYING) and (base_bytes := base_bytes_in(unit.status)):
+        return Verdict(State.STARTING, f"it has copied {size_in_words(base_bytes)} of a base", base_bytes=base_bytes)
     elif state != RETRYING:
         return Verdict(State.UP) if state == ARCHIVING else Verdict(State.STARTING, "it is catching up")
     if cluster_problem:

@@ -40,10 +40,11 @@ class Wait:
         self._deadline = CopyDeadline(timeout_seconds, now)
         self._reported = now - REPORT_SECONDS
 
-    def pause(self, obstacle: str, copies: Sequence[Copy] = ()) -> None:
+    def pause(self, obstacle: str, copies: Sequence[Copy] = (), base_bytes: int | None = None) -> None:
         """Pause before the next attempt. Raises ``DeadlineExceeded`` with ``obstacle`` if the time is up."""
         now = time.monotonic()
         self._deadline.observe(copies, now)
+        self._deadline.observe_bytes("base", base_bytes, now)
         obstacle = with_copies(obstacle, copies)
         if self._deadline.has_passed(now):
             seconds = self._deadline.timeout_seconds

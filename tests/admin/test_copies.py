@@ -10,6 +10,7 @@ from shardraft.admin.copies import IDLE_SECONDS_MAX, WAIT_SECONDS_DEFAULT, Copy,
 from shardraft.admin.health import health_of
 from shardraft.admin.members import MemberChange, change_hosts
 from shardraft.admin.view import Unreachable, view_of
+from shardraft.archive import states
 from shardraft.cli import status, tree
 from shardraft.config import HostConfig, Limits
 from shardraft.deploy.rollout import RolloutOptions
@@ -99,6 +100,19 @@ def test_an_installation_outlasts_a_long_copy_unless_it_has_a_timeout(monkeypatc
     services = Services(SimpleNamespace(unit_state=lambda _: UnitState("active")), timeout_seconds, lines.append)
     assert services.await_start("unit", "host 4", observer).state is state
     assert lines[1] == "waiting for host 4: behind; host 4 is copying shard 1 (2 B of 20 B)"
+
+
+def test_an_installation_waits_until_the_base_of_the_archiver_stops_growing(monkeypatch):
+    pauses = []
+    clock = SimpleNamespace(monotonic=lambda: WAIT_SECONDS_DEFAULT * len(pauses), sleep=pauses.append)
+    monkeypatch.setattr("shardraft.deploy.waits.time", clock)
+
+    def unit_state(_):
+        line = states.status_line(states.CATCHING_UP, len(pauses), states.base_progress(min(len(pauses), 9)))
+        return UnitState("active", "running", status=line)
+
+    verdict = Services(SimpleNamespace(unit_state=unit_state), None, print).await_archiver(None)
+    assert verdict.reason.endswith("it has copied 9 B of a base")
 
 
 def test_a_rollout_passes_on_only_an_explicit_timeout():
