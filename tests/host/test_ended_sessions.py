@@ -9,7 +9,6 @@ from shardraft.host.transactions.messages import Vote
 from shardraft.host.transactions.service import TICK_US
 from shardraft.kv.commands import ANY_REVISION, PUT_EXPIRING, Batch, Outcome, with_ttl
 from shardraft.kv.transactions.steps import Apply
-from shardraft.raft.entry import EntryKind
 from shardraft.requests.locks import CLAIM_ID_BYTES
 from shardraft.shards.keyspace import LOCKS
 from tests.host.transacting import TransactingCluster, batch_of, put
@@ -85,12 +84,9 @@ def test_a_blocked_transaction_does_not_begin_again(cluster):
     assert_refused(cluster, reply)
 
 
-def test_a_transaction_whose_reserved_index_was_taken_still_begins_before_the_end(cluster):
+def test_a_transaction_that_waits_for_its_votes_does_not_open_the_session_again(cluster):
     cluster.lose(Vote)
     open_session(cluster, put(cluster.a), put(cluster.b), cross_shard=True)
-    voter = cluster.leader_of(1).host.voters[1]
-    assert voter.before_append is not None
-    voter.raft.propose(EntryKind.NOOP, b"", voter.raft.now_us)
     end_session(cluster)
     cluster.finish()
     assert SESSION not in cluster.machine(1).sessions

@@ -11,6 +11,7 @@ from shardraft.host.disk_space import FLUSH_RETRY_MS
 from shardraft.host.events import DiskSpace, PeerFrameReceived
 from shardraft.host.messages import TransactionMessage
 from shardraft.host.transactions.messages import Receipt, Vote
+from shardraft.host.transactions.proposals import NUMBER_GAP
 from shardraft.host.transactions.wait_queue import SNAPSHOT_READS_MAX
 from shardraft.host.turn import DiskUsage
 from shardraft.kv.commands import (
@@ -78,7 +79,7 @@ def test_concurrent_transactions_share_entries(cluster):
     replies = [cluster.transact(put(a), put(b), settle=False) for a, b in keys]
     cluster.run(0)
     assert all(reply().result.revisions for reply in replies)
-    assert cluster.machine(1).last_applied + cluster.machine(2).last_applied - before == 3
+    assert cluster.machine(1).last_applied + cluster.machine(2).last_applied - before == (NUMBER_GAP - 1) + 4
 
 
 def test_conflicting_transactions_on_a_hot_key_fail_in_one_entry(cluster):
@@ -86,7 +87,7 @@ def test_conflicting_transactions_on_a_hot_key_fail_in_one_entry(cluster):
     replies = [cluster.transact(put(cluster.a, condition=0), put(cluster.b), settle=False) for _ in range(20)]
     cluster.run(0)
     assert [reply().result.outcomes[0] for reply in replies] == [Outcome.WRITTEN] + [Outcome.CONFLICT] * 19
-    assert cluster.machine(1).last_applied - before == 2
+    assert cluster.machine(1).last_applied - before == (NUMBER_GAP - 1) + 3
 
 
 @pytest.mark.sweep

@@ -5,7 +5,10 @@ from statistics import median
 
 import pytest
 
+from shardraft.host.transactions.leader import EARLY_SHARDS_MAX
+from shardraft.host.transactions.messages import TryPrepare
 from shardraft.host.transactions.reservations import BLOCKING_US_MAX, RECESS_US
+from shardraft.sim.faults.transactions import carries
 from tests.sim.fairness_scenarios import SCENARIOS, SOURCES, Contest
 
 PAIRS = list(product(SOURCES, SOURCES))
@@ -105,11 +108,19 @@ def test_a_batch_without_rivals_takes_at_most_eight_round_trips(shards):
     assert durations_ms[1] <= 8 * 50
 
 
-@pytest.mark.parametrize(("shards", "entries"), [(8, 2), (9, 3)])
-def test_a_scanning_writer_is_prepared_early_only_in_few_shards(shards, entries):
-    contest = Contest(0, shards, round_trip_ms=2)
+@pytest.mark.heavy
+@pytest.mark.parametrize(("shards", "is_early"), [(EARLY_SHARDS_MAX, True), (EARLY_SHARDS_MAX + 1, False)])
+def test_a_scanning_writer_is_prepared_early_only_in_few_shards(shards, is_early):
+    contest, open_writes = Contest(0, shards, round_trip_ms=2), []
     coordinator = contest.world.leader_of(1).host.voters[1].machine
-    before = coordinator.last_applied
+
+    def record(message, send):
+        if carries(message, TryPrepare):
+            open_writes.append(coordinator.transactions.open_writes)
+        return True
+
+    contest.spawn(contest.wide_batch)  # A leader's first transaction is never prepared early.
+    contest.cluster.run(seconds=0.5)
+    contest.world.step_filters.append(record)
     contest.check("scanning_writer", [])
-    contest.cluster.run(seconds=0.3)
-    assert coordinator.last_applied - before == entries  # Begin and Commit, together or separately, and then End.
+    assert set(open_writes) == {0 if is_early else 1}

@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from shardraft.sim.options import SimulationOptions
-from shardraft.sim.run import simulate
+from shardraft.sim.run import Simulation, simulate
 from tests.sim.transaction_scenarios import SCENARIOS
 
 
@@ -33,7 +33,7 @@ def test_the_workload_runs_every_kind_of_operation():
     "flags",
     [
         {},
-        {"kinds": ("delay steps", "block steps", "interrupt commits")},
+        {"kinds": ("delay steps", "block steps", "interrupt commits", "crash coordinators")},
         {"disaster": True},
         {"locks": True, "watchers": 1, "planner": True, "spares": 1, "upgrades": True},
     ],
@@ -42,3 +42,24 @@ def test_the_workload_runs_every_kind_of_operation():
 def test_no_anomaly_among_faults(flags):
     options = SimulationOptions(seed=1, shards=3, learners=(1,), seconds=6.0, transactions=True, **flags)
     assert simulate(options).checked["cross_shard_commits"] > 0
+
+
+@pytest.mark.seeds
+@pytest.mark.parametrize(
+    "flags",
+    [{}, {"splits": True}, {"upgrades": True, "upgrade_from": 5}, {"disaster": True}],
+    ids=["alone", "splits", "upgrades", "disaster"],
+)
+def test_new_leaders_inherit_records_in_every_state(flags):
+    states = {"unprepared", "refused", "prepared", "applied_before_commit", "committed", "applied"}
+    world = {"shards": 3, "learners": (), "seconds": 10.0, "kinds": ("crash coordinators",)}
+    inherited = Counter()
+    for seed in range(40):
+        simulation = Simulation(SimulationOptions(seed=seed, transactions=True, **world, **flags))
+        has_replayed_archive = simulation.run().checked["restore_points"] > 0
+        has_split = len(simulation.world.shard_map.shards) > world["shards"]
+        if has_replayed_archive and has_split == ("splits" in flags):
+            inherited += simulation.world.invariants.inherited_records
+        if set(inherited) == states:
+            break
+    assert set(inherited) == states

@@ -16,6 +16,7 @@ from shardraft.host.events import PeerDisconnected, PeerFrameReceived
 from shardraft.host.transactions.messages import TryPrepare, Vote, decode_items, encode_item
 from shardraft.kv.commands import ABSENT, ANY_REVISION, KEEP, PUT, PUT_EXPIRING, with_ttl
 from shardraft.kv.transactions.steps import Apply, OpenList, Prepare
+from shardraft.levels import FEATURE_LEVEL, PARALLEL_COMMIT_LEVEL
 from shardraft.requests import CompactRequest, Consistency
 from shardraft.sim.checks.transactions import TransactionHistory
 from shardraft.sim.faults.transactions import carries
@@ -29,12 +30,20 @@ SCENARIOS = {}
 PARTICIPANT_HOST = 4
 
 
-def scenario(function, shards=2):
+def scenario(function, shards=2, level=FEATURE_LEVEL):
     def run(seed):
-        function(Scene(seed, splits="split" in function.__name__, shards=shards))
+        scene = Scene(seed, splits="split" in function.__name__, shards=shards)
+        for process in scene.world.voters():
+            process.host.levels.in_use = level
+        function(scene)
 
-    SCENARIOS[function.__name__] = run
+    SCENARIOS[function.__name__ + ("" if level == FEATURE_LEVEL else f"_at_level_{level}")] = run
     return function
+
+
+def scenario_at_both_levels(function, shards=2):
+    """Also run the scenario with records that are not staged, which a new leader treats differently."""
+    return scenario(scenario(function, shards), shards, PARALLEL_COMMIT_LEVEL - 1)
 
 
 class Scene:
@@ -247,12 +256,12 @@ def delayed_write_arrives_after_its_retry_was_refused(scene):
     assert delayed.error.applied == "unknown"
 
 
-@scenario
+@scenario_at_both_levels
 def coordinator_is_isolated_as_it_sends_apply(scene):
     scene.isolate_at_first_apply()
     scene.write(scene.a, scene.b, seconds=0.2)
     scene.deliver(scene.first(Apply))
-    scene.dropped = {Vote}  # The next leader aborts, unless it finds the transaction committed.
+    scene.dropped = {Vote}  # To the next leader, the participant seems to be down.
     scene.world.run(4.0)
     scene.check()
 
@@ -268,7 +277,7 @@ def outdated_conflict(scene):
     return call, vote
 
 
-@scenario
+@scenario_at_both_levels
 def abort_is_lost_with_its_leader(scene):
     call, vote = outdated_conflict(scene)
     leader = scene.cluster.leader(1)
@@ -280,7 +289,7 @@ def abort_is_lost_with_its_leader(scene):
     assert call.error is None
 
 
-@scenario
+@scenario_at_both_levels
 def new_leader_aborts_behind_a_commit(scene):
     call, vote = outdated_conflict(scene)
     leader = scene.cluster.leader(1)
@@ -455,7 +464,7 @@ def hold_b(scene):
     return withheld
 
 
-@partial(scenario, shards=3)
+@partial(scenario_at_both_levels, shards=3)
 def new_leader_inherits_a_hold_in_a_later_shard(scene):
     withheld = hold_b(scene)
     scene.dropped = {TryPrepare}

@@ -22,7 +22,7 @@ Committed entries are applied to the oracle, with which the clients' histories a
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final, TypeAlias
 
@@ -48,6 +48,7 @@ from shardraft.sim.checks.elections import HungLeaders, PreVotes
 from shardraft.sim.checks.members import Members
 from shardraft.sim.checks.oracle import ShardOracle
 from shardraft.sim.checks.splits import SplitChecks
+from shardraft.sim.checks.steps import StepOracle
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.process import Process
 from shardraft.sim.store import SimStore, StoredLog
@@ -152,6 +153,8 @@ class Invariants:
 
     def __init__(self, shard_map: ShardMap, codec: BatchCodec, config: HostConfig) -> None:
         self.counts = Counts()
+        self.inherited_records: Counter[str] = Counter()
+        """The staged transaction records that new leaders have inherited, by their state."""
         self.stores: dict[HostId, SimStore] = {}
         self.hung_leaders = HungLeaders(config.raft)
         self._shards = {
@@ -178,6 +181,9 @@ class Invariants:
     def oracle(self, shard: ShardId) -> ShardOracle:
         """The committed history of ``shard``."""
         return self._shards[shard].oracle
+
+    def _step_oracle(self, shard: ShardId) -> StepOracle:
+        return self.oracle(shard).transactions
 
     def commit_index(self, shard: ShardId) -> Index:
         """The highest index known to be committed by any replica."""
@@ -431,6 +437,8 @@ class Invariants:
             following = shard.commit_index + 1
             term = log.term_at(following)
             assert term is not None, "an entry was compacted before it was known to be committed"
+            if term != shard.committed[-1]:
+                self.inherited_records.update(shard.oracle.transactions.staged_states(self._step_oracle))
             shard.committed.append(term)
             shard.commit_index = following
             entry = shard.written[following, term][2]

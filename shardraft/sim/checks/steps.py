@@ -5,6 +5,7 @@ The limits on records and holds are left out, because simulated workloads stay f
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Protocol
 
 from shardraft.kv.commands import CHECK_RANGE, KEEP, Batch
@@ -77,6 +78,26 @@ class StepOracle:
             return self.is_held(batch.keys[at], batch.kinds[at] != KEEP)
         query = decode_query(batch.keys[at], batch.values[at])
         return any(keys[key] and query.holds(key) for keys in self._holds.values() for key in keys)
+
+    def staged_states(self, oracle_of: Callable[[ShardId], StepOracle]) -> list[str]:
+        """Return the state, across all its shards, of each staged transaction that this shard coordinates."""
+        states: list[str] = []
+        for transaction, begin in self._records.items():
+            if begin.is_staged:
+                others = [oracle_of(shard) for shard in begin.shards if shard != self._shard]
+                states.append(self._state_of(transaction, others))
+        return states
+
+    def _state_of(self, transaction: TransactionId, participants: list[StepOracle]) -> str:
+        applied = [transaction in each._applied for each in participants]
+        if transaction in self._applied:
+            return "applied" if all(applied) else "committed"
+        if any(applied):
+            return "applied_before_commit"
+        unprepared = [each for each in participants if transaction not in each._holds]
+        if any(transaction in each._resolved for each in unprepared):
+            return "refused"
+        return "unprepared" if unprepared else "prepared"
 
     def apply(self, entry: Entry) -> None:
         for number, step in enumerate(decode_steps(entry.payload), entry.index * ENTRY_STEPS_MAX):

@@ -23,7 +23,12 @@ class TransactionFaults:
     def __init__(self, schedule: Schedule) -> None:
         self._schedule = schedule
         self._world = schedule.world
-        self.kinds: list[Callable[[], None]] = [self._delay_steps, self._block_steps, self._interrupt_commits]
+        self.kinds: list[Callable[[], None]] = [
+            self._delay_steps,
+            self._block_steps,
+            self._interrupt_commits,
+            self._crash_coordinators,
+        ]
 
     def _install(self, step_filter: StepFilter) -> None:
         filters = self._world.step_filters
@@ -69,3 +74,19 @@ class TransactionFaults:
         elif draw < 0.1:
             schedule.later((1, 2_000), partial(world.operator.transfer, shard, random.choice(world.voters()).node))
         return True
+
+    def _crash_coordinators(self) -> None:
+        """For a while, crash coordinators' leaders whose last steps have reached the participants but no follower."""
+        self._install(partial(self._crash_coordinator, self._schedule.random))
+
+    def _crash_coordinator(self, random: Random, message: TransactionMessage, send: Callable[[], None]) -> bool:
+        world, schedule = self._world, self._schedule
+        shard = message.shard if carries(message, Vote) or carries(message, Receipt) else message.from_shard
+        leader = world.leader_of(shard)
+        # ``Resolve`` is rare, and only a crash during it passes a refused record on to a third leader.
+        if leader is None or world.silenced or random.random() > (0.6 if carries(message, Resolve) else 0.05):
+            return True
+        world.silenced.add(shard)
+        schedule.later((20_000, 21_000), partial(schedule.crash, leader, (200_000, 600_000)))
+        world.agenda.after(22_000, world.silenced.discard, shard)
+        return not carries(message, Prepare) or random.random() < 0.5
