@@ -13,7 +13,7 @@ from shardraft.errors import StorageError
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
 from shardraft.host.ports import Store
-from shardraft.host.replica import Replica
+from shardraft.host.replica import Replica, UnknownEntryKind
 from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import DELETE, PUT, PUT_EXPIRING, Batch, BatchCodec, Expiring, Stored, ttl_in, written_value
 from shardraft.kv.splits import decode_split_step
@@ -24,6 +24,7 @@ from shardraft.kv.transactions.steps import (
     Begin,
     Commit,
     End,
+    OpenList,
     Step,
     TransactionId,
     decode_steps,
@@ -132,7 +133,10 @@ class ReplayedShard(Replica):
     def steps_of(self, entry: Entry) -> list[Step]:
         """Decode the steps once, although the rules read them before they are applied."""
         if self._steps_index != entry.index:
-            self._steps_index, self._steps = entry.index, decode_steps(entry.encoded, HEADER_BYTES)
+            try:
+                self._steps_index, self._steps = entry.index, decode_steps(entry.encoded, HEADER_BYTES)
+            except ValueError as error:  # The entry's checksum is correct, so a newer version wrote the step.
+                raise UnknownEntryKind(f"shard {self.shard}: entry {entry.index}: {error}") from error
         return self._steps
 
 
@@ -335,7 +339,7 @@ class Replay:
         self.store.split_shard(parent.machine.state(), child)
         self.add(child, parent.date_us)
 
-    # The four rules.
+    # The five rules.
 
     def _apply_after_causes(self, shard: ReplayedShard, entry: Entry) -> bool:
         """Apply ``entry``, after advancing the shards that it waits for. Returns False if the source lacks a cause.
@@ -367,14 +371,15 @@ class Replay:
         """Apply an entry that every replay to ``date_us`` or later includes, and update ``overrun_us``."""
         if entry.kind == EntryKind.TRANSACTION:
             for step in shard.steps_of(entry):
-                if isinstance(step, Commit):
-                    self._commit_dates_us.setdefault((shard.shard, step.number), date_us)
-                elif isinstance(step, End):
+                if isinstance(step, End):
                     self._commit_dates_us.pop((shard.shard, step.number), 0)
-                elif isinstance(step, Apply) and shard.date_us > self._until_us:
-                    # A replay that stops between the ``Commit`` and this entry would finish the same part.
-                    committed_us = self._commit_dates_us.get((step.coordinator, step.number), INTEGER_MAX)
-                    self.overrun_us = min(self.overrun_us, committed_us)
+                elif isinstance(step, (Commit, Apply)):
+                    transaction = (step.coordinator if isinstance(step, Apply) else shard.shard, step.number)
+                    if shard.date_us > self._until_us:
+                        # A replay that stops between the first written part and this entry would finish the same part.
+                        self.overrun_us = min(self.overrun_us, self._commit_dates_us.get(transaction, INTEGER_MAX))
+                    if isinstance(step, Commit) or transaction in shard.machine.transactions.holds:
+                        self._commit_dates_us.setdefault(transaction, date_us)
         revision = shard.machine.revision
         self._apply(shard, entry)
         if shard.date_us > self._until_us and shard.machine.revision > revision:
@@ -392,13 +397,16 @@ class Replay:
 
     def _awaited_by_steps(self, shard: ReplayedShard, entry: Entry) -> ShardId:
         table = shard.machine.transactions
-        begun: dict[int, Begin] = {}  # After an early prepare, ``Begin`` shares its entry with ``Commit``.
+        begun: dict[int, Begin] = {}  # In logs of earlier versions, ``Begin`` may share its entry with ``Commit``.
         for position, step in enumerate(shard.steps_of(entry)):
             if isinstance(step, Begin):
                 begun[entry.index << POSITION_BITS | position] = step
             elif isinstance(step, Apply):
                 transaction = (step.coordinator, step.number)
-                if transaction in table.holds and not self._is_committed(transaction):
+                if transaction in table.holds and (awaited := self._awaited_by_apply(transaction)) != _NO_SHARD:
+                    return awaited
+            elif isinstance(step, OpenList):
+                if self._drops_receipt_before_commit(shard.shard, step):
                     return step.coordinator
             elif isinstance(step, (Commit, End)):
                 transaction, record = (shard.shard, step.number), table.records.get(step.number)
@@ -412,13 +420,41 @@ class Replay:
                         return participant
         return _NO_SHARD
 
+    def _awaited_by_apply(self, transaction: TransactionId) -> ShardId:
+        coordinator, number = transaction
+        record = self._table(coordinator).records.get(number)
+        if record is not None and record.is_committed:
+            return _NO_SHARD
+        if record is None or not record.begin.is_staged:
+            return coordinator
+        # ``Commit`` may have been appended after this ``Apply``, so waiting for it could deadlock.
+        for participant in sorted(set(record.begin.shards)):
+            if not self._has_prepared(participant, transaction):
+                return participant
+        return _NO_SHARD
+
+    def _drops_receipt_before_commit(self, participant: ShardId, step: OpenList) -> bool:
+        """Until ``Commit`` is replayed, only the receipts show that a transaction must be finished."""
+        for number, record in self._table(step.coordinator).records.items():
+            is_dropped = not record.is_committed and step.is_finished(number)
+            if is_dropped and self._has_written(participant, (step.coordinator, number)):
+                return True
+        return False
+
+    def _has_written(self, participant: ShardId, transaction: TransactionId) -> bool:
+        receipt = self._table(participant).receipts.get(transaction)
+        return receipt is not None and len(receipt.outcomes) > 0  # A receipt without outcomes is a refusal.
+
     def _has_prepared(self, participant: ShardId, transaction: TransactionId) -> bool:
         table = self._table(participant)
         return transaction in table.holds or transaction in table.receipts or table.is_finished(transaction)
 
     def _is_committed(self, transaction: TransactionId) -> bool:
+        """Returns whether the transaction is open, and any of its parts is written."""
         record = self._table(transaction[0]).records.get(transaction[1])
-        return record is not None and record.is_committed
+        if record is None:
+            return False
+        return record.is_committed or any(self._has_written(shard, transaction) for shard in set(record.begin.shards))
 
     def _table(self, shard: ShardId) -> TransactionTable:
         return self.shards[shard].machine.transactions if shard in self.shards else self._no_transactions

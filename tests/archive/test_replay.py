@@ -192,8 +192,9 @@ def test_a_base_is_not_used_after_the_session_limits_have_changed(archive, round
     assert Timeline(archive.directory).periods == periods
 
 
-def test_an_entry_of_a_newer_version_is_refused(archive):
-    archive.append(1, 1, 200, b"")
+@pytest.mark.parametrize("kind", [200, EntryKind.TRANSACTION], ids=["entry", "step"])
+def test_an_entry_of_a_newer_version_is_refused(archive, kind):
+    archive.append(1, 1, kind, bytes([200]) * 64)
     archive.end_round(2)
     with pytest.raises(StorageError, match="entries of a newer version"):
         archive.state(2)
