@@ -60,7 +60,7 @@ _READ_TRANSFER_US: Final = 300_000
 """The time that is added to the resend and abort timeouts of a snapshot read, whose values are of unknown size."""
 _UNREACHABLE_RETRY_MS: Final = 250
 _SILENCE_MEMORY_US: Final = 2_000_000
-_PERMANENT_VOTES: Final = (Status.OK, Status.REFUSED, Status.FINISHED)
+_PERMANENT_VOTES: Final = (Status.OK, Status.APPLIED, Status.REFUSED, Status.FINISHED)
 """The votes that follow from a participant's replicated state, which no later ``Prepare`` can change."""
 
 
@@ -139,6 +139,8 @@ class _Progress:
 
     @property
     def waiting_for(self) -> ShardId:
+        if self.is_preparing and self.is_in_doubt:
+            return next(shard for shard in self.shards[1:] if shard not in self.votes)
         if self.is_preparing:
             return self.shards[self.prepared]
         return next((shard for shard in self.shards if shard not in self.receipts), self.shards[0])
@@ -383,12 +385,36 @@ class Coordinator:
             return
         if progress.is_in_doubt and vote.status not in _PERMANENT_VOTES:
             return  # A repeated ``Prepare`` of the earlier leader may have succeeded since.
+        if progress.is_in_doubt:
+            self._count_vote_in_doubt(progress, shard, vote, now_us)
+            return
         if vote.status is not Status.WAITING:
             progress.votes.setdefault(shard, vote)
         elif shard == progress.waiting_for and progress.is_awaited:
             progress.replied_us = now_us
         while progress.is_preparing and progress.waiting_for in progress.votes:
             self._count_vote(progress, progress.waiting_for, now_us)
+
+    def _count_vote_in_doubt(self, progress: _Progress, shard: ShardId, vote: Vote, now_us: int) -> None:
+        """Commit if any shard has applied its part, or all have prepared.
+
+        A shard also refuses if a forced recovery has lost its hold. So a refusal aborts the transaction only once all
+        other shards have confirmed that they applied nothing. Otherwise ``Apply`` finds and reports the loss.
+        """
+        if vote.status is Status.FINISHED:
+            self._abort(progress, LOST_RESULT)  # As in ``_count_vote``.
+            return
+        progress.votes[shard] = vote
+        if vote.status not in (Status.OK, Status.APPLIED) and not progress.was_blocked:
+            # An ``Apply`` may have arrived since the other shards voted.
+            progress.was_blocked, progress.votes = True, {shard: vote}
+            self._send_prepares(progress, now_us, is_retry=False)
+        have_all_voted = len(progress.votes) == len(progress.shards) - 1
+        if vote.status is Status.APPLIED or (have_all_voted and not progress.was_blocked):
+            progress.prepared = len(progress.shards)
+            self._prepare_next(progress, now_us, in_order=False)
+        elif have_all_voted:
+            self._abort(progress, None)
 
     def _count_vote(self, progress: _Progress, shard: ShardId, now_us: int) -> None:
         vote = progress.votes[shard]
@@ -397,7 +423,7 @@ class Coordinator:
                 progress.prepared, progress.replied_us = progress.prepared + 1, now_us
                 if progress.prepared == progress.asked:
                     self._prepare_next(progress, now_us, in_order=True)
-        elif vote.status in (Status.BLOCKED, Status.REFUSED):
+        elif vote.status is Status.BLOCKED:
             # The holds in later shards must go before it waits. Only the end of a transaction releases holds safely.
             progress.was_blocked = True
             self._abort(progress, None)

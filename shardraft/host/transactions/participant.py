@@ -116,14 +116,19 @@ class Participant:
     def resolve(self, step: Resolve) -> None:
         """Send a permanent vote. A refusal goes through the log, because a ``Prepare`` may precede or follow it."""
         transaction = step.coordinator, step.number
-        if (status := self._machine.transactions.vote_on(transaction)) is not None:
+        # The vote must also account for an ``Apply`` that is in the log, but not applied yet.
+        is_current = self._machine.last_applied_term == self._voter.raft.term and transaction not in self._applying
+        if is_current and (status := self._machine.transactions.vote_on(transaction)) is not None:
             self.resolved(step, status)
         elif transaction not in self._resolving:
             self._resolving.add(transaction)
             self._proposals.add(step)
 
     def resolved(self, step: Resolve, status: Status) -> None:
-        self._resolving.discard((step.coordinator, step.number))
+        transaction = step.coordinator, step.number
+        self._resolving.discard(transaction)
+        if status is Status.OK and transaction in self._machine.transactions.receipts:
+            status = Status.APPLIED
         self._context.messenger.send(self._voter.shard, step.coordinator, Vote(step.number, status))
 
     def apply(self, step: Apply) -> None:
