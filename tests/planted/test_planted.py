@@ -254,6 +254,9 @@ KNOWN = {
     "archives": (
         "replayed-commit-before-prepare",
         "replayed-apply-before-commit",
+        "replayed-apply-before-prepare",
+        "replayed-open-list-before-commit",
+        "replay-ignores-receipts",
         "replayed-end-before-apply",
         "replayed-splits-out-of-order",
         "replay-not-finished",
