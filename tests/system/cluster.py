@@ -13,6 +13,7 @@ from pathlib import Path
 from shardraft_router.blocking import ShardraftError, open_router
 from tests.system.clock import wait_until
 from tests.system.world import HOSTS, PROGRAMS, SPLIT_BYTES, id_of
+from tests.upgrade.released import LEVELS
 
 ROOT = Path(__file__).parents[2]
 SHARDRAFT = [sys.executable, "-m", "shardraft"]
@@ -99,6 +100,10 @@ class Cluster:
                 # must stay in the process group by which the run is ended.
                 start_new_session=self.network.is_private,
             )
+
+    def upgrade(self, node):
+        """Make the node run the version of the commands from its next start."""
+        self._trees[node] = self._trees.get("commands")
 
     def kill(self, node):
         self._end(node, signal.SIGKILL, expected_code=-signal.SIGKILL)
@@ -188,11 +193,13 @@ class Cluster:
         world = self.world
         if node in self.learners:
             return [*self.server_command(node), "--parent", self.endpoints(self.learners[node])]
+        # Above the last release's feature level, the hosts would refuse the servers that run it.
+        hold = ["--hold-feature-level", max(LEVELS.values())] if set(world.released) & set(world.servers) else []
         if node in world.hosts:
             founding = [f"--peer={id_of(host)}={self.endpoints([host])}" for host in world.hosts]
-            return [*self.server_command(node), "--domain", node, *founding, *self.layout]
+            return [*self.server_command(node), "--domain", node, *hold, *founding, *self.layout]
         if node in HOSTS:
-            return [*self.server_command(node), "--domain", node, "--join", self.endpoints(world.hosts[:2])]
+            return [*self.server_command(node), "--domain", node, *hold, "--join", self.endpoints(world.hosts[:2])]
         if node == "archiver":
             security = self._security("operator") if world.has_tls else []
             return [*SHARDRAFT, "archive", self.archive, "--endpoint", self.endpoints(self.hosts), *security]

@@ -78,6 +78,7 @@ def restore(operator, file, contents, identities):
         done = cluster.query("restore", file, "--id", id_of(host), *peers, "--data-dir", data, *ticket)
         ticket = ["--ticket", done["ticket"]]
     for node, host in identities.items():
+        cluster.upgrade(node)  # A restored directory has the highest feature level of the command's version.
         cluster.start(node, [*cluster.server_command(node, host), *peers, *cluster.layout])
 
     def read_back():
