@@ -14,6 +14,7 @@ import attrs
 
 from shardraft.host.messages import PeerMessage
 from shardraft.host.turn import LogBatch
+from shardraft.raft.entry import EntryKind
 from shardraft.raft.ready import LogWrite
 from shardraft.types import HostId, Index, ShardId, Term
 
@@ -24,6 +25,8 @@ Otherwise they start together and end together, and most writes wait for two syn
 """
 SPACED_US_MAX: Final = 2_000_000
 """A longer batch does not widen the spacing, because the disk has probably hung and recovered."""
+SHARED_SYNC_WAIT_US_MAX: Final = 2_000
+"""The longest wait of a batch for the entries of a transaction's participants. On a faster disk, it does not wait."""
 
 
 @attrs.frozen(slots=True)
@@ -52,6 +55,23 @@ class Commits:
         """How long the last batch took, up to ``SPACED_US_MAX``; 0 unless that was over ``SPACED_US_MIN``."""
         self._spacing_us = 0
         """The shortest time between the starts of two batches in flight."""
+        self._last_sync_us = 0
+        self._expected: set[ShardId] = set()
+        """The shards whose entries the next batch waits for, until ``_expected_until_us``."""
+        self._expected_until_us = 0
+
+    def expect(self, shards: list[ShardId], now_us: int) -> None:
+        """If the disk is idle, let this turn's batch wait briefly for entries of ``shards``, to share one sync."""
+        if self._last_sync_us > SHARED_SYNC_WAIT_US_MAX and not self._submitted and not self._expected:
+            self._expected, self._expected_until_us = set(shards), now_us + SHARED_SYNC_WAIT_US_MAX
+
+    def _awaits_entries(self, now_us: int) -> bool:
+        """Returns whether the batch still waits for expected entries. Only transaction steps may be delayed."""
+        if not self._writes or now_us >= self._expected_until_us:
+            return False
+        if any(entry.kind != EntryKind.TRANSACTION for write in self._writes for entry in write.entries):
+            return False
+        return not self._expected.issubset([write.shard for write in self._writes if write.entries])
 
     def write(self, write: LogWrite) -> None:
         self._writes.append(write)
@@ -70,7 +90,9 @@ class Commits:
 
     @property
     def deadline_us(self) -> int | None:
-        """When a batch that waits only for its spacing may be submitted, or None if there is no such batch."""
+        """When a batch that waits only for its spacing or for expected entries is due, or None if there is none."""
+        if self._expected:
+            return self._expected_until_us
         if not self._spacing_us or not 0 < len(self._submitted) < self._turns_in_flight_max or not self._has_batch:
             return None
         return self._submitted[-1].begun_us + self._spacing_us
@@ -86,11 +108,15 @@ class Commits:
         )
 
     def submit(self, number: int, now_us: int) -> LogBatch | None:
-        """Return the log batch of turn ``number``, or None if nothing is waiting or it must wait for earlier batches.
+        """Return the log batch of turn ``number``, or None if nothing is waiting or the batch is not due yet.
 
         If only messages are waiting, the batch is empty. It makes those messages wait until the earlier batches are
         durable.
         """
+        if self._expected:
+            if self._awaits_entries(now_us):
+                return None
+            self._expected.clear()
         if not self._has_batch or len(self._submitted) >= self._turns_in_flight_max:
             return None
         if self._spacing_us and self._submitted and now_us < self._submitted[-1].begun_us + self._spacing_us:
@@ -107,6 +133,7 @@ class Commits:
         assert turn.number == number, "log commits finish in the order they were submitted"
         took_us = now_us - turn.begun_us
         if turn.writes:  # A batch of only messages needs no sync.
+            self._last_sync_us = took_us
             self.slow_us = min(took_us, SPACED_US_MAX) if took_us > SPACED_US_MIN else 0
             self._spacing_us = self.slow_us // self._turns_in_flight_max
         return turn

@@ -16,6 +16,8 @@ class TransactionContext:
 
     def __init__(self, context: HostContext) -> None:
         self.config = context.config
+        self.commits = context.commits
+        self.voters = context.voters
         self.pending = context.pending
         self.outbox = context.outbox
         self.addresses = context.addresses

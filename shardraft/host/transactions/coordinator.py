@@ -214,6 +214,11 @@ class Coordinator:
         progress = self.open[number] = _Progress(number, TransactionRecord(step, self._machine.time_us), now_us)
         progress.awaits_begin = True
         self._prepare_next(progress, now_us, in_order=False)
+        self._share_sync(progress, now_us)
+
+    def _share_sync(self, progress: _Progress, now_us: int) -> None:
+        """Keep the participants' entries from queuing behind this shard's on a disk that cannot overlap syncs."""
+        self._context.commits.expect([shard for shard in progress.shards[1:] if shard in self._context.voters], now_us)
 
     def abandon(self, number: int) -> None:
         """Release the early holds of a transaction whose applied ``Begin`` did not create the record ``number``."""
@@ -474,6 +479,7 @@ class Coordinator:
         is_prepared = progress.prepared == len(progress.shards) and not progress.awaits_begin
         if is_prepared and progress.record.begin.is_staged and not (progress.is_in_doubt or progress.is_applying):
             self._send_applies(progress, now_us, is_retry=False)
+            self._share_sync(progress, now_us)
 
     def _send_applies(self, progress: _Progress, now_us: int, *, is_retry: bool) -> None:
         progress.is_applying = True
