@@ -10,6 +10,7 @@ others are:
 - ``main``: the entry point, the list of commands, and error handling.
 - ``data``: ``get``, ``put``, ``add``, ``keep``, ``delete``, ``scan`` and ``ls``.
 - ``deleting``: ``delete --prefix``.
+- ``bench_report``: the output of ``bench``.
 - ``serve``: ``host`` and ``learner``.
 - ``gateway_processes``: the supervisor and the children of ``gateway --processes``.
 - ``import_export``: ``import`` and ``export``.

@@ -74,6 +74,7 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "shards": ("shards", "Show each shard's placement, size and load."),
         "clients": ("clients", "List the busiest client connections."),
         "locks": ("locks", "List the held locks, with holders and waiters."),
+        "bench": ("bench", "Measure the cluster's rates and latencies."),
         "sim": ("sim", "Simulate a cluster with faults and check its guarantees."),
         "help": ("main", "Show the help of a command."),
     },
@@ -93,6 +94,7 @@ SYNONYMS: Final = {
     "keys": "scan",
     "start": "dev",
     "save": "backup",
+    "benchmark": "bench",
 }
 """Maps command names of other tools to the equivalent shardraft command.
 

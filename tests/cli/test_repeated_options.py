@@ -15,7 +15,7 @@ LAST_WINS = """
     --regions --saved-lists --seconds --seed --seeds --shards --socket --spares --ticket --timeout --tls --token --ttl
     --ttl-field --value-field --values --via --via-headers-file --voters --wait --watchers --within --modes
     --keep --child --http-processes --https-certificate --https-key --parts --process-index --processes --upgrade-from
-    --http-drain --cluster-domain --namespace
+    --http-drain --cluster-domain --namespace --duration --in-flight --keys --rate --value-bytes
 """
 """Settings, which a script may override by appending another value."""
 

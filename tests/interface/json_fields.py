@@ -19,6 +19,7 @@ COMMANDS = (
     "hosts", "shards", "clients", "plan", "level --release", "transfer --shard 1 --to 2", "away 3 --for 1s",
     "away 3 --undo", "drain 3 --undo", "snapshot", "compact", "put d/k v", "backup {folder}/backup",
     "archive {folder}/archive --once", "archive {folder}/archive --check", "history d/k --from {folder}/archive",
+    "bench --yes --workloads put --duration 0.05 --keys 10",
     "ls", "ls d/", "du", "keep d/k 600", "add n", "delete d/k", "revert d/k --from {folder}/backup --dry-run",
     "revert d/k --from {folder}/backup --yes", "recover", "member set-address --host 3 --at {third}",
     "plan --off", "member remove --host 3 --shard 1", "health --can-stop 1", "member replace --host 2 --by 3 --shard 1",

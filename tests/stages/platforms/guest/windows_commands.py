@@ -27,6 +27,7 @@ ARGUMENTS = {
     "split": "99",
     "transfer": "--all --to=1",
     "member": "remove --host=9",
+    "bench": "--yes --workloads=get --duration=0.1 --keys=10",
     "sim": "--seed=1 --seconds=1",
 }
 """The commands that need arguments. Those that would change the cluster name a host or shard that does not exist."""
@@ -37,6 +38,11 @@ def check_no_command_raises(name, router, capfd):
     router.add("counter")
     assert run([name, *ARGUMENTS.get(name, "").split()]) in (0, 1, 2)
     assert "--help)" not in capfd.readouterr().err, "the command did not run: correct its ARGUMENTS"
+
+
+def check_bench_runs_in_several_processes(shardraft):
+    done = shardraft("bench", "--yes", "--duration=0.1", "--keys=100", "--in-flight=2", "--processes=2")
+    assert b"all values were correct" in done.stderr
 
 
 def check_keys_and_values_arrive_unchanged(router, shardraft):

@@ -1,0 +1,220 @@
+"""``shardraft bench``: measure the rates and latencies of a running cluster."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shlex
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from typing import Any, Final
+
+import click
+
+from shardraft.benchmark.processes import client_processes, run_step
+from shardraft.benchmark.workloads import LIST_KEYS, VALUE_HEADER, WORKLOADS, Settings
+from shardraft.cli.bench_report import Report, Statuses, describe_cluster, requests_between, say
+from shardraft.cli.common import Decorated, Target, blocking_router, json_option, target_of, target_options
+from shardraft.cli.durations import seconds_within
+from shardraft.cli.interrupts import clean_up_on_signals
+from shardraft.cli.selecting import single_option
+from shardraft.cli.terminal import fraction_progress
+from shardraft.errors import PermissionDenied, ShardraftError
+from shardraft.reporting import EXIT_REFUSED, counted, line_of, shown, size_in_words
+from shardraft.requests import StatusReply
+from shardraft_router import blocking
+from shardraft_router.endpoints import CERTIFICATES_VARIABLE, local_endpoints
+
+STORED_BYTES_MAX: Final = 1 << 30
+KEYS_MAX: Final = 1_000_000
+DURATION_SECONDS_MAX: Final = 3600
+IN_FLIGHT_MAX: Final = 4096
+PROCESSES_MAX: Final = 256
+_STATUS_SECONDS: Final = 1.5
+"""A silent host delays each status request this long, and a default run should still end within a minute."""
+_KEY_SUFFIX_BYTES: Final = len("transfer/255/999999")
+
+
+def workload_names(text: str) -> list[str]:
+    return [click.Choice(list(WORKLOADS))(name.strip()) or "" for name in text.split(",")]
+
+
+def _number_option(
+    *names: str, low: int = 1, high: int | None = None, **settings: Any
+) -> Callable[[Decorated], Decorated]:
+    return click.option(*names, type=click.IntRange(low, high), metavar="N", show_default=True, **settings)
+
+
+@click.command("bench")
+@click.option("--workloads", type=workload_names, multiple=True, metavar="NAME,...", help="Run only these workloads.")
+@click.option(
+    "--duration",
+    type=seconds_within(click.FloatRange(0.01, DURATION_SECONDS_MAX)),
+    default=4,
+    show_default=True,
+    metavar="SECONDS",
+    help="How long each workload is measured; up to 1h.",
+)
+@_number_option(
+    "--keys",
+    low=LIST_KEYS,
+    high=KEYS_MAX,
+    default=10_000,
+    help="The keys of each workload; watch uses up to 100 per process.",
+)
+@_number_option("--value-bytes", low=VALUE_HEADER.size, default=256, help="The size of a value, except in transfers.")
+@_number_option(
+    "--in-flight",
+    high=IN_FLIGHT_MAX,
+    help="Concurrent calls per process; by default 64, or 1 for watch without --rate.",
+)
+@_number_option("--processes", high=PROCESSES_MAX, help="Client processes; by default one per two cores, up to 4.")
+@_number_option("--rate", help="Make N calls per second in total, and count latency from when each call was due.")
+@single_option("--prefix", metavar="TEXT", help="Create the random prefix below this one.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@json_option
+@target_options
+def bench_command(yes: bool, as_json: bool, **options: Any) -> int:
+    """Measure the rates and latencies of a running cluster. A default run takes under a minute.
+
+    \b
+    shardraft bench
+    shardraft bench --in-flight 1 --processes 1
+    shardraft bench --workloads put,get --rate 2000 --duration 20
+
+    \b
+    put        overwrite a key
+    get        read a key linearizably
+    stale-get  read a key from a near replica
+    list       scan 10 consecutive keys
+    transfer   read and write two keys in a transaction
+    watch      put a key, and wait until a watch delivers the change
+
+    Other clients slow down meanwhile, and watches and archives receive the writes. The command writes only below a new
+    random prefix, and deletes those keys at the end and after Ctrl-C. It asks for confirmation, except for the default
+    cluster of "shardraft dev". While reshaping is on, a run of several minutes can split shards for load, and much data
+    can split them for size. Splits are permanent.
+
+    The exit code is nonzero if a call failed or a value was wrong.
+    """
+    target = target_of(options["endpoints"], options["timeout_seconds"])
+    settings = _settings(target, options)
+    clean_up_on_signals()
+    with blocking_router(target) as router:
+        _check_access(router, settings)
+        addresses, statuses = router.admin.addresses(), _statuses(router)
+        # Another cluster may be reachable at a port that a stopped dev cluster once used.
+        is_dev = set(target.endpoints) <= set(addresses.values()) == set(local_endpoints())
+        _announce(settings, describe_cluster(len(addresses), statuses), is_dev=is_dev)
+        if not (yes or is_dev):
+            if not os.isatty(0):
+                raise click.UsageError("nothing was written: give --yes to confirm without a terminal")
+            if not click.confirm("Start the benchmark?", err=True):
+                raise click.ClickException("nothing was written")
+        report = Report(settings, addresses, statuses, as_json=as_json)
+        try:
+            with client_processes(settings) as pipes:
+                for name in settings.in_flight:
+                    _measure(name, settings, router, pipes, report)
+        finally:
+            deleted_keys = _delete_keys(router, settings.prefix)
+            report.finish(deleted_keys)
+    return EXIT_REFUSED if report.failures or deleted_keys is None else 0
+
+
+def _settings(target: Target, options: dict[str, Any]) -> Settings:
+    names = [name for given in options["workloads"] for name in given] or list(WORKLOADS)
+    keys, rate = options["keys"], options["rate"]
+    settings = Settings(
+        endpoints=target.endpoints,
+        timeout_seconds=target.timeout_seconds,
+        prefix=os.fsencode(f"{options['prefix'] or ''}shardraft-bench-{secrets.token_hex(5)}/"),
+        # Under full load, the delay of a watch would mostly be time spent in queues.
+        in_flight={name: options["in_flight"] or (1 if name == "watch" and not rate else 64) for name in names},
+        seconds=options["duration"],
+        keys=keys,
+        value_bytes=options["value_bytes"],
+        processes=options["processes"] or max(1, min(4, (os.cpu_count() or 1) // 2, keys // LIST_KEYS)),
+        rate=rate,
+    )
+    if not settings.seconds > 0:  # NaN passes click's range check.
+        raise click.UsageError("--duration is not a number")
+    if keys < LIST_KEYS * settings.processes:
+        raise click.UsageError(f"each process needs {LIST_KEYS} keys: raise --keys, or lower --processes")
+    if _stored_bytes(settings) > STORED_BYTES_MAX:
+        size, limit = size_in_words(_stored_bytes(settings)), size_in_words(STORED_BYTES_MAX)
+        raise click.UsageError(f"the run would store {size}, and the limit is {limit}: lower --keys or --value-bytes")
+    return settings
+
+
+def _stored_bytes(settings: Settings) -> int:
+    key_sets = {WORKLOADS[name].key_set for name in settings.in_flight}
+    return len(key_sets) * settings.keys * (len(settings.prefix) + _KEY_SUFFIX_BYTES + settings.value_bytes)
+
+
+def _check_access(router: blocking.Router, settings: Settings) -> None:
+    if settings.value_bytes > (limit := router.value_bytes_max()):
+        raise click.UsageError(f"--value-bytes exceeds the cluster's limit of {limit} bytes")
+    try:
+        router.get(settings.prefix + bytes(_KEY_SUFFIX_BYTES))
+    except PermissionDenied as error:
+        raise click.ClickException(f"{line_of(error)}; give --prefix with a prefix that it may write") from None
+
+
+def _announce(settings: Settings, cluster: str, *, is_dev: bool) -> None:
+    pace = f"{counted(settings.rate, 'call')} per second" if settings.rate else "at full speed"
+    say(
+        f"Cluster  {','.join(settings.endpoints)}{' (shardraft dev)' if is_dev else ''}\n"
+        f"         {cluster}\n"
+        f"Load     {counted(len(settings.in_flight), 'workload')} of {settings.seconds:g} s, {pace}, "
+        f"from {counted(settings.processes, 'process', 'processes')}\n"
+        f"Data     up to {settings.keys:,} keys per workload, values of {size_in_words(settings.value_bytes)}, "
+        f"at most {size_in_words(_stored_bytes(settings))} stored\n"
+        f"Prefix   {shown(settings.prefix)}\n\n"
+        "Other clients will slow down, and watches and archives will receive the writes.\n"
+        "The keys are deleted at the end and after Ctrl-C. After a kill, run:\n"
+        f"  {_cleanup_command(settings.prefix)}\n"
+    )
+
+
+def _cleanup_command(prefix: bytes) -> str:
+    context = click.get_current_context()
+    words = ["shardraft", "delete", "--prefix", os.fsdecode(prefix)]
+    if context.get_parameter_source("endpoints") is click.core.ParameterSource.COMMANDLINE:
+        words += ["--endpoint", ",".join(context.params["endpoints"])]
+    if context.get_parameter_source("certificates") is click.core.ParameterSource.COMMANDLINE:
+        words += ["--certificates", os.environ[CERTIFICATES_VARIABLE]]
+    return subprocess.list2cmdline(words) if sys.platform == "win32" else shlex.join(words)
+
+
+def _statuses(router: blocking.Router) -> Statuses:
+    with suppress(ShardraftError):  # The benchmark also runs if the certificate's role may not see the status.
+        replies = router.status(timeout_seconds=_STATUS_SECONDS)
+        return {reply.host: reply for reply in replies if isinstance(reply, StatusReply)}
+    return {}
+
+
+def _measure(name: str, settings: Settings, router: blocking.Router, pipes: list[Connection], report: Report) -> None:
+    with fraction_progress(WORKLOADS[name].description) as show:
+        run_step(pipes)  # Preparation.
+        before = _statuses(router)
+        run_step(pipes, lambda seconds: show(seconds / settings.seconds))
+        after = _statuses(router)
+        result = run_step(pipes)  # Check.
+    report.add(name, result, requests_between(before, after))
+
+
+def _delete_keys(router: blocking.Router, prefix: bytes) -> int | None:
+    """Delete the benchmark's keys and return their number, or None if some may remain."""
+    try:
+        try:
+            return router.delete_prefix(prefix)
+        except KeyboardInterrupt:
+            say("Still deleting the benchmark's keys.")
+            return router.delete_prefix(prefix)
+    except (ShardraftError, KeyboardInterrupt) as error:
+        say(f"error: the cleanup failed: {line_of(error)}\nTo delete the keys, run: {_cleanup_command(prefix)}")
+        return None

@@ -1,0 +1,183 @@
+"""``shardraft bench``: its limits and its report, and runs against real clusters."""
+
+import json
+import os
+import re
+import shlex
+import signal
+import subprocess
+from collections import Counter
+from contextlib import contextmanager, suppress
+from types import SimpleNamespace
+
+import attrs
+import pytest
+
+from shardraft.benchmark.load import Measurement
+from shardraft.benchmark.processes import run_step
+from shardraft.benchmark.workloads import VALUE_HEADER, WORKLOADS
+from shardraft.cli import bench, bench_report, main
+from shardraft_router.blocking import open_router
+from tests.benchmark.test_measuring import SETTINGS
+from tests.dev_cluster import SHARDRAFT, dev_cluster
+from tests.eventually import eventually
+
+SHORT = ("bench", "--duration=0.05", "--keys=60", "--in-flight=2", "--processes=1", "--timeout=60")
+OTHER_KEYS = {b"a": b"1", b"shardraft-bench": b"2", b"z": b"3"}
+
+
+@pytest.fixture(scope="module")
+def dev(tmp_path_factory):
+    with dev_cluster(tmp_path_factory.mktemp("bench"), "--shards=2", "--learners=1", "--http-tunnel") as running:
+        yield running
+
+
+@pytest.fixture
+def router(dev):
+    """Also checks that the test leaves no key of the benchmark, and changes no other key."""
+    with open_router(dev.endpoints, timeout_seconds=60) as opened:
+        revisions = opened.put_many(OTHER_KEYS)
+        yield opened
+        assert dict(opened.scan()) == OTHER_KEYS
+        assert {key: opened.read(key).revision for key in OTHER_KEYS} == revisions
+
+
+@contextmanager
+def running_puts(dev, router, *options):
+    """Start the benchmark, and yield its process once it has overwritten a key."""
+    command = [*SHARDRAFT, *SHORT, "--yes", "--json", "--workloads=put", "--rate=50", *options]
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with subprocess.Popen(command, env=dev.environment, text=True, start_new_session=True, **pipes) as process:
+        try:
+            eventually(lambda: any(VALUE_HEADER.unpack_from(v)[1] for _, v in router.scan(prefix="shardraft-bench-")))
+            yield process
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        (f"--keys={bench.KEYS_MAX + 1}", "--keys"),
+        (f"--duration={bench.DURATION_SECONDS_MAX + 1}", "--duration"),
+        (f"--in-flight={bench.IN_FLIGHT_MAX + 1}", "--in-flight"),
+        (f"--processes={bench.PROCESSES_MAX + 1}", "--processes"),
+        (f"--workloads=put --keys=1024 --value-bytes={bench.STORED_BYTES_MAX // 1024}", "the limit is 1 GiB"),
+        ("--duration=nan", "--duration"),
+        ("--keys=10 --processes=2", "raise --keys"),
+        ("--workloads=put,puts", "stale-get"),
+    ],
+)
+def test_invalid_options_are_refused(options, message, cluster, capsys):
+    assert main.run(["bench", "--endpoint", cluster.endpoints[0], *options.split()]) == 2
+    assert message in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("fields", "codes"),
+    [
+        ({}, set()),
+        ({"cpu_share": bench_report.CPU_BOUND_SHARE}, {"client_cpu"}),
+        ({"unsent_calls": 2}, {"rate_missed"}),
+        ({"accesses_by_shard": Counter({3: 100})}, {"one_shard"}),
+    ],
+)
+def test_the_notes_name_what_limited_the_run(fields, codes, capsys):
+    report = bench_report.Report(attrs.evolve(SETTINGS, in_flight={"put": 1}), {1: "host:1"}, {}, as_json=True)
+    report.add("put", Measurement(calls=100, seconds=1, **fields), {})
+    report.finish(0)
+    value = json.loads(capsys.readouterr().out)
+    assert {note["code"] for note in value["notes"]} == codes | (
+        {"plain_client"} if "plain" in value["build"] else set()
+    )
+    assert value["workloads"][0]["hosts"] == [{"id": 1, "role": "host", "requests": None}]
+
+
+def test_the_requests_of_a_restarted_or_unreachable_host_are_unknown():
+    def status(uptime_ms, requests):
+        return SimpleNamespace(uptime_ms=uptime_ms, counters=[("read_requests_total", requests)])
+
+    before = dict.fromkeys((1, 2, 3), status(100, 5))
+    assert bench_report.requests_between(before, {1: status(200, 9), 2: status(50, 9)}) == {1: 4}
+
+
+@pytest.mark.slow
+def test_only_the_default_dev_cluster_needs_no_confirmation(dev, router, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    refused = dev.shardraft(*SHORT)
+    assert (refused.returncode, refused.stdout) == (2, b"")
+    for text in (dev.endpoints[0], "Other clients will slow down", "watches and archives", "give --yes"):
+        assert text in refused.stderr.decode()
+    (tmp_path / "shardraft").mkdir()
+    (tmp_path / "shardraft/dev").symlink_to(dev.data_dir)
+    done = dev.shardraft(*SHORT, "--processes=2")
+    assert done.returncode == 0, done.stderr
+    for workload in WORKLOADS.values():
+        assert re.search(rf"\n{workload.description} +4 +[\d,]+( +[\d,.]+ ms){{2}} +0 ", done.stdout.decode())
+    assert b"\nhost 3 " in done.stdout
+
+
+@pytest.mark.slow
+def test_a_run_through_a_tunnel(dev, router):
+    done = dev.shardraft(*SHORT, "--yes", "--json", f"--endpoint=http://{dev.ready_info['http']}")
+    assert done.returncode == 0, done.stderr
+    assert [each["name"] for each in json.loads(done.stdout)["workloads"] if each["calls"]] == list(WORKLOADS)
+
+
+@pytest.mark.slow
+def test_a_certificate_that_is_limited_to_a_prefix(tmp_path):
+    with dev_cluster(tmp_path, "--tls", "--hosts=1", "--shards=1", "--learners=0", "--no-http") as dev:
+        authority = dev.data_dir / "certificates"
+        main.run(["certificates", "client", "shop", "--role=write", "--prefix=shop/", f"--dir={authority}"])
+        command = (*SHORT, "--yes", f"--certificates={authority / 'shop'}")
+        assert b"give --prefix" in dev.shardraft(*command).stderr
+        done = dev.shardraft(*command, "--prefix=shop/")
+    assert done.returncode == 0, done.stderr
+    assert b"All keys were in shard 1" in done.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.replaces_code
+def test_a_run_outlasts_a_killed_host(dev, router, monkeypatch):
+    victims = [dev.pids[0]]
+
+    def run_step_and_kill(*arguments):
+        result = run_step(*arguments)
+        if victims:
+            os.kill(victims.pop(), signal.SIGKILL)
+        return result
+
+    monkeypatch.setattr(bench, "run_step", run_step_and_kill)
+    assert main.run([*SHORT, "--yes", "--endpoint", ",".join(dev.endpoints)]) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.replaces_code
+def test_a_wrong_value_gives_a_nonzero_exit_code(dev, router, monkeypatch, capsys):
+    def run_step_and_overwrite(*arguments):
+        result = run_step(*arguments)
+        router.put_many({key: b"wrong" for key, _ in router.scan(prefix="shardraft-bench-")})
+        return result
+
+    monkeypatch.setattr(bench, "run_step", run_step_and_overwrite)
+    assert main.run([*SHORT, "--yes", "--workloads=get", "--endpoint", ",".join(dev.endpoints)]) == 1
+    assert "wrong values, first at shardraft-bench-" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_ctrl_c_deletes_the_keys(dev, router):
+    with running_puts(dev, router, "--duration=1h", "--rate=100000") as process:
+        os.killpg(process.pid, signal.SIGINT)
+        output, errors = process.communicate()
+    assert (process.returncode, json.loads(output)["complete"]) == (130, False)
+    assert "Traceback" not in errors
+
+
+@pytest.mark.slow
+def test_after_a_kill_the_load_stops_and_the_printed_command_deletes_the_keys(dev, router):
+    with running_puts(dev, router, "--duration=1h") as process:
+        process.kill()
+        _, errors = process.communicate()  # This also waits for the client process, which shares the pipes.
+    assert dev.shardraft(*shlex.split(re.search(r"shardraft (delete .*)", errors)[1])).stdout == b"deleted 60 keys\n"
