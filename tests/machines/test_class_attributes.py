@@ -53,6 +53,10 @@ class Clerk:
         return owner.names
 
 
+def bind_reader(self):
+    self.read = partial(names_of, self)
+
+
 def saving(restore):
     return {"snapshot": lambda self: {"names": list(self.names)}, "restore": restore}
 
@@ -130,6 +134,17 @@ def test_a_replay_onto_a_changed_container_is_reported_and_never_saved(cluster, 
         {
             "snapshot": lambda self: Clerk().read(self).copy(),
             "restore": lambda self, data: Clerk().read(self).extend(data),
+        },
+        {
+            "clerk": Clerk(),
+            "snapshot": lambda self: self.clerk.read(self).copy(),
+            "restore": lambda self, data: self.clerk.read(self).extend(data),
+        },
+        {
+            "__init__": bind_reader,
+            "snapshot_excludes": ("read",),
+            "snapshot": lambda self: self.read().copy(),
+            "restore": lambda self, data: self.read().extend(data),
         },
         {"change": lambda self, name: setattr(self, "names", [*self.names, name])},
         {"__init__": lambda self: setattr(self, "names", self.names)},
@@ -264,6 +279,26 @@ def test_other_threads_always_see_a_container_that_a_restore_does_not_use(cluste
         assert "Users.names has changed" in each.warnings[0]
     assert set(map(id, seen)) == {id(cls.names)}
     assert not stored(cluster, KEYS.chunks)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"snapshot": lambda self: json.dumps(0), "change": lambda self, name: 0, "subscribe": classmethod(append_to)},
+        {"snapshot": lambda self: 0, "change": lambda self, name: len(self.names)},
+    ],
+)
+def test_a_container_is_not_reset_if_only_a_class_method_names_it_or_the_hooks_cannot_reach_it(cluster, options):
+    seen = []
+
+    def observe():
+        seen.append(cls.names)
+
+    cls = users(restore=lambda self, data: observe(), **options)
+    copy = Copy(cluster, cls)
+    cls.names.append("a listener")
+    assert "Users.names has changed" in add(copy).warnings[0]
+    assert set(map(id, seen)) == {id(cls.names)}
 
 
 def compile_once(self, name):

@@ -5,11 +5,14 @@ from __future__ import annotations
 import dis
 import inspect
 from collections.abc import Collection, Iterable, Iterator
+from itertools import pairwise
 from types import CodeType, FunctionType
-from typing import Any
+from typing import Any, Final
 from zlib import crc32
 
 from shardraft_router.core.machines.values import IMMUTABLE_SCALARS
+
+_HOOKS: Final = {"__init__", "snapshot", "restore"}
 
 
 class AttributeUse:
@@ -25,9 +28,10 @@ class AttributeUse:
         others = [code for code in _code_of([*methods, *commands]) if code not in initializers]
         self.assigned = _assigned_in(others)
         self.only_in_init = _names_in(initializers) - _names_in(others)
-        self.named_by_hooks = _names_reached_from(cls, {"__init__", "snapshot", "restore"})
-        if _may_hide_names(_names_reached_from(cls, {"snapshot", "restore"}) - {cls.__name__}, methods):
-            self.named_by_hooks |= _names_in(others)
+        self.named_by_hooks = _names_reached_from(cls, _HOOKS)
+        if _hooks_may_hide_names(cls, methods):
+            # Other threads use class methods, such as ``subscribe``, so those count only if an instance calls them.
+            self.named_by_hooks |= _names_reached_from(cls, _names_in(_code_of([*_methods_of(cls), *commands])))
         fields = _assigned_in(initializers) | self.assigned.difference(*map(vars, cls.__mro__))
         # A method or property that reads a field may return state too.
         fields |= {name for base in cls.__mro__ for name in vars(base) if fields & _names_reached_from(cls, {name})}
@@ -76,15 +80,34 @@ def _eagerly_assigned_in(code: CodeType, fields: set[str]) -> Iterator[str]:
 
 def _names_reached_from(cls: type[Any], names: set[str]) -> set[str]:
     """Return the names that the methods ``names`` use, directly or through other methods and properties."""
-    members = [vars(base)[name] for base in cls.__mro__ for name in names & vars(base).keys()]
-    functions = [each for each in members if type(each) in (FunctionType, classmethod, staticmethod)]
-    functions += [accessor for each in members if type(each) is property for accessor in (each.fget, each.fset)]
-    reached = names | _names_in(_code_of(functions))
+    reached = names | _names_in(_code_of_members(cls, names))
     return names if reached == names else _names_reached_from(cls, reached)
 
 
-def _may_hide_names(names: set[str], methods: list[Any]) -> bool:
-    """Return whether code that uses ``names`` may reach further attributes, by reflection or in outside code."""
+def _code_of_members(cls: type[Any], names: set[str]) -> list[CodeType]:
+    members = [vars(base)[name] for base in cls.__mro__ for name in names & vars(base).keys()]
+    functions = [each for each in members if type(each) in (FunctionType, classmethod, staticmethod)]
+    functions += [accessor for each in members if type(each) is property for accessor in (each.fget, each.fset)]
+    return _code_of(functions)
+
+
+def _passes_self(code: CodeType) -> bool:
+    """Return whether ``code`` uses its first argument other than to access an attribute."""
+    first = set(code.co_varnames[: min(1, code.co_argcount)]) - {".0"}  # That name is the iterator of a comprehension.
+    for each, following in pairwise(dis.get_instructions(code)):
+        if each.opname.startswith("LOAD_") and each.opcode in (*dis.haslocal, *dis.hasfree):
+            # From Python 3.13, one instruction can load two variables.
+            loaded = each.argval if type(each.argval) is tuple else (each.argval,)
+            if first.intersection(loaded[:-1] if following.opname.endswith(("_ATTR", "_METHOD")) else loaded):
+                return True
+    return False
+
+
+def _hooks_may_hide_names(cls: type[Any], methods: list[Any]) -> bool:
+    """Return whether the hooks may reach attributes that they do not name, by reflection or in outside code."""
+    if any(map(_passes_self, _code_of_members(cls, _names_reached_from(cls, _HOOKS)))):
+        return True
+    names = _names_reached_from(cls, {"snapshot", "restore"}) - {cls.__name__}
     scopes = [getattr(inspect.unwrap(each), "__globals__", {}) for each in methods]
     calls_outside = any(type(scope[name]) not in IMMUTABLE_SCALARS for scope in scopes for name in names & scope.keys())
     return calls_outside or not names.isdisjoint({"getattr", "setattr", "vars", "__dict__", "attrgetter"})
