@@ -8,6 +8,9 @@ TAGS = range(6)
 CONTENDED_LOCKS = ("first", "second", "third")
 ABANDONED_LOCK = "abandoned"
 LISTED_LOCKS = (*CONTENDED_LOCKS, ABANDONED_LOCK)
+HELD_LOCKS = ("held-asyncio", "held-trio", "held-threads", "held-http")
+QUIET_KEY = KEYS + "{0}/-quiet"
+"""The probe writes it so rarely that an HTTP watch of it gets heartbeats."""
 BALANCE = 1000
 
 # Each write with an unknown outcome makes more results legal. So programs regularly move on to new keys.

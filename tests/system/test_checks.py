@@ -21,6 +21,7 @@ from tests.system.histories import (
     write,
 )
 from tests.system.history import NOT_APPLIED, UNKNOWN
+from tests.system.keyspace import QUIET_KEY
 
 ANN, BOB = "accounts/{0}", "accounts/{1}"
 TWO_WRITES = [write(1, "a", 1), write(2, "b", 2)]
@@ -50,7 +51,7 @@ def copy(contents, **fields):
 
 
 def lease(began, ended, fencing, valid_until=10):
-    return event("lease", began, ended, lock="first", name="claim", fencing=fencing, valid_until=valid_until)
+    return event("lease", began, ended, lock="first", name="claim", key="k", fencing=fencing, valid_until=valid_until)
 
 
 def block(began, ended, **fields):
@@ -78,12 +79,38 @@ def beat_arrives(moment):
 
 
 def age(moment, as_of):
-    return event("age", moment, stream="stream", as_of=as_of)
+    return event("age", moment, stream="stream", as_of=as_of, seconds=as_of and moment - as_of)
+
+
+def heartbeat(moment, due, seconds):
+    return event("age", moment, process="http.1", stream="stream", as_of=due - seconds, seconds=seconds)
+
+
+def reading_at(index, value, revision, key=KEY):
+    return call("read", 9, found={key: (value, revision)}, index=index)
+
+
+def served(server, tier, **fields):
+    return read(1, None, 0, server=server, tier=tier, **fields)
+
+
+def conflict(key):
+    return write(1, "a", None, if_revision=1, outcome=NOT_APPLIED, error="Conflict", conflicting_key=key)
+
+
+def contenders(*queue, began=2, length=None):
+    """Each contender is given by the fields in which it differs from the holder."""
+    queue = [{"name": "claim", "fencing": 1} | each for each in queue]
+    return call("contenders", began, lock="first", queue=queue, length=length or len(queue))
 
 
 def command(code, errors=""):
     return event("command", 1, 2, words=["backup", "-"], code=code, errors=errors)
 
+
+HELD = [block(0, 9), lease(1, 5, 1), call("block", 1, lock="first", name="waiter", process="http.1")]
+WAITER = {"name": "waiter", "fencing": 2}
+QUIET = [event("stream", 0, 99, "http.1", id="stream", mode="watch", prefix=QUIET_KEY, router_opened=0), beat(1)]
 
 # For each check: the events that both histories have, a good event, and a bad one.
 CASES = {
@@ -121,12 +148,56 @@ CASES = {
         ([add(1, 1)], snapshot({"counters/1": "1"}), snapshot({})),
     ],
     "keys_never_expire_early": [([], call("expiry", 1, due=2, is_present=True), call("expiry", 1, due=2))],
+    "readings_report_true_indexes": [
+        ([*TWO_WRITES, reading_at(7, "b", 2)], reading_at(6, "a", 1), reading_at(7, "a", 1)),
+        ([*TWO_WRITES, reading_at(7, "a", 1)], reading_at(8, "b", 2), reading_at(6, "b", 2)),
+        ([*TWO_WRITES, reading_at(8, "a", 1)], reading_at(7, "c", 5, OTHER_KEY), reading_at(7, "c", 5, BEAT)),
+        (
+            [*TWO_WRITES, reading_at(7, "b", 2), reading_at(8, None, 0)],
+            *[write(3, None, None, outcome=outcome) for outcome in (UNKNOWN, NOT_APPLIED)],
+        ),
+        (TWO_WRITES, reading_at(0, None, 0), reading_at(0, "a", 1)),
+    ],
+    "readings_report_true_tiers": [
+        ([], served("host-1", 0), served("host-1", 1)),
+        ([], served("host-1", 0), served("", 0)),
+        ([], served("learner-201", 2), served("learner-201", 0)),
+        ([], served("gateway", 2), served("gateway", -1)),
+        ([], served("gateway", 0, needs_leader=True), served("gateway", 1, needs_leader=True)),
+    ],
+    "contenders_match_their_claims": [
+        ([*HELD, call("block", 1, name="a registration")], contenders({}, WAITER), contenders(WAITER)),
+        (HELD, contenders({}, WAITER, began=6), contenders(WAITER, {}, began=6)),
+        (HELD, contenders({}), contenders({}, WAITER | {"name": "nobody"})),
+        (HELD, contenders({}), contenders({"name": "waiter"})),
+        (HELD, contenders({"key": "k"}), contenders({"key": "another"})),
+        (HELD, contenders({}, length=2), contenders({}, length=3)),
+        (HELD, contenders(began=4.9), contenders()),
+        ([*HELD, contenders()], breaking(1.5), fault("kill", 1, 2, "host-1")),
+    ],
+    "contenders_name_their_clients": [
+        ([*HELD, contenders({"client": ""})], contenders({"client": "trio.1"}), contenders({"client": "trio.2"})),
+        (HELD, *[contenders({}, WAITER | {"client": name}) for name in ("box:7", "trio.1")]),
+    ],
     "results_are_consistent": [
+        *[([], conflict(KEY), conflict(wrong)) for wrong in (None, OTHER_KEY)],
         *[([], ttls(3), ttls(wrong)) for wrong in (None, 2, 6)],
         *[([], read(1, None, 0, ages={KEY: 0.4}), read(1, None, 0, ages={KEY: wrong})) for wrong in (None, 1)],
     ],
     "lists_report_current_ttls": [([ttls(2.95)], ttls(3.1, last_leader="b"), ttls(3.1))],
-    "watches_report_true_ages": [([stream(0, 9), beat(1), age(2, 1), beat_arrives(4)], age(5, 2), age(3, 2))],
+    "watches_report_true_ages": [
+        ([stream(0, 9), beat(1), age(2, 1), beat_arrives(4)], age(5, 2), age(3, 2)),
+        (
+            [
+                *QUIET,
+                write(20, "a", 6, QUIET_KEY, probe="puts"),
+                changes(40, (QUIET_KEY, "a", 6)),
+                heartbeat(66, 65, 1),
+            ],
+            heartbeat(35, due=25, seconds=6),
+            heartbeat(35, due=25, seconds=1),
+        ),
+    ],
     "watches_miss_nothing": [
         ([stream(0, 9), *TWO_WRITES], changes(3, A, B), changes(3, B)),
         ([stream(0, 9), *TWO_WRITES], changes(3, A), changes(3, A, A)),
@@ -200,6 +271,11 @@ CASES = {
         )
     ],
     "streams_become_current": [
+        (QUIET, heartbeat(50, due=25, seconds=2), heartbeat(50, due=50, seconds=20)),
+        (
+            [*QUIET, heartbeat(35, 35, 2), heartbeat(60, 60, 20)],
+            *[fault("partition", 40, 60, node) for node in ("gateway", "trio")],
+        ),
         *[([stream(0, 99)], age(50, 47), age(50, wrong)) for wrong in (None, 30)],
         (
             [stream(0, 200, process="fleet.1"), fault("partition", 9, 200, "learner-201"), beat(10)],
@@ -241,6 +317,11 @@ def test_a_check_tells_a_good_history_from_a_bad_one(check, case):
 def test_the_claim_of_an_http_waiter_may_stay_only_if_it_may_have_been_granted(released, may_be_granted):
     failures, _ = judged(fault("start", 0, 1, "http"), *abandoned_wait(released))
     assert ("ended_blocks_leave_nothing" not in failures) == may_be_granted
+
+
+def test_client_names_that_are_always_empty_do_not_pass():
+    _, report = judged(*HELD, contenders({"client": ""}))
+    assert "contenders_name_their_clients" in report.idle_checks
 
 
 def test_every_check_has_a_case():

@@ -3,11 +3,12 @@
 A check of *safety* holds on any machine, however slow. A check of *harm* asks whether a program was hurt needlessly,
 and so depends on time.
 
-- ``judgment``: the result type. ``calls``, ``keys``, ``streams``, ``bank``, ``locks``: the checks of safety.
+- ``judgment``: the result type.
+- ``calls``, ``keys``, ``streams``, ``bank``, ``locks``, ``fields``: the checks of safety.
 - ``harm``: the checks of harm. ``conditions``: what the faults of a period leave a program entitled to.
 """
 
-from tests.system.checks import bank, calls, harm, keys, locks, streams
+from tests.system.checks import bank, calls, fields, harm, keys, locks, streams
 
 
 def _by_name(*checks):
@@ -24,6 +25,10 @@ SAFETY = _by_name(
     keys.additions_count_once,
     keys.keys_never_expire_early,
     keys.results_are_consistent,
+    fields.readings_report_true_indexes,
+    fields.readings_report_true_tiers,
+    fields.contenders_match_their_claims,
+    fields.contenders_name_their_clients,
     "resting_keys_survive",
     "scans_list_each_key_once",
     streams.watches_miss_nothing,

@@ -4,7 +4,7 @@ import math
 from collections import defaultdict
 
 from tests.system import keyspace
-from tests.system.checks.conditions import Conditions
+from tests.system.checks.conditions import Conditions, serving_node
 from tests.system.checks.judgment import Judgment
 from tests.system.checks.keys import ROUNDING_SECONDS
 from tests.system.checks.locks import breaks
@@ -140,12 +140,11 @@ def _healthy_ages(history, world):
         for age in ages[stream.id]:
             start = age.began - NEW_ROUTER_STALE_SECONDS_MAX
             conditions = Conditions(history, start, age.began)
-            is_healthy = (
-                conditions.impaired.isdisjoint([*world.servers, age.node]) and "cut links" not in conditions.names
-            )
+            nodes = [*world.servers, age.node, serving_node(age.node)]
+            is_healthy = conditions.impaired.isdisjoint(nodes) and "cut links" not in conditions.names
             if stream.began < start and is_healthy:
                 period = age.began - HEALTHY_AGE_SECONDS_MAX, age.began
-                holds = age.as_of is not None and age.as_of >= period[0]
+                holds = age.seconds is not None and 0 <= age.seconds <= HEALTHY_AGE_SECONDS_MAX
                 yield Judgment(holds, f"a healthy {stream.mode} reports a high age, or none", [age, stream], period)
 
 

@@ -151,7 +151,10 @@ def _judge_total(additions, counter, total, event, as_of):
 
 
 def results_are_consistent(history, world):
-    """A reported age fits the read's policy, and a reported TTL fits the put."""
+    """A reported age fits the read's policy, a reported TTL fits the put, and a conflict names the written key."""
+    for write in history.of("write"):
+        if write.error == "Conflict" and write.if_revision:
+            yield Judgment(write.conflicting_key in write.written, "the conflict names another key", [write])
     for read in history.of("read"):
         if read.ages and read.age is not None:
             age_max = DRIFT_FACTOR * (read.age + read.ended - read.began) + ROUNDING_SECONDS

@@ -90,7 +90,8 @@ def beat_delays(history):
                     for key, needed in beat.revisions.items()
                     if key.startswith(stream.prefix)
                 ]
-                yield stream, beat, max(times)
+                if times:  # The quiet key has beats of its own.
+                    yield stream, beat, max(times)
 
 
 def watches_report_true_ages(history, world):

@@ -22,7 +22,9 @@ REQUESTS_PER_SECOND = 5
 # The weight of each workload.
 COMMON = {keys.put: 10, keys.delete: 3, keys.batch: 4, keys.read: 12, keys.scan: 3, keys.count: 0.3, keys.add: 8}
 COMMON |= {keys.expire: 1, keys.list_ttl: 1, bank.transfer: 5, locks.contend: 4, locks.challenge: 0.5}
+COMMON |= {locks.list_contenders: 2, locks.list_own_claim: 0.5}
 ROUTER_ONLY = {keys.put_many: 2, keys.get_many: 2, keys.read_own_write: 2, bank.audit: 0.3, locks.register: 2}
+ROUTER_ONLY |= {keys.read_in_bucket: 2}
 
 
 async def repeat(caller, workload, *arguments, pause_seconds_max=1):
@@ -83,6 +85,7 @@ async def http(program, node):
         caller.spawn(partial(repeat, pause_seconds_max=8), locks.abandon_a_wait)
         caller.spawn(repeat, consume, [streams.watch])
         caller.spawn(repeat, consume, [streams.follow])
+        caller.spawn(repeat, streams.watch_heartbeats)
 
 
 async def measure_outages(program, node):

@@ -23,6 +23,7 @@ def describe(error):
     fields = {"outcome": UNKNOWN if isinstance(error, PartialWrite) else error.applied}
     if name == "Conflict":
         fields["found_revision"] = error.found_revision
+        fields["conflicting_key"] = error.key and error.key.decode(errors="replace")
     return fields | {"error": name, "detail": str(error)[:300]}
 
 
@@ -48,7 +49,7 @@ class Program:
         """Open a router. Unless it ``closes_early``, it stays open until the caller's tasks have ended."""
         settings = copy(self.settings)
         settings.endpoints = only_endpoint or settings.endpoints
-        async with self.runtime.open_router(settings, **options) as router:
+        async with self.runtime.open_router(settings, client_name=self.recorder.process, **options) as router:
             caller = Caller(self, router, closes_early, settings.servers.get(only_endpoint))
             yield caller
             while caller.tasks and not closes_early:
@@ -76,6 +77,9 @@ class Caller:
 
         self.tasks.add(task)
         self.runtime.spawn(task)
+
+    def expect_fields(self, subject, found, expected):
+        self.recorder.expect("results_are_consistent", subject, found, expected)
 
     async def pause_up_to(self, seconds):
         await self.runtime.pause(self.random.uniform(0, seconds))

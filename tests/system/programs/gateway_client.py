@@ -86,6 +86,7 @@ class GatewayClient:
             self._idle.append(connection)
         if response.status != 200:
             error = GatewayError.of(json.loads(content))
+            error.headers = response.headers
             if response.status == 503 and "id" not in query:  # Callers may rely on the status alone.
                 error.applied = NOT_APPLIED
             raise error
@@ -100,8 +101,15 @@ class GatewayClient:
         except GatewayError as error:
             if error.code != "not_found":
                 raise
-            return SimpleNamespace(value=None, revision=0, age_seconds=None)
-        return SimpleNamespace(value=value, revision=int(headers["Shardraft-Revision"]), age_seconds=_age_in(headers))
+            headers, value = error.headers, None
+        return SimpleNamespace(
+            value=value,
+            revision=0 if value is None else int(headers["Shardraft-Revision"]),
+            etag=headers["ETag"],
+            age_seconds=_age_in(headers),
+            applied_index=int(headers["Shardraft-Index"]),
+            tier=int(headers["Shardraft-Tier"]),
+        )
 
     def get(self, key, **options):
         return self.read(key, **options).value
@@ -150,8 +158,16 @@ class GatewayClient:
     def lock(self, lock, **options):
         return _Lease(self, lock, **options)
 
-    def watch(self, prefix, token=None, **_):
-        return GatewayWatch(self.connect, {"prefix": prefix}, token)
+    def holder(self, lock, **options):
+        try:
+            return self.send("GET", f"locks/{lock}", **options)
+        except GatewayError as error:
+            if error.code != "not_found":
+                raise
+            return None
+
+    def watch(self, prefix, token=None, is_quiet=False, **_):
+        return GatewayWatch(self.connect, {"prefix": prefix}, token, is_quiet)
 
     def follow(self, prefix, policy=None, **_):
         return GatewayWatch(self.connect, {"prefix": prefix, "follow": "true", **_policy_query(policy)}, None)
@@ -177,6 +193,7 @@ class _Lease:
     """Counts its time from when a request was sent, and renews in a thread."""
 
     _CLOCK_DRIFT = 0.002
+    key = None
 
     def __init__(self, client, lock, ttl_seconds, wait_seconds, name, timeout_seconds, repeats=True):
         self._client, self._lock, self._path, self._ttl_seconds = client, lock, f"locks/{lock}", ttl_seconds
@@ -201,6 +218,8 @@ class _Lease:
     def _extend(self, method, **query):
         sent = now()
         reply = self._client.send(method, self._path, ttl=self._ttl_seconds, **query)
+        expected = query.get("fencing", reply["fencing"]), self._ttl_seconds
+        assert (reply["fencing"], reply["ttl_seconds"]) == expected, reply
         self._valid_until = sent + self._ttl_seconds * (1 - self._CLOCK_DRIFT)
         return reply
 
@@ -214,4 +233,5 @@ class _Lease:
 
     def __exit__(self, *_):
         self._is_released.set()
-        self._client.send("DELETE", self._path, fencing=self.fencing)
+        reply = self._client.send("DELETE", self._path, fencing=self.fencing)
+        assert reply["revision"] > self.fencing if reply["deleted"] else reply["revision"] is None, reply

@@ -9,29 +9,38 @@ from http.client import HTTPException
 from types import SimpleNamespace
 from urllib.parse import urlencode
 
+from tests.system.clock import now
 from tests.system.history import NOT_APPLIED
 
 SILENCE_SECONDS_MAX = 10
+HEARTBEAT_SECONDS = 25
 LINES_MAX = 1500
 
 
 class GatewayError(Exception):
-    def __init__(self, code, applied, detail, found_revision=None):
+    def __init__(self, code, applied, detail, found_revision=None, key=None):
         super().__init__(detail)
         self.code, self.applied, self.found_revision = code, applied, found_revision
+        self.key, self.headers = key and key.encode(), None
 
     @classmethod
     def of(cls, problem):
-        return cls(problem["code"], problem["applied"], problem["detail"], problem.get("found_revision"))
+        return cls(
+            problem["code"], problem["applied"], problem["detail"], problem.get("found_revision"), problem.get("key")
+        )
 
 
 class GatewayWatch:
-    def __init__(self, connect, query, token):
+    def __init__(self, connect, query, token, is_quiet=False):
+        """A watch that ``is_quiet`` waits long enough for heartbeats."""
+        self._is_quiet = is_quiet
+        self.heartbeats = []
+        """The earliest possible send time and the age of each heartbeat that the consumer has reached."""
         self.token = token
         """Resumes after the last change that the consumer has taken."""
         self._connect, self._query, self._last_id = connect, query, token
         self._arrivals = queue.SimpleQueue()
-        """Errors, and pairs of a list of changes and the id after them."""
+        """Errors, and tuples of a list of changes, the id after them, and a list of heartbeats."""
         self._ready = []
         self._is_closed = threading.Event()
         self._present, self._listing = {}, None
@@ -62,7 +71,8 @@ class GatewayWatch:
             return False
         if isinstance(arrival, GatewayError):
             raise arrival
-        self._ready, self.token = arrival
+        self._ready, self.token, heartbeats = arrival
+        self.heartbeats += heartbeats
         return True
 
     def _keep_reading(self):
@@ -78,9 +88,12 @@ class GatewayWatch:
                     return
 
     def _read(self, connection):
-        connection.sock.settimeout(SILENCE_SECONDS_MAX)
+        connection.sock.settimeout(SILENCE_SECONDS_MAX + HEARTBEAT_SECONDS * self._is_quiet)
+        query = self._query | (random.choice([{}, {"heartbeat": "event"}]) if self._is_quiet else {})
+        # A heartbeat can be delayed on its way, so its age must count from the earliest time at which it was due.
+        due = now() + HEARTBEAT_SECONDS
         headers = {"Last-Event-ID": self._last_id} if self._last_id else {}
-        connection.request("GET", f"/v1/watch?{urlencode(self._query)}", headers=headers)
+        connection.request("GET", f"/v1/watch?{urlencode(query)}", headers=headers)
         with connection.getresponse() as response:
             if response.status != 200:
                 raise GatewayError.of(json.load(response))
@@ -91,10 +104,16 @@ class GatewayWatch:
                     return
                 if line.strip():
                     name, _, fields[name] = line.rstrip("\n").partition(": ")
-                else:
-                    self._last_id = fields.get("id", self._last_id)
-                    self._dispatch(fields.get("event"), json.loads(fields.get("data", "{}")))
-                    fields = {}
+                    continue
+                self._last_id, event = fields.get("id", self._last_id), fields.get("event")
+                if self._is_quiet and "id" in fields and event in (None, "heartbeat"):
+                    age = json.loads(fields["data" if event else ""])["age_seconds"]  # A comment has no field name.
+                    self._arrivals.put(([], self._last_id, [(due, age)]))
+                    due += HEARTBEAT_SECONDS
+                self._dispatch(event, json.loads(fields.get("data", "{}")))
+                if self._is_quiet and event == "put":
+                    return  # A change postpones the next heartbeat, so only a new request keeps ``due`` accurate.
+                fields = {}
 
     def _dispatch(self, event, data):
         if event == "error":
@@ -120,4 +139,4 @@ class GatewayWatch:
             if value is None:
                 del self._present[key]
             changes.append(SimpleNamespace(key=key.encode(), value=value and value.encode(), revision=revision))
-        self._arrivals.put((changes, self._last_id))
+        self._arrivals.put((changes, self._last_id, []))

@@ -1,6 +1,6 @@
 """Calls on keys, counters, keys that expire and a state machine. Every written value is unique."""
 
-from shardraft_router import Bounded, Linearizable, Put, Reading, Stale, command
+from shardraft_router import BYTES, Bounded, Linearizable, Put, Reading, Stale, command
 from tests.system import keyspace
 from tests.system.clock import now
 from tests.system.history import UNKNOWN
@@ -33,13 +33,23 @@ def _found(keys, items):
     return {key: (text_of(items[key].value), items[key].revision or 0) if key in items else (None, 0) for key in keys}
 
 
-def _check_fields(caller, key, reading):
-    """Check the fields of a permanent key's reading that need no other event."""
-    server = caller.program.settings.servers.get(reading.served_by, "")
-    has_applied = reading.value is None or reading.applied_index > 0
-    found = reading.key, reading.ttl_seconds, server.partition("-")[0], has_applied
-    expected = key.encode(), None, "learner" if reading.tier else "host", True
-    caller.recorder.expect("results_are_consistent", f"a reading of {key}", found, expected)
+def _fields_of(caller, key, reading):
+    """Return the fields that record a permanent key's reading, and check those that need no other event."""
+    if isinstance(reading, Reading):
+        server = caller.program.settings.servers.get(reading.served_by, reading.served_by)
+        caller.expect_fields(f"a reading of {key}", (reading.key, reading.ttl_seconds), (key.encode(), None))
+    else:
+        server = "gateway"
+        caller.expect_fields(f"the ETag of {key}", reading.etag, f'"{reading.revision}"' if reading.revision else None)
+    origin = {"server": server, "tier": reading.tier, "index": reading.applied_index}
+    return {"found": _found([key], {key: reading}), "ages": {key: reading.age_seconds}, **origin}
+
+
+def _fields_of_list(caller, keys, items, age_seconds):
+    """Return the fields that record a list of permanent keys. ``items`` maps each listed key to its item."""
+    expiring = [key for key, item in items.items() if item.ttl_seconds is not None]
+    caller.expect_fields("the permanent keys with a TTL", expiring, [])
+    return {"found": _found(keys, items), "ages": dict.fromkeys(keys, age_seconds)}
 
 
 async def put(caller, key=None):
@@ -90,19 +100,33 @@ async def read(caller, key=None):
     async def call(**options):
         reading = await caller.router.read(key, policy, **options)
         caller.program.revisions[key] = reading.revision
-        if isinstance(reading, Reading):
-            _check_fields(caller, key, reading)
-        has_age = isinstance(reading, Reading) or reading.revision  # The HTTP client drops the headers of a 404.
-        return {"found": _found([key], {key: reading}), "ages": {key: reading.age_seconds} if has_age else {}}
+        return _fields_of(caller, key, reading)
 
-    await caller.call("read", call, age=age)
+    await caller.call("read", call, age=age, needs_leader=isinstance(policy, Linearizable))
+
+
+async def read_in_bucket(caller):
+    (key,), (policy, age) = _some_keys(caller, 1), _policy(caller)
+    name = key.removeprefix(keyspace.KEYS)
+
+    async def read_key(**options):
+        reading = await caller.router.bucket(keyspace.KEYS, BYTES).read(name, policy, **options)
+        found, expected = ((each.value, each.revision, each.ttl_seconds) for each in (reading, reading.raw))
+        caller.expect_fields(f"a bucket's reading of {key}", found, expected)
+        return _fields_of(caller, key, reading.raw)
+
+    async def read_page(**options):
+        page = await caller.router.bucket(keyspace.KEYS, BYTES).scan_page(prefix=name, policy=policy, **options)
+        return _fields_of_list(caller, [key], {keyspace.KEYS + item.key: item for item in page.items}, page.age_seconds)
+
+    await caller.call("read", caller.random.choice([read_key, read_page]), age=age, has_many_requests=True)
 
 
 async def read_own_write(caller):
     (key,) = _some_keys(caller, 1)
 
     async def call(**options):
-        return {"found": _found([key], {key: await caller.router.read(key, caller.router.causal(), **options)})}
+        return _fields_of(caller, key, await caller.router.read(key, caller.router.causal(), **options))
 
     if (write := await put(caller, key)).is_ok:
         await caller.call("read", call, at_least=write.revisions)
@@ -113,6 +137,7 @@ async def get_many(caller):
 
     async def call(**options):
         items = await caller.router.get_many(keys, policy, revisions=True, **options)
+        caller.expect_fields("the keys of the items", [item.key for item in items.values()], list(items))
         items = {key.decode(): item for key, item in items.items()}
         return {"found": _found(keys, items), "ages": {key: item.age_seconds for key, item in items.items()}}
 
@@ -131,13 +156,24 @@ async def scan(caller):
         items = [item for page in pages for item in page.items]
         listed = [item.key for item in items]
         caller.recorder.expect("scans_list_each_key_once", "a scan", listed, sorted(set(listed), reverse=reverse))
-        expiring = [item.key for item in items if item.ttl_seconds is not None]
-        caller.recorder.expect("results_are_consistent", "the permanent keys with a TTL", expiring, [])
         ages = [page.age_seconds for page in pages]
-        ages = dict.fromkeys(keys, None if None in ages else max(ages))
-        return {"found": _found(keys, {item.key.decode(): item for item in items}), "ages": ages}
+        oldest = None if None in ages else max(ages)
+        return _fields_of_list(caller, keys, {item.key.decode(): item for item in items}, oldest)
 
     await caller.call("read", call, age=age, has_many_requests=True)
+
+
+async def iterate(caller):
+    """Read all keys with an iterator, which only the runtimes with an event loop support."""
+    keys, (policy, age) = _some_keys(caller, len(keyspace.TAGS)), _policy(caller)
+    query = {"prefix": keyspace.KEYS, "policy": policy, "ordered": caller.random.random() < 0.5}
+
+    async def call(**options):
+        async with caller.router.scan(**query, **options) as iterator:
+            items = {item.key.decode(): item async for item in iterator.items()}
+            return _fields_of_list(caller, keys, items, iterator.age_seconds)
+
+    await caller.call("read", call, age=age, may_cancel=False, has_many_requests=True)
 
 
 async def count(caller):

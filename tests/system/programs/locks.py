@@ -5,7 +5,7 @@ from functools import partial
 
 from tests.system import keyspace
 from tests.system.clock import now
-from tests.system.programs.runtimes import Asyncio
+from tests.system.programs.runtimes import Asyncio, Http
 
 TTL_SECONDS = 10
 """The default, which the manual says is enough to survive a failover."""
@@ -22,7 +22,8 @@ async def _call_block(caller, function, name, **fields):
 @contextmanager
 def _recorded_lease(caller, lease, lock, name):
     """Record a block's body. ``valid_until`` is the latest time for which the router has promised the lock."""
-    with caller.recorder.during("lease", lock=lock, name=name, fencing=lease.fencing, valid_until=0) as event:
+    key = lease.key and lease.key.decode()
+    with caller.recorder.during("lease", lock=lock, name=name, fencing=lease.fencing, key=key, valid_until=0) as event:
         _is_valid(caller, lease, event)
         yield event
 
@@ -75,7 +76,38 @@ async def contend(caller, lock=None, wait_seconds=None, **fields):
 
 async def challenge(caller):
     """Try the lock that another program holds for long."""
-    await contend(caller, f"held-{caller.random.choice(['asyncio', 'trio', 'threads', 'http'])}")
+    await contend(caller, caller.random.choice(keyspace.HELD_LOCKS))
+
+
+async def list_contenders(caller, lock=None):
+    lock = lock or caller.random.choice([*keyspace.LISTED_LOCKS, *keyspace.HELD_LOCKS])
+
+    async def ask_router(**options):
+        queue = [
+            {"name": each.name.decode(), "fencing": each.fencing, "key": each.key.decode(), "client": each.client_name}
+            for each in await caller.router.contenders(lock, **options)
+        ]
+        return {"queue": queue, "length": len(queue)}
+
+    async def ask_gateway(**options):
+        if (reply := await caller.router.holder(lock, **options)) is None:
+            return {"queue": [], "length": 0}
+        return {"queue": [{"name": reply["holder"], "fencing": reply["fencing"]}], "length": 1 + reply["waiting"]}
+
+    call = ask_gateway if isinstance(caller.runtime, Http) else ask_router
+    await caller.call("contenders", call, lock=lock, has_many_requests=True)
+
+
+async def list_own_claim(caller):
+    """List a lock that nobody else uses, so that the checks know the exact length of its queue."""
+    name = caller.recorder.unique()
+
+    async def block(**options):
+        async with caller.router.lock(name, ttl_seconds=TTL_SECONDS, wait_seconds=1, name=name, **options) as lease:
+            with _recorded_lease(caller, lease, name, name):
+                await list_contenders(caller, name)
+
+    await _call_block(caller, block, name, lock=name)
 
 
 async def abandon_a_wait(caller):

@@ -3,13 +3,22 @@
 from functools import partial
 
 from tests.system import keyspace
+from tests.system.clock import now
 from tests.system.programs import bank, keys, locks
 
 _PATIENT = {"timeout": 60, "may_cancel": False}
+QUIET_SECONDS_MAX = 70
 
 
 async def beat(caller):
     await keys.put_many(caller, list(map(keyspace.beat_key, keyspace.TAGS)), probe="puts", **_PATIENT)
+
+
+async def beat_rarely(caller):
+    deadline = now() + caller.random.uniform(0, QUIET_SECONDS_MAX)
+    while now() < deadline and caller.program.is_running:
+        await caller.runtime.pause(0.5)
+    await keys.put_many(caller, [keyspace.QUIET_KEY], probe="puts", **_PATIENT)
 
 
 async def transact(caller):
@@ -49,4 +58,4 @@ async def list_claims(caller):
     await caller.call("claims", call, timeout=5, may_cancel=False, has_many_requests=True)
 
 
-WORKLOADS = (beat, transact, lock, audit, list_claims)
+WORKLOADS = (beat, beat_rarely, transact, lock, audit, list_claims, keys.iterate)

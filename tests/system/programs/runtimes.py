@@ -125,7 +125,7 @@ def _complete(coroutine):
 class _Awaitable:
     """Gives an object of the blocking client the interface of its async twin."""
 
-    _BLOCKS = ("lock", "election", "register", "watch", "follow", "open_replica", "machine")
+    _FACTORIES = ("bucket", "lock", "election", "register", "watch", "follow", "open_replica", "machine")
 
     def __init__(self, target, plain_methods=("take", "causal", "prefer")):
         self._target, self._plain_methods = target, plain_methods
@@ -134,7 +134,7 @@ class _Awaitable:
         member = getattr(self._target, name)
         if not callable(member) or name in self._plain_methods:
             return member
-        if name in self._BLOCKS:
+        if name in self._FACTORIES:
             return lambda *arguments, **options: _Awaitable(member(*arguments, **options))
 
         async def call(*arguments, **options):
