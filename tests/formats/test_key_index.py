@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from shardraft.kv.records import decode_record
-from shardraft.levels import KEY_INDEX_LEVEL, PARALLEL_PREPARE_LEVEL
+from shardraft.levels import KEY_INDEX_LEVEL, PARALLEL_COMMIT_LEVEL, PARALLEL_PREPARE_LEVEL
 from shardraft.shards.keyspace import KeyRange, Partitioning
 from shardraft.storage.store import open_store
 from tests.contracts.store_world import scanned
@@ -43,9 +43,10 @@ def test_the_stored_index_is_read_and_its_missing_part_is_built(tmp_path):
         assert [(key[2:], stored.value) for key, stored in indexed(store, [1, 2])] == expected
 
 
-def test_a_directory_at_level_5_has_the_rows_that_it_had_at_level_4(tmp_path):
-    with opened(tmp_path, "v10") as before, opened(tmp_path, "v11") as raised:
-        assert (before.recover().level, raised.recover().level) == (KEY_INDEX_LEVEL, PARALLEL_PREPARE_LEVEL)
+@pytest.mark.parametrize(("name", "level"), [("v11", PARALLEL_PREPARE_LEVEL), ("v12", PARALLEL_COMMIT_LEVEL)])
+def test_a_raised_directory_has_the_rows_that_it_had_at_level_4(tmp_path, name, level):
+    with opened(tmp_path, "v10") as before, opened(tmp_path, name) as raised:
+        assert (before.recover().level, raised.recover().level) == (KEY_INDEX_LEVEL, level)
         assert indexed(raised, [1, 2]) == by_user_key(before, [1, 2]) != []
 
 
