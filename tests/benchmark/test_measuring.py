@@ -24,27 +24,27 @@ SETTINGS = Settings(
 )
 
 
-async def measure(rate, stall_at):
+async def measure(clock, rate, stall_at):
     """Measure calls of 10 ms for four seconds, with a stall of one second."""
     stall_at += trio.current_time()
 
     async def call():
-        await trio.sleep(0.01)
-        if trio.current_time() >= stall_at:
-            await trio.sleep_until(stall_at + 1)
+        clock.jump(0.01)
+        if stall_at <= trio.current_time() < stall_at + 1:
+            clock.jump(stall_at + 1 - trio.current_time())
 
     return await Load(1, rate, trio.current_time).run(call, 4, Problems())
 
 
 async def test_at_full_speed_a_stall_delays_only_the_calls_in_flight(autojump_clock):
-    result = await measure(None, stall_at=1)
+    result = await measure(autojump_clock, None, stall_at=1)
     assert result.calls == pytest.approx(300, abs=2)
     assert [result.percentile_ms(each) for each in (50, 99, 100)] == pytest.approx([10, 10, 1000], rel=0.02)
 
 
 @pytest.mark.parametrize(("stall_at", "unsent_calls"), [(1, 0), (3.5, 24)])
 async def test_with_a_rate_a_stall_delays_all_calls_that_were_due(stall_at, unsent_calls, autojump_clock):
-    result = await measure(50, stall_at)
+    result = await measure(autojump_clock, 50, stall_at)
     assert (result.calls, result.unsent_calls) == (200 - unsent_calls, unsent_calls)
     assert result.percentile_ms(50) == pytest.approx(10, rel=0.01)
     assert 900 < result.percentile_ms(99) < 1000

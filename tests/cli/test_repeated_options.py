@@ -50,9 +50,11 @@ def test_a_second_value_is_refused_unless_it_is_the_same(line, tmp_path, monkeyp
     monkeypatch.chdir(tmp_path)
     for name in ("read", "write"):  # These values are valid as keys, roles and files.
         (tmp_path / name).touch()
-    assert run([*words, "read", flag, "read", f"{flag}=write"]) == 2
+    if any(isinstance(each, click.Argument) for each in command.params):
+        words.append("read")
+    assert run([*words, flag, "read", f"{flag}=write"]) == 2
     assert f"'{flag}': it takes one value" in capsys.readouterr().err
-    assert run([*words, "read", flag, "write", f"{flag}=write"]) == 0
+    assert run([*words, flag, "write", f"{flag}=write"]) == 0
     assert received == ["write"]
 
 
