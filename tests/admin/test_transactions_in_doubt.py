@@ -10,7 +10,7 @@ from shardraft.admin.view import view_of
 from shardraft.host.transactions.messages import TryPrepare, Vote
 from shardraft.host.transactions.status import STUCK_US
 from shardraft.kv.commands import ANY_REVISION, PUT
-from shardraft.kv.transactions.steps import Apply, Prepare
+from shardraft.kv.transactions.steps import Apply, Prepare, Resolve
 from shardraft.requests import StatusRequest
 from shardraft.requests.error_texts import KEY_HELD, OUTCOME_LOST
 from shardraft.sim.faults.transactions import carries
@@ -26,8 +26,8 @@ either_participant = pytest.mark.parametrize("at_risk", [2, 3])
 class Scenario:
     """Shard 1 coordinates from host 1. The participant ``at_risk`` needs hosts 4 and 5, and host 6 has the other."""
 
-    def __init__(self, at_risk):
-        cluster = self.cluster = Cluster(shards=3, spares=3)
+    def __init__(self, at_risk, splits=False):
+        cluster = self.cluster = Cluster(shards=3, spares=3, splits=splits)
         self.world, self.at_risk, self.healthy = cluster.world, at_risk, 5 - at_risk
         cluster.settle()
         for shard, added, removed in ((at_risk, (4, 5), (1, 2)), (self.healthy, (6,), (1, 2, 3))):
@@ -162,6 +162,26 @@ def test_a_partly_applied_transaction_is_reported_after_a_recovery_has_lost_a_ho
     assert OUTCOME_LOST in str(call.error)
     assert call.error.applied == "unknown"
     scenario.transact(b"later")
+
+
+def test_a_transaction_is_reported_if_a_recovery_loses_its_receipt_and_a_split_has_kept_its_write():
+    scenario = Scenario(at_risk=2, splits=True)
+    cluster, key = scenario.cluster, scenario.keys[2]
+    cluster.cut_one_way(4, 3)
+    scenario.withhold(Apply, [scenario.healthy])
+    release_resolves = scenario.withhold(Resolve, [2])
+    call = scenario.start_and_lose_commit()
+    cluster.crash(1)
+    cluster.elect_other_than(1)
+    child = cluster.split(2, scenario.world.shard_map.locate(key)[1][:2])
+    cluster.change_members(add=6, shard=child)
+    cluster.crash(4, 5)
+    cluster.restart(1)
+    release_resolves()
+    scenario.recover()
+    cluster.wait(call)
+    assert OUTCOME_LOST in str(call.error)
+    assert scenario.values() == [b"old", b"old", b"new"]
 
 
 def test_a_backup_waits_for_a_transaction_that_only_its_participants_have_applied():

@@ -419,7 +419,17 @@ class Coordinator:
             progress.prepared = len(progress.shards)
             self._prepare_next(progress, now_us, in_order=False)
         elif have_all_voted:
-            self._abort(progress, None)
+            self._abort(progress, LOST_RESULT if self._is_split_and_recovered(progress.record.begin) else None)
+
+    def _is_split_and_recovered(self, begin: Begin) -> bool:
+        """Returns whether a split has moved a key of ``begin``, and a forced recovery has followed the latest split.
+
+        The child may then have a write whose receipt its parent has lost, so a refusal proves nothing.
+        """
+        shard_map = self._context.addresses.shard_map
+        assert shard_map is not None, "a voter host must have a shard map"
+        is_recovered = shard_map.is_undone(shard_map.next_shard - 1)
+        return is_recovered and [shard_map.shard_of(key).shard for key in begin.batch.keys] != list(begin.shards)
 
     def _count_vote(self, progress: _Progress, shard: ShardId, now_us: int) -> None:
         vote = progress.votes[shard]
