@@ -82,6 +82,11 @@ def copies_to_hosts(replies: Sequence[StatusReply]) -> list[Copy]:
     return [each for each in copies_in(replies) if not each.is_learner]
 
 
+def may_be_queued(copies: Sequence[Copy]) -> bool:
+    """Return whether ``copies`` may be waiting for others, because a sender runs only ``snapshots_max`` at once."""
+    return bool(copies) and not any(each.is_advancing for each in copies)
+
+
 def copies_as_value(replies: Sequence[StatusReply]) -> list[dict[str, Any]]:
     return [attrs.asdict(each) for each in copies_in(replies)]
 

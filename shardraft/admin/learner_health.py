@@ -24,14 +24,14 @@ def learner_findings(view: ClusterView) -> Iterator[Finding]:
     yield from _id_conflicts(view)
     pause_reasons = {reply.host: reply.room.reason for reply in view.processes if is_paused(reply)}
     cut_off = {reply.host for reply in view.processes if dict(reply.counters).get("tree_has_substitute_parent")}
-    new = {reply.host for reply in view.processes if _lacks_first_copy(reply)}
+    replies = {reply.host: reply for reply in view.processes}
     copies = copies_in(view.processes)
     for learner in view.learners:
         if learner.host in pause_reasons:
             yield _paused(learner.host, pause_reasons[learner.host])
         elif staleness := _staleness(learner):
             own = [each for each in copies if each.host == learner.host]
-            yield _stale(learner, staleness, own, is_new=learner.host in new)
+            yield _stale(learner, staleness, own, replies[learner.host])
         if learner.host in cut_off and learner.parent != NO_HOST:
             reason = (
                 f"learner {learner.host} has a substitute parent, because its parents and the voters cannot feed it"
@@ -69,19 +69,19 @@ def _paused(host: HostId, pause_reason: str) -> Finding:
     return finding_of("degraded", "disk-space", cause, reason, [host])
 
 
-def _lacks_first_copy(reply: StatusReply) -> bool:
-    return reply.readiness.code == CATCHING_UP and any(not shard.applied_index for shard in reply.shards)
-
-
-def _stale(learner: LearnerView, staleness: str, copies: Sequence[Copy], *, is_new: bool) -> Finding:
-    cause = Cause.LEARNER_SLOW
+def _stale(learner: LearnerView, staleness: str, copies: Sequence[Copy], reply: StatusReply) -> Finding:
+    cause, is_starting = Cause.LEARNER_SLOW, reply.readiness.code == CATCHING_UP
     if learner.parent == NO_HOST:
         cause = Cause.NO_PARENT
-    elif is_new:
+    elif is_starting and any(not shard.applied_index for shard in reply.shards):
         # A repeated snapshot may mean that the learner is too slow, but the first one does not.
         cause = Cause.LEARNER_COPYING
         is_advancing = any(each.is_advancing for each in copies)
         staleness = "has not finished its first copy" + (", which is advancing" if is_advancing else "")
+    elif is_starting and not copies:
+        # A first copy ends with the parent's log, and consists only of the log if that was never compacted.
+        cause = Cause.LEARNER_COPYING
+        staleness = f"is catching up from its parent's log: it {staleness}"
     reason = with_copies(f"learner {learner.host} {staleness}", copies)
     return finding_of("degraded", "learner-stale", cause, reason, [learner.host])
 

@@ -12,7 +12,15 @@ import attrs
 
 from shardraft.admin import operations
 from shardraft.admin.checks import member_warnings
-from shardraft.admin.copies import REPORT_SECONDS, Copy, CopyDeadline, copies_to_hosts, copy_lines, with_copies
+from shardraft.admin.copies import (
+    REPORT_SECONDS,
+    Copy,
+    CopyDeadline,
+    copies_to_hosts,
+    copy_lines,
+    may_be_queued,
+    with_copies,
+)
 from shardraft.admin.procedure import (
     OnProgress,
     Procedure,
@@ -371,9 +379,9 @@ class _Rollout:
 
     def _observe_copies(self, cluster: ClusterView) -> Procedure[None]:
         now_us = yield from now()
-        # The new host's copies of other shards count too, because the awaited ones may be queued behind them.
         copies = copies_to_hosts(cluster.hosts)
-        self._copies = [each for each in copies if each.shard in self._active or each.host == self._change.add]
+        awaited = [each for each in copies if each.shard in self._active or each.host == self._change.add]
+        self._copies = copies if may_be_queued(awaited) else awaited
         self._deadline.observe(self._copies, now_us / 1e6)
         if now_us - self._reported_us >= REPORT_SECONDS * 1_000_000:
             self._reported_us = now_us

@@ -11,7 +11,7 @@ from typing import Final
 
 import attrs
 
-from shardraft.admin.copies import copies_in
+from shardraft.admin.copies import Copy, copies_in, copies_to_hosts, may_be_queued
 from shardraft.admin.view import ClusterView
 from shardraft.deploy.manifest import GATEWAY, Manifest
 from shardraft.deploy.verdicts import (
@@ -131,7 +131,7 @@ class Observer:
             return Verdict(State.STARTING, next(iter(silent.values()), "it has not told systemd that it is up"))
         if verdict.state is State.UP and (problem := self._why_no_gateway()):
             return Verdict(State.FAULTY, problem)
-        return attrs.evolve(verdict, copies=tuple(each for each in copies_in(statuses) if each.host in self._own))
+        return verdict
 
     def _directory_of(self, host: int) -> Path:
         manifest = self._manifest
@@ -151,7 +151,11 @@ class Observer:
         manifest = self._manifest
         # The process deletes its permit as soon as it belongs to a cluster.
         if not (manifest.is_founder and self._peers and read_permit(self._data_dir) in (FOUND, JOIN)):
-            return judge_hosts(statuses, self.view())
+            view = self.view()
+            # Only the leaders report a snapshot that has not begun.
+            copies = copies_to_hosts([*view.hosts, *statuses])
+            own = self._own_among(copies)
+            return attrs.evolve(judge_hosts(statuses, view), copies=tuple(copies) if may_be_queued(own) else own)
         silent = self._silent_peers()
         causes = f" (not reached: {'; '.join(silent)})" if silent else ""
         advice = (
@@ -165,13 +169,22 @@ class Observer:
         if not reason:
             return Verdict(State.UP)
         if all(status.upstream is not Upstream.CONNECTED for status in statuses):
-            parents = [each for each in map(self.status, self._parents) if isinstance(each, StatusReply)]
-            if all(each.tier and each.upstream is not Upstream.CONNECTED for each in parents):
+            if all(each.tier and each.upstream is not Upstream.CONNECTED for each in self._parent_statuses()):
                 return Verdict(State.AWAITS_PEERS, "none of its parents answers and has a path to a host")
         # A learner may have no route to the hosts, so their silence alone proves nothing.
         elif (view := self.view()).hosts and (lacking := without_quorum(view)):
             return Verdict(State.AWAITS_PEERS, f"there is no quorum for {named('shard', lacking)}")
-        return Verdict(State.STARTING, reason)
+        copies = self._own_among(copies_in(statuses))
+        if not any(each.is_advancing for each in copies):
+            # Its parent may be sending to other learners, or still be receiving its own first copy.
+            copies = tuple(copies_in([*self._parent_statuses(), *statuses]))
+        return Verdict(State.STARTING, reason, copies=copies)
+
+    def _parent_statuses(self) -> list[StatusReply]:
+        return [each for each in map(self.status, self._parents) if isinstance(each, StatusReply)]
+
+    def _own_among(self, copies: Sequence[Copy]) -> tuple[Copy, ...]:
+        return tuple(each for each in copies if each.host in self._own)
 
     def _why_no_gateway(self) -> str:
         """Return why the gateway does not answer, or "". Its parent holds the port, so a connection proves nothing."""

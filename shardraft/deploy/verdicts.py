@@ -47,7 +47,7 @@ class Verdict:
     is_certain: bool = False
     """Whether a longer wait for its peers is pointless."""
     copies: tuple[Copy, ...] = ()
-    """The snapshots that its processes are receiving."""
+    """The snapshots that its processes are receiving, and those that they may be queued behind."""
     base_bytes: int | None = None
     """The bytes that the archiver has copied of the base that it is taking."""
 

@@ -8,11 +8,12 @@ import pytest
 from shardraft.admin import operations
 from shardraft.admin.copies import IDLE_SECONDS_MAX, WAIT_SECONDS_DEFAULT, Copy, CopyDeadline, copies_in, copy_lines
 from shardraft.admin.health import health_of
-from shardraft.admin.members import MemberChange, change_hosts
+from shardraft.admin.members import MemberChange, _Rollout, change_hosts
 from shardraft.admin.view import Unreachable, view_of
 from shardraft.archive import states
 from shardraft.cli import status, tree
 from shardraft.config import HostConfig, Limits
+from shardraft.deploy.observer import Observer
 from shardraft.deploy.rollout import RolloutOptions
 from shardraft.deploy.services import Services
 from shardraft.deploy.system import UnitState
@@ -54,6 +55,13 @@ def test_status_tree_and_health_show_a_first_copy(capsys, snapshots, copied_byte
     assert line in health
     assert ("first copy, which is advancing" in health) == is_advancing
     assert "empty" not in health
+
+
+@pytest.mark.parametrize("has_caught_up", [False, True])
+def test_a_learner_behind_the_log_is_too_slow_only_if_it_has_caught_up_before(has_caught_up):
+    reply = attrs.evolve(learner(()), shards=(attrs.evolve(shard(1, "learner", applied=1), parent=1),))
+    reply = attrs.evolve(reply, readiness=Readiness(True)) if has_caught_up else reply
+    assert ("empty" in str(health_of(view_of([*cluster(), reply])))) == has_caught_up
 
 
 def test_a_learner_that_needs_another_snapshot_may_be_too_slow():
@@ -100,6 +108,47 @@ def test_an_installation_outlasts_a_long_copy_unless_it_has_a_timeout(monkeypatc
     services = Services(SimpleNamespace(unit_state=lambda _: UnitState("active")), timeout_seconds, lines.append)
     assert services.await_start("unit", "host 4", observer).state is state
     assert lines[1] == "waiting for host 4: behind; host 4 is copying shard 1 (2 B of 20 B)"
+
+
+def two_receivers(own_snapshots):
+    """Return statuses in which host 9 needs shard 1, while host 8 receives shard 2."""
+    return [
+        process(1, shard(1, "leader", membership=STAGING, followers=(FollowerStatus(4, 0, 0, True),))),
+        attrs.evolve(process(8), snapshots=(attrs.evolve(PROGRESS, host=8, shard=2),)),
+        attrs.evolve(process(9), snapshots=own_snapshots, readiness=Readiness(True)),
+    ]
+
+
+def awaited_receivers(own, others, directory):
+    """Return the hosts whose copies prolong the installation of the process with the status ``own``."""
+    role = "learner" if own.tier else "host"
+    manifest = SimpleNamespace(role=role, id=own.host, processes=1, address="h", port=1, endpoints=(), is_founder=False)
+    observer = Observer(manifest, {"SHARDRAFT_LEARNER_PARENT": "parent:1"}, directory, directory)
+    observer.status, observer.view = {"h:1": own, "parent:1": others[0]}.get, lambda: view_of(others)
+    return [each.host for each in observer.judge(is_active=True).copies]
+
+
+@pytest.mark.parametrize(("snapshots", "receivers"), [((), [8, 9]), ((attrs.evolve(PROGRESS, host=9),), [9])])
+def test_the_installation_of_a_queued_host_waits_for_the_copies_ahead(snapshots, receivers, tmp_path):
+    *others, own = two_receivers(snapshots)
+    assert awaited_receivers(own, others, tmp_path) == receivers
+
+
+@pytest.mark.parametrize(("snapshots", "receivers"), [((), [101, 102]), ((PROGRESS,), [101])])
+def test_the_installation_of_a_queued_learner_waits_for_the_copies_ahead(snapshots, receivers, tmp_path):
+    parent = attrs.evolve(process(1), snapshots=(attrs.evolve(PROGRESS, host=102),))
+    assert awaited_receivers(learner(snapshots), [parent], tmp_path) == receivers
+
+
+@pytest.mark.parametrize(("added", "is_extended"), [(9, True), (7, False)])
+def test_other_copies_prolong_a_membership_change_only_if_its_own_is_queued(added, is_extended):
+    deadline = CopyDeadline(None, 0)
+    rollout = _Rollout(MemberChange(add=added), None, deadline, None, is_for_all_shards=True)
+    observing = rollout._observe_copies(view_of(two_receivers(())))
+    next(observing)  # It asks for the time.
+    with pytest.raises(StopIteration):
+        observing.send(1_000_000)
+    assert deadline.has_passed(WAIT_SECONDS_DEFAULT) != is_extended
 
 
 def test_an_installation_waits_until_the_base_of_the_archiver_stops_growing(monkeypatch):
