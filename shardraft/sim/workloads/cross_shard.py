@@ -479,11 +479,12 @@ class CrossShardWorkload:
         for client in clients:
             self._spawn(client, self._overwrite(client, keys))
         self._drain()  # After these writes, every router knows the current leaders.
-        aborted = self._aborted()
+        aborted, terms = self._aborted(), self._committed_terms()
         for number, client in enumerate(clients * 3):  # Different coordinators compete for the same participants.
             self._spawn(client, self._overwrite(client, keys[number % 2 : 3]))
         self._drain()
-        if self._aborted() > aborted and world.placement is None:
+        # A new leader counts an inherited ``Abort``, because it cannot know that the transaction was only blocked.
+        if self._aborted() > aborted and world.placement is None and self._committed_terms() == terms:
             raise world.failure("transaction progress: batches that only compete for keys were aborted")
         keys = keys[: world.config.limits.read_keys_max]
         self._spawn(clients[0], self._run(clients[0], "large_reads", keys, [], 40_000))
@@ -528,6 +529,10 @@ class CrossShardWorkload:
         if any(each.host is None or each.host.levels.in_use < ROUTES_LEVEL for each in world.voters()):
             return False
         return all(len(world.invariants.members.committed(each.shard).voters) >= 3 for each in world.shard_map.shards)
+
+    def _committed_terms(self) -> list[int]:
+        invariants = self._world.invariants
+        return [invariants.committed_term(shard, invariants.commit_index(shard)) for shard in self._oracles]
 
     def _aborted(self) -> int:
         return sum([each.host.transactions.aborted for each in self._world.voters() if each.host is not None])
