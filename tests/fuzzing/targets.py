@@ -17,7 +17,7 @@ from shardraft.host.transactions import messages
 from shardraft.host.transactions.messages import TryPrepare
 from shardraft.kv.commands import BatchResult
 from shardraft.kv.ranges import RangeQuery, check_query, encode_query
-from shardraft.kv.transactions.steps import Apply, OpenList, Prepare
+from shardraft.kv.transactions.steps import Apply, OpenList, Prepare, Resolve
 from shardraft.raft.membership import MembershipError, decode_membership
 from shardraft.requests.placement import PushMapRequest
 from shardraft.shards.keyspace import KeyRange
@@ -122,6 +122,7 @@ def _payloads():
     items = [
         Prepare(1, 2, samples.BATCH, True),
         TryPrepare(Prepare(1, 2, samples.BATCH, True), 4096),
+        Resolve(1, 2),
         Apply(1, 2, samples.BATCH),
         OpenList(1, 2, (3, 4)),
         messages.Receipt(1, result),

@@ -69,7 +69,7 @@ def test_transactions_wait_in_their_own_queue(cluster):
 def test_a_blocked_key_delays_no_other_key(cluster):
     client, host, stuck = cluster.client(), cluster.host(1), key_in(cluster, 2)
     batch(cluster, [key_in(cluster, 1), stuck])
-    while not host.voters[2].machine.transactions.holds:
+    while not host.voters[2].proposed_steps:  # Once ``Prepare`` is applied, ``Apply`` follows in the same turn.
         cluster.run(seconds=0.0001)
     host.voters[1]._stop(host.voters[1].raft.now_us)
     cluster.run(seconds=1.5)
