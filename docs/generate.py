@@ -12,21 +12,19 @@ from pathlib import Path
 from typing import Final
 
 import attrs
-import click
 
 from docs.api import api_index, api_page, attribute_docstrings, markdown
 from docs.api_pages import API_FOLDER, API_PAGES
+from docs.command_reference import command_reference
 from docs.finding_reference import finding_reference
 from docs.log_reference import log_reference
 from docs.metric_reference import metric_reference
 from docs.setting_topics import COMMON, LIMIT_TOPICS, topic_of
-from shardraft.cli.main import SECTIONS, group
 from shardraft.config import HostConfig
 
 COMMAND: Final = "python -m docs.generate"
 MARKER: Final = f"<!-- The rest of this page is generated from the code. To update it, run: {COMMAND} -->\n"
 _DOCS: Final = Path(__file__).parent
-_HELP_COLUMNS: Final = 80
 _UNITS: Final = {
     "bytes": ((1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")),
     "ms": ((3_600_000, "h"), (60_000, "min"), (1_000, "s")),
@@ -47,25 +45,6 @@ def api_references() -> dict[str, str]:
 def _page_text(beginning: str, generated: Iterator[str]) -> str:
     text = "\n".join([beginning + MARKER, *generated])
     return "\n".join(line.rstrip() for line in text.rstrip().splitlines()) + "\n"
-
-
-def _commands() -> Iterator[str]:
-    root = click.Context(group, info_name="shardraft", terminal_width=_HELP_COLUMNS, **group.context_settings)
-    for title, names in SECTIONS.items():
-        yield f"## {title}\n"
-        for name in names:
-            yield from _command(root, name)
-
-
-def _command(parent: click.Context, name: str) -> Iterator[str]:
-    assert isinstance(parent.command, click.Group)
-    command = parent.command.get_command(parent, name)
-    assert command is not None, name
-    context = click.Context(command, parent, info_name=name, **command.context_settings)
-    yield f"### {context.command_path}\n\n```text\n{command.get_help(context)}\n```\n"
-    if isinstance(command, click.Group):
-        for subcommand in command.list_commands(context):
-            yield from _command(context, subcommand)
 
 
 def _settings() -> Iterator[str]:
@@ -104,7 +83,7 @@ def _amount(name: str, value: int) -> str:
 
 
 REFERENCES: Final[dict[str, Callable[[], Iterator[str]]]] = {
-    "commands.md": _commands,
+    "commands.md": command_reference,
     "settings.md": _settings,
     "all-metrics.md": metric_reference,
     "findings.md": finding_reference,

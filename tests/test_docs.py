@@ -250,6 +250,9 @@ def test_the_reference_has_every_command_option_and_setting() -> None:
     sections = dict(section.split("\n", 1) for section in commands.split("\n### ")[1:])
     assert set(sections) == {name.split(" -")[0] for name in command_names()} - {"shardraft", "shardraft snapshot"}
     assert "--can-stop" in sections["shardraft health"]
+    assert "`--timeout`" in sections["shardraft health"]
+    assert "--listen HOST:PORT" in sections["shardraft learner"], "a required option stays with its command"
+    assert commands.count("How long one operation may take") == commands.count("--http-tokens FILE ") == 1
 
 
 def test_the_reference_has_exactly_the_pinned_metrics() -> None:
