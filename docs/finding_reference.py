@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from shardraft.admin.causes import IN_A_DEPLOYMENT, Remedy
+from shardraft.admin.causes import IN_A_DEPLOYMENT, Cause, Remedy
 from shardraft.admin.codes import SECTIONS
 
 EXAMPLE_VALUES: Final = {
@@ -25,6 +25,7 @@ _OUTPUT_COLUMNS: Final = 80
 
 
 def finding_reference() -> Iterator[str]:
+    first_codes: dict[Cause, str] = {}
     for title, codes in SECTIONS.items():
         yield f"## {title}\n"
         for name, code in codes.items():
@@ -32,12 +33,16 @@ def finding_reference() -> Iterator[str]:
             output = textwrap.fill(line, _OUTPUT_COLUMNS, subsequent_indent="  ", break_on_hyphens=False)
             yield f"### {name}\n\n{code.meaning}\n\n```text\n{output}\n```\n"
             for cause in code.causes:
-                yield from _remedy(cause.remedy)
+                if cause.remedy.situation:
+                    yield f"**{cause.remedy.situation}**\n"
+                first = first_codes.setdefault(cause, name)
+                if first == name:
+                    yield from _remedy(cause.remedy)
+                else:
+                    yield f"- Remedy: see [{first}](#{first}).\n"
 
 
 def _remedy(remedy: Remedy) -> Iterator[str]:
-    if remedy.situation:
-        yield f"**{remedy.situation}**\n"
     yield f"- Remedy: {_markdown(remedy.steps)}."
     if remedy.deployment_steps:
         yield f"- {IN_A_DEPLOYMENT}{_markdown(remedy.deployment_steps)}."

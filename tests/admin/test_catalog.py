@@ -45,6 +45,16 @@ def test_the_page_has_one_heading_for_each_code_and_its_links_work():
         assert anchor in ["", *map(anchor_of, HEADING.findall((ROOT / "docs" / target).read_text()))], target
 
 
+def test_the_page_has_each_remedy_once_and_links_to_it_from_the_other_codes():
+    page = (ROOT / "docs/findings.md").read_text()
+    assert page.count("- Procedure: ") == len(set(Cause) - {Cause.UNKNOWN})
+    assert page.count("- Remedy: ") == sum(len(code.causes) for code in CODES.values())
+    links = re.findall(r"\*\*(.+)\*\*\n\n- Remedy: see \[.+\]\(#(.+)\)", page)
+    assert links
+    for situation, name in links:
+        assert [cause.remedy.situation for cause in CODES[name].causes].count(situation) == 1
+
+
 def test_every_command_and_option_of_a_remedy_exists():
     assert [outline(command) for cause in Cause for command in commands_in(cause.remedy.steps.format(**EXAMPLE_VALUES))]
 
