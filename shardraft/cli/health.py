@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 import click
@@ -22,6 +23,7 @@ _STYLES: Final = {
     r"\Adegraded|^- warning:": WARNING,
     r"\A(unavailable|not safe.*)": BAD,
     r"^  (remedy|in a deployment|procedure):": "bold",
+    r"^ +shardraft .*": "cyan",
     **COMMAND,
 }
 
@@ -88,4 +90,19 @@ def _lines_of(health: Health) -> list[str]:
 def _remedy_lines(finding: Finding) -> list[str]:
     steps, _, deployment_steps = finding.remedy.partition(f". {IN_A_DEPLOYMENT}")
     parts = {"remedy": steps, "in a deployment": deployment_steps, "procedure": finding.page}
-    return [f"  {label}: {text}" for label, text in parts.items() if text]
+    return [line for label, text in parts.items() if text for line in _step_lines(label, text)]
+
+
+def _step_lines(label: str, text: str) -> list[str]:
+    """Give each of several commands its own line, without the backticks that a shell would interpret."""
+    introduction, *rest = re.split(r"`(shardraft [^`]+)`", text)
+    commands, continuations = rest[::2], rest[1::2]
+    if len(commands) <= 1:
+        return [f"  {label}: {text}"]
+    lines = [f"  {label}: {introduction}".rstrip()]
+    for command, continuation in zip(commands, continuations, strict=True):
+        lines.append(f"      {command}")
+        words = continuation.lstrip(",;. ").rstrip()
+        if words not in ("", "and"):
+            lines.append(f"    {words}")
+    return lines

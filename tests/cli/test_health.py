@@ -4,6 +4,8 @@ import re
 
 import pytest
 
+from docs.finding_reference import EXAMPLE_VALUES
+from shardraft.admin.causes import Cause
 from shardraft.admin.findings import Finding
 from shardraft.admin.health import Health, health_of
 from shardraft.cli.health import _lines_of
@@ -23,7 +25,18 @@ def test_the_remedy_for_a_dead_host_is_printed_once_as_the_manual_shows():
     for line, example in zip(
         _lines_of(health_of(view_on(["10.0.0.1", "10.0.0.2", "10.0.0.3"], down=(3,)))), shown, strict=True
     ):
-        assert line.split()[-1] == example.split()[-1] if line[0] == "-" else line.startswith(example.rstrip("."))
+        assert line.split()[-1] == example.split()[-1] if line[0] == "-" else line == example
+
+
+def test_every_remedy_is_printed_completely_with_at_most_one_command_per_line():
+    def words(text):
+        return [word for word in re.findall(r"[\w-]+", text.lower()) if word != "and"]
+
+    for cause in Cause:
+        remedy = cause.remedy.text(**EXAMPLE_VALUES)
+        _, _, *lines = _lines_of(Health("healthy", (Finding("warning", "code", "reason", remedy, (), ()),)))
+        assert all(line.count("shardraft ") <= 1 for line in lines), cause
+        assert words("\n".join(lines)) == words(f"remedy: {remedy}")
 
 
 def test_the_help_lists_health_under_inspect(capsys):
