@@ -33,7 +33,7 @@ class Remedy:
         return (self.steps + deployment).format(**values)
 
 
-_CHECK_PAGE: Final = "monitoring.md#checking-a-process"
+_CHECK_PAGE: Final = "recovery.md#a-process-is-down-or-behind"
 _RECOVERY_PAGE: Final = "recovery.md#a-majority-is-lost"
 _REPLACEMENT_PAGE: Final = "replace-machine.md"
 _ADDING_PAGE: Final = "add-machine.md"
