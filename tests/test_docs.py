@@ -434,7 +434,8 @@ def test_the_architecture_lists_every_package() -> None:
 def test_every_python_name_in_the_programmers_and_internal_pages_exists() -> None:
     """A rename in the code must not leave the manual pointing at a name that is gone."""
     known = names_of_the_code()
-    for page in (*PROGRAMMERS_PAGES, *INTERNALS, *(name for name in PAGES if name.startswith("protocol/"))):
+    details = [name for name in PAGES if name.startswith("protocol/") or name.endswith("-details.md")]
+    for page in (*PROGRAMMERS_PAGES, *INTERNALS, *details):
         named = set(re.findall(r"`([A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*)`", FENCED.sub("", PAGES[page])))
         names = {name for name in named if re.search(r"\w[._]\w|[a-z][A-Z]", name) and not name.endswith(FILE_ENDINGS)}
         assert {name for name in names - known if not name.startswith(("SHARDRAFT_", "re.", "struct."))} == set(), page

@@ -317,7 +317,7 @@ def test_a_host_is_replaced_and_a_learner_is_removed_under_load(site):
 
 
 def add_client(site):
-    (adding,) = blocks("deployment.md", "Changing the cluster")
+    (adding,) = blocks("change-cluster.md", "Changing the cluster")
     (using,) = blocks("deployment.md", "A client's directory")
     (request,) = blocks("tls.md", "HTTP")
     site.follow(adding)
