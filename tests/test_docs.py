@@ -298,9 +298,11 @@ def test_the_index_lists_every_example() -> None:
 
 
 def test_the_example_configuration_is_valid(tmp_path: Path) -> None:
-    (example,) = [block.text for block in BLOCKS if block.language == "toml"]
-    (tmp_path / "shardraft.toml").write_text(example)
-    assert read_config(tmp_path / "shardraft.toml") != HostConfig()
+    examples = [block.text for block in BLOCKS if block.language == "toml"]
+    assert examples
+    for example in examples:
+        (tmp_path / "shardraft.toml").write_text(example)
+        assert read_config(tmp_path / "shardraft.toml") != HostConfig()
 
 
 class Machines:
