@@ -10,7 +10,10 @@ from shardraft_router.core.routing.links import Link
 from shardraft_router.core.routing.round_trips import NEAR_US, UNMEASURED_US
 
 STEP_US_MAX: Final = 250_000
-"""The longest interval after which the search doubles its probes. A near replica that is slow is probably only busy."""
+"""The longest interval after which the search doubles its probes. A near replica that is slow is probably only busy.
+
+If no replica is near, the probes double after two round trips to the nearest, if that is sooner.
+"""
 ORPHAN_STEP_US: Final = 1_000_000
 """The same for watches that have lost their learner. All its watchers connect to other learners at once."""
 _VOTER_STEPS: Final = 2

@@ -20,24 +20,36 @@ FAILOVER: Final = "failover"
 REPLICA: Final = "replica"
 """A recent read or poll has chosen the replica. ``Link.used_us`` renews this hold."""
 STANDBY: Final = "standby"
-"""The learner is among the first in the ranking."""
+"""The learner is among the first in the ranking. The hold ends when the ranking changes."""
 PROBE: Final = "probe"
+"""A probe is measuring the distance of the replica."""
 SURVEY: Final = "survey"
 """The survey has probed the replica, and the first reads may need it."""
 SEARCH: Final = "search"
+"""A search is asking the replica for a proof."""
 PREFERRED: Final = "preferred"
+"""The endpoint is the preferred replica, or one of its parts."""
 HOST_CALL: Final = "host call"
 """A recent call has named the endpoint. ``Link.called_us`` renews this hold."""
 REDIAL: Final = "redial"
-"""The endpoint has not answered a host call; see ``HostCalls.redials``. ``Link.called_us`` renews this hold."""
+"""The endpoint has not answered a host call; see ``HostCalls.redials``. ``Link.called_us`` renews this hold.
+
+The hold ends when the endpoint answers, or ``IDLE_US_MAX`` after the last call.
+"""
 PIN: Final = "pin"
-"""The host keeps state for this connection, such as a snapshot."""
+"""The host keeps state for this connection, such as a snapshot until its download ends."""
 SEED: Final = "seed"
 """The router has dialed the seed at its start, and does not know yet whether its first calls need it."""
 RECONNECT: Final = "reconnect"
-"""The router has no connection, and any voter or seed may know where the cluster is now."""
+"""The router has no connection, and any voter or seed may know where the cluster is now.
+
+The hold ends with the first connection, or for a backoff.
+"""
 ADDRESS: Final = "address"
-"""A host has failed, and this is a second address of that host or of another voter."""
+"""A host has failed, and this is a second address of that host or of another voter.
+
+The hold ends when the failed connection works again, or is no longer needed.
+"""
 MAPS: Final = "maps"
 """No connection that calls use can supply shard maps."""
 REPLY: Final = "reply"
@@ -45,14 +57,21 @@ REPLY: Final = "reply"
 
 _FOR_CALLS: Final = (FAILOVER, LEADER, REPLICA, STANDBY, PROBE, SURVEY, SEARCH, PREFERRED, HOST_CALL, PIN, REDIAL)
 AUXILIARY: Final = (RECONNECT, ADDRESS, SEED, MAPS, REPLY)
-"""The holds that ``Links`` owns. They last only while the other holds do not suffice."""
+"""The holds that ``Links`` owns. They last only while the other holds do not suffice.
+
+So ``Links`` reviews them whenever the table or a connection changes.
+"""
 _EXPIRING: Final = (FAILOVER, LEADER, REPLICA, HOST_CALL, REDIAL)
 """The holds that need renewal."""
 
 UNUSED_US_MAX: Final = 5_000_000
 """A hold expires once it has not been renewed for this long. The router checks that at the same interval."""
 IDLE_US_MAX: Final = 300_000_000
-"""The same for a connection that will probably be needed again. A host may evict a session after this long."""
+"""The same for a connection that will probably be needed again. A host may evict a session after this long.
+
+It applies to a leader at which the router has a session, to a voter that it had to dial again, and to the nearest
+replicas of a router that reads and has no watches.
+"""
 FAILED_UNUSED_US_MAX: Final = 500_000
 """The same after an attempt to connect has failed. Probes find out when the host returns."""
 

@@ -8,7 +8,10 @@ from shardraft.types import NEVER_US, Index
 from shardraft_router.core.routing.links import Link
 
 CURRENT_AGE_US_MAX: Final = 3_000_000
-"""A learner that proves this age is current. Stale reads refresh its proof only once a second."""
+"""A learner that proves this age is current. Stale reads refresh its proof only once a second.
+
+A learner *lags* in a shard if its answer proves no such age, and has a lower index than the router has seen.
+"""
 RECHECK_US: Final = 5_000_000
 RECHECK_READS: Final = 100
 """A lagging learner gets reads again after ``RECHECK_US`` and this many reads, so that few answers come from it."""

@@ -95,7 +95,10 @@ class Link:
         """The feature level in use that the host last reported with its shard map; None before its first report."""
         self.was_reported = False
         self.has_departed = False
-        """Whether hosts have stopped reporting the learner. If it still answers, it is probably cut off."""
+        """Whether hosts have stopped reporting the learner. If it still answers, it is probably cut off.
+
+        So reads try it last. A router's only seed is exempt, because the program has chosen it.
+        """
         self.state = LinkState.IDLE
         self.pending: dict[int, Attempt] = {}
         """The unanswered requests by request id, oldest first."""

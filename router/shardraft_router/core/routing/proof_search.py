@@ -34,7 +34,12 @@ CHECKS_MAX: Final = 32
 LONG_OUTAGE_US: Final = 10_000_000
 """An outage is reported once it has lasted this long. An election or an ordinary failover ends sooner."""
 OMITTED_US_MAX: Final = 600_000_000
-"""A search may try the learners that were omitted up to this long before the outage. They may only have rebooted."""
+"""A search may try the learners that were omitted up to this long before the outage. They may only have rebooted.
+
+It tries them, latest first, once all other replicas have failed. A connected replica without a proof counts as failed
+only once the outage exceeds the longest ``SEARCH_PAUSE_US``. Learners that were omitted after ``trusted_until_us`` are
+always tried, because a branch that has just been cut off may still call its directory current.
+"""
 
 
 class ProofNeed:

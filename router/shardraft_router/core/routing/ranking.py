@@ -20,23 +20,36 @@ from shardraft_router.core.routing.round_trips import NEAR_US, QUEUEING_US_MAX, 
 LEARNERS_MIN: Final = 4
 """The number of learners that a router with few reads stays connected to."""
 READS_PER_LEARNER: Final = 32
-"""A router uses one more learner, up to ``learners_max``, for this many reads per refresh period."""
+"""A router uses one more learner, up to ``learners_max``, for this many reads per refresh period.
+
+A router with watches and fewer reads uses a replica that it is connected to, if that is among the nearest.
+"""
 SINGLE_REPLICA_READS_MAX: Final = 4
 """A router uses one replica for its first reads. Many programs only read their settings."""
 ROTATION_READS_MIN: Final = 10
 """A router replaces one of its learners in each refresh period, but only after this many reads."""
 LOST_LEARNER_US_MAX: Final = 600_000_000
-"""For this long after losing its nearest learners, a router expects them or others as near to return."""
+"""For this long after losing its nearest learners, a router expects them or others as near to return.
+
+Meanwhile it requests the directory in each refresh period, even if it only watches.
+"""
 FIRST_PROBES_MAX: Final = 32
 """The most unmeasured learners that are probed in one burst. The allowance grows by ``LEARNERS_MIN`` per second."""
 PROBE_BACK_OFF_US_MAX: Final = 300_000_000
 """The longest interval between two probes of a distant replica, or of a voter that offers no directory."""
 SPARE_BACK_OFF_US_MAX: Final = 30_000_000
-"""The same for a near replica that has failed, while the router has another that is as good."""
+"""The same for a near replica that has failed, while the router has another that is as good.
+
+Without another, the limit is one refresh period. A router that has lost its nearest learners also probes the voters at
+this interval if they offer no directory.
+"""
 SETTLED_PROBES: Final = 3
 """After this many probes have found a voter distant, a router that has learners leaves it to the rare probes."""
 SURVEY_WAIT_US: Final = 200_000
-"""How long the first reads wait for a near learner to be found, in addition to a few round trips."""
+"""How long the first reads wait for a near learner to be found, in addition to a few round trips.
+
+They do not wait if a near learner among the seeds has answered, or if the only seed is a learner.
+"""
 SURVEY_LAG_US_MAX: Final = 2_000_000
 """The most by which a busy program lengthens that wait."""
 _NEAR_PROBE_US: Final = 2 * NEAR_US

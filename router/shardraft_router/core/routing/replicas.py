@@ -39,7 +39,10 @@ SEED_SURVEY_DELAY_US: Final = 100_000
 PREFERRED_SURVEY_DELAY_US: Final = (20_000_000, 60_000_000)
 """While the preferred replica answers, the survey only prepares for failover, so it starts after a random delay."""
 HEDGE_ROUND_TRIPS: Final = 4
-"""A read is hedged after this many of its replica's usual round trips."""
+"""A read is hedged after this many of its replica's usual round trips.
+
+Two round trips of the next replica are added; see ``Replicas.hedge_delay_us``.
+"""
 PREFERRED_HEDGE_FACTOR: Final = 10
 """A read at the preferred replica is hedged after this many times ``hedge_ms_min`` at the earliest."""
 
