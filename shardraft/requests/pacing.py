@@ -18,7 +18,10 @@ PACED_BYTES_MIN: Final = 2 << 10
 
 
 def next_window(window_bytes: int, sent_bytes: int, took_us: int) -> int:
-    """Return the window after the link has transmitted ``sent_bytes`` in ``took_us``."""
+    """Return the window after the link has transmitted ``sent_bytes`` in ``took_us``.
+
+    The window at most doubles per round.
+    """
     fitting_bytes = sent_bytes * QUEUE_US_MAX // max(took_us, 1)
     if took_us > QUEUE_US_MAX:
         return max(WINDOW_BYTES_MIN, min(window_bytes, fitting_bytes))

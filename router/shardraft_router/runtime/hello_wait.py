@@ -11,7 +11,11 @@ from shardraft_router.runtime.dispatcher import now_us
 CONNECT_SECONDS_MAX: Final = 2.0
 """After this long without a hello, calls treat a host as unreachable. It starts when the name lookup has finished."""
 HELLO_SECONDS_MAX: Final = 10.0
-"""How long a router waits for the hello of a slow host. A new connection would queue behind all the others again."""
+"""How long a router waits for the hello of a slow host. A new connection would queue behind all the others again.
+
+It waits only while calls need the host. It dials again after ``CONNECT_SECONDS_MAX`` if the host's machine has not
+acknowledged the hello, or if a tunnel's URL may lead to another host. A silent spare is replaced after the same time.
+"""
 
 
 def no_answer() -> str:

@@ -45,7 +45,10 @@ PAUSE_US: Final = 5_000_000
 EXTENSION_US_MAX: Final = 4_500_000
 """The most that is added to the timeouts of a link. A search for the leader may wait that much longer for the host."""
 EXTENSION_LIFETIME_US: Final = 60_000_000
-"""How long an extension lasts after ``Link.slow_us``. A router that only has long polls may get no prompt reply."""
+"""How long an extension lasts after ``Link.slow_us``. A router that only has long polls may get no prompt reply.
+
+The extension ends sooner if a request other than a ping is answered within half of the normal timeout.
+"""
 
 
 class Attempt(Protocol):
