@@ -20,7 +20,10 @@ from shardraft.types import NEVER_US, HostId, is_endpoint
 
 PAUSE_US_MIN: Final = 100_000
 PAUSE_US_PER_LEARNER: Final = 4_000
-"""The pause between two rounds of updates grows with the tree, because each change is sent to all its learners."""
+"""The pause between two rounds of updates grows with the tree, because each change is sent to all its learners.
+
+It lasts between ``PAUSE_US_MIN`` and ``SAMPLE_US``.
+"""
 RESEND_US: Final = 1_000_000
 """An update is repeated at this interval until it is acknowledged."""
 SAMPLE_US: Final = 5_000_000

@@ -17,7 +17,10 @@ RETURNS_MIN: Final = 2
 CONFLICT_US: Final = 15_000_000
 """How long a conflict is reported after its last evidence."""
 NOTICE_US: Final = 60_000_000
-"""The shortest interval between two notices of a conflict to one process."""
+"""The shortest interval between two notices of a conflict to one process.
+
+A notice is a refused hello, so that learners of any version log the reason.
+"""
 PROCESSES_MAX: Final = 1024
 """The number of processes that are remembered. The one that has not connected for the longest is forgotten first."""
 

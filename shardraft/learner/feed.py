@@ -57,6 +57,7 @@ from shardraft.types import HostId, Index, ShardId
 
 _IDLE_HEARTBEAT: Final = FeedHeartbeat(())
 _HEARTBEATS_PER_TIMEOUT: Final = 3
+"""A parent sends this many heartbeats within the timeout that its child announces."""
 _LAG_SAMPLE_US: Final = 5_000_000
 _REFERRED_MAX: Final = 4
 """The maximum number of alternative parents listed in the ``Referral`` that rejects a learner for lack of capacity."""

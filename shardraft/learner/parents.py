@@ -15,7 +15,10 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, NO_HOST, HostId, ShardId, Upstream
 
 SIBLINGS_MAX: Final = 3
-"""The most siblings that a learner keeps as candidates for a source."""
+"""The most siblings that a learner keeps as candidates for a source.
+
+They are the siblings that were last found current, and come last in each search that includes the voter hosts.
+"""
 ADDRESSES_MAX: Final = 1024
 """The most unused endpoints whose state a learner remembers. Autoscaling brings new ones for as long as it runs."""
 

@@ -20,7 +20,10 @@ ROUND_US: Final = 3_000_000
 The first round waits as long. By then an ordinary failover has ended, and in an outage the siblings know of it too.
 """
 ALONE_ROUNDS_MIN: Final = 2
-"""After an outage, learners recover a few seconds apart. So one round must not send the watchers away."""
+"""After an outage, learners recover a few seconds apart. So one round must not send the watchers away.
+
+After a round without an answer, or with one from a current sibling, the learner also asks the one that answered last.
+"""
 DEPARTED_US_MAX: Final = 30_000_000
 """A learner that left the directory at most this long before the path was lost still counts as a sibling.
 

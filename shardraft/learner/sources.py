@@ -44,7 +44,10 @@ _RETURN_VOTERS_MAX: Final = 5
 SENDER_WAIT_US_MAX: Final = 10_000_000
 """The longest wait for the sender of a partial snapshot while another parent is reachable."""
 NEIGHBOR_MARGIN_US: Final = 30_000
-"""A neighbor's snapshot is declined if its round trip exceeds twice the parent's by more than this."""
+"""A neighbor's snapshot is declined if its round trip exceeds twice the parent's by more than this.
+
+A further referral by a neighbor is declined too.
+"""
 BUSY_US: Final = 3_600_000_000
 """How long a learner stays with a later parent after an earlier one has sent it away because it leads."""
 
