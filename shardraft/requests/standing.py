@@ -13,7 +13,10 @@ from shardraft.types import Index, Revision, ShardId
 PERIODS_MS: Final = (30, 60, 120, 200, 320, 500, 1_000)
 """The poll periods of standing polls. They are few, so that many polls share each renewal of the proofs."""
 STAND_MS: Final = 10_000
-"""About how long a router asks a poll to stand."""
+"""About how long a router asks a poll to stand.
+
+The router looks for a better replica at this interval, and when its ranking changes.
+"""
 STAND_MS_MAX: Final = 15_000
 """The longest time for which a host lets a poll stand."""
 CUT_OFF_ALONE: Final = 1

@@ -250,6 +250,9 @@ class Polls:
 
         A follower appends entries without decoding them, so it must guess whether they are watched. Beside steady
         writes to other keys it guesses that they are not, because each of those writes would cost another frame.
+
+        It guesses that they are watched if the shard's last applied entries changed a watched key, or if the host has
+        applied no unwatched entries for ``BUSY_US``.
         """
         watched = self._shards.get(shard)
         return watched is not None and (watched.was_matched or now_us >= self._busy_until_us)

@@ -20,11 +20,19 @@ from shardraft_router.core.routing.holds import SEARCH
 from shardraft_router.core.routing.links import Link, Links, LinkState
 
 VISITS_MAX: Final = 3
-"""The most replicas that a search dials or asks at once. A whole fleet may search at the same time."""
+"""The most replicas that a search dials or asks at once. A whole fleet may search at the same time.
+
+A search dials one replica at first, and further ones after ``STEP_US_MAX``. It closes the connections that it does not
+use.
+"""
 VISIT_US: Final = (1_500_000, 4_000_000)
 """How long the first search, and each later one, waits for a connection or a reply. A replica may only be slow."""
 SEARCH_PAUSE_US: Final = (5_000_000, 40_000_000)
-"""The shortest and the longest pause between two searches. Within these, a pause grows with the outage."""
+"""The shortest and the longest pause between two searches. Within these, a pause grows with the outage.
+
+A watch or shard that newly lacks a proof can start a search sooner. A watch that is about to fail starts one more if
+the last ended more than the shortest pause ago, but the router allows that only once per longest pause.
+"""
 RECOVERY_US: Final = 3_000_000
 """How long after a replica's return a search begins. The usual learner normally has a proof by then."""
 LEARNERS_PER_PAUSE: Final = 20

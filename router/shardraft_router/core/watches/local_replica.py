@@ -37,7 +37,11 @@ The host's freshness proof may be ``PROOF_PERIODS`` old. The poll takes one peri
 during the next. One more period allows for network delay.
 """
 _STANDING_PERIODS_PER_AGE: Final = 3
-"""The same for standing polls. The proof may be half the maximum age old, and no request lies between two reports."""
+"""The same for standing polls. The proof may be half the maximum age old, and no request lies between two reports.
+
+The replica does not use this longer period if the round trip to its host exceeds a quarter of it, or for ``STAND_MS``
+after a causal read has missed. No period exceeds one second.
+"""
 _PAGE_TIMEOUT_US: Final = 10_000_000
 _STALE_AFTER_US: Final = 500_000
 """How long an in-memory replica that accepts stale data tries to load current data, before it loads stale data."""
