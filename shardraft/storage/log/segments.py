@@ -33,6 +33,8 @@ SLOW_WRITE_US: Final = 500_000
 """The disk is slow if its latest write took this long.
 
 Starting a segment without a spare takes four syncs, and preparing a spare three. So on a slow disk a segment must last.
+
+Spares on a slow disk are not filled with zeros.
 """
 SLOW_SEGMENT_BYTES_MIN: Final = 8 << 20
 SLOW_SEGMENT_BLOCKS: Final = 16

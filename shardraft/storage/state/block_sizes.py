@@ -19,7 +19,10 @@ PAGE_BLOCK_BYTES: Final = LEAF_BYTES_MAX - HEADER_BYTES
 ONE_BLOCK: Final = 1 << 30
 """A limit on the size of blocks that puts all entries into one block."""
 SHORT_ENTRY_BYTES_MAX: Final = 100
-"""The largest mean size of the entries in a page that the main tree stores as a block of its own."""
+"""The largest mean size of the entries in a page that the main tree stores as a block of its own.
+
+Such blocks are mostly 90 % full. Longer entries are in blocks of about 100 to 300 keys.
+"""
 _PAGE_BYTES: Final = 4096
 _SPARE_BYTES: Final = 30
 """The share of its block's overhead that one entry may cost."""

@@ -14,7 +14,10 @@ from shardraft.storage.layout import INDEX_END
 from shardraft.storage.state.runs import LEAF_BYTES_MAX, Row
 
 ROW_COST: Final = 1024
-"""The cost of a row beyond its size. It dirties a page of the main tree, which it usually shares with a few others."""
+"""The cost of a row beyond its size. It dirties a page of the main tree, which it usually shares with a few others.
+
+A flush merges about as much cost as it adds. A small flush merges more if the merge would otherwise end too late.
+"""
 INDEX_SHARE: Final = 4
 """The cost of a run includes 1 / ``INDEX_SHARE`` of the cost of its rows for the key index."""
 RUNS_PER_FLUSH_MAX: Final = 2
