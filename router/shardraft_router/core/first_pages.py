@@ -27,23 +27,38 @@ VOTERS: Final = 3
 SHORT_ROWS_MAX: Final = 256
 """A page with more rows is *long*. The leaders read it faster, because they work in parallel."""
 PAGES_AFTER_LONG: Final = 8
-"""After a long page from a voter, this many go to the leaders, because the program may list more such ranges."""
+"""After a long page from a voter, this many go to the leaders, because the program may list more such ranges.
+
+A range that is not yet known to be long can take one more round trip at a voter.
+"""
 LONG_RANGES_MAX: Final = 64
 """The number of ranges that are remembered as long, or as having TTLs."""
 PAGES_AFTER_SLOW_MAX: Final = 512
-"""Each consecutive voter that is slower than the leaders doubles the pages that go to them, up to this number."""
+"""Each consecutive voter that is slower than the leaders doubles the pages that go to them, up to this number.
+
+After the first such voter, eight pages go to the leaders.
+"""
 IN_FLIGHT_MAX: Final = 16
 """Further concurrent pages go to the leaders, so that one router's burst does not queue at one host."""
 COMPARED_PAGES: Final = 8
-"""The median latency of this many pages is compared with that of the leaders."""
+"""The median latency of this many pages is compared with that of the leaders.
+
+The voter is slower if its median is a quarter above the leaders' latency, measured both before and after.
+"""
 CHOICE_US: Final = 1_000_000
 """A choice of voter ends at the first comparison after this long. A page from the leaders then updates the routes."""
 AVOID_US: Final = 10_000_000
-"""How long a voter that has failed or was slower than the leaders is not chosen."""
+"""How long a voter that has failed or was slower than the leaders is not chosen.
+
+A failure also sends all pages of the next second to the leaders. If a split caused it, the voter is not avoided.
+"""
 WAIT_US_MAX: Final = 250_000
 """If the wait for a voter would be longer, the leaders are busy or distant, and the page goes to them at once."""
 _WAIT_FACTOR: Final = 4
-"""A page waits for its voter this many times the leaders' latency, and needs a timeout of this many such waits."""
+"""A page waits for its voter this many times the leaders' latency, and needs a timeout of this many such waits.
+
+The wait is at least ``hedge_ms_min``.
+"""
 
 
 class VoterAttempt:

@@ -53,14 +53,20 @@ _CHILD_WAIT_US: Final = 5 * REPEAT_US
 _BACKGROUND_US: Final = 2_000_000
 """How long an unanswered proof request is retransmitted after the last read. This gives a learner time to find a better
 parent.
+
+After that, only a learner that is looking for a responsive parent repeats its last request a few more times.
 """
 DISTANT_US: Final = 20_000
-"""From this round trip on, a timer refreshes a shard's proof, so that occasional readers need not wait for one."""
+"""From this round trip on, a timer refreshes a shard's proof, so that occasional readers need not wait for one.
+
+The timer fires two or four times per bound.
+"""
 KEEP_FRESH_US: Final = 5_000_000
 """How long that timer runs after a read."""
 ROUND_TRIP_US_MAX: Final = 1_000_000
 """A longer round trip counts as this long, because it more likely measures an outage than a distance."""
 _ROUND_TRIPS: Final = 4
+"""The round trip of a replica's proof requests is the second longest of this many recent ones."""
 _SCAN_WAITS: Final = 4
 """A scan at a learner waits this many times as long as a get, because a page is costly to fetch from further away."""
 _TICK_US: Final = 1
