@@ -11,9 +11,16 @@ from shardraft.host.pending import Pending, continues
 from shardraft.requests import OrderedScanRequest, ScanRequest
 
 LIGHT_FACTOR: Final = 4
-"""A connection is light if the heaviest one has recently cost at least this many times as much."""
+"""A connection is light if the heaviest one has recently cost at least this many times as much.
+
+The lightest connection goes first.
+"""
 SHARE_DIVISOR: Final = 8
-"""The reads that go first may cost this fraction of the others. It also limits the long calls that they begin."""
+"""The reads that go first may cost this fraction of the others. It also limits the long calls that they begin.
+
+A long call may cause many more pages. So only its first page goes first, and only while the calls that began this way
+have at most this fraction of the waiting later pages.
+"""
 CREDIT_BYTES_MAX: Final = 1 << 20
 """The limit on unused credit, so that light clients cannot take many whole turns in a row."""
 HALF_LIFE_US: Final = 10_000_000
