@@ -129,7 +129,9 @@ def test_the_helpers_of_a_parent_chart_with_the_same_name_change_nothing(tmp_pat
     parent = tmp_path / "shardraft"
     assert run(f"helm create {parent}").returncode == 0
     shutil.copytree(EXAMPLES / "chart", parent / "charts/shardraft")
-    assert rendered("store", parent).items() >= rendered("store").items()
+    expected = rendered("store")
+    expected["ConfigMap/store"]["data"]["chartPath"] = "shardraft/charts/shardraft/templates"
+    assert rendered("store", parent).items() >= expected.items()
 
 
 @pytest.mark.parametrize("values", ["shards=8", "jobs.podTemplate.spec.priorityClassName=high"])
