@@ -341,13 +341,15 @@ class ReplicaLifecycle:
             self._send_removal_notice(voter, host, replica)
 
     def probe_other_host(self, voter: Voter, hosts: tuple[HostId, ...]) -> None:
-        """Send a pre-vote request to a random host outside the configuration of ``voter``, to detect a missed removal.
+        """Send a pre-vote request to a random host that ``voter`` does not ask for votes, to detect a missed removal.
 
-        This is called after a pre-vote of ``voter`` had no result. All members that it knows may have been removed, and
-        so may ``voter`` itself.
+        This is called after a pre-vote of ``voter`` had no result. All voters that it knows may have been removed or
+        lost. A replica that it knows as staging may then be the only one that has applied the removal of ``voter``.
         """
         voter.is_unanswered = False
-        others = [host for host in hosts if not voter.raft.membership.replica_on(host)]
+        membership = voter.raft.membership
+        asked = membership.voters + membership.voters_outgoing
+        others = [host for host in hosts if membership.replica_on(host) not in asked]
         if others:
             self._send_pre_vote(voter, voter.raft.random.choice(others), NO_REPLICA)
 

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import pytest
 
+from shardraft.admin.recover import recover
 from shardraft.config import HostConfig
 from shardraft.errors import Compacted
 from shardraft.sim.failure import SimulationFailure
+from shardraft.sim.operators.procedures import SimAdmin
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
+from shardraft.sim.scenarios.disaster import Aftermath
 from shardraft.sim.workloads.recovery_clients import RecoveryClients
 from shardraft.sim.world import World
+from tests.sim.cluster import Cluster
+from tests.sim.split_scenarios import WALL_US
 
 
 @pytest.mark.heavy
@@ -36,6 +41,37 @@ def test_nothing_that_a_survivor_held_is_lost(hosts: int, spares: int, seed: int
 def test_a_disaster_combines_with_other_features(features, seed):
     report = simulate(SimulationOptions(seed=seed, seconds=2.0, disaster=True, **features))
     assert report.checked["replicas_compared"] >= 6
+
+
+@pytest.mark.heavy
+def test_a_survivor_learns_of_its_removal_from_a_host_that_it_knows_only_as_staging():
+    cluster = Cluster(spares=1, learners=(1,))
+    cluster.settle()
+    world, (learner,) = cluster.world, cluster.learners()
+    removed = cluster.followers()[0]
+    lost = [host for host in cluster.members() if host != removed]
+    cluster.crash(4)
+    cluster.request_members(add=4, remove=removed)
+    cluster.run(seconds=0.2)
+    assert cluster.host(removed).voters[1].raft.membership.staging
+    cluster.crash(removed)
+    cluster.restart(4)
+    cluster.run_until(lambda: removed not in cluster.members())
+    cluster.write(b"key", b"value")
+    cluster.run(seconds=0.2)
+
+    # Host 4 restarts last, so that the learner attaches to the removed replica.
+    cluster.crash(*lost, 4)
+    cluster.restart(removed)
+    cluster.run(seconds=3)
+    cluster.restart(4)
+    world.invariants = Aftermath(world)
+    endpoints = [cluster.process(node).endpoint for node in (removed, 4, learner)]
+    SimAdmin(world, endpoints).run(recover(endpoints, lost, WALL_US))
+
+    cluster.run_until(lambda: bool(cluster.host(learner).replicas[1].machine.lineage))
+    cluster.run_until(lambda: cluster.holders() == [4])
+    assert cluster.host(learner).replicas[1].machine.get(world.shard_map.routing_key(b"key")).value == b"value"
 
 
 def test_a_watch_must_not_fail_as_compacted_while_a_voter_has_its_changes():
