@@ -36,7 +36,7 @@ class Wait:
 
     def __init__(self, goal: str, timeout_seconds: float | None, report: Callable[[str], None]) -> None:
         self._goal, self._report = goal, report
-        now = time.monotonic()
+        self._started = now = time.monotonic()
         self._deadline = CopyDeadline(timeout_seconds, now)
         self._reported = now - REPORT_SECONDS
 
@@ -47,8 +47,7 @@ class Wait:
         self._deadline.observe_bytes("base", base_bytes, now)
         obstacle = with_copies(obstacle, copies)
         if self._deadline.has_passed(now):
-            seconds = self._deadline.timeout_seconds
-            raise DeadlineExceeded(f"gave up after {seconds:g} s of waiting {self._goal}: {obstacle}")
+            raise DeadlineExceeded(f"gave up after {now - self._started:,.0f} s of waiting {self._goal}: {obstacle}")
         if now - self._reported >= REPORT_SECONDS:
             self._report(f"waiting {self._goal}: {obstacle}")
             self._reported = now
