@@ -406,7 +406,8 @@ class Cause(Enum):
     NO_PARENT = Remedy(
         "The learner has no parent.",
         _PARENTS_PAGE,
-        "start one of its parents, or correct its --parent; its log says why it cannot connect",
+        "if its link is interrupted, keep it running, because it reconnects by itself; "
+        "otherwise start one of its parents, or correct its --parent; its log says why it cannot connect",
         f"change its parents with `shardraft deploy update prod --parent LEARNER=PARENT` and {_ROLLOUT}",
     )
     SUBSTITUTE_PARENT = Remedy(
@@ -443,6 +444,7 @@ class Cause(Enum):
         "",
         _CHECK_PAGE,
         "start each one, or check its log and its parents; "
+        "if its link is interrupted, keep it running, because it reconnects by itself; "
         "after a restore, save any newer data as docs/learners.md describes, then empty its data directory; "
         "if none is needed any more, run `shardraft expect {learners} --undo`",
         f"after a restore, save any newer data, and run {_REJOIN} for each one (docs/restore.md)",
