@@ -779,7 +779,7 @@ struct StatusReply {
   hasSnapshots @23 :Bool;
   # Whether the process reports `snapshots`. Versions up to 0.8.0 do not.
   snapshots @24 :List(SnapshotProgress);
-  # The snapshots that this process is receiving, and those that it is sending to its children.
+  # The snapshots that this process is receiving or sending.
 }
 
 struct RecentEvent {

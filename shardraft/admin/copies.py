@@ -59,9 +59,9 @@ def copies_in(replies: Sequence[StatusReply]) -> list[Copy]:
     }
     for reply in replies:
         for each in reply.snapshots or ():
-            is_child = each.host != reply.host
-            # A parent only estimates the bytes, so the child's own report takes precedence.
-            if not is_child or each.host not in reporting:
+            # A sender only estimates the bytes, so the receiver's own report takes precedence.
+            if each.host == reply.host or each.host not in reporting:
+                is_child = any(child.host == each.host for child in reply.children)
                 progress = each.copied_bytes, each.total_bytes, each.idle_ms // 1000
                 copies[each.host, each.shard] = Copy(each.host, is_child or reply.tier > 0, each.shard, *progress)
     return [copies[key] for key in sorted(copies)]

@@ -308,7 +308,8 @@ def _of_process(diagnosis: Diagnosis, reply: StatusReply) -> Iterator[Finding]:
             yield _unready(diagnosis, reply, DIVERGED, f"{name} has diverged from the cluster")
     elif not readiness.ready and not (readiness.code == CATCHING_UP and is_paused(reply)):
         # Waiting does not help a paused learner, which has a finding of its own.
-        reason = with_copies(f"{name} is not ready: {readiness.reason}", copies_to_hosts([reply]))
+        copies = [each for each in copies_to_hosts([reply]) if each.host == reply.host]
+        reason = with_copies(f"{name} is not ready: {readiness.reason}", copies)
         yield _unready(diagnosis, reply, readiness.code, reason)
     # A founder that waits for the others reports that it is ready or catching up. Only the strict probe says why.
     is_unexplained = readiness.ready or (readiness.code == CATCHING_UP and readiness.strict_reason != readiness.reason)

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from shardraft.admin.availability import Condition, Need
 from shardraft.admin.causes import Cause
 from shardraft.admin.contact import CONNECTING_MS_MAX
+from shardraft.admin.copies import copies_to_hosts, with_copies
 from shardraft.admin.diagnosis import Diagnosis, grouped
 from shardraft.admin.findings import Finding, Severity, finding_of
 from shardraft.admin.machines import whole_machines
@@ -108,6 +109,8 @@ def _unreachable(diagnosis: Diagnosis, reason: str, hosts: Sequence[HostId], sha
     has_voters = any(shard.voting.intersection(hosts) for shard in diagnosis.view.shards)
     severity: Severity = "degraded" if has_voters else "warning"
     cause, domain = diagnosis.cause_of_absence(hosts), diagnosis.view.domains.get(hosts[0], "")
+    # A copy that fills a host's link can be the reason why the host does not answer in time.
+    reason = with_copies(reason, [each for each in copies_to_hosts(diagnosis.view.hosts) if each.host in hosts])
     return diagnosis.finding(severity, "host-unreachable", cause, reason, hosts, shards, domain=domain)
 
 

@@ -440,7 +440,7 @@ class StatusReply(AdminReply):
     refused_learners: tuple[HostId, ...] = ()
     """The learners of another cluster that this process of a restored cluster has recently refused."""
     snapshots: tuple[SnapshotProgress, ...] | None = None
-    """The snapshots that this process is receiving, or sending to its children. None up to version 0.8.0."""
+    """The snapshots that this process is receiving or sending. None up to version 0.8.0."""
 
 
 @attrs.frozen(slots=True)

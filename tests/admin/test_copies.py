@@ -18,6 +18,7 @@ from shardraft.deploy.rollout import RolloutOptions
 from shardraft.deploy.services import Services
 from shardraft.deploy.system import UnitState
 from shardraft.deploy.verdicts import State, Verdict
+from shardraft.deploy.waits import Wait
 from shardraft.errors import DeadlineExceeded
 from shardraft.requests.admin import CATCHING_UP, ChildStatus, FollowerStatus, Readiness, SnapshotProgress
 from tests.admin.test_health import cluster
@@ -78,6 +79,23 @@ def test_the_parent_reports_the_copy_of_an_unreachable_learner(endpoint):
     assert finding.remedy.startswith("keep it running")
 
 
+def test_the_sender_reports_the_copy_of_an_unreachable_voter():
+    leader, second, _ = cluster(copying=True)
+    sender = attrs.evolve(second, snapshots=(attrs.evolve(PROGRESS, host=3),))
+    sender = attrs.evolve(sender, readiness=Readiness(False, CATCHING_UP, "it is behind"))
+    view = view_of([leader, sender], None, [Unreachable(3, "h:3", "no answer", False)])
+    line = "host 3 is copying shard 1 (3 MiB of 8 MiB)"
+    assert [each.code for each in health_of(view).findings if line in each.reason] == ["host-unreachable"]
+
+
+def test_the_advice_during_a_break_of_the_link_is_to_keep_the_learner_running():
+    reply = learner((PROGRESS,))
+    reply = attrs.evolve(reply, parent=0, shards=(attrs.evolve(reply.shards[0], following="searching", parent=0),))
+    (finding,) = [each for each in health_of(view_of([*cluster(), reply])).findings if each.code == "learner-stale"]
+    assert "has no parent" in finding.reason
+    assert "keep it running" in finding.remedy
+
+
 def test_queued_shards_are_listed_together():
     (line,) = copy_lines(copies_in([learner((PROGRESS,), shards=range(1, 100))]))
     assert line == "learner 101 is copying shard 1 (3 MiB of 8 MiB), shards 2-99 (waiting for the sender)"
@@ -110,6 +128,15 @@ def test_an_installation_outlasts_a_long_copy_unless_it_has_a_timeout(monkeypatc
     assert lines[1] == "waiting for host 4: behind; host 4 is copying shard 1 (2 B of 20 B)"
 
 
+def test_an_extended_wait_reports_its_whole_duration(monkeypatch):
+    clock = SimpleNamespace(monotonic=iter([50, 550, 1150]).__next__, sleep=lambda _: None)
+    monkeypatch.setattr("shardraft.deploy.waits.time", clock)
+    wait, copies = Wait("for host 4", None, print), [Copy(4, False, 1, 5, 20, 0)]
+    wait.pause("behind", copies)
+    with pytest.raises(DeadlineExceeded, match="gave up after 1,100 s"):
+        wait.pause("behind", copies)
+
+
 def two_receivers(own_snapshots):
     """Return statuses in which host 9 needs shard 1, while host 8 receives shard 2."""
     return [
@@ -136,7 +163,8 @@ def test_the_installation_of_a_queued_host_waits_for_the_copies_ahead(snapshots,
 
 @pytest.mark.parametrize(("snapshots", "receivers"), [((), [101, 102]), ((PROGRESS,), [101])])
 def test_the_installation_of_a_queued_learner_waits_for_the_copies_ahead(snapshots, receivers, tmp_path):
-    parent = attrs.evolve(process(1), snapshots=(attrs.evolve(PROGRESS, host=102),))
+    children = (ChildStatus(102, "", 1, 10, True, ()),)
+    parent = attrs.evolve(process(1), children=children, snapshots=(attrs.evolve(PROGRESS, host=102),))
     assert awaited_receivers(learner(snapshots), [parent], tmp_path) == receivers
 
 
@@ -181,6 +209,10 @@ def test_adding_a_host_outlasts_a_long_copy_unless_it_has_a_timeout(monkeypatch)
         site._admin.run(operations.compact(1, host))
     with pytest.raises(DeadlineExceeded, match=r"host 4 is copying shard 1 \(.* KiB of 10\d.* KiB\)"):
         site._admin.run(change_hosts(MemberChange(add=4), within_seconds=2))
+    # A copy that fills the receiver's link can delay its status beyond the timeout.
+    (estimate,) = copies_in([each for each in site.view().processes if each.host != 4])
+    assert (estimate.receiver, estimate.is_advancing) == ("host 4", True)
+    assert 0 < estimate.copied_bytes < estimate.total_bytes
     (result,) = site._admin.run(change_hosts(MemberChange(add=4), on_progress=events.append))
     assert result.voters == (1, 2, 3, 4)
     assert sum("host 4 is copying shard 1" in each.message for each in events) == 1

@@ -293,7 +293,8 @@ class OutboundSnapshots:
         return any(key[0] == shard and key[1] != NO_HOST for key in self._transfers)
 
     def senders_to_learners(self) -> list[SnapshotSender]:
-        return [transfer.sender for key, transfer in self._transfers.items() if key[1] == NO_HOST]
+        """Return the senders of all running transfers, including those to followers."""
+        return [transfer.sender for transfer in self._transfers.values()]
 
     def is_spooling(self, shard: ShardId) -> bool:
         """Returns whether a snapshot of ``shard`` has been requested from the store and is not complete yet."""

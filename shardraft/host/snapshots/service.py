@@ -62,7 +62,7 @@ class SnapshotService:
         """When ``turn`` is next due, as computed by the last call. None if no timer is pending."""
 
     def progress(self, now_us: int) -> tuple[SnapshotProgress, ...]:
-        """Return the progress of the incoming snapshots, and of those to children, which a client may not reach."""
+        """Return the progress of incoming snapshots, and of outgoing ones, whose receivers a client may not reach."""
         feed, store = self._tree.feed, self._store
         found = [
             receiver.progress(feed.host, self._replicas[shard].commit_index, store.snapshot_bytes, now_us)
@@ -71,7 +71,8 @@ class SnapshotService:
         ]
         for sender in self._outbound.senders_to_learners():
             children = [each.child for each in feed.children() if each.connection == sender.target.connection]
-            found += [sender.progress(child, store.snapshot_bytes, now_us) for child in children]
+            hosts = [sender.target.host] if sender.target.host else children
+            found += [sender.progress(host, store.snapshot_bytes, now_us) for host in hosts]
         return tuple([each for each in found if each is not None])
 
     # Sending.
