@@ -292,8 +292,7 @@ class OutboundSnapshots:
         """Returns whether a snapshot of ``shard`` is being sent to a follower."""
         return any(key[0] == shard and key[1] != NO_HOST for key in self._transfers)
 
-    def senders_to_learners(self) -> list[SnapshotSender]:
-        """Return the senders of all running transfers, including those to followers."""
+    def senders(self) -> list[SnapshotSender]:
         return [transfer.sender for transfer in self._transfers.values()]
 
     def is_spooling(self, shard: ShardId) -> bool:

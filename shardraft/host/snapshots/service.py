@@ -69,7 +69,7 @@ class SnapshotService:
             for shard, receiver in self._receivers.items()
             if shard in self._replicas
         ]
-        for sender in self._outbound.senders_to_learners():
+        for sender in self._outbound.senders():
             children = [each.child for each in feed.children() if each.connection == sender.target.connection]
             hosts = [sender.target.host] if sender.target.host else children
             found += [sender.progress(host, store.snapshot_bytes, now_us) for host in hosts]
