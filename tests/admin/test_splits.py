@@ -11,6 +11,7 @@ from shardraft.admin.splits import reshape, split
 from shardraft.admin.view import is_mid_split, view_of
 from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, Unavailable
 from shardraft.kv.commands import ANY_REVISION, PUT
+from shardraft.kv.transactions.steps import Apply
 from shardraft.placement.splits import starting_request
 from shardraft.placement.state import state_of
 from shardraft.requests import StatusReply, StatusRequest
@@ -19,6 +20,7 @@ from shardraft.requests.splits import MeasureRequest
 from shardraft.shards.keyspace import slot_of
 from shardraft.shards.marks import MarkKind
 from shardraft.shards.splits import SHARDS_MAX
+from shardraft.sim.faults.transactions import carries
 from shardraft.sim.operators.procedures import SimAdmin
 from tests.drills.drill import cleared, drill, reported
 from tests.sim.cluster import Cluster
@@ -191,8 +193,8 @@ def test_a_split_is_retried_until_the_timeout_while_transactions_are_open():
     call.waiter = None
     client.pump()
     records = leader.machine.transactions.records
-    assert any(cluster.run(seconds=0.0001) or any(r.is_committed for r in records.values()) for _ in range(20_000))
-    cluster.world.silenced.add(2)
+    cluster.world.step_filters.append(lambda message, _: not carries(message, Apply))
+    cluster.run_until(lambda: any(record.is_committed for record in records.values()))
     with pytest.raises(Conflict, match="open transactions"):
         admin.run(split(1, key_in(300)))
     remedy = "remove the cause, and repeat `shardraft split`"
