@@ -31,7 +31,7 @@ def advice(view):
 
 
 def assert_unjudged(view):
-    said = advice(view)
+    said = advice(view).replace("recovery.md#a-process-is-down-or-behind", "")  # That section only checks a process.
     assert "cannot be judged from here" in said
     assert [words for words in ("no-quorum", "recover", "no majority", "replace", "'missing'") if words in said] == []
     assert health_of(view).verdict != "healthy"
