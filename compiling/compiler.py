@@ -153,7 +153,7 @@ def _is_newer(target: Path, sources: list[Path]) -> bool:
 
 
 def _run_all(jobs: list[list[str]]) -> None:
-    with ThreadPoolExecutor(len(os.sched_getaffinity(0)) if sys.platform == "linux" else 1) as pool:
+    with ThreadPoolExecutor(len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else 1) as pool:
         for done, _ in enumerate(pool.map(_run, jobs), 1):
             if done % FILES_PER_REPORT == 0 or done == len(jobs):
                 report(f"compiled {done} of {len(jobs)} C files")

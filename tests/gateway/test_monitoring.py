@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import resource
 from typing import Any
 
 import pytest
@@ -56,7 +57,7 @@ def test_metrics_count_reads_writes_and_errors(call: Caller) -> None:
     assert grown >= {"write_duration_seconds_count", "write_duration_seconds_sum", "read_duration_seconds_count"}
     assert before["shardraft_process_cpu_seconds_total"] > 0
     assert before["shardraft_main_loop_busy_seconds_total"] > 0
-    assert "shardraft_main_loop_major_faults_total" in before
+    assert ("shardraft_main_loop_major_faults_total" in before) == hasattr(resource, "RUSAGE_THREAD")
     eventually(lambda: complete()["shardraft_main_loop_longest_turn_seconds"] > 0)
     assert before["shardraft_raft_elections_won_total"] >= 2
 
