@@ -1,6 +1,6 @@
 """Adds the compiled modules to a wheel, or records why it is plain Python.
 
-See docs/compiled.md.
+See docs/internals/compiled.md.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ The other modules are separate programs (``python -m bench.NAME``):
 - ``overload``: the calls that succeed in time when more are offered than the cluster can serve, beside etcd.
 - ``peers``: everyday blocking calls beside etcd, ZooKeeper, Consul, NATS, Valkey and PostgreSQL.
 - ``profile_puts``: a CPU profile of puts.
-- ``publish``: writes the tables of docs/performance.md from the saved results in ``results``.
+- ``publish``: writes the tables of docs/reference/performance.md from the saved results in ``results``.
 - ``read_tree``: replication delay at each tier of learners.
 - ``replica_reads``: read throughput of a learner under each read policy.
 - ``shards``: CPU, memory and turn length by the number of shards. Its hosts run in ``timed_host``.

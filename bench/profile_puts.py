@@ -1,7 +1,7 @@
 """Profiles puts: CPU microseconds per put for each thread, and the functions in which that time is spent.
 
 Starts its own cluster, reads each thread's CPU time from the kernel, then samples the leader, a follower and this
-client with py-spy. See "Where a put's time goes" in docs/architecture.md for the results.
+client with py-spy. See "Where a put's time goes" in docs/internals/architecture.md for the results.
 
     python -m bench.profile_puts [--shards 1] [--in-flight 256] [--seconds 8] [--out bench/out]
 """

@@ -1,4 +1,4 @@
-"""Writes the tables of docs/performance.md from the results in bench/results.
+"""Writes the tables of docs/reference/performance.md from the results in bench/results.
 
     python -m bench.publish              # rewrite the page
     python -m bench.publish tls splits   # first replace these results with the latest ones in bench/out/tables
@@ -17,7 +17,7 @@ from typing import Final
 from bench.harness.saved import DEFAULT_OUT, Figure, Table, saved_path
 
 RESULTS: Final = Path(__file__).resolve().with_name("results")
-PAGE: Final = RESULTS.parents[1] / "docs" / "performance.md"
+PAGE: Final = RESULTS.parents[1] / "docs/reference/performance.md"
 GENERATED: Final = re.compile(r"<!-- table: ([\w-]+) -->\n.*?<!-- end of table -->\n", re.DOTALL)
 
 
@@ -72,7 +72,7 @@ def main(arguments: list[str] | None = None) -> None:
         PAGE.write_text(with_tables(page, RESULTS), encoding="utf-8")
     except FileNotFoundError as error:
         sys.exit(f"error: {error.filename} does not exist: run that table's benchmark, and publish the table by name")
-    print(f"Wrote the tables of docs/{PAGE.name}. Check that the sentences around them still hold.")
+    print(f"Wrote the tables of docs/reference/{PAGE.name}. Check that the sentences around them still hold.")
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Compiles the pure packages and ``wire`` with mypyc, for wheels and for the benchmark.
 
-See docs/compiled.md.
+See docs/internals/compiled.md.
 
     python -m compiling build/compiled      # both packages in a wheel's layout, with compiled modules
 

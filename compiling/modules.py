@@ -47,7 +47,7 @@ COMPILED_PATHS: Final = (
     "shardraft_router/runtime/dispatcher.py",
     "shardraft_router/readings.py",
 )
-"""The packages and modules to compile (docs/compiled.md).
+"""The packages and modules to compile (docs/internals/compiled.md).
 
 They are the pure packages, whose time is nearly all spent in Python code; the encoding of their messages; the code that
 a host runs between two waits; and the non-waiting code on the path of each router call.

@@ -5,7 +5,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from docs.navigation import site_source, write_section_pages
+from docs.tools.navigation import site_source, write_section_pages
 from shardraft import RELEASE
 
 project = "shardraft"

@@ -1,5 +1,5 @@
 // A worker that keeps a copy of the keys under {config}/, and runs a job while it holds a lock. Start several: only one
-// runs the job. It needs Node.js 18 or later, no packages, and gateways with access tokens (docs/access-tokens.md).
+// runs the job. It needs Node.js 18 or later, no packages, and gateways with access tokens (docs/http/access-tokens.md).
 //
 //   secret=$(shardraft tokens create worker --file tokens.json --grant read:{config}/ --grant write:jobs/)
 //   SHARDRAFT_ACCESS_TOKEN=$secret node examples/http_worker.mjs https://kv1.example.org:7480 https://kv2.example.org:7480
@@ -53,7 +53,7 @@ async function withRetries(subject, attempt) {
   }
 }
 
-/** Sends a request that is safe to repeat (docs/http-retries.md), and returns its JSON response. */
+/** Sends a request that is safe to repeat (docs/http/http-retries.md), and returns its JSON response. */
 function call(method, path, query, body) {
   return withRetries("the job", async () => {
     const signal = AbortSignal.timeout(RESPONSE_MS + 1000 * (query.wait ?? 0));

@@ -856,7 +856,7 @@ struct Setback {
 }
 
 struct PlannerConfig {
-  # The [planner] table of a host's settings; see docs/settings.md.
+  # The [planner] table of a host's settings; see docs/reference/settings.md.
 
   deadAfterMs @0 :UInt64;
   # A host that is unreachable for this long is replaced.

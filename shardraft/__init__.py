@@ -2,7 +2,7 @@
 
 This package is the server side. Applications that use a cluster import ``shardraft_router``, whose ``open_router``,
 ``command``, read policies, batch operations, codecs and common errors are also exported here. ``open_local`` and
-``open_host`` let an application run its own host (docs/embedding.md).
+``open_host`` let an application run its own host (docs/integrations/embedding.md).
 
 - ``types``, ``levels``, ``errors``, ``config``, ``reporting``, ``octets``: basic values, feature levels, exceptions,
   settings, exit codes and bulk operations on byte strings.
@@ -17,7 +17,7 @@ This package is the server side. Applications that use a cluster import ``shardr
 - ``local``, ``embedding``, ``testing``: hosts in child processes, for development, applications and their tests.
 - ``freezing``: the hook for PyInstaller.
 
-Start reading at docs/architecture.md, and then at ``raft`` and ``host``.
+Start reading at docs/internals/architecture.md, and then at ``raft`` and ``host``.
 
 Importing ``shardraft`` must not load trio, lmdb or pycapnp.
 """

@@ -1,7 +1,9 @@
-"""The settings of a host: every configurable limit and timeout, with its default (docs/protocol.md, "Limits").
+"""The settings of a host: every configurable limit and timeout, with its default.
 
 Each name includes its unit, and each docstring describes what happens at the limit. The docstrings of the fields become
 the manual's settings reference. Values are validated once, here.
+
+See docs/internals/protocol.md, "Limits".
 """
 
 from __future__ import annotations
@@ -441,7 +443,7 @@ class TransportConfig:
 
 @attrs.frozen(slots=True, kw_only=True, init=False)
 class PlannerConfig:
-    """When the planner moves replicas and leaders (docs/shards.md). Use the same values on all hosts."""
+    """When the planner moves replicas and leaders (docs/operate/shards.md). Use the same values on all hosts."""
 
     dead_after_ms: int = 600_000
     """A host that is unreachable for this long is replaced, and so is a replica that its leader cannot reach."""

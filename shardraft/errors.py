@@ -286,7 +286,7 @@ class PartialWrite(ShardraftError):
 class StorageError(_Portable):
     """A disk, identity or format problem that ends the process. The message tells the operator what to do.
 
-    See docs/protocol.md, "Promises".
+    See docs/internals/protocol.md, "Promises".
     """
 
 

@@ -205,7 +205,7 @@ def is_loopback(host: str) -> bool:
 
 
 def is_url(text: str) -> bool:
-    """Returns whether a client's endpoint is the URL of a tunnel (docs/tunnel.md) instead of ``HOST:PORT``.
+    """Returns whether a client's endpoint is the URL of a tunnel (docs/http/tunnel.md) instead of ``HOST:PORT``.
 
     Each connection to such a URL may reach a different host.
     """

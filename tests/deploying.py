@@ -41,8 +41,8 @@ from tests.process.test_backup import run
 from tests.rules import ROOT
 
 EXAMPLES = ROOT / "examples" / "deploy"
-MANUAL = (ROOT / "docs" / "deployment.md").read_text().replace("\\\n", "")
-MANY_CORES = (ROOT / "docs" / "many-cores.md").read_text()
+MANUAL = (ROOT / "docs/deploy/deployment.md").read_text().replace("\\\n", "")
+MANY_CORES = (ROOT / "docs/deploy/many-cores.md").read_text()
 UNIT = (EXAMPLES / "shardraft-host@.service").read_text()
 DOCKERFILE = (EXAMPLES / "Dockerfile").read_text()
 MANIFESTS = list(yaml.safe_load_all((EXAMPLES / "statefulset.yaml").read_text()))
@@ -229,7 +229,7 @@ def test_the_archive_service_runs_and_rclone_copies_its_archive(site):
     command = Template(service["ExecStart"]).substitute(settings(service["Environment"]))
     archiver = site.start(1, command.split(), settings((EXAMPLES / "backup.env").read_text()))
     eventually(lambda: list(folder.glob("*.base")))
-    uploading, download = blocks("undo.md", "Object storage")
+    uploading, download = blocks("troubleshooting/undo.md", "Object storage")
     upload, prune = uploading.replace("\\\n", "").splitlines()
     remote = {"RCLONE_CONFIG": os.devnull, "RCLONE_CONFIG_REMOTE_TYPE": "local"}
 
@@ -373,7 +373,7 @@ def findings_of(router):
 
 def steps_with_processes(count):
     """Return the manual's command that issues certificates, and the commands that set the number of processes."""
-    (certify,) = blocks("many-cores.md", "By hand")
+    (certify,) = blocks("deploy/many-cores.md", "By hand")
     (variable,) = re.findall(r"`(SHARDRAFT_HOST_PROCESSES=12)`", MANY_CORES)
     return certify.replace("12", str(count)), appending(variable.replace("12", str(count)))
 
@@ -381,12 +381,12 @@ def steps_with_processes(count):
 def test_machines_are_founded_enlarged_repaired_restarted_and_restored(site, monkeypatch):
     monkeypatch.setattr("tests.eventually.POLL_SECONDS", 0.5)  # Each poll queries up to twelve hosts.
     (certify, two_processes), (recertify, enlarge) = steps_with_processes(2), steps_with_processes(3)
-    restart = re.sub(r"(?<=[:@])2\b", "$id", "".join(blocks("maintenance.md", "Rolling restarts")))
-    (rejoin,) = blocks("disks.md", "Rejoining")
-    (fewer,) = blocks("many-cores.md", "Fewer processes")
-    _, _, _, restore, _, _ = blocks("restore.md", "Steps")
+    restart = re.sub(r"(?<=[:@])2\b", "$id", "".join(blocks("operate/maintenance.md", "Rolling restarts")))
+    (rejoin,) = blocks("troubleshooting/disks.md", "Rejoining")
+    (fewer,) = blocks("deploy/many-cores.md", "Fewer processes")
+    _, _, _, restore, _, _ = blocks("operate/restore.md", "Steps")
     restore = restore[restore.index("shardraft restore") :]  # This test replaces the volumes itself.
-    _, recover, _, _, _, _ = blocks("recovery.md", "A majority is lost")
+    _, recover, _, _, _, _ = blocks("troubleshooting/recovery.md", "A majority is lost")
     start = "systemctl enable --now --no-block shardraft-host@$id\n"
     found = two_processes + appending("SHARDRAFT_HOST_SHARDS=6") + start
     rejoin, restore = appending("SHARDRAFT_HOST_REJOIN_IF_EMPTY=true") + rejoin, f"processes=3\n{restore}"

@@ -104,13 +104,13 @@ class NewUser:
     def use_the_blocking_client_without_linux_calls(self, endpoint: str) -> None:
         """Features are imported on first use, so only using them reveals a missing module or dependency."""
         self.environment["SHARDRAFT_ENDPOINT"] = endpoint
-        for page in ("blocking.md", "buckets.md", "machines.md", "replicas.md"):
+        for page in ("python/blocking.md", "python/buckets.md", "integrations/machines.md", "integrations/replicas.md"):
             program = next(text for _, text in FENCED.findall(PAGES[page]) if "shardraft_router.blocking" in text)
             self.run(WINDOWS + program.replace("127.0.0.1:7400", endpoint), "python")
         eventually(lambda: self.run(WINDOWS + PRINT_HEALTH, "python") == "healthy\n", within_seconds=60)
 
     def use_the_pytest_plugin(self) -> None:
-        (self.folder / "test_example.py").write_text(FENCED.findall(PAGES["testing.md"])[0][1])
+        (self.folder / "test_example.py").write_text(FENCED.findall(PAGES["python/testing.md"])[0][1])
         assert "2 passed" in self.run("pip install --quiet pytest; pytest --strict-markers -W error test_example.py")
 
 
@@ -157,7 +157,7 @@ def test_the_lowest_dependency_versions_without_linux_calls(user):
 def test_the_client_wheel_works_without_the_server_dependencies(user: NewUser, tmp_path: Path) -> None:
     installed = user.run(f"pip install --quiet {make_wheel(ROOT, tmp_path).name}; pip list").split()
     assert {"lmdb", "rich", "click", "trio"}.isdisjoint(installed)
-    blocking, blocking_output, program, output, *_ = (text for _, text in FENCED.findall(PAGES["client.md"]))
+    blocking, blocking_output, program, output, *_ = (text for _, text in FENCED.findall(PAGES["python/client.md"]))
     with cluster() as running:
         user.environment["SHARDRAFT_ENDPOINT"] = running.endpoint
         assert user.run(blocking, "python") == blocking_output

@@ -136,7 +136,7 @@ def imports_of(module: Module) -> Iterator[tuple[int, str]]:
 
 
 def upward_imports(module: Module) -> list[str]:
-    """Return the imports of ``module`` that violate the layering (docs/architecture.md, "Packages")."""
+    """Return the imports of ``module`` that violate the layering (docs/internals/architecture.md, "Packages")."""
     if module.name in ("shardraft.__main__", "shardraft"):
         return []
     allowed = ALLOWED_IMPORTS[module.package] | {module.package}

@@ -1,4 +1,4 @@
-"""docs/cannot-connect.md quotes the real errors, and its fixes work."""
+"""docs/troubleshooting/cannot-connect.md quotes the real errors, and its fixes work."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.rules import ROOT
 
 pytestmark = pytest.mark.slow
 
-_, *_PARTS = re.split(r"^#+ (.+)$", (ROOT / "docs/cannot-connect.md").read_text(), flags=re.MULTILINE)
+_, *_PARTS = re.split(r"^#+ (.+)$", (ROOT / "docs/troubleshooting/cannot-connect.md").read_text(), flags=re.MULTILINE)
 SECTIONS = dict(zip(_PARTS[::2], _PARTS[1::2], strict=True))
 
 

@@ -20,7 +20,7 @@ from pathlib import Path
 import attrs
 import pytest
 
-from docs import generate, metric_reference
+from docs.tools import generate, metric_reference
 from shardraft.config import FORMER_SETTINGS, HostConfig, Limits
 from shardraft.local.layout import LOOPBACK
 from shardraft.server.config_file import read_config
@@ -34,34 +34,35 @@ README = (ROOT / "README.md").read_text()
 CONTRIBUTING = (ROOT / "CONTRIBUTING.md").read_text()
 PAGES = {
     page.relative_to(ROOT / "docs").as_posix(): page.read_text().split(generate.MARKER)[0]
-    for page in sorted([*ROOT.glob("docs/*.md"), *ROOT.glob("docs/protocol/*.md")])
+    for page in sorted(ROOT.glob("docs/**/*.md"), key=lambda page: (page.name, page))
+    if page.parent.name not in ("python-api", "sections")
 }
 """The handwritten part of each page."""
 INTERNALS = re.findall(r"\]\((.+?)\)", PAGES["index.md"].split("## Internals")[1])
 """The pages that the index lists under "Internals" and in the sections after it."""
-TUTORIAL = PAGES["tutorial.md"]
-EMBEDDED_CLUSTER = PAGES["embedded-cluster.md"]
+TUTORIAL = PAGES["start/tutorial.md"]
+EMBEDDED_CLUSTER = PAGES["integrations/embedded-cluster.md"]
 """This page starts its own cluster; tests/embedding/test_manual.py runs it."""
 PROGRAMMERS_PAGES = (
-    "adapters.md",
-    "blocking.md",
-    "buckets.md",
-    "client.md",
-    "embedded-cluster.md",
-    "embedding.md",
-    "errors.md",
-    "expiry.md",
-    "locks.md",
-    "machine-corrections.md",
-    "machines.md",
-    "opentelemetry.md",
-    "reads.md",
-    "replicas.md",
-    "scans.md",
-    "short-programs.md",
-    "testing.md",
-    "transactions.md",
-    "watches.md",
+    "integrations/adapters.md",
+    "python/blocking.md",
+    "python/buckets.md",
+    "python/client.md",
+    "integrations/embedded-cluster.md",
+    "integrations/embedding.md",
+    "python/errors.md",
+    "python/expiry.md",
+    "python/locks.md",
+    "integrations/machine-corrections.md",
+    "integrations/machines.md",
+    "integrations/opentelemetry.md",
+    "python/reads.md",
+    "integrations/replicas.md",
+    "python/scans.md",
+    "integrations/short-programs.md",
+    "python/testing.md",
+    "python/transactions.md",
+    "python/watches.md",
 )
 NOT_RUN = {
     "from django.conf import settings": "needs an extra; make test-adapters runs it",
@@ -135,9 +136,11 @@ CITATION = re.compile(r'docs/([\w/-]+\.md)(?:, "([^"]+)"(?: and "([^"]+)")?)?')
 
 def sources() -> Iterator[Path]:
     """Every file that may cite a page of the manual, except this one, which shows the form of a citation."""
+    code = {".py", ".pyi", ".c", ".capnp", ".patch", ".js", ".mjs", ".sh"}
+    configuration = {".txt", ".yaml", ".yml", ".tpl", ".service", ".timer", ".env", ".conf", ".cfg"}
     for folder in ("shardraft", "router", "schema", "tests", "examples", "bench", "compiling"):
         for path in (ROOT / folder).rglob("*"):
-            if path.suffix in {".py", ".pyi", ".c", ".capnp", ".patch", ".txt"} and path != Path(__file__):
+            if path.suffix in code | configuration and path != Path(__file__):
                 yield path
     yield from (ROOT / "hatch_build.py", ROOT / "pyproject.toml", ROOT / "Makefile")
 
@@ -205,7 +208,9 @@ def test_a_programmers_page_begins_with_a_complete_program(page: str) -> None:
     first, following, *_ = blocks_of(PAGES[page])
     assert first.language == "python"
     assert as_program(first.text, "unused") == first.text, "it must run when it is pasted into a file"
-    assert first.first_line not in NOT_RUN or page == "adapters.md"  # tests/adapters/with_django.py runs that one.
+    assert (
+        first.first_line not in NOT_RUN or page == "integrations/adapters.md"
+    )  # tests/adapters/with_django.py runs that one.
     assert following.language == "text" or "print(" not in first.text, "show what it prints"
 
 
@@ -215,7 +220,7 @@ def test_the_blocks_work_from_top_to_bottom(cluster: DevCluster, tmp_path: Path)
 
     The pages that a new user starts with then run again, on the data that they left.
     """
-    repeated = blocks_of(README + PAGES["client.md"] + PAGES["scans.md"])
+    repeated = blocks_of(README + PAGES["python/client.md"] + PAGES["python/scans.md"])
     for block, following in pairwise([*BLOCKS, *repeated, Block("", "")]):
         if block.is_server or block.first_line in NOT_RUN or block.language not in ("sh", "python"):
             continue
@@ -244,7 +249,7 @@ def test_the_tutorial_prints_what_it_shows_twice_in_a_row(tmp_path: Path) -> Non
 
 def test_the_reference_has_every_command_option_and_setting() -> None:
     """Generating the page also fails if a setting has no description."""
-    settings, commands = generate.reference("settings.md"), generate.reference("commands.md")
+    settings, commands = generate.reference("reference/settings.md"), generate.reference("reference/commands.md")
     former = [f"{table}.{name}" for table, names in FORMER_SETTINGS.items() for name in names]
     assert [name for name in setting_names() if f"| `{name.split('.')[1]}` |" not in settings] == former
     sections = dict(section.split("\n", 1) for section in commands.split("\n### ")[1:])
@@ -257,7 +262,7 @@ def test_the_reference_has_every_command_option_and_setting() -> None:
 
 def test_the_reference_has_exactly_the_pinned_metrics() -> None:
     """tests/gateway/test_monitoring.py also compares the reference with a scrape."""
-    rows = re.findall(r"^\| `(\w+)` \| (\w+) \|", generate.reference("all-metrics.md"), re.MULTILINE)
+    rows = re.findall(r"^\| `(\w+)` \| (\w+) \|", generate.reference("reference/all-metrics.md"), re.MULTILINE)
     assert len(rows) == len(dict(rows))
     assert {" ".join(row) for row in rows} == pinned("metrics")
 
@@ -268,13 +273,15 @@ def test_the_reference_covers_every_module_that_exports_metrics() -> None:
     }
     imported = {each.__name__ for each in vars(metric_reference).values() if inspect.ismodule(each)}
     assert exporters
-    assert exporters <= imported, "add a section to docs/metric_reference.py"
+    assert exporters <= imported, "add a section to docs/tools/metric_reference.py"
 
 
 @pytest.mark.parametrize("page", generate.REFERENCES)
 def test_the_committed_reference_is_current(page: str) -> None:
     # click caches each command's help option, which lacks -h once another test has invoked that command directly.
-    program = f"import sys; from docs import generate; sys.stdout.buffer.write(generate.reference({page!r}).encode())"
+    program = (
+        f"import sys; from docs.tools import generate; sys.stdout.buffer.write(generate.reference({page!r}).encode())"
+    )
     generated = subprocess.check_output([sys.executable, "-c", program], cwd=ROOT)
     is_current = (ROOT / "docs" / page).read_bytes() == generated
     assert is_current, f"docs/{page} is out of date: run `{generate.COMMAND}`, and commit the result"
@@ -282,13 +289,13 @@ def test_the_committed_reference_is_current(page: str) -> None:
 
 def test_the_figures_of_the_readme_are_rounded_ratios_of_the_performance_page() -> None:
     def rounded_ratio(row: str) -> str:
-        (line,) = [line for line in PAGES["performance.md"].splitlines() if line.startswith(f"| {row} |")]
+        (line,) = [line for line in PAGES["reference/performance.md"].splitlines() if line.startswith(f"| {row} |")]
         return str(round(float(re.findall(r"\| ([\d.]+)", line)[-1])))
 
     rows = ("blocking puts", "puts, 32 blocking processes")
     assert re.findall(r"([\d.]+)\s+times", README) == [rounded_ratio(row) for row in rows]
     (version,) = re.findall(r"etcd \d[\d.]*\d", README)
-    assert version in PAGES["performance.md"]
+    assert version in PAGES["reference/performance.md"]
 
 
 def test_the_index_lists_every_example() -> None:
@@ -341,7 +348,7 @@ def test_the_documented_commands_start_three_hosts_and_two_learners_and_replace_
     machines = Machines(tmp_path, iter(reserve_port, None))
     first, *learners, spare = [
         block.text
-        for page in ("deployment.md", "learners.md", "shards.md")
+        for page in ("deploy/deployment.md", "deploy/learners.md", "operate/shards.md")
         for block in blocks_of(PAGES[page])
         if block.is_server
     ]
@@ -380,7 +387,7 @@ def test_the_documented_commands_start_three_hosts_and_two_learners_and_replace_
 
 def test_the_table_of_limits_has_the_current_defaults() -> None:
     limits = Limits()
-    table = PAGES["limits.md"].split("## Limits")[1].split("\n## ")[0]
+    table = PAGES["reference/limits.md"].split("## Limits")[1].split("\n## ")[0]
     expected = [
         f"{limits.key_bytes_max} bytes",
         f"{limits.batch_operations_max:,} operations",
@@ -409,7 +416,7 @@ def test_every_target_that_the_docs_name_is_in_the_makefile() -> None:
 
 
 def test_every_link_and_file_that_the_docs_name_exists() -> None:
-    generated = ("settings.md", "log-events.md")  # Their generated parts have links too.
+    generated = ("reference/settings.md", "reference/log-events.md")  # Their generated parts have links too.
     pages = PAGES | {name: (ROOT / "docs" / name).read_text() for name in generated}
     # Its changelog names files that are gone.
     pages["../HISTORY.md"] = (ROOT / "HISTORY.md").read_text().split("\n## 0.6.0")[0]
@@ -432,7 +439,7 @@ def anchor_of(heading: str) -> str:
 
 def test_the_architecture_lists_every_package() -> None:
     packages = [path.parent.name for path in (ROOT / "shardraft").glob("*/__init__.py")]
-    assert [name for name in packages if f"| `{name}` |" not in PAGES["architecture.md"]] == []
+    assert [name for name in packages if f"| `{name}` |" not in PAGES["internals/architecture.md"]] == []
 
 
 def test_every_python_name_in_the_programmers_and_internal_pages_exists() -> None:

@@ -4,7 +4,7 @@ import posixpath
 import re
 
 import shardraft_router
-from docs import generate, navigation
+from docs.tools import generate, navigation
 from tests.rules import ROOT
 
 DOCS = ROOT / "docs"
@@ -15,7 +15,7 @@ COMMITTED = {
     if path.parent.name != "sections"
 }
 SITE = COMMITTED | navigation.section_pages(INDEX)
-API = {f"{name}.md": text for name, text in COMMITTED.items() if name.startswith("python-api/")}
+API = {f"{name}.md": text for name, text in COMMITTED.items() if name.startswith("reference/python-api/")}
 
 
 def children(name):
@@ -37,13 +37,19 @@ def test_the_sidebar_has_every_page_once():
 
 def test_the_sidebar_has_nine_sections_and_nests_the_protocol_and_the_api():
     assert len(children("index")) == 9
-    assert children("sections/troubleshooting")[0] == "cannot-connect"
-    for parent in ("protocol", "python-api"):
-        assert set(children(parent)) == {name for name in SITE if name.startswith(f"{parent}/")}
+    assert children("sections/troubleshooting")[0] == "troubleshooting/cannot-connect"
+    for parent, folder in (("internals/protocol", "protocol/"), ("reference/python-api", "reference/python-api/")):
+        assert set(children(parent)) == {name for name in SITE if name.startswith(folder)}
+
+
+def test_each_page_is_in_the_folder_of_its_section():
+    for section in children("index"):
+        assert {posixpath.dirname(page) for page in children(section)} == {posixpath.basename(section)}
 
 
 def test_the_contents_call_each_page_by_its_title():
-    listed = re.findall(r"^\| \[([^]]+)\]\(([\w/-]+)\.md\) \|", INDEX + SITE["protocol"], re.MULTILINE)
+    contents = INDEX + SITE["internals/protocol"].replace("](../", "](")
+    listed = re.findall(r"^\| \[([^]]+)\]\(([\w/-]+)\.md\) \|", contents, re.MULTILINE)
     titled = {name: title for title, name in listed if not SITE[name].startswith("```{include}")}
     assert titled == {name: headings(SITE[name])[0] for name in titled}
 
@@ -72,7 +78,7 @@ def test_a_build_removes_the_page_of_a_renamed_section(tmp_path):
 
 def test_the_committed_pages_of_the_api_are_current():
     is_current = generate.api_references() == API
-    assert is_current, f"docs/python-api is out of date: run `{generate.COMMAND}`, and commit the result"
+    assert is_current, f"docs/reference/python-api is out of date: run `{generate.COMMAND}`, and commit the result"
 
 
 def test_the_api_reference_has_every_public_name_and_method_of_the_client():

@@ -1,6 +1,6 @@
 """The project's coding rules. Each is checked on the whole tree, and shown to fail on a bad sample.
 
-See docs/architecture.md, "Packages".
+See docs/internals/architecture.md, "Packages".
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Undocumented interfaces whose change no other test would notice (docs/architecture.md)."""
+"""Undocumented interfaces whose change no other test would notice (docs/internals/architecture.md)."""
 
 import signal
 import socket

@@ -3,7 +3,8 @@
 A host uses one core, so a cluster is full when its busiest process is. *Capacity* is therefore taken as calls per CPU
 second of the busiest process, with a fixed number of callers per host. Many processes on few cores distort that figure,
 so the reference has as many hosts and callers, arranged as separate clusters of the smallest size. The *gain* is a
-cluster's capacity divided by that of one reference cluster. docs/performance.md lists what this method cannot show.
+cluster's capacity divided by that of one reference cluster. docs/reference/performance.md lists what this method cannot
+show.
 
 - ``hosts``: the program of ``make bench-scaling``.
 - ``learners``: the program of ``make bench-learners``.

@@ -3,7 +3,7 @@
     python -m bench.capacity.hosts [--quick] [--hosts 12] [--only puts gets]
 
 Routers get all hosts as endpoints, as they do from ``shardraft deploy``.
-Use an otherwise idle Linux machine. docs/performance.md describes the method.
+Use an otherwise idle Linux machine. docs/reference/performance.md describes the method.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
     python -m bench.fleet [--only fleet] [--earlier /path/to/another/venv/bin/python]
 
-Linux only. docs/performance.md describes the method.
+Linux only. docs/reference/performance.md describes the method.
 """
 
 from __future__ import annotations

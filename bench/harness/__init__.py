@@ -27,7 +27,7 @@ and ``runner``.
 - ``results``: combines the rounds of each row.
 - ``spread``: formats the median and the range of rounds, for all benchmarks.
 - ``saved``: figures, and the tables that all benchmarks save.
-- ``published``: the comparison's tables for docs/performance.md.
+- ``published``: the comparison's tables for docs/reference/performance.md.
 - ``targets``: the performance targets.
 - ``table``: prints the results.
 - ``picture``: plots the results.

@@ -1,4 +1,4 @@
-"""Selects the rows of the comparison that docs/performance.md shows, and saves them as its tables."""
+"""Selects the rows of the comparison that docs/reference/performance.md shows, and saves them as its tables."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The saved tables from which ``bench.publish`` writes docs/performance.md."""
+"""The saved tables from which ``bench.publish`` writes docs/reference/performance.md."""
 
 from __future__ import annotations
 

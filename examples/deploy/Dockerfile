@@ -1,5 +1,5 @@
 # From the repository's root: docker build -f examples/deploy/Dockerfile -t shardraft:local .
-# See docs/docker.md.
+# See docs/deploy/docker.md.
 
 # The full image has the C compiler that the compiled build needs.
 FROM python:3.11-bookworm AS build

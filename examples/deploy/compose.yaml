@@ -1,4 +1,4 @@
-# Three hosts and a learner without TLS, for development. See docs/docker.md.
+# Three hosts and a learner without TLS, for development. See docs/deploy/docker.md.
 name: shardraft
 
 x-container: &container

@@ -1,4 +1,4 @@
-# Three shardraft hosts with mutual TLS, for Kubernetes 1.31 or later. See docs/kubernetes.md.
+# Three shardraft hosts with mutual TLS, for Kubernetes 1.31 or later. See docs/deploy/kubernetes.md.
 # generate-statefulset.sh generates this file from the Helm chart. Edit your own copy.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -127,7 +127,7 @@ spec:
   podManagementPolicy: Parallel
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   # RollingUpdate ignores the disruption budget, and would delete a healthy pod while another is down. To apply a
-  # changed template, evict the pods as docs/kubernetes.md shows.
+  # changed template, evict the pods as docs/deploy/kubernetes.md shows.
   updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {app: shardraft}
@@ -226,7 +226,7 @@ spec:
             - {name: host-3, mountPath: /etc/shardraft/host-3, readOnly: true}
       volumes:
         - {name: tmp, emptyDir: {}}
-        # Each volume has all files of a Secret, and the revocation list once there is one. See docs/revocation.md.
+        # Each volume has all files of a Secret, and the revocation list once there is one. See docs/troubleshooting/revocation.md.
         # The list comes last, so that it replaces an older ca.crl in the first Secret.
         - name: gateway
           projected:

@@ -1,4 +1,4 @@
-"""A replicated instance of a program's own class (docs/machines.md)."""
+"""A replicated instance of a program's own class (docs/integrations/machines.md)."""
 
 from __future__ import annotations
 

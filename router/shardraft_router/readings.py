@@ -20,7 +20,10 @@ from shardraft_router.runtime.dispatcher import now_us
 SERVED_LOCALLY: Final = "local"
 """The ``served_by`` of an answer from an in-memory replica."""
 _TICKS_PER_SECOND_MIN: Final = 1e6 - RouterLimits().rho_ppm
-"""The microseconds that the local clock counts per real second at its slowest (docs/protocol.md, "Clocks")."""
+"""The microseconds that the local clock counts per real second at its slowest.
+
+See docs/internals/protocol.md, "Clocks".
+"""
 
 
 @attrs.frozen(slots=True)

@@ -1,4 +1,4 @@
-"""An in-memory replica of a prefix (docs/replicas.md)."""
+"""An in-memory replica of a prefix (docs/integrations/replicas.md)."""
 
 from __future__ import annotations
 

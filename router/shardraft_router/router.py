@@ -515,7 +515,7 @@ class Router:
         """Return a read policy with read-your-writes and monotonic reads for this router, on any replica.
 
         Given the ``token`` of another causal policy, from any process, reads also see everything that the other policy
-        had seen. See docs/reads.md.
+        had seen. See docs/python/reads.md.
         """
         return Causal(self._core, token)
 
@@ -538,7 +538,7 @@ class Router:
         Its reads use ``policy``, by default ``Bounded(age_seconds_max)``. With ``Stale()`` they continue through an
         outage, and opening needs no quorum. Above ``bytes_max`` of memory, opening and reading raise ``TooLarge``.
         The state is saved in ``cache_file``, from which a ``Stale()`` replica opens when no host answers.
-        ``timeout_seconds`` is for opening. See docs/replicas.md.
+        ``timeout_seconds`` is for opening. See docs/integrations/replicas.md.
         """
         return Replica(self, prefix, policy, age_seconds_max, bytes_max, timeout_seconds, cache_file)
 
@@ -557,7 +557,7 @@ class Router:
 
         Commands raise ``TooLarge`` once a snapshot exceeds ``state_bytes_max``. ``repair`` opens a machine that has
         diverged and makes all copies adopt this one's state. ``timeout_seconds`` applies to each request made to load
-        or save the state. See docs/machines.md.
+        or save the state. See docs/integrations/machines.md.
         """
         from shardraft_router.machine import Machine
 

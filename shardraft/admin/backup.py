@@ -1,4 +1,4 @@
-"""Copies one snapshot of every shard out of a running cluster (docs/backup.md)."""
+"""Copies one snapshot of every shard out of a running cluster (docs/operate/backup.md)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The catalog of remedies: each cause of a finding, what to do about it, and the page with that procedure.
 
-``codes`` lists the causes of each code, and docs/findings.md is generated from both. A remedy is the short form of the
-procedure on its page, so change them together.
+``codes`` lists the causes of each code, and docs/troubleshooting/findings.md is generated from both. A remedy is the
+short form of the procedure on its page, so change them together.
 """
 
 from __future__ import annotations
@@ -33,21 +33,21 @@ class Remedy:
         return (self.steps + deployment).format(**values)
 
 
-_CHECK_PAGE: Final = "recovery.md#a-process-is-down-or-behind"
-_RECOVERY_PAGE: Final = "recovery.md#a-majority-is-lost"
-_REPLACEMENT_PAGE: Final = "replace-machine.md"
-_ADDING_PAGE: Final = "add-machine.md"
-_SETTING_PAGE: Final = "change-setting.md"
-_STOP_PAGE: Final = "maintenance.md#before-you-stop-a-host"
-_SPACE_PAGE: Final = "disks.md#emptying-a-full-disk"
-_CLUSTERS_PAGE: Final = "disks.md#when-two-clusters-meet"
-_LAG_PAGE: Final = "learners.md#when-a-learner-falls-behind"
-_PARENTS_PAGE: Final = "learners.md#choosing-parents"
-_PARTS_PAGE: Final = "learners.md#using-more-cores"
-_LIMITS_PAGE: Final = "limits.md#warnings-before-a-limit"
-_UPGRADE_PAGE: Final = "upgrading.md#rolling-upgrades"
-_CA_PAGE: Final = "deployment-credentials.md#replacing-the-ca"
-_TOKENS_PAGE: Final = "access-tokens.md#expiry-and-revocation"
+_CHECK_PAGE: Final = "troubleshooting/recovery.md#a-process-is-down-or-behind"
+_RECOVERY_PAGE: Final = "troubleshooting/recovery.md#a-majority-is-lost"
+_REPLACEMENT_PAGE: Final = "operate/replace-machine.md"
+_ADDING_PAGE: Final = "operate/add-machine.md"
+_SETTING_PAGE: Final = "operate/change-setting.md"
+_STOP_PAGE: Final = "operate/maintenance.md#before-you-stop-a-host"
+_SPACE_PAGE: Final = "troubleshooting/disks.md#emptying-a-full-disk"
+_CLUSTERS_PAGE: Final = "troubleshooting/disks.md#when-two-clusters-meet"
+_LAG_PAGE: Final = "deploy/learners.md#when-a-learner-falls-behind"
+_PARENTS_PAGE: Final = "deploy/learners.md#choosing-parents"
+_PARTS_PAGE: Final = "deploy/learners.md#using-more-cores"
+_LIMITS_PAGE: Final = "reference/limits.md#warnings-before-a-limit"
+_UPGRADE_PAGE: Final = "operate/upgrading.md#rolling-upgrades"
+_CA_PAGE: Final = "troubleshooting/deployment-credentials.md#replacing-the-ca"
+_TOKENS_PAGE: Final = "http/access-tokens.md#expiry-and-revocation"
 
 _ROLLOUT: Final = "`shardraft deploy rollout prod`"
 _UPDATE: Final = f"run `shardraft deploy update prod` and {_ROLLOUT}"
@@ -65,7 +65,9 @@ _REPLACE_MACHINE: Final = (
     f"replace each machine with one in the same zone: {_ADD}. Then run `shardraft drain {{machines}}`, "
     f"`shardraft member remove --host {{machines}}`, {_FORGET}"
 )
-_CHANGE_SETTING: Final = f"change the setting in the machine's directory (docs/change-setting.md), and {_UPDATE}"
+_CHANGE_SETTING: Final = (
+    f"change the setting in the machine's directory (docs/operate/change-setting.md), and {_UPDATE}"
+)
 _UPGRADE: Final = "run `shardraft deploy update prod` and `shardraft deploy rollout prod --wheel WHEEL`"
 _REJOIN: Final = "`shardraft deploy rollout prod ADDRESS --rejoin`"
 _START: Final = "start it or correct the error shown"
@@ -115,7 +117,7 @@ class Cause(Enum):
     # Empty hosts cannot tell a new cluster from one that has lost all its disks. Only the operator knows.
     ALL_HOSTS_EMPTY = Remedy(
         "Every host answers, and none has data: the cluster was never founded, or all its disks are missing.",
-        "disks.md#all-hosts-are-empty",
+        "troubleshooting/disks.md#all-hosts-are-empty",
         "all hosts are empty: if this cluster has ever had data, do not found it again, but mount its disks or "
         "restore a backup; only if it is new, start its founders once without --no-bootstrap, and check that they "
         "can reach each other",
@@ -123,16 +125,17 @@ class Cause(Enum):
     )
     FOUNDER_NOT_STARTED = Remedy(
         "The cluster is new, and one of its founders has not yet run together with the others.",
-        "founding.md#start-every-founder-once",
+        "reference/founding.md#start-every-founder-once",
         "start {subject} with the same peers as the other founders; "
         "if its data belongs to another cluster, keep that data, and decide which cluster to keep; "
         # The removal comes first, because the planner accepts no new host while a founder is missing.
         "if it is gone for good, run `shardraft member remove --host {ids}`, and then start a new host with --join",
         # The cluster exists, so the founder joins it without --found.
         "to start it, run `shardraft deploy rollout prod {address_arguments} --wheel WHEEL`, "
-        "as for a new machine (docs/add-machine.md); "
+        "as for a new machine (docs/operate/add-machine.md); "
         "if it is gone for good, run `shardraft member remove --host {machines}` and "
-        "`shardraft deploy update prod --forget {addresses}`, and only then add a machine (docs/replace-machine.md)",
+        "`shardraft deploy update prod --forget {addresses}`, and only then add a machine "
+        "(docs/operate/replace-machine.md)",
     )
     OTHER_CLUSTER = Remedy(
         "A process of another cluster answers at the host's address.",
@@ -158,13 +161,13 @@ class Cause(Enum):
     )
     HOST_UNJUDGED = Remedy(
         "Only this client may be unable to reach the host.",
-        "deployment.md#addresses",
+        "deploy/deployment.md#addresses",
         "check this client's network, name lookups and certificates, or check again on one of the hosts; "
         + _JUST_FAILED,
     )
     OUTSIDE_NETWORK = Remedy(
         "A firewall, a forwarded port or a name lookup hides the hosts from this client.",
-        "deployment.md#addresses",
+        "deploy/deployment.md#addresses",
         f"check again from the cluster's own network; the other hosts cannot be judged from here; {_JUST_FAILED}",
     )
     NO_ANSWER = Remedy("", _CHECK_PAGE, "check the endpoints and certificates, and that the hosts are running")
@@ -207,19 +210,21 @@ class Cause(Enum):
     )
     JOINING = Remedy(
         "The host waits for the hosts that have the data.",
-        "disks.md#rejoining",
+        "troubleshooting/disks.md#rejoining",
         "start the hosts that are down, and wait; if all are running, its log says what it waits for",
     )
     STRICT_PROBE = Remedy(
         "The host waits for other hosts.",
-        "monitoring.md#probes",
+        "operate/monitoring.md#probes",
         "start or reconnect the hosts that it waits for, and stop no other host meanwhile; "
-        "if it is empty, keep the other hosts' data, which may be the only copy, and see docs/founding.md",
+        "if it is empty, keep the other hosts' data, which may be the only copy, and see docs/reference/founding.md",
     )
-    TWO_CLUSTERS = Remedy("A process has met it.", _CLUSTERS_PAGE, "decide which cluster to keep; see docs/disks.md")
+    TWO_CLUSTERS = Remedy(
+        "A process has met it.", _CLUSTERS_PAGE, "decide which cluster to keep; see docs/troubleshooting/disks.md"
+    )
     MIXED_ENDPOINTS = Remedy(
         "The client has met it. For example, each host without `--id` and `--peer` founds its own cluster.",
-        "founding.md#hosts-that-founded-separate-clusters",
+        "reference/founding.md#hosts-that-founded-separate-clusters",
         "give clients the endpoints of only one cluster; if these hosts should be one cluster, export each one's data, "
         "keep one, and start the others on empty data directories, with a new --id and --join",
         "remove the endpoints that are not machines of that deployment",
@@ -261,12 +266,12 @@ class Cause(Enum):
     )
     SPLIT_CANCELLED = Remedy(
         "",
-        "splits.md#manual-splits",
+        "operate/splits.md#manual-splits",
         "remove the cause, and repeat `shardraft split`; an automatic split is tried again by itself",
     )
     RESHAPING_OFF = Remedy(
         "",
-        "splits.md#allowing-splits",
+        "operate/splits.md#allowing-splits",
         "allow splits with `shardraft reshape --on`; first read its --help if you have routers of 0.1.0",
     )
     FEW_HOSTS = Remedy(
@@ -289,15 +294,15 @@ class Cause(Enum):
     )
     PLANNER_WAITS = Remedy(
         "There are enough hosts, but the planner has not given them voters yet.",
-        "shards.md#inspecting-placement",
+        "operate/shards.md#inspecting-placement",
         "enough hosts are running, so wait for the planner, which by default pauses for two minutes after a manual "
         "change; `shardraft plan` shows whether it is off, and what it waits for; a host with too little disk space "
         "(free_bytes_min) gets no voters until you add space",
     )
-    MOVE_PENDING = Remedy("There are enough machines.", "shards.md#machines", _AWAIT_PLANNER)
+    MOVE_PENDING = Remedy("There are enough machines.", "operate/shards.md#machines", _AWAIT_PLANNER)
     EVEN_VOTERS = Remedy(
         "A shard has an even number of voters.",
-        "shards.md#machines",
+        "operate/shards.md#machines",
         f"{_AWAIT_PLANNER}; an even number of voters may need one more or one less, with `shardraft member`",
     )
 
@@ -311,7 +316,7 @@ class Cause(Enum):
     OLD_PROCESS = Remedy(
         "", _UPGRADE_PAGE, "upgrade it; until then use `shardraft health --can-stop` instead of its /readyz", _UPGRADE
     )
-    OLD_BACKUP_PROGRAM = Remedy("", "backup.md", "upgrade the program that makes backups, and take a new one")
+    OLD_BACKUP_PROGRAM = Remedy("", "operate/backup.md", "upgrade the program that makes backups, and take a new one")
 
     # Disk space.
     DISK_FILLED = Remedy(
@@ -327,7 +332,7 @@ class Cause(Enum):
     )
     FREE_PAGES = Remedy(
         "The state file has much free space, but the file system has little.",
-        "disks.md#reclaiming-disk-space",
+        "troubleshooting/disks.md#reclaiming-disk-space",
         "remove other files from that disk, add disk space, or stop the process and run `shardraft shrink`",
     )
     ALL_DISKS_FULL = Remedy(
@@ -380,13 +385,13 @@ class Cause(Enum):
     )
     LEARNER_DISK_STALLED = Remedy(
         "The process is a learner.",
-        "disks.md#a-dead-disk",
+        "troubleshooting/disks.md#a-dead-disk",
         f"check that machine's disk; if it stays stalled, {_EMPTY_LEARNER}",
         f"if it stays stalled, {_REJOIN_LEARNER}",
     )
     LEARNER_DIVERGED = Remedy(
         "The process is a learner.",
-        "disks.md#a-dead-disk",
+        "troubleshooting/disks.md#a-dead-disk",
         f"stop it, and copy its data directory for diagnosis; then {_EMPTY_LEARNER}",
         f"after the copy, empty its data directory, and run {_REJOIN}",
     )
@@ -420,7 +425,7 @@ class Cause(Enum):
     )
     LEARNER_HIDDEN = Remedy(
         "The learner still replicates, so the finding is only a warning.",
-        "deployment.md#addresses",
+        "deploy/deployment.md#addresses",
         "nothing if it is behind a firewall; otherwise check it, and the address that it advertises",
     )
     PART_DOWN = Remedy(
@@ -433,21 +438,21 @@ class Cause(Enum):
         _PARTS_PAGE,
         "restart the learner if that part hangs; otherwise open its port like those of the others",
     )
-    SAME_ID = Remedy("", "learners.md", ID_CONFLICT_REMEDY)
+    SAME_ID = Remedy("", "deploy/learners.md", ID_CONFLICT_REMEDY)
     STRANDED = Remedy(
         "",
-        "learners.md#after-a-restore",
+        "deploy/learners.md#after-a-restore",
         STRANDED_REMEDY,
-        f"after saving the data, run {_REJOIN} for each learner (docs/restore.md)",
+        f"after saving the data, run {_REJOIN} for each learner (docs/operate/restore.md)",
     )
     LEARNER_MISSING = Remedy(
         "",
         _CHECK_PAGE,
         "start each one, or check its log and its parents; "
         "if its link is interrupted, keep it running, because it reconnects by itself; "
-        "after a restore, save any newer data as docs/learners.md describes, then empty its data directory; "
+        "after a restore, save any newer data as docs/deploy/learners.md describes, then empty its data directory; "
         "if none is needed any more, run `shardraft expect {learners} --undo`",
-        f"after a restore, save any newer data, and run {_REJOIN} for each one (docs/restore.md)",
+        f"after a restore, save any newer data, and run {_REJOIN} for each one (docs/operate/restore.md)",
     )
     ARCHIVE_BEHIND = Remedy(
         "",
@@ -461,21 +466,22 @@ class Cause(Enum):
     # Certificates and access tokens.
     CERTIFICATE_FILES = Remedy(
         "The files of a host, learner, gateway or client have the problem.",
-        "tls.md#renewing",
+        "deploy/tls.md#renewing",
         "renew or correct the files, and check them with `shardraft certificates show`; "
-        "if the CA itself expires, replace it as docs/deployment-credentials.md describes",
+        "if the CA itself expires, replace it as docs/troubleshooting/deployment-credentials.md describes",
         f"renew them with `shardraft deploy update prod --renew all` and {_ROLLOUT}, "
         "and give each client its directory again; if the CA itself expires, replace it in three steps instead, "
-        "beginning with `shardraft deploy update prod --rotate-ca start` (docs/deployment-credentials.md)",
+        "beginning with `shardraft deploy update prod --rotate-ca start` "
+        "(docs/troubleshooting/deployment-credentials.md)",
     )
     HTTPS_CERTIFICATE = Remedy(
         "A gateway's separate certificate for HTTPS has the problem.",
-        "access-tokens.md",
+        "http/access-tokens.md",
         "renew or correct the HTTPS certificate and its key; the gateway reloads them",
     )
     OLD_REVOCATION_LIST = Remedy(
         "",
-        "revocation.md#after-a-leak",
+        "troubleshooting/revocation.md#after-a-leak",
         "copy the newest ca.crl beside its ca.crt; versions up to 0.3.0 also need an upgrade",
         f"{_UPDATE}, and give each client its directory again",
     )
@@ -495,7 +501,7 @@ class Cause(Enum):
         "An access token expires soon, or has expired.",
         _TOKENS_PAGE,
         "create a new access token, switch its caller to it, and revoke the old one",
-        f"after each change to prod/tokens.json, {_UPDATE} (docs/change-setting.md)",
+        f"after each change to prod/tokens.json, {_UPDATE} (docs/operate/change-setting.md)",
     )
     TOKEN_FILE_MOUNTED = Remedy(
         "The token file is mounted alone, so the gateway would miss its replacement.",
@@ -511,20 +517,20 @@ class Cause(Enum):
     # Limits and slowness.
     SESSIONS = Remedy(
         "",
-        "short-programs.md#when-sessions-run-out",
+        "integrations/short-programs.md#when-sessions-run-out",
         "make short-lived programs close their routers, and wait five minutes for the abandoned sessions; "
-        "raise sessions_max only as docs/short-programs.md describes, or the replicas diverge",
+        "raise sessions_max only as docs/integrations/short-programs.md describes, or the replicas diverge",
     )
     CONNECTIONS = Remedy(
         "",
-        "connections.md#the-connection-limit",
+        "troubleshooting/connections.md#the-connection-limit",
         "find the programs with the most connections in `shardraft clients`, and close their routers; "
         "or raise connections_max under [limits] and the limit on open files, and restart the process",
         _CHANGE_SETTING,
     )
     FAILOVER_CONNECTIONS = Remedy(
         "",
-        "connections.md#room-for-a-failover",
+        "troubleshooting/connections.md#room-for-a-failover",
         "raise connections_max under [limits] and the limit on open files, and restart the hosts one at a time; "
         "or find the programs with the most connections in `shardraft clients`, and close their routers",
         _CHANGE_SETTING,
@@ -546,23 +552,23 @@ class Cause(Enum):
     GATEWAY_RESOURCE = Remedy("", _LIMITS_PAGE, "close unused {resource}, or run more gateway processes")
     SLOW_DISK = Remedy(
         "",
-        "slowness.md#slow-disks",
+        "troubleshooting/slowness.md#slow-disks",
         "check what else uses that storage, and its limits on operations and throughput, or move to faster disks",
     )
     THROTTLED = Remedy(
         "",
-        "slowness.md#a-slow-host",
+        "troubleshooting/slowness.md#a-slow-host",
         "raise the CPU limit, or stop other programs on that machine; meanwhile clearly faster voters lead",
     )
     OVERLOADED = Remedy(
         "",
-        "slowness.md#overload",
+        "troubleshooting/slowness.md#overload",
         "find the busiest programs with `shardraft clients` and slow them down, or add CPU cores, hosts or learners; "
         "hosts share the load of one busy shard only after `shardraft split`",
     )
     CONNECTION_STORM = Remedy(
         "",
-        "connections.md#connection-storms",
+        "troubleshooting/connections.md#connection-storms",
         "this passes after a restart or a pause; if it lasts, make programs keep their routers, or add learners",
     )
 

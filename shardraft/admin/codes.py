@@ -11,7 +11,7 @@ from shardraft.admin.causes import Cause
 
 @attrs.frozen(slots=True)
 class Code:
-    """One heading of docs/findings.md. ``meaning`` is Markdown, and ``example`` is a typical reason."""
+    """One heading of docs/troubleshooting/findings.md. ``meaning`` is Markdown, and ``example`` is a typical reason."""
 
     meaning: str
     example: str
@@ -158,7 +158,7 @@ _DEGRADED: Final = {
         ),
     ),
     "learner-missing": Code(
-        "An [expected learner](monitoring.md#learners) is not in the read tree.",
+        "An [expected learner](../operate/monitoring.md#learners) is not in the read tree.",
         "expected learner 101 is not in the read tree",
         (Cause.LEARNER_MISSING,),
     ),
@@ -174,7 +174,7 @@ _DEGRADED: Final = {
     ),
     "archive-behind": Code(
         "The archiver has stopped, or lags. It is only a warning unless the archive is "
-        "[expected](monitoring.md#archives).",
+        "[expected](../operate/monitoring.md#archives).",
         "the archive is 12 min behind; the limit is 5 min",
         (Cause.ARCHIVE_BEHIND,),
     ),
@@ -207,7 +207,7 @@ _WARNINGS: Final = {
         (Cause.FEW_HOSTS, Cause.FEW_MACHINES, Cause.PLANNER_WAITS, Cause.RECOVERY_UNFINISHED),
     ),
     "domain-majority": Code(
-        "The loss of one [failure domain](shards.md#failure-domains) would stop a shard.",
+        "The loss of one [failure domain](../operate/shards.md#failure-domains) would stop a shard.",
         "failure domain 'east' holds a majority of the voters of shards 1-8",
         (Cause.FEW_DOMAINS, Cause.FEW_MACHINES, Cause.PLANNER_WAITS, Cause.RECOVERY_UNFINISHED),
     ),
@@ -223,7 +223,8 @@ _WARNINGS: Final = {
     ),
     "strict-probe-failed": Code(
         "A host fails `/readyz?strict=true` for a reason that its ordinary readiness does not show. It is empty and "
-        "[waits for other founders](founding.md), is cut off from all its peers, or has not caught up with a leader.",
+        "[waits for other founders](../reference/founding.md), is cut off from all its peers, or has not caught up "
+        "with a leader.",
         "host 1 fails the strict readiness probe: host 1 is empty: ...; start or check these hosts: 3",
         (Cause.STRICT_PROBE, Cause.ALL_HOSTS_EMPTY, Cause.RECOVERY_UNFINISHED),
     ),
@@ -360,7 +361,7 @@ _BEFORE_A_STOP: Final = {
         (Cause.UNKNOWN_DOMAIN,),
     ),
     "siblings-unchecked": Code(
-        "An id checks one process, but its service stops [several](many-cores.md). This is only a warning.",
+        "An id checks one process, but its service stops [several](../deploy/many-cores.md). This is only a warning.",
         "stopping the service also stops host 1003, which this check does not cover",
         (Cause.ONE_SERVICE, Cause.SEVERAL_SERVICES),
     ),

@@ -1,4 +1,4 @@
-"""Declares the learners and the archive that should be running (docs/monitoring.md)."""
+"""Declares the learners and the archive that should be running (docs/operate/monitoring.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whether the voter hosts have enough connections for the loss of one machine (docs/connections.md)."""
+"""Whether the voter hosts have enough connections for the loss of one machine (docs/troubleshooting/connections.md)."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ class Finding:
     domain: str = ""
     """The failure domain of ``hosts`` in ``host-unreachable`` and the ``-majority`` findings; otherwise empty."""
     page: str = ""
-    """The page of the manual with the whole procedure, such as "docs/tls.md#renewing"."""
+    """The page of the manual with the whole procedure, such as "docs/deploy/tls.md#renewing"."""
 
 
 def finding_of(

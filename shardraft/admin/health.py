@@ -1,4 +1,4 @@
-"""The health verdict for a cluster, and whether hosts can be stopped safely (docs/monitoring.md)."""
+"""The health verdict for a cluster, and whether hosts can be stopped safely (docs/operate/monitoring.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The health findings about resources whose exhaustion shuts clients out (docs/limits.md).
+"""The health findings about resources whose exhaustion shuts clients out (docs/reference/limits.md).
 
 One rule covers them all: a resource is a warning from ``WARNING_PERCENT``, and degrades the cluster once it refuses.
 """

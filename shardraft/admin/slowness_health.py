@@ -1,6 +1,8 @@
-"""The health warnings about slow disks, throttled processes, overload and connection storms (docs/slowness.md).
+"""The health warnings about slow disks, throttled processes, overload and connection storms.
 
 Each process judges itself, and reports the result among the counters of its status. Versions up to 0.5.0 report none.
+
+See docs/troubleshooting/slowness.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The continuous archive as pure code, shared by the commands and the simulator (docs/undo.md).
+"""The continuous archive as pure code, shared by the commands and the simulator (docs/troubleshooting/undo.md).
 
 An archive consists of *bases*, which are backups, and *segments*, which hold the log entries that followed them.
 The package ``archiving`` stores both.

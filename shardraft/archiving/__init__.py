@@ -1,4 +1,4 @@
-"""An archive on disk: the archiver that writes it, and the code that reads it (docs/undo.md).
+"""An archive on disk: the archiver that writes it, and the code that reads it (docs/troubleshooting/undo.md).
 
 The decisions are pure, and are in the package ``archive``. To write an archive, start with ``running``:
 

@@ -1,4 +1,4 @@
-"""Work on many keys: the files of ``shardraft import`` and ``export`` (docs/files.md), ``revert`` and ``du``.
+"""Work on many keys: the files of ``shardraft import`` and ``export`` (docs/deploy/files.md), ``revert`` and ``du``.
 
 Input must never be misread silently: ambiguous input is rejected or imported with a warning, and everything that is
 skipped is counted and reported. Start with ``formats.records_of_file``.

@@ -1,4 +1,4 @@
-"""Returns a range of keys to their values in a backup (docs/undo.md).
+"""Returns a range of keys to their values in a backup (docs/troubleshooting/undo.md).
 
 The *preview* compares the backup with the cluster, and records each key's revision. Every write is conditional on that
 revision. A *conflict* is a key that another client has written since the preview.

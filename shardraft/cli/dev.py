@@ -368,7 +368,8 @@ class Dev:
         print_line("  shardraft status")
         if self.gateway is not None and self.admin:
             print_line(
-                f"Status page: https://{self.gateway.endpoint}/ui/ (needs a client certificate: docs/status-page.md)"
+                f"Status page: https://{self.gateway.endpoint}/ui/ "
+                "(needs a client certificate: docs/operate/status-page.md)"
             )
         elif self.gateway is not None:
             print_line(f"Status page: http://{self.gateway.endpoint}/ui/")

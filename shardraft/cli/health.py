@@ -53,8 +53,8 @@ def health_command(can_stop: Selection, as_json: bool, endpoints: tuple[str, ...
       1  degraded: every shard has a quorum, but something needs attention
       3  unavailable: a shard has no leader or no quorum, or cannot be judged from here
 
-    Each finding ends with its code. docs/findings.md explains each code. In a remedy, prod stands for the
-    directory of your deployment, and you fill in the words in capitals.
+    Each finding ends with its code. docs/troubleshooting/findings.md explains each code. In a remedy, prod stands for
+    the directory of your deployment, and you fill in the words in capitals.
 
     With --can-stop the exit code is 0 if every shard of those hosts keeps a quorum of up-to-date voters without all of
     them, and 1 if not or if that is unknown. The check reserves nothing, so stop no other host meanwhile.

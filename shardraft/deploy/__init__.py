@@ -1,4 +1,4 @@
-"""The files that deploy a cluster: one directory for each machine and each client (docs/deployment.md).
+"""The files that deploy a cluster: one directory for each machine and each client (docs/deploy/deployment.md).
 
 To write them, start with ``directory``:
 

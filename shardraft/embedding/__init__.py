@@ -1,4 +1,4 @@
-"""Hosts that an application starts and stops itself: ``open_local`` and ``open_host`` (docs/embedding.md).
+"""Hosts that an application starts and stops itself: ``open_local`` and ``open_host`` (docs/integrations/embedding.md).
 
 Several application processes may have the same directory open. The first process starts a detached supervisor, which
 runs the host, restarts it after a crash, and stops it once no application process has the directory open. Supervising

@@ -1,4 +1,4 @@
-"""Access tokens, their grants, and the format of the file that lists them (docs/access-tokens.md)."""
+"""Access tokens, their grants, and the format of the file that lists them (docs/http/access-tokens.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The admission check that every request passes before its handler runs (docs/http.md, "Browsers")."""
+"""The admission check that every request passes before its handler runs (docs/http/http.md, "Browsers")."""
 
 from __future__ import annotations
 

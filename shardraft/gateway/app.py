@@ -43,13 +43,13 @@ class Gateway:
     represents: it answers reads where it can, and ``/readyz`` and ``/metrics`` describe it alone. ``allowed_hosts`` are
     the names to accept in the Host header, besides addresses and "localhost".
 
-    ``tokens`` is the path of a token file (docs/access-tokens.md). Every caller then needs an access token, even with
-    ``takes_plain``, and your application must supply HTTPS.
+    ``tokens`` is the path of a token file (docs/http/access-tokens.md). Every caller then needs an access token, even
+    with ``takes_plain``, and your application must supply HTTPS.
 
     With ``certificates`` and no ``tokens``, callers need client certificates, but a mounted gateway cannot see those.
     Authenticate callers in your application and pass ``takes_plain=True``; they then have the gateway's rights.
 
-    ``tunnel`` and ``tunnel_allow`` are ``--http-tunnel`` and ``--http-tunnel-allow`` (docs/tunnel.md).
+    ``tunnel`` and ``tunnel_allow`` are ``--http-tunnel`` and ``--http-tunnel-allow`` (docs/http/tunnel.md).
 
     It connects at the first request in each event loop. A mounted app gets no lifespan events, so for a graceful
     shutdown put ``async with gateway:`` into the program's lifespan.

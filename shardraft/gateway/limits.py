@@ -1,4 +1,4 @@
-"""The limits of a gateway, and the usage that counts against them (docs/http.md, "Limits")."""
+"""The limits of a gateway, and the usage that counts against them (docs/http/http.md, "Limits")."""
 
 from __future__ import annotations
 

@@ -1,8 +1,10 @@
-"""Confines a caller with key prefixes to the locks whose names have those prefixes (docs/access-tokens.md, "Grants").
+"""Confines a caller with key prefixes to the locks whose names have those prefixes.
 
 A lock's claims are ordinary keys, so whoever can reach them can read or break the lock. Comparing key prefixes is not
 enough. The lock ``apple`` has its claims below ``.locks/{apple}/``, and so has the lock ``{apple}/close``.
 The prefix ``app`` allows only the first.
+
+See docs/http/access-tokens.md, "Grants".
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Renders status replies and the gateway's counters in Prometheus' format. The labels are ``host`` and ``shard``.
 
-Every metric is defined in a constant, from which docs/all-metrics.md is generated.
+Every metric is defined in a constant, from which docs/reference/all-metrics.md is generated.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The tunnel: copies bytes between an ASGI WebSocket and a member of the cluster (docs/tunnel.md, "Security")."""
+"""The tunnel: copies bytes between an ASGI WebSocket and a member of the cluster (docs/http/tunnel.md, "Security")."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ This package routes messages and requests to replicas, batches their writes into
 and logs are compacted, transfers snapshots, sends heartbeats for quiescent groups, and feeds the read tree. It must
 never use I/O, clocks, threads, logging or unseeded randomness, because ``server`` and ``sim`` drive the same object.
 
-The driver's loop (docs/architecture.md, "Turns")::
+The driver's loop (docs/internals/architecture.md, "Turns")::
 
     for event in events:
         host.step(event)

@@ -1,4 +1,4 @@
-"""The one calculation of free disk space, which the host and its store share (docs/storage.md, "Free space").
+"""The one calculation of free disk space, which the host and its store share (docs/internals/storage.md, "Free space").
 
 As a disk fills up, each kind of write stops at its own threshold, so that the writes that free space stop last:
 

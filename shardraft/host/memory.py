@@ -1,4 +1,4 @@
-"""The memory budgets that all replicas of a host share (docs/limits.md, "Memory")."""
+"""The memory budgets that all replicas of a host share (docs/reference/limits.md, "Memory")."""
 
 from __future__ import annotations
 

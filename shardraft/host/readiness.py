@@ -1,4 +1,4 @@
-"""Whether this process is ready, so that a rolling restart may move on to the next one (docs/monitoring.md)."""
+"""Whether this process is ready, so that a rolling restart may move on to the next one (docs/operate/monitoring.md)."""
 
 from __future__ import annotations
 

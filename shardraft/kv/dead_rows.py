@@ -2,7 +2,8 @@
 
 A *dead row* is a deletion, or a record that a newer one shadows. A consumer of a queue lists its first key, deletes it,
 and lists again, so each list skips more of them. A flush removes them from the write buffers, and a merge from the
-runs. Either starts early once reads have wasted about as much work as it takes (docs/storage.md, "Deleted keys").
+runs. Either starts early once reads have wasted about as much work as it takes (docs/internals/storage.md, "Deleted
+keys").
 """
 
 from __future__ import annotations

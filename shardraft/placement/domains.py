@@ -1,4 +1,4 @@
-"""The rules against a majority of a shard's voters in one failure domain or on one machine (docs/shards.md)."""
+"""The rules against a majority of a shard's voters in one failure domain or on one machine (docs/operate/shards.md)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The planner: a pure function from the state of a cluster to the next few steps, each with its reason.
 
 The priorities, highest first, are: stalled changes, lost replicas, the number of voters, drains, disk space, failure
-domains, machines, replica balance, leader priorities, leader balance, and splits. docs/shards.md has the rules.
+domains, machines, replica balance, leader priorities, leader balance, and splits. docs/operate/shards.md has the rules.
 """
 
 from __future__ import annotations

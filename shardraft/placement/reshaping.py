@@ -1,4 +1,4 @@
-"""Which shard to split next, and when to suggest switching splits on (docs/splits.md)."""
+"""Which shard to split next, and when to suggest switching splits on (docs/operate/splits.md)."""
 
 from __future__ import annotations
 

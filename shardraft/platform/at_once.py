@@ -1,7 +1,7 @@
 """The system calls of every request: in C in a compiled build, otherwise in Python. Both pass the same tests.
 
 The C functions that read and write do not release the GIL. They take a few microseconds, whereas releasing the GIL
-would hand it to the flush thread for a hundred times as long (docs/architecture.md, "The main loop").
+would hand it to the flush thread for a hundred times as long (docs/internals/architecture.md, "The main loop").
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ remaining milliseconds, never as a time of day. Keys are routing keys unless sta
 - ``table``: the table of all declared requests.
 - ``error_texts``: error messages that are part of the wire format.
 
-Start reading at ``data``. docs/architecture.md, "Administration", describes how to add a request.
+Start reading at ``data``. docs/internals/architecture.md, "Administration", describes how to add a request.
 """
 
 from typing import TypeAlias

@@ -1,4 +1,4 @@
-"""The requests that ``backup`` and ``recover`` send to hosts, and their replies (docs/backup.md)."""
+"""The requests that ``backup`` and ``recover`` send to hosts, and their replies (docs/operate/backup.md)."""
 
 from __future__ import annotations
 

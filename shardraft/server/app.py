@@ -243,7 +243,7 @@ class ServerProcess:
     def _disk_failed(self, error: BaseException) -> None:
         """Log a disk failure and stop the process, because the disk cannot be trusted after a failed write.
 
-        See docs/protocol.md, "Promises".
+        See docs/internals/protocol.md, "Promises".
         """
         if self._exit_code != EXIT_FAILED:  # Log only the first failure.
             self._telemetry.fail(as_storage_error(error))

@@ -1,7 +1,7 @@
 """The main loop's bounded event queue, which sockets and threads fill.
 
 This module is compiled, so it has no async functions; ``Inbox`` does the waiting in trio. A busy loop instead blocks
-here, on the poller, without yielding to other tasks (docs/architecture.md, "The main loop").
+here, on the poller, without yielding to other tasks (docs/internals/architecture.md, "The main loop").
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Logs who requests administrative changes and backups (docs/logs.md, "The audit trail")."""
+"""Logs who requests administrative changes and backups (docs/operate/logs.md, "The audit trail")."""
 
 from __future__ import annotations
 

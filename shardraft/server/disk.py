@@ -1,7 +1,7 @@
 """The disk threads: one writes the state, one creates snapshots, and one does slow maintenance on the log.
 
 An LMDB write transaction must end on the thread that began it, so exactly one thread writes the state. Most log commits
-need no Python thread (``storage.log.commits``). See docs/storage.md, "Threads".
+need no Python thread (``storage.log.commits``). See docs/internals/storage.md, "Threads".
 """
 
 from __future__ import annotations

@@ -84,7 +84,7 @@ class Driver:
     """Runs a host's turns and executes their output, without interpreting the messages or data.
 
     - ``on_log_events`` receives the host's log events.
-    - ``on_failure`` is called once if a disk fails. The caller must then end the process (docs/protocol.md,
+    - ``on_failure`` is called once if a disk fails. The caller must then end the process (docs/internals/protocol.md,
       "Promises").
     - ``on_addresses`` receives the addresses of the peers to stay connected to.
     - ``on_levels`` must send the host's feature level notice on all links.

@@ -1,4 +1,4 @@
-"""Divides the limit on open files between a process's files and its sockets (docs/connections.md)."""
+"""Divides the limit on open files between a process's files and its sockets (docs/troubleshooting/connections.md)."""
 
 from __future__ import annotations
 

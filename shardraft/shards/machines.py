@@ -1,4 +1,4 @@
-"""Which hosts share a machine, and so fail together whatever their labels say (docs/shards.md, "Machines")."""
+"""Which hosts share a machine, and so fail together whatever their labels say (docs/operate/shards.md, "Machines")."""
 
 from __future__ import annotations
 

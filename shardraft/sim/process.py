@@ -89,7 +89,7 @@ class Surroundings(Protocol):
         ...
 
     def disk_failed(self, process: Process, error: StorageError) -> None:
-        """Stop the process after a storage error, and report the error (docs/protocol.md, "Promises")."""
+        """Stop the process after a storage error, and report the error (docs/internals/protocol.md, "Promises")."""
         ...
 
     def crash_point_reached(self, process: Process, crash: CrashPoint) -> None:

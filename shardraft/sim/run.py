@@ -41,7 +41,10 @@ from shardraft.types import ShardId
 from shardraft_router.core.calls import ReadCall, WriteCall
 
 RECOVERY_ELECTION_TIMEOUTS_MAX: Final = 10
-"""Each shard must accept a write within this many election timeouts of healing (docs/protocol.md, "Promises")."""
+"""Each shard must accept a write within this many election timeouts of healing.
+
+See docs/internals/protocol.md, "Promises".
+"""
 _DISTANT_COPYING_US_MAX: Final = 300_000_000
 """The longest extension of that time for snapshots between regions, so that one which keeps restarting still fails."""
 

@@ -30,8 +30,8 @@ the error is a ``SnapshotFailed``, which affects only one snapshot.
 - ``limits_file``: the file ``limits.json``.
 - ``ownership``: keeps the owner of a data directory when root runs an offline command.
 
-Start with docs/storage.md, then ``store.open_store``. The entry points are ``identity.create_data_directory`` and
-``store.open_store``. A data directory contains, among other files::
+Start with docs/internals/storage.md, then ``store.open_store``. The entry points are ``identity.create_data_directory``
+and ``store.open_store``. A data directory contains, among other files::
 
     lock            locked by the one process that uses the directory; contains its pid
     identity        cluster id, host id, incarnation, boot nonce

@@ -1,4 +1,4 @@
-"""Real clusters for the tests of applications (docs/testing.md).
+"""Real clusters for the tests of applications (docs/python/testing.md).
 
 ::
 

@@ -1,4 +1,4 @@
-"""Mutual TLS and role-based authorization, shared by hosts, routers and gateways (docs/tls.md).
+"""Mutual TLS and role-based authorization, shared by hosts, routers and gateways (docs/deploy/tls.md).
 
 This package works on bytes in memory. It never touches a socket or logs, and waits only in the first load of
 certificates that are being renewed.

@@ -1,4 +1,4 @@
-"""Keeps the newest revocation list of each CA, whatever happens to the file (docs/revocation.md).
+"""Keeps the newest revocation list of each CA, whatever happens to the file (docs/troubleshooting/revocation.md).
 
 OpenSSL's own check is not used: it refuses everyone when a list has expired or a CA has none, and it does not apply to
 open connections.

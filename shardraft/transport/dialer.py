@@ -127,7 +127,7 @@ class Dialer:
                 reason = why_not_dialed(error, self.endpoint, self._remote.via)
                 self._record(ConnectFailed(remote, self._failures, reason))
                 return False
-            # Data from the other side must never crash this process (docs/protocol.md, "Promises").
+            # Data from the other side must never crash this process (docs/internals/protocol.md, "Promises").
             self._record(HandlerFailed(remote, error))
         return True
 

@@ -1,6 +1,6 @@
 """Accepts connections and serves each in its own task, so that an error on one never affects another.
 
-See docs/protocol.md, "Promises".
+See docs/internals/protocol.md, "Promises".
 """
 
 from __future__ import annotations
@@ -206,7 +206,7 @@ class Listener:
         except ProtocolError as error:
             self._record(ConnectionRefused(connection.remote, error.code, str(error), *connection.holder))
         except Exception as error:
-            # Data from an untrusted peer must never crash the process (docs/protocol.md, "Promises").
+            # Data from an untrusted peer must never crash the process (docs/internals/protocol.md, "Promises").
             self._record(HandlerFailed(connection.remote, error))
         finally:
             del self._connections[number]

@@ -1,4 +1,7 @@
-"""Limits the inbound connections, and reserves some for hosts, learners and administrators (docs/connections.md)."""
+"""Limits the inbound connections, and reserves some for hosts, learners and administrators.
+
+See docs/troubleshooting/connections.md.
+"""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ def check_listen_address(host: str, *, insecure: bool) -> None:
     """Raise ``InvalidArgument`` if other machines could connect to ``host``, unless ``insecure`` is set.
 
     Any name other than "localhost" counts as reachable from outside, because its resolution can change. So does the
-    empty name, which means every address. See docs/protocol.md, "Promises".
+    empty name, which means every address. See docs/internals/protocol.md, "Promises".
     """
     if insecure or is_loopback(host):
         return

@@ -1,4 +1,7 @@
-"""Detects a *connection storm*: more clients connect than the process can admit at once (docs/connections.md)."""
+"""Detects a *connection storm*: more clients connect than the process can admit at once.
+
+See docs/troubleshooting/connections.md.
+"""
 
 from __future__ import annotations
 

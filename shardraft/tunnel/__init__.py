@@ -1,4 +1,4 @@
-"""Connections over WebSocket, without I/O, for routers, hosts and gateways (docs/tunnel.md).
+"""Connections over WebSocket, without I/O, for routers, hosts and gateways (docs/http/tunnel.md).
 
 ``tunnel.websocket`` loads the WebSocket library, so it is imported only when the first tunnel is opened.
 

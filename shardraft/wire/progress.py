@@ -1,7 +1,7 @@
 """Hand-written codecs for ``PollProgress``, which a host sends to every watcher in every poll period and per change.
 
 The encoders produce the same bytes as the Cap'n Proto library. The fast decoders handle that layout, and leave any
-other to the library (docs/architecture.md, "The wire").
+other to the library (docs/internals/architecture.md, "The wire").
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The codecs for the records that a host stores besides log entries and keys (``schema/stored.capnp``).
 
 Every record has an envelope with a checksum, a format version and a kind. All decoders raise ``StorageError`` for a
-damaged record or a newer format, which ends the process (docs/protocol.md, "Promises").
+damaged record or a newer format, which ends the process (docs/internals/protocol.md, "Promises").
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Batches and frames between hosts are such structs, with one pointer per column. The Cap'n Proto library looks up each
 field by name and creates three objects per message, which would take a quarter of a host's main thread
-(docs/architecture.md, "The wire").
+(docs/internals/architecture.md, "The wire").
 
 ``QuickWriter`` produces the same bytes as the library, and tests compare them. ``QuickReader`` handles single-segment
 messages, with the fields in any order, and ignores fields from a newer schema. For any other message it raises

@@ -2,7 +2,7 @@
 
 The batch of a write is already encoded, so a request is only a fixed header followed by the batch. Most replies are a
 fixed header and one byte per operation. The encoders produce the same bytes as the Cap'n Proto library. Each decoder
-handles one layout, and leaves any other to the library (docs/architecture.md, "The wire").
+handles one layout, and leaves any other to the library (docs/internals/architecture.md, "The wire").
 """
 
 from __future__ import annotations

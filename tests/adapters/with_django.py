@@ -53,7 +53,7 @@ urlpatterns = [path(view.__name__, view) for view in (login, logout, visit, repo
 
 
 def test_the_manuals_first_program_prints_what_it_shows(cluster, monkeypatch):
-    program, shown, *_ = re.findall(r"(?ms)^```\w*\n(.*?)^```", (ROOT / "docs/adapters.md").read_text())
+    program, shown, *_ = re.findall(r"(?ms)^```\w*\n(.*?)^```", (ROOT / "docs/integrations/adapters.md").read_text())
     monkeypatch.setenv("SHARDRAFT_ENDPOINT", cluster.endpoint)
     assert subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60) == shown
 

@@ -6,7 +6,7 @@ import attrs
 import click
 import pytest
 
-from docs.finding_reference import EXAMPLE_VALUES
+from docs.tools.finding_reference import EXAMPLE_VALUES
 from shardraft.admin.causes import Cause
 from shardraft.admin.codes import CODES
 from shardraft.admin.health import health_of
@@ -39,14 +39,15 @@ def test_every_cause_belongs_to_a_code_and_is_described_where_there_are_several(
 
 
 def test_the_page_has_one_heading_for_each_code_and_its_links_work():
-    page = (ROOT / "docs/findings.md").read_text()
+    page = (ROOT / "docs/troubleshooting/findings.md").read_text()
     assert re.findall(r"(?m)^### (.+)", page) == list(CODES)
     for target, anchor in set(re.findall(r"\]\(([\w/.-]+)#?([\w-]*)\)", page)):
-        assert anchor in ["", *map(anchor_of, HEADING.findall((ROOT / "docs" / target).read_text()))], target
+        linked = ROOT / "docs/troubleshooting" / target
+        assert anchor in ["", *map(anchor_of, HEADING.findall(linked.read_text()))], target
 
 
 def test_the_page_has_each_remedy_once_and_links_to_it_from_the_other_codes():
-    page = (ROOT / "docs/findings.md").read_text()
+    page = (ROOT / "docs/troubleshooting/findings.md").read_text()
     assert page.count("- Procedure: ") == len(set(Cause) - {Cause.UNKNOWN})
     assert page.count("- Remedy: ") == sum(len(code.causes) for code in CODES.values())
     links = re.findall(r"\*\*(.+)\*\*\n\n- Remedy: see \[.+\]\(#(.+)\)", page)
@@ -63,7 +64,7 @@ def test_every_command_and_option_of_a_remedy_exists():
 def test_the_commands_for_a_deployment_are_those_of_the_procedure_in_its_order(cause):
     for steps in cause.remedy.deployment_steps.split("; "):
         # A remedy names the general procedure that it ends with, if that is on another page.
-        (page,) = re.findall(r"docs/([\w-]+\.md)", steps) or [cause.remedy.page.partition("#")[0]]
+        (page,) = re.findall(r"docs/([\w/-]+\.md)", steps) or [cause.remedy.page.partition("#")[0]]
         lines = iter(re.findall(r"shardraft ([^`\n]+)", (ROOT / "docs" / page).read_text().replace("\\\n", "")))
         for name, options in map(outline, commands_in(steps)):
             assert any(line.startswith(name) and options <= set(line.split()) for line in lines), (page, name, options)
@@ -83,7 +84,7 @@ def test_a_new_machine_gets_its_zone_and_settings_before_its_rollout_and_nothing
 
 def test_a_dead_host_has_one_remedy_with_its_id_and_address():
     unreachable, missing = health_of(view_on("abc", down=(3,))).findings
-    assert (unreachable.remedy, unreachable.page) == (missing.remedy, "docs/replace-machine.md")
+    assert (unreachable.remedy, unreachable.page) == (missing.remedy, "docs/operate/replace-machine.md")
     assert all(each in missing.remedy for each in ("drain 3`", "prod c --rejoin`", "drain machine:3`", "--forget c`"))
 
 

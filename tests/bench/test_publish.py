@@ -1,4 +1,4 @@
-"""The tables of docs/performance.md come from saved results."""
+"""The tables of docs/reference/performance.md come from saved results."""
 
 import re
 

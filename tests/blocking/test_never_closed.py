@@ -1,4 +1,7 @@
-"""Routers that a program never closes release their sessions, sockets and threads (docs/short-programs.md)."""
+"""Routers that a program never closes release their sessions, sockets and threads.
+
+See docs/integrations/short-programs.md.
+"""
 
 import asyncio
 import copy
@@ -42,7 +45,7 @@ def descriptors():
 
 
 def recipe(number):
-    return (ROOT / "docs/short-programs.md").read_text().split("```python\n")[number].split("```")[0]
+    return (ROOT / "docs/integrations/short-programs.md").read_text().split("```python\n")[number].split("```")[0]
 
 
 @pytest.fixture

@@ -154,7 +154,7 @@ def test_a_buckets_replica_has_its_codec_and_relative_keys(router):
 
 
 def test_the_manuals_feature_flag_example_answers_during_an_outage(cluster, tmp_path, monkeypatch, capsys):
-    example = (ROOT / "docs" / "replicas.md").read_text().split("```python\n")[1].split("```")[0]
+    example = (ROOT / "docs/integrations/replicas.md").read_text().split("```python\n")[1].split("```")[0]
     setup, _, rest = example.partition("\nprint")
     monkeypatch.setenv("SHARDRAFT_ENDPOINT", cluster.endpoint)
     monkeypatch.chdir(tmp_path)

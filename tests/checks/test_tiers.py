@@ -185,7 +185,7 @@ def test_an_area_exists_and_contains_the_tests_that_its_stage_names():
 
 @pytest.mark.parametrize(
     ("edited", "due"),
-    [("shardraft/cli/du.py", []), ("docs/locks.md", []), ("shardraft/gateway/ui/static/main.js", ["ui"])],
+    [("shardraft/cli/du.py", []), ("docs/python/locks.md", []), ("shardraft/gateway/ui/static/main.js", ["ui"])],
 )
 def test_an_edit_makes_only_the_stages_of_its_area_due(edited, due):
     assert (ROOT / edited).exists()

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from docs.finding_reference import EXAMPLE_VALUES
+from docs.tools.finding_reference import EXAMPLE_VALUES
 from shardraft.admin.causes import Cause
 from shardraft.admin.findings import Finding
 from shardraft.admin.health import Health, health_of
@@ -21,7 +21,7 @@ def test_each_finding_ends_with_the_code_by_which_the_manual_lists_it():
 
 
 def test_the_remedy_for_a_dead_host_is_printed_once_as_the_manual_shows():
-    shown = (ROOT / "docs/monitoring.md").read_text().split("```")[1].strip().splitlines()
+    shown = (ROOT / "docs/operate/monitoring.md").read_text().split("```")[1].strip().splitlines()
     for line, example in zip(
         _lines_of(health_of(view_on(["10.0.0.1", "10.0.0.2", "10.0.0.3"], down=(3,)))), shown, strict=True
     ):

@@ -1,4 +1,4 @@
-"""Runs docs/docker.md in the lab, and checks that the image behaves as a container should."""
+"""Runs docs/deploy/docker.md in the lab, and checks that the image behaves as a container should."""
 
 import re
 
@@ -25,15 +25,15 @@ def _lab():
 
 
 def test_one_container_keeps_its_data_in_its_volume():
-    start, use, remove = blocks("docker.md", "One container")
+    start, use, remove = blocks("deploy/docker.md", "One container")
     start += awaiting_health("docker exec store shardraft health\n")
     assert shell(start + use + remove).split()[-2:] == ["blue", "healthy"]
     assert shell(f"{start}docker exec store shardraft get color\n{remove}").split()[-1] == "blue"
 
 
 def test_a_bind_mount_must_belong_to_the_images_user():
-    start, use, remove = blocks("docker.md", "One container")
-    page = (lab.ROOT / "docs/docker.md").read_text().replace("/srv/", f"{lab.HOME}/srv/")
+    start, use, remove = blocks("deploy/docker.md", "One container")
+    page = (lab.ROOT / "docs/deploy/docker.md").read_text().replace("/srv/", f"{lab.HOME}/srv/")
     mount, create = re.search(r"A bind mount, such as `(.+?)`[^`]+`sudo (.+?)`", page).groups()
     start = re.sub(r"-v \S+", mount, start)
     shell("mkdir -p srv/store")  # Docker creates a missing directory for root.
@@ -89,7 +89,7 @@ def test_a_container_stops_while_it_starts():
 
 
 def test_compose_serves_without_one_host_and_keeps_its_data():
-    start, use, stop = blocks("docker.md", "Three hosts with Compose")
+    start, use, stop = blocks("deploy/docker.md", "Three hosts with Compose")
     export = use.splitlines()[0]
     assert "bluehealthy" in shell(start + awaiting_health(use))
     until(f"{export}; shardraft tree --json | grep learner:7400")

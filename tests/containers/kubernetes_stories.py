@@ -74,7 +74,7 @@ def refused_rollback(revision=""):
 
 
 def start_application(image="local", resources="{}"):
-    (application,) = blocks("kubernetes.md", "Connecting an application")
+    (application,) = blocks("deploy/kubernetes.md", "Connecting an application")
     application = application.replace("      env:", f"      resources: {resources}\n      env:")
     shell(application.replace("shardraft:local", f"shardraft:{image}").replace("color blue", "color blue --timeout 60"))
 
@@ -103,7 +103,7 @@ def empty_lab():
 
 @pytest.fixture(scope="class")
 def installed():
-    certify, install, check = blocks("kubernetes.md", "Installing")
+    certify, install, check = blocks("deploy/kubernetes.md", "Installing")
     with lab.running():
         # Without the planner's usual pauses, scaling takes minutes less.
         (HOME / "quick.toml").write_text("[planner]\nsettle_ms = 1000\nmanual_ms = 1000\n")
@@ -120,7 +120,7 @@ def installed():
 @pytest.mark.usefixtures("installed")
 class TestRelease:
     def test_a_laptop_connects_as_the_manual_and_the_notes_say(self):
-        forward, use = blocks("kubernetes.md", "Connecting from your computer")
+        forward, use = blocks("deploy/kubernetes.md", "Connecting from your computer")
         domains = re.findall(r"svc:7400 .*?(node-\d)", forwarded(forward, use))
         assert domains == [node_of(f"shardraft-{number}") for number in (1, 2, 3)]
         assert len(set(domains)) == 3
@@ -141,7 +141,7 @@ class TestRelease:
             assert "fixed at installation" in refusal(f"{UPGRADE} --set {value}")
 
     def test_a_fresh_checkout_does_not_replace_the_ca(self):
-        certify, _, _ = blocks("kubernetes.md", "Installing")
+        certify, _, _ = blocks("deploy/kubernetes.md", "Installing")
         secrets = listed("secrets")
         assert "already exists" in refusal(f"mkdir fresh; cd fresh; {certify}")
         assert listed("secrets") == secrets
@@ -156,7 +156,7 @@ class TestRelease:
         assert (uids(), listed("configmaps")) == before
 
     def test_the_volumes_grow(self):
-        enlarge, replace = blocks("kubernetes-operations.md", "Enlarging the volumes")
+        enlarge, replace = blocks("operate/kubernetes-operations.md", "Enlarging the volumes")
         before = uids(), uids("pvc")
         assert "Enlarging the volumes" in refusal(f"{UPGRADE} --set hosts.storage=50Gi")
         with checked_load("shardraft-http"):
@@ -166,15 +166,15 @@ class TestRelease:
         assert (uids(), uids("pvc")) == before
 
     def test_an_interrupted_upgrade_can_be_repeated(self):
-        (clear,) = blocks("kubernetes-operations.md", "An interrupted upgrade")
+        (clear,) = blocks("operate/kubernetes-operations.md", "An interrupted upgrade")
         has_begun = "kubectl wait --for=create --timeout=2m job/shardraft-pre-upgrade"
         shell(f"{UPGRADE} >/dev/null 2>&1 &\n{has_begun}\nkill -KILL $!")
         assert "another operation" in refusal(UPGRADE)
         assert "STATUS: deployed" in shell(clear + UPGRADE)
 
     def test_a_renewal_and_an_upgrade_with_cached_names(self):
-        renew, copy = blocks("kubernetes-operations.md", "Renewing certificates")
-        (upgrade,) = blocks("kubernetes-operations.md", "Upgrading")
+        renew, copy = blocks("operate/kubernetes-operations.md", "Renewing certificates")
+        (upgrade,) = blocks("operate/kubernetes-operations.md", "Upgrading")
         pods = uids()
         network.CACHE_SECONDS_FILE.write_text("600")  # No answer expires, so a slow start cannot hide a stale one.
         with checked_load("shardraft-http"):
@@ -191,8 +191,8 @@ class TestRelease:
         assert not re.search(r"shardraft-\d killed", (RUN / "events.log").read_text())
 
     def test_a_pod_template_adds_access_tokens(self):
-        create, upgrade, request = blocks("kubernetes-customizing.md", "Adding to the pods")
-        forward, _ = blocks("kubernetes.md", "Connecting from your computer")
+        create, upgrade, request = blocks("deploy/kubernetes-customizing.md", "Adding to the pods")
+        forward, _ = blocks("deploy/kubernetes.md", "Connecting from your computer")
         request = request.replace("SECRET", shell(create).split()[0])
         with checked_load("shardraft-http"):
             shell(upgrade)
@@ -203,7 +203,7 @@ class TestRelease:
         assert listed("pods")["shardraft-1"]["spec"]["serviceAccountName"] == "store"
 
     def test_two_nodes_drain_at_once(self):
-        (drain,) = blocks("kubernetes-operations.md", "Draining a node")
+        (drain,) = blocks("operate/kubernetes-operations.md", "Draining a node")
         nodes = sorted({node_of(f"shardraft-{number}") for number in (1, 2, 3)} - {node_of("application")})[:2]
         pods = uids()
         with checked_load("shardraft-http"), ThreadPoolExecutor() as pool:
@@ -214,7 +214,7 @@ class TestRelease:
         assert len(pods & uids()) == 1
 
     def test_a_lost_volume_is_refilled(self):
-        replace, _ = blocks("kubernetes-operations.md", "A lost volume")
+        replace, _ = blocks("operate/kubernetes-operations.md", "A lost volume")
         claims = uids("pvc")
         with checked_load("shardraft-http"):
             shell(replace)
@@ -222,7 +222,7 @@ class TestRelease:
         assert len(claims - uids("pvc")) == 1
 
     def test_a_pod_that_is_deleted_by_force_is_refilled_on_another_node(self):
-        replace, force = blocks("kubernetes-operations.md", "A lost volume")
+        replace, force = blocks("operate/kubernetes-operations.md", "A lost volume")
         claims = uids("pvc")
         shell(f"kubectl cordon {node_of('shardraft-2')}")
         shell(replace.replace("kubectl delete pod shardraft-2\n", force) + f"kubectl uncordon {NODES}")
@@ -230,7 +230,7 @@ class TestRelease:
         assert len(claims - uids("pvc")) == 1
 
     def test_a_host_that_is_down_needs_the_override(self):
-        correct, replace, finish = blocks("kubernetes-operations.md", "Upgrading while a host is down")
+        correct, replace, finish = blocks("operate/kubernetes-operations.md", "Upgrading while a host is down")
         with checked_load("shardraft-http"):
             shell(f"{UPGRADE} --wait=hookOnly --set hosts.updateStrategy=OnDelete,hosts.resources.requests.memory=1Ti")
             shell("kubectl delete pod shardraft-1; kubectl wait --for=create --timeout=5m pod/shardraft-1")
@@ -256,7 +256,7 @@ class TestRelease:
         until(HEALTH)
 
     def test_learners_scale_0_3_1(self):
-        (scale,) = blocks("kubernetes-operations.md", "Scaling reads")
+        (scale,) = blocks("operate/kubernetes-operations.md", "Scaling reads")
         with checked_load("shardraft-http"):
             shell(scale)
             with checked_load("shardraft-learner-http"):
@@ -266,8 +266,8 @@ class TestRelease:
         until(HEALTH)
 
     def test_hosts_scale_3_5_3_5(self):
-        (grow,) = blocks("kubernetes-operations.md", "Adding hosts")
-        drain, shrink = blocks("kubernetes-operations.md", "Removing hosts")
+        (grow,) = blocks("operate/kubernetes-operations.md", "Adding hosts")
+        drain, shrink = blocks("operate/kubernetes-operations.md", "Removing hosts")
         founders = uids()
         revision = json.loads(shell("helm get metadata shardraft --output json"))["revision"]
         with checked_load("shardraft-http"):
@@ -288,8 +288,8 @@ class TestRelease:
         assert founders < uids()
 
     def test_a_daily_backup_is_restored(self):
-        claim, enable, take = blocks("kubernetes-operations.md", "Daily backups")
-        stop, fetch, restore, start = blocks("kubernetes-operations.md", "Restoring")
+        claim, enable, take = blocks("operate/kubernetes-operations.md", "Daily backups")
+        stop, fetch, restore, start = blocks("operate/kubernetes-operations.md", "Restoring")
         shell(f"{claim}{enable}{take}{APPLICATION} put color red")
         shell(stop + fetch)
         refusal("head -c 100 monday.backup | kubectl exec -i shardraft-1 -- sh /etc/shardraft/files/restore.sh")
@@ -301,8 +301,8 @@ class TestRelease:
 
 @pytest.mark.usefixtures("empty_lab")
 def test_a_trial_in_another_namespace_gains_a_process_and_a_daemon_set_and_is_reinstalled():
-    (trial,) = blocks("kubernetes.md", "A trial without TLS")
-    (uninstall,) = blocks("kubernetes.md", "Uninstalling")
+    (trial,) = blocks("deploy/kubernetes.md", "A trial without TLS")
+    (uninstall,) = blocks("deploy/kubernetes.md", "Uninstalling")
     trial = awaiting_health(trial)
     shell("kubectl create namespace shop; kubectl config set-context --current --namespace=shop")
     assert "TLS is off" in shell(trial + "kubectl exec trial-1 -- shardraft put color blue")
@@ -320,12 +320,12 @@ def test_a_trial_in_another_namespace_gains_a_process_and_a_daemon_set_and_is_re
 
 def quoted_command(start):
     """Return the first command in the prose of the page on installing that begins with ``start``."""
-    return re.search(rf"`({start}[^`]*)`", (ROOT / "docs/kubernetes.md").read_text())[1]
+    return re.search(rf"`({start}[^`]*)`", (ROOT / "docs/deploy/kubernetes.md").read_text())[1]
 
 
 @pytest.mark.usefixtures("empty_lab")
 def test_an_installation_that_timed_out_is_diagnosed_and_repeated():
-    certify, install, check = blocks("kubernetes.md", "Installing")
+    certify, install, check = blocks("deploy/kubernetes.md", "Installing")
     shell(f"{certify}kubectl cordon node-{{3..6}}")
     refusal(f"{install.strip()} --set hosts.storage=1Gi --timeout=20s")
     assert "shardraft-hosts" in shell(quoted_command("kubectl get secrets"))
@@ -348,8 +348,8 @@ def test_an_installation_that_timed_out_is_diagnosed_and_repeated():
 
 @pytest.mark.usefixtures("empty_lab")
 def test_two_emptied_pods_are_restored_from_the_third():
-    certify, install, _ = blocks("kubernetes.md", "Installing")
-    stop, _, restore, start = blocks("kubernetes-operations.md", "Restoring")
+    certify, install, _ = blocks("deploy/kubernetes.md", "Installing")
+    stop, _, restore, start = blocks("operate/kubernetes-operations.md", "Restoring")
     shell(f"{certify}{install.strip()} --set hosts.processes=2,learners.replicas=1")
     start_application()
     backup = """
@@ -418,7 +418,7 @@ def cluster_name():
 
 @pytest.mark.usefixtures("empty_lab")
 def test_certificates_come_from_cert_manager():
-    issuer, install = blocks("kubernetes.md", "Certificates from cert-manager")
+    issuer, install = blocks("deploy/kubernetes.md", "Certificates from cert-manager")
     imitate_cert_manager()
     shell(issuer + install.replace("--wait", "--set learners.replicas=1"))
     issue_missing_secrets()
@@ -435,8 +435,8 @@ SHARED_ISSUER = "--set tls.mode=certManager,tls.issuerRef.name=company,tls.issue
 
 @pytest.mark.usefixtures("empty_lab")
 def test_a_release_of_0_8_0_keeps_its_data_names_selectors_and_clients():
-    (upgrade,) = blocks("kubernetes-operations.md", "Upgrading")
-    (uninstall,) = blocks("kubernetes.md", "Uninstalling")
+    (upgrade,) = blocks("operate/kubernetes-operations.md", "Upgrading")
+    (uninstall,) = blocks("deploy/kubernetes.md", "Uninstalling")
 
     def identities():
         kinds = ("services", "statefulsets", "deployments", "pdb", "pvc", "certificates")
@@ -493,7 +493,7 @@ def sync(options):
 
 @pytest.mark.usefixtures("empty_lab")
 def test_syncs_in_the_order_of_argo_cd_under_a_quota_on_limits():
-    (values,) = blocks("kubernetes-customizing.md", "Labels and resources")
+    (values,) = blocks("deploy/kubernetes-customizing.md", "Labels and resources")
     imitate_cert_manager()
     shell(f"{values}kubectl create quota limits --hard=limits.cpu=16,limits.memory=32Gi")
     until("kubectl get quota limits -o jsonpath={.status.used} | grep limits")
@@ -542,8 +542,8 @@ def test_an_application_gains_two_stores_as_dependencies_and_cannot_rename_them(
 @pytest.mark.usefixtures("empty_lab")
 @pytest.mark.parametrize("processes", [1, 2])
 def test_the_manifest_replaces_that_of_0_7_0(processes):
-    certify, apply, check = blocks("kubernetes.md", "Without Helm")
-    (evict,) = blocks("kubernetes.md", "Applying a changed manifest")
+    certify, apply, check = blocks("deploy/kubernetes.md", "Without Helm")
+    (evict,) = blocks("deploy/kubernetes.md", "Applying a changed manifest")
     path = "examples/deploy/statefulset.yaml"
 
     def apply_edited(text):

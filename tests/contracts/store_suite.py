@@ -104,7 +104,10 @@ class StoreContract(
         assert recovered(again, 1).state == state_at(1, 3, sessions=SESSIONS)
 
     def test_the_largest_keys_and_values_fit(self, world: StoreWorld, store: Store) -> None:
-        """A routing key is two bytes of slot and 480 of key; a value is 1 MiB (docs/protocol.md, "Limits")."""
+        """A routing key is two bytes of slot and 480 of key; a value is 1 MiB.
+
+        See docs/internals/protocol.md, "Limits".
+        """
         key, value = b"k" * 482, b"v" * (1 << 20)
         flush(store, state_at(1, 0, 0), {key: Stored(1, value)})
         again = started(world.crash(store))

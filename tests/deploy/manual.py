@@ -2,7 +2,7 @@
 
 Commands for real machines are indented blocks. A test unpacks all blocks of a section, and names those that it runs::
 
-    spare, restart, finish = blocks("maintenance.md", "Rolling restarts")
+    spare, restart, finish = blocks("operate/maintenance.md", "Rolling restarts")
 
 ``tests/deploy/test_procedures.py`` finds these assignments, and fails for a block that no test runs.
 """

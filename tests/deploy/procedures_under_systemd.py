@@ -20,8 +20,8 @@ RELEASES = {
     "0.7.0": "6ad524526301ad6c9e4f032d2d869e40d174b393",
     "0.8.0": "a020388778f5944d4f5a63e6a5ef61026bd37f4d",
 }
-(INIT,) = fenced_lines("cluster-description.md", "shardraft deploy init prod")
-FOUNDING, DECLARING = blocks("cluster-description.md", "An example")
+(INIT,) = fenced_lines("reference/cluster-description.md", "shardraft deploy init prod")
+FOUNDING, DECLARING = blocks("reference/cluster-description.md", "An example")
 QUICK_PLANNER = "[planner]\nsettle_ms = 1000\nmanual_ms = 1000\n"
 
 built, site = ssh_site.built, ssh_site.site
@@ -49,8 +49,8 @@ def found(site):
 
 
 def move(site):
-    check, change, rollout, result = blocks("addresses.md", "In a deployment")
-    (set_address,) = blocks("addresses.md", "Setting an address by hand")
+    check, change, rollout, result = blocks("operate/addresses.md", "In a deployment")
+    (set_address,) = blocks("operate/addresses.md", "Setting an address by hand")
     site.await_success(check)
     site.network[3].run("ip address del 10.0.0.3/24 dev eth0; ip address add 10.0.0.13/24 dev eth0")
     site.follow(change, rollout)
@@ -62,7 +62,7 @@ def move(site):
 
 
 def uninstall(machine, data):
-    services, deletion, check = blocks("install.md", "Uninstalling")
+    services, deletion, check = blocks("start/install.md", "Uninstalling")
     machine.run(services)
     assert list((machine.root / "var/lib/shardraft" / data).iterdir())
     machine.run(deletion)
@@ -109,7 +109,7 @@ def test_a_deployment_of_an_earlier_version_is_upgraded_under_load(site, built, 
         machine.run("ln -s /opt/shardraft/bin/shardraft /usr/local/bin/")
         machine.run(f"/usr/local/bin/shardraft deploy install 10.0.0.{number} {'--found' * (number in HOSTS)}")
     site.await_health()
-    look, hold, building, steps, check, release = blocks("upgrading.md", "Rolling upgrades")
+    look, hold, building, steps, check, release = blocks("operate/upgrading.md", "Rolling upgrades")
     update, rollout = steps.splitlines()
     assert building.splitlines() == ["pip install .", "make wheel"]  # The fixture has done both.
     assert version in site.await_success(look)
@@ -132,7 +132,7 @@ def test_a_deployment_of_an_earlier_version_is_upgraded_under_load(site, built, 
 
 
 def prepare_by_hand(site, built, number):
-    package, _, _ = blocks("deployment.md", "systemd")
+    package, _, _ = blocks("deploy/deployment.md", "systemd")
     machine = site.boot(number, built / "venv")
     for directory in ("deploy-pki", "examples", "dist"):
         site.network.copy(directory, number)
@@ -141,8 +141,8 @@ def prepare_by_hand(site, built, number):
 
 
 def set_up_hosts_by_hand(site, built):
-    _, host, check = blocks("deployment.md", "systemd")
-    site.operator.run("\n".join(fenced_lines("deployment.md", "shardraft certificates")))
+    _, host, check = blocks("deploy/deployment.md", "systemd")
+    site.operator.run("\n".join(fenced_lines("deploy/deployment.md", "shardraft certificates")))
     for number in HOSTS:
         machine = prepare_by_hand(site, built, number)
         examples = machine.root / "root/examples/deploy"
@@ -155,7 +155,7 @@ def set_up_hosts_by_hand(site, built):
 
 
 def set_up_by_hand(site, built):
-    learner, check = blocks("deployment.md", "A learner")
+    learner, check = blocks("deploy/deployment.md", "A learner")
     set_up_hosts_by_hand(site, built)
     (site.home / "deploy-pki/ops/endpoints").write_text("10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400")
     prepare_by_hand(site, built, 4).run(f"editor() {{ :; }}\n{learner}")
@@ -164,9 +164,9 @@ def set_up_by_hand(site, built):
 
 
 def test_a_gateway_daily_backups_and_an_archiver_are_set_up_by_hand(site, built):
-    gateway, gateway_check = blocks("deployment.md", "A separate gateway")
-    timer, first_backup = blocks("backup.md", "Daily backups")
-    _, _, archiver = blocks("undo.md", "Running an archiver")
+    gateway, gateway_check = blocks("deploy/deployment.md", "A separate gateway")
+    timer, first_backup = blocks("operate/backup.md", "Daily backups")
+    _, _, archiver = blocks("troubleshooting/undo.md", "Running an archiver")
     set_up_hosts_by_hand(site, built)
     machine = prepare_by_hand(site, built, 4)
     machine.run(f"editor() {{ :; }}\n{gateway}")
@@ -178,7 +178,7 @@ def test_a_gateway_daily_backups_and_an_archiver_are_set_up_by_hand(site, built)
 
 def test_a_cluster_that_was_set_up_by_hand_is_adopted_under_load(site, built):
     set_up_by_hand(site, built)
-    collect, adopt, rollout, check = blocks("adoption.md", "Steps")
+    collect, adopt, rollout, check = blocks("deploy/adoption.md", "Steps")
     rollout = rollout.strip()
     with site.checked_load(certificates="deploy-pki/ops"):
         site.with_ssh(collect)
@@ -204,7 +204,7 @@ def test_a_cluster_that_was_set_up_by_hand_is_adopted_under_load(site, built):
 
 
 def test_a_machine_is_installed_without_the_rollout(site):
-    (steps,) = blocks("machine-installation.md", "Installing a machine")
+    (steps,) = blocks("reference/machine-installation.md", "Installing a machine")
     site.operator.run(INIT)
     machine = site.boot(1)
     site.network.copy("prod/10.0.0.1", 1)
@@ -223,7 +223,7 @@ def found_with_two_learners(site):
 
 
 def add_archiver(site):
-    adding, check, _ = blocks("undo.md", "Running an archiver")
+    adding, check, _ = blocks("troubleshooting/undo.md", "Running an archiver")
     site.follow(adding, check)
 
 
@@ -255,8 +255,8 @@ def await_three_voters(site, hosts):
 
 
 def restart_and_shrink(site):
-    spare, restart, finish = blocks("maintenance.md", "Rolling restarts")
-    before_shrink, shrink, after_shrink, compact = blocks("disks.md", "Reclaiming disk space")
+    spare, restart, finish = blocks("operate/maintenance.md", "Rolling restarts")
+    before_shrink, shrink, after_shrink, compact = blocks("troubleshooting/disks.md", "Reclaiming disk space")
     for first, work, last in ((spare, restart, finish), (before_shrink, shrink, after_shrink)):
         before = site.network[2].unit("shardraft-host@2", "InvocationID")
         site.follow(first)
@@ -268,8 +268,8 @@ def restart_and_shrink(site):
 
 
 def repair_host_3(site):
-    reading_log, start, check = blocks("recovery.md", "A process is down or behind")
-    (rejoin,) = blocks("disks.md", "A dead disk")
+    reading_log, start, check = blocks("troubleshooting/recovery.md", "A process is down or behind")
+    (rejoin,) = blocks("troubleshooting/disks.md", "A dead disk")
     site.network[3].run("systemctl stop shardraft-host@3")
     assert "Stopped" in site.network[3].run(reading_log + start)
     site.follow(check)
@@ -278,9 +278,9 @@ def repair_host_3(site):
 
 
 def add_processes_and_empty_one(site):
-    raising, check = blocks("many-cores.md", "More processes")
-    (emptying,) = blocks("many-cores.md", "One damaged process")
-    (rejoin,) = blocks("disks.md", "A dead disk")
+    raising, check = blocks("deploy/many-cores.md", "More processes")
+    (emptying,) = blocks("deploy/many-cores.md", "One damaged process")
+    (rejoin,) = blocks("troubleshooting/disks.md", "A dead disk")
     site.follow(raising)
     assert {"1001", "1002", "1003"} <= set(site.follow(check).split())
     site.network[2].run(emptying)
@@ -297,9 +297,9 @@ def test_machines_are_restarted_repaired_and_given_more_processes_under_load(sit
 
 
 def test_a_host_is_replaced_and_a_learner_is_removed_under_load(site):
-    adding, copying_settings, installing, updating, added = blocks("add-machine.md", "Steps")
-    draining, removing, forgetting, removed = blocks("maintenance.md", "Replacing and removing hosts")
-    undeclaring, removing_learner = blocks("maintenance.md", "Removing a learner")
+    adding, copying_settings, installing, updating, added = blocks("operate/add-machine.md", "Steps")
+    draining, removing, forgetting, removed = blocks("operate/maintenance.md", "Replacing and removing hosts")
+    undeclaring, removing_learner = blocks("operate/maintenance.md", "Removing a learner")
     found_with_two_learners(site)
     site.boot_with_wheel(6)
     with site.checked_load():
@@ -317,9 +317,9 @@ def test_a_host_is_replaced_and_a_learner_is_removed_under_load(site):
 
 
 def add_client(site):
-    (adding,) = blocks("change-cluster.md", "Changing the cluster")
-    (using,) = blocks("deployment.md", "A client's directory")
-    (request,) = blocks("tls.md", "HTTP")
+    (adding,) = blocks("operate/change-cluster.md", "Changing the cluster")
+    (using,) = blocks("deploy/deployment.md", "A client's directory")
+    (request,) = blocks("deploy/tls.md", "HTTP")
     site.follow(adding)
     program = "from shardraft_router.blocking import open_router; print(open_router().get('shop/color'))"
     (site.home / "app.py").write_text(program)
@@ -328,9 +328,9 @@ def add_client(site):
 
 
 def test_a_client_is_added_and_certificates_are_renewed_revoked_and_replaced_under_load(site):
-    renewing, installing, renewed = blocks("tls.md", "Renewing")
-    revoking, distributing = blocks("revocation.md", "After a leak")
-    start, switch, finish = blocks("deployment-credentials.md", "Replacing the CA")
+    renewing, installing, renewed = blocks("deploy/tls.md", "Renewing")
+    revoking, distributing = blocks("troubleshooting/revocation.md", "After a leak")
+    start, switch, finish = blocks("troubleshooting/deployment-credentials.md", "Replacing the CA")
     found_with_two_learners(site)
     installed = site.network[1].root / "etc/shardraft/host-1"
     before, files = site.invocations(), {name: (installed / name).read_text() for name in ("tls.crt", "ca.crt")}
@@ -348,7 +348,7 @@ def test_a_client_is_added_and_certificates_are_renewed_revoked_and_replaced_und
 
 
 def undo_a_deletion(site):
-    variables, reverting, check = blocks("undo.md", "With an archiver")
+    variables, reverting, check = blocks("troubleshooting/undo.md", "With an archiver")
     archiver = site.network[4]
     site.follow("shardraft put customers/7 Ada\nshardraft delete --prefix customers/ --yes")
     site.await_success("shardraft history customers/7 --from /var/lib/shardraft-archive | grep -w delete", archiver)
@@ -362,13 +362,13 @@ def reinstall_without_a_cluster(site, number):
     for each in HOSTS:
         site.network[each].run(f"systemctl stop shardraft-host@{each}")
     uninstall(site.network[number], str(number))
-    _, _, rollout, _, _, _ = blocks("restore.md", "Steps")
+    _, _, rollout, _, _, _ = blocks("operate/restore.md", "Steps")
     assert "for a new cluster" in site.with_ssh(rollout.replace("10.0.0.3", f"10.0.0.{number}"))
 
 
 def restore(site, machines):
     """Restore the hosts in ``machines``, which maps the id of each current host to the number of its machine."""
-    copying, stopping, _, restoring, emptying, check = blocks("restore.md", "Steps")
+    copying, stopping, _, restoring, emptying, check = blocks("operate/restore.md", "Steps")
     ticket = peers = ""
     if set(machines) != set(HOSTS):
         peers = " ".join(f"--peer {host}=10.0.0.{number}:7400" for host, number in machines.items())
@@ -385,13 +385,13 @@ def restore(site, machines):
 
 @drill("archive-behind")
 def test_a_deletion_is_undone_and_a_backup_is_restored_with_learners_and_an_archiver(site):
-    measuring, emptying, check = blocks("disks.md", "Emptying a full disk")
-    (declaring,) = blocks("monitoring.md", "Expected learners and archives")
+    measuring, emptying, check = blocks("troubleshooting/disks.md", "Emptying a full disk")
+    (declaring,) = blocks("operate/monitoring.md", "Expected learners and archives")
     found_with_two_learners(site)
     add_archiver(site)
     restart_stopped_archiver(site)
     undo_a_deletion(site)
-    site.follow("shardraft put junk/1 value\n", *fenced_lines("backup.md", "shardraft backup monday"))
+    site.follow("shardraft put junk/1 value\n", *fenced_lines("operate/backup.md", "shardraft backup monday"))
     site.follow(measuring, emptying, check)
     assert "junk/1" not in site.follow("shardraft scan junk/")
     reinstall_without_a_cluster(site, 3)
@@ -402,12 +402,12 @@ def test_a_deletion_is_undone_and_a_backup_is_restored_with_learners_and_an_arch
 
 
 def test_a_cluster_that_has_lost_two_machines_is_recovered_and_then_restored_from_an_earlier_backup(site):
-    plan, recovery, adding, installing, forgetting, check = blocks("recovery.md", "A majority is lost")
+    plan, recovery, adding, installing, forgetting, check = blocks("troubleshooting/recovery.md", "A majority is lost")
     found_with_two_learners(site)
     add_archiver(site)
     site.follow("shardraft put lasting value")
     site.await_success("shardraft get lasting --stale")  # A learner answers, so a survivor has the write.
-    site.follow(*fenced_lines("backup.md", "shardraft backup monday"))
+    site.follow(*fenced_lines("operate/backup.md", "shardraft backup monday"))
     site.boot_with_wheel(6, 7)
     for number in (2, 3):
         site.network[number].run(f"systemctl kill --signal KILL shardraft-host@{number}; systemctl stop 'shardraft-*'")

@@ -17,7 +17,7 @@ from tests.deploy.manual import blocks, fenced_lines
 from tests.deploy.ssh_site import HOSTS, LOGIN, PASSWORD, key_copies
 
 ROLLOUT = "shardraft deploy rollout prod"
-CHECK_LOGIN, BUILD, INIT, FOUND, CHECK, BACK_UP = blocks("three-machines.md", "Steps")
+CHECK_LOGIN, BUILD, INIT, FOUND, CHECK, BACK_UP = blocks("deploy/three-machines.md", "Steps")
 INTERRUPTIONS = ("kill on the machines", "Ctrl-C", "hangup", "TERM", "KILL")
 
 built, site = ssh_site.built, ssh_site.site
@@ -58,11 +58,11 @@ def set_up(site):
     assert (output.count("password for"), "PRODUCTION" in output, PASSWORD in output) == (1, True, False)
     first.run(f"cp sudoers /etc; test -e ~{LOGIN}/own")
     assert "blue" in site.follow(CHECK, BACK_UP)
-    check_shown_output("three-machines.md", output)
+    check_shown_output("deploy/three-machines.md", output)
 
 
 def change_nothing(site):
-    (repeating,) = blocks("machine-installation.md", "Rolling out")
+    (repeating,) = blocks("reference/machine-installation.md", "Rolling out")
     before = site.invocations(HOSTS)
     site.follow(repeating)
     site.with_ssh("sh examples/deploy/rollout.sh dist/shardraft-*.whl prod/10.0.0.2/")
@@ -72,7 +72,7 @@ def change_nothing(site):
 
 
 def change_setting(site):
-    check, writing, copying, installing, result = blocks("change-setting.md", "Steps")
+    check, writing, copying, installing, result = blocks("operate/change-setting.md", "Steps")
     site.follow(check)
     before = site.invocations(HOSTS)
     error = site.with_ssh(writing.replace("bytes", "bites") + copying + installing, expected=2)
@@ -80,21 +80,21 @@ def change_setting(site):
     assert site.invocations(HOSTS) == before
     # First follow the error's advice, and then the page's. The values differ, so that each causes a rollout.
     site.operator.run("sed -i 's/bites.*/bytes_max = 1_500_000/' prod/*/settings.toml")
-    check_shown_output("change-setting.md", site.with_ssh(ROLLOUT))
-    check_shown_output("change-setting.md", site.with_ssh(writing + copying + installing))
+    check_shown_output("operate/change-setting.md", site.with_ssh(ROLLOUT))
+    check_shown_output("operate/change-setting.md", site.with_ssh(writing + copying + installing))
     program = "from shardraft_router.blocking import open_router; open_router().put('large', bytes(2_000_000))"
     site.follow(result, f'python3 -c "{program}"\nshardraft delete large')
 
 
 def replace_dead_machine(site):
-    finding, adding, installing, removing, forgetting, check = blocks("replace-machine.md", "Steps")
+    finding, adding, installing, removing, forgetting, check = blocks("operate/replace-machine.md", "Steps")
     site.boot_with_wheel(6)
     site.network[3].run("ip link set eth0 down; systemctl stop --no-block shardraft-host@3")
-    _, _, copying_settings, _, _ = blocks("change-setting.md", "Steps")
+    _, _, copying_settings, _, _ = blocks("operate/change-setting.md", "Steps")
     advice = re.search(r"copy that machine's settings file, and add (\S+) to (\S+)", site.follow(finding, adding))
     site.operator.run(copying_settings)
     site.operator.run(f"grep -qx {advice[1]} {advice[2]}")  # The page does what the warning asks for.
-    check_shown_output("replace-machine.md", site.follow(installing, removing, forgetting))
+    check_shown_output("operate/replace-machine.md", site.follow(installing, removing, forgetting))
     site.network[6].run("grep -q 4_000_000 /etc/shardraft/settings.toml")
     hosts = site.follow(check)
     assert ("10.0.0.6:" in hosts, "10.0.0.3:" in hosts) == (True, False)

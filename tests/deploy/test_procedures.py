@@ -8,8 +8,14 @@ from tests.deploy.manual import sections
 from tests.rules import ROOT
 
 _LISTED = (ROOT / "docs" / "index.md").read_text().split("## Deploy")[1].split("## Reference")[0]
-_LISTED_ELSEWHERE = {"cluster-description.md", "founding.md", "install.md", "limits.md", "machine-installation.md"}
-_FEATURES = {"learners.md", "logs.md", "metrics.md", "status-page.md"}
+_LISTED_ELSEWHERE = {
+    "reference/cluster-description.md",
+    "reference/founding.md",
+    "start/install.md",
+    "reference/limits.md",
+    "reference/machine-installation.md",
+}
+_FEATURES = {"deploy/learners.md", "operate/logs.md", "operate/metrics.md", "operate/status-page.md"}
 """These pages show the options and the output of a feature, instead of procedures."""
 SECTIONS = {
     (page, heading): found
@@ -18,17 +24,17 @@ SECTIONS = {
     if found
 }
 NOT_RUN = {
-    ("addresses.md", "First prepare the clients"): "a list of addresses",
-    ("docker.md", "Building the image"): "needs Docker; tests/containers builds the image with buildah",
-    ("docker.md", "A host of a real cluster"): "needs Docker; tests/deploying.py runs the image's command line",
-    ("large-hosts.md", "A long start"): "settings",
-    ("large-hosts.md", "Data larger than memory"): "a query for Prometheus",
-    ("tls.md", "Another CA"): "names in certificates",
-    ("undo.md", "Undeleting keys"): "output",
+    ("operate/addresses.md", "First prepare the clients"): "a list of addresses",
+    ("deploy/docker.md", "Building the image"): "needs Docker; tests/containers builds the image with buildah",
+    ("deploy/docker.md", "A host of a real cluster"): "needs Docker; tests/deploying.py runs the image's command line",
+    ("operate/large-hosts.md", "A long start"): "settings",
+    ("operate/large-hosts.md", "Data larger than memory"): "a query for Prometheus",
+    ("deploy/tls.md", "Another CA"): "names in certificates",
+    ("troubleshooting/undo.md", "Undeleting keys"): "output",
 }
 _CHANGES_SERVICES = re.compile(r"deploy rollout|systemctl|shardraft recover")
 _CHECK = re.compile(r"shardraft (health|status|tree)|^(curl|df|ls) |^find /etc ", re.MULTILINE)
-CONTINUED_ELSEWHERE = {("many-cores.md", "One damaged process")}
+CONTINUED_ELSEWHERE = {("deploy/many-cores.md", "One damaged process")}
 
 
 def blocks_run_by(source):

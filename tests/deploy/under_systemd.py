@@ -118,7 +118,7 @@ def site(installation, monkeypatch):
 
 
 def found(site):
-    (init,) = fenced_lines("cluster-description.md", "shardraft deploy init prod")
+    (init,) = fenced_lines("reference/cluster-description.md", "shardraft deploy init prod")
     site.operator.run(f"{init} --archiver 10.0.0.2 --tokens")
     for number in (1, 2, 3):
         site.add_settings(number, QUICK_PLANNER)

@@ -140,7 +140,7 @@ def test_an_emptied_host_rejoins_once_the_others_run(site):
 @pytest.mark.parametrize("kept", ["old", "new"])
 @drill("founding-conflict")
 def test_one_of_two_clusters_is_kept(site, kept):
-    """The steps are those of docs/disks.md."""
+    """The steps are those of docs/troubleshooting/disks.md."""
     site.found()
     site.run("transfer", "--shard=1", "--to=3")
     site.kill(3)
@@ -150,7 +150,7 @@ def test_one_of_two_clusters_is_kept(site, kept):
     site.write(prefix=b"new/")
     site.start(3)
     site.endpoints = site.endpoints[2:] if kept == "old" else site.endpoints[:2]
-    site.reported("founding-conflict", "decide which cluster to keep; see docs/disks.md")
+    site.reported("founding-conflict", "decide which cluster to keep; see docs/troubleshooting/disks.md")
     site.reported("host-unreachable", "keep that data")
     assert not any(re.search("replace|remove|drain", each.remedy) for each in site.findings())
     if kept == "old":

@@ -1,4 +1,4 @@
-"""docs/embedded-cluster.md and its example run as printed. Only their ports are replaced."""
+"""docs/integrations/embedded-cluster.md and its example run as printed. Only their ports are replaced."""
 
 import os
 import re

@@ -297,7 +297,7 @@ def test_the_event_source_of_the_manual_survives_a_restart_and_a_compaction(tmp_
     with testing.cluster(hosts=1, shards=1) as own, ExitStack() as stack:
         router, gateway = stack.enter_context(open_router(own.endpoints, timeout_seconds=60)), KilledGateway(own, stack)
         router.put_many({"{config}/a": b"1", "{config}/b": b"2"})
-        script = javascript_of("http-configuration.md", gateway.port) + report
+        script = javascript_of("http/http-configuration.md", gateway.port) + report
         stack.enter_context(logging_to(log, RECENT_NODE, "--experimental-eventsource", "--eval", script))
         await_text(log, '[["{config}/a","1"],["{config}/b","2"]]')
         gateway.kill()
@@ -334,7 +334,9 @@ globalThis.fetch = async (url, { signal, ...options }) => {
 
 def retry_recipes(call: Caller) -> str:
     """Return the manual's recipes on an unreliable network, with shorter pauses."""
-    return UNRELIABLE_NETWORK + javascript_of("http-retries.md", call.port).replace("1000 * seconds", "10 * seconds")
+    return UNRELIABLE_NETWORK + javascript_of("http/http-retries.md", call.port).replace(
+        "1000 * seconds", "10 * seconds"
+    )
 
 
 def test_the_marker_key_of_the_manual_applies_each_write_once(call: Caller) -> None:

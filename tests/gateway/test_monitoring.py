@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from docs.metric_reference import SECTIONS, type_of
+from docs.tools.metric_reference import SECTIONS, type_of
 from shardraft import testing
 from shardraft.gateway import Gateway
 from shardraft.gateway.metrics import ACCESS_GAUGES, COUNTERS, HISTOGRAMS, OF_PROCESSES, STORAGE_GAUGES, TLS_GAUGES
@@ -108,7 +108,7 @@ def test_without_a_majority_a_gateway_stays_ready_and_reports_the_shards() -> No
 
 
 def test_the_dashboard_and_the_manual_name_only_metrics_that_exist(call: Caller) -> None:
-    files = ("examples/grafana-dashboard.json", "examples/deploy/alerts.yml", "docs/metrics.md")
+    files = ("examples/grafana-dashboard.json", "examples/deploy/alerts.yml", "docs/operate/metrics.md")
     text = "".join((ROOT / name).read_text() for name in files)
     named = {re.sub("_(bucket|count)$", "", name) for name in re.findall(r"shardraft_\w+", text)}
     assert len(named) > 20
@@ -124,13 +124,13 @@ def test_the_reference_has_every_scraped_metric_with_its_type_and_labels(call: C
     assert families
     for family in families:
         name = family.name.removeprefix("shardraft_") + ("_total" if family.type == "counter" else "")
-        assert name in labels, "add its table to docs/metric_reference.py"
+        assert name in labels, "add its table to docs/tools/metric_reference.py"
         assert type_of(name) == family.type, name
         assert all(sample.labels.keys() - {"le"} == labels[name] for sample in family.samples), name
 
 
 def test_every_route_is_in_the_openapi_document_and_in_the_manual(call: Caller) -> None:
-    answer, manual = call("GET", "/openapi.json"), (ROOT / "docs/http.md").read_text()
+    answer, manual = call("GET", "/openapi.json"), (ROOT / "docs/http/http.md").read_text()
     for route in ROUTES:
         assert answer.json["paths"][route.path][route.method.lower()]["summary"] == route.summary
         assert f"`{route.method} {route.path}`" in manual

@@ -15,7 +15,7 @@ import attrs
 import click
 
 import shardraft
-from docs.logged_events import logged_events
+from docs.tools.logged_events import logged_events
 from shardraft.cli.main import group
 from shardraft.config import FORMER_SETTINGS, HostConfig
 from shardraft.gateway.metrics import ACCESS_GAUGES, CERTIFICATE_GAUGES, TLS_GAUGES

@@ -4,7 +4,7 @@ import re
 
 from tests.rules import ROOT, product
 
-SECTION = (ROOT / "docs" / "python-api.md").read_text().split("## Public modules")[1].split("<!--")[0]
+SECTION = (ROOT / "docs/reference/python-api.md").read_text().split("## Public modules")[1].split("<!--")[0]
 PUBLIC = set(re.findall(r"`(shardraft[\w.]*)`", SECTION))
 IMPORT = re.compile(r"^\s*(?:from|import) (shardraft[\w.]*)", re.MULTILINE)
 
@@ -14,7 +14,7 @@ def test_every_public_module_exists():
 
 
 def test_the_examples_and_the_manual_import_no_internal_module():
-    paths = [ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("examples/**/*.py")]
+    paths = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.py")]
     assert [
         (path.name, name) for path in paths for name in IMPORT.findall(path.read_text()) if name not in PUBLIC
     ] == []

@@ -1,4 +1,4 @@
-"""How the busy share is measured, and what the planner does about it (docs/shards.md, "Busy hosts")."""
+"""How the busy share is measured, and what the planner does about it (docs/operate/shards.md, "Busy hosts")."""
 
 import attrs
 import pytest

@@ -1,4 +1,4 @@
-"""Failure domains and leader priorities (docs/shards.md), and the cost of a plan for many hosts."""
+"""Failure domains and leader priorities (docs/operate/shards.md), and the cost of a plan for many hosts."""
 
 import cProfile
 

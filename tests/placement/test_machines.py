@@ -1,4 +1,4 @@
-"""The hosts of one machine fail together, whatever their labels say (docs/shards.md, "Machines")."""
+"""The hosts of one machine fail together, whatever their labels say (docs/operate/shards.md, "Machines")."""
 
 import cProfile
 

@@ -1,4 +1,4 @@
-"""The planner's rules, one at a time (docs/shards.md). The simulator tests them in combination."""
+"""The planner's rules, one at a time (docs/operate/shards.md). The simulator tests them in combination."""
 
 from __future__ import annotations
 

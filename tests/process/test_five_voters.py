@@ -1,4 +1,4 @@
-"""A cluster with five voters survives two losses, and keeps its voters (docs/shards.md, "Five voters")."""
+"""A cluster with five voters survives two losses, and keeps its voters (docs/operate/shards.md, "Five voters")."""
 
 import shutil
 

@@ -42,7 +42,7 @@ def test_an_entry_is_replicated_and_committed_everywhere_without_a_heartbeat() -
 
 
 def test_proposals_of_one_turn_share_one_message_per_follower_and_one_write() -> None:
-    """docs/architecture.md, "Turns": cost per operation falls as load rises."""
+    """docs/internals/architecture.md, "Turns": cost per operation falls as load rises."""
     cluster = Cluster()
     leader = cluster.elect(1)
     proposed = tuple(cluster.propose(1, text) for text in ("x", "y", "z"))

@@ -1,4 +1,4 @@
-"""Learners that cannot keep up (docs/learners.md, "When a learner falls behind")."""
+"""Learners that cannot keep up (docs/deploy/learners.md, "When a learner falls behind")."""
 
 import pytest
 

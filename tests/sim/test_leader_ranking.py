@@ -1,4 +1,7 @@
-"""All rules that move a leader agree on the best hosts, so leaderships come to rest (docs/slowness.md)."""
+"""All rules that move a leader agree on the best hosts, so leaderships come to rest.
+
+See docs/troubleshooting/slowness.md.
+"""
 
 import pytest
 

@@ -1,4 +1,4 @@
-# See docs/kubernetes.md and docs/kubernetes-customizing.md.
+# See docs/deploy/kubernetes.md and docs/deploy/kubernetes-customizing.md.
 image: shardraft:local
 # The names of Secrets for a private registry.
 imagePullSecrets: []
@@ -31,7 +31,7 @@ hosts:
   replicas: 3
   # The hosts in each pod. Request one CPU and 1Gi for each. This value cannot be lowered.
   processes: 1
-  # The size of each volume. To raise it, see docs/kubernetes-operations.md.
+  # The size of each volume. To raise it, see docs/operate/kubernetes-operations.md.
   storage: 20Gi
   # The class is fixed at installation. An empty class is the default one.
   storageClass: ""
@@ -83,7 +83,7 @@ backup:
   # The number of backups on the volume.
   keep: 7
 
-# Stops the store: the hosts' pods only wait for a restore. See docs/kubernetes-operations.md.
+# Stops the store: the hosts' pods only wait for a restore. See docs/operate/kubernetes-operations.md.
 restoring: false
 
 podAnnotations: {}

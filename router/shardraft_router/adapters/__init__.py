@@ -1,4 +1,6 @@
-"""Backends for other libraries (docs/adapters.md). Each needs its extra, and uses only the client's public calls.
+"""Backends for other libraries (docs/integrations/adapters.md).
+
+Each needs its extra, and uses only the client's public calls.
 
 - ``common``: URL parsing, the key layout, and one shared blocking router per cluster.
 - ``django``: a cache backend for Django.

@@ -1,4 +1,4 @@
-"""The client without ``await``, for scripts, notebooks, threads and servers that fork (docs/blocking.md).
+"""The client without ``await``, for scripts, notebooks, threads and servers that fork (docs/python/blocking.md).
 
 ::
 

@@ -3,7 +3,7 @@
 It takes no mutex, defers no signal handlers, and sends the requests that the core would send (``core.speculation``). If
 anything but the usual replies comes first, the driver *takes over*: it replays the call in the core, and passes the
 unsent and received bytes to its connections. Such events are another thread or a signal handler that uses the router,
-an exception, an error reply, a broken connection, and a late reply (docs/architecture.md, "The fast path").
+an exception, an error reply, a broken connection, and a late reply (docs/internals/architecture.md, "The fast path").
 
 The driver increments ``_generation`` whenever it takes its mutex. A check of ``_generation`` and the stores that follow
 must be atomic. They are when this module is compiled, because Python runs another thread, a signal handler or a

@@ -1,4 +1,4 @@
-"""The limits and timeouts of a router, and argument checks against them (docs/protocol.md, "Limits")."""
+"""The limits and timeouts of a router, and argument checks against them (docs/internals/protocol.md, "Limits")."""
 
 from __future__ import annotations
 

@@ -3,7 +3,7 @@
 A reply wakes tasks, and most of them soon issue their next operation. If those were sent at once, they would be spread
 over all shards in small batches, and a batch of three operations costs its hosts nearly as much as a batch of thirty.
 So new operations wait, and are sent together with those of the tasks that the replies wake. This is Nagle's algorithm
-(RFC 896) with a time limit; see docs/architecture.md, "Waves".
+(RFC 896) with a time limit; see docs/internals/architecture.md, "Waves".
 
 If the latency is not caused by load, waiting would only add to it, so writes are sent at once.
 """

@@ -1,4 +1,4 @@
-"""Ends the sessions of the routers that are still open when their process exits (docs/short-programs.md).
+"""Ends the sessions of the routers that are still open when their process exits (docs/integrations/short-programs.md).
 
 A shard keeps an abandoned session for minutes, so many short processes would otherwise fill its session table.
 """

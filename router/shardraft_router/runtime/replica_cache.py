@@ -1,4 +1,4 @@
-"""The cache file of an in-memory replica (docs/replicas.md, "Starting during an outage").
+"""The cache file of an in-memory replica (docs/integrations/replicas.md, "Starting during an outage").
 
 A file consists of a line with the format, a line of JSON, one record per key, and a CRC-32 of all that.
 tests/formats has a sample of each format.

@@ -1,4 +1,4 @@
-"""OpenTelemetry spans and metrics for the calls of both clients (docs/opentelemetry.md).
+"""OpenTelemetry spans and metrics for the calls of both clients (docs/integrations/opentelemetry.md).
 
 ``instrument`` replaces the clients' methods with wrappers, so a program that never calls it runs no code for telemetry.
 

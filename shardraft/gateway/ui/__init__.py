@@ -1,4 +1,4 @@
-"""The status page at ``/ui/`` (docs/status-page.md): its static files, and the data that they fetch.
+"""The status page at ``/ui/`` (docs/operate/status-page.md): its static files, and the data that they fetch.
 
 Start with ``handlers``.
 

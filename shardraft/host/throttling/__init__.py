@@ -1,8 +1,10 @@
-"""A host that gets too little CPU time: how it notices, and how it hands its leaderships over (docs/slowness.md).
+"""A host that gets too little CPU time: how it notices, and how it hands its leaderships over.
 
 Start reading at ``detector``.
 
 - ``detector``: measures the delay of a timer, and decides whether the process is throttled.
 - ``handover``: chooses faster voters for the leaderships.
 - ``monitor``: runs both in the host's turns, and publishes the result.
+
+See docs/troubleshooting/slowness.md.
 """

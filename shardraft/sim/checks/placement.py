@@ -1,4 +1,7 @@
-"""Checks the planner's guarantees (docs/shards.md): each decision, and the placement once the planner is idle."""
+"""Checks the planner's guarantees: each decision, and the placement once the planner is idle.
+
+See docs/operate/shards.md.
+"""
 
 from __future__ import annotations
 

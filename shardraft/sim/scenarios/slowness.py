@@ -17,7 +17,7 @@ from shardraft_router.core.calls import Call
 from shardraft_router.core.overload import PAUSE_US_MAX
 
 FAILOVER_SYNCS_MAX: Final = 15
-"""After a leader's crash, writes resume within this many sync times (docs/slowness.md)."""
+"""After a leader's crash, writes resume within this many sync times (docs/troubleshooting/slowness.md)."""
 SETTLING_SYNCS_MAX: Final = 60
 """After arbitrary faults, a shard may also need snapshots, whose small simulated chunks take a sync each."""
 _FILLING_US: Final = 2_000_000

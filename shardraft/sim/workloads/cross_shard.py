@@ -47,7 +47,7 @@ _TTLS_MS: Final = (5, 30, 300)
 _TIMEOUTS_US: Final = (5_000, 100_000, 700_000, 3_000_000, 3_000_000)
 _HEALED_TIMEOUT_US: Final = 10_000_000
 _OUTAGE_US_MAX: Final = 5_000_000
-"""How long a broken link between two leaders may delay a transaction (docs/transactions.md)."""
+"""How long a broken link between two leaders may delay a transaction (docs/python/transactions.md)."""
 
 
 class CrossShardWorkload:

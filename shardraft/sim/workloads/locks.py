@@ -36,7 +36,7 @@ _CONTENDERS: Final = 3
 _TTLS_MS: Final = (300, 900, 1_500, 2_500)
 _TIMEOUT_US: Final = 3_000_000
 _GIVE_UP_US_MAX: Final = 3 * _TIMEOUT_US
-"""How long a claim may take after its wait, as docs/locks.md promises."""
+"""How long a claim may take after its wait, as docs/python/locks.md promises."""
 _RELEASE_US_MAX: Final = 2 * _TIMEOUT_US + 300_000
 """A release has one timeout for earlier writes, which it may notice ``back_off_ms_max`` late, and one to delete."""
 _VISIT_TIMEOUTS_US: Final = (300, 3_000, 300_000, _TIMEOUT_US)

@@ -1,7 +1,7 @@
 """Clients that keep locking, watching and reading while ``sim.scenarios.disaster`` loses and recovers a majority.
 
 A recovery may drop acknowledged writes, so these clients cannot be checked against the committed history. They are
-checked against the guarantees in docs/backup.md, "What programs notice".
+checked against the guarantees in docs/operate/backup.md, "What programs notice".
 """
 
 from __future__ import annotations

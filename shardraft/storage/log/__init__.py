@@ -1,7 +1,8 @@
 """The write-ahead log of one host: the entries, hard states and compaction bases of all its shards.
 
 The log is a sequence of append-only files called *segments*. Each commit appends one *block* with one synced write
-(docs/storage.md, "The log" and "Torn blocks"). A shard's *base* is the index and term of its last compacted entry.
+(docs/internals/storage.md, "The log" and "Torn blocks"). A shard's *base* is the index and term of its last compacted
+entry.
 
 This package never interprets an entry's payload, and never writes again after a write or sync has failed.
 

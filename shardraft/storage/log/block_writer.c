@@ -1,7 +1,7 @@
 /* Writes log blocks on native threads that never take the GIL. block_writer.pyi and writers.py describe the interface.
 
    The caller submits a complete block, and learns of its completion through an eventfd that the main loop polls anyway.
-   So neither the loop nor the writer waits for the GIL because of a synced write (docs/storage.md, "The log").
+   So neither the loop nor the writer waits for the GIL because of a synced write (docs/internals/storage.md, "The log").
 
    `mutex` protects the counters and flags in `Shared`, and the result of each write. `parts` keeps the bytes of a write
    alive, and is accessed only with the GIL held: in `write`, `take_finished` and the destructor. */

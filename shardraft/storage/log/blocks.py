@@ -118,7 +118,8 @@ class BlockHeader:
     in_flight: int
     """How many immediately preceding blocks were not yet known to be durable when this block was built.
 
-    All blocks before those were durable (docs/storage.md, "Torn blocks"). Versions without this field wrote 0.
+    All blocks before those were durable (docs/internals/storage.md, "Torn blocks"). Versions without this field wrote
+    0.
     """
 
 

@@ -2,7 +2,7 @@
 
 A block is started at once if none is in flight, and otherwise half a millisecond after the previous one. Batches that
 arrive meanwhile share the next block. So the cost per batch falls as load rises, and a slow disk delays only the writes
-(docs/storage.md, "The log").
+(docs/internals/storage.md, "The log").
 
 Work that may be slow or needs exclusive access to the log runs as a job on the log thread, while no block is in flight.
 This module is compiled.

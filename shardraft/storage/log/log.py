@@ -1,8 +1,8 @@
 """``SegmentedLog``: the entries, hard states and compaction bases of all shards of a host, in append-only segments.
 
-All pending batches are written as one block with one sync, and several blocks may be in flight (docs/storage.md, "The
-log"). Compaction advances a shard's *base* and drops the entries up to it. A segment is deleted once no shard needs an
-entry in it.
+All pending batches are written as one block with one sync, and several blocks may be in flight
+(docs/internals/storage.md, "The log"). Compaction advances a shard's *base* and drops the entries up to it. A segment
+is deleted once no shard needs an entry in it.
 
 A shard that rarely writes could keep old segments alive that are mostly filled with compacted entries of busy shards.
 So while the segments are much larger than the live entries, each commit moves a bounded number of live entries from the

@@ -54,8 +54,8 @@ class Spare:
 
     With a spare, a commit that starts a new segment waits only for its own synced write. The spare is filled with zeros
     because a file system marks preallocated space as unwritten, so the first synced write there would also have to
-    commit the journal. The zeros are written in pieces, so that a commit waits for at most one piece (docs/storage.md,
-    "The log"). On any I/O error the spare is discarded.
+    commit the journal. The zeros are written in pieces, so that a commit waits for at most one piece
+    (docs/internals/storage.md, "The log"). On any I/O error the spare is discarded.
 
     The file gets its segment name as soon as it is complete. That is safe because recovery deletes a last segment that
     has no head block.

@@ -1,6 +1,6 @@
 """Reads the log at startup: verifies every block of every segment, and distinguishes crash leftovers from corruption.
 
-A crash can leave only the following (docs/storage.md, "Torn blocks"):
+A crash can leave only the following (docs/internals/storage.md, "Torn blocks"):
 
 - Torn blocks at the end of the newest segment, and intact blocks after a torn one. Blocks are reported as durable in
   order, so none of these was acknowledged, and they are dropped.

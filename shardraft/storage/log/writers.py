@@ -1,7 +1,7 @@
 """Writers that write several log blocks concurrently: in C in a compiled build, and otherwise with Python threads.
 
 Both implement ``Writer`` and pass the same tests. The C writer never takes the GIL, so it and the main loop never wait
-for each other (docs/storage.md, "The log").
+for each other (docs/internals/storage.md, "The log").
 """
 
 from __future__ import annotations

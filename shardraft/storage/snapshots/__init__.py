@@ -1,4 +1,4 @@
-"""Creating and installing snapshots of a shard's state (docs/storage.md, "Installing a snapshot").
+"""Creating and installing snapshots of a shard's state (docs/internals/storage.md, "Installing a snapshot").
 
 Corrupt data must never be sent, and no part of a received snapshot may be visible before all of it is verified. A
 snapshot that is invalid or lacks disk space, or whose file cannot be written or read, raises ``SnapshotFailed`` and

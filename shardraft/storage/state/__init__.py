@@ -1,4 +1,4 @@
-"""The applied state of all shards of a host, in one LMDB environment (docs/storage.md, "The state").
+"""The applied state of all shards of a host, in one LMDB environment (docs/internals/storage.md, "The state").
 
 The code maintains these invariants:
 

@@ -3,7 +3,7 @@
 A record's checksum covers only that record. If the disk drops a write, an older page remains, and all its records have
 valid checksums. So each key namespace has a *digest* in each tree: the number of its rows and the sum of their
 checksums. A write adds the rows that it stores and subtracts the rows that it replaces, in the same transaction. A
-wrong row therefore remains detectable even after it is overwritten. See docs/storage.md, "Digests".
+wrong row therefore remains detectable even after it is overwritten. See docs/internals/storage.md, "Digests".
 """
 
 from __future__ import annotations

@@ -14,20 +14,20 @@ LATE_SECONDS_MAX = 3
 """Beyond a call's timeout."""
 PATIENT_SECONDS, FAILED_CALLS_MIN = 2, 20
 RELEASE_SECONDS = 2
-"""A release tells its caller of a broken lock if the shard answers within this time (docs/locks.md)."""
+"""A release tells its caller of a broken lock if the shard answers within this time (docs/python/locks.md)."""
 CLEANUP_SECONDS_MAX = 6
 """A release may wait for earlier writes, whose timeouts are at most 5 s."""
 REPEAT_SECONDS, DISCONNECT_SECONDS_MAX = 5, 2
 """How long a gateway waits for the repeat of an acquisition, and may take to notice that its caller has left."""
 HEALTHY_AGE_SECONDS_MAX = 10
-"""The age of a healthy watch stays below about four seconds (docs/watches.md)."""
+"""The age of a healthy watch stays below about four seconds (docs/python/watches.md)."""
 DISCOVERY_SECONDS = 30
 """The time in which a list of learners becomes complete."""
 NEW_ROUTER_STALE_SECONDS_MAX, STALE_SECONDS_MAX = 30, 100
 """A new router finds a current replica within 15 s, and any other within 90 s. A learner may need 10 s for a parent."""
 OUTAGE_SECONDS_MAX = 20
 CUT_LINK_SECONDS_MAX, CUT_LINK_STALE_SECONDS_MAX = 5, 10
-"""Transactions resume within 5 s after a link between leaders fails (docs/transactions.md)."""
+"""Transactions resume within 5 s after a link between leaders fails (docs/python/transactions.md)."""
 WATCH_OUTAGE_SECONDS = 60
 """The default of ``outage_seconds_max``."""
 RESET_SECONDS_MAX = 12

@@ -195,7 +195,7 @@ def main() -> None:
     elif options.event == "pre-upgrade":
         check_settings(options.settings, options.processes)
         if not options.stops_no_host:
-            advice = "Repair that first, or see docs/kubernetes-operations.md for an override."
+            advice = "Repair that first, or see docs/operate/kubernetes-operations.md for an override."
             retry(release.before_upgrade, CHECK_SECONDS, "Refused: {}. " + advice)
     else:
         try:

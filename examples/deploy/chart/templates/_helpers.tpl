@@ -170,7 +170,7 @@ livenessProbe:
 {{- $root := first . }}{{ $isOptional := and (eq (len .) 3) (last .) -}}
 - {name: tmp, emptyDir: {}}
 {{- if ne $root.Values.tls.mode "none" }}
-# Each volume has all files of a Secret, and the revocation list once there is one. See docs/revocation.md.
+# Each volume has all files of a Secret, and the revocation list once there is one. See docs/troubleshooting/revocation.md.
 # The list comes last, so that it replaces an older ca.crl in the first Secret.
 {{- range $volume, $suffix := index . 1 }}
 - name: {{ $volume }}

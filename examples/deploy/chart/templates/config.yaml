@@ -41,7 +41,7 @@
 {{- end }}
 {{- $storage := get $installed "hosts.storage" | default .Values.hosts.storage }}
 {{- if and (ne $storage .Values.hosts.storage) (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) }}
-{{- fail (printf "hosts.storage cannot change from %q to %q while the StatefulSet exists. Follow \"Enlarging the volumes\" in docs/kubernetes-operations.md. If you omitted your earlier values, add --reset-then-reuse-values" $storage .Values.hosts.storage) }}
+{{- fail (printf "hosts.storage cannot change from %q to %q while the StatefulSet exists. Follow \"Enlarging the volumes\" in docs/operate/kubernetes-operations.md. If you omitted your earlier values, add --reset-then-reuse-values" $storage .Values.hosts.storage) }}
 {{- end }}
 {{- if lt (int .Values.hosts.processes) (int $installed.processes) }}
 {{- fail (printf "hosts.processes cannot be lowered from %s, because each process holds replicas" $installed.processes) }}

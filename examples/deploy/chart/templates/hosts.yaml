@@ -70,7 +70,7 @@ spec:
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   {{- if eq $hosts.updateStrategy "OnDelete" }}
   # RollingUpdate ignores the disruption budget, and would delete a healthy pod while another is down. To apply a
-  # changed template, evict the pods as docs/kubernetes.md shows.
+  # changed template, evict the pods as docs/deploy/kubernetes.md shows.
   updateStrategy: {type: OnDelete}
   {{- else }}
   # Without the partition, a pod that is deleted during an update would return with the former template.

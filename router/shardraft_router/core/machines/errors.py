@@ -6,7 +6,10 @@ from shardraft.errors import ErrorCode, ShardraftError
 
 
 class Diverged(ShardraftError):
-    """This copy of a machine disagrees with another copy or with the stored log. See docs/machines.md, "Repair"."""
+    """This copy of a machine disagrees with another copy or with the stored log.
+
+    See docs/integrations/machines.md, "Repair".
+    """
 
     code = ErrorCode.CONFLICT
 

@@ -465,7 +465,7 @@ class Links:
             f"{answering.endpoint} answers, but the addresses that the cluster advertises are unreachable from here "
             f"({reasons}). Clients connect to every host directly, so one forwarded port is not enough: check that "
             "the hosts are running and advertise addresses that this client can reach, or start a gateway with "
-            "--http-tunnel and use its URL as the endpoint (docs/tunnel.md)"
+            "--http-tunnel and use its URL as the endpoint (docs/http/tunnel.md)"
         )
 
     def merge(self, known: ShardMap, source: Link, received: ShardMap) -> ShardMap:

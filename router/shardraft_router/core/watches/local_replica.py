@@ -1,4 +1,7 @@
-"""Keeps an in-memory replica of a prefix up to date, and decides which reads it may answer (docs/replicas.md)."""
+"""Keeps an in-memory replica of a prefix up to date, and decides which reads it may answer.
+
+See docs/integrations/replicas.md.
+"""
 
 from __future__ import annotations
 

@@ -1,0 +1,64 @@
+"""Generates docs/troubleshooting/findings.md from the catalog that ``health`` uses."""
+
+from __future__ import annotations
+
+import re
+import textwrap
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from shardraft.admin.causes import IN_A_DEPLOYMENT, Cause, Remedy
+from shardraft.admin.codes import SECTIONS
+
+EXAMPLE_VALUES: Final = {
+    "subject": "host 3",
+    "ids": "3",
+    "machines": "machine:3",
+    "addresses": "10.0.0.3",
+    "address_arguments": "10.0.0.3",
+    "learners": "101",
+    "resource": "streams",
+    "shortage": "a third machine is needed",
+}
+_OUTPUT_COLUMNS: Final = 80
+
+
+def finding_reference() -> Iterator[str]:
+    first_codes: dict[Cause, str] = {}
+    for title, codes in SECTIONS.items():
+        yield f"## {title}\n"
+        for name, code in codes.items():
+            line = f"- {'warning: ' if title == 'Warnings' else ''}{code.example} [{name}]"
+            output = textwrap.fill(line, _OUTPUT_COLUMNS, subsequent_indent="  ", break_on_hyphens=False)
+            yield f"### {name}\n\n{code.meaning}\n\n```text\n{output}\n```\n"
+            for cause in code.causes:
+                if cause.remedy.situation:
+                    yield f"**{cause.remedy.situation}**\n"
+                first = first_codes.setdefault(cause, name)
+                if first == name:
+                    yield from _remedy(cause.remedy)
+                else:
+                    yield f"- Remedy: see [{first}](#{first}).\n"
+
+
+def _remedy(remedy: Remedy) -> Iterator[str]:
+    yield f"- Remedy: {_markdown(remedy.steps)}."
+    if remedy.deployment_steps:
+        yield f"- {IN_A_DEPLOYMENT}{_markdown(remedy.deployment_steps)}."
+    yield f"- Procedure: [{_heading_of(remedy.page)}](../{remedy.page})\n"
+
+
+def _markdown(steps: str) -> str:
+    """Fill in the examples, and put options and settings in code font, so that no renderer changes their dashes."""
+    code = r"`[^`]+`|--[a-z-]+|\w+_\w+|\[limits\]"
+    return re.sub(code, lambda found: f"`{found[0].strip('`')}`", steps.format(**EXAMPLE_VALUES))
+
+
+def _heading_of(link: str) -> str:
+    page, _, anchor = link.partition("#")
+    text = (Path(__file__).parents[1] / page).read_text(encoding="utf-8")
+    for heading in re.finditer(r"^#+ (.+)$", text, re.MULTILINE):
+        if anchor in ("", re.sub(r"[^\w -]", "", heading[1].lower()).replace(" ", "-")):
+            return heading[1]
+    raise ValueError(f"the manual has no heading {link}: correct that link in shardraft/admin/causes.py")
