@@ -8,8 +8,9 @@ A seed chooses a *world*. A *run* starts that world's processes, which record on
 - ``network``, ``cluster``: the machines, and their processes.
 - ``programs``: the users' programs.
 - ``operating``, ``cluster_steps``, ``data_steps``: the operator, and its steps.
+- ``inspections``: the steps that check replies before and after the faults. ``replies``: what ``Admin`` must reply.
 - ``faults``: kills, pauses, partitions, overload and small disks. ``stalls``: notices that the machine is too busy.
 - ``history``, ``clock``: the recorded events, and their time.
-- ``checks``, ``known_faults``, ``report``: the judgment.
+- ``checks``, ``known_faults``, ``report``: the judgment. ``inventory``: the check of each field of each result.
 - ``planted``: bugs that the test must find. ``histories``: samples for the tests of the checks.
 """

@@ -10,10 +10,9 @@ from collections import Counter, defaultdict
 from contextlib import contextmanager
 from pathlib import Path
 
-from shardraft_router.blocking import ShardraftError, open_router
-from tests.system.clock import wait_until
+from shardraft_router.blocking import HostUnreachable, ShardraftError, open_router
+from tests.system.clock import now, wait_until
 from tests.system.world import HOSTS, PROGRAMS, SPLIT_BYTES, id_of
-from tests.upgrade.released import LEVELS
 
 ROOT = Path(__file__).parents[2]
 SHARDRAFT = [sys.executable, "-m", "shardraft"]
@@ -40,7 +39,7 @@ class Cluster:
         self.processes = {}
         self.archive = directory / "archive"
         self.layout = ["--shards", world.shards, "--partitioning", world.partitioning]
-        self._trees = trees
+        self.trees, self.began = trees, now()
         self._starts = Counter()
         self._reservations = {node: threading.Lock() for node in world.nodes}
 
@@ -103,7 +102,7 @@ class Cluster:
 
     def upgrade(self, node):
         """Make the node run the version of the commands from its next start."""
-        self._trees[node] = self._trees.get("commands")
+        self.trees[node] = self._trees.get("commands")
 
     def kill(self, node):
         self._end(node, signal.SIGKILL, expected_code=-signal.SIGKILL)
@@ -147,10 +146,14 @@ class Cluster:
     def _is_ready(self, node):
         try:
             with self.open_router([node], 2) as router:
-                readiness = getattr(router.status_of(self.endpoints([node])), "readiness", None)
+                status = router.status_of(endpoint := self.endpoints([node]))
         except ShardraftError:
             return False
-        return readiness is not None and readiness.ready
+        if isinstance(status, HostUnreachable):
+            found = status.endpoint, isinstance(status.error, ShardraftError)
+            self.recorder.expect("results_are_consistent", f"the unreachable {node}", found, (endpoint, True))
+            return False
+        return status.readiness.ready
 
     def command(self, *arguments, accepted_codes=(0,)):
         """Run a command of ``shardraft``, and return the finished process."""
@@ -193,8 +196,7 @@ class Cluster:
         world = self.world
         if node in self.learners:
             return [*self.server_command(node), "--parent", self.endpoints(self.learners[node])]
-        # Above the last release's feature level, the hosts would refuse the servers that run it.
-        hold = ["--hold-feature-level", max(LEVELS.values())] if set(world.released) & set(world.servers) else []
+        hold = ["--hold-feature-level", world.held_level] if world.held_level else []
         if node in world.hosts:
             founding = [f"--peer={id_of(host)}={self.endpoints([host])}" for host in world.hosts]
             return [*self.server_command(node), "--domain", node, *hold, *founding, *self.layout]
@@ -221,6 +223,6 @@ class Cluster:
         environment["TMPDIR"] = str(self.directory / "files")
         if self.world.wants_compression(node):
             environment["SHARDRAFT_LEARNER_COMPRESS"] = "true"  # An earlier version's tree would refuse the flag.
-        if tree := self._trees.get(node):
+        if tree := self.trees.get(node):
             environment |= {"PYTHONSAFEPATH": "1", "PYTHONPATH": f"{tree}:{tree}/router:{ROOT}"}
         return environment

@@ -116,7 +116,9 @@ def split_and_lose_the_leader(operator):
             cluster.kill(*hosts)
             cluster.start(*hosts)
             cluster.await_ready(hosts, 5)
-        splitting.result()
+        done = splitting.result()
+    reply = [done.shard, done.new_shard, done.epoch, done.slot, done.key and done.key.hex()]
+    operator.recorder.note("split", reply=reply)
 
 
 def restart_with_another_limit(operator):

@@ -4,7 +4,7 @@ import json
 import time
 
 from shardraft_router.blocking import Stale
-from tests.system import cluster_steps, data_steps, keyspace
+from tests.system import cluster_steps, data_steps, inspections, keyspace
 from tests.system.clock import now, wait_until
 from tests.system.cluster import PATIENCE_SECONDS, CommandFailed
 from tests.system.history import OK, UNKNOWN, History
@@ -20,12 +20,9 @@ def end_run(operator, *, judges_harm):
     steps = [stop_programs]
     if judges_harm:
         steps += [finish_growing] * operator.cluster.world.grows + [settle]
-    for step in [*steps, stop_leaf, read_resting_keys, stop_learners, finish_archive, read_archive, restore_cluster]:
-        deadline = now() + PATIENCE_SECONDS
-        while not (event := operator.take(step)).is_ok and now() < deadline:
-            pass
-        operator.recorder.expect("the_cluster_recovers", f"the error of {step.__name__}", event.detail, None)
-        if not event.is_ok:
+    steps += [stop_leaf, read_resting_keys, inspections.inspect_tiers, inspections.record_shards]
+    for step in [*steps, stop_learners, finish_archive, read_archive, restore_cluster]:
+        if not operator.complete(step, "the_cluster_recovers"):
             return
 
 

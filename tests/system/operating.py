@@ -6,7 +6,7 @@ from random import Random
 from shardraft_router.blocking import ShardraftError
 from tests.system import keyspace
 from tests.system.clock import now, pause
-from tests.system.cluster import CommandFailed
+from tests.system.cluster import PATIENCE_SECONDS, CommandFailed
 from tests.system.history import OK, UNKNOWN
 from tests.system.world import ADDED_LEARNERS, HOSTS, shuffled_forever
 
@@ -46,6 +46,14 @@ class Operator:
             except (CommandFailed, ShardraftError) as error:
                 return self.recorder.update(event, outcome=UNKNOWN, detail=str(error))
             return self.recorder.update(event, outcome=OK)
+
+    def complete(self, step, check):
+        """Repeat the step until it succeeds, and return whether it has. Otherwise ``check`` fails."""
+        deadline = now() + PATIENCE_SECONDS
+        while not (event := self.take(step)).is_ok and now() < deadline:
+            pause(0.5)
+        self.recorder.expect(check, f"the error of {step.__name__}", event.detail, None)
+        return event.is_ok
 
     def expect_effect(self, subject, found, expected):
         self.recorder.expect("commands_have_their_effect", subject, found, expected)

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from tests.system import cluster_steps, data_steps, keyspace
+from tests.system import cluster_steps, data_steps, inspections, keyspace
 from tests.system.clock import now, pause, wait_until
 from tests.system.cluster import PATIENCE_SECONDS, Cluster
 from tests.system.ending import end_run
@@ -19,7 +19,7 @@ from tests.system.history import Recorder
 from tests.system.network import Loopback, PrivateNetwork
 from tests.system.operating import Operator
 from tests.system.stalls import record_stalls
-from tests.system.world import PROGRAMS, World
+from tests.system.world import PROGRAMS, World, id_of
 
 BULK_KEYS = 2000
 
@@ -40,7 +40,13 @@ def store_initial_keys(operator):
     initial = dict.fromkeys(accounts, keyspace.account_value(keyspace.BALANCE, 0))
     operator.router.put_many(initial, timeout_seconds=60)
     operator.store_resting([f"{keyspace.BULK}{number}" for number in range(BULK_KEYS)], timeout_seconds=60)
-    operator.router.admin.reshape(True)
+    allow_splits(operator)
+
+
+def allow_splits(operator):
+    reply = operator.router.admin.reshape(True)
+    unknown = set(reply.silent_learners) - set(map(id_of, operator.cluster.learners))
+    operator.expect_effect("the reply of reshape", (reply.on, unknown), (True, set()))
 
 
 def start_clients(cluster):
@@ -61,6 +67,8 @@ def exercise(cluster, settings):
     with cluster.open_router(cluster.hosts) as router, ThreadPoolExecutor() as pool:
         operator = Operator(cluster, router)
         assert wait_until(lambda: operator.take(store_initial_keys).is_ok, PATIENCE_SECONDS), "the first writes failed"
+        for step in inspections.inspect_new_cluster, inspections.inspect_tiers:
+            operator.complete(step, "results_are_consistent")
         start_clients(cluster)
         deadline = now() + settings["seconds"]
         # Two threads, so that backups meet splits and moves.

@@ -9,6 +9,7 @@ from tests.system.histories import (
     BEAT,
     KEY,
     OTHER_KEY,
+    WORLD,
     abandoned_wait,
     call,
     changes,
@@ -94,8 +95,8 @@ def served(server, tier, **fields):
     return read(1, None, 0, server=server, tier=tier, **fields)
 
 
-def conflict(key):
-    return write(1, "a", None, if_revision=1, outcome=NOT_APPLIED, error="Conflict", conflicting_key=key)
+def conflict(key, **fields):
+    return write(1, "a", None, if_revision=1, outcome=NOT_APPLIED, error="Conflict", conflicting_key=key, **fields)
 
 
 def contenders(*queue, began=2, length=None):
@@ -108,6 +109,24 @@ def command(code, errors=""):
     return event("command", 1, 2, words=["backup", "-"], code=code, errors=errors)
 
 
+def failure(**fields):
+    return call("count", 1, outcome=NOT_APPLIED, error="Unavailable", **fields)
+
+
+def partial_write(**fields):
+    outcomes = {"revisions": {KEY: 1}, "not_applied": [OTHER_KEY], "unknown": [], "applied": NOT_APPLIED} | fields
+    return call("write", 1, written={KEY: "a", OTHER_KEY: "a"}, outcome=UNKNOWN, error="PartialWrite", **outcomes)
+
+
+def refusal(began, found_revision):
+    return call("block", began, lock="first", name="refused", error="LockHeld", found_revision=found_revision)
+
+
+def shards(*splits):
+    return event("shards", 0, 99, ids=range(1, WORLD.shards + 2), last_index=9, of_tag={"0": [1]}, splits=splits)
+
+
+SPLIT = [1, 2, 2, 512, None]
 HELD = [block(0, 9), lease(1, 5, 1), call("block", 1, lock="first", name="waiter", process="http.1")]
 WAITER = {"name": "waiter", "fencing": 2}
 QUIET = [event("stream", 0, 99, "http.1", id="stream", mode="watch", prefix=QUIET_KEY, router_opened=0), beat(1)]
@@ -126,6 +145,7 @@ CASES = {
         ([], command(3), command(1, "Traceback")),
     ],
     "keys_are_linearizable": [
+        ([partial_write()], read(3, "a", 1), read(3, None, 0)),
         (TWO_WRITES, read(3, "b", 2), read(3, "a", 1)),
         (TWO_WRITES, read(3, "a", 1, age=1), read(3, "a", 1, age=0.2)),
         (TWO_WRITES, read(3, "a", 1, None, ages={KEY: 1}), read(3, "a", 1, None, ages={KEY: 0.2})),
@@ -133,6 +153,8 @@ CASES = {
         ([*TWO_WRITES, read(4, None, 0)], write(3, None, 3), write(3, None, None, outcome=NOT_APPLIED)),
     ],
     "writes_apply_once": [
+        ([partial_write()], changes(3, A), changes(3, (KEY, "a", 2))),
+        ([partial_write()], changes(3, A), changes(3, (OTHER_KEY, "a", 1))),
         (TWO_WRITES, changes(3, A, B), changes(3, A, B, (KEY, "a", 3))),
         (TWO_WRITES, changes(3, A), changes(3, C)),
         ([changes(3, A)], write(1, "a", None, outcome=UNKNOWN), write(1, "a", None, outcome=NOT_APPLIED)),
@@ -178,6 +200,30 @@ CASES = {
     "contenders_name_their_clients": [
         ([*HELD, contenders({"client": ""})], contenders({"client": "trio.1"}), contenders({"client": "trio.2"})),
         (HELD, *[contenders({}, WAITER | {"client": name}) for name in ("box:7", "trio.1")]),
+    ],
+    "errors_have_true_fields": [
+        *[
+            ([shards(SPLIT)], failure(**{name: 1}), failure(**{name: wrong}))
+            for name in ("shard", "retry_after_ms", "age_seconds", "applied_index", "first_index")
+            for wrong in (-1, 2000)
+        ],
+        ([shards(SPLIT)], conflict(KEY, shard=1), conflict(KEY, shard=2)),
+        *[
+            ([shards(SPLIT)], partial_write(), partial_write(**wrong))
+            for wrong in ({"revisions": {}}, {"not_applied": []}, {"unknown": [KEY]}, {"applied": UNKNOWN})
+        ],
+    ],
+    "refusals_name_the_holder": [(HELD, refusal(2, 1), refusal(2, 2)), (HELD, refusal(4.9, 2), refusal(4.9, 0))],
+    "splits_match_the_shard_map": [
+        ([], shards(SPLIT), shards()),
+        *[
+            (
+                [shards(SPLIT)],
+                event("split", 1, reply=SPLIT),
+                event("split", 1, reply=[*SPLIT[:at], 7, *SPLIT[at + 1 :]]),
+            )
+            for at in range(len(SPLIT))
+        ],
     ],
     "results_are_consistent": [
         *[([], conflict(KEY), conflict(wrong)) for wrong in (None, OTHER_KEY)],

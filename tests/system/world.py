@@ -3,6 +3,8 @@
 from dataclasses import dataclass
 from random import Random
 
+from tests.upgrade.released import LEVELS
+
 HOSTS = [f"host-{number}" for number in range(1, 10)]
 HOSTS_MAX = 5
 """The most hosts that run at once. The other names are for replacements, because an id is never used again."""
@@ -40,6 +42,11 @@ class World:
     @property
     def nodes(self):
         return [*self.servers, *PROGRAMS, "flood", "gateway", "archiver", "rehearsal"]
+
+    @property
+    def held_level(self):
+        """The last release's feature level if a server runs it, because above that level the hosts would refuse it."""
+        return max(LEVELS.values()) if set(self.released) & set(self.servers) else None
 
     def wants_compression(self, node):
         """Return whether the node is a learner with compression. Every other one is, so that a tree has both kinds."""

@@ -54,9 +54,8 @@ def writes_apply_once(history, world):
                 False, f"{key} had {value} at revisions {first_revision} and {revision}", [write, first, event]
             )
         elif first is event:
-            yield Judgment(
-                write.may_have_applied, f"{key} has a write that was reported as not applied", [write, event]
-            )
+            holds = write.may_have_applied and key not in (write.not_applied or ())
+            yield Judgment(holds, f"{key} has a write that was reported as not applied", [write, event])
 
 
 def keys_are_linearizable(history, world):
@@ -72,7 +71,7 @@ def keys_are_linearizable(history, world):
 def _write_operations(history):
     for event in history.of("write"):
         for key, value in event.written.items():
-            if event.is_ok:
+            if event.is_ok or key in (event.revisions or ()):  # A partial write acknowledges some keys.
                 revision = event.revisions[key] or 0
                 outcome = Outcome.WRITTEN if value else Outcome.DELETED if revision else Outcome.MISSING
             elif event.error == "Conflict":

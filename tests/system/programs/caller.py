@@ -6,23 +6,28 @@ from copy import copy
 from functools import partial
 from random import Random
 
-from shardraft_router import PartialWrite, ShardraftError
+from shardraft_router import BYTES, PartialWrite, ShardraftError
 from tests.system.clock import now
 from tests.system.history import NOT_APPLIED, OK, UNKNOWN, Recorder
 from tests.system.programs.gateway_watch import GatewayError
-from tests.system.programs.runtimes import Cancelled
+from tests.system.programs.runtimes import Cancelled, Http
 
 ERRORS = (ShardraftError, GatewayError)
 TIMEOUTS_SECONDS = (0.1, 0.5, 0.5, 2, 2, 5, 5)
 CANCELLED_SHARE = 0.12
+_ERROR_NUMBERS = ("shard", "found_revision", "retry_after_ms", "age_seconds", "applied_index", "first_index")
 
 
 def describe(error):
     """Return the fields that record one of ``ERRORS``. A gateway's code is spelled like the router's class."""
     name = error.code.title().replace("_", "") if isinstance(error, GatewayError) else type(error).__name__
-    fields = {"outcome": UNKNOWN if isinstance(error, PartialWrite) else error.applied}
+    fields = {"outcome": error.applied}
+    fields |= {each: value for each in _ERROR_NUMBERS if (value := getattr(error, each, None)) is not None}
+    if isinstance(error, PartialWrite):
+        fields |= {"outcome": UNKNOWN, "applied": error.applied}
+        fields["revisions"] = {key.decode(): revision for key, revision in error.applied_revisions.items()}
+        fields |= {each: [key.decode() for key in getattr(error, each)] for each in ("not_applied", "unknown")}
     if name == "Conflict":
-        fields["found_revision"] = error.found_revision
         fields["conflicting_key"] = error.key and error.key.decode(errors="replace")
     return fields | {"error": name, "detail": str(error)[:300]}
 
@@ -32,6 +37,8 @@ class Program:
         self.settings, self.runtime = settings, runtime
         self.recorder = Recorder(directory, process)
         self.random = Random(f"{settings.seed} {process}")
+        self.variants = Random(f"{settings.seed} {process} variants")
+        """Chooses among equivalent calls. It is separate, so that a further variant changes no seed's workloads."""
         self.revisions = {}
         """The last revision of each key that this program has seen, for its conditions."""
         self._stop_file, self._backup_file = directory / f"stop-{process.partition('.')[0]}", directory / "backing-up"
@@ -80,6 +87,12 @@ class Caller:
 
     def expect_fields(self, subject, found, expected):
         self.recorder.expect("results_are_consistent", subject, found, expected)
+
+    def bucket_or_none(self, prefix):
+        """Return a bucket for some of a router's calls."""
+        if isinstance(self.runtime, Http) or self.program.variants.random() > 0.3:
+            return None
+        return self.router.bucket(prefix, BYTES)
 
     async def pause_up_to(self, seconds):
         await self.runtime.pause(self.random.uniform(0, seconds))

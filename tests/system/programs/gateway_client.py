@@ -9,7 +9,7 @@ from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from types import SimpleNamespace
 from urllib.parse import quote, urlencode
 
-from shardraft_router import Bounded, Stale
+from shardraft_router import AtLeast, Bounded, Stale
 from tests.system.clock import now
 from tests.system.history import NOT_APPLIED, UNKNOWN
 from tests.system.programs.gateway_watch import GatewayError, GatewayWatch
@@ -30,6 +30,8 @@ def giving_up_after(seconds):
 
 
 def _policy_query(policy):
+    if isinstance(policy, AtLeast):
+        return {"at_least": policy.token}
     if isinstance(policy, Bounded):
         return {"max_age": policy.age_seconds_max}
     return {"policy": "stale"} if isinstance(policy, Stale) else {}
@@ -85,7 +87,7 @@ class GatewayClient:
         if connection.sock:
             self._idle.append(connection)
         if response.status != 200:
-            error = GatewayError.of(json.loads(content))
+            error = GatewayError.of(json.loads(content), response)
             error.headers = response.headers
             if response.status == 503 and "id" not in query:  # Callers may rely on the status alone.
                 error.applied = NOT_APPLIED
@@ -94,6 +96,15 @@ class GatewayClient:
 
     def send(self, *arguments, **query):
         return json.loads(self._request(*arguments, **query)[1])
+
+    def _write(self, *arguments, **query):
+        headers, body = self._request(*arguments, **query)
+        _thread.token = headers["Shardraft-Token"]
+        return headers, json.loads(body)
+
+    def causal(self):
+        """Return the policy that sees this thread's last write."""
+        return AtLeast(_thread.token)
 
     def read(self, key, policy=None, **options):
         try:
@@ -115,24 +126,36 @@ class GatewayClient:
         return self.read(key, **options).value
 
     def put(self, key, value, ttl_seconds=None, **options):
-        return self.send("PUT", f"kv/{key}", value, ttl=ttl_seconds, **options)["revision"]
+        headers, done = self._write("PUT", f"kv/{key}", value, ttl=ttl_seconds, **options)
+        revision = done["revision"]
+        assert (headers["ETag"], headers["Shardraft-Revision"]) == (f'"{revision}"', str(revision)), dict(headers)
+        return revision
 
     def delete(self, key, **options):
-        done = self.send("DELETE", f"kv/{key}", **options)
-        return done["revision"] if done["deleted"] else None
+        _, done = self._write("DELETE", f"kv/{key}", **options)
+        assert done["deleted"] == (done["revision"] is not None), done
+        return done["revision"]
 
     def keep(self, key, ttl_seconds, **options):
-        self.send("POST", f"keep/{key}", ttl=ttl_seconds, **options)
+        done = self.send("POST", f"keep/{key}", ttl=ttl_seconds, **options)
+        assert done["ttl_seconds"] == ttl_seconds, done
 
     def add(self, key, **options):
-        return self.send("POST", f"add/{key}", **options)["value"]
+        return self._write("POST", f"add/{key}", **options)[1]["value"]
 
     def batch(self, puts, **options):
         operations = [{"op": "put", "key": put.key.decode(), "value": put.value.decode()} for put in puts]
-        return self.send("POST", "batch", json.dumps({"operations": operations}), **options)["revisions"]
+        return self._write("POST", "batch", json.dumps({"operations": operations}), **options)[1]["revisions"]
 
     def count(self, **options):
         return self.send("GET", "count", **options)["count"]
+
+    def children(self, prefix, separator, **options):
+        """Supports only lists that need exactly two pages."""
+        first = self.send("GET", "children", prefix=prefix, separator=separator, limit=5, **options)
+        last = self.send("GET", "children", prefix=prefix, separator=separator, cursor=first["cursor"], **options)
+        assert last["cursor"] is None, last["cursor"]
+        return [each["key"].encode() for each in first["items"] + last["items"]]
 
     def scan_page(self, policy, reverse=False, **options):
         headers, body = self._request("GET", "kv", reverse=str(reverse).lower(), **_policy_query(policy), **options)

@@ -5,6 +5,7 @@ import queue
 import random
 import threading
 from contextlib import closing
+from http import HTTPStatus
 from http.client import HTTPException
 from types import SimpleNamespace
 from urllib.parse import urlencode
@@ -18,16 +19,20 @@ LINES_MAX = 1500
 
 
 class GatewayError(Exception):
-    def __init__(self, code, applied, detail, found_revision=None, key=None):
+    def __init__(self, code, applied, detail, found_revision=None, key=None, age_seconds=None):
         super().__init__(detail)
         self.code, self.applied, self.found_revision = code, applied, found_revision
-        self.key, self.headers = key and key.encode(), None
+        self.key, self.age_seconds, self.headers = key and key.encode(), age_seconds, None
 
     @classmethod
-    def of(cls, problem):
-        return cls(
-            problem["code"], problem["applied"], problem["detail"], problem.get("found_revision"), problem.get("key")
-        )
+    def of(cls, problem, response=None):
+        """The problem in an event has no ``response``."""
+        assert problem["title"] == HTTPStatus(problem["status"]).phrase, problem
+        if response:
+            expected = problem["status"], "1" if problem["status"] == 503 else None
+            assert (response.status, response.headers.get("Retry-After")) == expected, (problem, dict(response.headers))
+        optional = map(problem.get, ("found_revision", "key", "age_seconds"))
+        return cls(problem["code"], problem["applied"], problem["detail"], *optional)
 
 
 class GatewayWatch:
@@ -96,7 +101,7 @@ class GatewayWatch:
         connection.request("GET", f"/v1/watch?{urlencode(query)}", headers=headers)
         with connection.getresponse() as response:
             if response.status != 200:
-                raise GatewayError.of(json.load(response))
+                raise GatewayError.of(json.load(response), response)
             fields = {}
             for _ in range(random.randrange(LINES_MAX)):
                 line = response.readline().decode()

@@ -1,6 +1,6 @@
 """Calls on keys, counters, keys that expire and a state machine. Every written value is unique."""
 
-from shardraft_router import BYTES, Bounded, Linearizable, Put, Reading, Stale, command
+from shardraft_router import BYTES, Bounded, Linearizable, Put, Reading, ScanPage, Stale, command
 from tests.system import keyspace
 from tests.system.clock import now
 from tests.system.history import UNKNOWN
@@ -52,6 +52,44 @@ def _fields_of_list(caller, keys, items, age_seconds):
     return {"found": _found(keys, items), "ages": dict.fromkeys(keys, age_seconds)}
 
 
+def _raw_items(caller, prefix, items):
+    """Compare a bucket's items with their raw items, and return those."""
+    found = [((prefix + each.key).encode(), each.value, each.revision, each.ttl_seconds) for each in items]
+    raw = tuple(each.raw for each in items)
+    expected = [(each.key, each.value, each.revision, each.ttl_seconds) for each in raw]
+    caller.expect_fields("a bucket's items", found, expected)
+    return raw
+
+
+async def _scan_page(caller, prefix, **options):
+    if (bucket := caller.bucket_or_none(prefix)) is None:
+        return await caller.router.scan_page(prefix=prefix, **options)
+    page = await bucket.scan_page(**options)
+    return ScanPage(_raw_items(caller, prefix, page.items), page.cursor, page.age_seconds)
+
+
+async def _read_with_token(caller, write):
+    """After some writes over HTTP, read a written key with the token of the response."""
+    variants = caller.program.variants
+    if not (write.is_ok and isinstance(caller.runtime, Http) and variants.random() < 0.3):
+        return
+    key = write.counter or variants.choice(list(write.written))
+
+    async def call(**options):
+        reading = await caller.router.read(key, caller.router.causal(), **options)
+        if write.counter:
+            return caller.expect_fields(f"the token covers {write.id}", int(reading.value or 0) >= write.total, True)
+        return _fields_of(caller, key, reading) | {"at_least": {key: write.revisions[key] or 0}}
+
+    await caller.call("read", call, timeout=2, may_cancel=False)
+
+
+async def _write(caller, kind, function, **fields):
+    event = await caller.call(kind, function, **fields)
+    await _read_with_token(caller, event)
+    return event
+
+
 async def put(caller, key=None):
     key, value = key or _some_keys(caller, 1)[0], caller.recorder.unique()
     condition, size = _condition(caller, key), LARGE_VALUE_BYTES * (caller.random.random() < 0.01)
@@ -61,7 +99,7 @@ async def put(caller, key=None):
         caller.program.revisions[key] = revision
         return {"revisions": {key: revision}}
 
-    return await caller.call("write", call, written={key: value}, **condition)
+    return await _write(caller, "write", call, written={key: value}, **condition)
 
 
 async def delete(caller, key=None):
@@ -71,7 +109,7 @@ async def delete(caller, key=None):
     async def call(**options):
         return {"revisions": {key: await caller.router.delete(key, **condition, **options)}}
 
-    await caller.call("write", call, written={key: None}, **condition)
+    await _write(caller, "write", call, written={key: None}, **condition)
 
 
 async def batch(caller, key=None):
@@ -81,7 +119,7 @@ async def batch(caller, key=None):
         revisions = await caller.router.batch([Put(key.encode(), value.encode()) for key in keys], **options)
         return {"revisions": dict(zip(keys, revisions, strict=True))}
 
-    await caller.call("write", call, written=dict.fromkeys(keys, value), is_atomic=True)
+    await _write(caller, "write", call, written=dict.fromkeys(keys, value), is_atomic=True)
 
 
 async def put_many(caller, keys=None, **fields):
@@ -117,6 +155,7 @@ async def read_in_bucket(caller):
 
     async def read_page(**options):
         page = await caller.router.bucket(keyspace.KEYS, BYTES).scan_page(prefix=name, policy=policy, **options)
+        caller.expect_fields(f"the cursor of the only page of {key}", page.cursor, None)
         return _fields_of_list(caller, [key], {keyspace.KEYS + item.key: item for item in page.items}, page.age_seconds)
 
     await caller.call("read", caller.random.choice([read_key, read_page]), age=age, has_many_requests=True)
@@ -150,9 +189,9 @@ async def scan(caller):
     query = {"prefix": keyspace.KEYS, "policy": policy, "reverse": reverse, "limit": caller.random.choice(PAGE_LIMITS)}
 
     async def call(**options):
-        pages = [await caller.router.scan_page(**query, **options)]
+        pages = [await _scan_page(caller, **query, **options)]
         while pages[-1].cursor:
-            pages.append(await caller.router.scan_page(cursor=pages[-1].cursor, **query, **options))
+            pages.append(await _scan_page(caller, cursor=pages[-1].cursor, **query, **options))
         items = [item for page in pages for item in page.items]
         listed = [item.key for item in items]
         caller.recorder.expect("scans_list_each_key_once", "a scan", listed, sorted(set(listed), reverse=reverse))
@@ -166,14 +205,29 @@ async def scan(caller):
 async def iterate(caller):
     """Read all keys with an iterator, which only the runtimes with an event loop support."""
     keys, (policy, age) = _some_keys(caller, len(keyspace.TAGS)), _policy(caller)
-    query = {"prefix": keyspace.KEYS, "policy": policy, "ordered": caller.random.random() < 0.5}
+    query = {"policy": policy, "ordered": caller.random.random() < 0.5}
+    bucket = caller.bucket_or_none(keyspace.KEYS)
 
     async def call(**options):
-        async with caller.router.scan(**query, **options) as iterator:
-            items = {item.key.decode(): item async for item in iterator.items()}
-            return _fields_of_list(caller, keys, items, iterator.age_seconds)
+        async with (bucket or caller.router).scan(
+            prefix="" if bucket else keyspace.KEYS, **query, **options
+        ) as iterator:
+            items = [item async for item in iterator.items()]
+            items = _raw_items(caller, keyspace.KEYS, items) if bucket else items
+            return _fields_of_list(caller, keys, {item.key.decode(): item for item in items}, iterator.age_seconds)
 
     await caller.call("read", call, age=age, may_cancel=False, has_many_requests=True)
+
+
+async def _list_children(caller, **options):
+    """With a digit as the separator, the accounts form both keys and subtrees."""
+    prefix, accounts = keyspace.ACCOUNTS, map(keyspace.account_key, range(caller.program.settings.accounts))
+    if bucket := caller.bucket_or_none(prefix):
+        found = [prefix + each for each in await bucket.children("", "1", **options)]
+    else:
+        found = [each.decode() for each in await caller.router.children(prefix, "1", **options)]
+    expected = sorted({"".join(key.partition("1")[:2]) for key in accounts})
+    caller.recorder.expect("scans_list_each_key_once", "the children of the accounts", found, expected)
 
 
 async def count(caller):
@@ -183,6 +237,7 @@ async def count(caller):
             caller.program.settings.accounts,
         )
         caller.recorder.expect("scans_list_each_key_once", "the number of accounts", found, expected)
+        await _list_children(caller, **options)
 
     await caller.call("count", call, has_many_requests=True)
 
@@ -200,7 +255,7 @@ async def add(caller):
     async def call(**options):
         return {"total": await caller.router.add(counter, **options)}
 
-    await caller.call("add", call, counter=counter)
+    await _write(caller, "add", call, counter=counter)
 
 
 async def expire(caller):
@@ -240,7 +295,7 @@ async def list_ttl(caller):
             await caller.pause_up_to(0.3)
             began, (policy, _) = now(), _policy(caller)
             reads = await read_at_leader(**options)
-            page = await router.scan_page(prefix=keyspace.EXPIRING, policy=policy, limit=200, **options)
+            page = await _scan_page(caller, keyspace.EXPIRING, policy=policy, limit=200, **options)
             reads += await read_at_leader(**options)
             listed = [item.ttl_seconds for item in page.items if item.key == key.encode()]
             fields = {"ttl": ttl, "due": due, "reads": reads, "listed": listed}

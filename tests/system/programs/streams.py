@@ -134,10 +134,16 @@ async def follow(caller, prefix, seconds):
                 stream.record_copy(contents)
 
 
+async def _get_all(replica, policy, **options):
+    """Return a replica's values by their whole keys. Only a bucket's keys are text."""
+    values = await replica.get_all(policy, **options)
+    return {keyspace.KEYS + key if isinstance(key, str) else key.decode(): value for key, value in values.items()}
+
+
 async def _check_version_and_size(caller, replica, earlier):
     """Return the replica's version and values, which are ``earlier`` for the next call."""
     version, is_loaded = replica.version, replica.age_seconds is not None
-    values = await replica.get_all(Stale())
+    values = await _get_all(replica, Stale())
     if not is_loaded or replica.age_seconds is None or replica.version != version:
         return earlier  # The values may have come from the cluster, or belong to another version.
     size = sum(KEY_OVERHEAD_BYTES + len(key) + len(value) for key, value in values.items())
@@ -149,15 +155,18 @@ async def _check_version_and_size(caller, replica, earlier):
 
 async def replicate(caller, prefix, seconds):
     contents, checked = {}, None
+    open_replica = partial(caller.router.open_replica, prefix)
+    if bucket := caller.bucket_or_none(keyspace.KEYS):
+        open_replica = partial(bucket.open_replica, prefix=prefix.removeprefix(keyspace.KEYS))
 
     async def read_all(policy, **options):
-        return {key.decode(): text_of(value) for key, value in (await replica.get_all(policy, **options)).items()}
+        return {key: text_of(value) for key, value in (await _get_all(replica, policy, **options)).items()}
 
     async def read_bounded(**options):
         return {"as_of": now() - 1, "contents": await read_all(Bounded(1), **options)}
 
     with _recorded_stream(caller, "replica", prefix, seconds) as stream:
-        async with caller.router.open_replica(prefix, Stale()) as replica:
+        async with open_replica(Stale()) as replica:
             stream.begin()
             while stream.continues:
                 as_of = caller.random.choice([_as_of(replica), None])  # Without it, the copy is judged by its beats.
