@@ -1,4 +1,8 @@
-"""The lists of modules to compile, and of the exceptions within compiled packages."""
+"""The lists of modules to compile, and of the exceptions within compiled packages.
+
+Only the modules with most samples in profiles get the C compiler's ``-O1``. The others get ``-Og``, which compiles in a
+quarter less time.
+"""
 
 from __future__ import annotations
 

@@ -22,6 +22,11 @@ EXAMPLE_VALUES: Final = {
     "shortage": "a third machine is needed",
 }
 _OUTPUT_COLUMNS: Final = 80
+_SHARED_STEPS: Final = {
+    "add each machine": Cause.FEW_HOSTS.remedy.deployment_steps,
+    "replace each machine": Cause.FENCED.remedy.deployment_steps,
+}
+"""The long steps with which the remedies of several causes end, by the text of the link that replaces them."""
 
 
 def finding_reference() -> Iterator[str]:
@@ -40,12 +45,16 @@ def finding_reference() -> Iterator[str]:
                     yield from _remedy(cause.remedy)
                 else:
                     yield f"- Remedy: see [{first}](#{first}).\n"
+    yield "## Shared steps\n\nSeveral remedies for a deployment end with one of these:\n"
+    yield from (f"- {_markdown(steps[0].upper() + steps[1:])}." for steps in _SHARED_STEPS.values())
 
 
 def _remedy(remedy: Remedy) -> Iterator[str]:
     yield f"- Remedy: {_markdown(remedy.steps)}."
-    if remedy.deployment_steps:
-        yield f"- {IN_A_DEPLOYMENT}{_markdown(remedy.deployment_steps)}."
+    if steps := remedy.deployment_steps:
+        for text, shared in _SHARED_STEPS.items():
+            steps = steps.replace(shared, f"[{text}](#shared-steps)")
+        yield f"- {IN_A_DEPLOYMENT}{_markdown(steps)}."
     yield f"- Procedure: [{_heading_of(remedy.page)}](../{remedy.page})\n"
 
 

@@ -14,7 +14,11 @@ from shardraft_router.paged_listing import PagedListing
 FIRST_LISTING: Final = "first-listing"
 """The id of the events of a listing, while the caller has no complete one. It starts a new listing."""
 LATER_LISTING: Final = "later-listing"
-"""An id that starts a new listing, which must be current: a stale one could undo changes that the caller has seen."""
+"""An id that starts a new listing, which must be current: a stale one could undo changes that the caller has seen.
+
+Under writes, a token has an entry per page until the watch has passed their revisions. This id replaces one that
+exceeds three quarters of the limit on headers.
+"""
 
 
 async def send_listing(request: HttpRequest, key: bytes | None, prefix: bytes, *, is_first: bool) -> str | None:

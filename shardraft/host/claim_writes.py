@@ -15,7 +15,10 @@ from shardraft.requests.locks import CLAIM_ID_BYTES
 from shardraft.shards.keyspace import LOCKS, RENEWAL_MARKER_SUFFIX
 
 GROUPS_MAX: Final = 2
-"""The most uncommitted groups of one lock. The remaining log batches are left for its releases."""
+"""The most uncommitted groups of one lock. The remaining log batches are left for its releases.
+
+Releases and renewals are never delayed, and no write is while syncs take over 100 ms.
+"""
 DELAYED_BYTES_MAX: Final = 4096
 """A larger write is never delayed, because ``uncommitted_bytes_max`` does not count delayed writes."""
 

@@ -26,7 +26,11 @@ Otherwise they start together and end together, and most writes wait for two syn
 SPACED_US_MAX: Final = 2_000_000
 """A longer batch does not widen the spacing, because the disk has probably hung and recovered."""
 SHARED_SYNC_WAIT_US_MAX: Final = 2_000
-"""The longest wait of a batch for the entries of a transaction's participants. On a faster disk, it does not wait."""
+"""The longest wait of a batch for the entries of a transaction's participants. On a faster disk, it does not wait.
+
+Some disks cannot overlap syncs. So if its disk is idle, the coordinator's host delays writing ``Begin`` or ``Commit``
+until its replicas of the participants can share the sync. A plain write ends that wait.
+"""
 
 
 @attrs.frozen(slots=True)

@@ -12,6 +12,9 @@ As a disk fills up, each kind of write stops at its own threshold, so that the w
 | 32 MiB | flushes and merges |
 
 The rest is for votes and empty entries, without which a shard could serve no linearizable read.
+
+A host that is low on space flushes at least every two seconds. Once a merge of all runs could reach the reserve, the
+store merges without delay, and only as many of the oldest runs as fit.
 """
 
 from __future__ import annotations
@@ -37,7 +40,11 @@ _BUFFERS_PER_DELETE_RESERVE: Final = 256
 _SMALL_FLUSH_BYTES: Final = 1 << 20
 """A flush of this size needs no more room than a step of a merge."""
 FILE_GROWTH_BYTES_MAX: Final = 1 << 20
-"""The state file may grow by this much before its free pages count as too scattered."""
+"""The state file may grow by this much before its free pages count as too scattered.
+
+Writes are assumed to fit into the free pages after a start with less than 256 MiB on the file system, or once the state
+has then shrunk or grown by 64 MiB within its file.
+"""
 LEARNER_RESERVE_BYTES: Final = 128 << 20
 """A learner pauses this far below its quota, or at half of a smaller one.
 

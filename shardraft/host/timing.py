@@ -17,9 +17,18 @@ POLL_US: Final = 2_000
 DUE_VOTERS_MAX: Final = 128
 """The most voters whose timers fire in one turn. The timers of groups that woke up together are due together."""
 HEARTBEAT_GROUPS_MAX: Final = 128
-"""The most groups on a host that use ``heartbeat_ms``. With more groups, the interval grows in proportion."""
+"""The most groups on a host that use ``heartbeat_ms``. With more groups, the interval grows in proportion.
+
+The replicas on such a host draw their election timeouts from the upper part of the range, because a group is silent for
+up to two heartbeat intervals while it becomes quiescent.
+"""
 DISK_PROBE_US: Final = 2_000_000
-"""A host measures a slow disk again after this long without a sync."""
+"""A host measures a slow disk again after this long without a sync.
+
+A host reports a slow disk once its latest sync and the median of the last five exceed ``election_timeout_ms``, until
+neither does. It measures while either does. A host that leads measures only while the two figures disagree, and
+otherwise forgets them after a minute.
+"""
 
 
 def heartbeat_us_for(groups: int, config: RaftConfig) -> int:

@@ -4,6 +4,10 @@ A *dead row* is a deletion, or a record that a newer one shadows. A consumer of 
 and lists again, so each list skips more of them. A flush removes them from the write buffers, and a merge from the
 runs. Either starts early once reads have wasted about as much work as it takes (docs/internals/storage.md, "Deleted
 keys").
+
+Every read of a range counts, including the range checks of transactions on followers and learners. In the key index,
+reads estimate the overwritten keys from a sample, and count only those that several runs have. A scan by slots also
+counts each slot that it searches in several runs, so it can cause a merge without any deletion.
 """
 
 from __future__ import annotations

@@ -42,7 +42,10 @@ That applies to a link that is only for proofs or snapshots, and to all links wh
 _RETURN_VOTERS_MAX: Final = 5
 """The most voter hosts that a shard dials in one attempt to leave a sibling. Its own members come first."""
 SENDER_WAIT_US_MAX: Final = 10_000_000
-"""The longest wait for the sender of a partial snapshot while another parent is reachable."""
+"""The longest wait for the sender of a partial snapshot while another parent is reachable.
+
+Within this limit, the learner waits as long as the transfer has taken so far.
+"""
 NEIGHBOR_MARGIN_US: Final = 30_000
 """A neighbor's snapshot is declined if its round trip exceeds twice the parent's by more than this.
 

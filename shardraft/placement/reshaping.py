@@ -1,4 +1,9 @@
-"""Which shard to split next, and when to suggest switching splits on (docs/operate/splits.md)."""
+"""Which shard to split next, and when to suggest switching splits on (docs/operate/splits.md).
+
+A host's busy time causes a split only of a shard that has two thirds of the host's operations, and was not split within
+``split_cooldown_ms``. A snapshot transfer ends the busy period. Busy time is measured as the main thread's CPU
+time, so that other processes cause no split.
+"""
 
 from __future__ import annotations
 

@@ -37,6 +37,9 @@ STALL_FACTOR: Final = 6
 """A leader's disk is slower than the others if a write takes this many times as long as their slowest recent commit.
 
 Among equal disks, a write that waits behind earlier ones and begins a new segment of the log takes up to five syncs.
+
+An idle leader appends an empty entry after three quarters of the time at which it would step down. If the log already
+ends with such an entry, it waits for the whole time, because each would otherwise cause the next.
 """
 HUNG_TIMEOUTS: Final = 15
 """A leader whose write is not durable after this many election timeouts steps down, even if no voter seems faster."""

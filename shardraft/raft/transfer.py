@@ -3,6 +3,9 @@
 All rules rank the voters by ``Fitness``. A leader transfers to the preferred replica only if that is fit. A leader
 whose own host is low on disk space transfers to the best voter whose host is not. A throttled host starts its transfers
 itself (``host.throttling``).
+
+A transfer gets three more commit times if they exceed ``election_timeout_ms``. ``TimeoutNow`` then tells the target to
+campaign even though its own disk is slow.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 A state file never shrinks. So after one process has filled the disk and was emptied, the others would otherwise refuse
 puts for good. The figures are only estimates: a missing or unreadable one counts as no free pages.
+
+Each process may fill only its share of the room before it measures again.
 """
 
 from __future__ import annotations

@@ -50,6 +50,7 @@ def test_the_page_has_each_remedy_once_and_links_to_it_from_the_other_codes():
     page = (ROOT / "docs/troubleshooting/findings.md").read_text()
     assert page.count("- Procedure: ") == len(set(Cause) - {Cause.UNKNOWN})
     assert page.count("- Remedy: ") == sum(len(code.causes) for code in CODES.values())
+    assert page.count("`shardraft drain machine:3`") == 1
     links = re.findall(r"\*\*(.+)\*\*\n\n- Remedy: see \[.+\]\(#(.+)\)", page)
     assert links
     for situation, name in links:

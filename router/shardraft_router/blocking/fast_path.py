@@ -10,6 +10,9 @@ must be atomic. They are when this module is compiled, because Python runs anoth
 finalizer only in bytecode, in a call that releases the GIL, or in a garbage collection. So the methods that say
 "Atomically" must not call interpreted code or allocate a container; tests/compiling checks their C code. In plain
 Python the fast path stays closed.
+
+Encrypting and decrypting through the ``ssl`` module are not atomic. Another thread waits for them, and the driver
+reconnects after a signal handler has interrupted them.
 """
 
 from __future__ import annotations

@@ -193,8 +193,8 @@ class Dispatcher:
 
         If many reads completed at once and none is in flight, only half of their callers are woken now, and the rest
         after the next flush. The hosts then serve the first half's next reads while the second half runs. Otherwise the
-        hosts and the callers would be idle in alternation (docs/internals/architecture.md, "Waves"). Linearizable reads
-        of single keys need no such staggering, because they are spread over several leaders.
+        hosts and the callers would be idle in alternation. Linearizable reads of single keys need no such staggering,
+        because they are spread over several leaders.
         """
         done = output.completed
         half = len(done) // 2

@@ -2,6 +2,9 @@
 
 The host sends no requests itself. Whenever its driver is awake, the driver checks ``is_due``, collects the reports of
 all hosts, and passes them to ``coordinator``. See docs/protocol/placement.md, "The placement coordinator".
+
+The coordinator keeps one client connection to each host, in that host's reserve for hosts. It reconnects if a reply
+takes two seconds, and disconnects after three times ``idle_poll_ms`` without a request.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The order in which a host works on answerable reads: the oldest first, unless it is overloaded."""
+"""The order in which a host works on answerable reads: the oldest first, unless it is overloaded.
+
+Reads that continue earlier work take turns with new reads, and go first when they have waited for half of their limit.
+The reads of clients that do not mark their requests stay in order, in a separate queue that takes turns with all other
+reads, so that neither queue starves.
+"""
 
 from __future__ import annotations
 

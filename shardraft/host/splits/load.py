@@ -1,4 +1,9 @@
-"""Measures a shard's load at its leader, and finds a boundary at which a split would reduce that load."""
+"""Measures a shard's load at its leader, and finds a boundary at which a split would reduce that load.
+
+A scan is sampled at the last key of its page. Transactions across shards count as load, and against a boundary that
+divides their keys. A shard's load is unknown for one window after an election or a split, and meanwhile nothing is
+split or moved for load.
+"""
 
 from __future__ import annotations
 

@@ -7,6 +7,10 @@ watched ranges, and wake only the polls that they match. So the cost of a write 
 For a *standing* poll, ``standing`` decides when it times out, and reports its progress until then. Once such a poll is
 parked, it gets each changed shard as a *streamed page* and stays open. Those pages count against the limits of its
 reply, so a client that does not read is still sent at most one reply's worth of changes.
+
+The host answers a standing poll once half of either limit of its reply is used, so that earlier pages do not make it
+divide a small batch. It also answers if the connection has unsent bytes or a full window, if a shard has an error, or
+if the turn's budget ends before the shard's last change. The reply continues after the pages.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@ is deleted once no shard needs an entry in it.
 A shard that rarely writes could keep old segments alive that are mostly filled with compacted entries of busy shards.
 So while the segments are much larger than the live entries, each commit moves a bounded number of live entries from the
 oldest segment to the newest.
+
+The index of entry locations is kept in memory, at 20 bytes per entry.
 """
 
 from __future__ import annotations

@@ -47,6 +47,8 @@ MERGED_RUNS: Final = 8
 
 With more runs, each dirtied page of the main tree would receive more records, but every read of an old key would have
 to search more runs.
+
+A host that has had no flush of more than 4,096 keys for a minute merges the remaining runs.
 """
 CACHED_SECONDS: Final = 60.0
 """How long data is assumed to stay in the page cache after a write or read.

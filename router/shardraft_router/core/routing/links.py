@@ -33,6 +33,8 @@ NEXT_SEED_US: Final = 200_000
 """Each time that this passes without a shard map, the router dials half as many seeds again, and at least one.
 
 A seed may be slow because a whole fleet is starting, so haste would only add load.
+
+If the first answer comes from a learner that is cut off, the router dials all seeds.
 """
 SEED_LAG_US_MAX: Final = 2_000_000
 """The most by which a busy program postpones those dials. It would only become busier with more handshakes."""

@@ -47,6 +47,9 @@ OMITTED_US_MAX: Final = 600_000_000
 It tries them, latest first, once all other replicas have failed. A connected replica without a proof counts as failed
 only once the outage exceeds the longest ``SEARCH_PAUSE_US``. Learners that were omitted after ``trusted_until_us`` are
 always tried, because a branch that has just been cut off may still call its directory current.
+
+Outside a search, a router stops dialing a learner that a complete and current directory omits, unless the learner is
+among its endpoints. Watches keep an existing connection to it.
 """
 
 

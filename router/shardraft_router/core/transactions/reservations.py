@@ -28,7 +28,11 @@ _MARGIN_US_MAX: Final = 100_000
 _SESSION_PREFIX_BYTES: Final = 8
 """A router's session ids count up from a random number, so they share their first half."""
 IN_TURN_SHARDS_MAX: Final = 4
-"""More shards than this are reserved together. One at a time, the first grant could expire before the last arrives."""
+"""More shards than this are reserved together. One at a time, the first grant could expire before the last arrives.
+
+The transaction then asks all shards at once, without queueing, as it does to block writes. If one is contended, it
+releases the later ones, renews the earlier ones while it queues there, and asks all again.
+"""
 
 
 class Pause(Call):

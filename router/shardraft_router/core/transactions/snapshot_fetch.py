@@ -1,4 +1,8 @@
-"""Fetches the keys and ranges of a read-only attempt as of one moment, so that the next attempt cannot conflict."""
+"""Fetches the keys and ranges of a read-only attempt as of one moment, so that the next attempt cannot conflict.
+
+A function may read other keys in each attempt, such as those that the rows refer to. The next snapshot then also has up
+to eight prefixes that these keys share with earlier ones, with about 4,096 rows of each.
+"""
 
 from __future__ import annotations
 
