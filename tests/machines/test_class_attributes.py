@@ -1,5 +1,6 @@
 """State in class attributes, on a simulated cluster. A newly created class stands for a new process."""
 
+import dis
 import json
 import logging
 import re
@@ -385,3 +386,10 @@ def test_a_pattern_from_a_method_that_reads_state_stops_snapshots(cluster):
     cls = users(change=compile_source, names=None, __init__=Filter.__init__, source=lambda self: "|".join(self.words))
     assert "Users.names has changed" in add(Copy(cluster, cls)).warnings[0]
     assert not stored(cluster, KEYS.chunks)
+
+
+def test_opening_a_machine_without_changed_class_attributes_disassembles_each_method_once(cluster, monkeypatch):
+    codes, get_instructions = [], dis.get_instructions
+    monkeypatch.setattr(dis, "get_instructions", lambda code: codes.append(code) or get_instructions(code))
+    Copy(cluster, users(**saving(lambda self, data: None)))
+    assert len(codes) == len(set(codes)) == 3

@@ -62,12 +62,12 @@ class ClassAttributes:
         value, initial = self.value_of(name), self._initial[name]
         if type(initial) is _Pickled:  # Equal values can have different pickles, for example with cached properties.
             return _pickle_of(value) != initial and differ(value, _copy_of(initial))
-        is_lazy_constant = initial is None and type(value) in (Pattern, Struct) and name in self._use.lazily_assigned
+        is_lazy_constant = initial is None and type(value) in (Pattern, Struct) and self._use.is_lazily_assigned(name)
         return not is_lazy_constant and differ(value, initial)
 
     def unknown_to_hooks(self, names: Collection[str]) -> list[str]:
         """Return those ``names`` that no restore reproduces. Resetting them would only hide them from other threads."""
-        return [name for name in names if name not in self._use.named_by_hooks]
+        return [name for name in names if not self._use.is_named_by_hooks(name)]
 
     @contextmanager
     def as_in_a_new_process(self, names: Collection[str]) -> Iterator[None]:

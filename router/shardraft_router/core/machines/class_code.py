@@ -25,17 +25,39 @@ class AttributeUse:
     def __init__(self, cls: type[Any], commands: Collection[Any]) -> None:
         methods = [*_methods_of(cls), *_static_methods_of(cls)]
         initializers = _code_of(each for each in _methods_of(cls) if each.__name__ == "__init__")
-        others = [code for code in _code_of([*methods, *commands]) if code not in initializers]
+        others = [code for code in _code_of(dict.fromkeys([*methods, *commands])) if code not in initializers]
         self.assigned = _assigned_in(others)
         self.only_in_init = _names_in(initializers) - _names_in(others)
-        self.named_by_hooks = _names_reached_from(cls, _HOOKS)
-        if _hooks_may_hide_names(cls, methods):
-            # Other threads use class methods, such as ``subscribe``, so those count only if an instance calls them.
-            self.named_by_hooks |= _names_reached_from(cls, _names_in(_code_of([*_methods_of(cls), *commands])))
-        fields = _assigned_in(initializers) | self.assigned.difference(*map(vars, cls.__mro__))
+        self._cls, self._commands, self._methods = cls, commands, methods
+        self._initializers, self._others = initializers, others
+        # Few classes need these two results, and computing them would double the time to open a machine.
+        self._named_by_hooks: set[str] | None = None
+        self._lazily_assigned: set[str] | None = None
+
+    def is_named_by_hooks(self, name: str) -> bool:
+        if self._named_by_hooks is None:
+            self._named_by_hooks = self._find_named_by_hooks()
+        return name in self._named_by_hooks
+
+    def is_lazily_assigned(self, name: str) -> bool:
+        if self._lazily_assigned is None:
+            self._lazily_assigned = self._find_lazily_assigned()
+        return name in self._lazily_assigned
+
+    def _find_named_by_hooks(self) -> set[str]:
+        cls = self._cls
+        names = _names_reached_from(cls, _HOOKS)
+        if not _hooks_may_hide_names(cls, self._methods):
+            return names
+        # Other threads use class methods, such as ``subscribe``, so those count only if an instance calls them.
+        return names | _names_reached_from(cls, _names_in(_code_of([*_methods_of(cls), *self._commands])))
+
+    def _find_lazily_assigned(self) -> set[str]:
+        cls = self._cls
+        fields = _assigned_in(self._initializers) | self.assigned.difference(*map(vars, cls.__mro__))
         # A method or property that reads a field may return state too.
         fields |= {name for base in cls.__mro__ for name in vars(base) if fields & _names_reached_from(cls, {name})}
-        self.lazily_assigned = self.assigned.difference(*[_eagerly_assigned_in(code, fields) for code in others])
+        return self.assigned.difference(*[_eagerly_assigned_in(code, fields) for code in self._others])
 
 
 def assigned_attributes(cls: type[Any]) -> set[str] | None:
