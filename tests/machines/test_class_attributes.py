@@ -334,6 +334,19 @@ def enable_filter(self, name):
     type(self).names = re.compile("[0-9]+")
 
 
+def compile_optional_argument(self, name):
+    type(self).names = re.compile(name) if name else self.names
+
+
+def extend_pattern(self, name):
+    type(self).names = re.compile(name + ("|" + self.names.pattern if self.names else ""))
+
+
+def compile_once_with_or(self, name):
+    type(self).names = self.names or re.compile("[0-9]+")
+    return [each for each in name.split() if self.names.match(each)]
+
+
 def create_memo(self, name):
     if self.names is None:
         type(self).names = {}
@@ -341,7 +354,12 @@ def create_memo(self, name):
 
 @pytest.mark.parametrize(
     "options",
-    [{"change": compile_once}, {"change": lambda self, name: self.load(), "load": classmethod(create_format_once)}],
+    [
+        {"change": compile_once},
+        {"change": lambda self, name: self.load(), "load": classmethod(create_format_once)},
+        {"change": lambda self, name: self.load() or self.names.size, "load": classmethod(create_format_once)},
+        {"change": compile_once_with_or},
+    ],
 )
 @pytest.mark.parametrize("hooks", [{}, {"snapshot": lambda self: {}, "restore": lambda self, data: None}])
 def test_a_lazy_constant_does_not_stop_snapshots(cluster, options, hooks):
@@ -351,10 +369,27 @@ def test_a_lazy_constant_does_not_stop_snapshots(cluster, options, hooks):
 
 
 @pytest.mark.parametrize(
-    "change", [compile_first_argument, compile_instance, compile_later_field, enable_filter, create_memo]
+    "change",
+    [
+        compile_first_argument,
+        compile_instance,
+        compile_later_field,
+        compile_optional_argument,
+        extend_pattern,
+        enable_filter,
+        create_memo,
+    ],
 )
 def test_an_attribute_that_begins_as_none_and_may_be_state_stops_snapshots(cluster, change):
     assert "Users.names has changed" in add(Copy(cluster, users(change=change, names=None))).warnings[0]
+    assert not stored(cluster, KEYS.chunks)
+
+
+@pytest.mark.parametrize("decorate", [command, property, classmethod])
+def test_a_fixed_pattern_is_state_if_a_method_can_see_that_it_is_not_set_yet(cluster, decorate):
+    cls = users(change=compile_once, names=None, is_filtering=decorate(lambda self: self.names is not None))
+    (warning,) = add(Copy(cluster, cls)).warnings
+    assert "Users.names has changed" in warning
     assert not stored(cluster, KEYS.chunks)
 
 

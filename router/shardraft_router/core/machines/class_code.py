@@ -55,9 +55,15 @@ class AttributeUse:
     def _find_lazily_assigned(self) -> set[str]:
         cls = self._cls
         fields = _assigned_in(self._initializers) | self.assigned.difference(*map(vars, cls.__mro__))
+        reached = {member: _names_reached_from(cls, {member}) for base in cls.__mro__ for member in vars(base)}
         # A method or property that reads a field may return state too.
-        fields |= {name for base in cls.__mro__ for name in vars(base) if fields & _names_reached_from(cls, {name})}
-        return self.assigned.difference(*[_eagerly_assigned_in(code, fields) for code in self._others])
+        fields |= {member for member, names in reached.items() if fields & names}
+        lazy = self.assigned.difference(*[_eagerly_assigned_in(code, fields) for code in self._others])
+        for member, names in reached.items():
+            # A method that only reads the attribute can see whether a command has set it, and that is state.
+            if used := (names & lazy) - {member}:
+                lazy -= used - _assigned_in(_code_of_members(cls, names))
+        return lazy
 
 
 def assigned_attributes(cls: type[Any]) -> set[str] | None:
@@ -86,18 +92,23 @@ def _eagerly_assigned_in(code: CodeType, fields: set[str]) -> Iterator[str]:
     has_arguments = any(inspect.getargs(code)[1:]) or code.co_argcount + code.co_kwonlyargcount > 1
     may_see_state = has_arguments or not fields.isdisjoint(code.co_names)
     read: set[str] = set()
+    # In ``cls.x = f(argument) or cls.x``, the read follows the argument. Only the line shows that the value uses both.
+    state_line = -1
     steps = list(dis.get_instructions(code))
     for previous, each, following in zip(steps, steps[1:], steps[2:], strict=False):
+        is_constant, line = True, (each.positions.lineno or 0) if each.positions else 0
         if each.opname in ("LOAD_ATTR", "LOAD_METHOD"):
-            read = set() if each.argval in fields else read | {each.argval}
-        elif each.opname == "STORE_ATTR" and each.argval not in read:
+            is_constant = each.argval not in fields
+            read.add(each.argval)
+        elif each.opname == "STORE_ATTR" and (each.argval not in read or state_line >= line):
             yield each.argval
         elif each.opcode in (*dis.haslocal, *dis.hasfree):
             if each.argval in code.co_varnames[: min(1, code.co_argcount)]:  # A callee may read any field of ``self``.
                 is_constant = previous.argval == "type" or following.opname.endswith(("_ATTR", "_METHOD"))
             else:  # A free variable is usually the class itself.
                 is_constant = not may_see_state or each.argval in code.co_freevars
-            read = read if is_constant else set()
+        if not is_constant:
+            read, state_line = set(), line
 
 
 def _names_reached_from(cls: type[Any], names: set[str]) -> set[str]:
