@@ -219,6 +219,44 @@ def test_cached_properties_and_excluded_caches_may_change(cluster):
     assert stored(cluster, KEYS.chunks)
 
 
+def users_with_named_tables():
+    return users(
+        change=lambda self, name, table="names": getattr(self, table).append(name),
+        snapshot=lambda self: {table: list(getattr(self, table)) for table in ("names",)},
+        restore=lambda self, data: vars(self).update(data),
+    )
+
+
+def users_with_a_list_of_tables():
+    return users(
+        TABLES=["names"],
+        change=lambda self, name: getattr(self, self.TABLES[0]).append(name),
+        snapshot=lambda self: {table: list(getattr(self, table)) for table in self.TABLES},
+        restore=lambda self, data: vars(self).update(data),
+    )
+
+
+def users_with_a_nested_class():
+    class Codec:
+        @staticmethod
+        def table():
+            return cls.names
+
+    cls = users(
+        Codec=Codec,
+        snapshot=lambda self: self.Codec.table().copy(),
+        restore=lambda self, data: self.Codec.table().extend(data),
+    )
+    return cls
+
+
+@pytest.mark.parametrize("make", [users_with_named_tables, users_with_a_list_of_tables, users_with_a_nested_class])
+def test_hooks_may_reach_a_container_through_a_string_or_a_nested_class(cluster, make):
+    assert not add(Copy(cluster, make())).warnings
+    assert stored(cluster, KEYS.chunks)
+    assert len(Copy(cluster, make()).state().names) == 4
+
+
 def large_table():
     return [{"text": f"{number:01000}"} for number in range(COPIED_BYTES_MAX // 1000 + 1)]
 

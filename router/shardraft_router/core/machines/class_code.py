@@ -49,6 +49,7 @@ class AttributeUse:
         names = _names_reached_from(cls, _HOOKS)
         if not _hooks_may_hide_names(cls, self._methods):
             return names
+        names = names | _strings_in_members(cls, names)
         # Other threads use class methods, such as ``subscribe``, so those count only if an instance calls them.
         return names | _names_reached_from(cls, _names_in(_code_of([*_methods_of(cls), *self._commands])))
 
@@ -117,11 +118,23 @@ def _names_reached_from(cls: type[Any], names: set[str]) -> set[str]:
     return names if reached == names else _names_reached_from(cls, reached)
 
 
+def _members_of(cls: type[Any], names: set[str]) -> list[Any]:
+    return [vars(base)[name] for base in cls.__mro__ for name in names & vars(base).keys()]
+
+
 def _code_of_members(cls: type[Any], names: set[str]) -> list[CodeType]:
-    members = [vars(base)[name] for base in cls.__mro__ for name in names & vars(base).keys()]
+    members = _members_of(cls, names)
     functions = [each for each in members if type(each) in (FunctionType, classmethod, staticmethod)]
     functions += [accessor for each in members if type(each) is property for accessor in (each.fget, each.fset)]
     return _code_of(functions)
+
+
+def _strings_in_members(cls: type[Any], names: set[str]) -> set[str]:
+    """Return the attributes that the methods and tables ``names`` contain as strings, as for ``getattr``."""
+    values = [value for code in _code_of_members(cls, names) for value in code.co_consts] + _members_of(cls, names)
+    items = [item for value in values if type(value) in (tuple, list, set, frozenset, dict) for item in list(value)]
+    attributes = {name for base in cls.__mro__ for name in vars(base)}
+    return {each for each in values + items if type(each) is str and each in attributes}
 
 
 def _passes_self(code: CodeType) -> bool:
@@ -143,6 +156,7 @@ def _hooks_may_hide_names(cls: type[Any], methods: list[Any]) -> bool:
     names = _names_reached_from(cls, {"snapshot", "restore"}) - {cls.__name__}
     scopes = [getattr(inspect.unwrap(each), "__globals__", {}) for each in methods]
     calls_outside = any(type(scope[name]) not in IMMUTABLE_SCALARS for scope in scopes for name in names & scope.keys())
+    calls_outside |= any(map(inspect.isclass, _members_of(cls, names)))
     return calls_outside or not names.isdisjoint({"getattr", "setattr", "vars", "__dict__", "attrgetter"})
 
 
