@@ -23,9 +23,9 @@ EXPORTED_CLASSES: Final = (
     "shardraft/requests/admin.py:StatusReply",
     "shardraft/requests/admin.py:TransferReply",
     "shardraft_router/core/locks/queries.py:Contender",
-    "shardraft_router/core/scans.py:Item",
-    "shardraft_router/core/scans.py:ScanItem",
-    "shardraft_router/core/scans.py:ScanPage",
+    "shardraft_router/core/scans/cursors.py:Item",
+    "shardraft_router/core/scans/cursors.py:ScanItem",
+    "shardraft_router/core/scans/cursors.py:ScanPage",
     "shardraft_router/core/watches/cohorts.py:Change",
     "shardraft_router/readings.py:Reading",
 )

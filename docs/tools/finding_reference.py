@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from shardraft.admin.causes import IN_A_DEPLOYMENT, Cause, Remedy
-from shardraft.admin.codes import SECTIONS
+from shardraft.admin.health.causes import IN_A_DEPLOYMENT, Cause, Remedy
+from shardraft.admin.health.codes import SECTIONS
 
 EXAMPLE_VALUES: Final = {
     "subject": "host 3",
@@ -70,4 +70,4 @@ def _heading_of(link: str) -> str:
     for heading in re.finditer(r"^#+ (.+)$", text, re.MULTILINE):
         if anchor in ("", re.sub(r"[^\w -]", "", heading[1].lower()).replace(" ", "-")):
             return heading[1]
-    raise ValueError(f"the manual has no heading {link}: correct that link in shardraft/admin/causes.py")
+    raise ValueError(f"the manual has no heading {link}: correct that link in shardraft/admin/health/causes.py")

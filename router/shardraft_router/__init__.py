@@ -105,7 +105,7 @@ if TYPE_CHECKING:
     from shardraft_router.core.locks.claims import Contender
     from shardraft_router.core.machines.definition import command
     from shardraft_router.core.machines.errors import Diverged, Outdated
-    from shardraft_router.core.scans import Item, ScanItem, ScanPage
+    from shardraft_router.core.scans.cursors import Item, ScanItem, ScanPage
     from shardraft_router.core.watches.cohorts import Change
     from shardraft_router.lock import Lease
     from shardraft_router.machine import Machine
@@ -244,7 +244,7 @@ _MODULES: Final = {
     "shardraft_router.replica": "Replica",
     "shardraft_router.router": "Router",
     "shardraft_router.scan": "Scan",
-    "shardraft_router.core.scans": "Item ScanItem ScanPage",
+    "shardraft_router.core.scans.cursors": "Item ScanItem ScanPage",
     "shardraft_router.core.watches.cohorts": "Change",
     "shardraft_router.watch": "Watch",
     "shardraft_router.transaction": "Transaction",

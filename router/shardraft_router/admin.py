@@ -11,8 +11,8 @@ from typing import SupportsFloat
 
 from shardraft.admin import checks, expectations, operations, splits
 from shardraft.admin.backup import BackupSink, back_up
-from shardraft.admin.certificate_health import CallerCertificate
-from shardraft.admin.health import Health, health_of, needs_planner_state
+from shardraft.admin.health.certificates import CallerCertificate
+from shardraft.admin.health.verdict import Health, health_of, needs_planner_state
 from shardraft.admin.members import MemberChange, ShardChange, change_hosts, remove_hosts
 from shardraft.admin.procedure import OnProgress, Procedure, Result, invoke
 from shardraft.admin.recover import RecoveryPlan, SavedBackup, recover

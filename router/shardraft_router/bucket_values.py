@@ -12,7 +12,7 @@ import attrs
 from shardraft.errors import InvalidArgument
 from shardraft_router.core.arguments import iterator_of, plain
 from shardraft_router.core.keys import Key, encode_key
-from shardraft_router.core.scans import ScanItem
+from shardraft_router.core.scans.cursors import ScanItem
 from shardraft_router.core.watches.cohorts import Change
 from shardraft_router.readings import Reading
 

@@ -13,7 +13,7 @@ from shardraft.requests.locks import CLAIM_ID_BYTES, HOLDER_NAME_BYTES_MAX
 from shardraft.shards.internal_keys import CLAIM_KEYS
 from shardraft.shards.keyspace import LOCKS, Partitioning
 from shardraft_router.core.locks.queries import Contender
-from shardraft_router.core.scans import ScanItem
+from shardraft_router.core.scans.cursors import ScanItem
 from shardraft_router.router import Router
 from shardraft_router.runtime.claim_clients import with_client_names
 

@@ -11,7 +11,7 @@ from shardraft.shards.keyspace import KeyRange
 from shardraft.types import Revision
 from shardraft_router.core.arguments import Duration
 from shardraft_router.core.calls import PageCall, detached
-from shardraft_router.core.scans import PAGE_BYTES_MAX, span_of
+from shardraft_router.core.scans.cursors import PAGE_BYTES_MAX, span_of
 from shardraft_router.core.watches.positions import UNWATCHED, check_token_keys, encode_token, position_of
 from shardraft_router.router import Router
 from shardraft_router.values import ReadPolicy, consistency_of

@@ -13,7 +13,7 @@ from shardraft_router.core.calls import UNPROVED_US, ReadCall, ReadGroup
 from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.keys import encode_key
 from shardraft_router.core.limits import RouterLimits
-from shardraft_router.core.scans import Item
+from shardraft_router.core.scans.cursors import Item
 from shardraft_router.core.watches.local_replica import LocalReplica
 from shardraft_router.runtime.dispatcher import now_us
 

@@ -20,9 +20,9 @@ from shardraft_router.core.calls import detached
 from shardraft_router.core.keys import Key, encode_bound, encode_items, encode_key, encode_keys, encode_range
 from shardraft_router.core.limits import STATE_BYTES_MAX, check_scan, expiring, ttl_ms_of
 from shardraft_router.core.locks.claims import Contender
-from shardraft_router.core.ordered_pages import ScanOptions
-from shardraft_router.core.scan_plans import plan_scan
-from shardraft_router.core.scans import Item, ScanCursor, ScanPage, after_cursor, wanted_range
+from shardraft_router.core.scans.cursors import Item, ScanCursor, ScanPage, after_cursor, wanted_range
+from shardraft_router.core.scans.ordered_pages import ScanOptions
+from shardraft_router.core.scans.plans import plan_scan
 from shardraft_router.core.watches.local_replica import REPLICA_BYTES_MAX
 from shardraft_router.endpoints import parse_endpoint, parse_endpoints
 from shardraft_router.lock import Lease

@@ -14,8 +14,7 @@ from shardraft_router.core.calls import detached
 from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.limits import check_key, check_scan
 from shardraft_router.core.prefix_deletion import Deletion, PrefixDeletion
-from shardraft_router.core.scan_plans import plan_count
-from shardraft_router.core.scans import (
+from shardraft_router.core.scans.cursors import (
     PAGE_BYTES_MAX,
     Row,
     ScanCursor,
@@ -24,6 +23,7 @@ from shardraft_router.core.scans import (
     cursor_after,
     item_of,
 )
+from shardraft_router.core.scans.plans import plan_count
 from shardraft_router.core.tasks import Steps
 from shardraft_router.readings import age_since
 from shardraft_router.wrong_client import async_only

@@ -18,7 +18,7 @@ from shardraft_router.core.counters import absent_counter, amount_of, not_a_coun
 from shardraft_router.core.earlier_writes import CompoundWrite
 from shardraft_router.core.keys import Key, encode_key, encode_keys, encode_range
 from shardraft_router.core.limits import check_key, check_scan, check_value, ttl_ms_of
-from shardraft_router.core.scans import wanted_range
+from shardraft_router.core.scans.cursors import wanted_range
 from shardraft_router.core.tasks import Steps
 from shardraft_router.core.transactions.ranges import ALL_KEYS
 from shardraft_router.core.transactions.runs import Pause, TransactionRun

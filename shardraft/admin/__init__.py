@@ -18,25 +18,12 @@ Start with ``procedure``, then read ``operations``.
 - ``downloads``: downloading a backup's snapshots over connections that may break.
 - ``recover``: forced recovery of shards that lost their majority.
 - ``recover_splits``: the shard map that a recovery continues with.
-- ``recover_health``: fenced hosts and unmapped keys after an interrupted or faulty recovery.
 - ``view``: the cluster view, built from status replies.
 - ``copies``: the progress of snapshot transfers, and how long commands wait for them.
 - ``availability``: the conditions of each voter, and the table of which voters count toward a quorum.
 - ``contact``: whether unreachable hosts are lost, or only unreachable from here.
 - ``redundancy``: the voters and machines that shards should have.
-- ``causes``: the catalog of remedies, and their pages in the manual.
-- ``codes``: the catalog of codes, with the causes of each.
-- ``findings``: the class of all findings.
-- ``diagnosis``: the root causes that take precedence over a check's own, such as a host of another cluster.
-- ``quorum_health``: lost quorums, unreachable hosts, and voters that are missing or behind.
-- ``stop_health``: the reasons not to stop a host.
-- ``certificate_health``: processes with further CAs or outdated revocation lists.
 - ``learner_parts``: presents the parts of a learner as one learner.
-- ``expectation_health``: missing learners, and an archive that is behind.
-- ``learner_health``: the findings about learners.
-- ``stranded_health``: the learners that a restore has stranded.
-- ``limit_health``: resources that are near or at their limits.
-- ``failover_health``: hosts whose connections would not suffice after the loss of a machine.
-- ``slowness_health``: the warnings about slow disks, throttling and overload.
-- ``health``: the health verdict.
+- ``health``: the health verdict, its findings and their remedies.
+- ``findings``: re-exports for pickles of version 0.8.0.
 """

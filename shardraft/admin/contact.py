@@ -12,7 +12,7 @@ from typing import Final
 import attrs
 
 from shardraft.admin.availability import Availability, Need
-from shardraft.admin.recover_health import fenced_hosts
+from shardraft.admin.health.recovery import fenced_hosts
 from shardraft.admin.view import IN_SYNC_SILENCE_MS_MAX, ClusterView, ShardView
 from shardraft.requests.admin import REFUSED, StatusReply
 from shardraft.types import NO_HOST, HostId

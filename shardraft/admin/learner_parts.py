@@ -16,7 +16,7 @@ from shardraft.shards.parts import holds_shard, learner_id, part_ids
 from shardraft.types import HostId, ShardId
 
 if TYPE_CHECKING:
-    from shardraft.admin.health import Finding
+    from shardraft.admin.health.verdict import Finding
 
 DOWN: Final = "down"
 """The state of a part that does not answer, and that no parent feeds."""

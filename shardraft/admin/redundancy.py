@@ -8,8 +8,8 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
 from shardraft.admin.availability import Need
-from shardraft.admin.causes import Cause
 from shardraft.admin.contact import contact_of
+from shardraft.admin.health.causes import Cause
 from shardraft.admin.machines import distinct_machines
 from shardraft.admin.view import ClusterView, ShardView
 from shardraft.placement.domains import MACHINES_MIN

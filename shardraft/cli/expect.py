@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from shardraft.admin.expectation_health import archive_lag_seconds, archive_problem, declared_lag_seconds
+from shardraft.admin.health.expectations import archive_lag_seconds, archive_problem, declared_lag_seconds
 from shardraft.admin.learner_parts import learner_of, parts_of
 from shardraft.admin.view import ClusterView
 from shardraft.cli.common import json_of, json_option, print_done, target_of, target_options, with_router

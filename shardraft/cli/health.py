@@ -7,9 +7,9 @@ from typing import Final
 
 import click
 
-from shardraft.admin.causes import IN_A_DEPLOYMENT
-from shardraft.admin.findings import Finding
-from shardraft.admin.health import Health
+from shardraft.admin.health.causes import IN_A_DEPLOYMENT
+from shardraft.admin.health.findings import Finding
+from shardraft.admin.health.verdict import Health
 from shardraft.admin.selection import Selection
 from shardraft.cli.colour import BAD, COMMAND, GOOD, WARNING, print_coloured
 from shardraft.cli.common import json_option, print_json, target_of, target_options, with_router

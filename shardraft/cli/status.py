@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from shardraft.admin.copies import copies_as_value, copies_in, copy_lines
-from shardraft.admin.health import conflict_findings, describe_disk_status, domain_warnings
+from shardraft.admin.health.verdict import conflict_findings, describe_disk_status, domain_warnings
 from shardraft.admin.redundancy import machine_losses_survived
 from shardraft.admin.view import ClusterView, ShardView, change_of, level_in_words
 from shardraft.cli.common import json_option, print_json, target_of, target_options, with_router

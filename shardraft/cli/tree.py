@@ -15,7 +15,7 @@ import attrs
 import click
 
 from shardraft.admin.copies import copies_as_value, copies_in, copy_lines
-from shardraft.admin.expectation_health import archive_problem
+from shardraft.admin.health.expectations import archive_problem
 from shardraft.admin.learner_parts import (
     Part,
     describe_problems,

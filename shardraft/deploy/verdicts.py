@@ -11,7 +11,7 @@ import attrs
 from shardraft.admin.availability import Need
 from shardraft.admin.contact import contact_of
 from shardraft.admin.copies import Copy
-from shardraft.admin.health import health_of
+from shardraft.admin.health.verdict import health_of
 from shardraft.admin.view import ClusterView
 from shardraft.archive.states import ARCHIVING, RETRYING, STRANDED, base_bytes_in, state_in
 from shardraft.deploy.system import UnitState

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from shardraft.admin.copies import Copy, CopyDeadline, copies_to_hosts, with_copies
-from shardraft.admin.health import check_stop
+from shardraft.admin.health.verdict import check_stop
 from shardraft.deploy.manifest import Manifest
 from shardraft.errors import Conflict, DeadlineExceeded, ShardraftError
 from shardraft.placement.draft import VOTERS

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Final
 
-from shardraft.admin.causes import Cause
-from shardraft.admin.findings import Finding, finding_of
+from shardraft.admin.health.causes import Cause
+from shardraft.admin.health.findings import Finding, finding_of
 from shardraft.errors import InvalidArgument, PermissionDenied
 from shardraft.gateway.access_tokens import AccessToken
 from shardraft.gateway.authentication import TokenFile

@@ -11,8 +11,8 @@ from typing import Final
 import anyio
 from anyio.lowlevel import RunVar
 
-from shardraft.admin.findings import Finding
-from shardraft.admin.limit_health import gateway_findings
+from shardraft.admin.health.findings import Finding
+from shardraft.admin.health.limits import gateway_findings
 from shardraft.errors import InvalidArgument, PermissionDenied, ShardraftError, Unavailable
 from shardraft.gateway import exchange
 from shardraft.gateway.access_tokens import AccessToken

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from shardraft.admin.causes import Cause
+from shardraft.admin.health.causes import Cause
 from shardraft.errors import InvalidArgument
 from shardraft.gateway.access_tokens import AccessToken, decode_tokens, expiry_warning, hash_of, read_token_file
 from shardraft.gateway.exchange import HttpRequest, Problem

@@ -15,9 +15,9 @@ from prometheus_client import CollectorRegistry, ProcessCollector, generate_late
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from shardraft.admin.expectation_health import archive_problem, declared_lag_seconds
-from shardraft.admin.failover_health import connection_shortages
-from shardraft.admin.learner_health import firewalled_learners
+from shardraft.admin.health.expectations import archive_problem, declared_lag_seconds
+from shardraft.admin.health.failover import connection_shortages
+from shardraft.admin.health.learners import firewalled_learners
 from shardraft.admin.view import ClusterView, ShardView
 from shardraft.gateway import counters as columns
 from shardraft.gateway.counters import DURATION_BOUNDS_SECONDS, CounterTable

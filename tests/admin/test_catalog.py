@@ -7,9 +7,9 @@ import click
 import pytest
 
 from docs.tools.finding_reference import EXAMPLE_VALUES
-from shardraft.admin.causes import Cause
-from shardraft.admin.codes import CODES
-from shardraft.admin.health import health_of
+from shardraft.admin.health.causes import Cause
+from shardraft.admin.health.codes import CODES
+from shardraft.admin.health.verdict import health_of
 from shardraft.admin.view import Unreachable, level_in_words, view_of
 from shardraft.cli.main import group
 from shardraft.requests import Readiness

@@ -6,7 +6,7 @@ import attrs
 import pytest
 
 from shardraft.admin.contact import CONNECTING_MS_MAX, needs_confirmation
-from shardraft.admin.health import health_of
+from shardraft.admin.health.verdict import health_of
 from shardraft.admin.view import Unreachable, view_of
 from shardraft.cli.outages import why_unavailable
 from shardraft.gateway.ui.overview import overview_of

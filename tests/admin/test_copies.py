@@ -7,7 +7,7 @@ import pytest
 
 from shardraft.admin import operations
 from shardraft.admin.copies import IDLE_SECONDS_MAX, WAIT_SECONDS_DEFAULT, Copy, CopyDeadline, copies_in, copy_lines
-from shardraft.admin.health import health_of
+from shardraft.admin.health.verdict import health_of
 from shardraft.admin.members import MemberChange, _Rollout, change_hosts
 from shardraft.admin.view import Unreachable, view_of
 from shardraft.archive import states

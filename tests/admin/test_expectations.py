@@ -3,8 +3,8 @@
 import attrs
 import pytest
 
-from shardraft.admin.expectation_health import CLOCK_SKEW_SECONDS_MAX, UNDECLARED_LAG_SECONDS_MAX, expectation_findings
 from shardraft.admin.expectations import EXPECTED_LEARNERS_MAX, expect_learners
+from shardraft.admin.health.expectations import CLOCK_SKEW_SECONDS_MAX, UNDECLARED_LAG_SECONDS_MAX, expectation_findings
 from shardraft.admin.operations import host_reports
 from shardraft.admin.recover import recover
 from shardraft.admin.view import Unreachable, view_of

@@ -3,7 +3,7 @@
 import attrs
 import pytest
 
-from shardraft.admin.failover_health import connection_shortages, failover_findings
+from shardraft.admin.health.failover import connection_shortages, failover_findings
 from shardraft.admin.view import ClusterView, ShardView
 from shardraft.shards.shard_map import HostAddress
 from tests.admin.test_view import process

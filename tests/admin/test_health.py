@@ -6,8 +6,8 @@ import attrs
 import pytest
 
 from shardraft.admin.contact import CONNECTING_MS_MAX
-from shardraft.admin.health import check_stop, health_of
-from shardraft.admin.learner_health import LEARNER_AGE_SECONDS_MAX
+from shardraft.admin.health.learners import LEARNER_AGE_SECONDS_MAX
+from shardraft.admin.health.verdict import check_stop, health_of
 from shardraft.admin.view import IN_SYNC_LAG_ENTRIES_MAX, IN_SYNC_SILENCE_MS_MAX, Unreachable, view_of
 from shardraft.cli.status import as_value
 from shardraft.requests import DiskStatus, FollowerStatus, PeerStatus, Readiness, Refused

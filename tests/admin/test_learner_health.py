@@ -3,7 +3,7 @@
 import attrs
 import pytest
 
-from shardraft.admin.learner_health import LEARNER_AGE_SECONDS_MAX, firewalled_learners
+from shardraft.admin.health.learners import LEARNER_AGE_SECONDS_MAX, firewalled_learners
 from shardraft.admin.view import IN_SYNC_LAG_ENTRIES_MAX, Unreachable, view_of
 from shardraft.requests import ChildStatus, LearnerAddress
 from tests.admin.test_health import cluster, verdict_and_codes

@@ -3,7 +3,7 @@
 import attrs
 import pytest
 
-from shardraft.admin.health import Finding, health_of
+from shardraft.admin.health.verdict import Finding, health_of
 from shardraft.admin.learner_parts import DESCRIBED_PARTS_MAX, joined_findings, parts_as_value
 from shardraft.admin.view import Unreachable, view_of
 from shardraft.cli.tree import draw

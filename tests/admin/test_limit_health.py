@@ -3,7 +3,7 @@
 import attrs
 import pytest
 
-from shardraft.admin.limit_health import WARNING_PERCENT, limit_findings
+from shardraft.admin.health.limits import WARNING_PERCENT, limit_findings
 from shardraft.admin.view import view_of
 from shardraft.config import Limits
 from shardraft.host.free_space import FreeSpace, state_limit_bytes

@@ -3,7 +3,7 @@
 import attrs
 import pytest
 
-from shardraft.admin.health import health_of
+from shardraft.admin.health.verdict import health_of
 from shardraft.admin.members import remove_hosts
 from shardraft.admin.operations import host_reports
 from shardraft.admin.recover import recover

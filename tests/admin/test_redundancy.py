@@ -3,7 +3,7 @@
 import attrs
 import pytest
 
-from shardraft.admin.health import health_of
+from shardraft.admin.health.verdict import health_of
 from shardraft.admin.members import MemberChange, change_hosts, remove_hosts
 from shardraft.admin.operations import host_reports
 from shardraft.admin.redundancy import machine_losses_survived, removal_warnings

@@ -3,8 +3,8 @@
 import attrs
 import pytest
 
-from shardraft.admin.health import health_of
-from shardraft.admin.slowness_health import slowness_codes, slowness_findings
+from shardraft.admin.health.slowness import slowness_codes, slowness_findings
+from shardraft.admin.health.verdict import health_of
 from shardraft.gateway.metrics import _of_processes
 from tests.admin.test_transactions import Scenario
 from tests.wire import samples

@@ -4,7 +4,7 @@ import attrs
 import pytest
 
 from shardraft.admin import operations, splits
-from shardraft.admin.health import health_of, needs_planner_state
+from shardraft.admin.health.verdict import health_of, needs_planner_state
 from shardraft.admin.members import MemberChange, change_hosts
 from shardraft.admin.procedure import request_all
 from shardraft.admin.splits import reshape, split

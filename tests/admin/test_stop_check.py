@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardraft.admin.health import health_of
+from shardraft.admin.health.verdict import health_of
 from tests.admin.test_machines import view_without
 
 

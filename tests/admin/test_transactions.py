@@ -7,7 +7,7 @@ import pytest
 
 from shardraft.admin import backup, cut
 from shardraft.admin.backup import PAUSES_MS, STALE_WARNING, back_up
-from shardraft.admin.health import health_of
+from shardraft.admin.health.verdict import health_of
 from shardraft.admin.procedure import request_all, request_one
 from shardraft.admin.recover import TRANSACTIONS_WARNING, recover
 from shardraft.admin.view import view_of

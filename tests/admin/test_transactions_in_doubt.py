@@ -3,7 +3,7 @@
 import pytest
 
 from shardraft.admin.backup import back_up
-from shardraft.admin.health import health_of
+from shardraft.admin.health.verdict import health_of
 from shardraft.admin.procedure import request_all
 from shardraft.admin.recover import recover
 from shardraft.admin.view import view_of

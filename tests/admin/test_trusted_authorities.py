@@ -3,8 +3,8 @@
 import attrs
 import pytest
 
-from shardraft.admin.certificate_health import CallerCertificate
-from shardraft.admin.health import health_of
+from shardraft.admin.health.certificates import CallerCertificate
+from shardraft.admin.health.verdict import health_of
 from shardraft.admin.view import view_of
 from shardraft.requests.revocation_gauges import OF_GATEWAY, trust_gauges, version_gauges
 from shardraft.tls.authority import Authority

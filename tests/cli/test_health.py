@@ -5,9 +5,9 @@ import re
 import pytest
 
 from docs.tools.finding_reference import EXAMPLE_VALUES
-from shardraft.admin.causes import Cause
-from shardraft.admin.findings import Finding
-from shardraft.admin.health import Health, health_of
+from shardraft.admin.health.causes import Cause
+from shardraft.admin.health.findings import Finding
+from shardraft.admin.health.verdict import Health, health_of
 from shardraft.cli.health import _lines_of
 from shardraft.cli.main import run
 from tests.admin.test_redundancy import view_on

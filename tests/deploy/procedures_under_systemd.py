@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from shardraft.admin.causes import IN_A_DEPLOYMENT
+from shardraft.admin.health.causes import IN_A_DEPLOYMENT
 from tests.deploy import ssh_site
 from tests.deploy.manual import blocks, fenced_lines
 from tests.deploy.ssh_site import AS_OPERATOR, HOSTS, LOGIN, MACHINES, PYTHON

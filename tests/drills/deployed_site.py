@@ -7,7 +7,7 @@ the drill then copies the directories, writes the permits and starts the process
 import re
 import shutil
 
-from shardraft.admin.causes import IN_A_DEPLOYMENT
+from shardraft.admin.health.causes import IN_A_DEPLOYMENT
 from shardraft.cli.main import run
 from shardraft.deploy.environment_file import read_environment
 from shardraft.deploy.manifest import read_manifest

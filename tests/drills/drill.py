@@ -20,8 +20,8 @@ import re
 import shlex
 from contextlib import contextmanager, redirect_stdout
 
-from shardraft.admin.causes import IN_A_DEPLOYMENT
-from shardraft.admin.health import Finding
+from shardraft.admin.health.causes import IN_A_DEPLOYMENT
+from shardraft.admin.health.verdict import Finding
 from shardraft.cli.main import run
 from tests.eventually import eventually
 

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from shardraft.admin.health import Finding
+from shardraft.admin.health.verdict import Finding
 from shardraft.cli.main import run
 from shardraft.gateway import Gateway
 from shardraft.tls.authority import Authority

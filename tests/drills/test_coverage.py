@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from shardraft.admin.codes import CODES
-from shardraft.admin.health import Finding
+from shardraft.admin.health.codes import CODES
+from shardraft.admin.health.verdict import Finding
 from tests.drills.drill import cleared, drill, reported
 from tests.rules import ROOT
 

@@ -9,7 +9,7 @@ from http.client import HTTPSConnection
 
 import pytest
 
-from shardraft.admin.health import Finding
+from shardraft.admin.health.verdict import Finding
 from shardraft.cli.main import run
 from shardraft.errors import ShardraftError
 from shardraft.tls.authority import Authority
@@ -267,7 +267,7 @@ def test_a_learner_gets_another_parent(site):
 
 @drill("learner-unreachable")
 def test_a_slow_learner_is_replaced_by_one_with_more_processes(site, monkeypatch):
-    monkeypatch.setattr("shardraft.admin.learner_health.IN_SYNC_LAG_ENTRIES_MAX", 0)
+    monkeypatch.setattr("shardraft.admin.health.learners.IN_SYNC_LAG_ENTRIES_MAX", 0)
     site.found(hosts=1)
     with hanging(site.deploy_learner("127.0.0.2").pid):
         site.write()

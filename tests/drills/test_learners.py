@@ -121,7 +121,7 @@ def hanging(pid):
 
 @drill("learner-unreachable")
 def test_a_learner_without_enough_cpu_time_is_divided(site, monkeypatch):
-    monkeypatch.setattr("shardraft.admin.learner_health.IN_SYNC_LAG_ENTRIES_MAX", 0)
+    monkeypatch.setattr("shardraft.admin.health.learners.IN_SYNC_LAG_ENTRIES_MAX", 0)
     site.found(machines=(1,), shards=2)
     learner = site.add_learner(101)
     site.wait(lambda: site.status(101).readiness.ready)

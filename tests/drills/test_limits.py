@@ -4,7 +4,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from shardraft.admin.health import Finding
+from shardraft.admin.health.verdict import Finding
 from shardraft.errors import DeadlineExceeded, Overloaded
 from shardraft.gateway import Gateway, GatewayLimits
 from shardraft_router.blocking import open_router

@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardraft.admin.health import health_of
+from shardraft.admin.health.verdict import health_of
 from shardraft.admin.procedure import request_all
 from shardraft.admin.view import view_of
 from shardraft.cli.tree import draw
@@ -132,7 +132,7 @@ def test_a_leader_regains_its_quorum_once_the_stopped_host_is_started():
 
 @drill("learner-stale")
 def test_the_tree_shows_the_broken_link_above_a_stale_learner(monkeypatch):
-    monkeypatch.setattr("shardraft.admin.learner_health.LEARNER_AGE_SECONDS_MAX", 3)
+    monkeypatch.setattr("shardraft.admin.health.learners.LEARNER_AGE_SECONDS_MAX", 3)
     site = SimulatedSite(hosts=1, learners=(1, 1))
     upper, lower = site.learners()
     site.world.cut(both_ways([upper, lower], [1]))

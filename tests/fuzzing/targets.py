@@ -32,7 +32,8 @@ from shardraft.wire.hello import decode_hello, decode_hello_reply
 from shardraft.wire.maps import UNCACHED_SHARDS_MAX
 from shardraft.wire.peer import decode_link_frame, decode_peer_frame, encode_link_frame, encode_peer_frame
 from shardraft.wire.schema import load
-from shardraft_router.core import freshness, scans
+from shardraft_router.core import freshness
+from shardraft_router.core.scans import cursors
 from shardraft_router.core.watches import positions
 from shardraft_router.runtime.replica_cache import CacheFile
 from tests.rules import ROOT
@@ -147,7 +148,9 @@ def _tokens():
     watch = positions.encode_token(cluster, KEYS, positions.position_of([(KEYS, 7)], 1))
     return {
         **_token("watch token", lambda text: positions.decode_token(text, cluster, KEYS).lowest(KEYS), watch, 1),
-        **_token("cursor", lambda text: scans.after_cursor(text, KEYS, False), scans.cursor_after(b"key", False), 1),
+        **_token(
+            "cursor", lambda text: cursors.after_cursor(text, KEYS, False), cursors.cursor_after(b"key", False), 1
+        ),
         **_token("causal token", freshness.decode_token, freshness.encode_token(b"abcd", {1: 5, 300: 2**63}, 2), 0),
     }
 

@@ -8,7 +8,7 @@ import attrs
 import pytest
 
 from shardraft import testing
-from shardraft.admin.health import health_of
+from shardraft.admin.health.verdict import health_of
 from shardraft.errors import Unavailable
 from shardraft.gateway import Gateway
 from shardraft.gateway.ui import lock_list

@@ -1,6 +1,7 @@
-"""The names that 0.2.0 used for settings, classes and modules still work, as aliases of the current names."""
+"""The names that earlier versions used for settings, classes and modules still work, as aliases of the current ones."""
 
 import pickle
+from importlib import import_module
 from pathlib import Path
 
 import attrs
@@ -70,3 +71,17 @@ def test_results_that_0_2_0_pickled_can_be_loaded(build):
     assert compacted == shardraft_router.CompactReply(1, 2, 3, 4, 5, 6)
     assert learner == shardraft_router.LearnerAddress(101, "learner:7400", 1, 1)
     assert type(error) is shardraft_router.SnapshotRefused
+
+
+@pytest.mark.parametrize("build", sorted({"plain", shardraft.build().split()[0]}))
+def test_results_that_0_8_0_pickled_can_be_loaded(build):
+    item, page, health = pickle.loads((FORMATS / f"pickles-0.8.0-{build}.bin").read_bytes())
+    assert item == shardraft_router.Item(b"k", b"v", 7, None)
+    assert page == shardraft_router.ScanPage((shardraft_router.ScanItem(b"k", b"v", 7, 1.5),), "cursor", None)
+    assert (health.verdict, health.findings[0].remedy, health.can_stop.safe) == ("healthy", "remedy", True)
+
+
+@pytest.mark.parametrize("name", ["shardraft.admin.health", "shardraft_router.core.scans"])
+def test_a_module_that_became_a_package_keeps_its_names(name):
+    package = import_module(name)
+    assert [each for each in package._EXPORTS.split() if not hasattr(package, each)] == []

@@ -12,9 +12,9 @@ from shardraft.shards.keyspace import RENEWAL_MARKER_SUFFIX, prefix_range
 from shardraft_router.core import Call, RouterLimits
 from shardraft_router.core.locks.claims import Terms
 from shardraft_router.core.locks.repeatable import RepeatableClaim
-from shardraft_router.core.ordered_pages import ScanOptions
 from shardraft_router.core.overload import CALM_US, Backoff
-from shardraft_router.core.scan_plans import plan_scan
+from shardraft_router.core.scans.ordered_pages import ScanOptions
+from shardraft_router.core.scans.plans import plan_scan
 from tests.router.cluster import FakeCluster, World, at, never, writes
 
 

@@ -15,9 +15,9 @@ from shardraft.shards.keyspace import KeyRange, Partitioning, prefix_range
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.calls import UNPROVED_US
 from shardraft_router.core.prefix_deletion import PrefixDeletion
-from shardraft_router.core.scan_fallbacks import SORTED_BYTES_MAX, SORTED_PAGES_MAX
-from shardraft_router.core.scan_plans import plan_count
-from shardraft_router.core.scans import after_cursor, cursor_after
+from shardraft_router.core.scans.cursors import after_cursor, cursor_after
+from shardraft_router.core.scans.fallbacks import SORTED_BYTES_MAX, SORTED_PAGES_MAX
+from shardraft_router.core.scans.plans import plan_count
 from tests.router.cluster import FakeCluster, World, learner_at
 from tests.router.scanning import start_scan
 

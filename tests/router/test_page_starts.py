@@ -2,7 +2,7 @@
 
 from shardraft.requests import Consistency
 from shardraft_router.core.calls import PageCall
-from shardraft_router.core.page_starts import EXPIRING_US, postpone_expiring
+from shardraft_router.core.scans.page_starts import EXPIRING_US, postpone_expiring
 
 NOW_US = 5_000_000
 

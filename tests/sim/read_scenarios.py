@@ -9,9 +9,9 @@ from shardraft.shards.keyspace import prefix_range
 from shardraft.sim.checks.scans import ScanCheck
 from shardraft.sim.network import LinkQuality, both_ways
 from shardraft_router.core import RouterLimits
-from shardraft_router.core.first_pages import VoterAttempt
-from shardraft_router.core.ordered_pages import ScanOptions, SharedRequest
-from shardraft_router.core.scan_plans import plan_scan
+from shardraft_router.core.scans.first_pages import VoterAttempt
+from shardraft_router.core.scans.ordered_pages import ScanOptions, SharedRequest
+from shardraft_router.core.scans.plans import plan_scan
 from tests.sim.cluster import Cluster
 
 LISTED = prefix_range(b"key/")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import attrs
 import pytest
 
-from shardraft.admin.health import health_of
+from shardraft.admin.health.verdict import health_of
 from shardraft.admin.view import view_of
 from shardraft.config import HostConfig, Limits, RaftConfig
 from shardraft.host.watches.history import PIN_US

@@ -2,8 +2,8 @@
 
 import pytest
 
-from shardraft.admin.health import health_of
-from shardraft.admin.learner_health import LEARNER_AGE_SECONDS_MAX
+from shardraft.admin.health.learners import LEARNER_AGE_SECONDS_MAX
+from shardraft.admin.health.verdict import health_of
 from shardraft.admin.view import Unreachable, view_of
 from shardraft.config import HostConfig, Limits
 from shardraft.host.events import DiskSpace

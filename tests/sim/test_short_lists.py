@@ -13,7 +13,8 @@ from shardraft.shards.keyspace import KeyRange
 from shardraft.sim.network import LinkQuality
 from shardraft.wire.client import decode_reply, encode_reply
 from shardraft_router.core import RouterLimits
-from shardraft_router.core.first_pages import (
+from shardraft_router.core.freshness import Demand
+from shardraft_router.core.scans.first_pages import (
     AVOID_US,
     CHOICE_US,
     COMPARED_PAGES,
@@ -24,7 +25,6 @@ from shardraft_router.core.first_pages import (
     SHORT_ROWS_MAX,
     WAIT_US_MAX,
 )
-from shardraft_router.core.freshness import Demand
 from tests.sim.cluster import Cluster
 from tests.sim.read_scenarios import SCENARIOS, Lister, cluster_with_keys
 

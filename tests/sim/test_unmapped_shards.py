@@ -3,7 +3,7 @@
 import attrs
 import pytest
 
-from shardraft.admin.health import health_of
+from shardraft.admin.health.verdict import health_of
 from shardraft.admin.operations import host_reports, request_leader
 from shardraft.admin.procedure import request_all, request_one
 from shardraft.admin.view import Unreachable, view_of

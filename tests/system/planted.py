@@ -92,8 +92,8 @@ BUGS = {
         "One voter answers a list of keys with TTLs, also for the shards that it only follows.",
         ["asyncio", "trio", "threads", "script"],
         [
-            (f"{_ROUTER}/core/first_pages.py", "if reply.ttls_ms:", "if False:"),
-            (f"{_ROUTER}/core/first_pages.py", "any(each.reply.ttls_ms for each in page.replies)", "False"),
+            (f"{_ROUTER}/core/scans/first_pages.py", "if reply.ttls_ms:", "if False:"),
+            (f"{_ROUTER}/core/scans/first_pages.py", "any(each.reply.ttls_ms for each in page.replies)", "False"),
         ],
         {"lists_report_current_ttls"},
         steps=["none"],

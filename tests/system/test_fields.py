@@ -16,7 +16,7 @@ import pytest
 import shardraft
 import shardraft_router
 from shardraft.admin import splits
-from shardraft.admin.health import Finding, Health
+from shardraft.admin.health.verdict import Finding, Health
 from shardraft.admin.view import view_of
 from shardraft.gateway.openapi import document_of
 from shardraft.requests import admin

@@ -15,8 +15,8 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from shardraft.admin.certificate_health import CallerCertificate
-from shardraft.admin.health import health_of
+from shardraft.admin.health.certificates import CallerCertificate
+from shardraft.admin.health.verdict import health_of
 from shardraft.admin.view import view_of
 from shardraft.cli.main import run
 from shardraft.errors import InvalidArgument, ProtocolError, StorageError

@@ -5,7 +5,7 @@ from datetime import timedelta
 from typing import Any, assert_type
 
 import shardraft
-from shardraft.admin.health import Health
+from shardraft.admin.health.verdict import Health
 from shardraft.admin.members import ShardChange
 from shardraft.admin.procedure import known_founding_id
 from shardraft.admin.recover import RecoveryPlan

@@ -40,7 +40,7 @@ from shardraft_router.bucket_values import JSON, BucketEncoding, Codec, Value
 from shardraft_router.core.arguments import Default, Duration
 from shardraft_router.core.keys import Key, encode_key
 from shardraft_router.core.limits import STATE_BYTES_MAX
-from shardraft_router.core.scans import item_of
+from shardraft_router.core.scans.cursors import item_of
 from shardraft_router.endpoints import Certificates
 from shardraft_router.runtime.process_exit import unless_finalizing
 from shardraft_router.runtime.waiting import Signal

@@ -59,7 +59,6 @@ Start with ``core``, then read ``calls``, ``lanes`` and ``writes``.
 - ``paused_puts``: the writes that wait for a shard to regain space.
 - ``earlier_writes``: the writes for which a release or a closing router waits.
 - ``overload``: which calls an overloaded host may refuse, and the backoff for new calls after a refusal.
-- ``page_starts``: applies that backoff to the first pages of scans.
 - ``speculation``: predicts the requests of a call, for the fast path of the blocking client.
 - ``exchange``: the state that all parts share, and the completion of calls.
 - ``lanes``: the queues of all shards, and routing calls to them.
@@ -70,11 +69,7 @@ Start with ``core``, then read ``calls``, ``lanes`` and ``writes``.
 - ``hedging``: sending overdue reads to a second replica.
 - ``pacing``: delaying requests under load, so that batches are larger.
 - ``freshness``: read policies, and causal tokens.
-- ``scans``: ordered and unordered scans, and counts.
-- ``scan_plans``: choosing the cursor for a scan or a count.
-- ``scan_fallbacks``: scans and counts for hosts of earlier versions.
-- ``first_pages``: reading the first page of a linearizable scan from one voter.
-- ``ordered_pages``: one page of an ordered scan, with a request per host.
+- ``scans``: scans, lists and counts.
 - ``counters``: ``add``.
 - ``prefix_deletion``: ``delete_prefix`` and ``delete_many``.
 - ``tasks``: multi-step background work, as generators.
@@ -104,7 +99,7 @@ from shardraft_router.core.calls import (
 from shardraft_router.core.core import RouterCore
 from shardraft_router.core.exchange import Output
 from shardraft_router.core.limits import RouterLimits
-from shardraft_router.core.scans import ScanCursor
+from shardraft_router.core.scans.cursors import ScanCursor
 
 __all__ = [
     "NEVER_US",

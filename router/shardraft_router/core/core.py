@@ -31,14 +31,12 @@ from shardraft_router.core.calls import (
 )
 from shardraft_router.core.counters import AddCall, Additions
 from shardraft_router.core.exchange import Exchange, Output, expire_batch, expire_calls
-from shardraft_router.core.first_pages import FirstPages
 from shardraft_router.core.freshness import Demand, Freshness
 from shardraft_router.core.hedging import hedge_overdue_reads
 from shardraft_router.core.lanes import Lanes, to_routing_keys
 from shardraft_router.core.limits import RouterLimits, check_key, check_keys, check_puts, check_value
 from shardraft_router.core.locks.claims import Locks
 from shardraft_router.core.locks.queries import LockQuery
-from shardraft_router.core.ordered_pages import OrderedPart
 from shardraft_router.core.pacing import Pacing
 from shardraft_router.core.reads import ReadWave
 from shardraft_router.core.routing.confirmation import confirm_idle_links
@@ -46,6 +44,8 @@ from shardraft_router.core.routing.host_calls import HostAttempt, HostCalls
 from shardraft_router.core.routing.links import EXTENSION_LIFETIME_US, Attempt, Link, Links, LinkState
 from shardraft_router.core.routing.maps import MapSource
 from shardraft_router.core.routing.replicas import Replicas
+from shardraft_router.core.scans.first_pages import FirstPages
+from shardraft_router.core.scans.ordered_pages import OrderedPart
 from shardraft_router.core.tasks import CoreTasks
 from shardraft_router.core.transactions.reservations import ReserveAttempt
 from shardraft_router.core.transactions.runs import Transactions

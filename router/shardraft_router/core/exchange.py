@@ -33,9 +33,9 @@ from shardraft_router.core.freshness import Frontier
 from shardraft_router.core.limits import RouterLimits
 from shardraft_router.core.overload import Backoffs
 from shardraft_router.core.pacing import Pace, Pacing
-from shardraft_router.core.page_starts import PageStarts
 from shardraft_router.core.routing.links import Attempt, Link
 from shardraft_router.core.routing.round_trips import UNMEASURED_US
+from shardraft_router.core.scans.page_starts import PageStarts
 
 UnroutedCall: TypeAlias = Call | FrozenBatch
 """A call or batch that cannot be assigned to a shard until a newer shard map arrives."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 from shardraft_router.core.exchange import Exchange
-from shardraft_router.core.ordered_pages import SharedRequest
 from shardraft_router.core.reads import PageAttempt, ReadWave, ReplicaLane
 from shardraft_router.core.routing.links import Attempt, Link
 from shardraft_router.core.routing.replicas import Replicas
+from shardraft_router.core.scans.ordered_pages import SharedRequest
 
 PAGE_DELAY_FACTOR: Final = 5
 """A page of a scan is hedged after this many times ``hedge_ms_min`` at the earliest, because it takes longer."""

@@ -24,13 +24,13 @@ from shardraft_router.core.calls import (
 )
 from shardraft_router.core.exchange import Exchange, UnroutedCall
 from shardraft_router.core.freshness import Demand, Freshness
-from shardraft_router.core.ordered_pages import OrderedPart
 from shardraft_router.core.pacing import Pacing
 from shardraft_router.core.reads import DemandLane, ReadLane, ReplicaLane
 from shardraft_router.core.routing.links import Links
 from shardraft_router.core.routing.replicas import Replicas
 from shardraft_router.core.routing.route import LeaderTarget, ShardRoute
 from shardraft_router.core.routing.targets import ReplicaTarget
+from shardraft_router.core.scans.ordered_pages import OrderedPart
 from shardraft_router.core.transactions.cross_shard import SnapshotReadLane, TransactionLane
 from shardraft_router.core.writes import WriteLane
 

@@ -11,8 +11,8 @@ from shardraft.requests import Consistency
 from shardraft.shards.keyspace import LOCKS, RENEWAL_MARKER_SUFFIX, Partitioning, prefix_range
 from shardraft_router.core.calls import WriteCall, detached
 from shardraft_router.core.core import RouterCore
-from shardraft_router.core.ordered_pages import ScanOptions
-from shardraft_router.core.scan_plans import plan_scan
+from shardraft_router.core.scans.ordered_pages import ScanOptions
+from shardraft_router.core.scans.plans import plan_scan
 from shardraft_router.core.tasks import Steps
 
 _LEADING: Final = re.compile(b"(" + re.escape(LOCKS) + rb").*[0-9a-f]{32}", re.DOTALL)

@@ -39,15 +39,15 @@ from shardraft_router.core.exchange import (
     refusal,
 )
 from shardraft_router.core.freshness import FOREIGN_TOKEN, UNKNOWN_INDEX, Demand
-from shardraft_router.core.ordered_pages import OrderedPart, shared_request
 from shardraft_router.core.overload import Backoff, read_continues
 from shardraft_router.core.pacing import Pace, Pacing
-from shardraft_router.core.page_starts import postpone_expiring
 from shardraft_router.core.routing.founding import digests_differ
 from shardraft_router.core.routing.links import Link
 from shardraft_router.core.routing.replicas import Replicas
 from shardraft_router.core.routing.route import ShardRoute
 from shardraft_router.core.routing.targets import DemandTarget
+from shardraft_router.core.scans.ordered_pages import OrderedPart, shared_request
+from shardraft_router.core.scans.page_starts import postpone_expiring
 from shardraft_router.core.transactions.blocked_calls import PROBES_MAX, BlockedCalls, is_key_held
 
 UNPACED_KEYS_MAX: Final = 32

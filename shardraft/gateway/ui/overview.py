@@ -6,8 +6,8 @@ from typing import Any
 
 from shardraft.admin.contact import contact_of
 from shardraft.admin.copies import copies_in, grouped_copies
-from shardraft.admin.health import health_of, needs_planner_state
-from shardraft.admin.slowness_health import slowness_codes
+from shardraft.admin.health.slowness import slowness_codes
+from shardraft.admin.health.verdict import health_of, needs_planner_state
 from shardraft.admin.view import ClusterView, ShardView, change_of
 from shardraft.gateway.ui.learners import learner_tree
 from shardraft.gateway.ui.rates import Rates

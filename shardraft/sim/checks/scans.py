@@ -14,7 +14,7 @@ from shardraft.shards.keyspace import KeyRange
 from shardraft.sim.checks.oracle import ShardOracle
 from shardraft.sim.failure import SimulationFailure
 from shardraft.types import Index, Revision, ShardId
-from shardraft_router.core.scans import Row
+from shardraft_router.core.scans.cursors import Row
 
 if TYPE_CHECKING:
     from shardraft.sim.world import World

@@ -14,9 +14,9 @@ from shardraft.sim.client import SimClient
 from shardraft.sim.workloads.transactions import SimTransaction
 from shardraft.sim.world import World
 from shardraft_router.core import RouterLimits
-from shardraft_router.core.ordered_pages import ScanOptions
-from shardraft_router.core.scan_plans import plan_count, plan_scan
-from shardraft_router.core.scans import ScanCursor
+from shardraft_router.core.scans.cursors import ScanCursor
+from shardraft_router.core.scans.ordered_pages import ScanOptions
+from shardraft_router.core.scans.plans import plan_count, plan_scan
 from shardraft_router.core.tasks import Steps
 from shardraft_router.core.transactions.runs import TransactionRun
 

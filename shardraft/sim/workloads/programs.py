@@ -27,8 +27,8 @@ from shardraft.types import Revision, ShardId
 from shardraft_router.core.calls import HostCall
 from shardraft_router.core.locks.claims import Phase
 from shardraft_router.core.locks.renewals import KeyRenewal
-from shardraft_router.core.ordered_pages import ScanOptions
-from shardraft_router.core.scan_plans import plan_scan
+from shardraft_router.core.scans.ordered_pages import ScanOptions
+from shardraft_router.core.scans.plans import plan_scan
 from shardraft_router.core.tasks import Steps
 from shardraft_router.core.transactions.runs import TransactionRun
 

@@ -34,9 +34,9 @@ from shardraft.types import HostId, Index, Revision, ShardId
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.calls import Call, PageCall, ReadCall, WriteCall
 from shardraft_router.core.freshness import Demand, Freshness, decode_token
-from shardraft_router.core.ordered_pages import ScanOptions
-from shardraft_router.core.scan_plans import plan_count, plan_scan
-from shardraft_router.core.scans import Count, Row, ScanCursor
+from shardraft_router.core.scans.cursors import Count, Row, ScanCursor
+from shardraft_router.core.scans.ordered_pages import ScanOptions
+from shardraft_router.core.scans.plans import plan_count, plan_scan
 
 if TYPE_CHECKING:
     from shardraft.sim.world import World

@@ -30,7 +30,7 @@ from shardraft_router.core.machines.format import (
 )
 from shardraft_router.core.machines.state import MachineState
 from shardraft_router.core.machines.storage import MachineStorage, finished
-from shardraft_router.core.scans import Row
+from shardraft_router.core.scans.cursors import Row
 from shardraft_router.core.tasks import Steps
 from shardraft_router.core.watches.cohorts import Watcher
 

@@ -17,8 +17,8 @@ from shardraft_router.core.calls import AtomicCall, Call, Group, detached
 from shardraft_router.core.core import RouterCore
 from shardraft_router.core.machines.errors import Diverged
 from shardraft_router.core.machines.format import MachineKeys, Manifest, decode_manifest
-from shardraft_router.core.ordered_pages import ScanOptions
-from shardraft_router.core.scans import PagedScan, Row
+from shardraft_router.core.scans.cursors import PagedScan, Row
+from shardraft_router.core.scans.ordered_pages import ScanOptions
 from shardraft_router.core.tasks import Steps
 
 AnyCall = TypeVar("AnyCall", bound=Call)

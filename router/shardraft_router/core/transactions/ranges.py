@@ -12,7 +12,7 @@ from shardraft.kv.scan import keys_through
 from shardraft.requests.snapshot_reads import SnapshotRow
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
 from shardraft.shards.shard_map import ShardMap
-from shardraft_router.core.scans import span_of
+from shardraft_router.core.scans.cursors import span_of
 
 Operation: TypeAlias = tuple[int, bytes, bytes, int]
 """Kind, key, value and condition."""

@@ -26,8 +26,8 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US
 from shardraft_router.core.calls import AtomicCall, Call, ReadCall, ReadGroup, detached
 from shardraft_router.core.exchange import Exchange
-from shardraft_router.core.ordered_pages import ScanOptions
-from shardraft_router.core.scan_plans import plan_scan
+from shardraft_router.core.scans.ordered_pages import ScanOptions
+from shardraft_router.core.scans.plans import plan_scan
 from shardraft_router.core.tasks import CoreTasks, Steps
 from shardraft_router.core.transactions.key_queues import KeyQueues, KeyTicket
 from shardraft_router.core.transactions.missed_keys import MissedKeys

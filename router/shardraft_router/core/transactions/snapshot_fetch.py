@@ -14,7 +14,7 @@ from shardraft.requests import Consistency
 from shardraft.shards.keyspace import KeyRange
 from shardraft.types import Revision
 from shardraft_router.core.calls import Call, MapWait, ReadGroup, detached
-from shardraft_router.core.scans import PageReader
+from shardraft_router.core.scans.cursors import PageReader
 from shardraft_router.core.tasks import Steps
 from shardraft_router.core.transactions.range_snapshots import KnownRange, RangeSnapshot
 from shardraft_router.core.transactions.workspace import Workspace

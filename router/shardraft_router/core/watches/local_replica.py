@@ -22,7 +22,7 @@ from shardraft_router.core.freshness import Demand, Freshness
 from shardraft_router.core.routing.founding import digests_differ
 from shardraft_router.core.routing.links import Link
 from shardraft_router.core.routing.replicas import Replicas
-from shardraft_router.core.scans import PageReader, span_of
+from shardraft_router.core.scans.cursors import PageReader, span_of
 from shardraft_router.core.tasks import CoreTasks, Steps
 from shardraft_router.core.watches.cohorts import CohortCursor, Watcher
 from shardraft_router.core.watches.polling import PROOF_PERIODS, PollAttempt, Poller

@@ -16,7 +16,7 @@ from shardraft_router.core.calls import PageCall, detached
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.freshness import Demand, Freshness
 from shardraft_router.core.routing.replicas import Replicas
-from shardraft_router.core.scans import PageReader, span_of
+from shardraft_router.core.scans.cursors import PageReader, span_of
 from shardraft_router.core.tasks import CoreTasks, Steps
 from shardraft_router.core.watches.cohorts import Change, Watcher
 from shardraft_router.core.watches.polling import Poller

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from shardraft.admin.causes import Cause
 from shardraft.admin.copies import Copy, copies_in, with_copies
-from shardraft.admin.findings import Finding, finding_of
+from shardraft.admin.health.causes import Cause
+from shardraft.admin.health.findings import Finding, finding_of
 from shardraft.admin.learner_parts import DOWN, Part, parts_of
 from shardraft.admin.view import IN_SYNC_LAG_ENTRIES_MAX, ClusterView, LearnerView, Unreachable
 from shardraft.reporting import counted

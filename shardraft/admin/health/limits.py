@@ -10,9 +10,9 @@ from typing import Final
 
 import attrs
 
-from shardraft.admin.causes import Cause
-from shardraft.admin.failover_health import failover_findings
-from shardraft.admin.findings import Finding, finding_of
+from shardraft.admin.health.causes import Cause
+from shardraft.admin.health.failover import failover_findings
+from shardraft.admin.health.findings import Finding, finding_of
 from shardraft.admin.view import ClusterView
 from shardraft.config import Limits
 from shardraft.reporting import size_in_words

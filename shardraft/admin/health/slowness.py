@@ -12,8 +12,8 @@ from typing import Final
 
 import attrs
 
-from shardraft.admin.causes import Cause
-from shardraft.admin.findings import Finding, finding_of
+from shardraft.admin.health.causes import Cause
+from shardraft.admin.health.findings import Finding, finding_of
 from shardraft.requests.admin import StatusReply, named
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from shardraft.admin.availability import Condition, Need
-from shardraft.admin.causes import Cause
 from shardraft.admin.contact import CONNECTING_MS_MAX
 from shardraft.admin.copies import copies_to_hosts, with_copies
-from shardraft.admin.diagnosis import Diagnosis, grouped
-from shardraft.admin.findings import Finding, Severity, finding_of
+from shardraft.admin.health.causes import Cause
+from shardraft.admin.health.diagnosis import Diagnosis, grouped
+from shardraft.admin.health.findings import Finding, Severity, finding_of
 from shardraft.admin.machines import whole_machines
 from shardraft.admin.view import ClusterView, ShardView, Unreachable
 from shardraft.requests.admin import named

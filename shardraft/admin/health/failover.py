@@ -7,9 +7,9 @@ from collections.abc import Iterator, Mapping
 import attrs
 
 from shardraft.admin.availability import Need
-from shardraft.admin.causes import Cause
 from shardraft.admin.contact import contact_of
-from shardraft.admin.findings import Finding, finding_of
+from shardraft.admin.health.causes import Cause
+from shardraft.admin.health.findings import Finding, finding_of
 from shardraft.admin.machines import distinct_machines
 from shardraft.admin.view import ClusterView
 from shardraft.requests.admin import StatusReply, named

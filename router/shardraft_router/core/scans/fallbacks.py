@@ -13,8 +13,7 @@ from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft_router.core.calls import Call, PageCall
 from shardraft_router.core.freshness import Freshness
-from shardraft_router.core.ordered_pages import ScanOptions
-from shardraft_router.core.scans import (
+from shardraft_router.core.scans.cursors import (
     Count,
     MergedScan,
     PagedScan,
@@ -25,6 +24,7 @@ from shardraft_router.core.scans import (
     in_slot,
     is_one_span,
 )
+from shardraft_router.core.scans.ordered_pages import ScanOptions
 
 SORTED_PAGES_MAX: Final = 32
 """The most full pages that ``SortedScan`` sorts in memory. A larger scan takes several passes."""

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from shardraft.admin.availability import Condition, Need
-from shardraft.admin.causes import Cause
-from shardraft.admin.diagnosis import Diagnosis, grouped
-from shardraft.admin.findings import Finding, finding_of
-from shardraft.admin.procedure import listed
-from shardraft.admin.quorum_health import (
+from shardraft.admin.health.causes import Cause
+from shardraft.admin.health.diagnosis import Diagnosis, grouped
+from shardraft.admin.health.findings import Finding, finding_of
+from shardraft.admin.health.quorums import (
     addresses_unreachable,
     cluster_unreachable,
     leaderless_findings,
     unjudged_shards,
 )
+from shardraft.admin.procedure import listed
 from shardraft.admin.redundancy import has_enough_hosts
 from shardraft.admin.view import ClusterView, ShardView
 from shardraft.requests.admin import named

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from shardraft.admin.causes import Cause
-from shardraft.admin.findings import Finding, Severity, finding_of
+from shardraft.admin.health.causes import Cause
+from shardraft.admin.health.findings import Finding, Severity, finding_of
 from shardraft.admin.procedure import listed
 from shardraft.admin.view import ClusterView
 from shardraft.placement.steps import in_words

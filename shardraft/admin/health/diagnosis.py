@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from shardraft.admin.availability import Need
-from shardraft.admin.causes import Cause
-from shardraft.admin.codes import CODES
 from shardraft.admin.contact import contact_of
-from shardraft.admin.findings import Finding, Severity, finding_of
+from shardraft.admin.health.causes import Cause
+from shardraft.admin.health.codes import CODES
+from shardraft.admin.health.findings import Finding, Severity, finding_of
+from shardraft.admin.health.recovery import fenced_hosts
 from shardraft.admin.procedure import listed
-from shardraft.admin.recover_health import fenced_hosts
 from shardraft.admin.view import ClusterView, ShardView, unstarted_founders
 from shardraft.requests.admin import Refused, named
 from shardraft.shards.machines import MACHINE_PREFIX

@@ -6,7 +6,7 @@ from typing import Final
 
 import attrs
 
-from shardraft.admin.causes import Cause
+from shardraft.admin.health.causes import Cause
 
 
 @attrs.frozen(slots=True)

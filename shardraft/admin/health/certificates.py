@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import attrs
 
-from shardraft.admin.causes import Cause
-from shardraft.admin.findings import Finding, finding_of
+from shardraft.admin.health.causes import Cause
+from shardraft.admin.health.findings import Finding, finding_of
 from shardraft.requests.admin import StatusReply, named
 from shardraft.requests.revocation_gauges import OF_GATEWAY, names_in, outside_in, roots_in, trusted_in, versions_in
 from shardraft.types import HostId

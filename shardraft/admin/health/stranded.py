@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from shardraft.admin.causes import Cause
-from shardraft.admin.findings import Finding, finding_of
+from shardraft.admin.health.causes import Cause
+from shardraft.admin.health.findings import Finding, finding_of
 from shardraft.admin.view import ClusterView
 from shardraft.requests.admin import named
 from shardraft.types import Upstream

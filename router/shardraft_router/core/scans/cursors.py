@@ -1,7 +1,7 @@
 """Scans: which ranges of routing keys to request, page by page, and in which order to return the rows.
 
 The consumer drives a scan. ``step`` returns the next call to wait for, or None once ``take`` has entries or the scan is
-``finished``. A bounded number of pages is read ahead. ``scan_plans`` chooses among the classes here.
+``finished``. A bounded number of pages is read ahead. ``plans`` chooses among the classes here.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from shardraft_router.core.arguments import Given
 from shardraft_router.core.calls import Call, PageCall, detached
 from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.limits import RouterLimits
-from shardraft_router.core.ordered_pages import OrderedPage, ScanOptions
+from shardraft_router.core.scans.ordered_pages import OrderedPage, ScanOptions
 from shardraft_router.core.watches.positions import seal, unseal
 
 Entry: TypeAlias = tuple[bytes, bytes]

@@ -8,19 +8,18 @@ from typing import Any, Final, Literal, TypeAlias
 import attrs
 
 from shardraft.admin.availability import Need
-from shardraft.admin.causes import Cause
-from shardraft.admin.certificate_health import CallerCertificate, certificate_findings
 from shardraft.admin.contact import Contact
 from shardraft.admin.copies import copies_to_hosts, with_copies
-from shardraft.admin.diagnosis import Diagnosis
-from shardraft.admin.expectation_health import expectation_findings
-from shardraft.admin.findings import Finding as Finding
-from shardraft.admin.findings import Severity as Severity
-from shardraft.admin.findings import finding_of
-from shardraft.admin.learner_health import is_paused, learner_findings
-from shardraft.admin.learner_parts import joined_findings
-from shardraft.admin.limit_health import limit_findings
-from shardraft.admin.quorum_health import (
+from shardraft.admin.health.causes import Cause
+from shardraft.admin.health.certificates import CallerCertificate, certificate_findings
+from shardraft.admin.health.diagnosis import Diagnosis
+from shardraft.admin.health.expectations import expectation_findings
+from shardraft.admin.health.findings import Finding as Finding
+from shardraft.admin.health.findings import Severity as Severity
+from shardraft.admin.health.findings import finding_of
+from shardraft.admin.health.learners import is_paused, learner_findings
+from shardraft.admin.health.limits import limit_findings
+from shardraft.admin.health.quorums import (
     addresses_unreachable,
     cluster_unreachable,
     failed_links,
@@ -28,7 +27,11 @@ from shardraft.admin.quorum_health import (
     refusing_shards,
     voter_findings,
 )
-from shardraft.admin.recover_health import may_be_recovered, unreachable_ranges
+from shardraft.admin.health.recovery import may_be_recovered, unreachable_ranges
+from shardraft.admin.health.slowness import slowness_findings
+from shardraft.admin.health.stops import obstacles_to_stop, refused_puts, unchecked_siblings
+from shardraft.admin.health.stranded import stranded_findings
+from shardraft.admin.learner_parts import joined_findings
 from shardraft.admin.redundancy import (
     has_enough_domains,
     has_enough_hosts,
@@ -38,9 +41,6 @@ from shardraft.admin.redundancy import (
     shortages,
 )
 from shardraft.admin.selection import Selection, selected_hosts
-from shardraft.admin.slowness_health import slowness_findings
-from shardraft.admin.stop_health import obstacles_to_stop, refused_puts, unchecked_siblings
-from shardraft.admin.stranded_health import stranded_findings
 from shardraft.admin.view import ClusterView
 from shardraft.errors import InvalidArgument
 from shardraft.levels import SPLITS_LEVEL

@@ -18,9 +18,9 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, HostId
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.lanes import Lanes
-from shardraft_router.core.ordered_pages import HostPage, OrderedPage, OrderedPart
 from shardraft_router.core.routing.links import Link
 from shardraft_router.core.routing.round_trips import near_limit_us
+from shardraft_router.core.scans.ordered_pages import HostPage, OrderedPage, OrderedPart
 
 VOTERS: Final = 3
 """With more voters, each proof would take a heartbeat round in addition to its own messages."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft_router.core.freshness import Freshness
-from shardraft_router.core.ordered_pages import ScanOptions
-from shardraft_router.core.scan_fallbacks import CountWithFallback, ScanWithFallback
-from shardraft_router.core.scans import Count, PagedScan, PageReader, ScanCursor, is_one_span
+from shardraft_router.core.scans.cursors import Count, PagedScan, PageReader, ScanCursor, is_one_span
+from shardraft_router.core.scans.fallbacks import CountWithFallback, ScanWithFallback
+from shardraft_router.core.scans.ordered_pages import ScanOptions
 
 
 def plan_scan(core: PageReader, shard_map: ShardMap, wanted: KeyRange, options: ScanOptions) -> ScanCursor:
