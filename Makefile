@@ -141,7 +141,7 @@ test-compiled: $(VENV)/developing compiled
 
 ## compare the compiled build with plain Python, check the generated C, and try a wheel
 test-builds: $(VENV)/developing compiled
-	$(PYTEST) tests/compiling/compiled.py
+	$(PYTEST) tests/stages/builds
 
 ## as plain Python, the tests that .ci/run only runs compiled
 test-plain: $(VENV)/developing
@@ -211,13 +211,13 @@ test-dependencies: $(VENV)/developing
 	done
 	$(INSTALL) --upgrade --target build/dependencies/uvloop uvloop
 	PYTHONPATH=$(CURDIR)/build/dependencies/uvloop $(BIN)/python -m pytest -n $(WORKERS) -m "$(ORDINARY)" \
-		$(or $(TESTS),tests/blocking/with_uvloop.py)
+		$(or $(TESTS),tests/stages/dependencies)
 
 # It installs what is committed, and compiles once.
 # INSTALL_PYTHON=PATH makes the environments with another interpreter.
 ## the README's steps in fresh environments: checkout, git URL, sdist, wheels, no compiler
 test-install: $(VENV)/developing
-	$(BIN)/python -m pytest tests/installing.py
+	$(BIN)/python -m pytest tests/stages/install
 
 ROUNDS ?= 10
 ## rolling upgrades from each earlier version and back, under load; from the last two also under watches; ROUNDS=N for the last
@@ -244,7 +244,7 @@ system-deps:
 
 ## scans, deletes and expiry on 1 GiB of uncached state cause no election; STATE_MIB=N; needs root
 test-cold: $(VENV)/developing $(COMPILE)
-	$(AS_COMPILED) $(BIN)/python -m pytest -s $(if $(COMPILE),-o pythonpath=) tests/process/cold_state.py
+	$(AS_COMPILED) $(BIN)/python -m pytest -s $(if $(COMPILE),-o pythonpath=) tests/stages/cold
 
 ## load, repair, copy and restore 200 MB and 2 GB beside a lock holder; MEGABYTES=N,N; needs 30 GB of disk
 test-scale: $(VENV)/running $(COMPILE)
@@ -252,28 +252,27 @@ test-scale: $(VENV)/running $(COMPILE)
 
 ## 250 routers per core, or ROUTERS=N, keep their watches and registrations while each host restarts
 test-routers: $(VENV)/developing $(COMPILE)
-	$(AS_COMPILED) $(BIN)/python -m pytest -s $(if $(COMPILE),-o pythonpath=) tests/process/many_routers.py
+	$(AS_COMPILED) $(BIN)/python -m pytest -s $(if $(COMPILE),-o pythonpath=) tests/stages/routers
 
 ## memory, descriptors and disk of real hosts level off under churn; 30 minutes or MINUTES=N, at least 3
 test-soak: $(VENV)/developing $(COMPILE)
-	MINUTES=$(MINUTES) $(AS_COMPILED) $(BIN)/python -m pytest -s $(if $(COMPILE),-o pythonpath=) tests/process/soak.py
+	MINUTES=$(MINUTES) $(AS_COMPILED) $(BIN)/python -m pytest -s $(if $(COMPILE),-o pythonpath=) tests/stages/leaks
 
 ## hosts on small and failing disks; needs root, and skips what cannot be mounted
 test-mounts: $(VENV)/developing
 	command -v mkfs.ext4 || $(call APT_INSTALL,e2fsprogs)
-	$(BIN)/python -m pytest tests/mounts/low_disks.py tests/mounts/full_disks.py tests/mounts/broken_disks.py
+	$(BIN)/python -m pytest tests/stages/mounts
 
 ## schemathesis, an OpenAPI validator and the Node.js example against the HTTP gateway
 test-openapi: $(VENV)/developing
 	command -v node || $(call APT_INSTALL,nodejs)
 	$(INSTALL) --group openapi
-	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python -m pytest -s tests/gateway/conformance.py -k "not promtool"
+	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python -m pytest -s tests/stages/openapi
 
 ## Prometheus and promtool against /metrics, the alert rules and the dashboard
 test-metrics: $(VENV)/developing
 	command -v promtool || $(call APT_INSTALL,prometheus)
-	$(BIN)/python -m pytest -s tests/gateway/conformance.py -k promtool
-	$(BIN)/python -m pytest tests/gateway/with_prometheus.py
+	$(BIN)/python -m pytest tests/stages/metrics
 
 # CHROMIUM=PATH uses a browser that is already installed. The checks of the layout need the font Inter.
 ## the status page in headless Chromium, with axe; screenshots go to build/screenshots
@@ -281,7 +280,7 @@ test-ui: $(VENV)/developing
 	command -v "$${CHROMIUM:-chromium}" || $(call APT_INSTALL,chromium openssl)
 	fc-list --quiet Inter || $(call APT_INSTALL,fontconfig fonts-inter)
 	$(INSTALL) --group ui
-	$(BIN)/python -m pytest tests/gateway/browser.py
+	$(BIN)/python -m pytest tests/stages/ui
 
 ## curl, Node.js, Java, Chromium, nginx and Prometheus against the HTTP gateway, with and without TLS
 test-clients: $(VENV)/developing
@@ -289,16 +288,14 @@ test-clients: $(VENV)/developing
 	command -v curl && command -v javac && command -v nginx && command -v prometheus \
 		|| $(call APT_INSTALL,curl default-jdk-headless nginx prometheus)
 	$(INSTALL) --group ui
-	$(BIN)/python -m pytest tests/gateway/other_clients.py
+	$(BIN)/python -m pytest tests/stages/clients
 
 ## validate and run examples/deploy, and install a cluster under systemd in containers; needs root
 test-deploy: $(VENV)/developing
 	command -v systemd-analyze && command -v ps && command -v rclone && command -v ip && command -v sshd && command -v sudo \
 		&& /usr/bin/python3 -c "import ensurepip" || $(call APT_INSTALL,systemd procps python3-venv rclone iproute2 openssh-server sudo)
 	$(INSTALL) --group deploy
-	$(BIN)/python -m pytest tests/deploying.py tests/deploy/under_systemd.py \
-		tests/deploy/credentials_under_systemd.py tests/deploy/procedures_under_systemd.py \
-		tests/deploy/rollouts_under_systemd.py
+	$(BIN)/python -m pytest tests/stages/deploy
 
 export LAB_CACHE ?= $(CURDIR)/build/containers
 
@@ -315,32 +312,31 @@ container-deps:
 test-containers: $(VENV)/developing $(if $(TREE),,$(COMPILE))
 	$(INSTALL) --group deploy
 	$(BIN)/python -m tests.containers images $(if $(REUSE),--reuse) $(if $(TREE)$(COMPILE),--tree $(or $(TREE),$(COMPILED)))
-	$(BIN)/python -m pytest tests/containers/rendering.py tests/containers/docker_stories.py \
-		tests/containers/kubernetes_stories.py $(if $(STORIES),-k "$(STORIES)")
+	$(BIN)/python -m pytest tests/stages/containers $(if $(STORIES),-k "$(STORIES)")
 
 ## clusters, clients, REST and the status page behind examples/deploy/nginx.conf; needs root
 test-nginx: $(VENV)/developing
 	test -e /usr/lib/nginx/modules/ngx_stream_module.so || $(call APT_INSTALL,nginx libnginx-mod-stream)
-	$(BIN)/python -m pytest tests/tunnel/with_nginx.py
+	$(BIN)/python -m pytest tests/stages/nginx
 
 ## rolling restarts of gateways under load, behind examples/deploy/haproxy.cfg and behind nginx
 test-balancers: $(VENV)/developing
 	command -v haproxy && test -e /usr/lib/nginx/modules/ngx_stream_module.so \
 		|| $(call APT_INSTALL,haproxy nginx libnginx-mod-stream)
-	$(BIN)/python -m pytest tests/gateway/with_balancers.py
+	$(BIN)/python -m pytest tests/stages/balancers
 
 ## the blocking client in Django, gunicorn, Celery and a notebook; embedded hosts; PLAIN=1 needs no compiler
 test-frameworks: $(VENV)/developing $(COMPILE)
 	command -v redis-server || $(call APT_INSTALL,redis-server)
 	$(INSTALL) --group frameworks
-	$(PYTEST_WITH_FRAMEWORKS) tests/embedding/scenarios.py tests/blocking/frameworks.py tests/compiling/with_pyinstaller.py
+	$(PYTEST_WITH_FRAMEWORKS) tests/stages/frameworks
 
 # Each web application runs on Redis first, to show that only its settings change.
 ## Django, Flask-Limiter, slowapi and py-key-value, with a leader killed under load
 test-adapters: $(VENV)/developing $(COMPILE)
 	command -v redis-server || $(call APT_INSTALL,redis-server)
 	$(INSTALL) --group adapters --editable ".[django,key-value,limits]"
-	$(PYTEST_WITH_FRAMEWORKS) tests/adapters/with_*.py
+	$(PYTEST_WITH_FRAMEWORKS) tests/stages/adapters
 
 ### Benchmarks (compiled; PLAIN=1 measures plain Python)
 

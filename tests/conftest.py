@@ -14,8 +14,8 @@ from tests.dev_cluster import HAS_PROC
 pytest_plugins = ["tests.checks.builds", "tests.checks.shuffling", "tests.checks.skips"]
 collect_ignore = ["stages"]
 
-SCENARIO_SECONDS_MAX = 3600
-"""The timeout in files that are not named ``test_*.py``. Their tests compile, install, or run for many rounds."""
+STAGE_TEST_SECONDS_MAX = 3600
+"""The timeout in ``tests/stages``, whose tests compile, install, or run for many rounds."""
 _first_cases = {}
 """The first case of each test function that has the marker ``sweep``."""
 
@@ -45,8 +45,8 @@ def _hide_the_developers_cluster(tmp_path_factory):
 
 
 def pytest_itemcollected(item):
-    if not item.path.name.startswith("test_"):
-        item.add_marker(pytest.mark.timeout(SCENARIO_SECONDS_MAX))
+    if item.path.is_relative_to(item.config.rootpath / "tests/stages"):
+        item.add_marker(pytest.mark.timeout(STAGE_TEST_SECONDS_MAX))
     if item.get_closest_marker("linux") and not HAS_PROC:  # The imitation of macOS cannot change sys.platform.
         item.add_marker(pytest.mark.skip(reason="needs Linux"))
     if item.get_closest_marker("sweep") and _first_cases.setdefault(item.function, item) is not item:

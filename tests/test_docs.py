@@ -210,7 +210,7 @@ def test_a_programmers_page_begins_with_a_complete_program(page: str) -> None:
     assert as_program(first.text, "unused") == first.text, "it must run when it is pasted into a file"
     assert (
         first.first_line not in NOT_RUN or page == "integrations/adapters.md"
-    )  # tests/adapters/with_django.py runs that one.
+    )  # tests/stages/adapters/test_django.py runs that one.
     assert following.language == "text" or "print(" not in first.text, "show what it prints"
 
 

@@ -28,7 +28,7 @@ MAY_SLEEP = {
     "tests/containers/api.py": "paces the imitated kubelet's probes and polls in real time",
     "tests/eventually.py": "waits for other processes, whose progress nothing here can be woken by",
     "tests/process/churn.py": "limits the rate of the soak's load",
-    "tests/process/soak.py": "samples the resources of processes over real time",
+    "tests/stages/leaks/test_leaks.py": "samples the resources of processes over real time",
     "tests/system/clock.py": "paces the faults and the operator's steps in real time",
     "tests/system/programs/runtimes.py": "paces the programs' calls in real time",
     "tests/upgrade/load.py": "is a client that leaves a machine with few cores time to start hosts",

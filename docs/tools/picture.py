@@ -19,8 +19,8 @@ from playwright.sync_api import sync_playwright
 from shardraft.local.layout import free_ports
 from shardraft_router import blocking
 from tests.dev_cluster import dev_cluster
-from tests.gateway.browser import FLAGS, VIEWPORT
 from tests.rules import ROOT
+from tests.stages.ui.test_status_page import FLAGS, VIEWPORT
 
 KEYS = [b"user/%06d" % number for number in range(50_000)]
 BATCH_KEYS = 200

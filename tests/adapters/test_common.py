@@ -8,8 +8,8 @@ from shardraft_router import InvalidArgument, Unavailable
 from shardraft_router.adapters import outages
 from shardraft_router.adapters.common import SEGMENT_BYTES_MAX, parse_url, segment, shared_router
 from shardraft_router.core.limits import RouterLimits
-from tests.adapters.conftest import AWKWARD_KEYS
 from tests.eventually import eventually
+from tests.stages.adapters.conftest import AWKWARD_KEYS
 
 
 def test_segments_are_distinct_short_and_free_of_tags_and_separators():

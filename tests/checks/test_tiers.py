@@ -57,6 +57,7 @@ def runs_of(command):
         assert len(paths) >= len(run.paths), f"one of {run.paths} does not exist"
         run.files = {file for path in paths for file in ([path] if path.is_file() else path.rglob("test_*.py"))}
         run.files -= set((ROOT / run.ignore).rglob("*.py") if run.ignore else ())
+        run.files -= set(() if run.paths else ROOT.glob("tests/stages/**/*.py"))  # As in tests/conftest.py.
     return runs
 
 
@@ -98,6 +99,7 @@ def test_each_store_inherits_every_test_of_the_contract(module):
 
 def test_a_test_outside_the_tiers_is_found():
     assert not is_run(ROOT / "tests/ports.py", ["test_new"], [])
+    assert not is_run(ROOT / "tests/stages/nginx/test_nginx.py", ["test_new"], [], scripts=["run"])
     assert not is_run(ROOT / "tests/test_errors.py", ["test_new"], ["planted"])
     assert not is_run(ROOT / "tests/test_errors.py", ["test_new"], ["nightly"], scripts=["run"])
 

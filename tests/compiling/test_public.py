@@ -1,4 +1,4 @@
-"""``compiling.public`` lists every compiled class that programs receive. ``compiled.py`` checks their behavior."""
+"""``compiling.public`` lists every compiled class that programs receive. The stage ``builds`` checks them."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ The *lab* is a Kubernetes cluster in namespaces that have no route out. Its API 
 are real, as are kubectl, Helm, buildah and the parser of Compose. ``python -m tests.containers --help`` says how to use
 the lab by hand.
 
-- ``rendering``, ``docker_stories``, ``kubernetes_stories``: the tests. ``load`` is the application that they check.
+- ``load``: the application that the tests in ``tests/stages/containers`` check.
 - ``lab``, ``images``: start and enter the lab, and build its images.
 - ``cluster``, ``api``: process 1 of the lab, and its client of the API server.
 - ``kubelet``, ``runtime``, ``volumes``, ``network``: imitate the kubelet, a container runtime, a volume provisioner,

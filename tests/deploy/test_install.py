@@ -1,4 +1,4 @@
-"""``deploy install`` on a machine whose systemd is a stand-in. ``under_systemd`` runs it on real ones."""
+"""``deploy install`` on a machine whose systemd is a stand-in. The stage ``deploy`` runs it on real ones."""
 
 import os
 import shutil

@@ -1,4 +1,4 @@
-"""``deploy install`` with stand-ins for the start check and the waits. ``under_systemd`` runs the real ones."""
+"""``deploy install`` with stand-ins for the start check and the waits. The stage ``deploy`` runs the real ones."""
 
 import re
 import shutil

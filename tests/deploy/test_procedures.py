@@ -26,7 +26,10 @@ SECTIONS = {
 NOT_RUN = {
     ("operate/addresses.md", "First prepare the clients"): "a list of addresses",
     ("deploy/docker.md", "Building the image"): "needs Docker; tests/containers builds the image with buildah",
-    ("deploy/docker.md", "A host of a real cluster"): "needs Docker; tests/deploying.py runs the image's command line",
+    (
+        "deploy/docker.md",
+        "A host of a real cluster",
+    ): "needs Docker; tests/stages/deploy/test_examples.py runs the image's command line",
     ("operate/large-hosts.md", "A long start"): "settings",
     ("operate/large-hosts.md", "Data larger than memory"): "a query for Prometheus",
     ("deploy/tls.md", "Another CA"): "names in certificates",
@@ -50,7 +53,7 @@ def blocks_run_by(source):
 
 def test_every_block_of_a_procedure_is_run_by_a_test():
     run = defaultdict(set)
-    patterns = ("tests/deploying.py", "tests/deploy/*under_systemd.py", "tests/containers/*_stories.py")
+    patterns = ("tests/stages/deploy/test_*.py", "tests/stages/containers/test_*.py")
     for path in [path for pattern in patterns for path in ROOT.glob(pattern)]:
         for section, uses in blocks_run_by(path.read_text()):
             assert len(uses) == len(SECTIONS[section]), f"{path.name} expects other blocks in {section}"

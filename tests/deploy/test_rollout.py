@@ -1,4 +1,4 @@
-"""``deploy rollout`` with local stand-ins for ssh and sudo. ``rollouts_under_systemd`` runs it on machines."""
+"""``deploy rollout`` with local stand-ins for ssh and sudo. The stage ``deploy`` runs it on machines."""
 
 import os
 import re

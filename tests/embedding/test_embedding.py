@@ -1,4 +1,4 @@
-"""``open_local`` and ``open_host`` on real processes. The slower scenarios are in ``scenarios.py``."""
+"""``open_local`` and ``open_host`` on real processes. The slower scenarios are in the stage ``frameworks``."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""The status page without a browser: its routes, the shared survey and the list of locks. See also browser.py."""
+"""The status page without a browser: its routes, the shared survey and the list of locks."""
 
 import re
 import sys

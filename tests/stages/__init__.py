@@ -1,1 +1,1 @@
-"""Tests that only a nightly stage runs. pytest collects them only if their directory is named."""
+"""Tests that only their own stage runs. pytest collects them only if their directory is named."""

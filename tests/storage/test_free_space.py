@@ -1,4 +1,4 @@
-"""The store on a nearly full disk. ``tests/mounts/full_disks`` has the drills on real file systems."""
+"""The store on a nearly full disk. ``tests/stages/mounts`` has the drills on real file systems."""
 
 from random import Random
 

@@ -37,7 +37,6 @@ def test_the_example_of_the_read_tree_shows_cpu_time_as_unknown(python):
     assert " / ?" in run(python, "examples/read_tree.py", COLUMNS="120")
 
 
-@pytest.mark.timeout(3600)
 def test_the_everyday_tests(python):
     markers = "not (slow or heavy or seeds or planted or nightly)"
     # Without a tier, the tests that need Linux may skip.

@@ -23,13 +23,13 @@ from shardraft.errors import ShardraftError
 from shardraft.tls.authority import Authority
 from shardraft_router import Stale
 from shardraft_router.blocking import open_router
-from tests.blocking.frameworks import running
 from tests.dev_cluster import SHARDRAFT
 from tests.embedding.processes import kill_host_and_supervisor, status, wait_for_new_host
 from tests.eventually import eventually, eventually_async
 from tests.machines.simulated import Table
 from tests.ports import reserve_ports
 from tests.rules import ROOT
+from tests.stages.frameworks.test_blocking import running
 
 SITE = """
 import json, os, shardraft

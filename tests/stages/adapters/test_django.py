@@ -18,10 +18,10 @@ from shardraft.errors import Overloaded
 from shardraft.kv.commands import DELETE, KEEP
 from shardraft_router import TooLarge
 from shardraft_router.adapters.django import TIMEOUT_SECONDS_MAX, ShardraftCache
-from tests.adapters.conftest import AWKWARD_KEYS, gunicorn, run_while_leader_is_killed
 from tests.eventually import eventually
 from tests.router.server import serving
 from tests.rules import ROOT
+from tests.stages.adapters.conftest import AWKWARD_KEYS, gunicorn, run_while_leader_is_killed
 
 URLS = """
 import uuid

@@ -17,10 +17,10 @@ from shardraft.types import Endpoint
 from shardraft_router.blocking import open_router
 from tests.drills.drill import cleared, drill, printed_findings, reported
 from tests.eventually import eventually
-from tests.mounts.disks import small_disk
 from tests.ports import reserve_ports
 from tests.process.cluster import ProcessCluster
 from tests.process.server_process import ServerProcess
+from tests.stages.mounts.disks import small_disk
 from tests.upgrade.released import unpack
 
 DISK_MIB = 1024

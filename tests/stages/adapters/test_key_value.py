@@ -8,8 +8,8 @@ from key_value.aio.adapters.pydantic import PydanticAdapter
 from pydantic import BaseModel
 
 from shardraft_router.adapters.key_value import ShardraftStore
-from tests.adapters.conftest import AWKWARD_KEYS, run_while_leader_is_killed
 from tests.eventually import eventually
+from tests.stages.adapters.conftest import AWKWARD_KEYS, run_while_leader_is_killed
 
 
 class Order(BaseModel):

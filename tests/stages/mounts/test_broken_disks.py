@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from shardraft_router import Router, ShardraftError
-from tests.mounts.disks import BlockDisk, block_disk, small_disk
-from tests.mounts.low_disks import call
 from tests.process.cluster import ProcessCluster, process_cluster
+from tests.stages.mounts.disks import BlockDisk, block_disk, small_disk
+from tests.stages.mounts.test_low_disks import call
 
 VALUES = {b"key-%05d" % number: b"v" * 900 for number in range(4000)}
 

@@ -13,8 +13,8 @@ from shardraft.requests import Refused
 from shardraft_router import Router, blocking, open_router
 from tests.drills.drill import cleared, drill, printed_findings, reported
 from tests.eventually import eventually
-from tests.mounts.disks import small_disk
 from tests.process.cluster import ProcessCluster, process_cluster
+from tests.stages.mounts.disks import small_disk
 
 Answer = TypeVar("Answer")
 SMALL = """

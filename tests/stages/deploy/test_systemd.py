@@ -47,7 +47,7 @@ class Site:
     def __init__(self, network):
         self.network, self.operator = network, network.operator
         self.prod = self.operator.root / "root" / "prod"
-        shutil.copy(Path(__file__).with_name("load.py"), self.prod.parent)
+        shutil.copy(Path(__file__).parents[2] / "deploy/load.py", self.prod.parent)
 
     def ops(self, arguments):
         return self.operator.attempt(f"SHARDRAFT_CERTIFICATES=prod/ops shardraft {arguments}")

@@ -13,8 +13,8 @@ from limits.strategies import STRATEGIES
 
 from shardraft import testing
 from shardraft_router.adapters import limits as adapter
-from tests.adapters.conftest import AWKWARD_KEYS, gunicorn, run_while_leader_is_killed
 from tests.eventually import eventually
+from tests.stages.adapters.conftest import AWKWARD_KEYS, gunicorn, run_while_leader_is_killed
 
 # A year, so that no window ends during a test.
 FLASK = """

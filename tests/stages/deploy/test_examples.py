@@ -1,6 +1,6 @@
 """``make test-deploy``: validates examples/deploy and runs its command lines as an unprivileged user.
 
-Only paths and addresses are replaced, with a temporary directory and loopback ports. ``tests.deploy.under_systemd``
+Only paths and addresses are replaced, with a temporary directory and loopback ports. ``test_systemd``
 runs the units under real systemd.
 """
 

@@ -17,8 +17,8 @@ from shardraft.gateway import Gateway
 from tests.eventually import eventually
 from tests.gateway.access import outside_certificate, trusting, with_https
 from tests.gateway.calling import Caller, served
-from tests.gateway.conformance import RECENT_NODE, KilledGateway, javascript_of, logging_to, program
 from tests.ports import reserve_port
+from tests.stages.openapi.test_conformance import RECENT_NODE, KilledGateway, javascript_of, logging_to, program
 
 PROGRAMS = Path(__file__).with_name("programs")
 LARGE = Random(1).randbytes(500_000)

@@ -6,9 +6,9 @@ import shutil
 
 import pytest
 
-from tests.deploy import under_systemd
 from tests.deploy.manual import blocks
 from tests.eventually import eventually
+from tests.stages.deploy import test_systemd
 
 START, SWITCH, FINISH = (
     step.splitlines()[0] for step in blocks("troubleshooting/deployment-credentials.md", "Replacing the CA")
@@ -24,7 +24,7 @@ except urllib.error.HTTPError as error:
     print(error.code)
 """
 
-installation, site = under_systemd.installation, under_systemd.site
+installation, site = test_systemd.installation, test_systemd.site
 
 
 @pytest.fixture

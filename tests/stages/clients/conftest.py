@@ -1,0 +1,3 @@
+"""The fixtures that this stage shares with ``tests/gateway``."""
+
+from tests.gateway.conftest import cluster as cluster
