@@ -227,6 +227,10 @@ def main() -> NoReturn:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")  # Escape characters that the terminal's encoding lacks.
+    if sys.platform == "win32" and isinstance(sys.stdout, TextIOWrapper):
+        from shardraft.platform.windows_pipes import reopen_if_pipe
+
+        sys.stdout = reopen_if_pipe(sys.stdout)
     sys.stdout, sys.stderr = escape_if_terminal(sys.stdout), escape_if_terminal(sys.stderr)
     # The router's warnings are for the user, who has no use for a source line.
     warnings.formatwarning = lambda message, category, filename, lineno, line=None: f"warning: {message}\n"

@@ -22,5 +22,6 @@ For durability, start with ``files``.
 - ``tcp``: TCP options and queries that not every system has.
 - ``unix_sockets``: the limit on a socket's path, and the account of its peer. Needs a POSIX system.
 - ``windows_jobs``: the job objects with which ``process_groups`` stops descendants on Windows.
+- ``windows_pipes``: the usual error for a pipe without a reader, on Windows.
 - ``working_directory``: calls a library although the working directory is deleted or inaccessible.
 """

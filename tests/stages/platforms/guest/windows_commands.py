@@ -2,6 +2,7 @@
 
 import os
 import socket
+import subprocess
 import sys
 from pathlib import Path
 
@@ -43,6 +44,17 @@ def check_no_command_raises(name, router, capfd):
 def check_bench_runs_in_several_processes(shardraft):
     done = shardraft("bench", "--yes", "--duration=0.1", "--keys=100", "--in-flight=2", "--processes=2")
     assert b"all values were correct" in done.stderr
+
+
+@pytest.mark.parametrize("line", ["scan --prefix=piped/", "export - --prefix=piped/", "get piped/0"])
+def check_a_reader_may_close_the_pipe_early(router, line):
+    for number in range(4):
+        router.put(f"piped/{number}", b"v" * 200_000)
+    command = [sys.executable, "-m", "shardraft", *line.split()]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        assert process.stdout.read(1)
+        process.stdout.close()
+        assert (process.stderr.read(), process.wait(120)) == (b"", 0)
 
 
 def check_keys_and_values_arrive_unchanged(router, shardraft):
