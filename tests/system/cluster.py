@@ -102,7 +102,7 @@ class Cluster:
 
     def upgrade(self, node):
         """Make the node run the version of the commands from its next start."""
-        self.trees[node] = self._trees.get("commands")
+        self.trees[node] = self.trees.get("commands")
 
     def kill(self, node):
         self._end(node, signal.SIGKILL, expected_code=-signal.SIGKILL)
