@@ -6,13 +6,15 @@ import pytest
 
 from shardraft.errors import NotLeader
 from shardraft.host.messages import TransactionMessage
-from shardraft.host.transactions.messages import Receipt, TryPrepare, Vote, decode_items
+from shardraft.host.transactions.messages import Receipt, TryPrepare, Vote, decode_items, encode_item
 from shardraft.host.transactions.proposals import NUMBER_GAP
 from shardraft.host.transactions.service import TICK_US
 from shardraft.kv.commands import Outcome
-from shardraft.kv.transactions.steps import Apply, OpenList, Prepare, Status
+from shardraft.kv.transactions.steps import Apply, OpenList, Prepare, Resolve, Status
 from shardraft.kv.transactions.table import TransactionTable
 from shardraft.levels import PARALLEL_COMMIT_LEVEL
+from shardraft.raft.messages import AppendEntriesReply, TimeoutNow
+from tests.host.test_parallel_prepares import recorded
 from tests.host.transacting import TransactingCluster, batch_of, put
 
 EARLIER_LEVEL = PARALLEL_COMMIT_LEVEL - 1
@@ -212,6 +214,37 @@ def test_an_inherited_record_waits_for_a_silent_participant_only_if_it_is_staged
     cluster.run(2)
     assert bool(holds(cluster, 1)) == bool(holds(cluster, 3)) == is_held
     assert cluster.transact(put(cluster.key(1, b"other")), put(cluster.key(3, b"other")))().result.revisions == (1, 1)
+
+
+@pytest.mark.parametrize("is_inherited", [False, True])
+def test_the_vote_on_resolve_accounts_for_an_apply_that_is_only_in_the_log(cluster, is_inherited):
+    """After a forced recovery, a vote that hides the ``Apply`` could abort a partly applied transaction."""
+    cluster.lose(Apply)
+    cluster.transact(put(cluster.a), put(cluster.b))
+    ((_, number),) = holds(cluster, 2)
+    former, applied_index = cluster.leader_of(2), cluster.machine(2).last_applied
+    cluster.loses = lambda source, target, message: isinstance(message, AppendEntriesReply) and message.shard == 2
+    cluster.run(0.15)
+    assert former.host.voters[2].log.last_index > applied_index
+    loses_replies = cluster.loses
+    cluster.lose(Apply)
+    loses_applies = cluster.loses
+    cluster.loses = lambda *sent: loses_replies(*sent) or loses_applies(*sent)
+    if is_inherited:
+        successor = cluster.leader_of(3)
+        raft = successor.host.voters[2].raft
+        raft.step(TimeoutNow(2, raft.term, raft.leader, raft.replica), cluster.now_us)
+        cluster.read(cluster.key(2, b"other"), at=successor)  # A request makes the host collect Raft's output.
+        assert cluster.leader_of(2) is successor
+    before_commit = recorded(cluster)
+    message = TransactionMessage(2, 1, cluster.leader_of(1).host.host, 0, encode_item(Resolve(1, number)))
+    cluster.leader_of(2).host.transactions.received(message.from_host, message, cluster.now_us)
+    cluster.run(0.01)
+    assert cluster.machine(2).last_applied == applied_index
+    cluster.lose(Apply)
+    after_commit = recorded(cluster)
+    cluster.run(0.5)
+    assert {item.status for item in before_commit + after_commit if isinstance(item, Vote)} == {Status.APPLIED}
 
 
 def test_a_staged_record_and_a_refusal_survive_a_flush(cluster):
