@@ -6,6 +6,7 @@ from shardraft.admin.backup import back_up
 from shardraft.admin.health.verdict import health_of
 from shardraft.admin.procedure import request_all
 from shardraft.admin.recover import recover
+from shardraft.admin.splits import split
 from shardraft.admin.view import view_of
 from shardraft.host.transactions.messages import TryPrepare, Vote
 from shardraft.host.transactions.status import STUCK_US
@@ -164,7 +165,8 @@ def test_a_partly_applied_transaction_is_reported_after_a_recovery_has_lost_a_ho
     scenario.transact(b"later")
 
 
-def test_a_transaction_is_reported_if_a_recovery_loses_its_receipt_and_a_split_has_kept_its_write():
+@pytest.mark.parametrize("splits_again", [False, True])
+def test_a_transaction_is_reported_if_a_recovery_loses_its_receipt_and_a_split_has_kept_its_write(splits_again):
     scenario = Scenario(at_risk=2, splits=True)
     cluster, key = scenario.cluster, scenario.keys[2]
     cluster.cut_one_way(4, 3)
@@ -177,11 +179,33 @@ def test_a_transaction_is_reported_if_a_recovery_loses_its_receipt_and_a_split_h
     cluster.change_members(add=6, shard=child)
     cluster.crash(4, 5)
     cluster.restart(1)
-    release_resolves()
     scenario.recover()
+    if splits_again:
+        scenario.admin.run(split(2))
+    release_resolves()
     cluster.wait(call)
     assert OUTCOME_LOST in str(call.error)
     assert scenario.values() == [b"old", b"old", b"new"]
+
+
+def test_a_transaction_begins_again_if_the_recovery_preceded_the_split_of_its_key():
+    scenario = Scenario(at_risk=2, splits=True)
+    cluster = scenario.cluster
+    cluster.crash(4, 5)
+    scenario.recover()
+    scenario.transact(b"recovered")
+    scenario.withhold(TryPrepare, [2])
+    release_resolves = scenario.withhold(Resolve, [2])
+    call = scenario.start(b"new")
+    cluster.run(seconds=0.1)
+    assert scenario.machine(1).transactions.records
+    cluster.crash(1)
+    cluster.elect_other_than(1)
+    cluster.restart(1)
+    scenario.admin.run(split(2, scenario.keys[2]))
+    release_resolves()
+    cluster.wait(call)
+    assert (call.error, scenario.values()) == (None, [b"new"] * 3)
 
 
 def test_a_backup_waits_for_a_transaction_that_only_its_participants_have_applied():

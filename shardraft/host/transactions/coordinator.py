@@ -38,6 +38,7 @@ from shardraft.kv.transactions.table import TransactionRecord
 from shardraft.levels import PARALLEL_PREPARE_LEVEL
 from shardraft.requests import ReadReply, WriteReply
 from shardraft.requests.error_texts import KEY_HELD, OUTCOME_LOST, Reason, with_reason
+from shardraft.shards.lineage import SMALL_GAP
 from shardraft.types import NEVER_US, ShardId
 
 RESEND_US: Final = 100_000
@@ -422,14 +423,16 @@ class Coordinator:
             self._abort(progress, LOST_RESULT if self._is_split_and_recovered(progress.record.begin) else None)
 
     def _is_split_and_recovered(self, begin: Begin) -> bool:
-        """Returns whether a split has moved a key of ``begin``, and a forced recovery has followed the latest split.
+        """Returns whether a split has moved a key of ``begin``, and a forced recovery has followed that split.
 
         The child may then have a write whose receipt its parent has lost, so a refusal proves nothing.
         """
         shard_map = self._context.addresses.shard_map
         assert shard_map is not None, "a voter host must have a shard map"
-        is_recovered = shard_map.is_undone(shard_map.next_shard - 1)
-        return is_recovered and [shard_map.shard_of(key).shard for key in begin.batch.keys] != list(begin.shards)
+        # Each recovery skips ``SMALL_GAP`` epochs.
+        splits = [each for each in shard_map.splits if each.epoch + SMALL_GAP <= shard_map.epoch]
+        last_keys = {shard: key for key, shard in sorted(zip(begin.batch.keys, begin.shards, strict=True))}
+        return any(each.boundary <= last_keys.get(each.parent, b"") for each in splits)
 
     def _count_vote(self, progress: _Progress, shard: ShardId, now_us: int) -> None:
         vote = progress.votes[shard]
