@@ -48,6 +48,8 @@ from shardraft_router.runtime.procedures import ProcedureRunner
 from shardraft_router.values import HostUnreachable
 
 _NEW_MAP_SECONDS = 1.0
+_DEFAULT_TIMEOUT_US = 10_000_000
+"""The default timeout of ``open_router``, which does not shorten a backup's wait after a broken connection."""
 _ID_MAX = 2**32 - 1
 
 
@@ -418,6 +420,8 @@ class Admin:
         if not hasattr(file, "commit_shard"):
             raise TypeError(f"file must be a shardraft.storage.backup_file.BackupFile, not {type(file).__name__}")
         _check_progress(on_progress)
+        timeout_us = self._driver.dispatcher.timeout_us(timeout_seconds)
+        is_explicit = timeout_seconds is not None or timeout_us != _DEFAULT_TIMEOUT_US
         procedure = back_up(
             await self._snapshot_endpoints(timeout_seconds),
             file,
@@ -425,6 +429,7 @@ class Admin:
             stale=bool(stale),
             on_progress=on_progress,
             founding_id=lambda: self._driver.core.founding_id,
+            timeout_us=timeout_us if is_explicit else None,
         )
         with closing(file):
             return await self._run(procedure, timeout_seconds)

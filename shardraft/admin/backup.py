@@ -13,7 +13,14 @@ from shardraft.admin.inventory import Inventory, Node, catch_up_warnings, hold_s
 from shardraft.admin.procedure import OnProgress, Procedure, Result, Sleep, invoke, listed, new_deadline, now, report
 from shardraft.errors import ShardraftError, Unavailable, Unimplemented
 from shardraft.reporting import line_of, size_in_words
-from shardraft.requests.recovery import PAUSE_MS_MAX, PauseRequest, PinRequest, RecoveryReply, ReplicaInfo
+from shardraft.requests.recovery import (
+    PAUSE_MS_MAX,
+    RESUME_US_MAX,
+    PauseRequest,
+    PinRequest,
+    RecoveryReply,
+    ReplicaInfo,
+)
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.shards.splits import Split
 from shardraft.types import NO_HOST, HostId, Index, ShardId
@@ -67,11 +74,12 @@ def back_up(
     stale: bool,
     on_progress: OnProgress = None,
     founding_id: Callable[[], bytes] = bytes,
+    timeout_us: int | None = None,
 ) -> Procedure[Result]:
     """Back up every shard into ``sink``, and return the result of ``sink.finish``.
 
     After a shard first fails, it is retried for as long as the caller's timeout, to outlast an election or a replica
-    move.
+    move. After a break, the backup waits ``RESUME_US_MAX`` for a host, unless an explicit ``timeout_us`` is shorter.
     """
     found = yield from take_inventory(endpoints, stale=stale)
     if found.outdated and not found.holdings:
@@ -79,6 +87,7 @@ def back_up(
     if stale:
         yield from report(on_progress, STALE_WARNING)
     founding = founding_id()
+    wait_us = RESUME_US_MAX if timeout_us is None else min(timeout_us, RESUME_US_MAX)
 
     def begin(shard_map: ShardMap) -> None:
         if isinstance(sink, RecordsStaleness):
@@ -86,7 +95,7 @@ def back_up(
         sink.begin(shard_map, wall_us, founding)
 
     try:
-        yield from _Backup(found, sink, begin, stale, on_progress).run()
+        yield from _Backup(found, sink, begin, stale, on_progress, wait_us).run()
     except Disconnected as error:
         raise Unavailable(str(error)) from None
     result = yield from invoke(sink.finish)
@@ -122,6 +131,7 @@ class _Backup:
         begin: Callable[[ShardMap], None],
         stale: bool,
         on_progress: OnProgress,
+        wait_us: int,
     ) -> None:
         self._found = found
         self._shards = found.shard_map.shards
@@ -131,7 +141,8 @@ class _Backup:
         self._on_progress = on_progress
         self._needs_cut = not stale and any(each.transaction_index for each in found.holdings)
         self._cut: dict[ShardId, CutPoint] = {}
-        self._downloads = Downloads(found, {}, stale=stale)
+        self._wait_us = wait_us
+        self._downloads = Downloads(found, {}, wait_us, stale=stale)
         self._failures: Counter[HostId] = Counter()
         self._held_us = 0
         self._saved_from: dict[ShardId, ReplicaInfo] = {}
@@ -161,7 +172,8 @@ class _Backup:
         )
 
     def _attempt(self, pause_ms: int) -> Procedure[None]:
-        self._cut, self._saved_from, self._downloads = {}, {}, Downloads(self._found, {}, stale=self._stale)
+        self._cut, self._saved_from = {}, {}
+        self._downloads = Downloads(self._found, {}, self._wait_us, stale=self._stale)
         yield from hold_splits(self._found, is_held=True)
         yield from self._retry(self._check_data if self._stale else self._check_map)
         shard_map = _stale_map(self._found) if self._stale else self._found.shard_map
@@ -174,7 +186,7 @@ class _Backup:
                 self._cut = yield from pin_cut(self._found, pause_ms, self._failures)
             except ShardraftError as error:
                 raise _Restart(line_of(error)) from error
-            self._downloads = Downloads(self._found, self._cut)
+            self._downloads = Downloads(self._found, self._cut, self._wait_us)
             yield from hold_splits(self._found, is_held=False)
         for shard in self._shards:
             yield from self._retry(partial(self._save_shard, shard))

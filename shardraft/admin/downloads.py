@@ -24,13 +24,15 @@ _RETRY_US: Final = 200_000
 
 
 class Disconnected(Exception):
-    """Raised if no host has answered for ``RESUME_US_MAX``. Neither another replica nor another attempt can help."""
+    """Raised if no host has answered in time after a break. Neither another replica nor another attempt can help."""
 
 
 class Downloads:
     """The downloads of one attempt of a backup. ``cut`` has its pinned snapshots, if there are any."""
 
-    def __init__(self, found: Inventory, cut: Mapping[ShardId, CutPoint], *, stale: bool = False) -> None:
+    def __init__(self, found: Inventory, cut: Mapping[ShardId, CutPoint], wait_us: int, *, stale: bool = False) -> None:
+        self._wait_us = wait_us
+        """How long to wait for any host after a break."""
         self._nodes = dict(found.nodes)
         self._hosts = list(found.nodes) if stale or not found.hosts else found.hosts
         """The processes whose answer shows that the backup can continue. A stale backup needs only a learner."""
@@ -110,15 +112,15 @@ class Downloads:
         is_resumable = bool(self.fetch_ids.get(source)) and source not in self._errors
         fetch_ids = dict.fromkeys(self._hosts, 0) | self.fetch_ids
         now_us = self.broken_us = yield from now()
-        deadline_us = now_us + RESUME_US_MAX
-        source_deadline_us = 0
+        deadline_us = now_us + self._wait_us
+        source_deadline_us, source_wait_us = 0, min(SOURCE_WAIT_US_MAX, self._wait_us)
         self._keepalive_us = 0
         while True:
             outcomes = yield from self._probe(fetch_ids)
             answered = [host for host, outcome in outcomes.items() if _is_answer(outcome)]
             if source in answered or (answered and not is_resumable):
                 return is_resumable and isinstance(outcomes[source], RecoveryReply)
-            source_deadline_us = (source_deadline_us or now_us + SOURCE_WAIT_US_MAX) if answered else 0
+            source_deadline_us = (source_deadline_us or now_us + source_wait_us) if answered else 0
             now_us = yield Sleep(_RETRY_US)
             if answered and now_us >= source_deadline_us:
                 return False
@@ -129,13 +131,13 @@ class Downloads:
                     continue
                 causes = "; ".join(f"{self._nodes[host].name}: {each}" for host, each in outcomes.items())
                 raise Disconnected(
-                    f"the connection broke, and no host can be reached after {RESUME_US_MAX // 1_000_000} s "
+                    f"the connection broke, and no host can be reached after {self._wait_us / 1e6:g} s "
                     f"({causes}): check the network and the hosts, and repeat the backup"
                 )
 
     def _probe(self, fetch_ids: dict[HostId, int]) -> Procedure[dict[HostId, Outcome]]:
         """Ask each host to move its snapshots to the current connection. Without an id, this only tests the host."""
-        deadline_us = (yield from now()) + _PROBE_US
+        deadline_us = (yield from now()) + min(_PROBE_US, self._wait_us)
         sent = []
         for host, fetch_id in fetch_ids.items():
             sent.append(Send(self._nodes[host].endpoint, PauseRequest(0, fetch_id=fetch_id), deadline_us))

@@ -198,6 +198,8 @@ def _summary(backup: Backup, path: Path, *, as_json: bool) -> str:
 
 
 def _back_up(target: Target, stale: bool, path: Path, sink: type[BackupFile]) -> Backup:
+    source = click.get_current_context().get_parameter_source("timeout_seconds")
+    timeout_seconds = None if source is click.core.ParameterSource.DEFAULT else target.timeout_seconds
     with administrative_router(target) as router, ExitStack() as bar:
         advance = bar.enter_context(logged_progress("copying", None))
 
@@ -212,9 +214,8 @@ def _back_up(target: Target, stale: bool, path: Path, sink: type[BackupFile]) ->
             return bar.enter_context(logged_progress("verifying", None))
 
         try:
-            return router.admin.backup(
-                sink(follow_links(path), lambda count: verification_bar()(count)), stale=stale, on_progress=show
-            )
+            file = sink(follow_links(path), lambda count: verification_bar()(count))
+            return router.admin.backup(file, stale=stale, on_progress=show, timeout_seconds=timeout_seconds)
         except ShardraftError:
             raise
         except OSError as error:

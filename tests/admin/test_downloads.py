@@ -31,7 +31,7 @@ class Breaking(Scenario):
         self.world.cut(directions)
         self.world.agenda.after(int(seconds * 1e6), self.world.uncut, directions)
 
-    def back_up(self, faults):
+    def back_up(self, faults, **options):
         """Take a backup, and call ``faults[n]`` after its nth chunk. Returns the values that transactions wrote."""
         scenario = self
 
@@ -49,7 +49,9 @@ class Breaking(Scenario):
                     flush(self)
                 faults.get(self.chunks, lambda: None)()
 
-        shards = self.admin.run(back_up(self.endpoints, CountingSink(), 0, stale=False, on_progress=on_progress))
+        shards = self.admin.run(
+            back_up(self.endpoints, CountingSink(), 0, stale=False, on_progress=on_progress, **options)
+        )
         values = [value for each in shards for value in each]
         assert values.count(bytes(3_000)) == 24
         return [value for value in values if value.isdigit()]
@@ -102,6 +104,15 @@ def test_a_lasting_break_fails_the_backup_and_blames_no_host():
     with pytest.raises(Unavailable, match="the connection broke, and no host can be reached after 30 s"):
         scenario.back_up({1: lambda: scenario.disconnect(300)})
     assert not scenario.restarts
+
+
+@pytest.mark.parametrize("seconds", [0.5, 5])
+def test_a_backup_waits_for_its_hosts_no_longer_than_its_timeout(seconds):
+    scenario = Breaking(is_pinned=False)
+    began_ms = scenario.cluster.now_ms
+    with pytest.raises(Unavailable, match=f"no host can be reached after {seconds} s"):
+        scenario.back_up({1: lambda: scenario.cluster.crash(1, 2, 3)}, timeout_us=int(seconds * 1e6))
+    assert seconds <= (scenario.cluster.now_ms - began_ms) / 1000 < seconds + 2
 
 
 def test_a_dead_source_is_replaced_promptly():

@@ -263,6 +263,27 @@ def test_a_backup_into_a_closed_pipe_fails_and_leaves_no_file(single, tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.parametrize("given_to", ["command", "call", "router"])
+def test_an_explicit_timeout_ends_the_wait_of_a_backup_for_its_hosts(given_to, tmp_path, monkeypatch):
+    with cluster(hosts=1) as hosts:
+        fill(hosts, ITEMS)
+
+        class InterruptedFile(BackupFile):
+            def commit_shard(self):
+                hosts.kill(1)
+
+        def back_up():
+            if given_to == "command":
+                monkeypatch.setattr("shardraft.cli.backup.BackupFile", InterruptedFile)
+                return run("backup", tmp_path / "saved", "--endpoint", hosts.endpoint, "--timeout", 3)
+            with open_router(hosts.endpoints, **{"timeout_seconds": 3} if given_to == "router" else {}) as router:
+                file = InterruptedFile(tmp_path / "saved")
+                return router.admin.backup(file, timeout_seconds=3 if given_to == "call" else None)
+
+        with pytest.raises(Unavailable, match="no host can be reached after 3 s"):
+            back_up()
+
+
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
 def test_the_async_client_runs_one_backup_at_a_time(single, tmp_path, backend):
     async def program():
