@@ -291,9 +291,10 @@ class _Backup:
 
         def write(chunk: bytes) -> Procedure[None]:
             nonlocal size_bytes
+            manifest = b"" if size_bytes else chunk
             size_bytes += len(chunk)
             yield from invoke(self._sink.write, chunk)
-            yield from report(self._on_progress, size_bytes=len(chunk))
+            yield from report(self._on_progress, size_bytes=len(chunk), manifest=manifest)
             yield from self._renew_split_hold()
 
         try:

@@ -82,7 +82,7 @@ Outcome: TypeAlias = ClientReply | ShardraftError
 
 @attrs.frozen(slots=True)
 class Progress:
-    """One event in a long operation. Exactly one field is set.
+    """One event in a long operation. Exactly one of the first three fields is set.
 
     ``message`` is a line for the operator. ``size_bytes`` counts snapshot data copied since the previous event.
     ``result`` is the outcome for one shard: a ``ShardChange`` or a ``ShardRecovery``.
@@ -91,6 +91,8 @@ class Progress:
     message: str = ""
     size_bytes: int = 0
     result: object = None
+    manifest: bytes = attrs.field(default=b"", repr=False)
+    """The first chunk of a snapshot, if ``size_bytes`` counts that chunk. It states the snapshot's size."""
 
 
 OnProgress: TypeAlias = Callable[[Progress], object] | None
@@ -147,10 +149,10 @@ def invoke(function: Callable[..., Result], *arguments: object) -> Procedure[Res
 
 
 def report(
-    on_progress: OnProgress, message: str = "", *, size_bytes: int = 0, result: object = None
+    on_progress: OnProgress, message: str = "", *, size_bytes: int = 0, result: object = None, manifest: bytes = b""
 ) -> Procedure[None]:
     if on_progress is not None:
-        yield from invoke(on_progress, Progress(message, size_bytes, result))
+        yield from invoke(on_progress, Progress(message, size_bytes, result, manifest))
 
 
 def listed(numbers: Iterable[int], separator: str = " ") -> str:

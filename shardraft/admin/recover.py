@@ -297,7 +297,7 @@ def _recover_shard(
 
     def upload(number: int, chunk: bytes) -> Procedure[None]:
         yield from request_one(target, StageRequest(0, shard, number, chunk), RecoveryReply)
-        yield from report(on_progress, size_bytes=len(chunk))
+        yield from report(on_progress, size_bytes=len(chunk), manifest=b"" if number else chunk)
 
     if source is not None and source.host == NO_HOST:
         assert backup is not None, "a source without a host must be a backup"

@@ -36,6 +36,7 @@ from shardraft.cli.terminal import logged_progress
 from shardraft.errors import ShardraftError, StorageError
 from shardraft.reporting import counted, size_in_words
 from shardraft.storage.backup_file import Backup, BackupFile, read_backup
+from shardraft.storage.snapshots.files import stated_bytes
 
 _STANDARD_STREAM: Final = Path("-")
 _STALENESS: Final = {
@@ -197,14 +198,29 @@ def _summary(backup: Backup, path: Path, *, as_json: bool) -> str:
     )
 
 
+class CopyProgress:
+    """Shows the bytes copied and the total of one snapshot after another. Closing ``bar`` ends the current display."""
+
+    def __init__(self, bar: ExitStack) -> None:
+        self._bar = bar
+        self._advance: Callable[[int], None] = lambda count: None
+
+    def show(self, event: Progress) -> None:
+        if event.manifest:
+            self._bar.close()
+            self._advance = self._bar.enter_context(logged_progress("copying a shard", stated_bytes(event.manifest)))
+        if event.size_bytes:
+            self._advance(event.size_bytes)
+
+
 def _back_up(target: Target, stale: bool, path: Path, sink: type[BackupFile]) -> Backup:
     source = click.get_current_context().get_parameter_source("timeout_seconds")
     timeout_seconds = None if source is click.core.ParameterSource.DEFAULT else target.timeout_seconds
     with administrative_router(target) as router, ExitStack() as bar:
-        advance = bar.enter_context(logged_progress("copying", None))
+        copy = CopyProgress(bar)
 
         def show(event: Progress) -> None:
-            advance(event.size_bytes)
+            copy.show(event)
             if event.message:
                 print(event.message, file=sys.stderr, flush=True)
 

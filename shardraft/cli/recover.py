@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -13,11 +12,10 @@ import click
 from shardraft.admin.contact import contact_of
 from shardraft.admin.procedure import Progress, listed
 from shardraft.admin.recover import RecoveryPlan, ShardRecovery
-from shardraft.cli.backup import checked_backup, taken_at
+from shardraft.cli.backup import CopyProgress, checked_backup, taken_at
 from shardraft.cli.common import administrative_router, json_option, target_of, target_options
 from shardraft.cli.operating import Done, Report
 from shardraft.cli.paths import UserPath
-from shardraft.cli.terminal import progress
 from shardraft.errors import ShardraftError
 from shardraft.storage.backup_file import Backup
 from shardraft.types import NO_HOST, HostId, ShardId
@@ -81,7 +79,7 @@ def recover_command(
     backup = None if path is None else checked_backup(path)
     try:
         with administrative_router(target) as router, ExitStack() as bar:
-            show = _Printer(report, backup, bar).show
+            show = _Printer(report, backup, bar, CopyProgress(bar)).show
             plan = router.admin.recover(named, backup=backup, allow_empty=allow_empty, repair=repair, on_progress=show)
             is_proposal = not named and plan.shards and plan.unreachable_hosts
             running = contact_of(router.admin.view()).running if is_proposal else frozenset()
@@ -107,17 +105,16 @@ class _Printer:
     report: Report
     backup: Backup | None
     bar: ExitStack
-    advance: Callable[[int], None] | None = None
+    copy: CopyProgress
 
     def show(self, event: Progress) -> None:
         if event.size_bytes:
-            self.advance = self.advance or self.bar.enter_context(progress("copying", None))
-            self.advance(event.size_bytes)
+            self.copy.show(event)
             return
         # End the progress bar before printing, because rich redirects standard output to the terminal while a bar is
         # shown.
         self.bar.close()
-        self.advance, step = None, event.result
+        step = event.result
         if not isinstance(step, ShardRecovery):
             self.report.print_progress(event.message)
         elif step.error is not None:

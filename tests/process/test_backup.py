@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -250,6 +251,23 @@ def test_a_backup_is_piped_into_a_restore(single, tmp_path):
         invoke("restore", *target, data=saved.stdout_bytes[:-1])
     assert not (tmp_path / "new").exists()
     assert "restored the backup" in invoke("restore", *target, data=saved.stdout_bytes).stdout
+
+
+def test_backup_and_recover_show_the_bytes_copied_and_the_total_of_each_shard(tmp_path, monkeypatch):
+    monkeypatch.setattr("shardraft.cli.terminal.PROGRESS_LINE_SECONDS", 0)
+
+    def completed_copies(*arguments):
+        options = ["--endpoint", hosts.endpoint, "--timeout", str(TIMEOUT_SECONDS)]
+        stderr = CliRunner().invoke(group, [*arguments, *options], catch_exceptions=False).stderr
+        return re.findall(r"^copying a shard: (.+) of \1$", stderr, re.MULTILINE)
+
+    with cluster(hosts=5, shards=1) as hosts:
+        fill(hosts, ITEMS)
+        file = str(tmp_path / "saved")
+        (size,) = completed_copies("backup", file)
+        for host in (1, 2, 3):
+            hosts.kill(host)
+        assert completed_copies("recover", "--lost", "1,2,3", "--backup", file) == [size]
 
 
 def test_a_backup_into_a_closed_pipe_fails_and_leaves_no_file(single, tmp_path):
