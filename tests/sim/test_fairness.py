@@ -8,6 +8,7 @@ import pytest
 from shardraft.host.transactions.leader import EARLY_SHARDS_MAX
 from shardraft.host.transactions.messages import TryPrepare
 from shardraft.host.transactions.reservations import BLOCKING_US_MAX, RECESS_US
+from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.sim.faults.transactions import carries
 from tests.sim.fairness_scenarios import SCENARIOS, SOURCES, Contest
 
@@ -124,3 +125,27 @@ def test_a_scanning_writer_is_prepared_early_only_in_few_shards(shards, is_early
     contest.world.step_filters.append(record)
     contest.check("scanning_writer", [])
     assert set(open_writes) == {0 if is_early else 1}
+
+
+@pytest.mark.heavy
+def test_a_batch_that_is_prepared_early_waits_briefly_instead_of_preparing_in_order():
+    contest = Contest(0, EARLY_SHARDS_MAX, round_trip_ms=60)
+    cluster, client = contest.cluster, contest.cluster.client()
+
+    def start(keys):
+        writes = [(PUT, key, b"", ANY_REVISION) for key in keys]
+        call = client.core.write_atomic(writes, client.clock.now_us() + 10_000_000)
+        call.waiter = None
+        client.pump()
+        return call
+
+    cluster.wait(start(contest.wide_keys))  # A leader's first transaction is never prepared early.
+    middle_keys = contest.wide_keys[4:6]
+    cluster.wait(start(middle_keys))
+    cluster.run(seconds=1)
+    start(middle_keys)
+    cluster.run(seconds=0.08)
+    began_ms = cluster.now_ms
+    cluster.wait(batch := start(contest.wide_keys))
+    assert batch.error is None
+    assert cluster.now_ms - began_ms <= 8 * 60

@@ -37,6 +37,8 @@ class TransactionContext:
         All their later leaders have that entry, so they run a version that leaves ``NUMBER_GAP``. The level in use does
         not prove that, because a host that is not raised yet can still be rolled back.
         """
+        self.begin_commit_us: dict[ShardId, int] = {}
+        """For each shard, how long the latest ``Begin`` that this host proposed took until it was applied."""
         self.committed = 0
         self.conflicted = 0
         self.aborted = 0

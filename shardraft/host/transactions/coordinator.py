@@ -214,6 +214,7 @@ class Coordinator:
         """
         progress = self.open[number] = _Progress(number, TransactionRecord(step, self._machine.time_us), now_us)
         progress.awaits_begin = True
+        progress.try_wait_us = try_wait_us(len(progress.shards), self._context.begin_commit_us.get(self._shard, 0))
         self._prepare_next(progress, now_us, in_order=False)
         self._share_sync(progress, now_us)
 
@@ -231,6 +232,8 @@ class Coordinator:
 
     def begun(self, number: int, now_us: int, in_order: bool, commit_us: int = 0) -> None:
         """``commit_us`` is the time from proposing ``Begin`` to applying it, or 0 if an earlier leader proposed it."""
+        if commit_us:
+            self._context.begin_commit_us[self._shard] = commit_us
         record = self._machine.transactions.records.get(number)
         if record is None:
             return

@@ -40,7 +40,8 @@ from shardraft.types import ShardId
 EARLY_SHARDS_MAX: Final = 8
 """The most shards of a transaction that is prepared early.
 
-An early ``TryPrepare`` does not wait, and with more shards, being blocked costs far more than the saved commit.
+The wait of an early ``TryPrepare`` is based on an earlier commit, so it may be too short. With more shards, being
+blocked costs far more than the saved commit.
 """
 
 
