@@ -384,6 +384,31 @@ def test_a_change_just_after_a_slow_load_is_listed_before_the_next_poll(browser,
         expect(page.locator(NAMES)).to_have_text(["a", "b"])
 
 
+def test_a_folder_that_is_always_slow_to_list_is_polled_less_often(browser, cluster, call):
+    call("PUT", "/v1/kv/costly/a", b"")
+    requests = []
+
+    def list_slowly(route):
+        requests.append(route.request)
+        page.clock.run_for(2000)
+        route.fulfill(json={"items": [{"key": f"costly/{len(requests)}/"}], "cursor": None})
+
+    with page_of(browser, f"http://127.0.0.1:{call.port}/") as page:
+        page.clock.install()
+        page.goto("ui/#/keys?prefix=costly/a")
+        expect(page.locator(NAMES)).to_have_text(["costly/a"])
+        page.clock.pause_at(page.evaluate("Date.now()") / 1000 + 20)
+        page.route(re.compile("/v1/children"), list_slowly)
+        page.get_by_role("link", name="costly/").click()
+        expect(page.locator(NAMES)).to_have_text(["1/"])
+        page.clock.run_for(5000)
+        expect(page.locator(NAMES)).to_have_text(["2/"])
+        page.clock.run_for(19_000)
+        assert (page.locator("#key-notice").inner_text(), len(requests)) == ("", 2)
+        page.clock.run_for(1000)
+        expect(page.locator(NAMES)).to_have_text(["3/"])
+
+
 def test_the_feed_replaces_a_silent_stream_but_not_one_with_events(browser, cluster, call):
     with blocking.open_router(cluster.endpoints) as router, page_of(browser, f"http://127.0.0.1:{call.port}/") as page:
         page.clock.install()

@@ -32,10 +32,13 @@ export function breadcrumbs(prefix, viewerPrefix, isSearch) {
 /**
  * Loads a page of a folder, in the format of /v1/kv. `options` are further parameters for each request.
  * The item of a subfolder has `isFolder`. The item of a key whose value was not loaded has no revision.
+ * `listSeconds` is the time that listing the names took.
  */
 export async function loadFolder(folder, limit, cursor, options) {
   const query = `prefix=${percentEncode(folder)}&${options}`;
+  const startedAt = Date.now();
   const page = await getJson(`../v1/children?${query}&limit=${limit}${cursor ? `&cursor=${cursor}` : ""}`);
+  const listSeconds = (Date.now() - startedAt) / 1000;
   const children = page.items.map((item) => bytesOf(item, "key"));
   // A key may equal its folder, but /v1/children never lists that key.
   if (!cursor && folder.endsWith("/")) children.unshift(folder);
@@ -54,7 +57,7 @@ export async function loadFolder(folder, limit, cursor, options) {
     }
     for (const item of values.items) valueBytes += byteLength(item, "value");
   }
-  return { items: [...items.values()], cursor: page.cursor };
+  return { items: [...items.values()], cursor: page.cursor, listSeconds };
 }
 
 /** Groups the keys between subfolders, so that one scan per group reads their values and enters no subfolder. */

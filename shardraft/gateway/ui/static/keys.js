@@ -11,8 +11,10 @@ const PAGE_KEYS = 50;
 const PREVIEW_LENGTH_MAX = 120;
 const BINARY_PREVIEW_BYTES_MAX = 8;
 const VALUE_LENGTH_MAX = 65536;
-// A folder can take many scans to list. So changes reload a page only after a pause of this many times its load time.
+// A folder can take many scans to list. So a page is reloaded only after a pause of this many times its load time.
 const RELOAD_PAUSE_FACTOR = 10;
+const POLL_SECONDS_MIN = 5;
+const STALE_SECONDS_MIN = 12;
 let prefix, isSearch, cursors, list, feed;
 
 /** Shows a folder, or for a search all keys with a prefix. Returns a function that stops all requests. */
@@ -40,10 +42,22 @@ export function openKeys(selection) {
 
 function openPage() {
   const loadPage = (isSearch ? loadSearch : loadFolder).bind(null, prefix, PAGE_KEYS, cursors.at(-1));
+  let lastPage;
   list?.stop();
   // It polls as well, because a watch does not report a renewed TTL.
-  list = new Poller({ load: () => load(loadPage), pauseSeconds: () => 5, staleSeconds: () => 12, onUpdate: renderList });
+  list = new Poller({
+    load: async () => (lastPage = withPollPause(await load(loadPage), lastPage)),
+    pauseSeconds: (page) => page.pauseSeconds,
+    staleSeconds: (page) => Math.max(STALE_SECONDS_MIN, 2 * page.pauseSeconds),
+    onUpdate: renderList,
+  });
   renderList();
+}
+
+/** Only two slow listings in a row lengthen the pause, because a single one may have waited for an election. */
+function withPollPause(page, lastPage) {
+  const listSeconds = Math.min(page.listSeconds ?? 0, lastPage?.listSeconds ?? 0);
+  return { ...page, pauseSeconds: Math.max(POLL_SECONDS_MIN, RELOAD_PAUSE_FACTOR * listSeconds) };
 }
 
 const loadSearch = (searched, limit, cursor, options) =>
