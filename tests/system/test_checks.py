@@ -79,8 +79,8 @@ def beat_arrives(moment):
     return changes(moment, (BEAT, "beat", 5))
 
 
-def age(moment, as_of):
-    return event("age", moment, stream="stream", as_of=as_of, seconds=as_of and moment - as_of)
+def age(moment, as_of, **fields):
+    return event("age", moment, stream="stream", as_of=as_of, seconds=as_of and moment - as_of, **fields)
 
 
 def heartbeat(moment, due, seconds):
@@ -323,6 +323,7 @@ CASES = {
             *[fault("partition", 40, 60, node) for node in ("gateway", "trio")],
         ),
         *[([stream(0, 99)], age(50, 47), age(50, wrong)) for wrong in (None, 30)],
+        ([stream(0, 99)], age(50, None, resumed=49), age(50, None, resumed=39)),
         (
             [stream(0, 200, process="fleet.1"), fault("partition", 9, 200, "learner-201"), beat(10)],
             *map(beat_arrives, (25, 50)),

@@ -144,7 +144,9 @@ def _healthy_ages(history, world):
             is_healthy = conditions.impaired.isdisjoint(nodes) and "cut links" not in conditions.names
             if stream.began < start and is_healthy:
                 period = age.began - HEALTHY_AGE_SECONDS_MAX, age.began
-                holds = age.seconds is not None and 0 <= age.seconds <= HEALTHY_AGE_SECONDS_MAX
+                # A watch that resumes from a token has no age until it has caught up.
+                is_catching_up = age.resumed is not None and age.resumed > period[0]
+                holds = is_catching_up if age.seconds is None else 0 <= age.seconds <= HEALTHY_AGE_SECONDS_MAX
                 yield Judgment(holds, f"a healthy {stream.mode} reports a high age, or none", [age, stream], period)
 
 

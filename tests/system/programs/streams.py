@@ -59,7 +59,9 @@ class _Stream:
     def record_age(self, moment, seconds):
         """Record an age that was computed at ``moment`` or later."""
         as_of = None if seconds is None else moment - seconds
-        self._caller.recorder.note("age", stream=self.event.id, as_of=as_of, seconds=seconds)
+        self._caller.recorder.note(
+            "age", stream=self.event.id, as_of=as_of, seconds=seconds, resumed=self.event.resumed
+        )
 
     def _record_taken(self, taken):
         self.last_change = taken[-1]
