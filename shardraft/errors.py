@@ -208,7 +208,7 @@ class NotYet(ShardraftError):
 
 
 class Compacted(ShardraftError):
-    """The requested history was compacted; ``first_index`` is the first entry that remains."""
+    """The requested history was compacted; ``first_index`` is the first entry that remains, or 0 if not known."""
 
     code = ErrorCode.COMPACTED
 
