@@ -10,10 +10,11 @@ and durability guarantee. Start reading at ``__main__``.
 - ``proxied_cluster``: a cluster behind nginx, for ``tunnel`` and the tests.
 - ``used_store``: the steps of ``size`` that measure a store with deleted keys, and queues.
 - ``story``: the step of ``size`` that loads, repairs, copies and restores a cluster beside a checked bystander.
-- ``capacity``: two programs that estimate how capacity grows with hosts and learners.
+- ``capacity``: two programs that measure what added hosts and learners give.
 
 The other modules are separate programs (``python -m bench.NAME``):
 
+- ``agreement``: checks that ``shardraft bench`` and the comparison report the same rates.
 - ``first_minutes``: cluster startup time, and the latency of a blocking put.
 - ``fleet``: the cost of many idle watchers, in-memory replicas and registrations, beside etcd.
 - ``full_logs``: the time that a host takes to start with full logs.
@@ -23,6 +24,7 @@ The other modules are separate programs (``python -m bench.NAME``):
 - ``learner_parts``: CPU time and traffic of a learner with four parts, compared with an undivided one.
 - ``local_replica``: read latency of ``router.open_replica``.
 - ``local_store``: puts and gets of ``open_local``, compared with sqlite3.
+- ``lone_caller``: one blocking caller with one shard and with eight, beside etcd.
 - ``machines``: throughput of ``router.machine``.
 - ``overload``: the calls that succeed in time when more are offered than the cluster can serve, beside etcd.
 - ``peers``: everyday blocking calls beside etcd, ZooKeeper, Consul, NATS, Valkey and PostgreSQL.

@@ -1,24 +1,27 @@
-"""Processes that each make one blocking call at a time, and the capacity that a cluster shows under their load."""
+"""Processes that each make one blocking call at a time, and the calls that a cluster completes under a CPU quota."""
 
 from __future__ import annotations
 
 import multiprocessing
 import random
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from multiprocessing.connection import Connection
+from statistics import median
 from typing import NamedTuple
 
+from bench.harness.cpu_quota import cpu_quota
 from bench.harness.process import cpu_seconds
-from shardraft_router.blocking import Router, Stale, open_router
+from shardraft_router.blocking import Router, Stale, Transaction, open_router
 
 TIMEOUT_SECONDS = 60
 VALUE = b"v" * 256
 KEYS = [b"key/%d" % number for number in range(1_000)]
 DATA = dict.fromkeys([*KEYS, b"few/1", b"few/2", b"few/3"], VALUE)
-_PREPARING_MAX = 16
+ACCOUNTS = [b"account/%d" % number for number in range(3_000)]
+_PREPARING_MAX = 12
 """The number of callers that connect at once. More would starve the hosts."""
 
 Call = Callable[[bytes], bool]
@@ -32,6 +35,21 @@ class Deployment(NamedTuple):
 
     endpoints: Sequence[str]
     pids: Sequence[int]
+
+
+class Setup(NamedTuple):
+    """A cluster and the load on it."""
+
+    cluster: Deployment
+    workload: Workload
+    callers: int
+
+
+class Round(NamedTuple):
+    calls_per_second: float
+    median_ms: float
+    quota_used: float
+    """The part of its quota that the busiest server used. If it is well below 1, something else limited the rate."""
 
 
 # Workloads.
@@ -54,11 +72,6 @@ def puts(endpoint: str, _stack: ExitStack) -> Call:
     return lambda key: bool(router.put(key, VALUE))
 
 
-def watched_puts(endpoint: str, stack: ExitStack) -> Call:
-    stack.enter_context(_writer(endpoint).watch(prefix=b"config/"))
-    return puts(endpoint, stack)
-
-
 def gets(endpoint: str, _stack: ExitStack) -> Call:
     router = _writer(endpoint)
     return lambda key: router.get(key) == VALUE
@@ -69,17 +82,34 @@ def lists(endpoint: str, _stack: ExitStack) -> Call:
     return lambda _: len(list(router.scan(prefix=b"few/"))) == 3
 
 
-def first_gets(endpoint: str, _stack: ExitStack) -> Call:
-    def call(key: bytes) -> bool:
-        with open_router(endpoint, timeout_seconds=TIMEOUT_SECONDS) as router:
-            return router.get(key) == VALUE
+def transfers(endpoint: str, _stack: ExitStack) -> Call:
+    """A single transfer has no result to check, so call ``check_balances`` afterwards."""
+    router = _writer(endpoint)
 
-    return call
+    def transfer(transaction: Transaction) -> bool:
+        accounts = random.sample(ACCOUNTS, 2)
+        balances = transaction.get_many(accounts)
+        for account, amount in zip(accounts, (-1, 1), strict=True):
+            transaction.put(account, b"%d" % (int(balances.get(account, 0)) + amount))
+        return True
+
+    return lambda _: router.transact(transfer)
+
+
+def check_balances(cluster: Deployment) -> None:
+    with open_router(cluster.endpoints[0], timeout_seconds=TIMEOUT_SECONDS) as router:
+        if total := sum(map(int, router.get_many(ACCOUNTS).values())):
+            raise RuntimeError(f"a transfer was not atomic: the balances add up to {total} instead of 0")
 
 
 def stale_reads(endpoint: str, _stack: ExitStack) -> Call:
     router, policy = _router(endpoint), Stale()
     return lambda key: router.read(key, policy).value == VALUE
+
+
+def pinned_stale_reads(endpoint: str, stack: ExitStack) -> Call:
+    _router(endpoint).prefer(endpoint)
+    return stale_reads(endpoint, stack)
 
 
 def etcd_reads(endpoint: str, stack: ExitStack) -> Call:
@@ -102,26 +132,28 @@ def redis_reads(endpoint: str, stack: ExitStack) -> Call:
 
 
 def _serve(pipe: Connection) -> None:
-    """In each round: prepare a workload, report that, make calls until the given time, and report their number."""
+    """In each round: prepare a workload, report that, make calls until the given time, and report their latencies."""
     while True:
         workload, endpoint = pipe.recv()
         with ExitStack() as stack:
-            call, count = workload(endpoint, stack), 0
-            call(KEYS[0])
-            pipe.send(0)
+            call = workload(endpoint, stack)
+            call(random.choice(KEYS))
+            pipe.send([])
             end = pipe.recv()
-            while time.monotonic() < end:
+            latencies: list[float] = []
+            while (began := time.monotonic()) < end or not latencies:
                 if not call(random.choice(KEYS)):
                     raise RuntimeError(f"{workload.__name__} at {endpoint} returned a wrong result")
-                count += 1
-            pipe.send(count)
+                latencies.append(time.monotonic() - began)
+            pipe.send(latencies)
 
 
 @contextmanager
 def start_callers(count: int) -> Iterator[list[Connection]]:
     # gRPC does not survive a fork of a process that has used it, and spawning would repeat all imports.
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["bench.capacity.clusters", "bench.capacity.clients", "grpc", "redis"])
+    own_modules = ["capacity.regions", "capacity.report", "systems.etcd", "systems.redis"]
+    context.set_forkserver_preload([*(f"bench.{name}" for name in own_modules), "grpc", "redis"])
     with ExitStack() as stack:
         pipes = []
         for _ in range(count):
@@ -135,10 +167,10 @@ def start_callers(count: int) -> Iterator[list[Connection]]:
         yield pipes
 
 
-def _exchange(callers: Sequence[Connection], messages: Sequence[object]) -> int:
+def _exchange(callers: Sequence[Connection], messages: Sequence[object]) -> list[float]:
     for pipe, message in zip(callers, messages, strict=True):
         pipe.send(message)
-    return sum(pipe.recv() for pipe in callers)
+    return [latency for pipe in callers for latency in pipe.recv()]
 
 
 def cpu_meter(pids: Sequence[int]) -> Callable[[], list[float]]:
@@ -154,28 +186,26 @@ def cpu_meter(pids: Sequence[int]) -> Callable[[], list[float]]:
     return read
 
 
-def capacity(
-    workload: Workload, clusters: Sequence[Deployment], callers: Sequence[Connection], seconds: float
-) -> float:
-    """Load all ``clusters`` at once, and return the mean of their calls per CPU second of the busiest process."""
-    endpoints = [endpoint for cluster in clusters for endpoint in cluster.endpoints]
-    jobs = [(workload, endpoints[number % len(endpoints)]) for number in range(len(callers))]
+def measure(setup: Setup, pipes: Sequence[Connection], share: float, seconds: float) -> Round:
+    """Run one round in which each server gets ``share`` of a core. The round lasts until its last call has ended."""
+    (endpoints, pids), callers = setup.cluster, pipes[: setup.callers]
+    jobs = [(setup.workload, endpoints[number % len(endpoints)]) for number in range(len(callers))]
+    # The callers connect before the quota begins, because so many handshakes would time out under it.
     for first in range(0, len(callers), _PREPARING_MAX):
         _exchange(callers[first : first + _PREPARING_MAX], jobs[first : first + _PREPARING_MAX])
-    meters = [cpu_meter(cluster.pids) for cluster in clusters]
-    calls = _exchange(callers, [time.monotonic() + seconds] * len(callers))
-    return calls / sum(max(meter()) for meter in meters)
+    with cpu_quota(pids, share):
+        meter, began = cpu_meter(pids), time.monotonic()
+        latencies = _exchange(callers, [began + seconds] * len(callers))
+        elapsed = time.monotonic() - began
+        return Round(len(latencies) / elapsed, 1000 * median(latencies), max(meter()) / elapsed / share)
 
 
 def compare(
-    workload: Workload, clusters: Sequence[Deployment], callers: Sequence[Connection], rounds: int, seconds: float
-) -> list[tuple[float, float]]:
-    """Return, for each round, the capacity of the first cluster and its gain over the others, which are the reference.
-
-    A cluster without a reference is itself of the smallest size.
-    """
-    results = []
-    for _ in range(rounds):
-        own = capacity(workload, clusters[:1], callers, seconds)
-        results.append((own, own / capacity(workload, clusters[1:], callers, seconds) if clusters[1:] else 1.0))
+    setups: Mapping[str, Setup], pipes: Sequence[Connection], share: float, seconds: float, rounds: int
+) -> dict[str, list[Round]]:
+    """Return the rounds of each setup. Their order alternates, so that a drift in speed affects all setups equally."""
+    results: dict[str, list[Round]] = {name: [] for name in setups}
+    for number in range(rounds):
+        for name in list(setups)[:: -1 if number % 2 else 1]:
+            results[name].append(measure(setups[name], pipes, share, seconds))
     return results

@@ -69,8 +69,8 @@ class GrowingCluster(Members):
     def _start_host(self, host: int, *options: str) -> None:
         self.start("host", host, self._addresses[host - 1], f"--domain=machine-{host % FOUNDERS}", *options)
 
-    def grow(self) -> Deployment:
-        """Write the data, add the other hosts, and wait until the placement no longer changes."""
+    def grow(self) -> None:
+        """Write the data, and start the other hosts."""
         hosts, endpoint = len(self._addresses), ",".join(self._addresses[:FOUNDERS])
         with open_router(endpoint, timeout_seconds=TIMEOUT_SECONDS) as router:
             router.put_many(DATA)
@@ -78,6 +78,12 @@ class GrowingCluster(Members):
             router.admin.switch_planner(on=True)
             for host in range(FOUNDERS + 1, hosts + 1):
                 self._start_host(host, f"--join={endpoint}")
+
+    def settle(self) -> Deployment:
+        """Wait until the placement no longer changes, and stop the planner, so that all rounds have that placement."""
+        hosts, endpoint = len(self._addresses), ",".join(self._addresses[:FOUNDERS])
+        with open_router(endpoint, timeout_seconds=TIMEOUT_SECONDS) as router:
+            self.wait_until(lambda: len(router.admin.view().hosts) == hosts, "the hosts to join")
             placements = []
 
             def is_settled() -> bool:
@@ -87,7 +93,7 @@ class GrowingCluster(Members):
                 is_spread = len(used) == min(hosts, FOUNDERS * len(placement))
                 return is_spread and placements[-_STABLE_POLLS:] == [placement] * _STABLE_POLLS
 
-            if hosts > FOUNDERS:
-                self.wait_until(is_settled, "the planner")
-        # With only the founders as endpoints, every new router would load one of three hosts.
-        return Deployment([",".join(self._addresses)], [fork.pid for fork in self.forks.values()])
+            self.wait_until(is_settled, "the planner")
+            router.admin.switch_planner(on=False)
+        print(f"{hosts} hosts; the leader and the voters of each shard: {placements[-1]}", flush=True)
+        return Deployment([endpoint], [fork.pid for fork in self.forks.values()])

@@ -1,69 +1,61 @@
-"""Estimates the capacity of larger clusters relative to three hosts.
+"""Counts the calls that three hosts and a larger cluster complete when every host has the same CPU quota.
 
     python -m bench.capacity.hosts [--quick] [--hosts 12] [--only puts gets]
 
-Routers get all hosts as endpoints, as they do from ``shardraft deploy``.
+The control has as many hosts as the larger cluster, but one shard, so all but three of its hosts are empty.
 Use an otherwise idle Linux machine. docs/reference/performance.md describes the method.
 """
 
 from __future__ import annotations
 
-import argparse
-import os
 from contextlib import ExitStack
 
 from bench.capacity import callers, clients
+from bench.capacity.callers import Setup
 from bench.capacity.clusters import FOUNDERS, GrowingCluster, free_addresses
-from bench.capacity.report import Report, parser_for, rounds_and_seconds
+from bench.capacity.report import Report, parser_for
 from shardraft.local.layout import DEFAULT_SHARDS
+from shardraft.reporting import counted
 
-ROWS: dict[str, tuple[str, callers.Workload, int]] = {
-    "puts": ("blocking puts", callers.puts, 8),
-    "gets": ("blocking gets", callers.gets, 8),
-    "lists": ("lists of three keys", callers.lists, 4),
-    "first-gets": ("opening a router and reading a key", callers.first_gets, 1),
-    "watched-puts": ("puts while every client has an idle watch", callers.watched_puts, 8),
+CALLERS_PER_HOST = 8
+WORKLOADS: dict[str, tuple[str, callers.Workload]] = {
+    "puts": ("put", callers.puts),
+    "gets": ("get", callers.gets),
+    "transfers": ("transfer", callers.transfers),
+    "lists": ("list of 3 keys", callers.lists),
 }
-"""The label, the workload and the callers per host. Watches come last, because hosts keep their ranges for a while."""
-WATCHED_HOSTS_PER_CORE_MAX = 6
-"""Each watching caller polls most hosts. In a larger cluster the polls overload the machine, and calls time out."""
-
-
-def measure_gains(report: Report, hosts: int, options: argparse.Namespace) -> None:
-    rows = [row for name, row in ROWS.items() if name in options.only]
-    if ROWS["watched-puts"] in rows and hosts > WATCHED_HOSTS_PER_CORE_MAX * (os.cpu_count() or 1):
-        rows.remove(ROWS["watched-puts"])
-        print(f"watched-puts is skipped for {hosts} hosts: it needs a core per {WATCHED_HOSTS_PER_CORE_MAX} hosts")
-    if not rows:
-        return
-    with ExitStack() as stack:
-        addresses = free_addresses(2 * hosts)
-        clusters = [GrowingCluster(stack, addresses[:hosts], options.shards or max(DEFAULT_SHARDS, hosts))]
-        if hosts > FOUNDERS:
-            firsts = range(hosts, 2 * hosts, FOUNDERS)
-            clusters += [GrowingCluster(stack, addresses[first : first + FOUNDERS], DEFAULT_SHARDS) for first in firsts]
-        deployments = [each.grow() for each in clusters]
-        pipes = stack.enter_context(callers.start_callers(hosts * max(per_host for _, _, per_host in rows)))
-        for label, workload, per_host in rows:
-            rounds = callers.compare(workload, deployments, pipes[: hosts * per_host], *rounds_and_seconds(options))
-            report.add_gain(label, hosts, rounds)
 
 
 def main(arguments: list[str] | None = None) -> None:
-    parser = parser_for(__doc__, list(ROWS))
-    sizes = "the cluster sizes, in multiples of three (default: 3 6 12 24)"
-    parser.add_argument(
-        "--hosts", type=int, nargs="+", choices=range(3, 49, 3), default=[3, 6, 12, 24], metavar="N", help=sizes
-    )
-    parser.add_argument("--shards", type=int, help="of the measured cluster (default: one per host, and at least 8)")
+    parser = parser_for(__doc__, list(WORKLOADS), cpu_percent=6)
+    size = "of the larger cluster, a multiple of three (default: 12)"
+    parser.add_argument("--hosts", type=int, choices=range(6, 49, 3), default=12, metavar="N", help=size)
+    shards = f"of the larger cluster (default: {DEFAULT_SHARDS})"
+    parser.add_argument("--shards", type=int, choices=range(2, 1025), default=DEFAULT_SHARDS, metavar="N", help=shards)
     options = parser.parse_args(arguments)
     clients.raise_file_limit()
-    report = Report("hosts", options.out)
-    for hosts in sorted(options.hosts):
-        measure_gains(report, hosts, options)
-    report.finish()
-    larger = sorted(hosts for hosts in options.hosts if hosts > FOUNDERS)
-    report.save_gains("hosts", ["gain over three hosts", *(f"{hosts} hosts" for hosts in larger)], larger)
+    few, many = CALLERS_PER_HOST * FOUNDERS, CALLERS_PER_HOST * options.hosts
+    layouts = [(FOUNDERS, DEFAULT_SHARDS), (options.hosts, options.shards), (options.hosts, 1), (FOUNDERS, 1)]
+    loads = {
+        f"{layout[0]} hosts, {counted(layout[1], 'shard')}, {count} callers": (layout, count)
+        for layout, count in [(layouts[0], few), *((each, many) for each in layouts)]
+    }
+    report = Report("hosts", f"{options.hosts} hosts over {FOUNDERS}", options.hosts // FOUNDERS, options.out)
+    with ExitStack() as stack:
+        addresses = free_addresses(sum(hosts for hosts, _ in layouts))
+        growing = {each: GrowingCluster(stack, [addresses.pop() for _ in range(each[0])], each[1]) for each in layouts}
+        for each in growing.values():
+            each.grow()
+        pipes = stack.enter_context(callers.start_callers(many))
+        clusters = {layout: each.settle() for layout, each in growing.items()}
+        for label, workload in (WORKLOADS[name] for name in options.only):
+            setups = {name: Setup(clusters[layout], workload, count) for name, (layout, count) in loads.items()}
+            report.add(
+                label, callers.compare(setups, pipes, options.cpu_percent / 100, options.seconds, options.rounds)
+            )
+        for cluster in clusters.values():
+            callers.check_balances(cluster)
+    report.save()
 
 
 if __name__ == "__main__":

@@ -1,123 +1,99 @@
-"""The options that both programs share, and their results as JSON, Markdown and a plot."""
+"""The options that both programs share, and their results as tables and a plot."""
 
 from __future__ import annotations
 
 import argparse
-import json
-from collections.abc import Callable, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import median
-from typing import Any
 
-from bench.harness.machine import describe_machine
-from bench.harness.saved import DEFAULT_OUT, Cell, Figure, save_table
-from bench.harness.spread import markdown_table, spread
-
-SMALLEST = {"hosts": 3, "learners": 1}
-"""The size of a reference cluster in each report."""
+from bench.capacity.callers import Round
+from bench.harness.saved import DEFAULT_OUT, Cell, Figure, Table, save_table, saved_path
 
 
-def parser_for(description: str | None, rows: Sequence[str]) -> argparse.ArgumentParser:
+def parser_for(description: str | None, parts: Sequence[str], cpu_percent: int) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="three rounds of one second instead of five of three")
-    parser.add_argument("--only", nargs="+", choices=rows, default=rows, help="measure only these rows")
+    parser.add_argument("--only", nargs="+", choices=parts, default=parts, help="measure only these")
+    parser.add_argument("--rounds", type=int, choices=range(1, 100), default=3, metavar="N", help="default: 3")
+    parser.add_argument("--quick", action="store_const", dest="rounds", const=1, help="the same as --rounds 1")
+    parser.add_argument("--seconds", type=float, default=3, help="the length of a round (default: 3)")
+    quota = f"each server's share of a core; leave most of the machine to the callers (default: {cpu_percent})"
+    parser.add_argument("--cpu-percent", type=int, choices=range(1, 101), default=cpu_percent, metavar="N", help=quota)
     parser.add_argument(
         "--out", type=Path, default=DEFAULT_OUT, help="the directory for the results (default: bench/out)"
     )
     return parser
 
 
-def rounds_and_seconds(options: argparse.Namespace) -> tuple[int, float]:
-    return (3, 1.0) if options.quick else (5, 3.0)
-
-
 class Report:
-    """The results of one program. The JSON file is rewritten after each, so that an interrupted run keeps them."""
+    """The gains and the rates of a cluster that has ``factor`` times the servers of a small one."""
 
-    def __init__(self, name: str, out: Path) -> None:
-        out.mkdir(parents=True, exist_ok=True)
-        self._name, self._out, self._machine = name, out, describe_machine(out)
-        self._gains: dict[str, dict[int, dict[str, Any]]] = {}
-        self._figures: list[dict[str, Any]] = []
-        self._save()
+    def __init__(self, name: str, title: str, factor: int, out: Path) -> None:
+        self._name, self._title, self._factor, self._out = name, title, factor, out
+        self._columns: list[str] = []
+        self._gains: dict[str, list[Figure]] = {}
+        self._rounds: dict[str, list[Sequence[Round]]] = {}
 
-    def add_gain(self, row: str, size: int, rounds: Sequence[tuple[float, float]]) -> None:
-        capacities, gains = zip(*rounds, strict=True)
-        cell = {
-            "capacity": median(capacities),
-            "gain": median(gains),
-            "capacity_by_round": capacities,
-            "gain_by_round": gains,
-        }
-        self._gains.setdefault(row, {})[size] = cell
-        print(f"{row}, {size} {self._name}: gain {spread(gains, '.2f')}", flush=True)
-        self._save()
+    def add(self, column: str, results: Mapping[str, Sequence[Round]]) -> None:
+        """Add the rounds of each setup for one workload or system.
 
-    def add_figure(self, row: str, value: float, unit: str, target: str = "") -> None:
-        self.add_rounds(row, [value], unit, target)
+        The first four setups must be the small cluster with few callers and with all callers, the larger cluster, and
+        the control.
+        """
+        self._columns.append(column)
+        for setup, rounds in results.items():
+            self._rounds.setdefault(setup, []).append(rounds)
+            print(f"{column}; {setup}: {_rate(rounds)}, {_quota_percent(rounds):.0f} % of the quota", flush=True)
+        few, small, larger, control, *_ = results.values()
+        for row, measured, reference in (
+            (f"{self._factor} times the callers", larger, few),
+            ("the same callers", larger, small),
+            ("control, with the same callers", control, small),
+        ):
+            gains = [new.calls_per_second / old.calls_per_second for new, old in zip(measured, reference, strict=True)]
+            self._gains.setdefault(row, []).append(Figure.of(gains, ".1f"))
 
-    def add_rounds(self, row: str, rounds: Sequence[float], unit: str, target: str = "") -> None:
-        self._figures.append({"row": row, "value": median(rounds), "rounds": rounds, "unit": unit, "target": target})
-        print(f"{row}: {spread(rounds, '.3g')} {unit}", flush=True)
-        self._save()
-
-    def _save(self) -> None:
-        results = {"machine": self._machine, "gains": self._gains, "figures": self._figures}
-        (self._out / f"{self._name}.json").write_text(json.dumps(results, indent=1) + "\n")
-
-    def finish(self) -> None:
-        """Print and save the tables, and plot the gains of both programs as far as the directory has them."""
-        figures = [
-            [each["row"], f"{spread(each['rounds'], '.3g')} {each['unit']}", each["target"]] for each in self._figures
+    def save(self) -> None:
+        if not self._columns:
+            return
+        gains: list[list[Cell]] = [[row, *figures] for row, figures in self._gains.items()]
+        save_table(self._name, [f"gain of {self._title}", *self._columns], gains, self._out)
+        rates: list[list[Cell]] = [
+            [setup, *map(_rate, columns), f"{min(map(_quota_percent, columns)):.0f} %"]
+            for setup, columns in self._rounds.items()
         ]
-        text = self._by_size(f"gain, by number of {self._name}", lambda cell: spread(cell["gain_by_round"], ".1f"))
-        text += self._by_size(
-            "calls per CPU second of the busiest process", lambda cell: spread(cell["capacity_by_round"], ",.0f")
-        )
-        text += markdown_table(["", "measured", "target"], figures) + self._machine + "\n"
-        (self._out / f"{self._name}.md").write_text(text)
+        header = ["calls per second, at a median latency", *self._columns, "quota used"]
+        save_table(f"{self._name}-rates", header, rates, self._out)
         _plot(self._out)
-        print(f"\n{text}Saved in {self._out}: {self._name}.json, {self._name}.md and capacity.png")
 
-    def save_gains(self, name: str, header: Sequence[str], sizes: Sequence[int], capacity_at: int = 0) -> None:
-        """Save the gains at ``sizes`` as a table. With ``capacity_at``, rows begin with the capacity at that size."""
-        columns = [(capacity_at, "capacity_by_round", ",.0f")] if capacity_at else []
-        columns += [(size, "gain_by_round", ".1f") for size in sizes]
-        rows: list[list[Cell]] = [
-            [row, *(Figure.of(cells[size][key], style) if size in cells else "omitted" for size, key, style in columns)]
-            for row, cells in self._gains.items()
-        ]
-        save_table(name, header, rows, self._out)
 
-    def save_figures(self, name: str, title: str) -> None:
-        rows: list[list[Cell]] = [
-            [each["row"], Figure.of(each["rounds"], ".3g", each["unit"])] for each in self._figures
-        ]
-        save_table(name, [title, "measured"], rows, self._out)
+def _rate(rounds: Sequence[Round]) -> Figure:
+    latency_ms = median(each.median_ms for each in rounds)
+    style = ",.0f" if latency_ms >= 10 else ".1f"
+    return Figure.of([each.calls_per_second for each in rounds], ",.0f", f"at {latency_ms:{style}} ms")
 
-    def _by_size(self, title: str, show: Callable[[dict[str, Any]], str]) -> str:
-        sizes = sorted({size for cells in self._gains.values() for size in cells})
-        rows = [
-            [row, *[show(cells[size]) if size in cells else "omitted" for size in sizes]]
-            for row, cells in self._gains.items()
-        ]
-        return markdown_table([title, *map(str, sizes)], rows)
+
+def _quota_percent(rounds: Sequence[Round]) -> float:
+    return 100 * median(each.quota_used for each in rounds)
 
 
 def _plot(out: Path) -> None:
-    from matplotlib.figure import Figure
+    """Plot the gains of both programs, as far as the directory has them."""
+    import matplotlib.figure
 
-    figure = Figure(figsize=(10, 4), layout="constrained")
-    for position, (name, smallest) in enumerate(SMALLEST.items(), 1):
-        path = out / f"{name}.json"
-        gains = json.loads(path.read_text())["gains"] if path.exists() else {}
-        sizes = sorted({smallest} | {int(size) for cells in gains.values() for size in cells})
-        axes = figure.add_subplot(1, len(SMALLEST), position)
-        axes.plot(sizes, [size / smallest for size in sizes], "--", color="gray", label="proportional")
-        for (row, cells), marker in zip(gains.items(), "os^vD", strict=False):
-            points = {smallest: 1.0} | {int(size): cell["gain"] for size, cell in cells.items()}
-            axes.plot(list(points), list(points.values()), marker=marker, label=row)
-        axes.set(xlabel=name, xticks=sizes, ylim=(0, None), ylabel=f"estimated capacity, relative to {smallest}")
-        axes.grid(alpha=0.3)
-        axes.legend(fontsize=9)
-    figure.savefig(out / "capacity.png", dpi=100)
+    tables = [Table.read(path) for name in ("hosts", "learners") if (path := saved_path(name, out)).exists()]
+    picture = matplotlib.figure.Figure(figsize=(5 * len(tables), 4), layout="constrained")
+    for position, table in enumerate(tables, 1):
+        axes = picture.add_subplot(1, len(tables), position)
+        title, *columns = table.header
+        for (label, *cells), offset, color in zip(table.rows, (-0.27, 0, 0.27), ("C0", "C1", "silver"), strict=True):
+            gains = [cell.median for cell in cells if isinstance(cell, Figure)]
+            bars = axes.bar([number + offset for number in range(len(gains))], gains, 0.27, color=color, label=label)
+            axes.bar_label(bars, fmt="%.1f", fontsize=9)
+        axes.axhline(1, linestyle="--", linewidth=0.8, color="gray", zorder=0)
+        axes.set_xticks(range(len(columns)), columns)
+        axes.set_title(title)
+        axes.margins(y=0.35)
+        axes.legend(fontsize=9, loc="upper right")
+    picture.savefig(out / "capacity.png", dpi=100)
+    print(f"Picture: {out / 'capacity.png'}")

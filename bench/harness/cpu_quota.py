@@ -12,6 +12,7 @@ from multiprocessing.synchronize import Event
 
 from bench.harness.process import cpu_seconds
 
+START_SECONDS_MAX = 60
 PERIOD_SECONDS = 0.002
 SAVED_SECONDS_MAX = 0.05
 """An idle process saves its share of at most this much time."""
@@ -20,21 +21,24 @@ SAVED_SECONDS_MAX = 0.05
 @contextmanager
 def cpu_quota(pids: Sequence[int], share: float) -> Iterator[None]:
     """During the block, stop each of ``pids`` whenever it has used more than ``share`` of a core."""
-    context = multiprocessing.get_context("spawn")
-    is_over = context.Event()
-    enforcer = context.Process(target=_enforce, args=(list(pids), share, is_over), daemon=True)
+    context = multiprocessing.get_context("forkserver")
+    has_started, is_over = context.Event(), context.Event()
+    enforcer = context.Process(target=_enforce, args=(list(pids), share, has_started, is_over), daemon=True)
     enforcer.start()
     try:
+        if not has_started.wait(START_SECONDS_MAX):
+            raise RuntimeError(f"the process that enforces the CPU quota did not start within {START_SECONDS_MAX} s")
         yield
     finally:
         is_over.set()
         enforcer.join()
 
 
-def _enforce(pids: list[int], share: float, is_over: Event) -> None:
+def _enforce(pids: list[int], share: float, has_started: Event, is_over: Event) -> None:
     allowed = {pid: cpu_seconds(pid) for pid in pids}
     stopped: set[int] = set()
     last = time.monotonic()
+    has_started.set()
     try:
         while not is_over.is_set():
             time.sleep(PERIOD_SECONDS)

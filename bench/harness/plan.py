@@ -12,7 +12,7 @@ import attrs
 
 from bench.harness.launching import find_program
 from bench.harness.ports import System
-from bench.harness.published import ASYNCHRONOUS_ROWS
+from bench.harness.published import table_of
 from bench.harness.rows import YCSB_MIXES, Block, Cluster, Kind, Row
 
 BLOCK_SECONDS_EXTRA = 90.0
@@ -87,8 +87,8 @@ SIMULATED_LEARNERS = 2
 def make_plan(scale: Scale, systems: dict[str, System], *, kinds: Iterable[str] = ()) -> list[Block]:
     """Return all blocks in order, omitting rows that a system does not support and blocks without rows.
 
-    ``kinds`` selects rows by key prefix; if it is empty, all rows are selected. The kind ``asynchronous`` selects the
-    rows of that published table.
+    ``kinds`` selects rows by key prefix; if it is empty, all rows are selected. The kinds ``asynchronous``,
+    ``blocking`` and ``contention`` select the rows of those published tables.
     """
     parts = (_puts, _reads, _mixes, _workers, _contenders, _variations, _failover_idle_memory, _simulated)
     layouts = [layout for part in parts for layout in part(scale)]
@@ -114,7 +114,7 @@ def _is_offered(row: Row, system: System) -> bool:
 
 
 def _is_wanted(row: Row, kinds: Sequence[str]) -> bool:
-    if "asynchronous" in kinds and row.key in ASYNCHRONOUS_ROWS:
+    if table_of(row.key) in kinds:
         return True
     return not kinds or any(row.key.startswith(kind) for kind in kinds)
 

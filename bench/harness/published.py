@@ -28,9 +28,20 @@ CONTENTION_COLUMNS: Final = {
     "transfer": "transfers between two accounts",
     "cross-shard": "the same, across shards",
 }
+CONTENTION_TASKS: Final = (10, 1_000)
 IN_TABLE_OF_PEERS: Final = ("get", "counter", "lock", "free-lock", "put-alone", "get-alone", "list-3")
 """The blocking workloads that the page shows from ``bench.peers`` instead."""
 MISSING: Final = "not measured"
+
+
+def table_of(key: str) -> str | None:
+    """Return the name of the table that shows the rate of the row ``key``, if any does."""
+    kind, _, name = key.partition("-")
+    if kind == Kind.WORKERS and name not in IN_TABLE_OF_PEERS:
+        return "blocking"
+    if kind == Kind.CONTENDERS and name.rpartition("-")[2] in map(str, CONTENTION_TASKS):
+        return "contention"
+    return "asynchronous" if key in ASYNCHRONOUS_ROWS else None
 
 
 def save_tables(results: Results, out: Path) -> None:
@@ -64,8 +75,7 @@ def _measurement(line: Line | None) -> Measurement | None:
 def _blocking(results: Results) -> Rows:
     rows: list[list[Cell]] = []
     for ours in results:
-        kind, _, name = ours.outcome.key.partition("-")
-        if ours.outcome.system == OWN and kind == Kind.WORKERS and name not in IN_TABLE_OF_PEERS:
+        if ours.outcome.system == OWN and table_of(ours.outcome.key) == "blocking":
             etcd, workload = results.line(ours.outcome.key, "etcd"), ours.outcome.workload.partition(";")[0]
             rows.append([workload, rate_of(ours), rate_of(etcd), ratio_of(ours, etcd)])
     return _measured(rows)
@@ -93,6 +103,6 @@ def _contention(results: Results) -> Rows:
     return _measured(
         [
             [f"{tasks:,}", *(rate_of(results.line(f"contenders-{mix}-{tasks}", OWN)) for mix in CONTENTION_COLUMNS)]
-            for tasks in (10, 1_000)
+            for tasks in CONTENTION_TASKS
         ]
     )

@@ -1,40 +1,48 @@
 """The arithmetic and the reports of ``make bench-scaling`` and ``make bench-learners``."""
 
-import json
-from argparse import Namespace
-from collections import Counter
+from contextlib import contextmanager
+from types import SimpleNamespace
 
 import pytest
 
 from bench.capacity import callers
-from bench.capacity.callers import Deployment
-from bench.capacity.hosts import WATCHED_HOSTS_PER_CORE_MAX, measure_gains
+from bench.capacity.callers import Deployment, Round, Setup
 from bench.capacity.report import Report
+from bench.harness.saved import Table, saved_path
 
 
-class FakeCaller:
-    """Makes 100 calls in each round. Its endpoint is the CPU time that they cost each process."""
+class FakeMachine:
+    """A clock, a quota and all callers. Each caller makes three calls, of which the last ends a second late."""
 
-    def __init__(self, used):
-        self._used = used
+    def __init__(self):
+        self.now, self.quota, self.endpoints = 1.0, None, []
+
+    @contextmanager
+    def cpu_quota(self, pids, share):
+        self.quota = pids, share
+        yield
+        self.quota = None
 
     def send(self, message):
         if isinstance(message, tuple):
-            self._costs, self._calls = message[1], 0
+            assert self.quota is None, "a caller connected under the quota"
+            self.endpoints.append(message[1])
         else:
-            self._used.update(self._costs)
-            self._calls = 100
+            assert self.quota == ([1, 8], 0.1)
+            self.now = message + 1
 
     def recv(self):
-        return self._calls
+        return [0.1, 0.2, 2.7] if self.quota else []
 
 
-def test_a_gain_compares_the_busiest_process_with_that_of_one_reference_cluster(monkeypatch):
-    used = Counter()
-    monkeypatch.setattr(callers, "cpu_seconds", lambda pid: 1 + used[pid])
-    clusters = [Deployment([costs], list(costs)) for costs in ({1: 2, 2: 1}, {3: 3}, {4: 3})]
-    pipes = [FakeCaller(used) for _ in range(20)]
-    assert callers.compare(callers.puts, clusters, pipes, 2, 0) == [pytest.approx((50, 1.5))] * 2
+def test_a_round_counts_the_calls_that_its_callers_complete_under_the_quota(monkeypatch):
+    machine = FakeMachine()
+    monkeypatch.setattr(callers, "time", SimpleNamespace(monotonic=lambda: machine.now))
+    monkeypatch.setattr(callers, "cpu_quota", machine.cpu_quota)
+    monkeypatch.setattr(callers, "cpu_seconds", lambda pid: machine.now * pid / 100)
+    setup = Setup(Deployment(["a", "b"], [1, 8]), callers.puts, 20)
+    assert callers.measure(setup, [machine] * 30, 0.1, 2) == pytest.approx((20, 200, 0.8))
+    assert machine.endpoints == ["a", "b"] * 10
 
 
 def test_a_server_that_has_exited_is_not_reported_as_idle(monkeypatch):
@@ -44,31 +52,17 @@ def test_a_server_that_has_exited_is_not_reported_as_idle(monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_report_has_the_medians_and_ranges_as_json_markdown_and_a_plot(tmp_path, monkeypatch):
-    monkeypatch.setattr("bench.capacity.report.describe_machine", lambda _: "Two cores.")
-    report = Report("hosts", tmp_path)
-    report.add_gain("puts", 6, [(1_000, 1.0), (2_000, 1.9), (9_000, 7.0)])
-    report.add_figure("idle watches", 1.125001, "times", "1.2")
-    assert json.loads((tmp_path / "hosts.json").read_text())["gains"]["puts"]["6"]["gain"] == 1.9
-    report.finish()
-    lines = set((tmp_path / "hosts.md").read_text().splitlines())
-    assert {
-        "| puts | 1.9 (1.0 to 7.0) |",
-        "| puts | 2,000 (1,000 to 9,000) |",
-        "| idle watches | 1.13 times | 1.2 |",
-        "Two cores.",
-    } <= lines
+def test_a_report_has_both_gains_the_control_the_latencies_and_a_plot(tmp_path, monkeypatch):
+    monkeypatch.setattr("bench.harness.saved.describe_machine", lambda _: "Two cores.")
+    rates = {"few": [100, 200, 100], "small": [200] * 3, "larger": [400, 400, 600], "control": [180] * 3}
+    report = Report("hosts", "12 hosts over 3", 4, tmp_path)
+    for column, used in (("put", 1.0), ("get", 0.6)):
+        report.add(column, {name: [Round(rate, 25, used) for rate in each] for name, each in rates.items()})
+    report.save()
+    assert {row[0]: str(row[1]) for row in Table.read(saved_path("hosts", tmp_path)).rows} == {
+        "4 times the callers": "4.0 (2.0 to 6.0)",
+        "the same callers": "2.0 (2.0 to 3.0)",
+        "control, with the same callers": "0.9 (0.9 to 0.9)",
+    }
+    assert "| 400 (400 to 600) at 25 ms | 60 % |" in Table.read(saved_path("hosts-rates", tmp_path)).as_markdown()
     assert (tmp_path / "capacity.png").read_bytes().startswith(b"\x89PNG")
-
-
-@pytest.mark.slow
-def test_a_row_that_is_too_large_for_the_machine_is_skipped_and_reported_as_omitted(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr("bench.capacity.report.describe_machine", lambda _: "Two cores.")
-    monkeypatch.setattr("os.cpu_count", lambda: 2)
-    report = Report("hosts", tmp_path)
-    measure_gains(report, 2 * WATCHED_HOSTS_PER_CORE_MAX + 3, Namespace(only=["watched-puts"]))
-    assert "watched-puts is skipped for 15 hosts" in capsys.readouterr().out
-    report.add_gain("puts", 15, [(1_000, 4.0)])
-    report.add_gain("watched puts", 12, [(1_000, 3.0)])
-    report.finish()
-    assert "| watched puts | 3.0 | omitted |" in (tmp_path / "hosts.md").read_text()

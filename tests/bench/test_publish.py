@@ -119,6 +119,7 @@ def test_the_full_comparison_measures_every_published_figure(tmp_path, name):
     assert len(before.rows) == len(after.rows)
 
 
-def test_the_asynchronous_table_can_be_measured_without_other_rows():
-    blocks = make_plan(FULL, all_systems(), kinds=["asynchronous"])
-    assert {row.key for block in blocks for row in block.rows} == set(published.ASYNCHRONOUS_ROWS)
+@pytest.mark.parametrize(("name", "columns"), [("asynchronous", 1), ("blocking", 1), ("contention", 4)])
+def test_a_table_can_be_measured_without_other_rows(name, columns):
+    keys = {row.key for block in make_plan(FULL, all_systems(), kinds=[name]) for row in block.rows}
+    assert len(keys) == columns * len(Table.read(publish.RESULTS / f"{name}.json").rows)
