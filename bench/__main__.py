@@ -81,7 +81,7 @@ def _options(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--systems", help="only these, by name and comma: " + ", ".join(all_systems()))
     parser.add_argument(
         "--only",
-        help="only rows whose names begin so: puts, gets, workers, ...; or the tables asynchronous, blocking, contention",
+        help="only rows whose names begin so: puts, gets, ...; or the tables asynchronous, blocking, contention",
     )
     parser.add_argument("--out", type=Path, default=DEFAULT_OUT, help="where picture, JSON and data go")
     return parser.parse_args(arguments)

@@ -17,7 +17,6 @@ from bench.capacity.report import Report, parser_for
 from shardraft.local.layout import DEFAULT_SHARDS
 from shardraft.reporting import counted
 
-CALLERS_PER_HOST = 8
 WORKLOADS: dict[str, tuple[str, callers.Workload]] = {
     "puts": ("put", callers.puts),
     "gets": ("get", callers.gets),
@@ -34,7 +33,7 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--shards", type=int, choices=range(2, 1025), default=DEFAULT_SHARDS, metavar="N", help=shards)
     options = parser.parse_args(arguments)
     clients.raise_file_limit()
-    few, many = CALLERS_PER_HOST * FOUNDERS, CALLERS_PER_HOST * options.hosts
+    few, many = options.callers * FOUNDERS, options.callers * options.hosts
     layouts = [(FOUNDERS, DEFAULT_SHARDS), (options.hosts, options.shards), (options.hosts, 1), (FOUNDERS, 1)]
     loads = {
         f"{layout[0]} hosts, {counted(layout[1], 'shard')}, {count} callers": (layout, count)

@@ -26,7 +26,6 @@ from bench.systems.redis import Redis, RedisServers
 from shardraft.testing import cluster
 from shardraft_router import open_router
 
-CALLERS_PER_REPLICA = 8
 TREES = ((16,), (4, 1), (2, 4, 10))
 """The shapes of tree whose spread of reads is measured, as the number of learners in each tier."""
 
@@ -70,19 +69,22 @@ SYSTEMS = {
 
 async def measure_gains(report: Report, system: str, options: argparse.Namespace) -> None:
     start, reads, pinned_reads = SYSTEMS[system]
-    size, many = options.learners, CALLERS_PER_REPLICA * options.learners
+    size, many = options.learners, options.callers * options.learners
     with ExitStack() as stack:
         small, _ = await start(stack, 1)
         larger, one_replica = await start(stack, size)
         control = Deployment([one_replica], larger.pids)
         setups = {
-            f"1 replica, {CALLERS_PER_REPLICA} callers": Setup(small, reads, CALLERS_PER_REPLICA),
+            f"1 replica, {options.callers} callers": Setup(small, reads, options.callers),
             f"1 replica, {many} callers": Setup(small, reads, many),
             f"{size} replicas, {many} callers": Setup(larger, reads, many),
             f"{size} replicas, {many} callers at one": Setup(control, pinned_reads, many),
         }
         pipes = stack.enter_context(callers.start_callers(many))
         await asyncio.sleep(clients.SETTLE_SECONDS)  # The last write must reach all replicas.
+        if system == "shardraft":  # New routers read at the voter until they have chosen their learners.
+            for each in (small, larger):
+                callers.measure(Setup(each, reads, many), pipes, 1, clients.SETTLE_SECONDS)
         label = f"etcd {etcd_version()}" if system == "etcd" else "Redis" if system == "redis" else system
         report.add(label, callers.compare(setups, pipes, options.cpu_percent / 100, options.seconds, options.rounds))
 

@@ -17,6 +17,8 @@ def parser_for(description: str | None, parts: Sequence[str], cpu_percent: int) 
     parser.add_argument("--rounds", type=int, choices=range(1, 100), default=3, metavar="N", help="default: 3")
     parser.add_argument("--quick", action="store_const", dest="rounds", const=1, help="the same as --rounds 1")
     parser.add_argument("--seconds", type=float, default=3, help="the length of a round (default: 3)")
+    callers = "the calling processes for each server (default: 8)"
+    parser.add_argument("--callers", type=int, choices=range(1, 65), default=8, metavar="N", help=callers)
     quota = f"each server's share of a core; leave most of the machine to the callers (default: {cpu_percent})"
     parser.add_argument("--cpu-percent", type=int, choices=range(1, 101), default=cpu_percent, metavar="N", help=quota)
     parser.add_argument(
