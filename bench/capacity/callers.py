@@ -67,24 +67,30 @@ def _writer(endpoint: str) -> Router:
     return _router(endpoint)
 
 
+def _connected(endpoint: str) -> Router:
+    """Also connect to all hosts. A router does that once a leader is slow, which would happen under the quota."""
+    _writer(endpoint).status()
+    return _writer(endpoint)
+
+
 def puts(endpoint: str, _stack: ExitStack) -> Call:
-    router = _writer(endpoint)
+    router = _connected(endpoint)
     return lambda key: bool(router.put(key, VALUE))
 
 
 def gets(endpoint: str, _stack: ExitStack) -> Call:
-    router = _writer(endpoint)
+    router = _connected(endpoint)
     return lambda key: router.get(key) == VALUE
 
 
 def lists(endpoint: str, _stack: ExitStack) -> Call:
-    router = _writer(endpoint)
+    router = _connected(endpoint)
     return lambda _: len(list(router.scan(prefix=b"few/"))) == 3
 
 
 def transfers(endpoint: str, _stack: ExitStack) -> Call:
     """A single transfer has no result to check, so call ``check_balances`` afterwards."""
-    router = _writer(endpoint)
+    router = _connected(endpoint)
 
     def transfer(transaction: Transaction) -> bool:
         accounts = random.sample(ACCOUNTS, 2)
@@ -107,7 +113,7 @@ def stale_reads(endpoint: str, _stack: ExitStack) -> Call:
     return lambda key: router.read(key, policy).value == VALUE
 
 
-def pinned_stale_reads(endpoint: str, stack: ExitStack) -> Call:
+def preferred_stale_reads(endpoint: str, stack: ExitStack) -> Call:
     _router(endpoint).prefer(endpoint)
     return stale_reads(endpoint, stack)
 

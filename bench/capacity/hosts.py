@@ -26,7 +26,7 @@ WORKLOADS: dict[str, tuple[str, callers.Workload]] = {
 
 
 def main(arguments: list[str] | None = None) -> None:
-    parser = parser_for(__doc__, list(WORKLOADS), cpu_percent=6)
+    parser = parser_for(__doc__, list(WORKLOADS))
     size = "of the larger cluster, a multiple of three (default: 12)"
     parser.add_argument("--hosts", type=int, choices=range(6, 49, 3), default=12, metavar="N", help=size)
     shards = f"of the larger cluster (default: {DEFAULT_SHARDS})"

@@ -2,9 +2,9 @@
 
     python -m bench.capacity.learners [--quick] [--learners 8] [--only regions shardraft]
 
-Routers find the learners themselves. The clients of etcd and Redis are assigned evenly to the servers, which is their
-best case. etcd 3.5 allows only one learner, so its replicas are voting members. In the control, all callers read
-at one replica of the larger cluster. Use an otherwise idle Linux machine.
+In "shardraft", routers choose their replicas. In "prefer", "etcd" and "redis", callers are assigned evenly to the
+replicas. etcd 3.5 allows only one learner, so its replicas are voting members. In the control, all callers are assigned
+to one replica of the larger cluster. Use an otherwise idle Linux machine.
 """
 
 from __future__ import annotations
@@ -30,24 +30,24 @@ TREES = ((16,), (4, 1), (2, 4, 10))
 """The shapes of tree whose spread of reads is measured, as the number of learners in each tier."""
 
 
-async def start_shardraft(stack: ExitStack, replicas: int) -> tuple[Deployment, str]:
+async def start_shardraft(stack: ExitStack, replicas: int) -> Deployment:
     running = await asyncio.to_thread(stack.enter_context, cluster(hosts=1, shards=8, learners=replicas))
     async with open_router(running.endpoint) as router:
         await router.put_many(DATA)
-    return Deployment([running.endpoint], list(running.pids.values())), running.endpoint_of(max(running.pids))
+    _voter, *learners = sorted(running.pids)
+    return Deployment([running.endpoint_of(each) for each in learners], list(running.pids.values()))
 
 
-async def start_etcd(stack: ExitStack, replicas: int) -> tuple[Deployment, str]:
+async def start_etcd(stack: ExitStack, replicas: int) -> Deployment:
     servers = EtcdServers(Path(stack.enter_context(tempfile.TemporaryDirectory())), Cluster(members=replicas))
     await _fill(stack, Etcd(), servers)
-    return Deployment(servers.endpoints, servers.pids), servers.endpoints[-1]
+    return Deployment(servers.endpoints, servers.pids)
 
 
-async def start_redis(stack: ExitStack, replicas: int) -> tuple[Deployment, str]:
+async def start_redis(stack: ExitStack, replicas: int) -> Deployment:
     servers = RedisServers(Path(stack.enter_context(tempfile.TemporaryDirectory())), Cluster(members=1 + replicas))
     await _fill(stack, Redis(), servers)
-    endpoints = [f"{LOOPBACK}:{port}" for port in servers.ports[1:]]
-    return Deployment(endpoints, servers.pids), endpoints[-1]
+    return Deployment([f"{LOOPBACK}:{port}" for port in servers.ports[1:]], servers.pids)
 
 
 async def _fill(stack: ExitStack, system: Etcd | Redis, servers: Processes) -> None:
@@ -60,33 +60,33 @@ async def _fill(stack: ExitStack, system: Etcd | Redis, servers: Processes) -> N
 
 
 SYSTEMS = {
-    "shardraft": (start_shardraft, callers.stale_reads, callers.pinned_stale_reads),
-    "etcd": (start_etcd, callers.etcd_reads, callers.etcd_reads),
-    "redis": (start_redis, callers.redis_reads, callers.redis_reads),
+    "shardraft": ("shardraft", start_shardraft, callers.stale_reads),
+    "prefer": ("with prefer", start_shardraft, callers.preferred_stale_reads),
+    "etcd": ("etcd", start_etcd, callers.etcd_reads),
+    "redis": ("Redis", start_redis, callers.redis_reads),
 }
-"""The function that starts a cluster and also returns one replica's address, the workload, and that of the control."""
 
 
 async def measure_gains(report: Report, system: str, options: argparse.Namespace) -> None:
-    start, reads, pinned_reads = SYSTEMS[system]
+    label, start, reads = SYSTEMS[system]
     size, many = options.learners, options.callers * options.learners
     with ExitStack() as stack:
-        small, _ = await start(stack, 1)
-        larger, one_replica = await start(stack, size)
-        control = Deployment([one_replica], larger.pids)
+        small, larger = await start(stack, 1), await start(stack, size)
+        control = Setup(Deployment(larger.endpoints[-1:], larger.pids), reads, many)
+        if system == "shardraft":
+            larger = larger._replace(endpoints=[",".join(larger.endpoints)])
+            control = control._replace(workload=callers.preferred_stale_reads)
         setups = {
             f"1 replica, {options.callers} callers": Setup(small, reads, options.callers),
             f"1 replica, {many} callers": Setup(small, reads, many),
             f"{size} replicas, {many} callers": Setup(larger, reads, many),
-            f"{size} replicas, {many} callers at one": Setup(control, pinned_reads, many),
+            f"{size} replicas, {many} callers at one": control,
         }
         pipes = stack.enter_context(callers.start_callers(many))
-        await asyncio.sleep(clients.SETTLE_SECONDS)  # The last write must reach all replicas.
-        if system == "shardraft":  # New routers read at the voter until they have chosen their learners.
-            for each in (small, larger):
-                callers.measure(Setup(each, reads, many), pipes, 1, clients.SETTLE_SECONDS)
-        label = f"etcd {etcd_version()}" if system == "etcd" else "Redis" if system == "redis" else system
-        report.add(label, callers.compare(setups, pipes, options.cpu_percent / 100, options.seconds, options.rounds))
+        await asyncio.sleep(1)  # The last write must reach all replicas.
+        callers.compare(setups, pipes, share=1, seconds=0.5, rounds=1)  # New routers first probe the replicas.
+        results = callers.compare(setups, pipes, options.cpu_percent / 100, options.seconds, options.rounds)
+        report.add(f"{label} {etcd_version()}" if system == "etcd" else label, results)
 
 
 async def measure_routing(parts: list[str], seconds: float, out: Path) -> None:
@@ -114,7 +114,7 @@ async def measure_routing(parts: list[str], seconds: float, out: Path) -> None:
 
 
 async def main(arguments: list[str] | None = None) -> None:
-    parser = parser_for(__doc__, ["regions", "spread", "readers", *SYSTEMS], cpu_percent=4)
+    parser = parser_for(__doc__, ["regions", "spread", "readers", *SYSTEMS])
     size = "the replicas of the larger cluster (default: 4)"
     parser.add_argument("--learners", type=int, choices=range(2, 17), default=4, metavar="N", help=size)
     options = parser.parse_args(arguments)

@@ -11,16 +11,16 @@ from bench.capacity.callers import Round
 from bench.harness.saved import DEFAULT_OUT, Cell, Figure, Table, save_table, saved_path
 
 
-def parser_for(description: str | None, parts: Sequence[str], cpu_percent: int) -> argparse.ArgumentParser:
+def parser_for(description: str | None, parts: Sequence[str]) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", choices=parts, default=parts, help="measure only these")
     parser.add_argument("--rounds", type=int, choices=range(1, 100), default=3, metavar="N", help="default: 3")
     parser.add_argument("--quick", action="store_const", dest="rounds", const=1, help="the same as --rounds 1")
     parser.add_argument("--seconds", type=float, default=3, help="the length of a round (default: 3)")
-    callers = "the calling processes for each server (default: 8)"
-    parser.add_argument("--callers", type=int, choices=range(1, 65), default=8, metavar="N", help=callers)
-    quota = f"each server's share of a core; leave most of the machine to the callers (default: {cpu_percent})"
-    parser.add_argument("--cpu-percent", type=int, choices=range(1, 101), default=cpu_percent, metavar="N", help=quota)
+    callers = "the calling processes for each server (default: 4)"
+    parser.add_argument("--callers", type=int, choices=range(1, 65), default=4, metavar="N", help=callers)
+    quota = "each server's share of a core; leave most of the machine to the callers (default: 6)"
+    parser.add_argument("--cpu-percent", type=int, choices=range(1, 101), default=6, metavar="N", help=quota)
     parser.add_argument(
         "--out", type=Path, default=DEFAULT_OUT, help="the directory for the results (default: bench/out)"
     )
