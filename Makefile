@@ -350,7 +350,7 @@ bench: $(VENV)/benching $(COMPILE)
 bench-fleet: $(VENV)/benching $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m bench.fleet $(if $(QUICK),--rounds 1) $(BENCH)
 
-## the last part of make bench: capacity of 3 to 24 hosts
+## the last part of make bench: calls of 3 and 12 hosts under equal CPU quotas
 bench-scaling: $(VENV)/benching $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m bench.capacity.hosts $(if $(QUICK),--quick) $(BENCH)
 
@@ -374,7 +374,7 @@ bench-tree: $(VENV)/benching $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m bench.read_tree $(BENCH)
 	$(if $(BENCH),,$(MAKE) bench-learners)
 
-## the last part of make bench-tree: where reads go, and capacity of 1 to 8 learners
+## the last part of make bench-tree: where reads go, and reads of 1 and 4 learners under equal CPU quotas
 bench-learners: $(VENV)/benching $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m bench.capacity.learners $(if $(QUICK),--quick) $(BENCH)
 

@@ -288,12 +288,12 @@ def test_the_committed_reference_is_current(page: str) -> None:
 
 
 def test_the_figures_of_the_readme_are_rounded_ratios_of_the_performance_page() -> None:
-    def rounded_ratio(row: str) -> str:
-        (line,) = [line for line in PAGES["reference/performance.md"].splitlines() if line.startswith(f"| {row} |")]
-        return str(round(float(re.findall(r"\| ([\d.]+)", line)[-1])))
+    def rounded_ratio(row: str, column: int) -> str:
+        line = next(line for line in PAGES["reference/performance.md"].splitlines() if line.startswith(f"| {row} |"))
+        return format(float(re.findall(r"\| ([\d.]+)", line[1:])[column]), ".1f")
 
-    rows = ("blocking puts", "puts, 32 blocking processes")
-    assert re.findall(r"([\d.]+)\s+times", README) == [rounded_ratio(row) for row in rows]
+    cells = (("the same callers", 0), ("4 times the callers", 0), ("puts, 32 blocking processes", -1))
+    assert re.findall(r"([\d.]+)\s+times", README) == [rounded_ratio(*cell) for cell in cells]
     (version,) = re.findall(r"etcd \d[\d.]*\d", README)
     assert version in PAGES["reference/performance.md"]
 

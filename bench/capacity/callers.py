@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from multiprocessing.connection import Connection
-from statistics import median
 from typing import NamedTuple
 
 from bench.harness.cpu_quota import cpu_quota
@@ -47,7 +46,8 @@ class Setup(NamedTuple):
 
 class Round(NamedTuple):
     calls_per_second: float
-    median_ms: float
+    mean_ms: float
+    """The callers divided by the rate. A median would hide the pauses that the quota causes."""
     quota_used: float
     """The part of its quota that the busiest server used. If it is well below 1, something else limited the rate."""
 
@@ -138,20 +138,19 @@ def redis_reads(endpoint: str, stack: ExitStack) -> Call:
 
 
 def _serve(pipe: Connection) -> None:
-    """In each round: prepare a workload, report that, make calls until the given time, and report their latencies."""
+    """In each round: prepare a workload, report that, make calls until the given time, and report their number."""
     while True:
         workload, endpoint = pipe.recv()
         with ExitStack() as stack:
-            call = workload(endpoint, stack)
+            call, count = workload(endpoint, stack), 0
             call(random.choice(KEYS))
-            pipe.send([])
+            pipe.send(0)
             end = pipe.recv()
-            latencies: list[float] = []
-            while (began := time.monotonic()) < end or not latencies:
+            while time.monotonic() < end or not count:
                 if not call(random.choice(KEYS)):
                     raise RuntimeError(f"{workload.__name__} at {endpoint} returned a wrong result")
-                latencies.append(time.monotonic() - began)
-            pipe.send(latencies)
+                count += 1
+            pipe.send(count)
 
 
 @contextmanager
@@ -173,10 +172,10 @@ def start_callers(count: int) -> Iterator[list[Connection]]:
         yield pipes
 
 
-def _exchange(callers: Sequence[Connection], messages: Sequence[object]) -> list[float]:
+def _exchange(callers: Sequence[Connection], messages: Sequence[object]) -> int:
     for pipe, message in zip(callers, messages, strict=True):
         pipe.send(message)
-    return [latency for pipe in callers for latency in pipe.recv()]
+    return sum(pipe.recv() for pipe in callers)
 
 
 def cpu_meter(pids: Sequence[int]) -> Callable[[], list[float]]:
@@ -201,9 +200,9 @@ def measure(setup: Setup, pipes: Sequence[Connection], share: float, seconds: fl
         _exchange(callers[first : first + _PREPARING_MAX], jobs[first : first + _PREPARING_MAX])
     with cpu_quota(pids, share):
         meter, began = cpu_meter(pids), time.monotonic()
-        latencies = _exchange(callers, [began + seconds] * len(callers))
+        calls = _exchange(callers, [began + seconds] * len(callers))
         elapsed = time.monotonic() - began
-        return Round(len(latencies) / elapsed, 1000 * median(latencies), max(meter()) / elapsed / share)
+        return Round(calls / elapsed, 1000 * len(callers) * elapsed / calls, max(meter()) / elapsed / share)
 
 
 def compare(

@@ -64,13 +64,13 @@ class Report:
             [setup, *map(_rate, columns), f"{min(map(_quota_percent, columns)):.0f} %"]
             for setup, columns in self._rounds.items()
         ]
-        header = ["calls per second, at a median latency", *self._columns, "quota used"]
+        header = ["calls per second, at a mean latency", *self._columns, "quota used"]
         save_table(f"{self._name}-rates", header, rates, self._out)
         _plot(self._out)
 
 
 def _rate(rounds: Sequence[Round]) -> Figure:
-    latency_ms = median(each.median_ms for each in rounds)
+    latency_ms = median(each.mean_ms for each in rounds)
     style = ",.0f" if latency_ms >= 10 else ".1f"
     return Figure.of([each.calls_per_second for each in rounds], ",.0f", f"at {latency_ms:{style}} ms")
 

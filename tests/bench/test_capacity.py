@@ -32,7 +32,7 @@ class FakeMachine:
             self.now = message + 1
 
     def recv(self):
-        return [0.1, 0.2, 2.7] if self.quota else []
+        return 3 if self.quota else 0
 
 
 def test_a_round_counts_the_calls_that_its_callers_complete_under_the_quota(monkeypatch):
@@ -41,7 +41,7 @@ def test_a_round_counts_the_calls_that_its_callers_complete_under_the_quota(monk
     monkeypatch.setattr(callers, "cpu_quota", machine.cpu_quota)
     monkeypatch.setattr(callers, "cpu_seconds", lambda pid: machine.now * pid / 100)
     setup = Setup(Deployment(["a", "b"], [1, 8]), callers.puts, 20)
-    assert callers.measure(setup, [machine] * 30, 0.1, 2) == pytest.approx((20, 200, 0.8))
+    assert callers.measure(setup, [machine] * 30, 0.1, 2) == pytest.approx((20, 1_000, 0.8))
     assert machine.endpoints == ["a", "b"] * 10
 
 
