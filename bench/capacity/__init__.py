@@ -3,7 +3,7 @@
 Every server gets the same small CPU quota, as if it had a slow machine to itself, and the callers count their completed
 calls. Servers batch more with more callers, so a larger cluster is compared with a small one twice: with the same
 callers, and with as many callers for each server. In the *control*, the added servers have no work. Its gain
-therefore shows what is not due to them. docs/reference/performance.md lists what this method cannot show.
+shows what is possible without them. docs/reference/performance.md lists what this method cannot show.
 
 - ``hosts``: the program of ``make bench-scaling``.
 - ``learners``: the program of ``make bench-learners``.
