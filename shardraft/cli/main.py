@@ -201,8 +201,7 @@ def run(arguments: Sequence[str] | None = None, data_dir: os.PathLike[str] | Non
     try:
         # On Windows, click would expand variables and wildcards in every argument, including keys and values.
         result = group.main(arguments, "shardraft", standalone_mode=False, windows_expand_args=False, obj=data_dir)
-        if sys.stdout is not None:  # It is None if the shell closed it (">&-").
-            sys.stdout.flush()
+        _flush_output()
     except _MissingCommand as error:
         print(error, file=sys.stderr)
         return EXIT_USAGE
@@ -220,6 +219,14 @@ def run(arguments: Sequence[str] | None = None, data_dir: os.PathLike[str] | Non
     except (ShardraftError, StorageError, OSError) as error:
         return _fail_with(error)
     return result if isinstance(result, int) else 0
+
+
+def _flush_output() -> None:
+    try:
+        if sys.stdout is not None:  # It is None if the shell closed it (">&-").
+            sys.stdout.flush()
+    except BrokenPipeError:
+        discard_output()  # The command has finished, so its own exit code holds.
 
 
 def main() -> NoReturn:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from importlib.metadata import version
@@ -204,3 +205,14 @@ def test_a_group_without_a_command_prints_its_help_as_a_usage_error(arguments: l
 def test_help_is_a_command(capsys):
     assert main.run(["help", "member", "add"]) == 0
     assert "Usage: shardraft member add" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("code", [0, 1])
+def test_a_command_keeps_its_exit_code_if_nobody_reads_its_buffered_output(code, monkeypatch) -> None:
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
+    program = f"from shardraft.cli import main; main.group.main = lambda *_, **__: print('text') or {code}; main.main()"
+    reader, writer = os.pipe()
+    os.close(reader)
+    with open(writer, "wb") as pipe:
+        ran = subprocess.run([sys.executable, "-c", program], stdout=pipe, stderr=subprocess.PIPE, check=False)
+    assert (ran.returncode, ran.stderr) == (code, b"")
