@@ -527,7 +527,10 @@ def test_a_fast_read_outside_a_transaction_makes_it_validate_its_only_key(rig: R
 def test_each_operation_uses_the_fast_path(rig: Rig) -> None:
     for name in OPERATIONS:
         steps: list[str] = []
-        Case(rig, Random(SEED)).run(name, steps.append)  # Its warm-up fails unless the operation bypasses the driver.
+        for _ in range(3):  # As in the warm-up, a single call may take the ordinary path.
+            Case(rig, Random(SEED)).run(name, steps.append)  # Its warm-up fails unless a call bypasses the driver.
+            if "after a poll" in steps:
+                break
         assert "after a poll" in steps, name
 
 
