@@ -290,7 +290,7 @@ class Limits:
     """With less free disk space, deletes are refused too. A follower pauses at three quarters of this."""
     write_buffer_bytes_max: int = 48 << 20
     """Memory per host for applied writes that are not flushed yet. At this size a flush begins, and at twice this size
-    the host stops applying entries until the flush completes.
+    entries are applied only as fast as the disk takes the earlier ones.
     """
     flush_age_ms_max: int = 30_000
     """The longest time that applied state stays in memory before it is flushed."""

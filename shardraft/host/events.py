@@ -155,6 +155,16 @@ class StateFlushed:
 
     now_us: int
     number: int
+    is_merging: bool = False
+    """Whether the store is still merging for this flush. ``MergeAdvanced`` then follows, until nothing remains."""
+
+
+@attrs.frozen(slots=True)
+class MergeAdvanced:
+    """This much remains of the merging that the store must do before it writes the next flush."""
+
+    now_us: int
+    remaining_percent: int
 
 
 @attrs.frozen(slots=True)
@@ -318,6 +328,7 @@ Event: TypeAlias = (
     | LinkIsSending
     | LinkIsReceiving
     | StateFlushed
+    | MergeAdvanced
     | SnapshotSpooled
     | SnapshotNotSpooled
     | SnapshotNotStaged

@@ -59,6 +59,9 @@ class Flusher:
     or a snapshot needs it. At twice ``write_buffer_bytes_max``, no further entries are applied (``stalled``). An
     *early flush* begins when reads keep skipping deletions in the buffers (``kv.dead_rows``).
 
+    The store can take seconds to merge for a flush. The flushed buffer's room is then released in step with that merge,
+    so that writes wait often and briefly, instead of once for the whole merge.
+
     The images of many replicas are captured over several turns. Each is consistent by itself, and no rule relates the
     applied indexes of different shards.
     """
@@ -94,11 +97,15 @@ class Flusher:
         """The shards that have applied entries since the last ``take``."""
         self.buffer_bytes = 0
         """The total size of all replicas' write buffers, including what is being flushed."""
+        self._flushed_bytes = 0
+        """The size of the buffers that the last flush has emptied."""
+        self._unmerged_percent = 0
+        """How much remains of the last flush's merging. That part of ``_flushed_bytes`` is not yet released."""
 
     @property
     def stalled(self) -> bool:
-        """Whether the write buffers are so large that no entry may be applied until a flush completes."""
-        if self.buffer_bytes < 2 * self.buffer_bytes_max:
+        """Whether the write buffers are so large that no entry may be applied until a flush or merge advances."""
+        if self.buffer_bytes + self._flushed_bytes * self._unmerged_percent // 100 < 2 * self.buffer_bytes_max:
             return False
         if self.lacks_space and self.buffer_bytes_max > 0:
             # No flush will complete, and reads wait for the committed entries.
@@ -121,8 +128,8 @@ class Flusher:
 
     @property
     def idle(self) -> bool:
-        """Whether all applied entries are flushed."""
-        return not self._dirty and self._waiting is None and self._submitted is None
+        """Whether all applied entries are flushed, and the store has merged for them."""
+        return not self._dirty and self._waiting is None and self._submitted is None and not self._unmerged_percent
 
     @property
     def deadline_us(self) -> int | None:
@@ -213,8 +220,8 @@ class Flusher:
                     break
         return not flush.uncaptured
 
-    def flushed(self, number: int, now_us: int) -> tuple[Replica, ...]:
-        """Complete the submitted flush, which is durable. Returns the replicas whose ``flushed_index`` advanced."""
+    def flushed(self, number: int, now_us: int, is_merging: bool = False) -> None:
+        """Complete the submitted flush, which is durable."""
         flush = self._submitted
         assert flush is not None, "a flush finished, but none was submitted"
         assert flush.number == number, "flushes finish in the order they were submitted"
@@ -223,12 +230,17 @@ class Flusher:
         if self._early_begun_us is not None:
             pause_us = EARLY_FLUSH_PAUSES * (now_us - self._early_begun_us)
             self._early_allowed_us = now_us + max(pause_us, EARLY_FLUSH_PAUSE_US_MIN)
+        bytes_before = self.buffer_bytes
         for replica in flush.replicas:
             machine = replica.machine
             buffered = machine.buffer_bytes
             machine.end_flush()
             self.buffer_bytes += machine.buffer_bytes - buffered
-        return tuple(flush.replicas)
+        self._flushed_bytes = bytes_before - self.buffer_bytes
+        self._unmerged_percent = 100 if is_merging else 0
+
+    def merge_advanced(self, remaining_percent: int) -> None:
+        self._unmerged_percent = remaining_percent
 
     def suspend(self, replica: Replica) -> None:
         """Exclude ``replica`` from the next flush, which would overwrite the snapshot that is about to be installed."""

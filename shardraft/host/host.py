@@ -128,6 +128,8 @@ class Host:
         self._memory = MemoryBudgets(context)
         self._postponed: dict[ShardId, Voter] = {}
         """The voters that could not apply entries in this turn because it was full. They go first in the next turn."""
+        self._stalled: dict[ShardId, None] = {}
+        """The shards that have found the write buffers full since a merge last advanced, in that order."""
         known_map, learner = recovered.shard_map, None
         if is_learner:
             learner = Learner(
@@ -243,6 +245,7 @@ class Host:
             events.LinkIsSending: lambda event: self.tree.link_is_sending(event.connection, event.now_us),
             events.LinkIsReceiving: lambda event: self.snapshots.link_is_receiving(event.connection, event.now_us),
             events.StateFlushed: self._state_flushed,
+            events.MergeAdvanced: self._merge_advanced,
             events.SnapshotSpooled: _either(self.backups.handles_spooled, self.snapshots.spooled),
             events.SnapshotNotSpooled: _either(self.backups.handles_spooled, self.snapshots.not_spooled),
             events.SnapshotNotStaged: _either(self.recovery.handles_staged, self.snapshots.not_staged),
@@ -398,13 +401,19 @@ class Host:
                 self.tree.received(event.connection, message, event.now_us)
 
     def _state_flushed(self, event: events.StateFlushed) -> None:
-        self.flusher.flushed(event.number, event.now_us)
+        self.flusher.flushed(event.number, event.now_us, event.is_merging)
         self.disk_space.count_unflushed()
         self.outbox.counters.flushes += 1
         self.compaction.review(event.now_us)
         for voter in self.voters.values():
             if voter.applied_behind:
                 self._context.touched[voter.shard] = voter
+
+    def _merge_advanced(self, event: events.MergeAdvanced) -> None:
+        self.flusher.merge_advanced(event.remaining_percent)
+        # One busy shard could use all the released room each time, so the shards that have waited longest go first.
+        waiting = {shard: self.voters[shard] for shard in self._stalled if shard in self.voters}
+        self._context.touched, self._stalled = waiting | self._context.touched, {}
 
     def _level_of_parent(self, connection: int, notice: LevelNotice) -> None:
         learner = self.tree.learner
@@ -590,8 +599,11 @@ class Host:
         self.snapshots.stop_sending(voter.shard, now_us)
 
     def _apply(self, voter: Voter, now_us: int) -> None:
-        if self.flusher.stalled or voter.installing:
-            return  # The voter is touched again when the flush or the snapshot install completes.
+        if voter.installing:
+            return  # The voter is touched again when the snapshot install completes.
+        if self.flusher.stalled:
+            self._stalled[voter.shard] = None
+            return
         if self.flusher.must_postpone(voter):
             self._postponed[voter.shard] = voter
             return

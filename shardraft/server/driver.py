@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, Protocol
 
@@ -14,6 +14,7 @@ from shardraft.host.events import (
     ChunkStaged,
     LevelHeld,
     LevelRaised,
+    MergeAdvanced,
     ReplicaCreated,
     ReplicaRemoved,
     ReplicasMarked,
@@ -60,12 +61,18 @@ STATE_NICENESS: Final = 5
 
 No request waits for a flush while the write buffer has capacity.
 """
+MERGE_REPORT_US: Final = 100_000
+"""How often the host learns the progress of a flush's merging. A shorter merge counts as a part of its flush."""
 ENCODING_REPLIES_MAX: Final = 16
 """The most long replies that wait to be encoded. The main loop encodes further ones itself, so they cannot pile up."""
 
 
 class LoopStore(Store, LogStore, Protocol):
     """A store whose log is committed from the main loop."""
+
+    def flush_in_steps(self, batch: StateBatch) -> Iterator[int]:
+        """Do ``commit_state``. Once ``batch`` is durable, yield the remaining percentage of its merging, if any."""
+        ...
 
     def sweep(self) -> bool:
         """Do a step of deleting unowned data, indexing or merging, on the state thread. Returns whether to go on."""
@@ -211,13 +218,25 @@ class Driver:
         return True
 
     def _flush(self, batch: StateBatch) -> None:
-        def job() -> Callable[[], None]:
-            self._store.commit_state(batch)
-            return lambda: self._state_written(StateFlushed(now_us(), batch.number))
+        self._state.submit(partial(self._run_flush, batch.number, self._store.flush_in_steps(batch)))
 
-        self._state.submit(job)
+    def _run_flush(self, number: int, steps: Iterator[int]) -> Callable[[], None]:
+        is_reported, report_us = False, 0
+        for remaining_percent in steps:
+            report_us = report_us or now_us() + MERGE_REPORT_US
+            if now_us() >= report_us:
+                if not is_reported:
+                    self._inbox.call_soon(lambda: self._state_written(StateFlushed(now_us(), number, is_merging=True)))
+                self._inbox.call_soon(partial(self._merge_advanced, remaining_percent))
+                is_reported, report_us = True, now_us() + MERGE_REPORT_US
+        if is_reported:
+            return partial(self._merge_advanced, 0)
+        return lambda: self._state_written(StateFlushed(now_us(), number))
 
-    def _state_written(self, event: StateFlushed | ChunkStaged) -> None:
+    def _merge_advanced(self, remaining_percent: int) -> None:
+        self._state_written(MergeAdvanced(now_us(), remaining_percent))
+
+    def _state_written(self, event: StateFlushed | MergeAdvanced | ChunkStaged) -> None:
         self.on_state_written()  # First, because the event lets the host write more.
         self._inbox.put(event)
 

@@ -29,6 +29,7 @@ from shardraft.host.events import (
     DiskSpace,
     LevelHeld,
     LevelRaised,
+    MergeAdvanced,
     ReplicaCreated,
     ReplicaRemoved,
     ReplicasMarked,
@@ -71,6 +72,13 @@ STATE_COMMIT_US: Final = (500, 8_000)
 SNAPSHOT_STEP_US: Final = (50, 600)
 STALL_US_MAX: Final = 1_500_000
 """The maximum latency of one job, however high the disk's ``slowness`` is."""
+
+
+class _MergeStep:
+    """A job that only takes time, because the simulated store has no runs."""
+
+    def __init__(self, remaining_percent: int) -> None:
+        self.remaining_percent = remaining_percent
 
 
 class _Thread:
@@ -153,6 +161,8 @@ class SimDisk:
         """An additional factor for the latencies of the log."""
         self.sync_us = 0
         """A delay that each job adds for its sync, beyond ``STALL_US_MAX``."""
+        self.merge_steps = 0
+        """The number of steps of merging that follow each flush. Set it before the first flush."""
         self.torn = 0
         """The number of crashes that tore a merged log commit apart."""
         self.is_hung = False
@@ -178,6 +188,7 @@ class SimDisk:
                 (StateBatch, InstallSnapshot, CreateReplica, MarkReplicas, ShardMap, RaiseLevel, HoldLevel),
                 draw_state_us,
             ),
+            _MergeStep: draw_state_us,
             **dict.fromkeys((StageChunk, SpoolSnapshot, DropSnapshot), draw_snapshot_us),
         }
         """The latency sampler for each type of job. All other jobs have the latency of the log."""
@@ -247,6 +258,9 @@ class SimDisk:
             self._snapshots.submit(job)
         else:
             self._state.submit(job)
+        if isinstance(job, StateBatch):
+            for remaining in reversed(range(self.merge_steps)):
+                self._state.submit(_MergeStep(100 * remaining // self.merge_steps))
 
     # Running jobs on the disk threads.
 
@@ -267,12 +281,14 @@ class SimDisk:
             self._notify(Point.RESET, SnapshotInstalled, install.shard, install.number, state)
 
     def _carry_out_state(
-        self, job: StateBatch | ShardMap | StageChunk | InstallSnapshot | ReplicaCommand | LevelCommand
+        self, job: StateBatch | _MergeStep | ShardMap | StageChunk | InstallSnapshot | ReplicaCommand | LevelCommand
     ) -> None:
         if isinstance(job, StateBatch):
             self.store.commit_state(job)
             self._report_free_space()
-            self._notify(Point.FLUSHED, StateFlushed, job.number)
+            self._notify(Point.FLUSHED, StateFlushed, job.number, self.merge_steps > 0)
+        elif isinstance(job, _MergeStep):
+            self._notify(Point.FLUSHED, MergeAdvanced, job.remaining_percent)
         elif isinstance(job, ShardMap):
             self.store.save_shard_map(job)
             self._notify(Point.FLUSHED, ShardMapPersisted, job)

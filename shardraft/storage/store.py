@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import secrets
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import accumulate
 from pathlib import Path
@@ -314,20 +314,29 @@ class DiskStore:
         self._log.commit(batches)
 
     def commit_state(self, batch: StateBatch) -> None:
+        for _ in self.flush_in_steps(batch):
+            pass
+
+    def flush_in_steps(self, batch: StateBatch) -> Iterator[int]:
+        """Do ``commit_state``. Once ``batch`` is durable, yield the remaining percentage of its merging, if any."""
         while len(self._state.run_sizes) == RUNS_MAX and (runs := self._fitting_runs()):
             self._state.merge_oldest(runs)
         cost = self._state.commit(batch)
+        is_near_quota = self._limits.state_bytes_max - self._state_bytes() < self._limits.disk_regained_bytes
+        is_large, must_free_space = _is_large(batch), is_near_quota and _mostly_deletes(batch)
+        del batch  # The host reuses this memory during the merge.
         if self._is_scarce(self._measure()):
             budget = SCARCE_MERGE_RATIO * cost
             while (budget > 0 or self._state.is_merge_behind) and (runs := self._fitting_runs()):
                 budget -= self._state.merge_oldest(runs)
         else:
-            self._state.merge_after_flush(cost)
-        if _is_large(batch):
+            for remaining_percent in self._state.merge_after_flush(cost):
+                self._publish_space()
+                yield remaining_percent
+        if is_large:
             self._maintenance.postpone_merge()
         self._build_index()  # A build that ran out of disk space resumes here, if the host never becomes idle.
-        is_near_quota = self._limits.state_bytes_max - self._state_bytes() < self._limits.disk_regained_bytes
-        if is_near_quota and _mostly_deletes(batch):
+        if must_free_space:
             # A deletion frees no space until its run is merged, and a host that keeps receiving deletes never becomes
             # idle. So merge immediately.
             while runs := self._fitting_runs():

@@ -71,6 +71,8 @@ class Process:
         self.store = store
         self.is_learner = is_learner
         self.config = config
+        self.unreported_flushes: list[int] | None = None
+        """If set, it collects the numbers of the flushes, and the test reports them to the host."""
         self.replies: list[ClientReply] = []
         self.log_events: list[HostLogEvent] = []
         self.links: dict[int, tuple[Process, int]] = {}
@@ -224,7 +226,10 @@ class Cluster:
         process.log_events.extend(turn.log_events)
         if turn.state_batch is not None:
             process.store.commit_state(turn.state_batch)
-            process.host.step(StateFlushed(self.now_us, turn.state_batch.number))
+            if process.unreported_flushes is None:
+                process.host.step(StateFlushed(self.now_us, turn.state_batch.number))
+            else:
+                process.unreported_flushes.append(turn.state_batch.number)
         if turn.shard_map is not None:
             process.store.save_shard_map(turn.shard_map)
             process.host.step(ShardMapPersisted(self.now_us, turn.shard_map))

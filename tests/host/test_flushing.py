@@ -32,16 +32,12 @@ def test_applied_state_is_flushed_within_the_maximum_flush_age(cluster: Cluster)
     assert leader.host.flusher.buffer_bytes == 0
 
 
-@pytest.mark.replaces_code
 def test_applying_stalls_while_the_write_buffer_is_at_twice_its_limit() -> None:
     limits = Limits(write_buffer_bytes_max=2_000)
     cluster = Cluster(hosts=1, shards=1, config=HostConfig(limits=limits))
     cluster.run(3)
     leader = cluster.leader_of(SHARD)
-    flushes: list[object] = []
-    leader.store.commit_state = flushes.append  # type: ignore[method-assign]  # Simulates a hung disk.
-    cluster_step = leader.host.step
-    leader.host.step = lambda event: None if type(event).__name__ == "StateFlushed" else cluster_step(event)  # type: ignore[method-assign]
+    flushes = leader.unreported_flushes = []
     for request_id in range(1, 40):
         put(cluster, leader, request_id, b"k%d" % request_id, b"v" * 200)
         cluster.settle()

@@ -6,14 +6,16 @@ from collections.abc import Callable
 from pathlib import Path
 from random import Random
 
+import attrs
 import pytest
 
+from shardraft.host.events import MergeAdvanced, StateFlushed
 from shardraft.host.host import Host
 from shardraft.host.snapshots.transfer import SnapshotTarget
 from shardraft.host.turn import HostLogEvent, SnapshotImpossible, StageChunk
 from shardraft.kv.dead_rows import DEAD_ROWS_MIN
 from shardraft.server.boot import open_voter_store
-from shardraft.server.driver import Driver
+from shardraft.server.driver import MERGE_REPORT_US, Driver
 from shardraft.server.inbox import Inbox
 from shardraft.server.options import ServerOptions
 from shardraft.server.turns import Network
@@ -75,5 +77,29 @@ async def test_the_state_thread_serves_each_request_for_a_merge(tmp_path: Path) 
 
     await driver.run(until=request_when_idle)
     assert requests == [True] * 3
+    assert await driver.close()
+    store.close()
+
+
+@pytest.mark.parametrize(
+    ("step_us", "expected"),
+    [
+        (MERGE_REPORT_US // 10, [(StateFlushed, 7, False)]),
+        (MERGE_REPORT_US // 2, [(StateFlushed, 7, True), (MergeAdvanced, 60), (MergeAdvanced, 20), (MergeAdvanced, 0)]),
+    ],
+)
+async def test_only_a_slow_merge_is_reported_apart_from_its_flush(tmp_path, monkeypatch, step_us, expected) -> None:
+    driver, _, store, _, _ = start_driver(tmp_path)
+    reported = []
+
+    def steps():
+        for step, remaining_percent in enumerate([100, 80, 60, 40, 20]):
+            monkeypatch.setattr("shardraft.server.driver.now_us", lambda step=step: step * step_us)
+            yield remaining_percent
+
+    monkeypatch.setattr(driver._inbox, "call_soon", lambda callback: callback())
+    monkeypatch.setattr(driver, "_state_written", reported.append)
+    driver._run_flush(7, steps())()
+    assert [(type(event), *attrs.astuple(event)[1:]) for event in reported] == expected
     assert await driver.close()
     store.close()

@@ -120,7 +120,7 @@ def test_a_disk_that_hangs_finishes_nothing_until_it_is_released() -> None:
     bench.flush(0)
     bench.agenda.run_until(60_000_000)
     assert (bench.committed, bench.last_index) == ([], 0)
-    assert bench.events == [(StateFlushed, 0)], "the state's disk does not hang"
+    assert bench.events == [(StateFlushed, 0, False)], "the state's disk does not hang"
     assert bench.disk.log_commit_started_us == 0
     bench.disk.release()
     bench.agenda.run_until(60_010_000)
@@ -139,7 +139,7 @@ def test_a_hung_disk_stays_hung_after_a_process_crash() -> None:
     assert (bench.committed, bench.events, bench.last_index) == ([], [], last_index)
     bench.disk.release()
     bench.agenda.run_until(60_020_000)
-    assert (bench.committed, bench.events) == ([(last_index + 1,)], [(StateFlushed, 0)])
+    assert (bench.committed, bench.events) == ([(last_index + 1,)], [(StateFlushed, 0, False)])
 
 
 def test_an_entry_with_a_flipped_bit_fails_reads_and_recovery() -> None:
@@ -179,7 +179,7 @@ def test_a_flush_does_not_delay_the_log() -> None:
     bench.agenda.run_until(900)
     assert bench.committed == [(1,)]
     bench.agenda.run_until(20_000)
-    assert bench.events == [(StateFlushed, 0)]
+    assert bench.events == [(StateFlushed, 0, False)]
 
 
 def test_a_snapshot_install_writes_the_state_and_resets_the_log_after_pending_writes() -> None:

@@ -1,15 +1,17 @@
 """No flush is left with a large part of a merge, whatever the sizes of the values and their order."""
 
+import sys
 from itertools import count
 
 import pytest
 
+from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import Stored
 from shardraft.storage.state import digests, writing
 from shardraft.storage.state.merge_schedule import RUNS_PER_FLUSH_MAX, cost_of_blocks, cost_of_leaves, cost_of_rows
 from shardraft.storage.state.runs import MERGED_RUNS, RUNS_MAX, leaves_of
 from shardraft.storage.store import SCARCE_MERGE_RATIO, DiskStore
-from tests.contracts.store_world import SHARD_MAP, flush, scanned, state_at
+from tests.contracts.store_world import SHARD_MAP, flush, image_of, scanned, state_at
 
 SMALL, LARGE, TINY = (100, 10), (5, 20_000), (3, 10)
 """Kinds of flushes: the number of rows, and the size of each value."""
@@ -90,6 +92,21 @@ def test_a_tiny_flush_does_only_one_step_of_a_merge_that_has_time(load):
     load.store.state.merge_oldest(3)
     load.flush([TINY] * 2)
     assert len(load.merged) == writing.MERGE_RECORDS_MAX
+
+
+@pytest.mark.parametrize("rows", [SMALL[0], TINY[0]])
+def test_a_flush_is_stored_and_released_before_it_reports_the_progress_of_its_merge(load, rows):
+    load.flush([SMALL] * MERGED_RUNS + [TINY] * 2)
+    changes = {b"099 %03d" % number: Stored(99, b"value") for number in range(rows)}
+    image = image_of(state_at(1, 99), changes)
+    references = sys.getrefcount(image)
+    steps = load.store.flush_in_steps(StateBatch(99, (image,)))
+    assert next(steps) == 100
+    assert dict(scanned(load.store, 1)) == load.table | changes
+    assert sys.getrefcount(image) == references
+    percentages = list(steps)
+    assert percentages == sorted(set(percentages), reverse=True)
+    assert 1 <= percentages[-1] < 35 < percentages[0]
 
 
 def test_the_cost_of_a_run_covers_its_rows_and_a_block_of_the_key_index_for_each():

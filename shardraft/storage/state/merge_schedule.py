@@ -59,6 +59,10 @@ class MergeSchedule:
         self.share = 1 + self.remaining // max(1, min(len(costs), flushes))
         """The cost that one flush may have to merge."""
 
+    def overdue(self, free_runs: int) -> int:
+        """Return the cost that would remain after the flushes that fill the ``free_runs`` have merged a share each."""
+        return self.remaining - free_runs * self.share
+
     def is_behind(self, free_runs: int) -> bool:
         """Returns whether the flushes that fill the ``free_runs`` could not end the merge with a share each."""
-        return not free_runs or self.remaining > free_runs * self.share
+        return not free_runs or self.overdue(free_runs) > 0

@@ -256,16 +256,19 @@ class StateEnvironment(StateReader):
         self.merge_demand.flushed(images)
         return max(records * ROW_COST, self._merger.cost_of_runs - cost_before)
 
-    def merge_after_flush(self, cost: int) -> None:
+    def merge_after_flush(self, cost: int) -> Iterator[int]:
         """If a merge is due, merge the ``cost`` that a flush has added, up to one share of the merge.
 
         A cheap flush uses a run database too, so it merges more than it has added if the merge is behind its schedule.
+        Before each step, this yields the percentage of the work that remains, which is at least 1.
         """
         self._start_merge_if_due()
         budget = min(cost, self._merger.schedule.share)
-        while self._merging and (budget > 0 or self.is_merge_behind):
+        total, merged = max(1, budget, self._merger.schedule.overdue(RUNS_MAX - len(self._runs))), 0
+        while self._merging and (merged < budget or self.is_merge_behind):
+            yield max(1, 100 - 100 * merged // total)
             self._pace.begin_transaction()
-            budget -= self._check_or_merge(MERGED_UNDER_PRESSURE if self._pace.is_saturated else 1)
+            merged += self._check_or_merge(MERGED_UNDER_PRESSURE if self._pace.is_saturated else 1)
 
     @property
     def is_merge_behind(self) -> bool:
