@@ -80,7 +80,7 @@ class Flusher:
         self._number = 0
         self._waiting: _Flush | None = None
         """The flush that is capturing its replicas' states, or waits until their logs are persisted up to those
-        states.
+        states and the previous flush's merging has ended.
         """
         self._submitted: _Flush | None = None
         """The flush that the store is writing. At most one of ``_waiting`` and ``_submitted`` is set."""
@@ -142,7 +142,9 @@ class Flusher:
 
     def _is_wanted_by_reads(self) -> bool:
         dead_rows = self.dead_rows
-        return dead_rows.skipped > 0 and dead_rows.justify(self.buffer_bytes + _IMAGE_BYTES * len(self._dirty))
+        if not dead_rows.skipped or self._unmerged_percent:
+            return False
+        return dead_rows.justify(self.buffer_bytes + _IMAGE_BYTES * len(self._dirty))
 
     def apply(self, replica: Replica, now_us: int) -> None:
         """Apply the committed entries of ``replica``, up to one turn's limit, and account for the buffered bytes."""
@@ -182,6 +184,8 @@ class Flusher:
         flush = self._waiting
         if flush is None or not self._capture(flush):
             return None
+        if self._unmerged_percent:
+            return None  # Otherwise the store's other jobs would wait behind two merges.
         for replica, image in zip(flush.replicas, flush.images, strict=True):
             if replica.log.persisted_index < image.state.last_applied:
                 return None
@@ -227,9 +231,6 @@ class Flusher:
         assert flush.number == number, "flushes finish in the order they were submitted"
         self._submitted = None
         self.dead_rows.skipped = 0
-        if self._early_begun_us is not None:
-            pause_us = EARLY_FLUSH_PAUSES * (now_us - self._early_begun_us)
-            self._early_allowed_us = now_us + max(pause_us, EARLY_FLUSH_PAUSE_US_MIN)
         bytes_before = self.buffer_bytes
         for replica in flush.replicas:
             machine = replica.machine
@@ -237,10 +238,13 @@ class Flusher:
             machine.end_flush()
             self.buffer_bytes += machine.buffer_bytes - buffered
         self._flushed_bytes = bytes_before - self.buffer_bytes
-        self._unmerged_percent = 100 if is_merging else 0
+        self.merge_advanced(100 if is_merging else 0, now_us)
 
-    def merge_advanced(self, remaining_percent: int) -> None:
+    def merge_advanced(self, remaining_percent: int, now_us: int) -> None:
         self._unmerged_percent = remaining_percent
+        if self._early_begun_us is not None:
+            pause_us = EARLY_FLUSH_PAUSES * (now_us - self._early_begun_us)
+            self._early_allowed_us = now_us + max(pause_us, EARLY_FLUSH_PAUSE_US_MIN)
 
     def suspend(self, replica: Replica) -> None:
         """Exclude ``replica`` from the next flush, which would overwrite the snapshot that is about to be installed."""

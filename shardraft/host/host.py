@@ -410,7 +410,7 @@ class Host:
                 self._context.touched[voter.shard] = voter
 
     def _merge_advanced(self, event: events.MergeAdvanced) -> None:
-        self.flusher.merge_advanced(event.remaining_percent)
+        self.flusher.merge_advanced(event.remaining_percent, event.now_us)
         # One busy shard could use all the released room each time, so the shards that have waited longest go first.
         waiting = {shard: self.voters[shard] for shard in self._stalled if shard in self.voters}
         self._context.touched, self._stalled = waiting | self._context.touched, {}

@@ -322,8 +322,7 @@ class DiskStore:
         while len(self._state.run_sizes) == RUNS_MAX and (runs := self._fitting_runs()):
             self._state.merge_oldest(runs)
         cost = self._state.commit(batch)
-        is_near_quota = self._limits.state_bytes_max - self._state_bytes() < self._limits.disk_regained_bytes
-        is_large, must_free_space = _is_large(batch), is_near_quota and _mostly_deletes(batch)
+        is_large, must_free_space = _is_large(batch), self._is_near_quota() and _mostly_deletes(batch)
         del batch  # The host reuses this memory during the merge.
         if self._is_scarce(self._measure()):
             budget = SCARCE_MERGE_RATIO * cost
@@ -336,12 +335,15 @@ class DiskStore:
         if is_large:
             self._maintenance.postpone_merge()
         self._build_index()  # A build that ran out of disk space resumes here, if the host never becomes idle.
-        if must_free_space:
+        if must_free_space and self._is_near_quota():
             # A deletion frees no space until its run is merged, and a host that keeps receiving deletes never becomes
             # idle. So merge immediately.
             while runs := self._fitting_runs():
                 self._state.merge_oldest(runs)
         self._publish_space()
+
+    def _is_near_quota(self) -> bool:
+        return self._limits.state_bytes_max - self._state_bytes() < self._limits.disk_regained_bytes
 
     def _is_scarce(self, usage: DiskUsage) -> bool:
         """Returns whether merging all runs at once, after another flush, could make the host low on disk space.

@@ -116,3 +116,16 @@ def test_flushes_that_reads_cause_are_rate_limited(cluster: Cluster, took_us: in
     assert flusher.deadline_us == took_us + pause_us
     assert flusher.take(took_us + pause_us - 1) is None
     assert flusher.take(took_us + pause_us) is not None
+
+
+def test_a_slow_merge_counts_towards_the_pause_after_a_flush_that_reads_caused(cluster: Cluster) -> None:
+    flusher, replica = Flusher(Limits()), cluster.leader_of(SHARD).host.replicas[SHARD]
+    flusher.mark_dirty(replica, 0)
+    flusher.dead_rows.skipped = 2 * DEAD_ROWS_MIN
+    assert flusher.take(0) is not None
+    flusher.flushed(1, 1, is_merging=True)
+    flusher.mark_dirty(replica, 1)
+    flusher.dead_rows.skipped = 2 * DEAD_ROWS_MIN
+    assert flusher.take(10**6) is None
+    flusher.merge_advanced(0, 10**6)
+    assert flusher.deadline_us == (1 + EARLY_FLUSH_PAUSES) * 10**6

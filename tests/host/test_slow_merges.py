@@ -65,6 +65,15 @@ def test_a_busy_shard_does_not_take_all_released_room():
     assert not merging.host.voters[OTHER].applied_behind
 
 
+def test_the_next_flush_is_submitted_when_the_merge_ends():
+    merging = Merging()
+    merging.step(MergeAdvanced, 1)
+    merging.fill()
+    assert not merging.flushes
+    merging.step(MergeAdvanced, 0)
+    assert len(merging.flushes) == 1
+
+
 def test_a_host_is_not_idle_until_the_last_merge_ends():
     merging = Merging()
     merging.host.flusher.want()
