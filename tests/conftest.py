@@ -53,6 +53,11 @@ def pytest_itemcollected(item):
         item.add_marker(pytest.mark.heavy)
 
 
+def pytest_collection_modifyitems(items):
+    """Start with the manual's examples. Their test takes minutes, so at the end it would leave workers idle."""
+    items.sort(key=lambda item: not item.nodeid.startswith("tests/test_docs.py"))
+
+
 def pytest_collection_finish():
     """Exempt the modules and the thousands of collected tests from garbage collection, since they live until exit."""
     gc.freeze()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 from collections.abc import Iterator
-from functools import cache
+from functools import cache, lru_cache
 from pathlib import Path
 
 import attrs
@@ -95,9 +95,22 @@ class Module:
         return package_of(self.name)
 
 
-@cache
+@lru_cache(maxsize=1)  # The trees of all files are millions of objects, which would slow each later garbage collection.
 def _parse(text: str) -> ast.Module:
     return ast.parse(text)
+
+
+def _children(node: ast.AST) -> list[ast.AST]:
+    """Return the statements and clauses directly in ``node``. Most nodes are expressions, which contain none."""
+    return [
+        child for field in ("body", "handlers", "cases", "orelse", "finalbody") for child in getattr(node, field, ())
+    ]
+
+
+def _statements(node: ast.AST) -> Iterator[ast.AST]:
+    for child in _children(node):
+        yield child
+        yield from _statements(child)
 
 
 def package_of(name: str) -> str:
@@ -121,7 +134,7 @@ def product() -> list[Module]:
 
 def imports_of(module: Module) -> Iterator[tuple[int, str]]:
     """Yield the line and dotted name of everything that ``module`` imports, including imports inside functions."""
-    for node in ast.walk(module.tree):
+    for node in _statements(module.tree):
         if isinstance(node, ast.Import):
             yield from ((node.lineno, alias.name) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -151,7 +164,7 @@ def upward_imports(module: Module) -> list[str]:
 def impurities(module: Module) -> list[str]:
     """Return each use of a clock, entropy, threads, logging, I/O or async code, which a pure package must not have."""
     problems = []
-    imports = [node for node in ast.walk(module.tree) if isinstance(node, ast.Import)]
+    imports = [node for node in _statements(module.tree) if isinstance(node, ast.Import)]
     has_random = any(alias.name == "random" for node in imports for alias in node.names)
     for line, name in imports_of(module):
         top, _, rest = name.partition(".")
@@ -176,14 +189,14 @@ def _is_global_random(node: ast.AST) -> bool:
     )
 
 
-def reachable(start: str, modules: dict[str, Module]) -> dict[str, str]:
-    """Map every module that importing ``start`` loads to the module that imports it.
+def reachable(starts: list[str], modules: dict[str, Module]) -> dict[str, str]:
+    """Map every module that importing ``starts`` loads to the module that imports it.
 
     Only the imports of the given ``modules`` are followed. Any other module is listed by its top-level name only.
     Imports under ``if TYPE_CHECKING`` load nothing and are left out.
     """
-    found = {start: ""}
-    waiting = [start]
+    found = dict.fromkeys(starts, "")
+    waiting = list(starts)
     while waiting:
         module = modules.get(name := waiting.pop())
         if module is None:
@@ -202,7 +215,7 @@ def reachable(start: str, modules: dict[str, Module]) -> dict[str, str]:
 def _loaded_by(module: Module) -> list[str]:
     quiet = {
         inner
-        for node in ast.walk(module.tree)
+        for node in _statements(module.tree)
         if isinstance(node, ast.If) and ast.unparse(node.test).endswith("TYPE_CHECKING")
         for inner in range(node.body[0].lineno, (node.body[-1].end_lineno or 0) + 1)
     }
@@ -223,14 +236,14 @@ def too_long(name: str, text: str) -> list[tuple[str, int]]:
 def _code_lines(text: str) -> set[int]:
     """The numbers of the lines that are not blank, a comment or part of a docstring."""
     lines = {number for number, line in enumerate(text.split("\n"), 1) if line.strip()[:1] not in ("", "#")}
-    for node in ast.walk(_parse(text)):
+    for node in _statements(_parse(text)):
         if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and isinstance(node.value.value, str):
             lines.difference_update(range(node.lineno, node.end_lineno + 1))
     return lines
 
 
 def _functions(tree: ast.AST, scope: str = "") -> Iterator[tuple[str, ast.FunctionDef | ast.AsyncFunctionDef]]:
-    for node in ast.iter_child_nodes(tree):
+    for node in _children(tree):
         inner = scope
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
             inner = f"{scope}.{node.name}".lstrip(".")

@@ -104,8 +104,9 @@ def test_the_simulator_reaches_no_trio_lmdb_or_capnp() -> None:
     starts = [module.name for module in PRODUCT if module.package == "sim"]
     assert starts
     forbidden = {"trio", "lmdb", "capnp", "anyio", "asyncio", "threading"}
-    for start in starts:
-        assert forbidden & set(rules.reachable(start, MODULES)) == set(), start
+    importers = rules.reachable(starts, MODULES)
+    assert set(starts) <= set(importers)
+    assert {name: importers[name] for name in forbidden & set(importers)} == {}
 
 
 def test_imports_are_followed_transitively() -> None:
@@ -115,12 +116,12 @@ def test_imports_are_followed_transitively() -> None:
         "shardraft.host": Module("shardraft.host", "", True),
         "shardraft.host.host": Module("shardraft.host.host", "import trio.abc"),
     }
-    assert rules.reachable("shardraft.sim", modules)["trio"] == "shardraft.host.host"
+    assert rules.reachable(["shardraft.sim"], modules)["trio"] == "shardraft.host.host"
 
 
 def test_the_router_reaches_only_the_packages_that_a_client_needs() -> None:
     starts = [module.name for module in PRODUCT if module.package in ("router", "router.core")]
-    reached = {name for start in starts for name in rules.reachable(start, MODULES)}
+    reached = rules.reachable(starts, MODULES)
     assert "shardraft_router.core.core" in reached
     packages = {rules.package_of(name) for name in reached if name in MODULES}
     base = {"", "types", "levels", "errors", "config", "octets", "reporting", "platform", "tunnel"}

@@ -16,7 +16,7 @@ _UNIT_TESTS = (
     "gateway/test_odd_values.py platform/test_at_once.py test_environments.py"
 )
 _FAST_PATH_TESTS = "blocking tls/test_handshakes.py tls/test_records.py"
-_CLUSTER_TESTS = "blocking cli drills gateway process sim system tls tunnel upgrade"
+_CLUSTER_TESTS = "blocking cli drills gateway interface process sim system tls tunnel upgrade"
 """The slow tests in these directories run real hosts, which need much less CPU time when compiled."""
 
 

@@ -264,7 +264,8 @@ def refuse_marked_puts(endpoint, request, retry_after_ms=60_000):
 
 
 @pytest.mark.heavy
-async def test_deletes_and_renewals_succeed_while_refused_puts_hold_all_call_slots():
+async def test_deletes_and_renewals_succeed_while_refused_puts_hold_all_call_slots(monkeypatch):
+    monkeypatch.setattr(Driver, "limits", RouterLimits())  # The router closes while it holds a lock.
     async with serving(hosts=1, shards=1) as server, open_router(server.endpoints, in_flight_max=1) as router:
         key, fencing = await router.lock("job", ttl_seconds=600).acquire_detached()
         lease = router.lock("other job", ttl_seconds=600)
