@@ -87,6 +87,7 @@ class Client:
     def kill(self) -> None:
         self._process.kill()
         self._process.wait()
+        self._process.stdin.close()
         self._reader.join()
 
 
