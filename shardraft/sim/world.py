@@ -711,10 +711,10 @@ class World:
         self.record(f"crash point of {process.node}: {crash.point.value}")
         self.count(crash.point.crash)
         self.crash(process.node)
-        self.agenda.after(crash.down_us, self._start_again, process)
+        self.agenda.after(crash.down_us, self._start_again, process, process.boot)
 
-    def _start_again(self, process: Process) -> None:
-        if not process.is_up:
+    def _start_again(self, process: Process, boot: int) -> None:
+        if process.boot == boot:  # Otherwise the process has run since, and a scenario may need it to stay down.
             self.start_process(process.node)
 
     def disk_failed(self, process: Process, error: StorageError) -> None:

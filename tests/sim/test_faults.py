@@ -56,6 +56,16 @@ def test_a_process_recovers_from_a_crash_at_any_crash_point(point: Point, times:
     assert cluster.get_everywhere(b"filler-29") == b"." * 100
 
 
+def test_the_restart_after_a_crash_point_does_not_end_a_later_outage() -> None:
+    cluster = Cluster()
+    world, process = cluster.world, cluster.process(cluster.elect())
+    world.crash_point_reached(process, CrashPoint(Point.RELEASED, 1, 700_000))
+    world.heal()
+    world.crash(process.node)
+    cluster.run(seconds=1)
+    assert not process.is_up
+
+
 @pytest.mark.sweep
 @pytest.mark.parametrize("point", SNAPSHOT_POINTS)
 def test_a_process_recovers_from_a_crash_during_a_snapshot_transfer(point: Point) -> None:
