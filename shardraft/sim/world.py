@@ -714,7 +714,7 @@ class World:
         self.agenda.after(crash.down_us, self._start_again, process, process.boot)
 
     def _start_again(self, process: Process, boot: int) -> None:
-        if process.boot == boot:  # Otherwise the process has run since, and a scenario may need it to stay down.
+        if process.boot == boot:  # Otherwise the process was started since, and a scenario may need it to stay down.
             self.start_process(process.node)
 
     def disk_failed(self, process: Process, error: StorageError) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from shardraft.config import HostConfig, Limits
@@ -174,19 +176,20 @@ def test_clients_scan_the_queue_when_the_index_is_full(monkeypatch):
     assert {type(each) for each in requests} == {LockRequest, ScanRequest}
 
 
+def join_in_key_order(cluster, monkeypatch, client, digit, **options):
+    """Queue a claim whose key sorts by ``digit``."""
+    monkeypatch.setattr(Locks, "fresh_key", lambda locks, lock: locks._prefix(lock) + digit * CLAIM_ID_BYTES)
+    made = claim(client, **options)
+    cluster.run_until(lambda: made.fencing)
+    return made
+
+
 @pytest.mark.replaces_code
 @pytest.mark.parametrize("change", ["new claims", "withdrawal", "none"])
 def test_a_queue_that_changes_between_pages_does_not_begin_with_a_waiter(change, monkeypatch):
     cluster = started()
     owner, observer = cluster.client(), cluster.world.add_client(RouterLimits(page_entries_max=1))
-
-    def join(digit):
-        """Queue a claim whose key sorts by ``digit``."""
-        monkeypatch.setattr(Locks, "fresh_key", lambda locks, lock: locks._prefix(lock) + digit * CLAIM_ID_BYTES)
-        made = claim(owner)
-        cluster.run_until(lambda: made.fencing)
-        return made
-
+    join = partial(join_in_key_order, cluster, monkeypatch, owner)
     holder, waiter = join(b"8"), join(b"5")
     expected = [holder, waiter, join(b"9")] if change != "new claims" else []
     submit_page, pages = observer.core.submit_page, []
@@ -207,6 +210,37 @@ def test_a_queue_that_changes_between_pages_does_not_begin_with_a_waiter(change,
     observer.pump()
     cluster.wait(call)
     assert [each.fencing for each in call.contenders] == [each.fencing for each in expected]
+
+
+@pytest.mark.replaces_code
+@pytest.mark.parametrize("wait_us", [0, 500_000], ids=["the wait ends before the scan", "during the scan"])
+def test_a_refusal_after_a_scan_of_several_pages_does_not_wait_to_verify_the_holder(wait_us, monkeypatch):
+    cluster = started()
+    cluster.process(1).unknown_requests = (LockRequest,)
+    owner, client = cluster.client(), cluster.world.add_client(RouterLimits(page_entries_max=1))
+    join = partial(join_in_key_order, cluster, monkeypatch)
+    holder, waiter, successor = (join(owner, digit) for digit in (b"8", b"1", b"7"))
+    submit_page, pages = client.core.submit_page, []
+    monkeypatch.setattr(client.core, "submit_page", pages.append)
+    refused = join(client, b"9", give_up_us=client.clock.now_us() + wait_us)
+    refused._last_holder = holder.fencing  # As after a failed withdrawal, the next depends on the preceding claim.
+    cluster.run_until(lambda: pages)
+    submit_page(pages.pop())
+    client.pump()
+    cluster.run(seconds=1)
+    for each in (waiter, holder):
+        release(cluster, each)
+        cluster.run_until(lambda each=each: each.is_released)
+    monkeypatch.undo()
+    reads = []
+    monkeypatch.setattr(client.core, "read", lambda *arguments: reads.append(arguments))
+    submit_page(pages.pop())
+    client.pump()
+    cluster.run_until(lambda: refused.is_ended)
+    assert isinstance(refused.error, LockHeld)
+    assert not refused.is_holder_certain
+    assert reads == []
+    cluster.run_until(lambda: successor.is_acquired)
 
 
 def grants_in_one_second(wait_us, routers):

@@ -130,7 +130,8 @@ class LockChecks:
         """Check that whenever a claim failed with ``LockHeld``, the reported holder was not itself a refused claim."""
         refused = {(claim.lock, claim.fencing) for claim in self.claims if isinstance(claim.error, LockHeld)}
         for claim in self.claims:
-            if isinstance(claim.error, LockHeld) and (claim.lock, claim.error.found_revision) in refused:
+            error = claim.error if claim.is_holder_certain else None
+            if isinstance(error, LockHeld) and (claim.lock, error.found_revision) in refused:
                 raise SimulationFailure(f"lock {claim.lock!r}: {claim.fencing} was refused although nobody held it")
 
     def check_writes(self, lock: bytes, key: bytes, *, are_guarded: bool) -> None:

@@ -411,6 +411,8 @@ class Claim:
         """Why the claim has failed. A release sets it too, if it finds that the lock was broken."""
         self.is_acquired = False
         """Whether the claim has ever held the lock."""
+        self.is_holder_certain = True
+        """False if the latest position came from several pages, whose first contender may never have held the lock."""
         self.deadline_us = NEVER_US
         """The time by which the claim has acquired the lock or failed."""
         self.block: object = None
@@ -624,6 +626,7 @@ class Claim:
         if not self._continues(Phase.WAITING):
             return
         if query.reply is not None:
+            self.is_holder_certain = True
             yield from self._act_on(query.reply)
         elif isinstance(query.error, _NOT_INDEXED):
             yield from self._scan_queue()
@@ -655,6 +658,8 @@ class Claim:
         if queue.error is not None:
             yield from self._back_off_or_fail(queue.error)
             return
+        # Verifying the holder would delay a refusal for as long as the queue advances.
+        self.is_holder_certain = queue.pages == 1
         reply = reply_from_scan(queue.contenders, self.key, queue.revision)
         if reply.claim_revision == self.fencing and reply.previous and self._may_wait:
             yield from self._wait_behind(self.key[:-CLAIM_ID_BYTES] + reply.previous, queue.revision)
