@@ -11,7 +11,7 @@ from shardraft.config import HostConfig, Limits
 from shardraft.errors import StorageError
 from shardraft.host.identity.incarnations import KnownIncarnations, Start
 from shardraft.raft.entry import EntryKind, decode_entry, encode_entry
-from shardraft.raft.leader import HUNG_TIMEOUTS, Leader
+from shardraft.raft.leader import HUNG_TIMEOUTS, LAST_RESORT_TIMEOUTS, Leader
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.faults.crash_points import SNAPSHOT_POINTS, CrashPoint, Point
 from shardraft.sim.report import REFUSED, STOPPED
@@ -19,6 +19,7 @@ from shardraft.sim.store import COPY_NONCES, SimStore
 from shardraft.types import HostId, ShardId
 from shardraft_router.core import RouterLimits
 from tests.sim.cluster import Cluster
+from tests.sim.test_full_disks import limit_free_space
 
 SMALL_LOG = HostConfig(limits=Limits(log_bytes_max=3_000, log_held_bytes_max=6_000, flush_age_ms_max=100))
 
@@ -158,6 +159,21 @@ def test_a_leader_that_keeps_leading_with_a_hung_disk_is_detected(monkeypatch, h
     cluster.put(b"k", b"v")
     with pytest.raises(SimulationFailure, match="leads shard 1, and its disk has been hanging"):
         cluster.run(seconds=seconds)
+
+
+@pytest.mark.replaces_code
+def test_a_hung_leader_whose_followers_are_full_is_detected_only_after_its_longer_bound(monkeypatch) -> None:
+    monkeypatch.setattr(Leader, "_check_disk", lambda _: False)
+    cluster = Cluster()
+    leader = cluster.elect()
+    for host in cluster.followers():
+        limit_free_space(cluster, host, 100 << 20)
+    cluster.run(seconds=2)
+    hang(cluster, leader)
+    cluster.delete(b"k")
+    cluster.run(seconds=LAST_RESORT_TIMEOUTS - 1)
+    with pytest.raises(SimulationFailure, match="leads shard 1, and its disk has been hanging"):
+        cluster.run(seconds=3)
 
 
 def test_no_process_starts_on_a_disk_that_hangs() -> None:

@@ -13,7 +13,7 @@ from shardraft.config import RaftConfig
 from shardraft.host.events import PeerFrameReceived
 from shardraft.host.host import Host
 from shardraft.host.messages import PeerMessage
-from shardraft.raft.leader import HUNG_TIMEOUTS
+from shardraft.raft.leader import HUNG_TIMEOUTS, LAST_RESORT_TIMEOUTS, Leader
 from shardraft.raft.messages import RequestPreVote, RequestPreVoteReply, ShardMessage
 from shardraft.raft.ready import BecameLeader
 from shardraft.sim.failure import SimulationFailure
@@ -69,8 +69,7 @@ class HungLeaders:
             leading = voter.raft.leading
             if leading is None or voter.raft.is_sole_voter or voter.stopped:
                 continue
-            has_fast_followers = not leading.commit_us and not leading.change_in_progress
-            if has_fast_followers or now_us - since_us > HUNG_TIMEOUTS * self._hang_us_max:
+            if now_us - since_us > _timeouts_to_step_down(leading) * self._hang_us_max:
                 # A longer gap between two turns is a pause of the process.
                 ran_us = ran_us + min(now_us - last_us, self._heartbeat_us) if last_us > since_us else 0
                 self._overdue[process.node, shard] = now_us, ran_us
@@ -80,6 +79,16 @@ class HungLeaders:
                         f" {(now_us - since_us) // 1000} ms"
                     )
         return True
+
+
+def _timeouts_to_step_down(leader: Leader) -> int:
+    """Return for how many election timeouts ``leader`` may keep leading while a write hangs."""
+    if leader.commit_us or leader.change_in_progress:
+        return HUNG_TIMEOUTS
+    if not leader.transfer.is_best_despite_slow_disk():
+        return 1
+    # Full followers may store nothing, and then give no evidence that they are faster.
+    return LAST_RESORT_TIMEOUTS if leader.raft.commit_index > leader.raft.log.persisted_index else HUNG_TIMEOUTS
 
 
 class PreVotes:
