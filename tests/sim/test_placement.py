@@ -5,7 +5,7 @@ from __future__ import annotations
 import attrs
 import pytest
 
-from shardraft.config import HostConfig, PlannerConfig
+from shardraft.config import HostConfig, PlannerConfig, RaftConfig
 from shardraft.host.events import StopRequested
 from shardraft.placement.coordinator import Coordinator
 from shardraft.placement.state import state_of
@@ -68,6 +68,24 @@ def test_the_planner_converges_to_a_balanced_placement(seed: int, hosts: int) ->
 def test_the_planner_splits_shards_under_faults_and_converges() -> None:
     options = SimulationOptions(seed=24, spares=2, shards=1, learners=(1,), seconds=6.0, planner=True, splits=True)
     assert simulate(options).faults_by_kind["planned: split"] > 0
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("after_ms", [12_900, 15_000], ids=["at the end of the planner's silence", "after it"])
+def test_the_final_check_waits_for_a_split_that_a_late_leadership_transfer_has_delayed(after_ms: int) -> None:
+    config = HostConfig(raft=RaftConfig(preferred_after_ms=after_ms), planner=PlannerConfig(split_bytes=800))
+    cluster = Cluster(config=config, planner=True, splits=True)
+    world, preferred = cluster.world, cluster.elect()
+    world.crash(preferred)
+    cluster.run_until(lambda: world.leader_of(1) is not None)
+    world.start_process(preferred)
+    cluster.settle()
+    for number in range(20):
+        cluster.put(b"key %d" % number, bytes(100))
+    cluster.run(seconds=7)
+    assert (len(world.shard_map.shards), leaders(world) & {preferred}) == (1, set())
+    world.placement.await_convergence()
+    assert len(world.shard_map.shards) > 1
 
 
 @pytest.mark.heavy

@@ -98,21 +98,31 @@ class SimPlacement:
         self._late_share = 0.0
         if world.options.upgrades:
             self.unblock_planner()
-        self._acted_us = began_us = world.agenda.now_us
-        while world.agenda.now_us < self._acted_us + _QUIET_US:
-            world.run_until(self._acted_us + _QUIET_US)
-            if self._acted_us > began_us + CONVERGES_WITHIN_US:
-                raise world.failure("the planner does not fall silent")
-        # Wait for pending leadership transfers. The planner relies on each leader to transfer leadership to the
-        # preferred replica, which happens only some seconds after a late election. It also waits until it has forgotten
-        # a slow commit, such as one during a crash of its followers.
-        deadline_us = world.agenda.now_us + MEMORY_US + _QUIET_US
-        while self._is_transfer_pending() and world.agenda.now_us < deadline_us:
+        changed_us, leaders = world.agenda.now_us, self._leaders()
+        deadline_us = changed_us + CONVERGES_WITHIN_US
+        while world.agenda.now_us < max(changed_us, self._acted_us) + self._quiet_us():
             world.run(0.5)
+            if self._acted_us > deadline_us:
+                raise world.failure("the planner does not fall silent")
+            # The planner does not split a shard whose leadership is about to move, so a new leader may give it work.
+            if self._leaders() != leaders and world.agenda.now_us <= deadline_us:
+                changed_us, leaders = world.agenda.now_us, self._leaders()
         try:
             self.placement.check_end()
         except SimulationFailure as failure:
             raise world.failure(failure.reason) from failure
+
+    def _leaders(self) -> list[Process | None]:
+        return [self._world.leader_of(shard.shard) for shard in self._world.shard_map.shards]
+
+    def _quiet_us(self) -> int:
+        """Return how long there must be no step and no new leader before the placement counts as final.
+
+        The planner relies on each leader to transfer leadership to the preferred replica, which happens only some
+        seconds after a late election. A leader also waits until it has forgotten a slow commit, such as one during a
+        crash of its followers.
+        """
+        return 2 * _QUIET_US + MEMORY_US if self._is_transfer_pending() else _QUIET_US
 
     def _is_transfer_pending(self) -> bool:
         world = self._world
