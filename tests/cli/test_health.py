@@ -37,6 +37,8 @@ def test_every_remedy_is_printed_completely_with_at_most_one_command_per_line():
         _, _, *lines = _lines_of(Health("healthy", (Finding("warning", "code", "reason", remedy, (), ()),)))
         assert all(line.count("shardraft ") <= 1 for line in lines), cause
         assert words("\n".join(lines)) == words(f"remedy: {remedy}")
+        # A command that the remedy only mentions must not look like a step to copy.
+        assert not any(re.fullmatch(r" +shardraft (archive|host --join|member|split)", line) for line in lines), cause
 
 
 def test_the_help_lists_health_under_inspect(capsys):

@@ -67,11 +67,11 @@ def test_a_stopped_archiver_is_started_or_given_up(tmp_path):
 
         assert shardraft(["expect", "archive", f"--within={ARCHIVE_LAG_SECONDS_MAX + 1}s", *target]) != 0
         run("expect", "archive", "--within=5s", *target)
-        assert reported(findings, "archive-behind", remedy="start `shardraft archive`").severity == "degraded"
+        assert reported(findings, "archive-behind", remedy="start the archiver").severity == "degraded"
         assert "archive expected within 5 s" in hosts.log_of(1)
         with RunningArchiver(hosts, tmp_path):
             cleared(findings, "archive-behind")
-        _, longer, undo = commands_in(reported(findings, "archive-behind", remedy="allow a longer lag").remedy)
+        longer, undo = commands_in(reported(findings, "archive-behind", remedy="allow a longer lag").remedy)
         run(*longer[:-1], "1h", *target)
         cleared(findings, "archive-behind")
         run("expect", "archive", "--within=5s", *target)

@@ -88,7 +88,7 @@ def test_a_lost_majority_is_recovered_and_grows_again(site):
     site.run(*command, *re.search(r"add: (.+)", site.output(*command)[1])[1].split())
     site.cleared("no-quorum")
     for host in (4, 5):
-        site.reported("low-redundancy", "`shardraft host --join` until three are in use")
+        site.reported("low-redundancy", "start hosts with --join until three are in use")
         site.join(host)
     site.cleared("low-redundancy")
 

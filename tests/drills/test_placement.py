@@ -27,7 +27,7 @@ def test_a_third_failure_domain_is_added(site):
 @drill("machine-majority")
 def test_a_third_machine_is_added(site):
     site.found("--domain=zone", machines=(1, 1, 2))
-    site.reported("machine-majority", "a third machine is needed: start hosts there with `shardraft host --join`")
+    site.reported("machine-majority", "a third machine is needed: start hosts there with --join")
     site.join(4, "--domain=zone", machine=3)
     site.cleared("machine-majority")
 
@@ -54,7 +54,7 @@ def test_a_machine_with_two_processes_is_checked_lost_and_replaced(site):
 @drill("too-few-voters")
 def test_a_single_voter_gets_peers_before_it_stops(site):
     site.found(machines=(1,))
-    site.reported("too-few-voters", "`shardraft host --join` until three are in use", can_stop=1)
+    site.reported("too-few-voters", "start hosts with --join until three are in use", can_stop=1)
     for host in (2, 3):
         site.join(host)
     site.cleared("too-few-voters", can_stop=1)

@@ -277,13 +277,13 @@ class Cause(Enum):
     FEW_HOSTS = Remedy(
         "Fewer than three hosts are in use.",
         _ADDING_PAGE,
-        "start hosts with `shardraft host --join` until three are in use; see `shardraft plan`",
+        "start hosts with --join until three are in use; see `shardraft plan`",
         _ADD_MACHINE,
     )
     FEW_MACHINES = Remedy(
         "The usable hosts are on fewer than three machines.",
         _ADDING_PAGE,
-        "{shortage}: start hosts there with `shardraft host --join`; see `shardraft plan`",
+        "{shortage}: start hosts there with --join; see `shardraft plan`",
         _ADD_MACHINE,
     )
     FEW_DOMAINS = Remedy(
@@ -303,7 +303,8 @@ class Cause(Enum):
     EVEN_VOTERS = Remedy(
         "A shard has an even number of voters.",
         "operate/shards.md#machines",
-        f"{_AWAIT_PLANNER}; an even number of voters may need one more or one less, with `shardraft member`",
+        f"{_AWAIT_PLANNER}; an even number of voters may need `shardraft member add --host ID --shard N` "
+        "or `shardraft member remove --host ID --shard N`",
     )
 
     # Earlier versions.
@@ -457,7 +458,7 @@ class Cause(Enum):
     ARCHIVE_BEHIND = Remedy(
         "",
         _CHECK_PAGE,
-        "start `shardraft archive`, or check its log and the clocks; "
+        "start the archiver, or check its log and the clocks; "
         "allow a longer lag with `shardraft expect archive --within TIME`, "
         "or run `shardraft expect archive --undo` if no archive is needed",
         "start the archiver with `systemctl start shardraft-archive` on its machine",
@@ -564,7 +565,7 @@ class Cause(Enum):
         "",
         "troubleshooting/slowness.md#overload",
         "find the busiest programs with `shardraft clients` and slow them down, or add CPU cores, hosts or learners; "
-        "hosts share the load of one busy shard only after `shardraft split`",
+        "hosts share the load of one busy shard only after `shardraft split SHARD`",
     )
     CONNECTION_STORM = Remedy(
         "",
@@ -581,7 +582,7 @@ class Cause(Enum):
     FEW_VOTERS = Remedy(
         "The shard has only one or two voters.",
         _ADDING_PAGE,
-        "accept the outage, or start hosts with `shardraft host --join` until three are in use; see `shardraft plan`",
+        "accept the outage, or start hosts with --join until three are in use; see `shardraft plan`",
         _ADD_MACHINE,
     )
     SEVERAL_STOPS = Remedy(
