@@ -3,9 +3,9 @@
     python examples/configuration.py serve
     python examples/configuration.py set colour=green workers=8     # NAME= removes a setting
 
-Both use the cluster that SHARDRAFT_ENDPOINT names, or that of ``shardraft dev``. Start any number of services: each
-prints its settings whenever they change. Kill hosts or services at will. ``follow`` yields the current state and then
-each change, from whichever replica is up to date, so the service needs no code for failures.
+Both use the cluster that SHARDRAFT_ENDPOINT or SHARDRAFT_CERTIFICATES selects, or else that of ``shardraft dev``. Start
+any number of services: each prints its settings whenever they change. Kill hosts or services at will. ``follow`` yields
+the current state and then each change, from whichever replica is up to date, so the service needs no code for failures.
 
 A service also starts without a quorum, if a learner or a surviving host is among its endpoints.
 """

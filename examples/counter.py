@@ -2,7 +2,8 @@
 
     python examples/counter.py [HOST:PORT]
 
-Without an address, it uses the cluster that SHARDRAFT_ENDPOINT names, or that of ``shardraft dev``.
+Without an address, it uses the cluster that SHARDRAFT_ENDPOINT or SHARDRAFT_CERTIFICATES selects, or else that of
+``shardraft dev``.
 
 Each task reads the counter with its revision, and writes it back only if it has not changed since. Even if hosts fail,
 no increment is lost or duplicated: the router retries, and a write is never applied twice.

@@ -4,9 +4,10 @@
     python examples/job_queue.py submit TEXT...
     shardraft scan '{jobs}/done/'
 
-All commands use the cluster that SHARDRAFT_ENDPOINT names, or that of ``shardraft dev``. A worker claims a job with a
-key that has a TTL, and renews the key while it works. If the worker crashes, its claim expires and another worker takes
-over. So a job may *run* twice, but only the worker that still holds the claim can store a result.
+All commands use the cluster that SHARDRAFT_ENDPOINT or SHARDRAFT_CERTIFICATES selects, or else that of
+``shardraft dev``. A worker claims a job with a key that has a TTL, and renews the key while it works. If the worker
+crashes, its claim expires and another worker takes over. So a job may *run* twice, but only the worker that still holds
+the claim can store a result.
 
 If all workers tried to claim the oldest job, all but one would fail each time. So a worker picks at random from a
 window of the oldest free jobs. The window grows after a conflict, and shrinks back to one job while claims succeed.

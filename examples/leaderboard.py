@@ -4,7 +4,8 @@
     python examples/leaderboard.py top [COUNT]
     python examples/leaderboard.py rank NAME
 
-All commands use the cluster that SHARDRAFT_ENDPOINT names, or that of ``shardraft dev``.
+All commands use the cluster that SHARDRAFT_ENDPOINT or SHARDRAFT_CERTIFICATES selects, or else that of
+``shardraft dev``.
 """
 
 import sys

@@ -2,7 +2,8 @@
 
     python examples/scheduler.py [HOST:PORT] NAME [TTL_SECONDS]
 
-Without an address, it uses the cluster that SHARDRAFT_ENDPOINT names, or that of ``shardraft dev``.
+Without an address, it uses the cluster that SHARDRAFT_ENDPOINT or SHARDRAFT_CERTIFICATES selects, or else that of
+``shardraft dev``.
 
 Start it in several terminals and kill the instance that prints: another takes over with the next number. No number is
 skipped or repeated, because a job and the job counter are written atomically, and only by the current leader.
