@@ -10,6 +10,7 @@ import pytest
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import StorageError
 from shardraft.host.identity.incarnations import KnownIncarnations, Start
+from shardraft.raft.core import Raft
 from shardraft.raft.entry import EntryKind, decode_entry, encode_entry
 from shardraft.raft.leader import HUNG_TIMEOUTS, LAST_RESORT_TIMEOUTS, Leader
 from shardraft.sim.failure import SimulationFailure
@@ -173,6 +174,19 @@ def test_a_hung_leader_whose_followers_are_full_is_detected_only_after_its_longe
     cluster.delete(b"k")
     cluster.run(seconds=LAST_RESORT_TIMEOUTS - 1)
     with pytest.raises(SimulationFailure, match="leads shard 1, and its disk has been hanging"):
+        cluster.run(seconds=3)
+
+
+@pytest.mark.replaces_code
+def test_a_quiescent_leader_that_ignores_a_hung_disk_is_detected_as_soon_as_a_busy_one(monkeypatch) -> None:
+    monkeypatch.setattr(Raft, "host_write_is_late", lambda raft, _, now_us: raft.advance(now_us))
+    cluster = Cluster(shards=4)
+    leader = cluster.elect()
+    cluster.run_until(lambda: cluster.leads(leader, 4))
+    cluster.run(seconds=3)
+    hang(cluster, leader)
+    cluster.delete(key_in(cluster, 1))
+    with pytest.raises(SimulationFailure, match="leads shard 4, and its disk has been hanging"):
         cluster.run(seconds=3)
 
 

@@ -85,7 +85,8 @@ def _timeouts_to_step_down(leader: Leader) -> int:
     """Return for how many election timeouts ``leader`` may keep leading while a write hangs."""
     if leader.commit_us or leader.change_in_progress:
         return HUNG_TIMEOUTS
-    if not leader.transfer.is_best_despite_slow_disk():
+    # A quiescent leader counts no voter as active, so it would always seem to be the best.
+    if leader.quiescence.is_quiescent or not leader.transfer.is_best_despite_slow_disk():
         return 1
     # Full followers may store nothing, and then give no evidence that they are faster.
     return LAST_RESORT_TIMEOUTS if leader.raft.commit_index > leader.raft.log.persisted_index else HUNG_TIMEOUTS
