@@ -34,6 +34,7 @@ LEARNERS_PER_PAUSE = 20
 SEARCH_PAUSE_US_MIN = 5_000_000
 LATE_SEARCH_INTERVAL_SECONDS_MIN = 30
 OMITTED_SECONDS_MAX = 600
+OMITTED_TRIES_MAX = 12
 ALONE_ROUNDS_MIN = 2
 RELEASE_SECONDS = 11
 """A connection hold expires after 5 s without use, and the router may notice that 5 s later."""
@@ -220,6 +221,21 @@ def test_a_search_tries_a_learner_only_if_it_departed_shortly_before_the_outage(
     dials = dials_of(client)
     cluster.run(seconds=45)
     assert bool(dials[other]) == (margin_seconds < 0)
+
+
+@pytest.mark.heavy
+def test_a_search_after_a_large_scale_in_tries_only_a_few_of_the_departed_learners():
+    cluster = tree(1, OMITTED_TRIES_MAX + 4, hosts=1)
+    client, departed = client_in(cluster, seeds=[LEARNER]), cluster.learners()[1:]
+    cluster.world.cut(both_ways([client.node], [1]))
+    start_watch(client)
+    cluster.run(seconds=3)
+    cluster.crash(*departed)
+    cluster.run(seconds=90)
+    dials = dials_of(client)
+    cluster.crash(LEARNER)
+    cluster.run(seconds=45)
+    assert len([node for node in departed if dials[node]]) == OMITTED_TRIES_MAX
 
 
 @pytest.mark.parametrize("is_reopened", [False, True])

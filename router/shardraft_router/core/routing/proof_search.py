@@ -51,6 +51,11 @@ always tried, because a branch that has just been cut off may still call its dir
 Outside a search, a router stops dialing a learner that a complete and current directory omits, unless the learner is
 among its endpoints. Watches keep an existing connection to it.
 """
+OMITTED_TRIES_MAX: Final = 12
+"""The most omitted learners that a search tries once all other replicas have failed.
+
+After a large scale-in, a search would otherwise wait for each of them, and so notice a recovered learner late.
+"""
 
 
 class ProofNeed:

@@ -18,7 +18,13 @@ from shardraft_router.core.routing.holds import PREFERRED, REPLICA
 from shardraft_router.core.routing.lag import CURRENT_AGE_US_MAX, ShardLags
 from shardraft_router.core.routing.links import Link, Links, LinkState
 from shardraft_router.core.routing.maps import MapSource
-from shardraft_router.core.routing.proof_search import OMITTED_US_MAX, VISITS_MAX, ProofNeed, ProofSearch
+from shardraft_router.core.routing.proof_search import (
+    OMITTED_TRIES_MAX,
+    OMITTED_US_MAX,
+    VISITS_MAX,
+    ProofNeed,
+    ProofSearch,
+)
 from shardraft_router.core.routing.ranking import Ranking
 from shardraft_router.core.routing.round_trips import NEAR_US, UNMEASURED_US
 
@@ -149,7 +155,8 @@ class Replicas:
         others = [link for link in links if not link.tier and link not in found]
         found += others[:VISITS_MAX]
         if self.proof_search.has_exhausted(need, found):
-            found += [link for link in reversed(list(omitted)) if link not in links and self._may_hold(link, search)]
+            earlier = [link for link in reversed(list(omitted)) if link not in links and self._may_hold(link, search)]
+            found += earlier[:OMITTED_TRIES_MAX]
         return found
 
     def _is_preferred(self, link: Link) -> bool:
