@@ -250,8 +250,50 @@ def users_with_a_nested_class():
     return cls
 
 
-@pytest.mark.parametrize("make", [users_with_named_tables, users_with_a_list_of_tables, users_with_a_nested_class])
-def test_hooks_may_reach_a_container_through_a_string_or_a_nested_class(cluster, make):
+MODULE_TABLES = ("names",)
+
+
+def users_with_tables_in_the_module():
+    return users(
+        change=lambda self, name: getattr(self, MODULE_TABLES[0]).append(name),
+        snapshot=lambda self: {table: list(getattr(self, table)) for table in MODULE_TABLES},
+        restore=lambda self, data: vars(self).update(data),
+    )
+
+
+def copy_of_names(owner):
+    return list(names_of(owner))
+
+
+def users_with_functions_in_the_module():
+    return users(
+        change=lambda self, name: append_to(self, name),
+        snapshot=lambda self: copy_of_names(self),
+        restore=lambda self, data: copy_of_names(self) or [append_to(self, name) for name in data],
+    )
+
+
+def users_with_decorated_hooks():
+    def logged(method):
+        return lambda *arguments: method(*arguments)
+
+    return users(
+        snapshot=logged(lambda self: list(self.names)), restore=logged(lambda self, data: self.names.extend(data))
+    )
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        users_with_named_tables,
+        users_with_a_list_of_tables,
+        users_with_a_nested_class,
+        users_with_tables_in_the_module,
+        users_with_functions_in_the_module,
+        users_with_decorated_hooks,
+    ],
+)
+def test_hooks_may_reach_a_container_without_naming_it(cluster, make):
     assert not add(Copy(cluster, make())).warnings
     assert stored(cluster, KEYS.chunks)
     assert len(Copy(cluster, make()).state().names) == 4
@@ -442,6 +484,20 @@ def test_a_pattern_that_is_compiled_from_the_state_stops_snapshots(cluster):
             type(self).names = re.compile("|".join(self.words))
 
     cls = users(change=compile_words, names=None, __init__=Filter.__init__)
+    assert "Users.names has changed" in add(Copy(cluster, cls)).warnings[0]
+    assert not stored(cluster, KEYS.chunks)
+
+
+def test_a_pattern_from_a_field_with_a_default_in_the_class_stops_snapshots(cluster):
+    def remember(self, name):
+        self.word = name
+        self.compile_word()
+
+    def compile_word(self):
+        if self.names is None:
+            type(self).names = re.compile(self.word)
+
+    cls = users(change=remember, names=None, word="", compile_word=compile_word)
     assert "Users.names has changed" in add(Copy(cluster, cls)).warnings[0]
     assert not stored(cluster, KEYS.chunks)
 

@@ -49,13 +49,16 @@ class AttributeUse:
         names = _names_reached_from(cls, _HOOKS)
         if not _hooks_may_hide_names(cls, self._methods):
             return names
-        names = names | _strings_in_members(cls, names)
+        names = _names_reached_through_globals(self._methods, names)
+        names = names | _attributes_as_strings(cls, names, _globals_named(self._methods, names))
         # Other threads use class methods, such as ``subscribe``, so those count only if an instance calls them.
         return names | _names_reached_from(cls, _names_in(_code_of([*_methods_of(cls), *self._commands])))
 
     def _find_lazily_assigned(self) -> set[str]:
         cls = self._cls
         fields = _assigned_in(self._initializers) | self.assigned.difference(*map(vars, cls.__mro__))
+        # A field may have its default in the class.
+        fields |= {name for code in self._others for name in _eagerly_assigned_in(code, fields)}
         reached = {member: _names_reached_from(cls, {member}) for base in cls.__mro__ for member in vars(base)}
         # A method or property that reads a field may return state too.
         fields |= {member for member, names in reached.items() if fields & names}
@@ -118,6 +121,19 @@ def _names_reached_from(cls: type[Any], names: set[str]) -> set[str]:
     return names if reached == names else _names_reached_from(cls, reached)
 
 
+def _names_reached_through_globals(methods: list[Any], names: set[str]) -> set[str]:
+    """Return ``names``, and the names that the global functions among them use, directly or through each other."""
+    reached = names | _names_in(_code_of(filter(inspect.isfunction, _globals_named(methods, names))))
+    return names if reached == names else _names_reached_through_globals(methods, reached)
+
+
+def _globals_named(methods: list[Any], names: set[str]) -> list[Any]:
+    """Return the values of ``names`` in the modules that define ``methods``."""
+    scopes = [getattr(inspect.unwrap(each), "__globals__", {}) for each in methods]
+    distinct = {id(scope): scope for scope in scopes}.values()
+    return [scope[name] for scope in distinct for name in names & scope.keys()]
+
+
 def _members_of(cls: type[Any], names: set[str]) -> list[Any]:
     return [vars(base)[name] for base in cls.__mro__ for name in names & vars(base).keys()]
 
@@ -129,9 +145,10 @@ def _code_of_members(cls: type[Any], names: set[str]) -> list[CodeType]:
     return _code_of(functions)
 
 
-def _strings_in_members(cls: type[Any], names: set[str]) -> set[str]:
-    """Return the attributes that the methods and tables ``names`` contain as strings, as for ``getattr``."""
-    values = [value for code in _code_of_members(cls, names) for value in code.co_consts] + _members_of(cls, names)
+def _attributes_as_strings(cls: type[Any], names: set[str], global_values: list[Any]) -> set[str]:
+    """Return the attributes that the members ``names`` and ``global_values`` contain as strings, as for ``getattr``."""
+    codes = _code_of_members(cls, names) + _code_of(filter(inspect.isfunction, global_values))
+    values = [value for code in codes for value in code.co_consts] + _members_of(cls, names) + global_values
     items = [item for value in values if type(value) in (tuple, list, set, frozenset, dict) for item in list(value)]
     attributes = {name for base in cls.__mro__ for name in vars(base)}
     return {each for each in values + items if type(each) is str and each in attributes}
@@ -139,6 +156,8 @@ def _strings_in_members(cls: type[Any], names: set[str]) -> set[str]:
 
 def _passes_self(code: CodeType) -> bool:
     """Return whether ``code`` uses its first argument other than to access an attribute."""
+    if not code.co_argcount and code.co_flags & inspect.CO_VARARGS:  # The wrapper of a decorator.
+        return True
     first = set(code.co_varnames[: min(1, code.co_argcount)]) - {".0"}  # That name is the iterator of a comprehension.
     for each, following in pairwise(dis.get_instructions(code)):
         if each.opname.startswith("LOAD_") and each.opcode in (*dis.haslocal, *dis.hasfree):
@@ -154,8 +173,7 @@ def _hooks_may_hide_names(cls: type[Any], methods: list[Any]) -> bool:
     if any(map(_passes_self, _code_of_members(cls, _names_reached_from(cls, _HOOKS)))):
         return True
     names = _names_reached_from(cls, {"snapshot", "restore"}) - {cls.__name__}
-    scopes = [getattr(inspect.unwrap(each), "__globals__", {}) for each in methods]
-    calls_outside = any(type(scope[name]) not in IMMUTABLE_SCALARS for scope in scopes for name in names & scope.keys())
+    calls_outside = any(type(value) not in IMMUTABLE_SCALARS for value in _globals_named(methods, names))
     calls_outside |= any(map(inspect.isclass, _members_of(cls, names)))
     return calls_outside or not names.isdisjoint({"getattr", "setattr", "vars", "__dict__", "attrgetter"})
 
