@@ -224,7 +224,7 @@ def test_a_search_tries_a_learner_only_if_it_departed_shortly_before_the_outage(
 
 
 @pytest.mark.heavy
-def test_a_search_after_a_large_scale_in_tries_only_a_few_of_the_departed_learners():
+def test_a_search_after_a_large_scale_in_tries_only_a_few_departed_learners_at_a_time():
     cluster = tree(1, OMITTED_TRIES_MAX + 4, hosts=1)
     client, departed = client_in(cluster, seeds=[LEARNER]), cluster.learners()[1:]
     cluster.world.cut(both_ways([client.node], [1]))
@@ -234,8 +234,11 @@ def test_a_search_after_a_large_scale_in_tries_only_a_few_of_the_departed_learne
     cluster.run(seconds=90)
     dials = dials_of(client)
     cluster.crash(LEARNER)
-    cluster.run(seconds=45)
+    cluster.run_until(
+        lambda: any(need.is_repeated for need in client.core._replicas.proof_search.needs), seconds_max=45
+    )
     assert len([node for node in departed if dials[node]]) == OMITTED_TRIES_MAX
+    cluster.run_until(lambda: all(dials[node] for node in departed), seconds_max=300)
 
 
 @pytest.mark.parametrize("is_reopened", [False, True])

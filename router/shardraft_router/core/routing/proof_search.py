@@ -52,7 +52,7 @@ Outside a search, a router stops dialing a learner that a complete and current d
 among its endpoints. Watches keep an existing connection to it.
 """
 OMITTED_TRIES_MAX: Final = 12
-"""The most omitted learners that a search tries once all other replicas have failed.
+"""The most omitted learners that a search tries once all other replicas have failed. Later searches try others.
 
 After a large scale-in, a search would otherwise wait for each of them, and so notice a recovered learner late.
 """

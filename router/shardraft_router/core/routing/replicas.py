@@ -156,6 +156,10 @@ class Replicas:
         found += others[:VISITS_MAX]
         if self.proof_search.has_exhausted(need, found):
             earlier = [link for link in reversed(list(omitted)) if link not in links and self._may_hold(link, search)]
+            if need.is_repeated and len(earlier) > OMITTED_TRIES_MAX:
+                # Searches end at random times, so each begins elsewhere, and no learner is left out for long.
+                start = need.searched_us % len(earlier)
+                earlier = earlier[start:] + earlier[:start]
             found += earlier[:OMITTED_TRIES_MAX]
         return found
 
