@@ -4,11 +4,12 @@ import dis
 import json
 import logging
 import re
+import weakref
 from collections import defaultdict, deque
-from functools import cached_property, partial
+from functools import cached_property, partial, wraps
 from struct import Struct
 from threading import Lock
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 
 import pytest
 
@@ -273,6 +274,27 @@ def users_with_functions_in_the_module():
     )
 
 
+HELPERS = ModuleType("helpers")
+HELPERS.dump = lambda owner: list(owner.names)
+HELPERS.load = append_to
+DEAD_PROXY = weakref.proxy(Clerk())
+
+
+def users_with_functions_in_another_module():
+    return users(
+        change=lambda self, name: append_to(self, name),
+        snapshot=lambda self: HELPERS.dump(self),
+        restore=lambda self, data: [HELPERS.load(self, name) for name in data],
+    )
+
+
+def users_with_a_proxy_in_the_module():
+    return users(
+        snapshot=lambda self: list(self.names) if self else DEAD_PROXY.read(self),
+        restore=lambda self, data: self.names.extend(data),
+    )
+
+
 def users_with_decorated_hooks():
     def logged(method):
         return lambda *arguments: method(*arguments)
@@ -290,6 +312,8 @@ def users_with_decorated_hooks():
         users_with_a_nested_class,
         users_with_tables_in_the_module,
         users_with_functions_in_the_module,
+        users_with_functions_in_another_module,
+        users_with_a_proxy_in_the_module,
         users_with_decorated_hooks,
     ],
 )
@@ -367,6 +391,7 @@ def test_other_threads_always_see_a_container_that_a_restore_does_not_use(cluste
     [
         {"snapshot": lambda self: json.dumps(0), "change": lambda self, name: 0, "subscribe": classmethod(append_to)},
         {"snapshot": lambda self: 0, "change": lambda self, name: len(self.names)},
+        {"snapshot": wraps(lambda self: 0)(lambda *_: 0), "change": lambda self, name: len(self.names)},
     ],
 )
 def test_a_container_is_not_reset_if_only_a_class_method_names_it_or_the_hooks_cannot_reach_it(cluster, options):

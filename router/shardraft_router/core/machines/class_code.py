@@ -6,7 +6,7 @@ import dis
 import inspect
 from collections.abc import Collection, Iterable, Iterator
 from itertools import pairwise
-from types import CodeType, FunctionType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 from zlib import crc32
 
@@ -123,15 +123,21 @@ def _names_reached_from(cls: type[Any], names: set[str]) -> set[str]:
 
 def _names_reached_through_globals(methods: list[Any], names: set[str]) -> set[str]:
     """Return ``names``, and the names that the global functions among them use, directly or through each other."""
-    reached = names | _names_in(_code_of(filter(inspect.isfunction, _globals_named(methods, names))))
+    reached = names | _names_in(_code_of_functions(_globals_named(methods, names)))
     return names if reached == names else _names_reached_through_globals(methods, reached)
 
 
 def _globals_named(methods: list[Any], names: set[str]) -> list[Any]:
-    """Return the values of ``names`` in the modules that define ``methods``."""
+    """Return the values of ``names`` in the modules that define ``methods``, and in the modules among those values."""
     scopes = [getattr(inspect.unwrap(each), "__globals__", {}) for each in methods]
     distinct = {id(scope): scope for scope in scopes}.values()
-    return [scope[name] for scope in distinct for name in names & scope.keys()]
+    values = [scope[name] for scope in distinct for name in names & scope.keys()]
+    modules = [vars(each) for each in values if type(each) is ModuleType]
+    return values + [scope[name] for scope in modules for name in names & scope.keys()]
+
+
+def _code_of_functions(values: list[Any]) -> list[CodeType]:
+    return _code_of(each for each in values if type(each) is FunctionType)  # ``isinstance`` would evaluate a proxy.
 
 
 def _members_of(cls: type[Any], names: set[str]) -> list[Any]:
@@ -147,7 +153,7 @@ def _code_of_members(cls: type[Any], names: set[str]) -> list[CodeType]:
 
 def _attributes_as_strings(cls: type[Any], names: set[str], global_values: list[Any]) -> set[str]:
     """Return the attributes that the members ``names`` and ``global_values`` contain as strings, as for ``getattr``."""
-    codes = _code_of_members(cls, names) + _code_of(filter(inspect.isfunction, global_values))
+    codes = _code_of_members(cls, names) + _code_of_functions(global_values)
     values = [value for code in codes for value in code.co_consts] + _members_of(cls, names) + global_values
     items = [item for value in values if type(value) in (tuple, list, set, frozenset, dict) for item in list(value)]
     attributes = {name for base in cls.__mro__ for name in vars(base)}
@@ -156,8 +162,6 @@ def _attributes_as_strings(cls: type[Any], names: set[str], global_values: list[
 
 def _passes_self(code: CodeType) -> bool:
     """Return whether ``code`` uses its first argument other than to access an attribute."""
-    if not code.co_argcount and code.co_flags & inspect.CO_VARARGS:  # The wrapper of a decorator.
-        return True
     first = set(code.co_varnames[: min(1, code.co_argcount)]) - {".0"}  # That name is the iterator of a comprehension.
     for each, following in pairwise(dis.get_instructions(code)):
         if each.opname.startswith("LOAD_") and each.opcode in (*dis.haslocal, *dis.hasfree):
@@ -168,9 +172,15 @@ def _passes_self(code: CodeType) -> bool:
     return False
 
 
+def _hides_its_code(member: Any) -> bool:
+    """Return whether ``member`` is a decorator's wrapper that takes ``*args``, and lacks ``functools.wraps``."""
+    return type(member) is FunctionType and not member.__code__.co_argcount and not hasattr(member, "__wrapped__")
+
+
 def _hooks_may_hide_names(cls: type[Any], methods: list[Any]) -> bool:
     """Return whether the hooks may reach attributes that they do not name, by reflection or in outside code."""
-    if any(map(_passes_self, _code_of_members(cls, _names_reached_from(cls, _HOOKS)))):
+    reached = _names_reached_from(cls, _HOOKS)
+    if any(map(_passes_self, _code_of_members(cls, reached))) or any(map(_hides_its_code, _members_of(cls, reached))):
         return True
     names = _names_reached_from(cls, {"snapshot", "restore"}) - {cls.__name__}
     calls_outside = any(type(value) not in IMMUTABLE_SCALARS for value in _globals_named(methods, names))
