@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.system import checks
+from tests.system import checks, known_faults
 from tests.system.cluster import ROOT
-from tests.system.histories import WORLD, abandoned_wait, event, fault, judged, read, stream, ttls, write
+from tests.system.histories import WORLD, event, fault, judged, read, ttls, write
 from tests.system.history import History, Recorder
 from tests.system.planted import BUGS
 from tests.system.report import Report, describe_failures
@@ -71,22 +71,11 @@ def test_a_report_of_safety_ignores_harm():
     assert not Report(judges_harm=False).judge(History([LOST_LOCK]), WORLD)
 
 
-FAILED_WATCH = [
-    stream(0, 120, process="fleet.1", only_learner="learner-101", error="Unavailable"),
-    fault("kill", 60, 130, "learner-101"),
-]
-
-
-@pytest.mark.parametrize(
-    ("node", "with_cause", "without_cause"),
-    [
-        ("gateway", abandoned_wait(5), abandoned_wait(15)),
-        ("trio", [ttls(4)], [ttls(6)]),
-        ("fleet", [*FAILED_WATCH, fault("kill", 10, 50, "learner-201")], FAILED_WATCH),
-    ],
-)
-def test_a_known_fault_is_excused_only_in_a_released_process_and_only_with_its_cause(node, with_cause, without_cause):
-    released = replace(WORLD, released=[node])
+def test_a_known_fault_is_excused_only_in_a_released_process_and_only_with_its_cause(monkeypatch):
+    known = known_faults.KnownFault("outdated TTLs", ("lists_report_current_ttls",), lambda _, read: read.listed[0] < 5)
+    monkeypatch.setattr(known_faults, "KNOWN_FAULTS", [known])
+    with_cause, without_cause = [ttls(4)], [ttls(6)]
+    released = replace(WORLD, released=["trio"])
     failures, report = judged(*with_cause, world=released)
     assert not failures
     assert "excused as the release's fault" in report.summary()

@@ -47,7 +47,7 @@ with open_router(sys.argv[1], timeout_seconds=60) as router, ThreadPoolExecutor(
 @pytest.mark.slow
 @pytest.mark.parametrize("hosts_are_old", [False, True])
 @pytest.mark.parametrize(
-    "commit", in_tiers(each for each, level in LEVELS.items() if level in (1, 2, 4, 5)), ids=lambda commit: commit[:7]
+    "commit", in_tiers(each for each, level in LEVELS.items() if level not in (0, 3)), ids=lambda commit: commit[:7]
 )
 def test_no_update_under_the_lock_is_lost(released: Path, hosts_are_old: bool) -> None:
     def start(is_old, *arguments):

@@ -45,7 +45,7 @@ def check_short_lists(endpoints: list[str]) -> None:
 # Only releases. The router has one fallback, so development versions would only repeat it.
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "commit", in_tiers(each for each in LEVELS if LEVELS[each] in (1, 2, 4, 5)), ids=lambda commit: commit[:7]
+    "commit", in_tiers(each for each in LEVELS if LEVELS[each] not in (0, 3)), ids=lambda commit: commit[:7]
 )
 def test_scans_keep_their_order_through_a_rolling_upgrade(tmp_path: Path, released: Path, commit: str) -> None:
     cluster = ProcessCluster(tmp_path, shards=3)
