@@ -216,7 +216,9 @@ class Limits:
     further shards apply their entries in the next turn.
     """
     inbox_events_max: int = 65_536
-    """The maximum number of events waiting for the main loop; above it, the host stops reading client connections."""
+    """The maximum number of events of clients that wait for the main loop; above it, the host stops reading their
+    connections. Peers and learners have a separate queue of this size.
+    """
     requests_in_flight_max: int = 65_536
     """The maximum number of unanswered client requests per host; further requests are refused as Overloaded."""
     connections_max: int = 4096
@@ -358,7 +360,9 @@ class Limits:
     feed_message_bytes_max: int = 1 << 20
     """The maximum size of the entries in one message to a learner. A single larger entry is sent on its own."""
     feed_turn_bytes_max: int = 16 << 20
-    """The maximum size of the entries sent to all child learners in one turn; the rest follow in the next turn."""
+    """The maximum size of the entries sent to all child learners in one turn; the last message may exceed it. The
+    rest follow in the next turn, as they do once sending has taken 20 ms.
+    """
     silence_ms_max: int = 1_000
     """A learner reconnects if its parent is silent for this long."""
     parent_lacks_ms_max: int = 1_500

@@ -11,6 +11,8 @@ The driver's loop (docs/internals/architecture.md, "Turns")::
     turn = host.begin_turn(now_us)
     send(turn.messages); reply(turn.replies); log(turn.log_events)  # These depend on no unsynced write.
     disk.commit_log(turn.log_batch)                                 # One sync for all shards.
+    send(host.tree.feed.take_step())                                # Optional, like the next line. Repeat both
+    reply(host.polls.take_step(now_us))                             # while either ``has_step``, and time remains.
     ...                                                             # Once that batch is durable:
     outcome = host.finish_turn(turn.number, now_us)
     send(outcome.messages)                                          # Votes and acknowledgements.

@@ -14,6 +14,7 @@ from shardraft.host.reads.answerable import AnswerableReads
 from shardraft.host.replica import Replica
 from shardraft.host.sync_times import SyncTimes
 from shardraft.kv.time_slice import UNLIMITED, TimeSlice
+from shardraft.raft.backlog import BacklogBudget
 from shardraft.raft.log import MemoryMeter
 from shardraft.types import HostId, ShardId
 
@@ -79,6 +80,9 @@ class HostContext:
         self.store = store
         self.codec = codec
         self.time_slice = time_slice
+        self.backlog_slice = TimeSlice(time_slice.clock)
+        """Separate from ``time_slice``, because each voter both sends and applies, and neither may starve the other."""
+        self.backlog_budget = BacklogBudget(self.backlog_slice.count_step)
         self.first_number = incarnation << 32
         """The number from which this incarnation counts its heartbeat rounds, proof requests and snapshots.
 

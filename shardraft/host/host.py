@@ -120,14 +120,14 @@ class Host:
         self._context = context
         context.local_time = local_time
         self.outbox, self.pending, self.reads = context.outbox, context.pending, context.reads
-        self.flusher, self.commits = context.flusher, context.commits
+        self.flusher, self.commits, self.backlog_budget = context.flusher, context.commits, context.backlog_budget
         self.voters, self.replicas = context.voters, context.replicas
         self._deadlines = Deadlines(self.voters)
         self._piggybacking = Piggybacking(self.outbox)
         self._turn = 0
         self._memory = MemoryBudgets(context)
         self._postponed: dict[ShardId, Voter] = {}
-        """The voters that could not apply entries in this turn because it was full. They go first in the next turn."""
+        """The voters that could not apply or send entries because this turn was full. They go first in the next."""
         self._stalled: dict[ShardId, None] = {}
         """The shards that have found the write buffers full since a merge last advanced, in that order."""
         known_map, learner = recovered.shard_map, None
@@ -479,6 +479,8 @@ class Host:
         if now_us >= self.splits.deadline_us:
             self.splits.campaign(now_us)
         self._time_slice.begin()
+        self._context.backlog_slice.begin()
+        self.backlog_budget.begin_turn()
         touched, self._context.touched = self._context.touched, {}
         for voter in touched.values():
             self._run_voter(voter, now_us)
@@ -554,6 +556,8 @@ class Host:
         self._turn_of(voter, now_us)
         if voter.claim_writes.groups and voter.append_claim_writes(now_us):
             self._turn_of(voter, now_us)
+        if self.backlog_budget.refused == voter.shard:
+            self._postponed[voter.shard] = voter
         self._deadlines.arm(voter)
         if voter.has_transaction_work:
             self.transactions.collect(voter, now_us)

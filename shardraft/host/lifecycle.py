@@ -81,6 +81,7 @@ class ReplicaMaker:
             preferred=PREFERRED_REPLICA,
             contact_of=self._rounds.contact_of,
         )
+        raft.backlog_budget = self._context.backlog_budget
         machine = ShardStateMachine(
             state, self._store, config.limits, self._context.time_slice, self._context.flusher.dead_rows
         )

@@ -31,7 +31,7 @@ class TimeSlice:
     def __init__(self, clock: Callable[[], int] | None = None) -> None:
         self.is_over = False
         """Whether work that reads the store must stop, and continue in a later turn."""
-        self._clock = clock
+        self.clock = clock
         self._reads = 0
         self._next_timed_read = 1
         self._untimed_reads_max = UNTIMED_READS_MAX
@@ -51,7 +51,7 @@ class TimeSlice:
 
     def count_read(self) -> bool:
         """Record that the store is about to be read. Returns whether time remains."""
-        clock = self._clock
+        clock = self.clock
         if clock is None:
             return True
         self._reads += 1
@@ -62,6 +62,11 @@ class TimeSlice:
             elif clock() >= self._deadline_us:
                 self.is_over = True
         return not self.is_over
+
+    def count_step(self) -> bool:
+        """Like ``count_read``, before work that may take milliseconds. It always reads the clock."""
+        self._next_timed_read = self._reads + 1
+        return self.count_read()
 
     def count_bytes(self, value_bytes: int) -> None:
         """Record the size of the value that was just read."""

@@ -10,7 +10,8 @@ The caller's contract::
     feed.detach(connection)                            # the connection has closed
     feed.committed(shard, commit_index)                # O(1); on a learner, as soon as it has received entries
     feed.tick(now_us)                                  # every turn, and at next_deadline_us
-    ready = feed.take_ready()                          # once per turn
+    ready = feed.take_ready()                          # once per turn; includes the first step of entries
+    messages = feed.take_step()                        # further steps of that turn, while the caller has time
 
 Only entries up to the commit index are sent. Because they are committed, it is safe to send them before this host has
 applied or even persisted them.
@@ -50,11 +51,14 @@ from shardraft.learner.ready import (
     FeedReady,
     LearnerLogEvent,
 )
-from shardraft.learner.shard_feed import Cursor, CursorState, HashAt, Link, ShardFeed
+from shardraft.learner.shard_feed import BuiltMessages, Cursor, CursorState, HashAt, Link, ShardFeed
 from shardraft.levels import HEALING_LEVEL
 from shardraft.shards.parts import is_drawn_id, learner_id
 from shardraft.types import HostId, Index, ShardId
 
+STEP_ENTRIES_MAX: Final = 512
+STEP_BYTES_MAX: Final = 512 << 10
+"""A step of the feed ends with the message that reaches either limit. Sending it takes a few milliseconds."""
 _IDLE_HEARTBEAT: Final = FeedHeartbeat(())
 _HEARTBEATS_PER_TIMEOUT: Final = 3
 """A parent sends this many heartbeats within the timeout that its child announces."""
@@ -88,6 +92,8 @@ class Feed:
         """The learners that most recently left ``descendants``, because they moved, stopped or were partitioned
         away.
         """
+        self.step_entries_max = STEP_ENTRIES_MAX
+        """The simulator lowers this, because its backlogs are short."""
         self._limits = limits
         self._heartbeat_us = heartbeat_ms * 1000
         self._heartbeat_due_us = 0
@@ -102,7 +108,12 @@ class Feed:
         self._dirty: dict[int, Link] = {}
         """The links whose outbox is not empty."""
         self._pending: dict[ShardId, ShardFeed] = {}
-        """The shards that may have entries to send, in the order in which they are served."""
+        """The shards that may have entries to send that are not in ``Link.behind`` yet."""
+        self._behind: dict[int, Link] = {}
+        """Includes each link whose ``Link.behind`` is not empty. They take turns in this order."""
+        self._built: BuiltMessages = {}
+        self._turn_bytes = 0
+        """What remains of ``feed_turn_bytes_max`` in this turn."""
         self._withheld: frozenset[ShardId] = frozenset()
         self._closes: list[int] = []
         self._log_events: list[LearnerLogEvent] = []
@@ -366,7 +377,7 @@ class Feed:
     @property
     def next_deadline_us(self) -> int | None:
         """The time at which ``tick`` and ``take_ready`` are due: 0 if entries are pending, None without links."""
-        if self._pending:
+        if self._pending or self._behind:
             return 0
         return self._heartbeat_due_us if self._links else None
 
@@ -396,41 +407,62 @@ class Feed:
         return FeedHeartbeat(tuple((shard, self._shards[shard].commit_index) for shard in sorted(link.waiting)))
 
     def take_ready(self) -> FeedReady:
-        """Return and clear the pending output.
-
-        Once ``feed_turn_bytes_max`` bytes of entries have been sent, the remaining shards wait for the next call.
-        """
-        if not (self._pending or self._dirty or self._closes or self._log_events):
+        """Begin a turn: take its first step, and return and clear the pending output."""
+        if not (self._pending or self._behind or self._dirty or self._closes or self._log_events):
             return EMPTY_FEED_READY  # The common case.
-        if self._pending:
-            self._send_pending()
+        for feed in self._pending.values():
+            feed.schedule(self._behind)
+        self._turn_bytes = self._limits.feed_turn_bytes_max
+        self._built.clear()
+        self._step()
+        for feed in self._pending.values():
+            for connection in feed.snapshots_wanted:
+                self._peer_snapshots.want(feed.shard, connection, self._now_us)
+                self._peer_snapshots_due = True
+            feed.snapshots_wanted.clear()
+        self._pending.clear()
         wanted = self._peer_snapshots.arrange(self._now_us) if self._peer_snapshots_due else []
         self._peer_snapshots_due = False
+        ready = FeedReady(self._take_messages(), tuple(wanted), tuple(self._closes), tuple(self._log_events))
+        self._closes.clear()
+        self._log_events.clear()
+        return ready
+
+    @property
+    def has_step(self) -> bool:
+        """Whether entries remain to be sent, and ``feed_turn_bytes_max`` allows more in this turn."""
+        return bool(self._behind) and self._turn_bytes > 0
+
+    def take_step(self) -> tuple[tuple[int, tuple[LearnerMessage, ...]], ...]:
+        """Take a further step of this turn, and return its messages. They must follow those of ``take_ready``."""
+        self._step()
+        return self._take_messages()
+
+    def _step(self) -> None:
+        """Send entries up to the limits of one step. Children take turns, and so do the shards of each child."""
+        entries_left, end_bytes = self.step_entries_max, max(0, self._turn_bytes - STEP_BYTES_MAX)
+        while self._behind and entries_left > 0 and self._turn_bytes > end_bytes:
+            link = self._behind.pop(next(iter(self._behind)))
+            while link.behind and entries_left > 0 and self._turn_bytes > end_bytes:
+                feed = self._shards[next(iter(link.behind))]
+                cursor = link.behind.pop(feed.shard)
+                first = cursor.next_index
+                self._turn_bytes -= feed.send_entries(cursor, self.step_entries_max, self._built)
+                entries_left -= cursor.next_index - first
+                if feed.snapshots_wanted:
+                    self._pending[feed.shard] = feed
+            if link.behind:
+                self._behind[link.connection] = link
+        if not self._behind:
+            self._built.clear()
+
+    def _take_messages(self) -> tuple[tuple[int, tuple[LearnerMessage, ...]], ...]:
         messages: list[tuple[int, tuple[LearnerMessage, ...]]] = []
         for connection, link in self._dirty.items():
             messages.append((connection, tuple(link.outbox)))
             link.outbox.clear()
         self._dirty.clear()
-        ready = FeedReady(tuple(messages), tuple(wanted), tuple(self._closes), tuple(self._log_events))
-        self._closes.clear()
-        self._log_events.clear()
-        return ready
-
-    def _send_pending(self) -> None:
-        """Serve the pending shards round-robin, until none can send more or the turn's byte budget is used up."""
-        budget = self._limits.feed_turn_bytes_max
-        pending = self._pending
-        while pending and budget > 0:
-            shard = next(iter(pending))
-            feed = pending.pop(shard)
-            budget -= feed.send_round()
-            if feed.snapshots_wanted:
-                for connection in feed.snapshots_wanted:
-                    self._peer_snapshots.want(shard, connection, self._now_us)
-                self._peer_snapshots_due = True
-                feed.snapshots_wanted.clear()
-            if feed.behind:
-                pending[shard] = feed
+        return tuple(messages)
 
     # Status.
 

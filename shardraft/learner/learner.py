@@ -557,6 +557,11 @@ class Learner:
             return
         followed.parent_commit_index = max(followed.parent_commit_index, message.commit_index)
         followed.stalled_since_us = None
+        if message.entries[-1].index < message.commit_index:
+            # The shards of a backlog take turns, so the others' wait shows only that the parent is slow.
+            for other in self._shards.values():
+                if other.source is link:
+                    other.stalled_since_us = None
         entries = _fresh_entries(message, replica)
         if entries:
             replica.accept(entries, message.commit_index)

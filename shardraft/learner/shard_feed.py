@@ -9,7 +9,7 @@ A cursor is in one of these states::
     diverged  the child's last entry differs from the committed one; nothing more is sent
 
 Advancing the commit index visits only the open cursors. Any other cursor is visited when the event that it waits for
-occurs. Children at the same index share one message object.
+occurs. Within a turn, children at the same index share one message object.
 """
 
 from __future__ import annotations
@@ -36,6 +36,8 @@ from shardraft.types import TERM_MAX, HostId, Index, ShardId, Term
 
 HashAt = Callable[[Index], int | None]
 """Returns this host's rolling hash at an index, or None unless that index is exactly its ``last_applied``."""
+BuiltMessages = dict[tuple[ShardId, Index], tuple[FeedEntries, int]]
+"""Messages and their entry bytes, by shard and first index."""
 
 _IN_FLIGHT_MAX: Final = 256
 """The maximum length of ``Cursor.in_flight``. Further unacknowledged messages are merged into its last item."""
@@ -71,6 +73,8 @@ class Link:
     cursors: dict[ShardId, Cursor] = attrs.field(factory=dict)
     waiting: dict[ShardId, Cursor] = attrs.field(factory=dict)
     """The subset of ``cursors`` that is paused by a full window or waits for a snapshot."""
+    behind: dict[ShardId, Cursor] = attrs.field(factory=dict)
+    """The subset of ``cursors`` that is open and has entries to send, in the order in which they are served."""
     in_flight_bytes: int = 0
     """The unacknowledged entry bytes. Always the sum of ``Cursor.in_flight_bytes`` over ``cursors``."""
     level: int = 0
@@ -181,8 +185,6 @@ class ShardFeed:
 
         Their cursors need no check until the commit index reaches this value.
         """
-        self.behind = False
-        """Whether a child that is not paused still had committed entries to receive after the last ``send_round``."""
         self.snapshots_wanted: dict[int, ShardId] = {}
         self.can_make_snapshot = True
         """Whether this host can create snapshots. If not, a child that needs one gets ``UNKNOWN_SHARD``."""
@@ -240,32 +242,27 @@ class ShardFeed:
     def reopen(self, cursor: Cursor) -> None:
         """Resume sending to a child that was paused by a full flow-control window.
 
-        The next ``send_round`` pauses the child again if the window is still full.
+        The next ``send_entries`` pauses the child again if the window is still full.
         """
         self._leave(cursor)
         self._enter(cursor, CursorState.OPEN)
 
-    def send_round(self) -> int:
-        """Send one message of entries to each child that is behind the commit index and not paused.
-
-        Returns the entry bytes sent.
-        """
+    def schedule(self, links: dict[int, Link]) -> None:
+        """Add each open cursor that lacks committed entries to ``Link.behind``, and its link to ``links``."""
         if self.commit_index >= self.parked_index_min:
             self._unpark()
-        made: dict[Index, tuple[FeedEntries, int]] = {}
-        sent_bytes = 0
-        self.behind = False
-        for cursor in tuple(self.open.values()):
+        for connection, cursor in self.open.items():
             if cursor.next_index <= self.commit_index:
-                sent_bytes += self._send_entries(cursor, made)
-        return sent_bytes
+                cursor.link.behind[self.shard] = cursor
+                links[connection] = cursor.link
 
     def has_capacity(self, cursor: Cursor) -> bool:
         """Returns whether another message fits in the child's window for this shard. An empty window fits any size."""
         limits, in_flight_bytes = self._limits, cursor.in_flight_bytes
         return not in_flight_bytes or in_flight_bytes + limits.feed_message_bytes_max <= limits.feed_bytes_in_flight_max
 
-    def _send_entries(self, cursor: Cursor, made: dict[Index, tuple[FeedEntries, int]]) -> int:
+    def send_entries(self, cursor: Cursor, entries_max: int, built: BuiltMessages) -> int:
+        """Send one message for a cursor that was taken from ``Link.behind``, or pause it. Returns the entry bytes."""
         if cursor.next_index < self._log.first_index:
             self._leave(cursor)
             self._transition(cursor, AttachOutcome.COPYING)
@@ -278,17 +275,19 @@ class ShardFeed:
             self._leave(cursor)
             self._enter(cursor, CursorState.LINK_FULL)
             return 0
-        found = made.get(cursor.next_index)
+        found = built.get((self.shard, cursor.next_index))
         if found is None:
-            found = made[cursor.next_index] = self._build_message(cursor.next_index)
+            found = built[self.shard, cursor.next_index] = self._build_message(cursor.next_index, entries_max)
         message, entry_bytes = found
         cursor.link.post(message)
         cursor.sent(message.entries[-1].index, entry_bytes)
-        self.behind |= cursor.next_index <= self.commit_index
+        if cursor.next_index <= self.commit_index:
+            cursor.link.behind[self.shard] = cursor
         return entry_bytes
 
-    def _build_message(self, low: Index) -> tuple[FeedEntries, int]:
-        entries = self._log.entries(low, self.commit_index + 1, self._limits.feed_message_bytes_max)
+    def _build_message(self, low: Index, entries_max: int) -> tuple[FeedEntries, int]:
+        high = min(self.commit_index + 1, low + entries_max)
+        entries = self._log.entries(low, high, self._limits.feed_message_bytes_max)
         assert entries[0].index == low, "the log must return entries from the requested index"
         assert entries[-1].index <= self.commit_index, "only committed entries are sent"
         return FeedEntries(self.shard, self.commit_index, entries), sum([len(entry.encoded) for entry in entries])
@@ -356,6 +355,7 @@ class ShardFeed:
         connection = cursor.link.connection
         self.open.pop(connection, None)
         cursor.link.waiting.pop(self.shard, None)
+        cursor.link.behind.pop(self.shard, None)
         self.snapshots_wanted.pop(connection, None)
         if self._parked.pop(connection, None) is not None:
             self.parked_index_min = min((parked.next_index - 1 for parked in self._parked.values()), default=TERM_MAX)

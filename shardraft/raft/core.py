@@ -12,6 +12,7 @@ from typing import Final
 
 from shardraft.config import RaftConfig
 from shardraft.errors import NotLeader
+from shardraft.raft.backlog import BacklogBudget
 from shardraft.raft.candidate import Candidate, PreCandidate
 from shardraft.raft.contact import Contact, QuiescentGroup
 from shardraft.raft.entry import Entry, EntryKind
@@ -48,7 +49,7 @@ class Raft(Group):
     ``membership``, ``log``, ``has_ready`` and ``deadline_us``. Only this class and its roles may change them.
     """
 
-    __slots__ = ("_handlers", "leading", "role", "state")
+    __slots__ = ("_handlers", "backlog_budget", "leading", "role", "state")
 
     state: Follower | PreCandidate | Candidate | Leader
     role: Role
@@ -98,6 +99,8 @@ class Raft(Group):
             preferred=preferred,
             contact_of=contact_of,
         )
+        self.backlog_budget: BacklogBudget | None = None
+        """Set by a caller whose groups share one main loop."""
         follower = Follower(self)
         self._enter(follower)
         if self.is_sole_voter:

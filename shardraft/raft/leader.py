@@ -591,7 +591,13 @@ class Leader(RoleState):
             progress.become_snapshot()
             raft.outbox.snapshots_wanted.append(progress.replica)
             return
+        budget = raft.backlog_budget if prev_log_index < raft.commit_index else None
+        if budget is not None and not budget.admits(raft.shard):
+            raft.has_ready = True
+            return
         entries, entry_bytes = self._entries_for(progress, batches)
+        if budget is not None:
+            budget.charge(len(entries), entry_bytes)
         target = progress.replica
         append = AppendEntries(
             raft.shard, raft.term, raft.replica, target, prev_log_index, prev_log_term, raft.commit_index, entries

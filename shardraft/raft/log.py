@@ -22,7 +22,7 @@ from itertools import accumulate
 from typing import Final
 
 from shardraft.errors import Compacted, StorageError
-from shardraft.raft.entry import Entry, EntryKind, decode_entry
+from shardraft.raft.entry import HEADER_BYTES, Entry, EntryKind, decode_entry
 from shardraft.raft.membership import MembershipError, decode_membership
 from shardraft.raft.ready import HardState, LogReader, LogSummary, LogWrite
 from shardraft.types import Index, Membership, ReplicaId, ShardId, Term
@@ -245,6 +245,7 @@ class RaftLog:
     def _high_for_bytes(self, low: Index, high: Index, bytes_max: int) -> Index:
         if high - low == 1:
             return high
+        high = min(high, low + 1 + bytes_max // HEADER_BYTES)  # Otherwise each call would visit the whole backlog.
         sizes = self._sizes[low - self.first_index : high - self.first_index]
         if sum(sizes) <= bytes_max:
             return high

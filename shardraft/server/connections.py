@@ -267,7 +267,8 @@ class Connections:
         finally:
             self.after_restore.clients.pop(connection, None)
             del self._network.connections[number]
-            self._inbox.put(ConnectionClosed(now_us(), number))
+            put = self._inbox.clients.put if hello.role is Role.CLIENT else self._inbox.put
+            put(ConnectionClosed(now_us(), number))
 
     async def _serve_peer(self, connection: Connection, hello: Hello) -> None:
         host = hello.host
@@ -323,7 +324,7 @@ class Connections:
         permitted: frozenset[type] = frozenset()
         if not is_early:
             permitted = UNAUDITED if principal is None else principal.always_permitted()
-        intake = ClientIntake(self._inbox.put, number, self.gate, refuse, check, guard, permitted)
+        intake = ClientIntake(self._inbox.clients.put, number, self.gate, refuse, check, guard, permitted)
         windows = self._host.outbox.pacing.windows
         windows[number] = connection.reply_window(self._inbox.wake)
         accounts = self._host.outbox.clients.accounts

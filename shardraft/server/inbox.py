@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 import trio
@@ -71,9 +72,9 @@ class Inbox(trio.abc.Instrument):
         current_us = 0 if self._asleep_since_us is None else self._clock() - self._asleep_since_us
         return self.arrivals.idle_us + current_us
 
-    async def capacity(self) -> None:
-        """Wait while the inbox is full."""
-        while not self.arrivals.has_capacity():
+    async def capacity(self, *, of_clients: bool = False) -> None:
+        """Wait while the queue of the clients, or that of all others, is full."""
+        while not (self.arrivals.has_client_capacity() if of_clients else self.arrivals.has_capacity()):
             self.arrivals.is_capacity_wanted = True
             await self._capacity_waiters.park()
 
@@ -165,4 +166,5 @@ class _ClientReaders:
     def __init__(self, inbox: Inbox) -> None:
         self.add = inbox.arrivals.poller.add_client
         self.remove = inbox.remove
-        self.capacity = inbox.capacity
+        self.capacity = partial(inbox.capacity, of_clients=True)
+        self.put = inbox.arrivals.put_client

@@ -31,14 +31,23 @@ The epoll descriptor is normally below it, because the poller is created early i
 """
 
 
+class _Backlog:
+    """The sockets of one kind that were readable in an earlier pass, and were skipped for lack of capacity."""
+
+    def __init__(self, has_capacity: Callable[[], bool]) -> None:
+        self.has_capacity = has_capacity
+        self.skipped: dict[int, None] = {}
+
+
 class Poller:
     """Calls a reader when its socket is readable. One task waits, and any thread may call ``wake`` or ``call_soon``.
 
     A reader is called as long as its socket has data, and sometimes spuriously, so it must not block. A reader may
-    remove itself or any other reader.
+    remove itself or any other reader. Clients are read while ``has_client_capacity()`` is true, and other sockets while
+    ``has_capacity()`` is.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, has_capacity: Callable[[], bool], has_client_capacity: Callable[[], bool]) -> None:
         self.waited_us = 0
         """The total time for which ``read`` has blocked."""
         self._epoll = new_epoll()
@@ -47,8 +56,8 @@ class Poller:
         self._clients: set[int] = set()
         self._readers: dict[int, Callable[[], None]] = {}
         self._callbacks: deque[Callable[[], None]] = deque()
-        self._ready: list[int] = []
-        """Descriptors that were readable in an earlier pass, and were skipped for lack of capacity."""
+        self._others_backlog = _Backlog(has_capacity)
+        self._clients_backlog = _Backlog(has_client_capacity)
         self._waker = Waker()
         self.add(self._waker.descriptor, self._read_waker)
 
@@ -77,17 +86,13 @@ class Poller:
         self._epoll.unregister(fd)
         if fd in self._clients:
             self._clients.remove(fd)
+            self._clients_backlog.skipped.pop(fd, None)
         else:
             self._without_clients.unregister(fd)
+            self._others_backlog.skipped.pop(fd, None)
 
-    def read(
-        self,
-        has_capacity: Callable[[], bool],
-        seconds_max: float = 0.0,
-        is_exact: bool = True,
-        with_clients: bool = True,
-    ) -> None:
-        """Run the callbacks from threads, then call the readers of ready sockets while ``has_capacity()`` is true.
+    def read(self, seconds_max: float = 0.0, is_exact: bool = True, with_clients: bool = True) -> None:
+        """Run the callbacks from threads, then call the readers of ready sockets while their kind has capacity.
 
         The callbacks run regardless of capacity, because other work waits for them. Sockets that are skipped for lack
         of capacity are read first in the next pass; otherwise they could starve, because the kernel reports ready
@@ -95,16 +100,25 @@ class Poller:
         task runs meanwhile. Without ``is_exact``, the wait is cheaper but may take up to a millisecond longer.
         """
         self._run_callbacks()
-        while self._ready and has_capacity():
+        others, clients = self._others_backlog, self._clients_backlog
+        if others.skipped or clients.skipped:
             seconds_max = 0.0
-            self._call_reader(self._ready.pop(0))
-        if has_capacity():
-            # A thread whose callback ran above has signalled the waker or is about to, so this wait ends promptly.
-            for fd, _ in self._wait(seconds_max, is_exact, with_clients):
-                if self._ready or not has_capacity():
-                    self._ready.append(fd)
-                else:
-                    self._call_reader(fd)
+            self._read_skipped(others)
+            self._read_skipped(clients)
+        # A thread whose callback ran above has signalled the waker or is about to, so this wait ends promptly.
+        for fd, _ in self._wait(seconds_max, is_exact, with_clients and not clients.skipped):
+            backlog = clients if fd in self._clients else others
+            if backlog.has_capacity():
+                self._call_reader(fd)
+            else:
+                backlog.skipped[fd] = None
+
+    def _read_skipped(self, backlog: _Backlog) -> None:
+        for fd in list(backlog.skipped):
+            if not backlog.has_capacity():
+                return
+            backlog.skipped.pop(fd, None)
+            self._call_reader(fd)
 
     def _wait(self, seconds_max: float, is_exact: bool, with_clients: bool) -> list[tuple[int, int]]:
         """Return the (descriptor, events) pairs that become ready within ``seconds_max``.

@@ -145,7 +145,12 @@ class Running:
         self._guard = open_guard(options, self._store, recovered, book, secrets.SystemRandom())
         self._host.addresses.founders = self._guard.founder_ids
         self._address_checks = AddressChecks(
-            self._identity, config, self._inbox.put, options.dialing, self._guard.expected_founding_id, options.via
+            self._identity,
+            config,
+            self._inbox.clients.put,
+            options.dialing,
+            self._guard.expected_founding_id,
+            options.via,
         )
         self._connections = Connections(
             self._host,
@@ -244,7 +249,7 @@ class Running:
         # Finish the pending requests, so that no client is left with an unknown outcome.
         self._connections.gate.is_closed = True
         with trio.move_on_after(_ANSWER_SECONDS_MAX):
-            await driver.run(until=lambda: not host.pending.count)
+            await driver.run(until=lambda: not (host.pending.count or self._inbox.arrivals.has_client_events))
         self._listener.stop()
         self._links.cancel()
         if host.commits.slow_us <= _FLUSH_SYNC_US_MAX:

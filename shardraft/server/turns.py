@@ -12,6 +12,7 @@ from typing import Final, Protocol
 from shardraft.host.host import Host
 from shardraft.host.messages import LinkMessage, PeerMessage
 from shardraft.host.turn import LevelTurn, Turn
+from shardraft.kv.time_slice import TIME_SLICE_US
 from shardraft.requests import ClientReply, MapReply, StatusReply
 from shardraft.requests.admin import AdminReply
 from shardraft.requests.placement import HostReport
@@ -193,6 +194,15 @@ class Turns:
             self._network.reply(turn.replies)
         if _has_more(turn):
             self._execute(turn)
+        if self._host.tree.feed.has_step or self._host.polls.has_step:
+            self._take_steps()
+
+    def _take_steps(self) -> None:
+        """Send learners and watchers more for a time slice. Only here can a clock include encoding and sending."""
+        feed, polls, end_us = self._host.tree.feed, self._host.polls, now_us() + TIME_SLICE_US
+        while (feed.has_step or polls.has_step) and now_us() < end_us:
+            self._network.send_links(feed.take_step())
+            self._network.reply(polls.take_step(now_us()))
 
 
 def _has_more(turn: Turn) -> bool:

@@ -47,6 +47,7 @@ TURN_DELAY_US: Final = (20, 400)
 _TURN_CPU_US: Final = 200
 """The CPU time that is reported for a turn. A loop that never sleeps then uses about a whole core."""
 _PAGE_READ_US: Final = 100
+_STEPS_MAX: Final = 8
 
 
 @attrs.frozen(slots=True)
@@ -97,6 +98,13 @@ class Surroundings(Protocol):
         ...
 
 
+def _is_of_client(event: object, earlier: list[Any]) -> bool:
+    """Returns whether ``event`` is a request, or a close that must follow one of the requests in ``earlier``."""
+    if isinstance(event, ConnectionClosed):
+        return any(each.connection == event.connection for each in earlier)
+    return isinstance(event, RequestReceived)
+
+
 class Process:
     """A host's process, with its disk and its clock."""
 
@@ -141,6 +149,8 @@ class Process:
         """The time for each step of a turn (``sim.turn_cost``). Unless it is 0, the host can detect overload."""
         self.step_request: Callable[[Host, RequestReceived], None] | None = None
         """Replaces ``Host.step`` for clients' requests, while the host is made to look overloaded."""
+        self.request_delay_us = 0
+        """The longest time for which other events overtake a request that has arrived, as behind a flood."""
         self.unknown_requests: tuple[type, ...] = ()
         """The kinds of requests that are refused as unimplemented, as by an earlier version."""
         self.refuses_clients = False
@@ -154,6 +164,8 @@ class Process:
         self._world = surroundings
         self.turn_events_max = config.limits.turn_events_max
         self._inbox: list[Any] = []
+        self._delayed: list[Any] = []
+        """The requests that wait for ``request_delay_us``, and the closes of their connections."""
         self._held: list[tuple[Any, tuple[Any, ...]]] = []
         """Events that arrived during a pause, as (event class, fields)."""
         self._paused = False
@@ -254,6 +266,7 @@ class Process:
         self.crash_point = None
         self.boot += 1
         self._inbox.clear()
+        self._delayed.clear()
         self._held.clear()
         self._paused = self._turn_is_due = False
         self._wake_us = None
@@ -311,9 +324,21 @@ class Process:
         if self._paused:
             self._held.append((kind, fields))
             return
-        self._inbox.append(kind(self.clock.now_us(), *fields))
+        event = kind(self.clock.now_us(), *fields)
+        if (self.request_delay_us or self._delayed) and _is_of_client(event, self._delayed):
+            if not self._delayed:
+                self._agenda.after(self.request_delay_us, self._end_delay, self.boot)
+            self._delayed.append(event)
+            return
+        self._inbox.append(event)
         if not self._turn_is_due:
             self._schedule_turn()
+
+    def _end_delay(self, boot: int) -> None:
+        if boot == self.boot:
+            self._inbox.extend(self._delayed)
+            self._delayed.clear()
+            self.take(Tick)
 
     def _schedule_turn(self) -> None:
         self._turn_is_due = True
@@ -331,9 +356,7 @@ class Process:
         now_us = self.clock.now_us()  # No time passes within a turn. Slow reads delay the next one instead.
         store = self.disk.store
         reading_us = store.reading_us
-        events, self._inbox = self._inbox, self._inbox[self.turn_events_max :]
-        if self._inbox:
-            del events[self.turn_events_max :]  # A turn handles at most ``turn_events_max`` events, oldest first.
+        events = self._take_events()
         try:
             for event in events:
                 world.process_stepped(self, event)
@@ -348,6 +371,8 @@ class Process:
                 if boot != self.boot:
                     return
             turn = host.begin_turn(now_us)
+            if host.tree.feed.has_step or host.polls.has_step:
+                turn = self._with_further_steps(host, turn, now_us)
             self._carry_out(turn)
             took_us = store.reading_us - reading_us
             if self.step_us:
@@ -359,6 +384,27 @@ class Process:
                 self._schedule_wakeup(host.next_deadline_us, now_us)
         except StorageError as error:
             self.disk_failed(error)
+
+    def _take_events(self) -> list[Any]:
+        """Remove and return the events of a turn. If not all fit, they share it as in ``server.arrivals``."""
+        events, events_max, self._inbox = self._inbox, self.turn_events_max, []
+        if len(events) <= events_max:
+            return events
+        of_clients: list[Any] = []
+        others: list[Any] = []
+        for event in events:
+            (of_clients if _is_of_client(event, of_clients) else others).append(event)
+        count = min(len(others), events_max - min(len(of_clients), events_max // 4))
+        client_count = max(1, events_max - count)
+        self._inbox = others[count:] + of_clients[client_count:]
+        return others[:count] + of_clients[:client_count]
+
+    def _with_further_steps(self, host: Host, turn: Turn, now_us: int) -> Turn:
+        """Send learners and watchers more. The number of steps varies, like the number that fits into a time slice."""
+        for _ in range(self.turns % _STEPS_MAX):
+            link_messages = turn.link_messages + host.tree.feed.take_step()
+            turn = attrs.evolve(turn, link_messages=link_messages, replies=turn.replies + host.polls.take_step(now_us))
+        return turn
 
     def _finish_turns(self, host: Host, numbers: tuple[int, ...], now_us: int) -> None:
         for number in numbers:

@@ -8,6 +8,7 @@ from typing import Final, NoReturn, TypeAlias
 
 import trio
 
+from shardraft.kv.time_slice import TIME_SLICE_US
 from shardraft.tls.credentials import HOST_PROTOCOL
 from shardraft.transport.flow import nothing
 
@@ -49,6 +50,8 @@ class TimeShare(trio.abc.Instrument):
     """
 
     def __init__(self, loop_idle_us: Callable[[], int]) -> None:
+        self.spent_seconds = 0.0
+        """The running time since the caller last reset this, including pauses of the process."""
         self._share = HANDSHAKE_SHARE
         self._loop_idle_us = loop_idle_us
         self._window_began = -float("inf")
@@ -62,6 +65,7 @@ class TimeShare(trio.abc.Instrument):
     def charge_since(self, began: float) -> None:
         """Charge the time from ``began`` until now."""
         now = trio.current_time()
+        self.spent_seconds += now - began
         seconds = min(now - began, CHARGE_SECONDS_MAX)
         self._repaid_at = max(self._repaid_at, now - seconds) + seconds / self._share
 
@@ -109,6 +113,9 @@ class HandshakePacer:
     """Runs up to ``batch_size`` steps per pass of the event loop, as long as ``share`` has time for them.
 
     The steps of hosts go first, then those of TLS handshakes in progress, and then new clients.
+
+    The steps run in their own tasks after the batch, so no clock can end it. Instead, a batch has one step more than
+    the last, or half as many if the last exceeded a time slice.
     """
 
     def __init__(self, batch_size: int = HANDSHAKES_PER_PASS, loop_idle_us: Callable[[], int] = never_idle) -> None:
@@ -116,6 +123,7 @@ class HandshakePacer:
         self.before_batch: Callable[[], None] = nothing
         """Called before each batch, so that steps which are no longer needed can be removed."""
         self._batch_size = batch_size
+        self._last_steps = 0
         # Each queue maps its steps, oldest first, to the time at which they were added.
         self._hosts: OrderedDict[Step, float] = OrderedDict()
         self._in_progress: OrderedDict[Step, float] = OrderedDict()
@@ -172,10 +180,11 @@ class HandshakePacer:
         waited_seconds = self._oldest_wait_seconds()
         self._longest_wait_seconds = max(self._longest_wait_seconds, waited_seconds)
         self.before_batch()
-        for _ in range(self._batch_size):
-            queue = self._hosts or self._in_progress or self._clients
-            if not queue:
-                return
+        was_slow = self.share.spent_seconds > TIME_SLICE_US / 1e6
+        steps_max = max(1, self._last_steps // 2) if was_slow else min(self._last_steps + 1, self._batch_size)
+        self.share.spent_seconds, self._last_steps = 0.0, 0
+        while self._last_steps < steps_max and (queue := self._hosts or self._in_progress or self._clients):
+            self._last_steps += 1
             step, _ = queue.popitem(last=queue is self._clients and waited_seconds > FIFO_SECONDS_MAX)
             step()
 

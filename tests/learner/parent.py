@@ -57,7 +57,10 @@ class Parent:
 
     def turn(self) -> None:
         self.last = self.feed.take_ready()
-        for connection, messages in self.last.messages:
+        frames = list(self.last.messages)
+        while self.feed.has_step:
+            frames += self.feed.take_step()
+        for connection, messages in frames:
             self.sent.setdefault(connection, []).extend(messages)
 
     def given(self, connection: int) -> list[Index]:

@@ -49,9 +49,9 @@ connections_max = 100
 
 
 @contextmanager
-def cluster_to_attack(directory: Path, settings: str = "") -> Iterator[ProcessCluster]:
+def cluster_to_attack(directory: Path) -> Iterator[ProcessCluster]:
     """Run a cluster with three hosts, two shards, and a learner whose parent is host 1."""
-    with process_cluster(directory, shards=2, learners={101: (1,)}, limits=ATTACKED + settings) as cluster:
+    with process_cluster(directory, shards=2, learners={101: (1,)}, limits=ATTACKED) as cluster:
         # On a busy machine another host may be elected first. Wait for the preferred leaders, because a later
         # leadership transfer would be mistaken for an effect of the bad input.
         eventually(lambda: [cluster.leader_of(shard) for shard in (1, 2)] == [1, 2], within_seconds=READY_SECONDS_MAX)

@@ -12,6 +12,5 @@ from tests.process.cluster import ProcessCluster
 
 @pytest.fixture(scope="session")
 def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
-    # On a busy machine, a flooded leader can be silent for longer than the default timeout.
-    with cluster_to_attack(tmp_path_factory.mktemp("attacked"), "[raft]\nelection_timeout_ms = 3000\n") as cluster:
+    with cluster_to_attack(tmp_path_factory.mktemp("attacked")) as cluster:
         yield cluster

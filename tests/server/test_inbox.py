@@ -13,7 +13,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from shardraft.host.events import Event, PeerFrameReceived, Tick
 from shardraft.host.messages import Round
-from shardraft.server.arrivals import GATHER_US, Arrivals, LogCommitted
+from shardraft.server.arrivals import GATHER_US, READ_REQUESTS_MAX, Arrivals, LogCommitted
 from shardraft.server.inbox import (
     CPU_WAIT_SHARE_MIN,
     CPU_WAIT_WINDOW_US,
@@ -311,5 +311,45 @@ async def test_only_waiting_for_work_counts_as_idle_time(clock: Clock) -> None:
         clock.now_us += 300
         await inbox.wait(NEVER_US)
         assert inbox.idle_us() == 700
-        inbox.arrivals.poller.read(lambda: True, seconds_max=0.001)
+        inbox.arrivals.poller.read(seconds_max=0.001)
         assert inbox.idle_us() > 700
+
+
+@pytest.mark.parametrize(
+    ("others", "events_max", "expected"), [(1, 8, (1, 7)), (20, 8, (6, 2)), (0, 8, (0, 8)), (20, 1, (1, 1))]
+)
+async def test_other_events_overtake_those_of_clients_but_leave_them_a_share(inbox, others, events_max, expected):
+    for number in range(20):
+        inbox.clients.put(Tick(100 + number))
+    for number in range(others):
+        inbox.put(Tick(number))
+    taken = [event.now_us for event in inbox.arrivals.take(events_max)]
+    assert taken == [*range(expected[0]), *range(100, 100 + expected[1])]
+
+
+@pytest.mark.parametrize("clients_flood", [True, False])
+async def test_a_full_queue_stops_only_the_readers_of_its_own_kind(inbox, clients_flood):
+    flooding, other = (inbox.clients, inbox) if clients_flood else (inbox, inbox.clients)
+    (loud, of_loud), (quiet, of_quiet) = socket.socketpair(), socket.socketpair()
+    with loud, of_loud, quiet, of_quiet:
+        flooding.add(loud.fileno(), lambda: flooding.put(Tick(loud.recv(1)[0])))
+        other.add(quiet.fileno(), lambda: other.put(Tick(quiet.recv(1)[0])))
+        of_loud.send(bytes(100))
+        for _ in range(2 * EVENTS_MAX):
+            inbox.arrivals.read_now()
+        of_quiet.send(b"\1")
+        inbox.arrivals.read_now()
+        await other.capacity()
+        assert sorted(event.now_us for event in inbox.arrivals.take(100)) == [0] * EVENTS_MAX + [1]
+        inbox.arrivals.read_now()
+        assert Tick(0) in inbox.arrivals.take(100)
+
+
+async def test_only_a_limited_number_of_requests_is_read_between_two_turns():
+    with closing(Inbox(2 * READ_REQUESTS_MAX - 10)) as inbox:
+        for expected in (READ_REQUESTS_MAX, READ_REQUESTS_MAX - 9, 1):
+            for _ in range(expected):
+                assert inbox.arrivals.has_client_capacity()
+                inbox.clients.put(Tick(0))
+            assert not inbox.arrivals.has_client_capacity()
+            inbox.arrivals.take(1)

@@ -7,6 +7,7 @@ import resource
 import socket
 import threading
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -26,8 +27,13 @@ def always() -> bool:
 
 
 @pytest.fixture
-def poller() -> Iterator[Poller]:
-    poller = Poller()
+def capacity() -> SimpleNamespace:
+    return SimpleNamespace(exists=always)
+
+
+@pytest.fixture
+def poller(capacity) -> Iterator[Poller]:
+    poller = Poller(lambda: capacity.exists(), always)
     yield poller
     poller.close()
 
@@ -41,6 +47,12 @@ def pairs() -> Iterator[list[tuple[socket.socket, socket.socket]]]:
             each.close()
 
 
+def read_while(poller: Poller, capacity, exists) -> None:
+    capacity.exists = exists
+    poller.read()
+    capacity.exists = always
+
+
 Pairs = list[tuple[socket.socket, socket.socket]]
 
 
@@ -48,27 +60,27 @@ async def test_only_the_readers_of_ready_sockets_are_called(poller: Poller, pair
     heard: list[bytes] = []
     for ours, _ in pairs:
         poller.add(ours.fileno(), lambda ours=ours: heard.append(ours.recv(9)))
-    poller.read(always)
+    poller.read()
     assert heard == []
     pairs[1][1].send(b"one")
     await trio.lowlevel.wait_readable(poller.fileno())
-    poller.read(always)
-    poller.read(always)
+    poller.read()
+    poller.read()
     assert heard == [b"one"]
 
 
-async def test_unread_data_is_read_in_a_later_pass(poller: Poller, pairs: Pairs) -> None:
+async def test_unread_data_is_read_in_a_later_pass(poller: Poller, capacity, pairs: Pairs) -> None:
     heard: list[bytes] = []
     for ours, theirs in pairs:
         poller.add(ours.fileno(), lambda ours=ours: heard.append(ours.recv(1)))
         theirs.send(b"ab")
-    poller.read(lambda: False)
+    read_while(poller, capacity, lambda: False)
     assert heard == []
-    poller.read(lambda: not heard)
+    read_while(poller, capacity, lambda: not heard)
     assert len(heard) == 1
     while len(heard) < 6:
         await trio.lowlevel.wait_readable(poller.fileno())
-        poller.read(always)
+        poller.read()
     assert sorted(heard) == [b"a"] * 3 + [b"b"] * 3
 
 
@@ -83,8 +95,8 @@ async def test_a_socket_closed_by_its_peer_is_readable(poller: Poller, pairs: Pa
     poller.add(ours.fileno(), read)
     theirs.close()
     await trio.lowlevel.wait_readable(poller.fileno())
-    poller.read(always)
-    poller.read(always)
+    poller.read()
+    poller.read()
     assert heard == [b""]
 
 
@@ -94,12 +106,12 @@ async def test_an_on_close_reader_is_not_called_before_the_peer_closes(poller: P
     ours, theirs = pairs[0]
     poller.add(ours.fileno(), lambda: heard.append(ours.recv(1)), ON_CLOSE)
     theirs.send(b"x")
-    poller.read(always)
+    poller.read()
     assert heard == []
     theirs.close()
     await trio.lowlevel.wait_readable(poller.fileno())
-    poller.read(always)
-    poller.read(always)
+    poller.read()
+    poller.read()
     assert heard == [b"x", b""]
 
 
@@ -114,15 +126,15 @@ async def test_a_reader_that_another_removed_in_the_same_pass_is_not_called(poll
     for index, (ours, theirs) in enumerate(pairs):
         poller.add(ours.fileno(), lambda index=index: read(index))
         theirs.send(b"x")
-    poller.read(always)
-    poller.read(always)
+    poller.read()
+    poller.read()
     assert len(called) == 1
 
 
 async def test_a_wake_up_is_cleared_by_the_next_read(poller: Poller) -> None:
     poller.wake()
     await trio.lowlevel.wait_readable(poller.fileno())
-    poller.read(always)
+    poller.read()
     with trio.move_on_after(0) as scope:
         await trio.lowlevel.wait_readable(poller.fileno())
     assert scope.cancelled_caught, "nothing wakes it any more"
@@ -146,7 +158,7 @@ async def test_callbacks_from_threads_run_on_the_loop_in_order(poller: Poller) -
     thread.start()
     while len(ran) < len(numbers):
         await trio.lowlevel.wait_readable(poller.fileno())
-        poller.read(always)
+        poller.read()
     thread.join()
     assert ran == [(loop, number) for number in numbers]
 
@@ -164,15 +176,15 @@ async def test_a_callback_queued_during_a_pass_is_not_lost_when_the_waker_is_cle
     poller.add(ours.fileno(), read)
     theirs.send(b"x")
     poller.wake()
-    poller.read(always)
+    poller.read()
     with trio.fail_after(1):
         while not ran:
             await trio.lowlevel.wait_readable(poller.fileno())
-            poller.read(always)
+            poller.read()
 
 
 async def test_sockets_skipped_for_lack_of_capacity_are_read_first_in_the_next_pass(
-    poller: Poller, pairs: Pairs
+    poller: Poller, capacity, pairs: Pairs
 ) -> None:
     """The kernel reports unread sockets in the same order each time, so the first could otherwise starve the rest."""
     heard: list[int] = []
@@ -180,27 +192,27 @@ async def test_sockets_skipped_for_lack_of_capacity_are_read_first_in_the_next_p
         poller.add(ours.fileno(), lambda index=index, ours=ours: heard.append(index) if ours.recv(1) else None)
         theirs.send(bytes(30))
     for passes in range(1, 31):
-        poller.read(lambda passes=passes: len(heard) < passes)
+        read_while(poller, capacity, lambda passes=passes: len(heard) < passes)
     assert [heard.count(index) for index in range(3)] == [10, 10, 10]
 
 
-async def test_a_skipped_socket_is_not_read_after_it_is_removed(poller: Poller, pairs: Pairs) -> None:
+async def test_a_skipped_socket_is_not_read_after_it_is_removed(poller: Poller, capacity, pairs: Pairs) -> None:
     heard: list[int] = []
     for index, (ours, theirs) in enumerate(pairs):
         poller.add(ours.fileno(), lambda index=index: heard.append(index))
         theirs.send(b"x")
-    poller.read(lambda: not heard)
+    read_while(poller, capacity, lambda: not heard)
     for ours, _ in pairs:
         poller.remove(ours.fileno())
-    poller.read(always)
+    poller.read()
     assert len(heard) == 1
 
 
-async def test_callbacks_from_threads_run_even_without_capacity(poller: Poller) -> None:
+async def test_callbacks_from_threads_run_even_without_capacity(poller: Poller, capacity) -> None:
     ran: list[int] = []
     poller.call_soon(lambda: ran.append(1))
     await trio.lowlevel.wait_readable(poller.fileno())
-    poller.read(lambda: False)
+    read_while(poller, capacity, lambda: False)
     assert ran == [1]
 
 
@@ -219,9 +231,9 @@ async def test_incoming_data_ends_a_blocking_read(poller: Poller, pairs: Pairs, 
     ours, theirs = pairs[0]
     heard: list[bytes] = []
     poller.add(ours.fileno(), lambda: heard.append(ours.recv(9)))
-    poller.read(always, 1e-6)
+    poller.read(1e-6)
     theirs.send(b"x")
-    poller.read(always, seconds_max)
+    poller.read(seconds_max)
     assert heard == [b"x"]
 
 
@@ -232,10 +244,10 @@ async def test_short_waits_work_with_a_descriptor_too_high_for_select() -> None:
     try:
         while taken[-1] < SELECTED_MAX:
             taken.append(os.dup(taken[0]))
-        poller = Poller()
+        poller = Poller(always, always)
         assert poller.fileno() > SELECTED_MAX
         for _ in range(3):
-            poller.read(always, 1e-6)
+            poller.read(1e-6)
         poller.close()
     finally:
         for fd in taken:

@@ -25,7 +25,7 @@ class Loop:
     """A ``Readers`` for real sockets. ``turn`` polls them as a host's main loop does before its turn."""
 
     def __init__(self) -> None:
-        self.poller = Poller()
+        self.poller = Poller(lambda: True, lambda: True)
         self.add, self.remove = self.poller.add, self.poller.remove
 
     async def capacity(self) -> None:
@@ -34,7 +34,7 @@ class Loop:
     async def turn(self) -> None:
         with trio.fail_after(5):
             await trio.lowlevel.wait_readable(self.poller.fileno())
-        self.poller.read(lambda: True)
+        self.poller.read()
 
 
 @attrs.define
@@ -147,8 +147,8 @@ async def test_nothing_is_read_after_cancellation() -> None:
         await wait_all_tasks_blocked()
         await theirs.send_all(FRAMES[0])
         nursery.cancel_scope.cancel()
-        loop.poller.read(lambda: True)
-    loop.poller.read(lambda: True)
+        loop.poller.read()
+    loop.poller.read()
     assert taken == []
     await ours.aclose()
     await theirs.aclose()
@@ -224,7 +224,7 @@ async def test_a_partial_frame_on_a_socket_is_reported() -> None:
         for piece in (FRAMES[0][:9], FRAMES[0][9:], FRAMES[1][:9]):
             await theirs.send_all(piece)
             await loop.turn()
-        loop.poller.read(lambda: True)
+        loop.poller.read()
         nursery.cancel_scope.cancel()
     assert (taken, heard) == (FRAMES[:1], [0, 1])
     await ours.aclose()

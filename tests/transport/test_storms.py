@@ -19,6 +19,7 @@ from shardraft.transport.pacing import (
     CHARGE_SECONDS_MAX,
     FIFO_SECONDS_MAX,
     HANDSHAKE_SHARE,
+    HANDSHAKES_PER_PASS,
     IDLE_HANDSHAKE_SHARE,
     HandshakePacer,
 )
@@ -226,6 +227,22 @@ async def test_handshakes_get_their_share_of_the_time_and_no_more(autojump_clock
                 handshakes.start_soon(shake_hands)
         background.cancel_scope.cancel()
     assert count * cost / (trio.current_time() - began) == pytest.approx(share, rel=0.06)
+
+
+@pytest.mark.parametrize(("cost", "largest"), [(0.001, HANDSHAKES_PER_PASS), (0.006, 4), (0.1, 1)])
+async def test_a_batch_of_handshakes_grows_only_until_it_fills_a_time_slice(nursery, autojump_clock, cost, largest):
+    pacer, batches = HandshakePacer(), []
+    pacer.before_batch = lambda: batches.append(0)
+
+    def shake_hands():
+        batches[-1] += 1
+        autojump_clock.jump(cost)
+
+    for _ in range(200):
+        pacer.add(lambda: shake_hands(), is_host=True)
+    nursery.start_soon(pacer.run)
+    await pacer.wait_for_slot(b"")
+    assert (max(batches), sum(batches)) == (largest, 200)
 
 
 async def test_a_pause_of_the_process_within_a_handshake_does_not_delay_the_others(autojump_clock):

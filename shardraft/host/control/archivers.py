@@ -16,6 +16,8 @@ from shardraft.types import Index, ShardId
 
 ENTRIES_BYTES_MAX: Final = 256 << 10
 """The size of a page of entries, unless its only entry is larger."""
+SHORT_ENTRIES_BYTES_MAX: Final = 16 << 10
+"""The size of a page once the time slice is over."""
 ARCHIVER_IDLE_US_MAX: Final = 30_000_000
 """An archiver counts as stopped when it has not reported for this long, or when its connection closes."""
 
@@ -28,6 +30,7 @@ class Archivers:
         self._voters = context.voters
         self._outbox = context.outbox
         self._limits = context.config.limits
+        self._time_slice = context.time_slice
         self._reports: dict[int, tuple[int, dict[ShardId, Index]]] = {}
         """The time and the indexes of each connection's last report."""
 
@@ -63,7 +66,8 @@ class Archivers:
         if log.first_index <= first <= last:
             # The log's time can lose an outage between two terms, so their dates have different uncertainties.
             last = log.last_index_of_term_at_most(log.term_at(first) or 0, last)
-            data = b"".join([entry.encoded for entry in log.entries(first, last + 1, ENTRIES_BYTES_MAX)])
+            bytes_max = ENTRIES_BYTES_MAX if self._time_slice.count_step() else SHORT_ENTRIES_BYTES_MAX
+            data = b"".join([entry.encoded for entry in log.entries(first, last + 1, bytes_max)])
             checksum = log.entries(first - 1, first, 1)[0].checksum if first > log.first_index else 0
         leader = voter.raft.leading
         if leader is None:

@@ -33,6 +33,7 @@ from shardraft.requests import (
     ChangesReply,
     ChangesRequest,
     ChangesStatus,
+    ClientReply,
     ErrorReply,
     PollProgress,
     ShardChanges,
@@ -47,12 +48,14 @@ _SUBSCRIPTION_BYTES: Final = 4096
 """The approximate memory overhead of a subscription and its poll."""
 _BOUND_BYTES: Final = 96
 """The approximate memory overhead of each start or end key of a subscription's ranges, including the index."""
-_STEP_BYTES: Final = 4096
+_CHECK_BYTES: Final = 4096
 """The cost of checking one poll, or one entry for a poll, as an equivalent number of bytes copied. Decoding an entry
 costs four times as much.
 """
 _KEY_BYTES: Final = 256
 """The cost of comparing one key with the watched ranges, as an equivalent number of bytes copied."""
+STEP_BYTES_MAX: Final = 1 << 20
+"""A step ends with the poll that reaches this cost. Encoding and sending its replies takes a few milliseconds."""
 FEW_SHARDS_MAX: Final = 32
 """Up to this many shards, the work that is done for each watched shard is too small to be worth limiting."""
 SHARD_PACE_US: Final = 200
@@ -200,9 +203,14 @@ class WatchedShard:
 
 
 class Polls:
-    """Serves the polls of all watchers of a host, round-robin, with ``turn_read_bytes_max`` of work per turn."""
+    """Serves the polls of all watchers of a host, round-robin, with ``turn_read_bytes_max`` of work per turn.
+
+    A turn takes one step of that work. The driver takes further steps while it has time.
+    """
 
     def __init__(self, context: HostContext) -> None:
+        self.step_bytes_max = STEP_BYTES_MAX
+        """The simulator lowers this, because it has few watchers."""
         self._replicas = context.replicas
         self._proofs = context.proofs
         self._levels = context.levels
@@ -348,8 +356,8 @@ class Polls:
         subscription = self._subscriptions.get(connection, {}).get(number)
         if subscription is not None:
             if subscription.poll is not None:
-                self._check_outdated(subscription.poll, now_us)  # A change may have woken the poll.
                 self._decoded.clear()
+                self._check_outdated(subscription.poll, now_us)  # A change may have woken the poll.
                 self._answer(subscription.poll, now_us)
             self._unsubscribe(subscription)
 
@@ -391,6 +399,7 @@ class Polls:
 
     def turn(self, now_us: int) -> None:
         """Check the polls whose keys have changed, send them their changes, and answer those that have timed out."""
+        self._decoded.clear()
         if not self._held:
             return
         has_reports = now_us >= self._standing.deadline_us
@@ -398,11 +407,28 @@ class Polls:
             self._check_us = 0  # A report must not pass a change, a split or a snapshot that has woken no poll yet.
         self._wake(now_us)
         self._turn_bytes = self._limits.turn_read_bytes_max
-        while self._woken and self._turn_bytes > 0:
+        self._step(now_us)
+        if has_reports:
+            for serial in self._standing.turn(self._woken, now_us):
+                self._stop_standing(self._held[serial])
+
+    @property
+    def has_step(self) -> bool:
+        """Whether polls remain to be checked, and ``turn_read_bytes_max`` allows more in this turn."""
+        return self._turn_bytes > 0 and bool(self._woken)
+
+    def take_step(self, now_us: int) -> tuple[tuple[int, tuple[ClientReply, ...]], ...]:
+        """Take a further step before the next event, and return its replies. They must follow those of the turn."""
+        self._step(now_us)
+        return self._outbox.take_replies()
+
+    def _step(self, now_us: int) -> None:
+        end_bytes = max(0, self._turn_bytes - self.step_bytes_max)
+        while self._woken and self._turn_bytes > end_bytes:
             _, poll = self._woken.popitem(last=False)
             bytes_before = self._turn_bytes
             self._check(poll, now_us)
-            self._turn_bytes -= _STEP_BYTES
+            self._turn_bytes -= _CHECK_BYTES
             self._outbox.clients.charge(poll.subscription.connection, bytes_before - self._turn_bytes)
             is_due = poll.is_full or now_us >= poll.subscription.paced_until_us
             if poll.has_result and is_due and self._may_stream(poll):
@@ -419,10 +445,6 @@ class Polls:
             elif poll.standing is not None:
                 poll.standing.is_parked = not poll.has_result and all(each.is_parked for each in poll.searches)
                 poll.is_streaming |= poll.standing.is_parked and poll.request.streams and not poll.request.awaits_proof
-        self._decoded.clear()
-        if has_reports:
-            for serial in self._standing.turn(self._woken, now_us):
-                self._stop_standing(self._held[serial])
 
     def _may_stream(self, poll: HeldPoll) -> bool:
         if not poll.is_streaming or poll.is_over or poll.has_error or poll.unchecked:
@@ -600,12 +622,12 @@ class Polls:
         changes = self._decoded.get((replica.shard, revision))
         if changes is None:
             changes = self._decoded[replica.shard, revision] = replica.history.changes_after(revision)
-            self._turn_bytes -= 4 * _STEP_BYTES + changes.size_bytes + _KEY_BYTES * len(changes.keys)
+            self._turn_bytes -= 4 * _CHECK_BYTES + changes.size_bytes + _KEY_BYTES * len(changes.keys)
         return changes
 
     def _collect(self, poll: HeldPoll, search: ShardSearch, changes: EntryChanges, wanted: KeyRange) -> None:
         bounds = poll.subscription.bounds
-        self._turn_bytes -= _STEP_BYTES + _KEY_BYTES * min(len(bounds), len(changes.keys))
+        self._turn_bytes -= _CHECK_BYTES + _KEY_BYTES * min(len(bounds), len(changes.keys))
         for number in changes.matches(bounds, poll.request.slot_bytes):
             key, value, revision = changes.keys[number], changes.values[number], changes.revisions[number]
             if revision <= search.revision or not wanted.holds(key):

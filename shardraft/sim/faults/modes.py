@@ -15,6 +15,9 @@ from shardraft.host.events import DiskSpace, RequestReceived, Tick
 from shardraft.host.host import Host
 from shardraft.host.overload import LONG_TURN_US_MIN, WAIT_US_MAX
 from shardraft.host.turn import DiskUsage
+from shardraft.host.watches.polls import STEP_BYTES_MAX
+from shardraft.learner.feed import STEP_ENTRIES_MAX
+from shardraft.raft.backlog import BACKLOG_ENTRIES_MAX
 from shardraft.requests import LockRequest, OrderedScanRequest, ReadRequest, ScanRequest, WriteRequest
 from shardraft.requests.pacing import PACED_BYTES_MIN, ReplyWindow
 from shardraft.sim.faults.sessions import SessionTables
@@ -35,6 +38,7 @@ _FIRST_US_MAX: Final = 3_000_000
 _EPISODE_US: Final = (100_000, 1_500_000)
 _BETWEEN_US: Final = (200_000, 6_000_000)
 _SLOW_READ_US: Final = 7_000
+_REQUEST_DELAYS_US: Final = (0, 2_000, 50_000)
 _REQUESTS_MAX: Final = (1, 2, 4)
 _REFUSED_SHARES: Final = (0.05, 0.1, 0.3, 0.9)
 """A low share of refusals keeps the routers' backoffs active, and still lets the workloads progress."""
@@ -102,6 +106,8 @@ class RareModes:
         for process in processes:
             process.step_request = step
         ends: list[End] = [partial(setattr, process, "step_request", None) for process in processes]
+        for process in processes:
+            ends += _shorten_turns(process, random)
         if random.random() >= 0.3:
             return ends
         # Slow reads of the state let admitted reads queue up, so that the host also reorders and drops those.
@@ -223,3 +229,18 @@ def _set_refusing(process: Process, refuses: bool) -> None:
     process.refuses_clients = refuses
     if process.host is not None and process.host.throttling.report_admission(refuses, process.clock.now_us()):
         process.take(Tick)
+
+
+def _shorten_turns(process: Process, random: Random) -> list[End]:
+    """Let other events overtake requests, and spread each backlog of entries or changes over many turns."""
+    host = process.host
+    if host is None:
+        return []
+    process.request_delay_us = random.choice(_REQUEST_DELAYS_US)
+    host.tree.feed.step_entries_max = host.backlog_budget.entries_max = host.polls.step_bytes_max = random.randint(1, 4)
+    return [
+        partial(setattr, process, "request_delay_us", 0),
+        partial(setattr, host.tree.feed, "step_entries_max", STEP_ENTRIES_MAX),
+        partial(setattr, host.backlog_budget, "entries_max", BACKLOG_ENTRIES_MAX),
+        partial(setattr, host.polls, "step_bytes_max", STEP_BYTES_MAX),
+    ]
