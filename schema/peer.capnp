@@ -194,6 +194,8 @@ struct ParentHello {
   # 2 if the parent is cut off from the voter hosts, 3 if it is stranded, and otherwise 0.
   directory @9 :Data;
   # The learners of the whole tree, encoded like `MapReply.directory` in client.capnp.
+  supportsEntriesOnly @10 :Bool;
+  # Whether the parent honors the flag `entries_only` of an attach. Versions up to 0.9.0 ignore that flag.
 }
 
 struct Referral {
@@ -219,8 +221,8 @@ struct LinkFrame {
   parentHellos @2 :List(ParentHello);
   # Sent by the parent.
   attaches @3 :Data;
-  # The child's requests to be fed a shard. 40 bytes each: shard u32 | reserved u32 | applied_index u64 | applied_term
-  # u64 | applied_hash u64 | epoch u64.
+  # The child's requests to be fed a shard. 40 bytes each: shard u32 | flags u32 | applied_index u64 | applied_term
+  # u64 | applied_hash u64 | epoch u64. Flag 1, `entries_only`: reply "unknown shard" instead of starting a snapshot.
   attachReplies @4 :Data;
   # 16 bytes each: shard u32 | outcome u32 | commit_index u64. Outcomes: 1 streaming, 2 parked (the child is ahead), 3 a
   # snapshot follows, 4 diverged, 5 unknown shard.

@@ -3,7 +3,7 @@
 A log is compacted when it exceeds a size limit, and never beyond the flushed ``last_applied`` (docs/protocol/log.md,
 "Applied state"). Entries are *retained* longer for replicas that would otherwise need a snapshot: a leader retains them
 for each follower that responded recently. Any replica retains them after its snapshots, and for each learner that
-advances while it catches up after a snapshot.
+advances while it catches up after a snapshot, unless another snapshot is much smaller than its backlog.
 
 Retention is limited, so that a slow or dead replica cannot pin a log. The limit is ``log_held_bytes_max``, or the log's
 share of ``host_log_bytes_max`` during a snapshot transfer and the catch-up. Low disk space lowers the limit for all
@@ -47,6 +47,9 @@ LEARNER_ENTRIES_FACTOR: Final = 2
 The factor exceeds 1 because logs of small entries stay near that limit without any learner.
 """
 
+BACKLOG_FACTOR: Final = 2
+"""A slow learner's backlog may exceed the log's usual limit by this multiple of the shard's size."""
+
 _Needs = dict[HostId, Index]
 """For each host or learner, the index above which it needs the entries of a log."""
 
@@ -73,6 +76,7 @@ class Compaction:
         """The current size above which a shard's log is compacted."""
         self.retained_bytes_max = context.config.limits.host_log_bytes_max
         """The current upper limit for one log, including the entries that are retained for other replicas."""
+        self._state_bytes = 0
         self._log_entries_max: int | None = None
         """The number of entries above which a log is compacted, while all logs exceed ``host_log_entries_max``."""
         self.unreviewed: list[ShardId] = []
@@ -128,7 +132,7 @@ class Compaction:
 
     def space_measured(self, usage: DiskUsage) -> bool:
         """Derive the limit for all logs from the disk usage. Returns whether it is below ``host_log_bytes_max``."""
-        limits = self._limits
+        limits, self._state_bytes = self._limits, usage.state_bytes
         bytes_max = max(FreeSpace(usage, limits).for_logs() // _DISK_BYTES_OF_LOG, limits.host_log_bytes_min)
         self._logs_bytes_max = min(bytes_max, limits.host_log_bytes_max)
         return bytes_max < limits.host_log_bytes_max
@@ -159,11 +163,40 @@ class Compaction:
         if replica.installing or log.log_bytes <= self._bytes_max_of(log):
             return
         followers, learners = self._follower_needs(replica, now_us), self._learner_needs(replica, now_us)
+        kept = {host: index for host, index in learners.items() if not self._is_too_slow(host, replica, index)}
         is_retained = _retains_nearly_all(log, followers, self._follower_bytes_max(replica))
-        is_retained = is_retained or _retains_nearly_all(log, learners, self.retained_bytes_max)
+        is_retained = is_retained or _retains_nearly_all(log, kept, self.retained_bytes_max)
         replica.compaction_due_us = now_us + _POLL_AGAIN_US
         if not is_retained:
-            self._compact_to(replica, self._wanted_index(replica, followers, learners), followers, learners)
+            self._compact_to(replica, self._wanted_index(replica, followers, kept), followers, learners)
+
+    def _is_too_slow(self, learner: HostId, replica: Replica, index: Index) -> bool:
+        """Returns whether ``learner`` should get another snapshot instead of the entries above ``index``.
+
+        The snapshot of a large shard delays a small one even on a link that keeps up. But there the backlog of all
+        shards together stays smaller than the snapshots, and shrinks once they have ended.
+        """
+        if _bytes_above(replica.log, index) <= self.log_bytes_max + BACKLOG_FACTOR * self._size_of(replica):
+            return False
+        link = self._feed.link_of(learner)
+        if link is None:
+            return False  # Timers end the retention for a spooled snapshot, and for a disconnected learner.
+        indexes = {shard: cursor.acknowledged_index for shard, cursor in link.cursors.items() if cursor.is_streaming}
+        backlog_bytes = sum([_bytes_above(self._replicas[shard].log, above) for shard, above in indexes.items()])
+        explained_bytes = sum([self._size_of(each) for each in self._replicas.values() if each.shard in link.copied])
+        if all(cursor.is_streaming for cursor in link.waiting.values()):
+            link.first_backlog_bytes = link.first_backlog_bytes or backlog_bytes
+            explained_bytes = min(explained_bytes, link.first_backlog_bytes)
+        if backlog_bytes > self.log_bytes_max + BACKLOG_FACTOR * explained_bytes:
+            link.copied.clear()
+        return not link.copied
+
+    def _size_of(self, replica: Replica) -> int:
+        """Estimate the size of the shard's next snapshot. A restarted learner knows only the growth of its shards."""
+        size, sent_bytes = replica.machine.size, self._snapshots.sent_bytes.get(replica.shard, 0)
+        if size.size_bytes is None:
+            return sent_bytes + max(0, size.growth_bytes) if sent_bytes else self._state_bytes
+        return max(size.size_bytes, sent_bytes)
 
     def _wanted_index(self, replica: Replica, followers: _Needs, learners: _Needs) -> Index:
         """Return the last index to drop, which is below the log's first index if nothing can be dropped."""
@@ -264,6 +297,11 @@ def compaction_at(replica: Replica, cut: Index) -> tuple[ShardId, Index, Term] |
 
 def _length_of(log: RaftLog) -> int:
     return log.last_index - log.first_index + 1
+
+
+def _bytes_above(log: RaftLog, index: Index) -> int:
+    """Estimate the size of the entries above ``index`` that ``log`` still has, from their average size."""
+    return min(log.log_bytes, log.log_bytes * (log.last_index - index) // max(1, _length_of(log)))
 
 
 def _retains_nearly_all(log: RaftLog, needs: _Needs, bytes_max: int) -> bool:

@@ -122,6 +122,7 @@ class Replica:
 
     def begin_flush(self, history_bytes_max: int) -> MachineImage:
         """Return the state machine's image to flush, with the history that lets watches resume after a restart."""
+        self.machine.update_size()
         image = self.machine.begin_flush()
         return attrs.evolve(image, state=attrs.evolve(image.state, history=self.history.save(history_bytes_max)))
 

@@ -22,7 +22,7 @@ from shardraft.host.splits.load import Load
 from shardraft.host.turn import ReplicaStopped
 from shardraft.kv.commands import CHECK_RANGE, DELETE, KEEP, ApplyResult, Batch, Refusal, level_of
 from shardraft.kv.renewals import LOW_DISK_RENEWED_BYTES_MAX, RENEWED_BYTES_MAX
-from shardraft.kv.state_machine import MachineImage, ShardStateMachine
+from shardraft.kv.state_machine import ShardStateMachine
 from shardraft.kv.transactions.steps import Step, StepResult
 from shardraft.levels import FEATURE_LEVEL, RENEWALS_LEVEL
 from shardraft.raft.core import Raft
@@ -446,10 +446,6 @@ class Voter(Replica):
             return ()
         taken, self._snapshots_wanted = self._snapshots_wanted, []
         return taken
-
-    def begin_flush(self, history_bytes_max: int) -> MachineImage:
-        self.machine.update_size()
-        return super().begin_flush(history_bytes_max)
 
     def compact(self, index: Index) -> None:
         self.raft.compact(index)

@@ -74,6 +74,7 @@ class _Interrupted:
     advanced_us: int
     indexes: dict[ShardId, Index]
     """The acknowledged index of each shard that was receiving entries."""
+    copied: set[ShardId]
 
 
 class Feed:
@@ -269,6 +270,8 @@ class Feed:
         if former is not None and attach.applied_index >= former.next_index:
             link.advanced_us = self._now_us  # The child has installed a neighbor's snapshot.
         outcome = feed.attach(link, attach)
+        if attach.entries_only and outcome is AttachOutcome.STREAMING:
+            link.is_catching_up, link.advanced_us = True, self._now_us  # This host replaces the snapshot's sender.
         self._peer_snapshots_due = True
         if outcome is AttachOutcome.DIVERGED:
             self._log_event(attach.shard, link, f"the child diverged at index {attach.applied_index}")
@@ -292,7 +295,7 @@ class Feed:
         if link.is_catching_up and ack.applied_index > cursor.acknowledged_index:
             link.advanced_us = self._now_us
             if not (link.waiting or self._has_unsent_entries(link)):
-                link.is_catching_up = False
+                link.is_catching_up, link.copied = False, set()
                 self._interrupted.pop(link.child, None)
         cursor.acknowledge(ack.applied_index)
         feed = self._shards[ack.shard]
@@ -368,7 +371,7 @@ class Feed:
         indexes = {shard: cursor.acknowledged_index for shard, cursor in link.cursors.items() if cursor.is_streaming}
         if link.advanced_us is None or not indexes:
             return
-        self._interrupted[link.child] = _Interrupted(link.advanced_us, indexes)
+        self._interrupted[link.child] = _Interrupted(link.advanced_us, indexes, link.copied)
         if len(self._interrupted) > self._limits.children_max + self._limits.guests_max:
             del self._interrupted[next(iter(self._interrupted))]
 
@@ -480,6 +483,9 @@ class Feed:
                     indexes[link.child] = cursor.acknowledged_index
         return indexes
 
+    def link_of(self, child: HostId) -> Link | None:
+        return next((link for link in self._links.values() if link.child == child), None)
+
     def children(self) -> tuple[ChildStatus, ...]:
         """Return the status of each child, in the order in which they connected.
 
@@ -507,7 +513,7 @@ class Feed:
         link.level, link.parts = hello.level, hello.parts
         interrupted = self._interrupted.get(hello.child)
         if interrupted is not None:
-            link.is_catching_up, link.advanced_us = True, interrupted.advanced_us
+            link.is_catching_up, link.advanced_us, link.copied = True, interrupted.advanced_us, interrupted.copied
         link.heartbeat_us = max(self._heartbeat_us, hello.silence_ms * 1000 // _HEARTBEATS_PER_TIMEOUT)
         self._heartbeat_due_us = min(self._heartbeat_due_us, self._now_us + link.heartbeat_us)
         self._links[connection] = link

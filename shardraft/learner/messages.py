@@ -70,6 +70,8 @@ class ParentHello:
     """Whether the parent has a path to a voter host. Versions up to 0.6.0 always count as connected."""
     directory: Directory | None = None
     """The learners of the whole tree, which the child passes on. None if the parent does not know them."""
+    supports_entries_only: bool = True
+    """False for versions up to 0.9.0, which ignore ``Attach.entries_only``."""
 
 
 @attrs.frozen(slots=True)
@@ -85,6 +87,8 @@ class Attach:
     """The rolling hash at ``applied_index``. 0 at index 0, or if the child has not applied its whole log yet."""
     epoch: int
     """The epoch of the child's shard map; 0 if it has none."""
+    entries_only: bool = False
+    """Whether the parent replies ``UNKNOWN_SHARD`` unless it can send entries, and so starts no snapshot."""
 
 
 class AttachOutcome(IntEnum):

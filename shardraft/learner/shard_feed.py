@@ -92,6 +92,10 @@ class Link:
     """
     advanced_us: int | None = None
     """When the learner last installed a snapshot or received entries. Current only while ``is_catching_up``."""
+    copied: set[ShardId] = attrs.field(factory=set)
+    """The shards whose snapshots explain the learner's backlog. Cleared once it has caught up or proved too slow."""
+    first_backlog_bytes: int | None = None
+    """The backlog of all shards when ``Compaction`` first measured it after the latest snapshot."""
 
     @property
     def learner(self) -> HostId:
@@ -202,7 +206,10 @@ class ShardFeed:
         if former is not None:
             cursor.peers = former.peers
         link.cursors[self.shard] = cursor
-        return self._transition(cursor, self._outcome(cursor))
+        outcome = self._outcome(cursor)
+        if attach.entries_only and outcome is not AttachOutcome.STREAMING:
+            return self.reject(cursor)
+        return self._transition(cursor, outcome)
 
     def detach(self, link: Link) -> None:
         cursor = link.cursors.pop(self.shard, None)
@@ -349,7 +356,8 @@ class ShardFeed:
             cursor.link.waiting[self.shard] = cursor
             if state is CursorState.COPYING:
                 self.snapshots_wanted[connection] = self.shard
-                cursor.link.is_catching_up = True
+                cursor.link.is_catching_up, cursor.link.first_backlog_bytes = True, None
+                cursor.link.copied.add(self.shard)
 
     def _leave(self, cursor: Cursor) -> None:
         connection = cursor.link.connection

@@ -42,7 +42,7 @@ That applies to a link that is only for proofs or snapshots, and to all links wh
 _RETURN_VOTERS_MAX: Final = 5
 """The most voter hosts that a shard dials in one attempt to leave a sibling. Its own members come first."""
 SENDER_WAIT_US_MAX: Final = 10_000_000
-"""The longest wait for the sender of a partial snapshot while another parent is reachable.
+"""The longest wait for the sender of a partial snapshot while other parents are reachable, but lack the entries.
 
 Within this limit, the learner waits as long as the transfer has taken so far.
 """
@@ -130,6 +130,11 @@ class PartialSnapshot:
     """The time from the first chunk to the latest, which starting again would lose."""
     give_up_us: int | None = None
     """When to start again with another parent. None unless one is reachable and the sender is not."""
+    asking: Uplink | None = None
+    """The link on which an ``Attach`` with ``entries_only`` is unanswered."""
+    asked: set[HostId] = attrs.field(factory=set)
+    """The hosts that were asked for entries. Cleared at ``ask_again_us``, because a host may only have lagged."""
+    ask_again_us: int = 0
 
 
 @attrs.define(slots=True, eq=False)
@@ -379,11 +384,7 @@ class Sources:
             if link.hello is not None and not link.is_guest and link.host not in followed.lacking:
                 self._follow(followed, link)
                 return
-        # Operators put learners below other learners to take load off the voter hosts, so voter hosts are tried last. A
-        # learner that is not in tier 1 tries them only after a delay, or once a parent has replied that it lacks the
-        # shard.
-        widens_us = followed.searching_since_us + self._limits.parent_search_ms_max * 1000
-        is_wide = self.tier == 1 or bool(followed.lacking) or self.follows_sibling or self._is_due(widens_us, now_us)
+        is_wide = self._is_wide(followed, now_us)
         endpoints = self._parents.holders(self._candidates(followed, is_wide), followed.founding)
         reach = self._reach(endpoints, followed.lacking, now_us, False)
         if is_wide and reach.is_exhausted:
@@ -393,6 +394,11 @@ class Sources:
         elif followed.lacking and not reach.is_pending:
             followed.lacking.clear()
             self._pause(followed, now_us)
+
+    def _is_wide(self, followed: FollowedShard, now_us: int) -> bool:
+        """Returns whether the search includes the voter hosts. Deeper tiers exist to spare them, and try them late."""
+        widens_us = (followed.searching_since_us or 0) + self._limits.parent_search_ms_max * 1000
+        return self.tier == 1 or bool(followed.lacking) or self.follows_sibling or self._is_due(widens_us, now_us)
 
     def _returns_to_sender(self, followed: FollowedShard, partial: PartialSnapshot, now_us: int) -> bool:
         """Attach to the sender of ``partial``, or wait for it. Returns False if the search should try all hosts.
@@ -408,7 +414,25 @@ class Sources:
             partial.give_up_us = None
             return False
         give_up_us = partial.give_up_us = partial.give_up_us or now_us + min(partial.took_us, SENDER_WAIT_US_MAX)
-        return not self._is_due(give_up_us, now_us)
+        if self._is_due(give_up_us, now_us):
+            return False
+        self._ask_for_entries(followed, partial, now_us)
+        return True
+
+    def _ask_for_entries(self, followed: FollowedShard, partial: PartialSnapshot, now_us: int) -> None:
+        """Ask the next candidate, as its guest, whether it can replace the sender without another snapshot."""
+        candidates = self._candidates(followed, self._is_wide(followed, now_us))
+        endpoints = self._parents.holders(candidates, followed.founding)
+        reach = self._reach(endpoints, {partial.host, *partial.asked}, now_us, True)
+        link = reach.link
+        if link is not None:
+            partial.asked.add(link.host)
+            partial.ask_again_us, self.due_us = now_us + self._lacks_us, 0
+            if link.hello is not None and link.hello.supports_entries_only and not self._parents.is_paused:
+                partial.asking, followed.unanswered_since_us = link, None
+                self._attach(followed, link, entries_only=True)
+        elif reach.is_exhausted and partial.asked and self._is_due(partial.ask_again_us, now_us):
+            partial.asked, self.due_us = set(), 0
 
     def _candidates(self, followed: FollowedShard, is_wide: bool) -> list[str]:
         parents = self._parents
@@ -428,18 +452,18 @@ class Sources:
             followed.unanswered_since_us = None  # The new source's timeout starts with the next proof request.
             self._request_proof(followed, link)
 
-    def _attach(self, followed: FollowedShard, link: Uplink) -> None:
+    def _attach(self, followed: FollowedShard, link: Uplink, *, entries_only: bool = False) -> None:
         followed.source, followed.following, followed.stalled_since_us = link, Following.ATTACHING, None
         if self._parents.is_paused:
             followed.following = Following.PAUSED
         else:
-            followed.acknowledged_index = self._post_attach(followed.replica, link)
+            followed.acknowledged_index = self._post_attach(followed.replica, link, entries_only)
 
-    def _post_attach(self, replica: LearnerShard, link: Uplink) -> Index:
+    def _post_attach(self, replica: LearnerShard, link: Uplink, entries_only: bool = False) -> Index:
         index = replica.last_index
         applied_hash = replica.applied_hash if replica.last_applied == index else 0
         epoch = self.shard_map.epoch if self.shard_map is not None else 0
-        self._parents.post(link, Attach(replica.shard, index, replica.last_term, applied_hash, epoch))
+        self._parents.post(link, Attach(replica.shard, index, replica.last_term, applied_hash, epoch, entries_only))
         return index
 
     def _detach(self, followed: FollowedShard, link: Uplink | None) -> None:
@@ -457,7 +481,16 @@ class Sources:
             self._candidate_answered(followed, trial, link, reply)
         if link is not followed.source or followed.following is Following.DIVERGED:
             return
-        following = _FOLLOWING[reply.outcome]
+        following, partial = _FOLLOWING[reply.outcome], followed.partial
+        if partial is not None and link is partial.asking:
+            # A host that is behind the sender may be about to need a snapshot itself.
+            if following is not Following.STREAMING or reply.commit_index < followed.parent_commit_index:
+                self._end_trial(followed)
+                self._detach(followed, link)
+                partial.asking, followed.source, followed.following, self.due_us = None, None, Following.DETACHED, 0
+                return
+            self._parents.become_child(link)
+            followed.partial = PartialSnapshot(link.host, link.endpoint, now_us, partial.took_us)
         if following is not followed.last_logged and following is not Following.STREAMING:
             self.log_event(reply.shard, link, f"{following.value} at index {followed.replica.last_index}")
         followed.following = followed.last_logged = following

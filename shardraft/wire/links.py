@@ -81,6 +81,7 @@ def _write_parent_hello(builder: Any, hello: ParentHello) -> None:
     builder.ancestors = hello.ancestors
     builder.upstream = 0 if hello.upstream is Upstream.CONNECTED else int(hello.upstream)
     builder.parts = hello.parts
+    builder.supportsEntriesOnly = hello.supports_entries_only
     if hello.directory is not None:
         builder.directory = encode_directory(hello.directory)
     if hello.shard_map is not None:
@@ -100,6 +101,7 @@ def _read_parent_hello(reader: Any) -> ParentHello:
         reader.parts,
         upstream_of(reader.upstream) if reader.upstream else Upstream.CONNECTED,
         decode_directory(reader.directory),
+        reader.supportsEntriesOnly,
     )
 
 
@@ -138,13 +140,13 @@ def _unpack_detaches(rows: Rows, _: list[bytes]) -> Sequence[Detach]:
 
 def _pack_attach(message: Attach) -> bytes:
     m = message
-    return _ATTACH.pack(m.shard, 0, m.applied_index, m.applied_term, m.applied_hash, m.epoch)
+    return _ATTACH.pack(m.shard, int(m.entries_only), m.applied_index, m.applied_term, m.applied_hash, m.epoch)
 
 
 def _unpack_attaches(rows: Rows, _: list[bytes]) -> Sequence[Attach]:
     return [
-        Attach(shard, applied_index, applied_term, applied_hash, epoch)
-        for shard, _, applied_index, applied_term, applied_hash, epoch in rows
+        Attach(shard, applied_index, applied_term, applied_hash, epoch, bool(flags & 1))
+        for shard, flags, applied_index, applied_term, applied_hash, epoch in rows
     ]
 
 

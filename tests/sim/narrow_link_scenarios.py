@@ -25,27 +25,31 @@ LIMITS = Limits(
 class Copying(Cluster):
     """A cluster under steady writes, whose data is ten times a log's limit. The learners are down until ``join``."""
 
-    def __init__(self, seed=1, learners=(1,), shards=1, hosts=3, **limits):
+    def __init__(self, seed=1, learners=(1,), shards=1, hosts=3, keys=KEYS, **limits):
         self.installs = Counter()
         config = HostConfig(limits=LIMITS.replace(**limits))
         super().__init__(seed=seed, hosts=hosts, learners=learners, shards=shards, config=config, listener=self._count)
         self.crash(*self.learners())
         self.random = Random(seed)
-        self.keys = [b"%d" % number for number in range(KEYS)]
+        self.keys = [b"%d" % number for number in range(keys)]
         self.wait(*[self.put(key, bytes(VALUE_BYTES)) for key in self.keys])
         self._keep_writing()
         self.run(seconds=1)
 
     def _keep_writing(self):
-        self.put(self.random.choice(self.keys), bytes(VALUE_BYTES))
+        if self.keys:
+            self.put(self.random.choice(self.keys), bytes(VALUE_BYTES))
         self.world.agenda.after(1_000_000 // WRITES_PER_SECOND, self._keep_writing)
 
     def join(self, learner, room=None):
         """Start ``learner`` behind links that carry ``room`` times the written bytes. By default the seed chooses."""
-        rate = int((room or self.random.uniform(1.7, 2.5)) * WRITES_PER_SECOND * VALUE_BYTES)
+        self.limit_links(learner, room or self.random.uniform(1.7, 2.5))
+        self.restart(learner)
+
+    def limit_links(self, learner, room):
+        rate = int(room * WRITES_PER_SECOND * VALUE_BYTES)
         for other in self.world.processes:
             self.world.network.special[other, learner] = LinkQuality(delay_us=20_000, bytes_per_second=rate)
-        self.restart(learner)
 
     def _count(self, line):
         if found := re.match(r" *\S+ (\d+) shard (\d+) SnapshotInstalled", line):

@@ -129,7 +129,9 @@ def test_a_snapshot_resumes_after_a_break_although_another_parent_answers_first(
     scenario.run(seconds=seconds)
     scenario.heal()
     scenario.world.cut(both_ways([101], [1]))
-    scenario.run(seconds=2.5)
+    for _ in range(250):
+        scenario.run(seconds=0.01)
+        assert all(scenario.host(other).snapshots.needed_above(1) is None for other in (2, 3)), "a snapshot has begun"
     scenario.heal()
 
     def is_done():

@@ -1,9 +1,11 @@
 """A parent retains entries for a learner after its snapshot, but not at its own cost (docs/protocol/log.md)."""
 
+import attrs
 import pytest
 
-from shardraft.host.compaction import LEARNER_ENTRIES_FACTOR
-from tests.sim.narrow_link_scenarios import LIMITS, SCENARIOS, VALUE_BYTES, Copying
+from shardraft.host.compaction import BACKLOG_FACTOR, LEARNER_ENTRIES_FACTOR
+from shardraft.sim.network import both_ways
+from tests.sim.narrow_link_scenarios import KEYS, LIMITS, SCENARIOS, VALUE_BYTES, Copying
 
 pytestmark = pytest.mark.heavy
 
@@ -87,3 +89,111 @@ def test_at_the_limit_of_the_host_a_learner_loses_its_entries_before_a_follower(
     cluster.run(seconds=16)
     assert for_follower.first_index <= needed + 1
     assert for_learner.log_bytes <= UNRETAINED_BYTES_MAX
+
+
+def small_beside_large(parent_kind, seed=1):
+    """Return a cluster whose writes all go to the only key of shard 1, a learner that is down, and its parent's log."""
+    tiers = {"voter": (1,), "neighbor": (2,)}.get(parent_kind, (1, 1))
+    cluster = Copying(seed, tiers, hosts=1, shards=2, keys=0, snapshot_chunks_in_flight_max=32)
+    learner = cluster.learners()[-1]
+    if learner != 101:
+        cluster.restart(101)
+    keys = {1: [], 2: []}
+    for key in [b"%d" % number for number in range(2 * KEYS)]:
+        keys[cluster.world.shard_map.locate(key)[0].shard].append(key)
+    cluster.run(seconds=1)
+    for key in keys[2]:
+        cluster.write(key, bytes(VALUE_BYTES))
+    cluster.keys = keys[1][:1]
+    cluster.run(seconds=3)
+    assert not cluster.installs, "a parent that is a learner must grow from empty"
+    if parent_kind == "restarted learner":
+        cluster.crash(101)
+        cluster.restart(101)
+        cluster.run(seconds=1)
+    return cluster, learner, cluster.host(101 if "learner" in parent_kind else 1).replicas[1].log
+
+
+@pytest.mark.parametrize("parent_kind", ["voter", "learner", "restarted learner", "neighbor"])
+def test_a_small_busy_shard_beside_a_large_one_needs_one_snapshot_if_the_link_keeps_up(parent_kind):
+    cluster, learner, log = small_beside_large(parent_kind)
+    cluster.join(learner, room=1.4)
+    log_bytes = samples(cluster, lambda: log.log_bytes, 25)
+    cluster.require_current(learner)
+    assert parent_kind == "neighbor" or max(log_bytes) > 2 * LIMITS.log_bytes_max
+
+
+@pytest.mark.parametrize("parent_kind", ["voter", "learner", "restarted learner"])
+def test_a_slow_learner_copies_a_small_shard_again_instead_of_replaying_a_burst(parent_kind):
+    cluster, learner, log = small_beside_large(parent_kind)
+    cluster.join(learner, room=10)
+    cluster.require_current(learner)
+    cluster.limit_links(learner, room=0.5)
+    assert max(samples(cluster, lambda: log.log_bytes, 30)) <= 2 * LIMITS.log_bytes_max
+    assert cluster.installs[learner, 2] == 1
+
+
+def test_a_large_snapshot_stops_excusing_a_backlog_that_keeps_growing_after_it():
+    cluster, learner, log = small_beside_large("voter")
+    cluster.join(learner, room=1.4)
+    cluster.run_until(lambda: cluster.installs[learner, 2], seconds_max=60)
+    cluster.limit_links(learner, room=0.5)
+    cluster.run(seconds=1)
+    bytes_max = UNRETAINED_BYTES_MAX + BACKLOG_FACTOR * log.log_bytes
+    assert max(samples(cluster, lambda: log.log_bytes, 40)) <= 1.1 * bytes_max
+    assert max(samples(cluster, lambda: log.log_bytes, 10)) <= 2 * LIMITS.log_bytes_max
+
+
+def test_evenly_loaded_shards_do_not_excuse_each_others_backlogs():
+    cluster = Copying(hosts=1, shards=4, keys=16)
+    cluster.run(seconds=10)
+    cluster.join(101, room=0.5)
+    logs = [replica.log for replica in cluster.host(1).replicas.values()]
+    # At half the rate of the writes, twice the data is written during the transfers, which also retain entries.
+    bytes_max = 4 * UNRETAINED_BYTES_MAX + (BACKLOG_FACTOR + 2) * 16 * VALUE_BYTES
+    assert max(samples(cluster, lambda: sum(log.log_bytes for log in logs), 60)) <= bytes_max
+
+
+def test_a_learner_that_has_grown_from_empty_knows_the_size_of_its_shards():
+    """It sends no snapshot, and so has no other measure, if its child copies from a neighbor."""
+    cluster, _, _ = small_beside_large("learner")
+    sizes = [cluster.host(host).replicas[2].machine.size.size_bytes for host in (1, 101)]
+    assert sizes[1] == pytest.approx(sizes[0], rel=0.1)
+
+
+def with_a_backlog_that_all_voters_have():
+    """Return a cluster whose learner has just installed its snapshot, and the sender."""
+    cluster = Copying(log_bytes_max=KEYS * VALUE_BYTES)
+    cluster.run(seconds=2)
+    cluster.join(101, room=2)
+    cluster.await_snapshot(101)
+    cluster.run(seconds=0.5)
+    return cluster, cluster.host(101).tree.parent
+
+
+def test_a_learner_leaves_a_dead_sender_for_a_parent_that_has_its_entries_and_then_retains_them():
+    cluster, sender = with_a_backlog_that_all_voters_have()
+    cluster.crash(sender)
+    cluster.run(seconds=2)
+    assert cluster.host(101).tree.learner.is_following
+    cluster.restart(sender)
+    cluster.world.cut(both_ways([101], [sender]))
+    cluster.limit_links(101, room=0.5)
+    cluster.run(seconds=20)
+    cluster.limit_links(101, room=10)
+    cluster.require_current(101)
+
+
+def test_a_learner_does_not_ask_earlier_parents_because_they_might_start_a_snapshot():
+    cluster, sender = with_a_backlog_that_all_voters_have()
+    cluster.world.cut(both_ways([101], [sender]))
+    feeds = [cluster.host(host).tree.feed for host in (1, 2, 3) if host != sender]
+
+    def is_attached():
+        for feed in feeds:
+            feed.set_hello(attrs.evolve(feed.hello, supports_entries_only=False))
+        return any(child.shards for feed in feeds for child in feed.children())
+
+    began_ms = cluster.now_ms
+    cluster.run_until(is_attached, seconds_max=15)
+    assert cluster.now_ms - began_ms > 5_000

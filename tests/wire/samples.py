@@ -254,14 +254,14 @@ DIRECTORY_UPDATES: Final = (
 LEVEL_NOTICES: Final = (LevelNotice(able=4, agreed=3, raised=2, in_use=1),)
 HEALING: Final[tuple[LinkMessage, ...]] = (
     ChildHello(9, "127.0.0.1:5009", (), level=1, silence_ms=900, is_guest=True),
-    ParentHello(9, 1, (1, 9), level=1, ancestors=("127.0.0.1:5001",)),
+    ParentHello(9, 1, (1, 9), level=1, ancestors=("127.0.0.1:5001",), supports_entries_only=False),
     Referral(ReferralReason.SNAPSHOT, 7, ("127.0.0.1:5010",)),
     Detach(7),
 )
 LINK_MESSAGES: Final[tuple[LinkMessage, ...]] = (
     ChildHello(9, "127.0.0.1:5009", (DescendantAddress(10, "127.0.0.1:5010", 2, 9),)),
-    ParentHello(1, 0, (1,), SHARD_MAP),
-    ParentHello(10, 2, (1, 9, 10)),
+    ParentHello(1, 0, (1,), SHARD_MAP, supports_entries_only=False),
+    ParentHello(10, 2, (1, 9, 10), supports_entries_only=False),
     Attach(7, applied_index=10, applied_term=2, applied_hash=2**64 - 1, epoch=5),
     AttachReply(7, AttachOutcome.PARKED, commit_index=9),
     FeedEntries(7, commit_index=13, entries=ENTRIES),

@@ -292,8 +292,8 @@ link_messages = tuples_of(
         st.builds(
             ChildHello, u32, texts, tuples_of(st.builds(DescendantAddress, u32, texts, u16, u32)), pause_reason=texts
         ),
-        st.builds(ParentHello, u32, u16, tuples_of(u32), st.none() | shard_maps),
-        st.builds(Attach, u32, u64, u64, u64, u64),
+        st.builds(ParentHello, u32, u16, tuples_of(u32), st.none() | shard_maps, supports_entries_only=st.booleans()),
+        st.builds(Attach, u32, u64, u64, u64, u64, st.booleans()),
         st.builds(AttachReply, u32, st.sampled_from(AttachOutcome), u64),
         feeds(),
         st.builds(Detach, u32),

@@ -58,6 +58,8 @@ class SnapshotService:
         """For each shard, the number of consecutive incoming snapshots that the store could not stage."""
         self._pending_installs: list[tuple[Replica, InstallSnapshot]] = []
         """The installs that wait for their replica's flush and log writes (see ``begin_installs``)."""
+        self.sent_bytes: dict[ShardId, int] = {}
+        """The size of each shard's latest snapshot for a learner, or 0 if the snapshot does not state it."""
         self.deadline_us: int | None = None
         """When ``turn`` is next due, as computed by the last call. None if no timer is pending."""
 
@@ -198,6 +200,8 @@ class SnapshotService:
         for target, chunk in ready.chunks:
             if not target.host:
                 self._outbox.to_link(target.connection, chunk)
+                if chunk.number == 0:
+                    self.sent_bytes[target.shard] = self._store.snapshot_bytes(chunk.data) or 0
             elif not awaits_child(self._voters[target.shard], self._voters):
                 # After a split, the parent shard's chunks are sent only once the child has committed an entry. The
                 # follower may have the child's keys only in its unsplit parent replica, and the install would delete
