@@ -61,6 +61,7 @@ COUNTERS: Final = {
     "raft_elections_won_total": "Times that a replica here became leader.",
     "raft_reconfigurations_total": "Changes of the voters of a shard.",
     "log_truncations_total": "Times that uncommitted entries gave way to those of a new leader.",
+    "write_replies_delayed_total": "Replies to large writes that were delayed because write buffers were nearly full.",
     "disk_refusals_total": "Writes and parts of transactions refused for lack of disk space, or until a flush.",
     "state_flushes_total": "Flushes of the write buffer to disk.",
     "state_buffer_bytes": "Applied writes that are not flushed yet.",

@@ -102,6 +102,7 @@ class Counters:
         self.write_requests = 0
         self.read_requests = 0
         self.flushes = 0
+        self.delayed_replies = 0
         self.disk_refusals = 0
         self.splits_cancelled = 0
         self.planned_splits = 0
@@ -150,6 +151,7 @@ class Counters:
             "write_requests_total": self.write_requests,
             "read_requests_total": self.read_requests,
             "state_flushes_total": self.flushes,
+            "write_replies_delayed_total": self.delayed_replies,
             "disk_refusals_total": self.disk_refusals,
             "shard_splits_cancelled_total": self.splits_cancelled,
             "planner_splits_total": self.planned_splits,

@@ -161,7 +161,7 @@ class StateFlushed:
 
 @attrs.frozen(slots=True)
 class MergeAdvanced:
-    """This much remains of the merging that the store must do before it writes the next flush."""
+    """This much remains of the merging that the store must do for the last flush."""
 
     now_us: int
     remaining_percent: int

@@ -28,6 +28,8 @@ EARLY_FLUSH_PAUSES: Final = 4
 
 It also waits for at least ``EARLY_FLUSH_PAUSE_US_MIN``.
 """
+NEARLY_FULL_PERCENT: Final = 150
+"""From this share of one write buffer on, replies to large writes wait (``delayed_replies``). Applying stops at 200."""
 _BUFFERS_WITHOUT_SPACE: Final = 3
 """How many write buffers a host fills if it cannot flush. A crash can leave a little over two in the log."""
 _IMAGE_BYTES: Final = 64 << 10
@@ -60,7 +62,8 @@ class Flusher:
     *early flush* begins when reads keep skipping deletions in the buffers (``kv.dead_rows``).
 
     The store can take seconds to merge for a flush. The flushed buffer's room is then released in step with that merge,
-    so that writes wait often and briefly, instead of once for the whole merge.
+    so that writes wait often and briefly, instead of once for the whole merge. Only a flush that a split waits for is
+    submitted during that merge. It takes over the rest of the merge, and the room that is not yet released.
 
     The images of many replicas are captured over several turns. Each is consistent by itself, and no rule relates the
     applied indexes of different shards.
@@ -98,14 +101,25 @@ class Flusher:
         self.buffer_bytes = 0
         """The total size of all replicas' write buffers, including what is being flushed."""
         self._flushed_bytes = 0
-        """The size of the buffers that the last flush has emptied."""
+        """The size of the buffers that the last flush has emptied, plus the room that it has taken over."""
         self._unmerged_percent = 0
         """How much remains of the last flush's merging. That part of ``_flushed_bytes`` is not yet released."""
 
     @property
+    def _unreleased_bytes(self) -> int:
+        return self._flushed_bytes * self._unmerged_percent // 100
+
+    @property
+    def is_nearly_full(self) -> bool:
+        """Whether the write buffers have little room, and a flush or merge that will release more is in progress."""
+        if self._waiting is None and self._submitted is None and not self._unmerged_percent:
+            return False
+        return 100 * (self.buffer_bytes + self._unreleased_bytes) >= NEARLY_FULL_PERCENT * self.buffer_bytes_max
+
+    @property
     def stalled(self) -> bool:
         """Whether the write buffers are so large that no entry may be applied until a flush or merge advances."""
-        if self.buffer_bytes + self._flushed_bytes * self._unmerged_percent // 100 < 2 * self.buffer_bytes_max:
+        if self.buffer_bytes + self._unreleased_bytes < 2 * self.buffer_bytes_max:
             return False
         if self.lacks_space and self.buffer_bytes_max > 0:
             # No flush will complete, and reads wait for the committed entries.
@@ -173,8 +187,11 @@ class Flusher:
         """Request a flush as soon as possible, whatever the buffer size, because a snapshot or compaction needs it."""
         self._wanted = True
 
-    def take(self, now_us: int) -> StateBatch | None:
-        """Return the flush to submit, or None unless one is due and all its entries are persisted in the log."""
+    def take(self, now_us: int, is_awaited: bool = False) -> StateBatch | None:
+        """Return the flush to submit, or None unless one is due and all its entries are persisted in the log.
+
+        ``is_awaited`` means that a shard applies nothing until it is flushed.
+        """
         self._turn_apply_bytes = 0
         self.applied_shards.clear()
         if self._submitted is not None:
@@ -184,8 +201,8 @@ class Flusher:
         flush = self._waiting
         if flush is None or not self._capture(flush):
             return None
-        if self._unmerged_percent:
-            return None  # Otherwise the store's other jobs would wait behind two merges.
+        if self._unmerged_percent and not is_awaited:
+            return None  # Otherwise flushes would outpace the merge, and use up the store's runs.
         for replica, image in zip(flush.replicas, flush.images, strict=True):
             if replica.log.persisted_index < image.state.last_applied:
                 return None
@@ -237,7 +254,7 @@ class Flusher:
             buffered = machine.buffer_bytes
             machine.end_flush()
             self.buffer_bytes += machine.buffer_bytes - buffered
-        self._flushed_bytes = bytes_before - self.buffer_bytes
+        self._flushed_bytes = self._unreleased_bytes + bytes_before - self.buffer_bytes
         self.merge_advanced(100 if is_merging else 0, now_us)
 
     def merge_advanced(self, remaining_percent: int, now_us: int) -> None:

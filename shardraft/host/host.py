@@ -260,7 +260,7 @@ class Host:
             events.LevelHeld: self.levels.hold_persisted,
             events.HostsFenced: self.fencing.fenced,
             events.DiskSpace: self._disk_space,
-            events.StopRequested: self.departure.stop_requested,
+            events.StopRequested: self._stop_requested,
         }
 
     def step(self, event: events.Event) -> None:
@@ -448,6 +448,10 @@ class Host:
         if self.compaction.space_measured(event.usage):
             self.compaction.review(event.now_us)
 
+    def _stop_requested(self, event: events.StopRequested) -> None:
+        self.pending.delayed.stop()
+        self.departure.stop_requested(event)
+
     # Turns.
 
     @property
@@ -462,13 +466,14 @@ class Host:
         due_us = min(due_us, min(self.proofs.deadline_us, self.reads.deadline_us))
         due_us = min(due_us, min(self.polls.deadline_us, self.measuring.deadline_us))
         due_us = min(due_us, min(self.lock_queues.deadline_us, self.reservations.deadline_us))
-        due_us = min(due_us, self.throttling.deadline_us)
+        due_us = min(due_us, min(self.throttling.deadline_us, self.pending.delayed.deadline_us))
         return min(due_us, min(self.splits.deadline_us, self.split_leader.deadline_us))
 
     def begin_turn(self, now_us: int) -> Turn:
         """Process the due timers and all touched voters, and return the output for the driver to carry out."""
         self._turn += 1
         self.pending.turn_us = now_us
+        self.pending.delayed.update(self.flusher.is_nearly_full, now_us)
         levels = self.levels.turn(now_us)
         if levels is not None:
             self.snapshots.use_level(self.levels.in_use)
@@ -523,9 +528,8 @@ class Host:
         return self._take_turn(levels, log_batch, state_batch)
 
     def _flush_and_split(self, now_us: int) -> StateBatch | None:
-        if self.splits.noticed:
-            self.splits.before_flush()
-        state_batch = self.flusher.take(now_us)
+        is_awaited = self.splits.before_flush() if self.splits.noticed else False
+        state_batch = self.flusher.take(now_us, is_awaited)
         if self.splits.noticed:
             self.splits.after_flush(now_us)
         if self.split_leader.deadline_us != NEVER_US:
@@ -612,6 +616,7 @@ class Host:
             self._postponed[voter.shard] = voter
             return
         self.flusher.apply(voter, now_us)
+        self.pending.delayed.update(self.flusher.is_nearly_full, now_us)
         if voter.applied_behind:
             self._context.touched[voter.shard] = voter
 

@@ -7,6 +7,7 @@ from typing import Final, TypeAlias
 
 from shardraft.config import Limits
 from shardraft.errors import Applied, DeadlineExceeded, Overloaded, ShardraftError
+from shardraft.host.delayed_replies import DelayedReplies
 from shardraft.host.outbox import Outbox
 from shardraft.host.overload import Overload, patience_us
 from shardraft.kv.commands import Batch
@@ -21,6 +22,7 @@ from shardraft.requests import (
     ReadRequest,
     ScanRequest,
     TransferRequest,
+    WriteReply,
     WriteRequest,
 )
 from shardraft.requests.placement import MoveRequest
@@ -172,6 +174,7 @@ class PendingRequests:
         "_serial",
         "_waiting",
         "clients",
+        "delayed",
         "opening_writes",
         "overload",
         "pacing",
@@ -187,6 +190,7 @@ class PendingRequests:
         self.clients = outbox.clients
         self.pacing = outbox.pacing
         self.overload = Overload()
+        self.delayed = DelayedReplies(limits, outbox)
         self._deadlines: list[tuple[int, int]] = []
         """A heap of (deadline, serial number). Items of answered requests stay until they reach the top."""
         self._waiting: dict[int, Pending] = {}
@@ -260,9 +264,17 @@ class PendingRequests:
         if pending.answered:
             return
         self.drop(pending)
-        self._outbox.reply(pending.connection, self.pacing.fit(pending.connection, pending.request, reply))
+        if not (self.delayed.is_delaying and self._delay(pending, reply)):
+            self._outbox.reply(pending.connection, self.pacing.fit(pending.connection, pending.request, reply))
         self.overload.served += 1
         self._record_latency(pending)
+
+    def _delay(self, pending: Pending, reply: ClientReply) -> bool:
+        """Return whether ``reply`` is sent later. The request counts as answered, so a delay starts no overload."""
+        request, batch = pending.request, pending.batch
+        if batch is None or not isinstance(request, WriteRequest) or not isinstance(reply, WriteReply):
+            return False
+        return self.delayed.delay(pending.connection, request, batch, reply, pending.arrived_us)
 
     def _record_latency(self, pending: Pending) -> None:
         request, took_us = pending.request, self.turn_us - pending.arrived_us

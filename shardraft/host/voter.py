@@ -343,7 +343,8 @@ class Voter(Replica):
             return False
         pending.batch = first.batch  # From now on its outcome is unknown, like that of the first request.
         # While disks hang, retries accumulate. Their copies of the payload would exceed ``uncommitted_bytes_max``.
-        pending.request = attrs.evolve(first.request, request_id=pending.request.request_id)
+        retry = pending.request
+        pending.request = attrs.evolve(first.request, request_id=retry.request_id, timeout_ms=retry.timeout_ms)
         self._sent_again.setdefault(index, []).append(pending)
         return True
 

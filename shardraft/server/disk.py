@@ -6,7 +6,6 @@ need no Python thread (``storage.log.commits``). See docs/internals/storage.md, 
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 from collections.abc import Callable
@@ -34,8 +33,7 @@ class DiskThread:
     ``maintain`` does a short step of background work, and returns the seconds until it must be called again. It is
     called between jobs, even if more are waiting, so that a busy thread does not starve it.
 
-    ``clock`` returns seconds. ``niceness`` lowers the thread's priority as in ``nice(2)``, on systems where that
-    applies per thread (Linux).
+    ``clock`` returns seconds.
     """
 
     def __init__(
@@ -46,13 +44,11 @@ class DiskThread:
         *,
         maintain: Callable[[], float] | None = None,
         clock: Callable[[], float] = time.monotonic,
-        niceness: int = 0,
     ) -> None:
         self._queue: SimpleQueue[Job | None] = SimpleQueue()
         self._maintain = maintain
         self._maintain_at = clock()
         self._clock = clock
-        self._niceness = niceness
         self._on_failure = on_failure
         self._call_soon = call_soon
         self._token = trio.lowlevel.current_trio_token()
@@ -71,7 +67,6 @@ class DiskThread:
 
     def _run(self) -> None:
         try:
-            os.nice(self._niceness)
             while (job := self._next_job()) is not None:
                 self._call_soon(job())
         except BaseException as error:  # Every error here must stop the process.

@@ -56,13 +56,8 @@ from shardraft.storage.log.writers import make_writer
 from shardraft.storage.pacing import LoopPace
 from shardraft.wire.client import encode_reply
 
-STATE_NICENESS: Final = 5
-"""Niceness of the state thread, which then gets about a third of the CPU time of a busy main loop.
-
-No request waits for a flush while the write buffer has capacity.
-"""
 MERGE_REPORT_US: Final = 100_000
-"""How often the host learns the progress of a flush's merging. A shorter merge counts as a part of its flush."""
+"""How often the host learns the progress of a flush's merging."""
 ENCODING_REPLIES_MAX: Final = 16
 """The most long replies that wait to be encoded. The main loop encodes further ones itself, so they cannot pile up."""
 
@@ -128,9 +123,9 @@ class Driver:
             store, self._writer, self._log_thread.submit, inbox.arrivals.put_committed, on_failure, linger_us=linger_us
         )
         inbox.add(self._writer.fileno(), self._log.poll_writer)
-        self._state = DiskThread(
-            "shardraft-state", on_failure, inbox.call_soon, maintain=store.maintain, niceness=STATE_NICENESS
-        )
+        self._state = DiskThread("shardraft-state", on_failure, inbox.call_soon, maintain=store.maintain)
+        self._merge_steps: Iterator[int] | None = None
+        """The rest of the last flush's merging, if any. Used only on the state thread."""
         self._pace = LoopPace()
         self._is_sweeping = False
         """Whether a ``_sweep`` job is queued or running."""
@@ -221,20 +216,30 @@ class Driver:
         self._state.submit(partial(self._run_flush, batch.number, self._store.flush_in_steps(batch)))
 
     def _run_flush(self, number: int, steps: Iterator[int]) -> Callable[[], None]:
-        is_reported, report_us = False, 0
-        for remaining_percent in steps:
-            report_us = report_us or now_us() + MERGE_REPORT_US
-            if now_us() >= report_us:
-                if not is_reported:
-                    self._inbox.call_soon(lambda: self._state_written(StateFlushed(now_us(), number, is_merging=True)))
-                self._inbox.call_soon(partial(self._merge_advanced, remaining_percent))
-                is_reported, report_us = True, now_us() + MERGE_REPORT_US
-        if is_reported:
-            return partial(self._merge_advanced, 0)
-        return lambda: self._state_written(StateFlushed(now_us(), number))
+        self._merge_steps = steps  # The store adds the rest of the previous flush's merging to these steps.
+        is_merging = self._take_step(steps, now_us() + MERGE_REPORT_US) > 0
+        return lambda: self._state_written(StateFlushed(now_us(), number, is_merging))
 
-    def _merge_advanced(self, remaining_percent: int) -> None:
-        self._state_written(MergeAdvanced(now_us(), remaining_percent))
+    def _run_merge(self, steps: Iterator[int], report_us: int) -> Callable[[], None]:
+        if steps is not self._merge_steps:
+            return nothing
+        is_report_due = now_us() >= report_us
+        remaining_percent = self._take_step(steps, now_us() + MERGE_REPORT_US if is_report_due else report_us)
+        if remaining_percent and not is_report_due:
+            return nothing
+        return lambda: self._state_written(MergeAdvanced(now_us(), remaining_percent))
+
+    def _take_step(self, steps: Iterator[int], report_us: int) -> int:
+        """Do one of ``steps``, and return the remaining percentage of the merging.
+
+        The next step is queued behind the other jobs, because a shard that is being split waits for several of them.
+        """
+        remaining_percent = next(steps, 0)
+        if remaining_percent:
+            self._state.submit(partial(self._run_merge, steps, report_us))
+        else:
+            self._merge_steps = None
+        return remaining_percent
 
     def _state_written(self, event: StateFlushed | MergeAdvanced | ChunkStaged) -> None:
         self.on_state_written()  # First, because the event lets the host write more.
@@ -291,7 +296,7 @@ class Driver:
 
     def _sweep(self) -> Callable[[], None]:
         has_more = self._store.sweep()
-        if has_more:
+        if has_more and self._merge_steps is None:  # A pause would also hold up the merge, which writes may wait for.
             self._pace.yield_to_loop()
 
         def go_on() -> None:

@@ -77,8 +77,8 @@ STALL_US_MAX: Final = 1_500_000
 class _MergeStep:
     """A job that only takes time, because the simulated store has no runs."""
 
-    def __init__(self, remaining_percent: int) -> None:
-        self.remaining_percent = remaining_percent
+    def __init__(self, steps_left: int) -> None:
+        self.steps_left = steps_left
 
 
 class _Thread:
@@ -192,6 +192,8 @@ class SimDisk:
             **dict.fromkeys((StageChunk, SpoolSnapshot, DropSnapshot), draw_snapshot_us),
         }
         """The latency sampler for each type of job. All other jobs have the latency of the log."""
+        self._merge_step: _MergeStep | None = None
+        """The next step of the last flush's merging. A queued step of an earlier flush does nothing."""
         self._is_crashing = False
         self._log = _Thread(self, self._carry_out_log)
         self._state = _Thread(self, self._carry_out_state)
@@ -258,9 +260,6 @@ class SimDisk:
             self._snapshots.submit(job)
         else:
             self._state.submit(job)
-        if isinstance(job, StateBatch):
-            for remaining in reversed(range(self.merge_steps)):
-                self._state.submit(_MergeStep(100 * remaining // self.merge_steps))
 
     # Running jobs on the disk threads.
 
@@ -286,9 +285,12 @@ class SimDisk:
         if isinstance(job, StateBatch):
             self.store.commit_state(job)
             self._report_free_space()
+            self._queue_merge_step(self.merge_steps)
             self._notify(Point.FLUSHED, StateFlushed, job.number, self.merge_steps > 0)
         elif isinstance(job, _MergeStep):
-            self._notify(Point.FLUSHED, MergeAdvanced, job.remaining_percent)
+            if job is self._merge_step:
+                self._queue_merge_step(job.steps_left)
+                self._notify(Point.FLUSHED, MergeAdvanced, -(-100 * job.steps_left // self.merge_steps))
         elif isinstance(job, ShardMap):
             self.store.save_shard_map(job)
             self._notify(Point.FLUSHED, ShardMapPersisted, job)
@@ -310,6 +312,12 @@ class SimDisk:
             self._notify(Point.FLUSHED, LevelHeld, job)
         else:
             self._install(job)
+
+    def _queue_merge_step(self, steps: int) -> None:
+        """Queue the first of ``steps`` behind the other jobs, as the real driver does."""
+        if steps and not self._is_crashing:
+            self._merge_step = _MergeStep(steps - 1)
+            self._state.submit(self._merge_step)
 
     def _stage(self, job: StageChunk) -> None:
         try:

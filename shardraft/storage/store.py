@@ -49,7 +49,7 @@ from shardraft.storage.snapshots.incoming import IncomingSnapshots
 from shardraft.storage.snapshots.outgoing import OutgoingSnapshots
 from shardraft.storage.state.pages import OnChecked
 from shardraft.storage.state.runs import RUNS_MAX
-from shardraft.storage.state.writing import SMALL_FLUSH_RECORDS_MAX, StateEnvironment
+from shardraft.storage.state.writing import MERGED_UNDER_PRESSURE, SMALL_FLUSH_RECORDS_MAX, StateEnvironment
 from shardraft.types import NO_REPLICA, HostId, Identity, Index, ReplicaId, ShardId, Term
 
 START_FREE_BYTES_MIN: Final = 4 << 20
@@ -320,7 +320,7 @@ class DiskStore:
     def flush_in_steps(self, batch: StateBatch) -> Iterator[int]:
         """Do ``commit_state``. Once ``batch`` is durable, yield the remaining percentage of its merging, if any."""
         while len(self._state.run_sizes) == RUNS_MAX and (runs := self._fitting_runs()):
-            self._state.merge_oldest(runs)
+            self._state.merge_oldest(runs, 1 if self._is_scarce(self._measure()) else MERGED_UNDER_PRESSURE)
         cost = self._state.commit(batch)
         is_large, must_free_space = _is_large(batch), self._is_near_quota() and _mostly_deletes(batch)
         del batch  # The host reuses this memory during the merge.
@@ -330,6 +330,8 @@ class DiskStore:
                 budget -= self._state.merge_oldest(runs)
         else:
             for remaining_percent in self._state.merge_after_flush(cost):
+                if is_large:
+                    self._maintenance.postpone_merge()  # ``maintain`` also runs between these steps.
                 self._publish_space()
                 yield remaining_percent
         if is_large:
@@ -543,7 +545,8 @@ class DiskStore:
         self._page_reuse.measured(usage, self._limits)
         room_bytes = FreeSpace(usage, self._limits).for_state_file() + usage.unused_bytes
         merged_bytes = sum(sizes[: max(1, self._state.merging_runs)])
-        return attrs.evolve(usage, must_merge_first=len(sizes) == RUNS_MAX and 2 * merged_bytes > room_bytes)
+        must_merge_first = len(sizes) == RUNS_MAX and 2 * merged_bytes > room_bytes
+        return attrs.evolve(usage, must_merge_first=must_merge_first, has_spare_runs=self._state.has_spare_runs)
 
     def gauges(self, usage: DiskUsage) -> dict[str, int]:
         """Return the metrics of the state, given a recent ``disk_usage``. Those that are unknown are left out."""

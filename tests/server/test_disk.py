@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Callable
 
@@ -37,22 +36,6 @@ async def test_jobs_run_in_order_and_their_results_reach_the_loop_in_order() -> 
     assert await thread.stop()
     await trio.testing.wait_all_tasks_blocked()
     assert done == list(range(100))
-
-
-async def test_niceness_applies_only_to_the_thread_that_requests_it() -> None:
-    found: list[int] = []
-
-    def job() -> Callable[[], None]:
-        found.append(os.getpriority(os.PRIO_PROCESS, 0))
-        return lambda: None
-
-    before = os.getpriority(os.PRIO_PROCESS, 0)
-    for niceness in (0, 3):
-        thread = DiskThread("disk", unreached, soon(), niceness=niceness)
-        thread.submit(job)
-        assert await thread.stop()
-    assert found == [before, min(before + 3, 19)]
-    assert os.getpriority(os.PRIO_PROCESS, 0) == before
 
 
 async def test_no_job_runs_after_a_failure() -> None:

@@ -81,25 +81,42 @@ async def test_the_state_thread_serves_each_request_for_a_merge(tmp_path: Path) 
     store.close()
 
 
-@pytest.mark.parametrize(
-    ("step_us", "expected"),
-    [
-        (MERGE_REPORT_US // 10, [(StateFlushed, 7, False)]),
-        (MERGE_REPORT_US // 2, [(StateFlushed, 7, True), (MergeAdvanced, 60), (MergeAdvanced, 20), (MergeAdvanced, 0)]),
-    ],
-)
-async def test_only_a_slow_merge_is_reported_apart_from_its_flush(tmp_path, monkeypatch, step_us, expected) -> None:
+@pytest.fixture
+async def state_jobs(tmp_path, monkeypatch):
+    """A driver whose state jobs wait in a list, and a function that runs them and returns the reported events."""
     driver, _, store, _, _ = start_driver(tmp_path)
-    reported = []
+    jobs, reported = [], []
+    monkeypatch.setattr("shardraft.server.driver.now_us", lambda: 0)
+    monkeypatch.setattr(driver._state, "submit", jobs.append)
+    monkeypatch.setattr(driver, "_state_written", reported.append)
+
+    def run():
+        while jobs:
+            jobs.pop(0)()()
+        return [(type(event), *attrs.astuple(event)[1:]) for event in reported]
+
+    yield driver, run
+    assert await driver.close()
+    store.close()
+
+
+@pytest.mark.parametrize(("step_us", "expected"), [(MERGE_REPORT_US // 10, [0]), (MERGE_REPORT_US // 2, [40, 0])])
+async def test_a_flush_is_reported_at_once_and_its_merge_periodically(state_jobs, monkeypatch, step_us, expected):
+    driver, run = state_jobs
 
     def steps():
         for step, remaining_percent in enumerate([100, 80, 60, 40, 20]):
             monkeypatch.setattr("shardraft.server.driver.now_us", lambda step=step: step * step_us)
             yield remaining_percent
 
-    monkeypatch.setattr(driver._inbox, "call_soon", lambda callback: callback())
-    monkeypatch.setattr(driver, "_state_written", reported.append)
     driver._run_flush(7, steps())()
-    assert [(type(event), *attrs.astuple(event)[1:]) for event in reported] == expected
-    assert await driver.close()
-    store.close()
+    assert run() == [(StateFlushed, 7, True), *[(MergeAdvanced, each) for each in expected]]
+
+
+async def test_a_flush_waits_for_one_step_of_a_merge_and_takes_over_the_rest(state_jobs):
+    driver, run = state_jobs
+    first = iter([100, 80, 60, 40])
+    driver._run_flush(7, first)()
+    driver._state.submit(lambda: driver._run_flush(8, iter([100, 50])))
+    assert run() == [(StateFlushed, 7, True), (StateFlushed, 8, True), (MergeAdvanced, 0)]
+    assert list(first) == [60, 40]

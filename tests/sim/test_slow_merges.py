@@ -15,3 +15,5 @@ def test_a_cluster_with_small_buffers_and_slow_merges_stays_correct_and_recovers
     for process in simulation.world.processes.values():
         process.disk.merge_steps = 4
     assert simulation.run().faults
+    hosts = [process.host for process in simulation.world.voters() if process.host is not None]
+    assert any(host.outbox.counters.delayed_replies for host in hosts)

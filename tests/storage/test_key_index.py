@@ -117,7 +117,7 @@ def test_a_build_survives_crashes_and_writes_between_its_steps(disk_world, small
     host.write(150)
     host.settle()
     for _ in range(2):
-        host.write(50)
+        host.write(80)
         host.flush()
     assert host.store.state.runs_bytes()
     assert not host.tree()[0], "nothing is written below the level"

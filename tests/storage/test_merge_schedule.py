@@ -1,20 +1,28 @@
 """No flush is left with a large part of a merge, whatever the sizes of the values and their order."""
 
 import sys
-from itertools import count
+from itertools import count, islice
 
 import pytest
 
 from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import Stored
 from shardraft.storage.state import digests, writing
-from shardraft.storage.state.merge_schedule import RUNS_PER_FLUSH_MAX, cost_of_blocks, cost_of_leaves, cost_of_rows
+from shardraft.storage.state.merge_schedule import (
+    RUNS_PER_FLUSH_MAX,
+    SPARE_RUNS,
+    cost_of_blocks,
+    cost_of_leaves,
+    cost_of_rows,
+)
 from shardraft.storage.state.runs import MERGED_RUNS, RUNS_MAX, leaves_of
 from shardraft.storage.store import SCARCE_MERGE_RATIO, DiskStore
-from tests.contracts.store_world import SHARD_MAP, flush, image_of, scanned, state_at
+from tests.contracts.store_world import SHARD_MAP, image_of, scanned, state_at
 
 SMALL, LARGE, TINY = (100, 10), (5, 20_000), (3, 10)
 """Kinds of flushes: the number of rows, and the size of each value."""
+SHARE = MERGED_RUNS / (1 + RUNS_MAX - SPARE_RUNS - MERGED_RUNS)
+"""How many runs each flush must merge, so that the spare runs stay free."""
 
 
 class Load:
@@ -28,17 +36,24 @@ class Load:
         self.store, self.indexes, self.table = world.make_store(), count(1), {}
         self.store.save_shard_map(SHARD_MAP)
         self.store.recover()
-        self.merged, self.runs_merged_max = [], 0
+        self.merged, self.runs_merged_max, self.runs_max = [], 0, 0
         put_rows = digests.put_rows
         monkeypatch.setattr(digests, "put_rows", lambda tree, rows: (self.merged.extend(rows), put_rows(tree, rows)))
 
+    def begin_flush(self, kind):
+        """Store a flush, and return the steps of its merging."""
+        index = next(self.indexes)
+        changes = {b"%03d %03d" % (index, number): Stored(index, bytes(kind[1])) for number in range(kind[0])}
+        self.table |= changes
+        self.merged.clear()
+        steps = self.store.flush_in_steps(StateBatch(index, (image_of(state_at(1, index), changes),)))
+        next(steps, 0)
+        self.runs_max = max(self.runs_max, len(self.store.state.run_sizes))
+        return steps
+
     def flush(self, kinds):
-        for rows, size in kinds:
-            index = next(self.indexes)
-            changes = {b"%03d %03d" % (index, number): Stored(index, bytes(size)) for number in range(rows)}
-            self.table |= changes
-            self.merged.clear()
-            flush(self.store, state_at(1, index), changes, number=index)
+        for kind in kinds:
+            list(self.begin_flush(kind))
             large_runs = sum(len(record) for _, record in self.merged) / (LARGE[0] * LARGE[1])
             self.runs_merged_max = max(self.runs_merged_max, len(self.merged) / SMALL[0], large_runs)
         assert dict(scanned(self.store, 1)) == self.table
@@ -62,7 +77,55 @@ def load(disk_world, monkeypatch):
 )
 def test_each_flush_merges_about_one_run(load, kinds):
     load.flush(kinds)
-    assert 0 < load.runs_merged_max <= 1.6
+    assert 0 < load.runs_merged_max <= 1.5 * SHARE
+    assert load.runs_max <= RUNS_MAX - SPARE_RUNS
+
+
+def test_the_flushes_of_a_split_merge_nothing_first_when_all_scheduled_runs_are_in_use(load):
+    for _ in range(RUNS_MAX - SPARE_RUNS):
+        load.begin_flush(SMALL)
+    assert load.store.disk_usage().has_spare_runs
+    for _ in range(SPARE_RUNS):
+        steps = load.begin_flush(SMALL)
+        assert not load.merged
+        assert not load.store.disk_usage().has_spare_runs
+    assert load.runs_max == RUNS_MAX
+    list(steps)
+    assert load.store.disk_usage().has_spare_runs
+    assert dict(scanned(load.store, 1)) == load.table
+
+
+def test_other_work_may_end_a_merge_between_the_steps_of_a_flush(load):
+    load.flush([SMALL] * (MERGED_RUNS - 1))
+    steps = load.begin_flush(SMALL)
+    while load.store.merge_when_idle():
+        pass
+    assert not list(steps)
+
+
+@pytest.mark.heavy
+def test_a_host_that_is_killed_during_each_merge_still_has_a_run_for_its_next_flush(load, disk_world):
+    for _ in range(RUNS_MAX - SPARE_RUNS - 1):
+        load.begin_flush(SMALL)
+    for _ in range(6):
+        steps = load.begin_flush(SMALL)
+        assert not load.merged, "the flush had to merge first"
+        list(islice(steps, 10))  # These steps write the rows of two runs, but are too few to drop one.
+        load.store = disk_world.crash(load.store)
+        load.store.recover()
+    assert dict(scanned(load.store, 1)) == load.table
+
+
+def test_a_merge_does_not_write_its_rows_again_after_a_restart(load, disk_world):
+    load.flush([SMALL] * 2)
+    for _ in range(7):
+        load.store.state.merge_oldest(2)
+    load.store = disk_world.crash(load.store)
+    load.store.recover()
+    while load.store.merge_when_idle():
+        pass
+    assert len(load.merged) == 2 * SMALL[0]
+    assert dict(scanned(load.store, 1)) == load.table
 
 
 @pytest.mark.heavy
@@ -84,7 +147,7 @@ def test_merges_stay_bounded_while_disk_space_is_scarce(load, monkeypatch, first
     load.flush([first] * MERGED_RUNS)
     monkeypatch.setattr(DiskStore, "_is_scarce", lambda *_: True)
     load.flush([then] * 10)
-    assert load.runs_merged_max <= 1.4 * (1 if then is TINY else SCARCE_MERGE_RATIO)
+    assert load.runs_merged_max <= (1.5 * SHARE if then is TINY else 1.4 * SCARCE_MERGE_RATIO)
 
 
 def test_a_tiny_flush_does_only_one_step_of_a_merge_that_has_time(load):

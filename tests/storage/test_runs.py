@@ -86,7 +86,7 @@ def test_a_merge_restarts_after_a_crash_and_loses_nothing(store: DiskStore, disk
     random, table = Random(1), {}
     flush(store, state_at(2, 0, 0), {b"z": Stored(1, b"of another shard")})
     for index in range(1, MERGED_RUNS + 1):
-        flush_at_random(store, table, random, index, 6 if index == MERGED_RUNS else 50)
+        flush_at_random(store, table, random, index, 6 if index == MERGED_RUNS else 15)
     assert store._state._merging, "the last flush paid for a part only"
     store = disk_world.crash(store)
     store.recover()
@@ -136,7 +136,7 @@ def test_a_merge_started_by_a_flush_continues_while_idle(store: DiskStore) -> No
     random, table = Random(1), {}
     flush(store, state_at(2, 0, 0), {b"z": Stored(1, b"of another shard")})
     for index in range(1, MERGED_RUNS + 2):
-        flush_at_random(store, table, random, index, 6 if index >= MERGED_RUNS else 50)
+        flush_at_random(store, table, random, index, 6 if index >= MERGED_RUNS else 15)
     merging = store._state._merging
     assert merging, "the last flushes paid for a part only"
     assert len(store._state._runs) == len(merging) + 1

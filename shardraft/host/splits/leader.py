@@ -69,6 +69,7 @@ class SplitLeader:
         self._pending = context.pending
         self._addresses = context.addresses
         self._levels = context.levels
+        self._disk_space = context.disk_space
         self._transactions = context.transactions
         self._reservations = context.reservations
         self._session_bytes_max = SESSION_BYTES_FACTOR_MAX * context.config.limits.session_results_bytes_max
@@ -212,7 +213,10 @@ class SplitLeader:
         elif not voter.is_draining:
             # Draining would delay the commit of a reservation's holder, and the child would not have the reservation.
             is_reserved = self._reservations.blocks_shard(voter.shard, now_us)
-            if not is_reserved and (is_late or machine.flushed_index >= attempt.flush_index):
+            # Without spare runs, the shard would pause until a merge ends. Until ``DIVIDE``, it serves its calls.
+            usage = self._disk_space.usage
+            has_runs = usage is None or usage.has_spare_runs
+            if has_runs and not is_reserved and (is_late or machine.flushed_index >= attempt.flush_index):
                 voter.is_draining, attempt.until_us = True, now_us + DRAIN_US_MAX
                 self._advance(attempt, now_us)
         elif (

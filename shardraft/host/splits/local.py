@@ -68,8 +68,12 @@ class LocalSplits:
 
     # The parent.
 
-    def before_flush(self) -> None:
-        """Request the flushes that split entries need, and release the parents that no longer wait at a split."""
+    def before_flush(self) -> bool:
+        """Request the flushes that split entries need, and release the parents that no longer wait at a split.
+
+        Returns whether a parent applies nothing until it is flushed.
+        """
+        is_awaited = False
         for shard, parent in list(self.noticed.items()):
             entry, machine = parent.split_entry, parent.machine
             is_gone = self._replicas.get(shard) is not parent or (isinstance(parent, Voter) and parent.stopped)
@@ -80,6 +84,9 @@ class LocalSplits:
                 self._flusher.want()
             if entry is None:
                 del self.noticed[shard]
+            elif machine.flushed_index < machine.last_applied:
+                is_awaited = True
+        return is_awaited
 
     def after_flush(self, now_us: int) -> None:
         """Divide each waiting parent once its state is flushed, its split entry is durable and its child is ready.

@@ -1,4 +1,4 @@
-"""Spreads a merge over flushes, so that it ends before they have used all run databases.
+"""Spreads a merge over flushes, so that it ends before they need the spare run databases.
 
 Applying entries waits for a slow flush, so no flush may be left with a large part of a merge. The *cost* of merging is
 an estimate of the bytes written. It counts rows as well as bytes, because either can dominate.
@@ -11,7 +11,7 @@ from itertools import chain
 from typing import Final
 
 from shardraft.storage.layout import INDEX_END
-from shardraft.storage.state.runs import LEAF_BYTES_MAX, Row
+from shardraft.storage.state.runs import LEAF_BYTES_MAX, RUNS_MAX, Row
 
 ROW_COST: Final = 1024
 """The cost of a row beyond its size. It dirties a page of the main tree, which it usually shares with a few others.
@@ -23,8 +23,18 @@ INDEX_SHARE: Final = 4
 RUNS_PER_FLUSH_MAX: Final = 2
 """A merge takes at most this many runs for each flush that can share it.
 
-This matters after a restart, which loses the progress of a merge and may leave few run databases free.
+This matters after a restart, which begins a merge again and may leave few run databases free.
 """
+SPARE_RUNS: Final = 2
+"""The run databases that the schedule leaves free, for flushes that cannot wait for a merge.
+
+A split needs up to two: for the flush that was already captured, and for the entries since. A restart needs one.
+"""
+
+
+def free_runs_beside(runs: int) -> int:
+    """Return how many run databases are free beside this many ``runs``, without the spare ones."""
+    return max(0, RUNS_MAX - SPARE_RUNS - runs)
 
 
 def cost_of_leaves(leaves: Iterable[tuple[bytes | memoryview, bytes | memoryview]]) -> int:

@@ -13,11 +13,17 @@ from shardraft.storage.layout import INDEX_END, RUNS_KEY, Digests, RunSum, encod
 from shardraft.storage.state.digests import DigestedTree
 from shardraft.storage.state.indexing import Indexer
 from shardraft.storage.state.lookups import absent_keys
-from shardraft.storage.state.merge_schedule import RUNS_PER_FLUSH_MAX, MergeSchedule, cost_of_leaves, cost_of_rows
+from shardraft.storage.state.merge_schedule import (
+    RUNS_PER_FLUSH_MAX,
+    MergeSchedule,
+    cost_of_leaves,
+    cost_of_rows,
+    free_runs_beside,
+)
 from shardraft.storage.state.runs import RUN_NAMES, RUNS_MAX, BufferTransaction, Row, RunNumbers, check_run, next_rows
 
 DEAD_BATCHES_MAX: Final = 16
-"""A batch of mostly needless deletions writes little, so up to this many of them count as one, and share its sync."""
+"""A batch of mostly needless rows writes little, so up to this many of them count as one, and share its sync."""
 
 _record_of: Final = itemgetter(1)
 
@@ -105,7 +111,7 @@ class Merger:
     def start(self, runs_max: int = RUNS_MAX) -> None:
         """Start a merge of at most ``runs_max`` of the oldest visible runs, unless a merge is in progress."""
         if not self.runs:
-            flushes = 1 + RUNS_MAX - len(self._digests.runs)
+            flushes = 1 + free_runs_beside(len(self._digests.runs))
             self.runs = tuple(self._digests.runs)[-min(runs_max, RUNS_PER_FLUSH_MAX * flushes) :]
             self._merged_to, self._blocks_merged_to = INDEX_END, b""
             self.schedule = MergeSchedule([self._costs[run] for run in self.runs], flushes)
@@ -147,6 +153,10 @@ class Merger:
             if not rows:
                 break
             needed = _needed_rows(reader, rows)
+            if self.runs[-1] not in self._filled_at:
+                # An earlier process may have merged these rows. If each start wrote them again, a host that is killed
+                # repeatedly would never free a run.
+                needed = [row for row in needed if not _is_stored(reader, row)]
             if needed:
                 self._key_tree.put(transaction, needed)
             self._merged_to = rows[-1][0]
@@ -158,6 +168,11 @@ class Merger:
             if bytes_max <= 0:
                 break
         return merged
+
+
+def _is_stored(reader: BufferTransaction, row: Row) -> bool:
+    stored = reader.get(row[0])
+    return stored is not None and bytes(stored) == row[1]
 
 
 def _needed_rows(reader: BufferTransaction, rows: list[Row]) -> list[Row]:

@@ -12,7 +12,8 @@ is greater than or equal to it. The leaves may be preceded by blocks of the key 
 A run is filled in several transactions, and becomes visible in the transaction that writes the machine states. Merging
 changes where a record is stored, but never the result of a read: a merged run stays visible until it is dropped, and
 the main tree receives only values that the runs already provide. A merge can therefore proceed in transactions of
-bounded size, with reads and flushes between them. After a crash it restarts from the first key.
+bounded size, with reads and flushes between them. After a crash it restarts from the first key, but skips the rows
+that the main tree already has.
 """
 
 from __future__ import annotations

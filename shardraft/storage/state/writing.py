@@ -65,7 +65,7 @@ from shardraft.storage.state.digests import DigestedTree, compare_digests
 from shardraft.storage.state.expiries import expiry_rows
 from shardraft.storage.state.indexing import Indexer, rows_for_run
 from shardraft.storage.state.lookups import absent_keys
-from shardraft.storage.state.merge_schedule import ROW_COST, cost_of_leaves
+from shardraft.storage.state.merge_schedule import ROW_COST, SPARE_RUNS, cost_of_leaves, free_runs_beside
 from shardraft.storage.state.merging import Merger, verify_run
 from shardraft.storage.state.namespaces import (
     AFTER_ALL_KEYS,
@@ -260,25 +260,33 @@ class StateEnvironment(StateReader):
         """If a merge is due, merge the ``cost`` that a flush has added, up to one share of the merge.
 
         A cheap flush uses a run database too, so it merges more than it has added if the merge is behind its schedule.
-        Before each step, this yields the percentage of the work that remains, which is at least 1.
+        Before each step, this yields the percentage of the work that remains, which is at least 1. The caller may
+        then write to the state. After another flush it may abandon these steps, because the schedule covers their work.
         """
         self._start_merge_if_due()
         budget = min(cost, self._merger.schedule.share)
-        total, merged = max(1, budget, self._merger.schedule.overdue(RUNS_MAX - len(self._runs))), 0
+        total, merged = max(1, budget, self._merger.schedule.overdue(free_runs_beside(len(self._runs)))), 0
         while self._merging and (merged < budget or self.is_merge_behind):
             yield max(1, 100 - 100 * merged // total)
-            self._pace.begin_transaction()
-            merged += self._check_or_merge(MERGED_UNDER_PRESSURE if self._pace.is_saturated else 1)
+            if self.merging_runs:  # Other work may have ended the merge meanwhile.
+                self._pace.begin_transaction()
+                is_urgent = self._pace.is_saturated or not self.has_spare_runs
+                merged += self._check_or_merge(MERGED_UNDER_PRESSURE if is_urgent else 1)
+
+    @property
+    def has_spare_runs(self) -> bool:
+        """Whether ``SPARE_RUNS`` run databases are free. Any thread may read this."""
+        return len(self._runs) + SPARE_RUNS <= RUNS_MAX
 
     @property
     def is_merge_behind(self) -> bool:
         """Whether the current merge must advance now, or a later flush would have more than its share."""
-        return bool(self._merging) and self._merger.schedule.is_behind(RUNS_MAX - len(self._runs))
+        return bool(self._merging) and self._merger.schedule.is_behind(free_runs_beside(len(self._runs)))
 
-    def merge_oldest(self, runs_max: int) -> int:
+    def merge_oldest(self, runs_max: int, batches: int = 1) -> int:
         """Do one step of the current merge, or of a new one of up to ``runs_max`` runs. Returns its cost."""
         self._merger.start(runs_max)
-        return self._check_or_merge(1)
+        return self._check_or_merge(batches)
 
     def _measure_rows(self) -> None:
         with self.reading(META) as transaction:
