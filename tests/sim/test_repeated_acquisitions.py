@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from shardraft.errors import DeadlineExceeded, InvalidArgument, LockHeld
+from shardraft.errors import DeadlineExceeded, InvalidArgument, LeaseLost, LockHeld
 from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, KEEP, PUT, PUT_EXPIRING, with_ttl
 from shardraft.requests import ReadRequest
 from shardraft.requests.locks import CLAIM_ID_BYTES, LockRequest, renewal_marker_of
@@ -232,6 +232,62 @@ def test_a_first_claim_is_withdrawn_once_all_its_attempts_have_left(repeat):
     release(cluster, holder)
     cluster.run_until(lambda: later.is_acquired, seconds_max=6)
     assert stored(cluster, renewal_marker_of(first.key)) == (0, 0)
+
+
+def slow_gateway(cluster):
+    client = gateway(cluster)
+    finished(cluster, attempt(client, lock=b"{connects}"))
+    cluster.world.network.special[client.node, 1] = LinkQuality(delay_us=100_000)
+    return client
+
+
+@pytest.mark.parametrize("delay_ms", range(4_550, 5_000, 100))
+def test_a_repeat_that_races_the_withdrawal_of_its_claim_gets_a_free_lock(delay_ms):
+    cluster, holder, client, first = behind_a_holder()
+    slow = slow_gateway(cluster)
+    disconnect(client, first)
+    release(cluster, holder)
+    cluster.run(seconds=delay_ms / 1000)
+    repeat = finished(cluster, attempt(slow))
+    assert (repeat.error, stored(cluster, first.key)[0]) == (None, repeat.fencing)
+
+
+def test_a_repeat_whose_claim_is_released_before_its_keep_waits_behind_the_next_holder():
+    cluster = started()
+    first, later = finished(cluster, attempt(gateway(cluster))), queued(cluster, claim(gateway(cluster)))
+    repeat = attempt(slow_gateway(cluster))
+    cluster.run_until(lambda: repeat.fencing)
+    write(cluster, (DELETE, first.key, b"", first.fencing))
+    cluster.run(seconds=2)
+    assert (later.is_acquired, repeat.is_acquired, repeat.fencing > later.fencing) == (True, False, True)
+
+
+def test_a_repeat_puts_its_claim_again_only_once():
+    cluster, _, _, first = behind_a_holder()
+    repeat = attempt(slow_gateway(cluster))
+    for _ in range(2):
+        cluster.run_until(lambda: repeat.fencing == stored(cluster, first.key)[0])
+        write(cluster, (PUT_EXPIRING, first.key, with_ttl(LONG_MS), ANY_REVISION))
+    assert isinstance(finished(cluster, repeat).error, LeaseLost)
+
+
+def test_a_repeat_that_has_had_a_lease_fails_if_its_claim_is_deleted():
+    cluster, _, client, first = behind_a_holder()
+    repeat = queued(cluster, attempt(client))
+    write(cluster, (DELETE, first.key, b"", first.fencing))
+    assert isinstance(finished(cluster, repeat).error, LeaseLost)
+
+
+def test_a_late_reply_to_a_keep_gives_no_lease_on_the_next_claim():
+    cluster, _, _, first = behind_a_holder()
+    slow, before = gateway(cluster), stored(cluster, first.key)
+    cluster.world.network.special[1, slow.node] = LinkQuality(delay_us=100_000)
+    repeat = attempt(slow)
+    cluster.run_until(lambda: stored(cluster, first.key) != before)
+    (fencing,) = write(cluster, (PUT_EXPIRING, first.key, with_ttl(1_000), ANY_REVISION))
+    repeat.key_is_gone()  # As if the reply to a lock query had overtaken that of the keep.
+    cluster.run_until(lambda: repeat.fencing == fencing)
+    assert not repeat.until_us
 
 
 def test_a_claim_is_withdrawn_if_its_caller_leaves_during_the_put():

@@ -47,6 +47,7 @@ class RepeatableClaim(Claim):
         self._claim_id = (REPEATABLE_ID_PREFIX + sha256(acquisition_id).hexdigest().encode())[:CLAIM_ID_BYTES]
         self._attempt_name = self._marker = b""
         self._renewals_running = 0
+        self._has_put_again = False
 
     def release(self) -> None:
         """End this attempt. Its caller does not wait for the withdrawal, which a repeat can still prevent."""
@@ -60,10 +61,11 @@ class RepeatableClaim(Claim):
     # --- waiting in the queue
 
     def _enqueue(self, waiters: LocalWaiters) -> Steps:
-        if self.key:
+        if self.until_us or self._has_put_again:
             # The caller may have held and released the lock meanwhile. A new claim would then be for nobody.
             self._fail(self.loss("the claim of this id has expired, or was withdrawn or released"))
             return
+        self._has_put_again = bool(self.key)  # A withdrawal can delete the claim that the first put has found.
         locks, sent_us, ttl_ms = self._locks, self._tasks.now_us, self._terms.ttl_ms
         self.key = locks.claim_key(self.lock, self._claim_id)
         self._marker = self.key + RENEWAL_MARKER_SUFFIX
@@ -84,19 +86,19 @@ class RepeatableClaim(Claim):
             self._fail(put.error)
 
     def _wait_in_queue(self, waiters: LocalWaiters) -> Steps:
-        self._tasks.spawn(self._prevent_withdrawals())
+        self._tasks.spawn(self._prevent_withdrawals(self.fencing))
         # Attempts share a fencing number, which ``waiters`` cannot represent. So each one queries the leader itself.
         while self._continues(Phase.WAITING):
             yield from self._check_position()
 
-    def _prevent_withdrawals(self) -> Steps:
+    def _prevent_withdrawals(self, fencing: Revision) -> Steps:
         """Renew the claim if another attempt ends while this one waits. The next renewal could come too late."""
         yield self._tasks.sleep(REPEAT_US_MAX // 3)
-        while not self.is_ended:
+        while self._should_renew(fencing):
             read = self._read(self._marker, self._request_deadline_us)
             yield from self._await(read)
             if read.error is None and (read.values[0] or b"").startswith(_LEAVING):
-                yield from self._keep(self.fencing)
+                yield from self._keep(fencing)
             yield self._tasks.sleep(REPEAT_US_MAX // 3)
 
     def _act_on(self, reply: LockReply) -> Steps:
@@ -158,6 +160,8 @@ class RepeatableClaim(Claim):
         change = (PUT_EXPIRING if value else DELETE, self._marker, value, revision)
         keep = self._locks.core.write_atomic([(KEEP, self.key, with_ttl(ttl_ms), fencing), change], deadline_us)
         yield from self._await(keep)
+        if self.fencing != fencing:
+            return None  # A late reply proves nothing about the claim that this attempt has put since.
         if keep.error is None:
             self.until_us = max(self.until_us, sent_us + self._lease_us)
         elif keep.conflict_at == 0:
