@@ -8,7 +8,7 @@ from shardraft.admin.procedure import request_all
 from shardraft.admin.recover import recover
 from shardraft.admin.splits import split
 from shardraft.admin.view import view_of
-from shardraft.host.transactions.messages import TryPrepare, Vote
+from shardraft.host.transactions.messages import Receipt, TryPrepare, Vote
 from shardraft.host.transactions.status import STUCK_US
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.kv.transactions.steps import Apply, Prepare, Resolve
@@ -186,6 +186,25 @@ def test_a_transaction_is_reported_if_a_recovery_loses_its_receipt_and_a_split_h
     cluster.wait(call)
     assert OUTCOME_LOST in str(call.error)
     assert scenario.values() == [b"old", b"old", b"new"]
+
+
+def test_a_transaction_is_reported_if_a_recovery_restores_its_hold_after_a_split_has_moved_its_key():
+    scenario = Scenario(at_risk=2, splits=True)
+    cluster = scenario.cluster
+    scenario.world.step_filters.append(drop_receipts := lambda message, _: not carries(message, Receipt))
+    release_votes, call = scenario.withhold(Vote, [1]), scenario.start(b"new")
+    cluster.run(seconds=0.08)
+    cluster.cut_one_way(4, 3)  # The survivor gets the Prepare, but not the Apply.
+    release_votes()
+    cluster.run(seconds=0.3)
+    cluster.split(2, scenario.world.shard_map.locate(scenario.keys[2])[1][:2])
+    cluster.run(seconds=3)
+    cluster.crash(4, 5)
+    scenario.world.step_filters.remove(drop_receipts)
+    scenario.recover()
+    cluster.wait(call)
+    assert OUTCOME_LOST in str(call.error)
+    assert call.error.applied == "unknown"
 
 
 def test_a_transaction_begins_again_if_the_recovery_preceded_the_split_of_its_key():

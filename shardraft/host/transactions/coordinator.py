@@ -160,7 +160,10 @@ class _Progress:
         outcomes, revisions = [0] * len(self.batch.keys), [0] * len(self.batch.keys)
         for shard, positions in self.positions.items():
             receipt = self.receipts[shard]
-            if len(receipt.outcomes) != len(positions):
+            # A recovered shard may lack the hold, or a key that the part needs. The other parts are written, so the
+            # client must not get an outcome that means "not applied". ABORTED only accompanies one of these two.
+            has_failed = Outcome.WRONG_SHARD in receipt.outcomes or Outcome.CONFLICT in receipt.outcomes
+            if has_failed or len(receipt.outcomes) != len(positions):
                 return LOST_RESULT
             for offset, position in enumerate(positions):
                 outcomes[position], revisions[position] = receipt.outcomes[offset], receipt.revision_of(offset)
