@@ -6,7 +6,7 @@ import logging
 import re
 import weakref
 from collections import defaultdict, deque
-from functools import cached_property, partial, wraps
+from functools import cached_property, lru_cache, partial, partialmethod, singledispatchmethod, wraps
 from struct import Struct
 from threading import Lock
 from types import ModuleType, SimpleNamespace
@@ -323,6 +323,22 @@ def test_hooks_may_reach_a_container_without_naming_it(cluster, make):
     assert len(Copy(cluster, make()).state().names) == 4
 
 
+@pytest.mark.parametrize("wrap", [lru_cache(0), partialmethod, singledispatchmethod, partial, None])
+def test_the_trial_restore_judges_hooks_that_call_a_member_with_unreadable_code(cluster, wrap):
+    def make(restore=lambda self, data: self.table(0).extend(data)):
+        def table(*_):
+            return cls.names
+
+        member = wrap(table) if wrap else staticmethod(partial(table))
+        cls = users(table=member, snapshot=lambda self: list(self.table(0)), restore=restore)
+        return cls
+
+    assert not add(Copy(cluster, make())).warnings
+    assert stored(cluster, KEYS.chunks)
+    assert len(Copy(cluster, make()).state().names) == 4
+    assert "Users.names has changed" in add(Copy(Cluster(hosts=1), make(lambda self, data: None))).warnings[0]
+
+
 def large_table():
     return [{"text": f"{number:01000}"} for number in range(COPIED_BYTES_MAX // 1000 + 1)]
 
@@ -467,10 +483,34 @@ def create_memo(self, name):
     ],
 )
 @pytest.mark.parametrize("hooks", [{}, {"snapshot": lambda self: {}, "restore": lambda self, data: None}])
-def test_a_lazy_constant_does_not_stop_snapshots(cluster, options, hooks):
+def test_a_lazy_constant_is_reported_once_and_does_not_stop_snapshots(cluster, options, hooks):
     cls = users(**options, **hooks, names=None)
-    assert add(Copy(cluster, cls)).warnings == Copy(cluster, cls).warnings == []
+    (warning,) = add(Copy(cluster, cls), 8).warnings
+    assert re.search(r"omit the class attribute Users\.names.*__init__.*snapshot_excludes", warning)
+    assert not Copy(cluster, cls).warnings
     assert stored(cluster, KEYS.chunks)
+
+
+def test_an_excluded_lazy_constant_is_not_reported(cluster):
+    assert not add(Copy(cluster, users(change=compile_once, names=None, snapshot_excludes=("names",)))).warnings
+    assert stored(cluster, KEYS.chunks)
+
+
+@pytest.mark.parametrize("is_state", [False, True])
+def test_a_pattern_from_a_static_method_is_state_if_it_depends_on_the_argument(cluster, is_state):
+    def from_argument(word):
+        if cls.names is None:
+            cls.names = re.compile(word.strip())
+
+    def fixed(word):
+        if cls.names is None:
+            cls.names = re.compile("[0-9]+")
+        return bool(cls.names.match(word.strip()))
+
+    load = staticmethod(from_argument if is_state else fixed)
+    cls = users(change=lambda self, name: self.load(name), names=None, load=load)
+    assert ("Users.names has changed" in add(Copy(cluster, cls)).warnings[0]) == is_state
+    assert bool(stored(cluster, KEYS.chunks)) != is_state
 
 
 @pytest.mark.parametrize(

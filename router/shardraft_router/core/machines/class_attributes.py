@@ -62,8 +62,15 @@ class ClassAttributes:
         value, initial = self.value_of(name), self._initial[name]
         if type(initial) is _Pickled:  # Equal values can have different pickles, for example with cached properties.
             return _pickle_of(value) != initial and differ(value, _copy_of(initial))
-        is_lazy_constant = initial is None and type(value) in (Pattern, Struct) and self._use.is_lazily_assigned(name)
-        return not is_lazy_constant and differ(value, initial)
+        return not self._is_lazy_constant(name) and differ(value, initial)
+
+    def lazy_constants(self) -> list[str]:
+        """Return the attributes that seem to be constants, set on first use. A flag can look the same."""
+        return list(filter(self._is_lazy_constant, self._initial))
+
+    def _is_lazy_constant(self, name: str) -> bool:
+        is_compiled = self._initial[name] is None and type(self.value_of(name)) in (Pattern, Struct)
+        return is_compiled and self._use.is_lazily_assigned(name)
 
     def unknown_to_hooks(self, names: Collection[str]) -> list[str]:
         """Return those ``names`` that no restore reproduces. Resetting them would only hide them from other threads."""

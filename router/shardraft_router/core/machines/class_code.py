@@ -57,12 +57,13 @@ class AttributeUse:
     def _find_lazily_assigned(self) -> set[str]:
         cls = self._cls
         fields = _assigned_in(self._initializers) | self.assigned.difference(*map(vars, cls.__mro__))
+        static = _code_of(each for base in cls.__mro__ for each in vars(base).values() if type(each) is staticmethod)
         # A field may have its default in the class.
-        fields |= {name for code in self._others for name in _eagerly_assigned_in(code, fields)}
+        fields |= {name for code in self._others for name in _eagerly_assigned_in(code, fields, code in static)}
         reached = {member: _names_reached_from(cls, {member}) for base in cls.__mro__ for member in vars(base)}
         # A method or property that reads a field may return state too.
         fields |= {member for member, names in reached.items() if fields & names}
-        lazy = self.assigned.difference(*[_eagerly_assigned_in(code, fields) for code in self._others])
+        lazy = self.assigned.difference(*[_eagerly_assigned_in(code, fields, code in static) for code in self._others])
         for member, names in reached.items():
             # A method that only reads the attribute can see whether a command has set it, and that is state.
             if used := (names & lazy) - {member}:
@@ -91,9 +92,10 @@ def _assigned_in(codes: list[CodeType]) -> set[str]:
     return {each.argval for code in codes for each in dis.get_instructions(code) if each.opname == "STORE_ATTR"}
 
 
-def _eagerly_assigned_in(code: CodeType, fields: set[str]) -> Iterator[str]:
+def _eagerly_assigned_in(code: CodeType, fields: set[str], is_static: bool) -> Iterator[str]:
     """Yield the attributes that ``code`` assigns before reading them, or possibly from arguments or ``fields``."""
-    has_arguments = any(inspect.getargs(code)[1:]) or code.co_argcount + code.co_kwonlyargcount > 1
+    receiver = code.co_varnames[: 0 if is_static else min(1, code.co_argcount)]
+    has_arguments = any(inspect.getargs(code)[1:]) or code.co_argcount + code.co_kwonlyargcount > len(receiver)
     may_see_state = has_arguments or not fields.isdisjoint(code.co_names)
     read: set[str] = set()
     # In ``cls.x = f(argument) or cls.x``, the read follows the argument. Only the line shows that the value uses both.
@@ -107,7 +109,7 @@ def _eagerly_assigned_in(code: CodeType, fields: set[str]) -> Iterator[str]:
         elif each.opname == "STORE_ATTR" and (each.argval not in read or state_line >= line):
             yield each.argval
         elif each.opcode in (*dis.haslocal, *dis.hasfree):
-            if each.argval in code.co_varnames[: min(1, code.co_argcount)]:  # A callee may read any field of ``self``.
+            if each.argval in receiver:  # A callee may read any field of ``self``.
                 is_constant = previous.argval == "type" or following.opname.endswith(("_ATTR", "_METHOD"))
             else:  # A free variable is usually the class itself.
                 is_constant = not may_see_state or each.argval in code.co_freevars
@@ -177,6 +179,15 @@ def _hides_its_code(member: Any) -> bool:
     return type(member) is FunctionType and not member.__code__.co_argcount and not hasattr(member, "__wrapped__")
 
 
+def _has_unreadable_code(member: Any) -> bool:
+    """Return whether ``member`` has code that ``_code_of_members`` misses, as a nested class or a ``partial`` has."""
+    kind: Any = type(member)
+    if kind in (FunctionType, classmethod, staticmethod, property):
+        return not _code_of([member.fget if kind is property else member])
+    is_built_in = hasattr(kind, "__objclass__")  # A slot, or a method of a built-in base class.
+    return not is_built_in and (callable(member) or hasattr(kind, "__get__") or bool(_methods_of(kind)))
+
+
 def _hooks_may_hide_names(cls: type[Any], methods: list[Any]) -> bool:
     """Return whether the hooks may reach attributes that they do not name, by reflection or in outside code."""
     reached = _names_reached_from(cls, _HOOKS)
@@ -184,7 +195,7 @@ def _hooks_may_hide_names(cls: type[Any], methods: list[Any]) -> bool:
         return True
     names = _names_reached_from(cls, {"snapshot", "restore"}) - {cls.__name__}
     calls_outside = any(type(value) not in IMMUTABLE_SCALARS for value in _globals_named(methods, names))
-    calls_outside |= any(map(inspect.isclass, _members_of(cls, names)))
+    calls_outside |= any(map(_has_unreadable_code, _members_of(cls, names)))
     return calls_outside or not names.isdisjoint({"getattr", "setattr", "vars", "__dict__", "attrgetter"})
 
 

@@ -120,6 +120,10 @@ class LocalCopy:
     def warn_of_loss(self, loss: str) -> None:
         self.warn(f"{loss}. Until then this copy stores no snapshots, and the log grows")
 
+    def warn_of_omissions(self) -> None:
+        for omission in self._definition.snapshots.describe_omissions():
+            self.warn(omission)
+
     def spawn(self, steps: Steps) -> None:
         """Run ``steps`` in the core until this copy is closed."""
 

@@ -158,6 +158,14 @@ class SnapshotCodec:
         names = [] if self._has_hooks else self._class_attributes.changed(skips_large=True)
         return self._class_attribute_problem(list(self._used_directly(names, instance)), _NOT_SAVED)
 
+    def describe_omissions(self) -> list[str]:
+        """Return a warning for each class attribute that may be state, but does not stop snapshots."""
+        return [
+            f"snapshots omit the class attribute {self._cls.__name__}.{name}, which a method has set. If it is state, "
+            "move it into __init__. Otherwise list it in snapshot_excludes, which silences this warning"
+            for name in self._class_attributes.lazy_constants()
+        ]
+
     def _used_directly(self, names: list[str], instance: Any) -> dict[str, Any]:
         """Return those class attributes in ``names`` that commands use directly, and not through ``instance``."""
         attributes = self._class_attributes

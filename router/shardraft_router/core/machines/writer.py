@@ -404,6 +404,7 @@ class LogWriter:
             )
         if captured.loss:
             return captured.loss
+        local.warn_of_omissions()
         yield from local.storage.store_snapshot(manifest, snapshot)
         trimmed = self._tasks.sleep(_TRIM_WAIT_US)
         local.spawn(self._trim(manifest, trimmed))
