@@ -8,7 +8,9 @@ from __future__ import annotations
 import enum
 import importlib
 import inspect
+import re
 import tempfile
+import typing
 from pathlib import Path
 
 import attrs
@@ -50,13 +52,41 @@ PUBLIC_MODULES = {
 """The public names of each module. None stands for ``__all__``, or else for everything that the module defines."""
 
 
-def python_names():
+def _public_objects():
     for module_name, names in PUBLIC_MODULES.items():
         module = importlib.import_module(module_name)
         defined = [name for name, each in vars(module).items() if getattr(each, "__module__", "") == module_name]
         for name in names or getattr(module, "__all__", defined):
             if not name.startswith("_"):
-                yield from _describe(f"{module_name}.{name}", getattr(module, name))
+                yield f"{module_name}.{name}", getattr(module, name)
+
+
+def python_names():
+    for path, value in _public_objects():
+        yield from _describe(path, value)
+
+
+def pickled_names():
+    """Return the paths under which the public classes, and the classes in their fields and results, are pickled.
+
+    An alias does not make a move safe: an earlier version cannot load a pickle that names the new module.
+    """
+    pending, classes = [value for _, value in _public_objects()], set()
+    while pending:
+        value = pending.pop()
+        pending += typing.get_args(value)
+        if inspect.isfunction(value):
+            pending += _named_in(value.__annotations__.get("return"), value)
+        elif inspect.isclass(value) and value.__module__.startswith("shardraft") and value not in classes:
+            classes.add(value)
+            pending += [each for name, each in vars(value).items() if not name.startswith("_")]
+            for field in attrs.fields(value) if attrs.has(value) else ():
+                pending += [] if field.name.startswith("_") else _named_in(field.type, value)
+    return [f"{each.__module__}.{each.__qualname__}" for each in classes]
+
+
+def _named_in(annotation, owner):
+    return [getattr(inspect.getmodule(owner), name, None) for name in re.findall(r"\w+", str(annotation))]
 
 
 def _describe(path, value):
@@ -124,6 +154,7 @@ def metric_names(cluster):
 
 FROM_CODE = {
     "python": python_names,
+    "pickles": pickled_names,
     "commands": command_names,
     "settings": setting_names,
     "routes": route_names,
