@@ -48,8 +48,6 @@ from shardraft_router.runtime.procedures import ProcedureRunner
 from shardraft_router.values import HostUnreachable
 
 _NEW_MAP_SECONDS = 1.0
-_DEFAULT_TIMEOUT_US = 10_000_000
-"""The default timeout of ``open_router``, which does not shorten a backup's wait after a broken connection."""
 _ID_MAX = 2**32 - 1
 
 
@@ -421,7 +419,7 @@ class Admin:
             raise TypeError(f"file must be a shardraft.storage.backup_file.BackupFile, not {type(file).__name__}")
         _check_progress(on_progress)
         timeout_us = self._driver.dispatcher.timeout_us(timeout_seconds)
-        is_explicit = timeout_seconds is not None or timeout_us != _DEFAULT_TIMEOUT_US
+        is_explicit = timeout_seconds is not None or self._driver.has_explicit_timeout
         procedure = back_up(
             await self._snapshot_endpoints(timeout_seconds),
             file,

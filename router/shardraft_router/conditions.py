@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import sys
 import warnings
+from collections.abc import Callable
+from operator import call
 from typing import Final, Protocol
 
 from shardraft.errors import InvalidArgument
@@ -42,10 +44,18 @@ UNCONDITIONAL: Final = _Unconditional(-1)
 """The default of ``if_revision`` and ``if_unchanged``, for code that passes on an optional condition."""
 
 
-def warn_if_unconditional(if_revision: int | None, if_absent: bool, if_unchanged: HasRevision) -> None:
-    """Warn, at the caller's line, if an explicit ``if_revision=None`` leaves a write without any condition."""
-    if if_revision is not None or if_absent or if_unchanged is not UNCONDITIONAL:
-        return
+def warn_if_unconditional(
+    if_revision: int | None, if_absent: bool, if_unchanged: HasRevision, outside: Callable[..., object] = call
+) -> None:
+    """Warn if an explicit ``if_revision=None`` leaves a write without any condition.
+
+    A router call passes ``Driver.outside``. Deferring the warning would keep an "error" filter from stopping the write.
+    """
+    if if_revision is None and not if_absent and if_unchanged is UNCONDITIONAL:
+        outside(_warn_at_callers_line)
+
+
+def _warn_at_callers_line() -> None:
     frame, level = sys._getframe(), 1
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("shardraft_router."):
         frame, level = frame.f_back, level + 1

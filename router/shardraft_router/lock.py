@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from shardraft.errors import InvalidArgument, LeaseLost, ShardraftError
 from shardraft.types import NEVER_US
-from shardraft_router.conditions import UNCONDITIONAL, HasRevision
+from shardraft_router.conditions import UNCONDITIONAL, HasRevision, warn_if_unconditional
 from shardraft_router.core.arguments import Duration, check_callable, int_of, iterator_of, seconds_of
 from shardraft_router.core.calls import detached
 from shardraft_router.core.keys import Key
@@ -128,6 +128,8 @@ class Lease:
         timeout_seconds: Duration | None = None,
     ) -> int:
         """Like ``Router.put``, but raises ``LeaseLost`` instead of writing once another client holds the lock."""
+        warn_if_unconditional(if_revision, if_absent, if_unchanged, self._driver.outside)
+        if_revision = UNCONDITIONAL if if_revision is None else if_revision  # Otherwise ``Put`` would warn again.
         write = Put(
             key, value, if_unchanged=if_unchanged, if_revision=if_revision, if_absent=if_absent, ttl_seconds=ttl_seconds
         )

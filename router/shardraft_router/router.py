@@ -158,7 +158,7 @@ class Router:
         dispatcher = self._dispatcher
         condition = ANY_REVISION
         if if_revision is not UNCONDITIONAL or if_unchanged is not UNCONDITIONAL or if_absent:
-            warn_if_unconditional(if_revision, if_absent, if_unchanged)
+            warn_if_unconditional(if_revision, if_absent, if_unchanged, self._driver.outside)
             condition = condition_of(key, if_revision, if_absent, if_unchanged)
         kind = PUT
         if ttl_seconds is not None:
@@ -186,7 +186,7 @@ class Router:
         """
         dispatcher = self._dispatcher
         key = encode_key(key)
-        warn_if_unconditional(if_revision, False, if_unchanged)
+        warn_if_unconditional(if_revision, False, if_unchanged, self._driver.outside)
         condition = condition_of(key, if_revision, False, if_unchanged)
         deadline_us = dispatcher.begin_without_puts(timeout_seconds)
         deadline_us = deadline_us or await self._driver.wait_to_write(timeout_seconds)
@@ -211,7 +211,7 @@ class Router:
         """
         dispatcher = self._dispatcher
         key = encode_key(key)
-        warn_if_unconditional(if_revision, False, if_unchanged)
+        warn_if_unconditional(if_revision, False, if_unchanged, self._driver.outside)
         condition, ttl = condition_of(key, if_revision, False, if_unchanged), with_ttl(ttl_ms_of(ttl_seconds))
         deadline_us = dispatcher.begin_without_puts(timeout_seconds)
         deadline_us = deadline_us or await self._driver.wait_to_write(timeout_seconds)

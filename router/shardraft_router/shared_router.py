@@ -14,7 +14,7 @@ from shardraft_router.endpoints import Certificates, parse_endpoints
 from shardraft_router.router import Router
 from shardraft_router.runtime.async_driver import AsyncDriver
 from shardraft_router.runtime.dispatcher import now_us
-from shardraft_router.runtime.driver import Settings, cannot_pickle
+from shardraft_router.runtime.driver import DEFAULT_TIMEOUT_SECONDS, Settings, cannot_pickle
 from shardraft_router.runtime.event_loops import current_loop
 from shardraft_router.runtime.process_exit import unless_finalizing
 from shardraft_router.wrong_client import async_only, refuse_await
@@ -23,7 +23,7 @@ from shardraft_router.wrong_client import async_only, refuse_await
 def open_router(
     endpoints: str | Sequence[str] | None = None,
     *,
-    timeout_seconds: Duration = 10.0,
+    timeout_seconds: Duration = DEFAULT_TIMEOUT_SECONDS,
     in_flight_max: int = 4096,
     zone: str | None = None,
     certificates: Certificates = None,
@@ -38,7 +38,7 @@ def open_router(
     ``endpoints``: any hosts or learners of the cluster, "HOST:PORT"; the others are discovered. The default is
     ``SHARDRAFT_ENDPOINT``, else the file ``endpoints`` in the directory ``certificates``, else the cluster of
     ``shardraft dev``. Connections are made in the background, and a call waits for them within its own timeout.
-    ``timeout_seconds`` (above 0, at most 60): the default for calls.
+    ``timeout_seconds`` (above 0, at most 60; 10 if omitted): the default for calls.
     ``in_flight_max``: the number of concurrent calls; further ones wait. ``zone``: obsolete; accepted and ignored.
     ``certificates``: the directory with the TLS certificates, by default ``SHARDRAFT_CERTIFICATES``; without one,
     or with False, connections are not encrypted. ``tunnel_headers``: HTTP headers for an authenticating proxy in front

@@ -214,8 +214,6 @@ class CopyProgress:
 
 
 def _back_up(target: Target, stale: bool, path: Path, sink: type[BackupFile]) -> Backup:
-    source = click.get_current_context().get_parameter_source("timeout_seconds")
-    timeout_seconds = None if source is click.core.ParameterSource.DEFAULT else target.timeout_seconds
     with administrative_router(target) as router, ExitStack() as bar:
         copy = CopyProgress(bar)
 
@@ -231,7 +229,7 @@ def _back_up(target: Target, stale: bool, path: Path, sink: type[BackupFile]) ->
 
         try:
             file = sink(follow_links(path), lambda count: verification_bar()(count))
-            return router.admin.backup(file, stale=stale, on_progress=show, timeout_seconds=timeout_seconds)
+            return router.admin.backup(file, stale=stale, on_progress=show)
         except ShardraftError:
             raise
         except OSError as error:

@@ -100,6 +100,8 @@ class Target:
 
     endpoints: tuple[str, ...]
     timeout_seconds: float
+    has_default_timeout: bool = False
+    """Only an explicit ``--timeout`` shortens a backup's wait after a broken connection."""
 
 
 def _use_certificates(context: click.Context, _: click.Parameter, folder: str | None) -> None:
@@ -165,7 +167,8 @@ def target_of(endpoints: tuple[str, ...], timeout_seconds: float) -> Target:
         raise click.UsageError(
             "which cluster? Give --endpoint HOST:PORT, set SHARDRAFT_ENDPOINT, or start a local one with: shardraft dev"
         )
-    return Target(named, timeout_seconds)
+    source = click.get_current_context().get_parameter_source("timeout_seconds")
+    return Target(named, timeout_seconds, source is click.core.ParameterSource.DEFAULT)
 
 
 def with_router(
@@ -221,7 +224,8 @@ def administrative_router(target: Target) -> blocking.Router:
     from shardraft.wire.hello import Purpose
     from shardraft_router.blocking import open_router
 
-    router = open_router(target.endpoints, timeout_seconds=target.timeout_seconds)
+    options: dict[str, Any] = {} if target.has_default_timeout else {"timeout_seconds": target.timeout_seconds}
+    router = open_router(target.endpoints, **options)
     driver, _ = router._find()
     driver.purpose = Purpose.COMMAND
     return router

@@ -13,6 +13,7 @@ This module must import nothing, so that the supervisor stays small and starts q
 - ``attachment``: the application's side of the locking protocol.
 - ``sharing``: one attachment for all of a process's handles on a directory.
 - ``config_copy``: the copy of the configuration file with which the host started.
+- ``deferred_log``: logging warnings after the locks are released.
 - ``connector``: how the router of a local store reaches its host.
 - ``ports``: reserving the TLS port of a local store.
 - ``reaping``: reaping the supervisor in an application that is PID 1.

@@ -6,7 +6,6 @@ loops, and can be cancelled.
 
 from __future__ import annotations
 
-import logging
 import os
 import shlex
 import subprocess
@@ -19,6 +18,7 @@ from typing import Final
 
 from shardraft import __version__
 from shardraft.embedding.config_copy import describe_difference, path_for_restart
+from shardraft.embedding.deferred_log import deferring_warnings, warn
 from shardraft.embedding.directory import (
     CANNOT_START,
     CONFIG_FLAG,
@@ -125,13 +125,13 @@ class Attachment:
                 directory, status, stored.current.get("config"), self._options.get("config")
             )
         if difference:
-            logging.getLogger("shardraft").warning(
+            warn(
                 "the host in %s keeps the configuration with which it started, but %s: to apply a new configuration, "
                 "close the directory in every process and open it again",
                 *(directory.name, difference),
             )
         if status.version != __version__:
-            logging.getLogger("shardraft").warning(
+            warn(
                 "the host in %s runs shardraft %s, but this process has %s: close it in every process to upgrade it",
                 *(f"{directory.path}", status.version, __version__),
             )
@@ -242,7 +242,7 @@ class Attachment:
     @contextmanager
     def _step(self) -> Iterator[None]:
         try:
-            with NO_FORK:
+            with deferring_warnings(), NO_FORK:
                 self._forget_closed_descriptors()
                 try:
                     yield
@@ -368,7 +368,7 @@ def _warn_of_other_owner(directory: Directory) -> None:
     with suppress(FileNotFoundError):
         owner = DataDirectory(directory.data).identity.stat().st_uid
         if owner != os.geteuid():
-            logging.getLogger("shardraft").warning(
+            warn(
                 "the data in %s belongs to uid %d, but its host starts as uid %d: before the owner opens it again, "
                 "close it and run: chown -R %d %s",
                 *(directory.name, owner, os.geteuid(), owner, shlex.quote(str(directory.name))),

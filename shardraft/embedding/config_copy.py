@@ -5,12 +5,12 @@ The file itself often belongs to one release of the application, which is delete
 
 from __future__ import annotations
 
-import logging
 import os
 from contextlib import suppress
 from pathlib import Path
 
 from shardraft import __version__
+from shardraft.embedding.deferred_log import warn
 from shardraft.embedding.directory import Directory, Status
 from shardraft.errors import InvalidArgument
 
@@ -34,7 +34,7 @@ def path_for_restart(directory: Directory, path: str | None) -> str | None:
     if contents is None:
         return path
     if reason := _why_invalid(path):
-        logging.getLogger("shardraft").warning(
+        warn(
             "the host in %s restarts with its former configuration, because config is invalid: %s",
             *(directory.name, reason),
         )

@@ -14,6 +14,7 @@ import attrs
 import shardraft_router.blocking  # noqa: F401 - Before its modules; shardraft_router.__getattr__ says why.
 from shardraft.embedding.attachment import CHECK_SECONDS, HostFailed
 from shardraft.embedding.connector import Connector
+from shardraft.embedding.deferred_log import deferring_warnings
 from shardraft.embedding.host import EmbeddedHost, StrPath, absolute, release
 from shardraft_router import Router
 from shardraft_router.arguments import Duration
@@ -21,7 +22,7 @@ from shardraft_router.blocking.driver import BlockingDriver
 from shardraft_router.blocking.driver_owner import DriverOwner
 from shardraft_router.blocking.fast_path import FastPath
 from shardraft_router.blocking.twins import BlockingRouter
-from shardraft_router.runtime.driver import Settings
+from shardraft_router.runtime.driver import DEFAULT_TIMEOUT_SECONDS, Settings
 from shardraft_router.wrong_client import refuse_await
 
 
@@ -30,7 +31,7 @@ def open_local(
     *,
     shards: int = 1,
     config: StrPath | None = None,
-    timeout_seconds: Duration = 10.0,
+    timeout_seconds: Duration = DEFAULT_TIMEOUT_SECONDS,
     in_flight_max: int = 4096,
     start_timeout_seconds: Duration = 60.0,
 ) -> LocalStore:
@@ -81,7 +82,7 @@ class _OwnerWithHost(DriverOwner):
             current[0].call(lambda: None)  # Entering the driver ends it, so that a new one replaces it.
         if time.monotonic() >= self._check_due:
             self.notice_fork()
-            with self._lock:
+            with deferring_warnings(), self._lock:
                 if not self.is_closed:
                     self._start_or_check()
         return super().current()

@@ -30,6 +30,7 @@ from shardraft.gateway.unsupported import check_no_streamed_body
 from shardraft_router import open_router
 from shardraft_router.arguments import Duration
 from shardraft_router.endpoints import Certificates, find_credentials, parse_endpoints
+from shardraft_router.runtime.driver import DEFAULT_TIMEOUT_SECONDS
 from shardraft_router.shared_router import SharedRouter, lacks_space, redial_unanswered
 
 TOKEN_CHECK_SECONDS: Final = 2.0
@@ -61,7 +62,7 @@ class Gateway:
         *,
         near: str | None = None,
         allowed_hosts: Iterable[str] = (),
-        timeout_seconds: Duration = 10.0,
+        timeout_seconds: Duration = DEFAULT_TIMEOUT_SECONDS,
         limits: GatewayLimits | None = None,
         certificates: Certificates = None,
         takes_plain: bool = False,

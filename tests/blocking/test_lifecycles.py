@@ -147,7 +147,7 @@ def test_a_registration_is_renewed_and_restored_but_yields_to_another_writer(clu
 
 def test_a_registration_recognizes_its_own_write_after_a_lost_reply(router):
     def lose_reply():
-        renewal.revision, renewal._sent_us = 0, 0
+        renewal.revision, renewal._sent_us = 0, renewal._sent_us - LONG * 1_000_000
         renewal.put_failed(b"me", "unknown")
 
     with router.register("unsure", b"me", ttl_seconds=LONG) as registration:

@@ -16,6 +16,8 @@ import pytest
 from click.testing import CliRunner
 
 import shardraft_router
+from shardraft import open_local
+from shardraft.admin.backup import back_up as backup_procedure
 from shardraft.admin.inventory import take_inventory
 from shardraft.admin.procedure import request_one
 from shardraft.cli.main import group
@@ -279,6 +281,24 @@ def test_a_backup_into_a_closed_pipe_fails_and_leaves_no_file(single, tmp_path):
     assert ran.returncode == 1
     assert ran.stderr.endswith(b"the backup is incomplete\n")
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("is_explicit", [False, True])
+def test_a_backup_distinguishes_a_timeout_of_ten_seconds_from_the_default(is_explicit, tmp_path, monkeypatch):
+    timeouts = []
+
+    def record(*arguments, **named):
+        timeouts.append(named["timeout_us"])
+        return backup_procedure(*arguments, **named)
+
+    monkeypatch.setattr("shardraft_router.admin.back_up", record)
+    options, flags = ({"timeout_seconds": 10.0}, ["--timeout", 10]) if is_explicit else ({}, [])
+    with cluster(hosts=1) as hosts, open_router(hosts.endpoints, **options) as router:
+        router.admin.backup(BackupFile(tmp_path / "router"))
+        run("backup", tmp_path / "command", "--endpoint", hosts.endpoint, *flags)
+    with open_local(tmp_path / "data", **options) as store:
+        store.admin.backup(BackupFile(tmp_path / "store"))
+    assert timeouts == [10_000_000 if is_explicit else None] * 3
 
 
 @pytest.mark.parametrize("given_to", ["command", "call", "router"])

@@ -482,8 +482,8 @@ class BlockingDriver(Driver):
     def cancel_scope(self, *, shield: bool = False) -> _NoScope:
         return _NoScope()
 
-    def log(self, level: int, message: str, *arguments: object, extra: dict[str, object] | None = None) -> None:
-        self._after_unlock.append(partial(LOGGER.log, level, message, *arguments, extra=extra))
+    def _when_unlocked(self, action: Callable[[], object]) -> None:
+        self._after_unlock.append(action)
 
     def call_soon(self, callback: Callable[[], object]) -> None:
         waker, background = self._waker, self._background

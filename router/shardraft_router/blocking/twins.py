@@ -42,6 +42,7 @@ from shardraft_router.core.keys import Key, encode_key
 from shardraft_router.core.limits import STATE_BYTES_MAX
 from shardraft_router.core.scans.cursors import item_of
 from shardraft_router.endpoints import Certificates
+from shardraft_router.runtime.driver import DEFAULT_TIMEOUT_SECONDS
 from shardraft_router.runtime.process_exit import unless_finalizing
 from shardraft_router.runtime.waiting import Signal
 from shardraft_router.transaction import foreign_bucket, not_a_bucket
@@ -56,7 +57,7 @@ if TYPE_CHECKING:
 def open_router(
     endpoints: str | Sequence[str] | None = None,
     *,
-    timeout_seconds: Duration = 10.0,
+    timeout_seconds: Duration = DEFAULT_TIMEOUT_SECONDS,
     in_flight_max: int = 4096,
     zone: str | None = None,
     certificates: Certificates = None,

@@ -14,6 +14,7 @@ import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol
 
@@ -81,8 +82,20 @@ def cannot_pickle(what: str) -> TypeError:
     )
 
 
+def _issue_warning(message: str) -> None:
+    with suppress(RuntimeWarning):  # The "error" filter must not raise an exception in the core, or in another call.
+        warnings.warn(message, RuntimeWarning, stacklevel=1)
+
+
+class _DefaultTimeout(float):
+    """The type of ``DEFAULT_TIMEOUT_SECONDS``, which distinguishes it from an explicit timeout of the same length."""
+
+
+DEFAULT_TIMEOUT_SECONDS: Final = _DefaultTimeout(10)
+
+
 def _timeout_of(given: Duration) -> float:
-    return seconds_of(given, "timeout_seconds")
+    return given if isinstance(given, _DefaultTimeout) else seconds_of(given, "timeout_seconds")
 
 
 def _client_name_of(given: str | None) -> str | None:
@@ -197,6 +210,7 @@ class Driver(ABC):
             in_flight_max=settings.in_flight_max,
             flush=flush,
         )
+        self.has_explicit_timeout = not isinstance(settings.timeout_seconds, _DefaultTimeout)
         self._choice = ClusterChoice(core, self._warn_of_restore, settings.timeout_seconds)
         core.on_stranded = self._choice.warn_of_stranded
         core.watches.report_outages(self._log_watch_outage)
@@ -355,9 +369,17 @@ class Driver(ABC):
 
     # --- differences between the async and blocking drivers
 
+    def outside(self, function: Callable[[], object], /) -> object:
+        """Call ``function`` now, without the blocking driver's mutex."""
+        return function()
+
+    def _when_unlocked(self, action: Callable[[], object]) -> None:
+        """Call ``action`` as soon as the blocking driver's mutex is released, because a handler may use the router."""
+        action()
+
     def log(self, level: int, message: str, *arguments: object, extra: dict[str, object] | None = None) -> None:
         """Log to the client's logger."""
-        LOGGER.log(level, message, *arguments, extra=extra)
+        self._when_unlocked(partial(LOGGER.log, level, message, *arguments, extra=extra))
 
     def _warn_of_restore(self, message: str) -> None:
         if self.logs_outages:
@@ -371,8 +393,7 @@ class Driver(ABC):
         """Log a warning that the program's author must see. If logging is not configured, issue it as a warning too."""
         self.log(logging.WARNING, "%s", message)
         if all(isinstance(each, logging.NullHandler) for each in (*LOGGER.handlers, *logging.getLogger().handlers)):
-            with suppress(RuntimeWarning):  # The "error" filter must not raise an exception inside the core.
-                warnings.warn(message, RuntimeWarning, stacklevel=1)
+            self._when_unlocked(partial(_issue_warning, message))
 
     def lease_scope(self) -> LeaseScope:
         """Begin the body of a lock in the calling task."""
