@@ -247,6 +247,22 @@ def test_the_tutorial_prints_what_it_shows_twice_in_a_row(tmp_path: Path) -> Non
                     assert re.search(f"^{pattern}$", ran.stdout + ran.stderr, re.MULTILINE), ran.stdout + ran.stderr
 
 
+@pytest.mark.slow
+def test_the_example_with_a_task_group_gets_lease_lost(cluster: DevCluster, tmp_path: Path) -> None:
+    (example,) = [block.text for block in blocks_of(PAGES["python/locks.md"]) if "TaskGroup" in block.text]
+    definitions = example.replace("asyncio.run(lead())", "").replace('"mailer",', '"mailer", ttl_seconds=3,')
+    ending = """
+        import pytest
+        async def work(first=work):
+            await first()
+            async with shardraft_router.open_router() as other:
+                await other.delete((await other.contenders("mailer"))[0].key)
+            await asyncio.Event().wait()
+        pytest.raises(shardraft_router.LeaseLost, asyncio.run, lead())
+    """
+    run(Block("python", definitions + textwrap.dedent(ending)), cluster, tmp_path)
+
+
 def test_the_reference_has_every_command_option_and_setting() -> None:
     """Generating the page also fails if a setting has no description."""
     settings, commands = generate.reference("reference/settings.md"), generate.reference("reference/commands.md")
