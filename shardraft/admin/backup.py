@@ -23,7 +23,7 @@ from shardraft.requests.recovery import (
 )
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.shards.splits import Split
-from shardraft.types import NO_HOST, HostId, Index, ShardId
+from shardraft.types import NEVER_US, NO_HOST, HostId, Index, ShardId
 
 Result_co = TypeVar("Result_co", covariant=True)
 
@@ -144,7 +144,7 @@ class _Backup:
         self._wait_us = wait_us
         self._downloads = Downloads(found, {}, wait_us, stale=stale)
         self._failures: Counter[HostId] = Counter()
-        self._held_us = 0
+        self._held_us = -NEVER_US
         self._saved_from: dict[ShardId, ReplicaInfo] = {}
 
     def run(self) -> Procedure[None]:

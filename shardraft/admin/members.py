@@ -45,7 +45,7 @@ from shardraft.requests.admin import named
 from shardraft.shards.machines import FOUNDING_MACHINES, Machine, machines_to_record
 from shardraft.shards.marks import DRAIN_REMOVED, MarkKind
 from shardraft.shards.shard_map import ShardMap
-from shardraft.types import NO_HOST, HostId, ShardId
+from shardraft.types import NEVER_US, NO_HOST, HostId, ShardId
 
 CONCURRENT_SHARDS_MAX: Final = 8
 _POLL_US: Final = 250_000
@@ -342,7 +342,7 @@ class _Rollout:
         )
         self._deadline = deadline
         self._copies: list[Copy] = []
-        self._reported_us = 0
+        self._reported_us = -NEVER_US
         self._on_progress = on_progress
         self._active: dict[ShardId, _Task] = {}
         self._shard_map: ShardMap | None = None

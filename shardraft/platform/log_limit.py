@@ -15,7 +15,7 @@ class LogLimit:
 
     def __init__(self, lines_max: int) -> None:
         self._lines_max = lines_max
-        self._began = 0.0
+        self._began = -float("inf")
         self._lines: Counter[str | None] = Counter()
         """The allowed lines of this window by caller, so it has at most ``lines_max`` entries."""
         self._suppressed = 0

@@ -248,6 +248,8 @@ class World:
 
     def _make_clock(self) -> DriftingClock:
         origin_us = self.random.randrange(10**12)
+        if origin_us % 4 == 0:  # On a machine that has just booted, time 0 is not long ago.
+            origin_us %= 1_000_000
         rho_ppm = self.config.raft.rho_ppm
         return DriftingClock(self.agenda, origin_us, self.random.randint(-rho_ppm, rho_ppm))
 

@@ -132,7 +132,7 @@ class Link:
 
         If a much earlier request is still unanswered, it is lost, and not merely queued behind large replies.
         """
-        self.partial_reply_us = 0
+        self.partial_reply_us = -NEVER_US
         """When part of an incomplete reply last arrived."""
         self.reason = ""
         """Why the connection has failed; empty if it has not failed since it was last up."""

@@ -110,7 +110,7 @@ class Ranking:
         self._learner_distance_us = UNMEASURED_US
         """The distance of the nearest learner that was reachable within the last ``LOST_LEARNER_US_MAX``."""
         self._learner_seen_us = 0
-        self._read_us = 0
+        self._read_us = -NEVER_US
         """The end of the last refresh period with reads, or the beginning of the survey."""
 
     @property

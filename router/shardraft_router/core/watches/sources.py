@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from shardraft.types import Revision, ShardId
+from shardraft.types import NEVER_US, Revision, ShardId
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.routing.links import Link
 from shardraft_router.core.routing.proof_search import ProofNeed
@@ -32,7 +32,7 @@ class ChangeSource:
         """When the replica was chosen, or last replied with a freshness proof."""
         self.is_unproved = False
         """Whether the replica answers, but has no proof."""
-        self.advanced_us = 0
+        self.advanced_us = -NEVER_US
         """When a reply without a proof last had a later revision."""
         self.is_cut_off_alone = False
         """Whether the learner reports that other learners may have a proof."""
