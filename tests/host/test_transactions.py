@@ -21,6 +21,7 @@ from shardraft.kv.commands import (
     KEEP,
     PUT_EXPIRING,
     TRANSACTIONS_NOT_IN_USE,
+    BatchResult,
     Outcome,
     with_ttl,
 )
@@ -29,7 +30,7 @@ from shardraft.kv.transactions.steps import Apply, OpenList, Prepare
 from shardraft.kv.transactions.table import RECORDS_MAX
 from shardraft.raft.ready import Refused
 from shardraft.requests import CompactRequest, Consistency, ReadRequest, ScanRequest, WriteRequest
-from shardraft.requests.error_texts import KEY_HELD
+from shardraft.requests.error_texts import KEY_HELD, OUTCOME_LOST
 from shardraft.shards.keyspace import KeyRange
 from shardraft.tls.roles import Principal
 from shardraft.wire.batch import CapnpBatchCodec
@@ -88,6 +89,18 @@ def test_conflicting_transactions_on_a_hot_key_fail_in_one_entry(cluster):
     cluster.run(0)
     assert [reply().result.outcomes[0] for reply in replies] == [Outcome.WRITTEN] + [Outcome.CONFLICT] * 19
     assert cluster.machine(1).last_applied - before == (NUMBER_GAP - 1) + 3
+
+
+@pytest.mark.parametrize("outcome", [Outcome.WRONG_SHARD, Outcome.CONFLICT])
+def test_a_receipt_of_an_unwritten_part_is_reported_as_a_lost_outcome(cluster, outcome):
+    cluster.lose(Receipt)
+    reply = cluster.send(batch_of(100, [put(cluster.a), put(cluster.b)]))
+    cluster.run(0.1)
+    for process in cluster.processes.values():
+        receipts = process.host.replicas[2].machine.transactions.receipts
+        receipts.update(dict.fromkeys(receipts, BatchResult(1, bytes([outcome]), (0,) * (outcome is Outcome.CONFLICT))))
+    cluster.finish()
+    assert OUTCOME_LOST in str(reply().error)
 
 
 @pytest.mark.sweep
