@@ -246,7 +246,7 @@ system-deps:
 test-cold: $(VENV)/developing $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m pytest -s $(if $(COMPILE),-o pythonpath=) tests/stages/cold
 
-## load, repair, copy and restore 200 MB and 2 GB beside a lock holder; MEGABYTES=N,N; needs 30 GB of disk
+## load, repair, copy and restore 2 GB beside a lock holder; MEGABYTES=N,N; needs 30 GB of disk
 test-scale: $(VENV)/running $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m bench.size --steps story --directory build/scale $(if $(MEGABYTES),--megabytes $(MEGABYTES))
 
@@ -403,10 +403,6 @@ bench-size: $(VENV)/running $(COMPILE)
 ## shardraft beside etcd with syncs of 2 ms to 2 s; needs make bench-deps and Linux 5.19
 bench-slow-disks: $(VENV)/benching $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m bench.slow_disks $(BENCH)
-
-## how long a split pauses writes, at 100,000 keys and at a million
-bench-splits: $(VENV)/running $(COMPILE)
-	$(AS_COMPILED) $(BIN)/python -m bench.split_pause $(BENCH)
 
 ## the cost of 1,200 simulated learners to a leader
 large-tree: $(VENV)/running

@@ -35,7 +35,6 @@ The other modules are separate programs (``python -m bench.NAME``):
 - ``shards``: CPU, memory and turn length by the number of shards. Its hosts run in ``timed_host``.
 - ``size``: the cost of each operation by the number of keys, cached and not. Its hosts run in ``evicting_host``.
 - ``slow_disks``: shardraft beside etcd while every sync is delayed.
-- ``split_pause``: the write pause during a split.
 - ``tls``: the cost of TLS.
 - ``tunnel``: the cost of connecting through nginx.
 - ``watches``: the cost of watchers to a learner.

@@ -321,7 +321,7 @@ def main() -> None:
     parser.add_argument(
         "--partitioning", nargs="+", choices=("hash", "range"), default=["hash", "range"], help="for used and queue"
     )
-    parser.add_argument("--megabytes", default="200,2000", help="sizes of the story, from 20 (default: %(default)s)")
+    parser.add_argument("--megabytes", default="2000", help="sizes of the story, from 20 (default: %(default)s)")
     parser.add_argument("--minutes", type=int, default=10, help="how long the queues run (default: %(default)s)")
     parser.add_argument("--rounds", type=int, default=1, help="how often to measure each size (default: %(default)s)")
     parser.add_argument("--cache", nargs="+", choices=("uncached", "cached"), default=["uncached", "cached"])

@@ -20,6 +20,8 @@ from shardraft_router.blocking import Router, open_router
 
 PAUSE_SECONDS = 0.1
 KEYS = 64
+LEASED_KEY = "{bystander}/last"
+"""Written after every pause, so that no long stall of its shard goes unnoticed."""
 
 Result = TypeVar("Result")
 
@@ -59,7 +61,7 @@ def _run(endpoint: str, story: Connection) -> None:
                         # Calls follow each request for a report, so that they notice a lock that was just lost.
                         is_asked = story.poll(PAUSE_SECONDS)
                         calls.write_and_read(router.put, router, f"bystander/{number % KEYS}", b"%d" % number)
-                        calls.write_and_read(lease.put, router, "{bystander}/last", b"%d" % number)
+                        calls.write_and_read(lease.put, router, LEASED_KEY, b"%d" % number)
                         if is_asked:
                             story.recv()
                             story.send(calls)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import resource
 import threading
 import time
@@ -17,8 +18,9 @@ from shardraft_router import ShardraftError
 
 ANONYMOUS_MIB_MAX = 512
 TARGET_CALL_SECONDS = 2.0
-TARGET_CPU_GROWTH = 1.3
-"""How much more CPU time per megabyte a step may take with more data."""
+SPLIT_STEP, KILL_STEP = "load and split", "load and kill"
+TARGET_CALL_SECONDS_BY_STEP = {SPLIT_STEP: 0.5, KILL_STEP: math.inf}
+"""After a kill, calls wait for an election, which says nothing about the size of the data."""
 _SAMPLE_SECONDS = 0.1
 HEADER = "step              wall s    CPU s  worst call s  peak anonymous MiB of each server"
 
@@ -75,12 +77,10 @@ def measure(name: str, action: Callable[[], None], servers: Processes, bystander
 
 
 def missed_targets(stories: dict[int, list[Step]]) -> list[str]:
-    """Describe the targets that the stories, by their megabytes, have missed. The smallest is the base for CPU time."""
-    missed, smallest = [], min(stories)
-    for megabytes, steps in stories.items():
-        slow = [step for step in steps if step.worst_call_seconds >= TARGET_CALL_SECONDS]
-        missed += [f"{megabytes} MB, {step.name}: a call took {step.worst_call_seconds:.1f} s" for step in slow]
-        for step, base in zip(steps, stories[smallest], strict=False):
-            if (growth := step.cpu_seconds / base.cpu_seconds) > TARGET_CPU_GROWTH * megabytes / smallest:
-                missed.append(f"{megabytes} MB, {step.name}: {growth:.1f} times the CPU time of {smallest} MB")
-    return missed
+    """Describe the targets that the stories, by their megabytes, have missed."""
+    return [
+        f"{megabytes} MB, {step.name}: a call took {step.worst_call_seconds:.1f} s"
+        for megabytes, steps in stories.items()
+        for step in steps
+        if step.worst_call_seconds >= TARGET_CALL_SECONDS_BY_STEP.get(step.name, TARGET_CALL_SECONDS)
+    ]

@@ -17,16 +17,17 @@ from pathlib import Path
 
 from bench.harness.launching import LOOPBACK, Processes, free_ports
 from bench.harness.machine import describe_machine
-from bench.story.bystander import Bystander
+from bench.story.bystander import LEASED_KEY, Bystander
 from bench.story.data import BATCH_BYTES, Data, StoryError
 from bench.story.link import Link
-from bench.story.report import HEADER, Step, measure, missed_targets
+from bench.story.memory import HOST_MEMORY_BYTES, limit_memory
+from bench.story.report import HEADER, KILL_STEP, SPLIT_STEP, Step, measure, missed_targets
 from shardraft_router import ShardraftError, Stale
 from shardraft_router.blocking import Router, open_router
 
 FOUNDERS, LOST_HOST, NEW_HOST, RESTORED_HOST = (1, 2, 3), 3, 4, 9
 FIRST_TIER, SECOND_TIER = 101, 201
-WRITERS = 2
+WRITERS = 4
 BREAKS_PER_COPY = 3
 BREAK_BYTES_MIN = 16_000_000
 """A break loses the data in flight, so a copy could not advance between much closer breaks."""
@@ -52,6 +53,7 @@ class Story:
         self.distant = (sys.executable, "-m", "bench.story.distant", json.dumps(self.link.routes))
         # The servers run in ``directory``, and must import the same build as this process.
         self.servers = Processes(directory, os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)})
+        self.memory_limits = {host: limit_memory(stack, str(host)) for host in (*hosts, RESTORED_HOST)}
         stack.callback(self.servers.stop)
         for host in FOUNDERS:
             self.start("host", host, "--shards=8", *[f"--peer={peer}={self.addresses[peer]}" for peer in FOUNDERS])
@@ -60,8 +62,11 @@ class Story:
 
     def steps(self) -> list[tuple[str, Callable[[], None]]]:
         batches, check = self.data.batches, partial(self.data.check, self.router)
+        split_at, kill_at = len(batches) * 7 // 10, len(batches) * 85 // 100
         return [
-            ("load", partial(self.write, batches, 1)),
+            ("load", partial(self.write, batches[:split_at], 1)),
+            (SPLIT_STEP, partial(self.load_during, self.split, batches[split_at:kill_at])),
+            (KILL_STEP, partial(self.load_during, self.kill_leader, batches[kill_at:])),
             ("replace a host", self.replace_host),
             ("first tier", partial(self.add_learner, FIRST_TIER, self.endpoint)),
             ("second tier", partial(self.add_learner, SECOND_TIER, self.addresses[FIRST_TIER])),
@@ -75,7 +80,7 @@ class Story:
         ]
 
     def start(self, role: str, member: int, *options: str) -> None:
-        program = self.distant if role == "learner" else _SHARDRAFT
+        program = self.distant if role == "learner" else (*self.memory_limits[member], *_SHARDRAFT)
         identity = f"--id={member}", f"--listen={self.addresses[member]}", f"--data-dir={member}"
         self.servers.start(str(member), [*program, role, *identity, *options])
 
@@ -90,6 +95,29 @@ class Story:
     def write(self, batches: Sequence[int], version: int | None) -> None:
         with ThreadPoolExecutor(WRITERS) as pool:
             list(pool.map(partial(self.data.write, self.router, version=version), batches))
+
+    def load_during(self, action: Callable[[], None], batches: Sequence[int]) -> None:
+        """Load ``batches``, and write them again until ``action`` has ended."""
+        with ThreadPoolExecutor(1) as pool:
+            running = pool.submit(action)
+            self.write(batches, 1)
+            while not running.done():
+                self.write(batches, 1)
+            running.result()
+
+    def split(self) -> None:
+        self.router.admin.split(self.router.admin.shard_of(LEASED_KEY), timeout_seconds=60)
+
+    def kill_leader(self) -> None:
+        """Kill the host that leads the bystander's lock, restart it, and wait until it has replayed its log."""
+        shard = self.router.admin.shard_of(LEASED_KEY)
+        leader = next(each.leader for each in self.router.admin.view().shards if each.shard == shard)
+        if not leader:
+            raise StoryError(f"shard {shard} has no leader")
+        wanted = self.applied_indexes(leader)
+        self.servers.kill(str(leader))
+        self.servers.start_again(str(leader))
+        self.wait_until(partial(self.has_applied, leader, wanted), f"the restart of host {leader}")
 
     def replace_host(self) -> None:
         # Without the logs, new replicas need snapshots at every size.
@@ -121,13 +149,16 @@ class Story:
         replies = [reply for reply in self.router.admin.view().processes if reply.host == member]
         return {shard.shard: shard.applied_index for reply in replies for shard in reply.shards}
 
+    def has_applied(self, member: int, wanted: dict[int, int]) -> bool:
+        applied = self.applied_indexes(member)
+        return all(applied.get(shard, 0) >= index for shard, index in wanted.items())
+
     def check_learner(self, learner: int) -> None:
         """Wait until the learner is current while writes continue, and then read a key of each batch from it."""
 
         def has_reached(wanted: dict[int, int]) -> bool:
             self.data.write(self.router, 0, self.data.versions[0])
-            applied = self.applied_indexes(learner)
-            return all(applied.get(shard, 0) >= index for shard, index in wanted.items())
+            return self.has_applied(learner, wanted)
 
         for what in ("the snapshots", "the writes since"):
             if not (wanted := self.applied_indexes(FOUNDERS[0])):
@@ -183,7 +214,8 @@ def run_story(directory: Path, megabytes: int) -> list[Step]:
         bystander = Bystander(stack, story.endpoint)
         if failures := bystander.take_calls().failures:
             raise StoryError(failures[0])
-        print(f"\nstory, {megabytes:,} MB; {describe_machine(directory)}\n{HEADER}", flush=True)
+        memory = f"{HOST_MEMORY_BYTES >> 20:,} MiB per host" if all(story.memory_limits.values()) else "no memory limit"
+        print(f"\nstory, {megabytes:,} MB, {memory}; {describe_machine(directory)}\n{HEADER}", flush=True)
         for name, action in story.steps():
             step, has_finished = measure(name, action, story.servers, bystander)
             steps.append(step)

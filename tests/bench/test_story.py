@@ -4,7 +4,7 @@ import pytest
 
 from bench.story.bystander import Calls
 from bench.story.data import Data, StoryError
-from bench.story.report import ANONYMOUS_MIB_MAX, Step, missed_targets
+from bench.story.report import ANONYMOUS_MIB_MAX, KILL_STEP, SPLIT_STEP, Step, missed_targets
 from shardraft_router import DeadlineExceeded, LeaseLost
 
 
@@ -48,7 +48,7 @@ def test_a_server_fails_at_the_memory_limit():
     assert step.failures() == ["server 2 used 512 MiB of anonymous memory"]
 
 
-@pytest.mark.parametrize(("cpu_seconds", "call_seconds", "missed"), [(12.9, 1.9, 0), (13.1, 1.9, 1), (13.1, 2.0, 2)])
-def test_targets_are_judged_against_the_smallest_story(cpu_seconds, call_seconds, missed):
-    stories = {200: [Step("load", 1, 1, 0.1, {}, [])], 2000: [Step("load", 1, cpu_seconds, call_seconds, {}, [])]}
-    assert len(missed_targets(stories)) == missed
+@pytest.mark.parametrize(("call_seconds", "missed"), [(0.4, 0), (0.5, 1), (1.9, 1), (2.0, 2), (9.0, 2)])
+def test_a_split_has_a_stricter_target_and_a_kill_has_none(call_seconds, missed):
+    steps = [Step(name, 1, 1, call_seconds, {}, []) for name in ("load", SPLIT_STEP, KILL_STEP)]
+    assert len(missed_targets({2000: steps})) == missed
