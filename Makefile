@@ -234,6 +234,10 @@ test-system: $(VENV)/developing $(COMPILE)
 test-system-links:
 	$(MAKE) test-system MINUTES=2.7 SEED=17 SYSTEM='--faults cut_links --steps none'
 
+## a learner joins and a host returns while the hosts are throttled, and a bystander must keep its locks
+test-system-busy: $(VENV)/developing $(COMPILE)
+	$(AS_COMPILED) $(BIN)/python -m tests.system.busy_hosts
+
 ## check that the system test finds its planted bugs; BUGS=NAME for a part
 test-system-bugs: $(VENV)/developing $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m tests.system.planted $(BUGS)

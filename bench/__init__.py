@@ -15,6 +15,7 @@ and durability guarantee. Start reading at ``__main__``.
 The other modules are separate programs (``python -m bench.NAME``):
 
 - ``agreement``: checks that ``shardraft bench`` and the comparison report the same rates.
+- ``busy_hosts``: a bystander's calls and locks during heavy work under CPU quotas, beside etcd.
 - ``first_minutes``: cluster startup time, and the latency of a blocking put.
 - ``fleet``: the cost of many idle watchers, in-memory replicas and registrations, beside etcd.
 - ``full_logs``: the time that a host takes to start with full logs.

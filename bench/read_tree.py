@@ -30,10 +30,10 @@ from typing import Any
 
 import attrs
 
-from bench.harness.launching import LOOPBACK, StartError, free_ports
+from bench.harness.launching import LOOPBACK, StartError
 from bench.harness.rows import Cluster
 from bench.systems import etcd_messages
-from bench.systems.etcd import Etcd, EtcdServers, etcd_program
+from bench.systems.etcd import Etcd, EtcdServers
 from bench.systems.redis import Redis, RedisServers
 from shardraft.errors import ShardraftError
 from shardraft.requests import StatusReply
@@ -99,33 +99,12 @@ async def shardraft_chain(_directory: Path, *, by_follower: bool = False) -> Asy
 
 @asynccontextmanager
 async def etcd_with_learner(directory: Path) -> AsyncIterator[list[str]]:
-    import grpc
-
     servers = EtcdServers(directory, Cluster())
     try:
         leader = servers.endpoints[await servers.wait_until_healthy()]
-        client, peer = (f"http://{LOOPBACK}:{port}" for port in free_ports(2))
-        async with grpc.aio.insecure_channel(leader) as channel, asyncio.timeout(WAIT_SECONDS_MAX):
-            while True:
-                try:
-                    await channel.unary_unary(etcd_messages.MEMBER_ADD)(etcd_messages.add_learner_request(peer))
-                    break
-                except grpc.aio.AioRpcError:  # etcd rejects new members during its first seconds.
-                    await asyncio.sleep(0.5)
-        command = [str(etcd_program()), "--name", "learner", "--data-dir", "learner.data", "--log-level", "error"]
-        command += ["--listen-client-urls", client, "--advertise-client-urls", client]
-        command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
-        command += [
-            "--initial-cluster",
-            f"{servers.initial_cluster},learner={peer}",
-            "--initial-cluster-state",
-            "existing",
-        ]
-        servers.start("learner", command)
-        yield [leader, client.removeprefix("http://")]
+        yield [leader, await servers.add_learner()]
     finally:
-        for name in servers.names:
-            servers.kill(name)  # On SIGTERM, a leader would spend seconds trying to transfer leadership.
+        servers.kill_all()  # On SIGTERM, a leader would spend seconds trying to transfer leadership.
 
 
 @asynccontextmanager

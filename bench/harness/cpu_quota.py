@@ -1,4 +1,4 @@
-"""Limits processes to a share of a core, like a container's quota, but without the need for root."""
+"""Limits processes to a share of a core, with a container's real quota or with signals, which need no root."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ import os
 import signal
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from multiprocessing.synchronize import Event
+from pathlib import Path
 
 from bench.harness.process import cpu_seconds
 
@@ -16,6 +17,28 @@ START_SECONDS_MAX = 60
 PERIOD_SECONDS = 0.002
 SAVED_SECONDS_MAX = 0.05
 """An idle process saves its share of at most this much time."""
+CGROUP_PERIOD_US = 100_000
+"""The default of both the kernel and Kubernetes."""
+
+
+@contextmanager
+def cgroup_quota(pid: int, share: float) -> Iterator[None]:
+    """During the block, keep ``pid`` in a new control group that has ``share`` of a core."""
+    lines = [line.split(":", 2) for line in Path(f"/proc/{pid}/cgroup").read_text().splitlines()]
+    paths = {name: path for _, names, path in lines for name in names.split(",")}
+    is_v1 = "cpu" in paths
+    former = Path(f"/sys/fs/cgroup/cpu{paths['cpu']}" if is_v1 else f"/sys/fs/cgroup{paths['']}")
+    # In cgroup v2, only the root may have both processes and children with limits.
+    group = (former if is_v1 else Path("/sys/fs/cgroup")) / f"shardraft-bench-{pid}"
+    group.mkdir()
+    try:
+        (group / ("cpu.cfs_quota_us" if is_v1 else "cpu.max")).write_text(str(round(share * CGROUP_PERIOD_US)))
+        (group / "cgroup.procs").write_text(str(pid))
+        yield
+    finally:
+        with suppress(ProcessLookupError):
+            (former / "cgroup.procs").write_text(str(pid))
+        group.rmdir()
 
 
 @contextmanager

@@ -80,6 +80,10 @@ class Processes:
         self._running[name].send_signal(signal.SIGKILL)
         self._running[name].wait()
 
+    def kill_all(self) -> None:
+        for name in self._running:
+            self.kill(name)
+
     def remove(self, name: str) -> None:
         """Kill a process for good, so that ``check`` does not report it."""
         self.kill(name)

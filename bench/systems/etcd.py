@@ -29,6 +29,7 @@ SCAN_PAGE_ENTRIES = 10_000
 ATTEMPT_SECONDS_MAX = 0.5
 """During a failover, a put that takes longer than this is retried at the next member."""
 POLL_SECONDS = 0.1
+JOIN_SECONDS_MAX = 60
 _OPTIONS = [
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.max_receive_message_length", 64 << 20),
@@ -52,6 +53,16 @@ def etcd_program() -> str | None:
     return find_program("etcd")
 
 
+async def status_of(endpoint: str) -> messages.EtcdStatus | None:
+    import grpc
+
+    async with grpc.aio.insecure_channel(endpoint, options=_OPTIONS) as channel:
+        try:
+            return messages.read_status(await channel.unary_unary(messages.STATUS)(b"", timeout=2.0))
+        except grpc.aio.AioRpcError:
+            return None
+
+
 class EtcdServers(Processes):
     """The member processes ``etcd-N``. ``endpoints[N]`` is the client address of member N."""
 
@@ -73,16 +84,7 @@ class EtcdServers(Processes):
 
     async def statuses(self) -> list[messages.EtcdStatus | None]:
         """Return the status of each member, or None for a member that does not reply."""
-        import grpc
-
-        async def ask(endpoint: str) -> messages.EtcdStatus | None:
-            async with grpc.aio.insecure_channel(endpoint, options=_OPTIONS) as channel:
-                try:
-                    return messages.read_status(await channel.unary_unary(messages.STATUS)(b"", timeout=2.0))
-                except grpc.aio.AioRpcError:
-                    return None
-
-        return list(await asyncio.gather(*map(ask, self.endpoints)))
+        return list(await asyncio.gather(*map(status_of, self.endpoints)))
 
     async def wait_until_healthy(self) -> int:
         """Wait until all members reply and agree on a leader. Returns the leader's index in ``endpoints``."""
@@ -93,6 +95,31 @@ class EtcdServers(Processes):
             if len(known) == len(self.endpoints) and len(leaders) == 1 and leaders != {0}:
                 return [status.member for status in known].index(leaders.pop())
             await asyncio.sleep(POLL_SECONDS)
+
+    async def add_learner(self) -> str:
+        """Add and start a learner, and return its client address."""
+        import grpc
+
+        leader = self.endpoints[await self.wait_until_healthy()]
+        client, peer = (f"http://{LOOPBACK}:{port}" for port in free_ports(2))
+        async with grpc.aio.insecure_channel(leader) as channel, asyncio.timeout(JOIN_SECONDS_MAX):
+            while True:
+                try:
+                    await channel.unary_unary(messages.MEMBER_ADD)(messages.add_learner_request(peer))
+                    break
+                except grpc.aio.AioRpcError:  # etcd rejects new members during its first seconds.
+                    await asyncio.sleep(0.5)
+        command = [str(etcd_program()), "--name", "learner", "--data-dir", "learner.data", "--log-level", "error"]
+        command += ["--listen-client-urls", client, "--advertise-client-urls", client]
+        command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
+        command += [
+            "--initial-cluster",
+            f"{self.initial_cluster},learner={peer}",
+            "--initial-cluster-state",
+            "existing",
+        ]
+        self.start("learner", command)
+        return client.removeprefix("http://")
 
     async def kill_leader(self) -> str:
         name = f"etcd-{await self.wait_until_healthy()}"

@@ -12,5 +12,6 @@ A seed chooses a *world*. A *run* starts that world's processes, which record on
 - ``faults``: kills, pauses, partitions, overload and small disks. ``stalls``: notices that the machine is too busy.
 - ``history``, ``clock``: the recorded events, and their time.
 - ``checks``, ``known_faults``, ``report``: the judgment. ``inventory``: the check of each field of each result.
+- ``busy_hosts``: a separate, fixed scenario, in which throttled hosts are no excuse for harm.
 - ``planted``: bugs that the test must find. ``histories``: samples for the tests of the checks.
 """
