@@ -16,7 +16,7 @@ from bench.busy_hosts.clusters import Shardraft, bring_back, wait_until
 from bench.harness.cpu_quota import cpu_quota
 from tests.system.cluster import PATIENCE_SECONDS
 
-SHARE, LOOP_SECONDS = 0.12, 0.062
+SHARE, LOOP_SECONDS = 0.09, 0.062
 """Each host gets ``SHARE`` of a core that takes ``LOOP_SECONDS`` for the loop in ``equivalent_share``."""
 
 
