@@ -296,8 +296,8 @@ class Driver:
 
     def _sweep(self) -> Callable[[], None]:
         has_more = self._store.sweep()
-        if has_more and self._merge_steps is None:  # A pause would also hold up the merge, which writes may wait for.
-            self._pace.yield_to_loop()
+        if has_more:
+            self._yield_to_loop()
 
         def go_on() -> None:
             self._is_sweeping = False
@@ -305,6 +305,10 @@ class Driver:
                 self._start_sweep()
 
         return go_on
+
+    def _yield_to_loop(self) -> None:
+        if self._merge_steps is None:  # A pause would also hold up the merge, which writes may wait for.
+            self._pace.yield_to_loop()
 
     def _run_snapshot_command(self, command: SnapshotCommand) -> None:
         if isinstance(command, SpoolSnapshot):
@@ -346,7 +350,7 @@ class Driver:
             except SnapshotFailed as failed:
                 not_staged = SnapshotNotStaged(now_us(), command.shard, command.receipt, str(failed))
                 return lambda: self._inbox.put(not_staged)
-            self._pace.yield_to_loop()
+            self._yield_to_loop()
             if not command.is_awaited:
                 return nothing
             return lambda: self._state_written(ChunkStaged(now_us(), command.shard, command.receipt))

@@ -120,3 +120,13 @@ async def test_a_flush_waits_for_one_step_of_a_merge_and_takes_over_the_rest(sta
     driver._state.submit(lambda: driver._run_flush(8, iter([100, 50])))
     assert run() == [(StateFlushed, 7, True), (StateFlushed, 8, True), (MergeAdvanced, 0)]
     assert list(first) == [60, 40]
+
+
+@pytest.mark.parametrize(("steps", "pauses"), [([], 1), ([100, 80, 60], 0)])
+async def test_staging_a_snapshot_pauses_the_state_thread_only_without_a_merge(state_jobs, monkeypatch, steps, pauses):
+    (driver, run), paused = state_jobs, []
+    monkeypatch.setattr(driver._pace, "yield_to_loop", lambda: paused.append(True))
+    driver._run_flush(7, iter(steps))()
+    driver._run_snapshot_command(StageChunk(1, 0, b"a chunk"))
+    run()
+    assert len(paused) == pauses

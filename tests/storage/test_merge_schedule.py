@@ -95,6 +95,15 @@ def test_the_flushes_of_a_split_merge_nothing_first_when_all_scheduled_runs_are_
     assert dict(scanned(load.store, 1)) == load.table
 
 
+def test_the_first_flush_after_a_restart_with_all_runs_in_use_frees_the_spare_runs(load, disk_world):
+    for _ in range(RUNS_MAX):
+        load.begin_flush((10, 10))
+    load.store = disk_world.crash(load.store)
+    load.store.recover()
+    load.flush([(10, 10)])
+    assert load.store.disk_usage().has_spare_runs
+
+
 def test_other_work_may_end_a_merge_between_the_steps_of_a_flush(load):
     load.flush([SMALL] * (MERGED_RUNS - 1))
     steps = load.begin_flush(SMALL)

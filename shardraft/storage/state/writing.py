@@ -272,6 +272,8 @@ class StateEnvironment(StateReader):
                 self._pace.begin_transaction()
                 is_urgent = self._pace.is_saturated or not self.has_spare_runs
                 merged += self._check_or_merge(MERGED_UNDER_PRESSURE if is_urgent else 1)
+            if not self.has_spare_runs:  # A merge that began without free runs is too small to free the spare ones.
+                self._merger.start()
 
     @property
     def has_spare_runs(self) -> bool:
