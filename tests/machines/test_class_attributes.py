@@ -339,6 +339,21 @@ def test_the_trial_restore_judges_hooks_that_call_a_member_with_unreadable_code(
     assert "Users.names has changed" in add(Copy(Cluster(hosts=1), make(lambda self, data: None))).warnings[0]
 
 
+def test_a_logger_of_the_class_does_not_make_the_trial_restore_reset_a_container(cluster):
+    def restore(self, data):
+        self.log.debug("restored")
+        observe()
+
+    def observe():
+        seen.append(len(cls.names))
+
+    cls, seen = users(log=logging.getLogger(__name__), snapshot=lambda self: {}, restore=restore), []
+    copy = Copy(cluster, cls)
+    seen.clear()
+    assert "Users.names has changed" in add(copy).warnings[0]
+    assert 0 not in seen
+
+
 def large_table():
     return [{"text": f"{number:01000}"} for number in range(COPIED_BYTES_MAX // 1000 + 1)]
 
@@ -504,7 +519,8 @@ def test_a_pattern_from_a_static_method_is_state_if_it_depends_on_the_argument(c
 
     def fixed(word):
         if cls.names is None:
-            cls.names = re.compile("[0-9]+")
+            source = "[0-9]+"
+            cls.names = re.compile(source)
         return bool(cls.names.match(word.strip()))
 
     load = staticmethod(from_argument if is_state else fixed)

@@ -95,7 +95,7 @@ def _assigned_in(codes: list[CodeType]) -> set[str]:
 def _eagerly_assigned_in(code: CodeType, fields: set[str], is_static: bool) -> Iterator[str]:
     """Yield the attributes that ``code`` assigns before reading them, or possibly from arguments or ``fields``."""
     receiver = code.co_varnames[: 0 if is_static else min(1, code.co_argcount)]
-    has_arguments = any(inspect.getargs(code)[1:]) or code.co_argcount + code.co_kwonlyargcount > len(receiver)
+    has_arguments = any(inspect.getargs(code)[1:]) or code.co_argcount + code.co_kwonlyargcount > 1
     may_see_state = has_arguments or not fields.isdisjoint(code.co_names)
     read: set[str] = set()
     # In ``cls.x = f(argument) or cls.x``, the read follows the argument. Only the line shows that the value uses both.
@@ -109,6 +109,9 @@ def _eagerly_assigned_in(code: CodeType, fields: set[str], is_static: bool) -> I
         elif each.opname == "STORE_ATTR" and (each.argval not in read or state_line >= line):
             yield each.argval
         elif each.opcode in (*dis.haslocal, *dis.hasfree):
+            loaded = each.argval if type(each.argval) is tuple else (each.argval,)
+            # A local variable can hold a static method's only argument from its first use on.
+            may_see_state |= is_static and any(name in loaded for name in inspect.getargs(code).args)
             if each.argval in receiver:  # A callee may read any field of ``self``.
                 is_constant = previous.argval == "type" or following.opname.endswith(("_ATTR", "_METHOD"))
             else:  # A free variable is usually the class itself.
@@ -185,7 +188,9 @@ def _has_unreadable_code(member: Any) -> bool:
     if kind in (FunctionType, classmethod, staticmethod, property):
         return not _code_of([member.fget if kind is property else member])
     is_built_in = hasattr(kind, "__objclass__")  # A slot, or a method of a built-in base class.
-    return not is_built_in and (callable(member) or hasattr(kind, "__get__") or bool(_methods_of(kind)))
+    # Loggers and standard containers have methods too, but those reach no attribute of the class.
+    is_helper = kind.__module__ not in ("logging", "collections") and bool(_methods_of(kind))
+    return not is_built_in and (callable(member) or hasattr(kind, "__get__") or is_helper)
 
 
 def _hooks_may_hide_names(cls: type[Any], methods: list[Any]) -> bool:
