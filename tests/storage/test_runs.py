@@ -16,6 +16,7 @@ from shardraft.storage.pacing import Pace
 from shardraft.storage.state import digests, reading
 from shardraft.storage.state import runs as runs_module
 from shardraft.storage.state import writing as state_module
+from shardraft.storage.state.merge_schedule import SPARE_RUNS
 from shardraft.storage.state.runs import MERGED_RUNS, RUNS_MAX, leaves_of, newest_rows, next_rows
 from shardraft.storage.store import QUOTA_MARGIN_BYTES, DiskStore
 from shardraft.storage.verify import DATABASES_MAX, read_environment
@@ -207,7 +208,7 @@ def test_a_flush_merges_first_if_all_run_databases_are_in_use(
             flush_at_random(store, table, random, index, 20)
         assert len(store._state._runs) == RUNS_MAX
     flush_at_random(store, table, random, RUNS_MAX + 1, 20)
-    assert len(store._state._runs) == RUNS_MAX - 1, "the flush waited for two runs, and not for all"
+    assert len(store._state._runs) == RUNS_MAX - SPARE_RUNS - 1, "the flush freed the spare runs, and not all"
     assert_holds(store, table)
 
 
