@@ -326,9 +326,9 @@ class Learner:
             self._close(link, str(bad), now_us)
 
     def data_received(self, connection: int, now_us: int) -> None:
-        """Record that part of a long message has arrived.
+        """Record that part of a long message or of a backlog has arrived.
 
-        This resets the link's timeouts, since the parent is alive and its replies may be queued behind that message.
+        This resets the link's timeouts, since the parent is alive and its replies may be queued behind the rest.
         """
         link = self._links.get(connection)
         if link is None:
@@ -555,13 +555,11 @@ class Learner:
         replica = followed.replica
         if replica.installing or not message.entries:
             return
+        if message.entries[0].index <= followed.parent_commit_index:
+            # A backlog arrives in many short frames, and delays proofs and other shards as much as one long frame.
+            self.data_received(link.connection, link.received_us)
         followed.parent_commit_index = max(followed.parent_commit_index, message.commit_index)
         followed.stalled_since_us = None
-        if message.entries[-1].index < message.commit_index:
-            # The shards of a backlog take turns, so the others' wait shows only that the parent is slow.
-            for other in self._shards.values():
-                if other.source is link:
-                    other.stalled_since_us = None
         entries = _fresh_entries(message, replica)
         if entries:
             replica.accept(entries, message.commit_index)

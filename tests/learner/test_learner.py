@@ -447,17 +447,21 @@ def test_an_idle_learner_has_no_output(child: Child) -> None:
     assert child.turn() == LearnerReady()
 
 
-@pytest.mark.parametrize(("unsent", "searches"), [(0, True), (1, False)])
-def test_a_shard_that_waits_behind_the_backlog_of_another_keeps_its_parent(unsent, searches) -> None:
+@pytest.mark.parametrize("lacks", ["entries", "proofs"])
+@pytest.mark.parametrize(("backlog", "searches"), [(0, True), (99, False)])
+def test_a_shard_that_waits_behind_the_backlog_of_another_keeps_its_parent(backlog, searches, lacks) -> None:
     shard_map = attrs.evolve(ShardMap.bootstrap(b"c" * 16, (HostAddress(1, "one:1"),), shards=2), epoch=3)
     child, dials = Child(shard_map=shard_map), []
     child.learner.add_shard(ListShard(shard=2))
     child.connect()
-    replies = [AttachReply(shard, AttachOutcome.STREAMING, 99) for shard in (SHARD, 2)]
+    replies = AttachReply(SHARD, AttachOutcome.STREAMING, backlog), AttachReply(2, AttachOutcome.STREAMING, 99)
     child.receive(attrs.evolve(HELLO, shard_map=shard_map, level=FEATURE_LEVEL), *replies)
-    for index in range(1, 20):
-        child.now_us += SECOND_US // 2
-        child.learner.proof_received(1, 2, index, 99, child.now_us)
-        child.receive(feed(index, index, commit_index=index + unsent))
+    for index in range(1, 90):
+        child.now_us += SECOND_US // 10
+        if lacks == "entries":
+            child.learner.proof_received(1, 2, index, 99, child.now_us)
+        else:
+            child.learner.proof_requested(2, index, child.now_us)
+        child.receive(feed(index, index, commit_index=max(index, backlog)))
         dials += child.ready.dials
     assert bool(dials) is searches
