@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 
 import attrs
 import pytest
@@ -14,6 +15,8 @@ from shardraft.host.host import Host
 from shardraft.host.snapshots.transfer import SnapshotTarget
 from shardraft.host.turn import HostLogEvent, SnapshotImpossible, StageChunk
 from shardraft.kv.dead_rows import DEAD_ROWS_MIN
+from shardraft.kv.time_slice import TIME_SLICE_US
+from shardraft.learner.messages import Attach, ChildHello
 from shardraft.server.boot import open_voter_store
 from shardraft.server.driver import MERGE_REPORT_US, Driver
 from shardraft.server.inbox import Inbox
@@ -22,6 +25,7 @@ from shardraft.server.turns import Network
 from shardraft.storage.log.clock import now_us
 from shardraft.types import Endpoint
 from shardraft.wire.client import CapnpBatchCodec
+from tests.learner.logs import ListLog, entries
 
 pytestmark = pytest.mark.trio
 
@@ -77,6 +81,23 @@ async def test_the_state_thread_serves_each_request_for_a_merge(tmp_path: Path) 
 
     await driver.run(until=request_when_idle)
     assert requests == [True] * 3
+    assert await driver.close()
+    store.close()
+
+
+@pytest.mark.replaces_code
+@pytest.mark.parametrize(("frame_us", "expected"), [(0, 10), (TIME_SLICE_US // 4, 5), (TIME_SLICE_US, 2)])
+async def test_a_turn_sends_a_backlog_in_steps_until_its_time_slice_is_over(tmp_path, monkeypatch, frame_us, expected):
+    driver, host, store, _, _ = start_driver(tmp_path)
+    feed, frames, began_us = host.tree.feed, [], now_us()
+    monkeypatch.setattr("shardraft.server.turns.now_us", lambda: began_us + frame_us * len(frames))
+    driver._network.connections[9] = SimpleNamespace(send=lambda frame: frames.append(frame) or True)
+    feed.step_entries_max = 1
+    feed.add_shard(2, ListLog(entries(1, 10)), 10, {}.get)
+    feed.handle_hello(9, ChildHello(50, "fifty:1", ()))
+    feed.attach(9, Attach(2, 0, 0, 0, 1))
+    driver._turns.begin([])
+    assert len(frames) == expected
     assert await driver.close()
     store.close()
 

@@ -16,19 +16,23 @@ import trio
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.host.events import (
+    ConnectionClosed,
     Event,
     PeerConnected,
     PeerDisconnected,
     PeerFrameReceived,
     PeerIsReceiving,
     PeerIsSending,
+    RequestReceived,
 )
 from shardraft.host.host import Host
+from shardraft.host.outbox import Outbox
 from shardraft.host.silence import Silence
 from shardraft.learner.conflicts import IdConflicts
 from shardraft.learner.feed import Feed
 from shardraft.learner.messages import ChildHello, FeedAck, FeedHeartbeat
 from shardraft.raft.messages import TimeoutNow
+from shardraft.requests import StatusRequest
 from shardraft.server.connections import Connections
 from shardraft.server.inbox import Inbox
 from shardraft.server.intake import PeerIntake
@@ -38,6 +42,7 @@ from shardraft.server.peer_book import PeerBook
 from shardraft.server.telemetry import Telemetry
 from shardraft.server.turns import Network
 from shardraft.types import Endpoint, HostId, Identity
+from shardraft.wire.client import encode_request
 from shardraft.wire.hello import Hello, HelloRefused, HelloReply, Role, decode_hello, encode_hello_reply
 from shardraft.wire.peer import (
     KEEPALIVE_FRAME,
@@ -294,6 +299,19 @@ async def test_keepalives_need_level_1_and_a_new_peer_connection_closes_the_prev
         await new.aclose()
     events = [type(event) for event in inbox.arrivals.take(100)]
     assert events == [PeerConnected, PeerFrameReceived, PeerConnected, PeerFrameReceived, PeerDisconnected]
+    inbox.close()
+
+
+async def test_the_close_of_a_client_does_not_overtake_its_requests(tmp_path: Path) -> None:
+    inbox, host, identity = Inbox(100), StubHost(), Identity(b"c" * 16, 1, 1, 1)
+    host.outbox = Outbox()
+    connections = Connections(cast(Host, host), identity, PeerBook(tmp_path), inbox, Network(), NO_CHECKS, member(1))
+    ours, theirs = trio.testing.memory_stream_pair()
+    await theirs.send_all(encode_request(StatusRequest(1)))
+    await theirs.send_eof()
+    await connection_over(ours).run(partial(connections.serve, hello=Hello(role=Role.CLIENT)))
+    inbox.put(PeerIsSending(0, PEER))
+    assert [type(event) for event in inbox.arrivals.take(100)] == [PeerIsSending, RequestReceived, ConnectionClosed]
     inbox.close()
 
 

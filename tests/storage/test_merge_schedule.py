@@ -95,12 +95,15 @@ def test_the_flushes_of_a_split_merge_nothing_first_when_all_scheduled_runs_are_
     assert dict(scanned(load.store, 1)) == load.table
 
 
-def test_the_first_flush_after_a_restart_with_all_runs_in_use_frees_the_spare_runs(load, disk_world):
-    for _ in range(RUNS_MAX):
+@pytest.mark.parametrize(("runs", "rows"), [(RUNS_MAX, 10), (RUNS_MAX - 1, 0)])
+def test_the_first_flush_after_a_restart_frees_the_spare_runs(load, disk_world, runs, rows):
+    """On an idle host, a split that waits for them causes only a flush without rows."""
+    for _ in range(runs):
         load.begin_flush((10, 10))
     load.store = disk_world.crash(load.store)
     load.store.recover()
-    load.flush([(10, 10)])
+    assert not load.store.disk_usage().has_spare_runs
+    load.flush([(rows, 10)])
     assert load.store.disk_usage().has_spare_runs
 
 
