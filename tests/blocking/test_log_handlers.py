@@ -8,6 +8,7 @@ from contextlib import contextmanager
 import pytest
 
 from shardraft import open_local
+from shardraft.embedding.deferred_log import deferring_warnings, warn
 from shardraft_router import Unavailable, UnconditionalWriteWarning
 from shardraft_router.adapters.outages import Outage
 from tests.embedding.processes import kill_host_and_supervisor
@@ -80,3 +81,28 @@ def test_a_log_handler_may_use_a_local_store_that_starts_or_restarts(tmp_path):
         kill_host_and_supervisor(path)
         eventually(lambda: store.get("warnings") == b"2")
     assert finished == [True, True]
+
+
+def test_greenlets_that_share_a_thread_defer_their_warnings_separately(monkeypatch, caplog):
+    """The test switches between two greenlets by hand. As with gevent's late patch, only ``get_ident`` differs."""
+
+    def resume(greenlet):
+        with monkeypatch.context() as patch:
+            patch.setattr(threading, "get_ident", lambda: id(greenlet))
+            next(greenlet, None)
+
+    def start_store(name):
+        with deferring_warnings():
+            yield
+            warn(name)
+            yield
+
+    first, second = start_store("first"), start_store("second")
+    for greenlet in (first, second, first, second):
+        resume(greenlet)
+    assert not caplog.messages
+    resume(first)
+    assert caplog.messages == ["first"]
+    resume(second)
+    warn("later")
+    assert caplog.messages == ["first", "second", "later"]
