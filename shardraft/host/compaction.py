@@ -21,6 +21,7 @@ from shardraft.host.memory import even_share
 from shardraft.host.replica import Replica
 from shardraft.host.turn import DiskUsage, SnapshotLogEvent
 from shardraft.host.voter import Voter
+from shardraft.learner.shard_feed import Link
 from shardraft.raft.log import RaftLog
 from shardraft.types import NO_HOST, HostId, Index, ShardId, Term
 
@@ -77,6 +78,7 @@ class Compaction:
         self.retained_bytes_max = context.config.limits.host_log_bytes_max
         """The current upper limit for one log, including the entries that are retained for other replicas."""
         self._state_bytes = 0
+        """The size of all shards on disk, which bounds that of a shard whose own size is unknown."""
         self._log_entries_max: int | None = None
         """The number of entries above which a log is compacted, while all logs exceed ``host_log_entries_max``."""
         self.unreviewed: list[ShardId] = []
@@ -163,33 +165,48 @@ class Compaction:
         if replica.installing or log.log_bytes <= self._bytes_max_of(log):
             return
         followers, learners = self._follower_needs(replica, now_us), self._learner_needs(replica, now_us)
-        kept = {host: index for host, index in learners.items() if not self._is_too_slow(host, replica, index)}
+        kept = self._without_slow_learners(replica, learners)
         is_retained = _retains_nearly_all(log, followers, self._follower_bytes_max(replica))
         is_retained = is_retained or _retains_nearly_all(log, kept, self.retained_bytes_max)
         replica.compaction_due_us = now_us + _POLL_AGAIN_US
         if not is_retained:
             self._compact_to(replica, self._wanted_index(replica, followers, kept), followers, learners)
 
-    def _is_too_slow(self, learner: HostId, replica: Replica, index: Index) -> bool:
-        """Returns whether ``learner`` should get another snapshot instead of the entries above ``index``.
+    def _without_slow_learners(self, replica: Replica, learners: _Needs) -> _Needs:
+        """Return ``learners`` without those that should get another snapshot of the shard instead of their backlog."""
+        kept = dict(learners)
+        for learner, index in learners.items():
+            # A spooled snapshot and a disconnected learner have no link. Timers end the retention for them.
+            link = self._feed.link_of(learner)
+            if link is not None and self._is_excessive(_bytes_above(replica.log, index), self._size_of(replica)):
+                self._review_backlog(link)
+                if not link.copied:
+                    del kept[learner]
+        return kept
 
-        The snapshot of a large shard delays a small one even on a link that keeps up. But there the backlog of all
-        shards together stays smaller than the snapshots, and shrinks once they have ended.
+    def _review_backlog(self, link: Link) -> None:
+        """Clear ``link.copied`` if the snapshots of those shards no longer explain the backlog of all shards together.
+
+        The snapshot of a large shard delays a small one even on a link that keeps up. But on such a link, the backlog
+        stays smaller than the snapshots, and shrinks once they have ended. The result must last: otherwise compacting
+        one log would lower the total, and so excuse the backlogs of the other shards.
         """
-        if _bytes_above(replica.log, index) <= self.log_bytes_max + BACKLOG_FACTOR * self._size_of(replica):
-            return False
-        link = self._feed.link_of(learner)
-        if link is None:
-            return False  # Timers end the retention for a spooled snapshot, and for a disconnected learner.
-        indexes = {shard: cursor.acknowledged_index for shard, cursor in link.cursors.items() if cursor.is_streaming}
-        backlog_bytes = sum([_bytes_above(self._replicas[shard].log, above) for shard, above in indexes.items()])
-        explained_bytes = sum([self._size_of(each) for each in self._replicas.values() if each.shard in link.copied])
-        if all(cursor.is_streaming for cursor in link.waiting.values()):
+        backlog_bytes = explained_bytes = 0
+        for shard, replica in self._replicas.items():
+            cursor = link.cursors.get(shard)
+            if cursor is not None and cursor.is_streaming:
+                backlog_bytes += _bytes_above(replica.log, cursor.acknowledged_index)
+            if shard in link.copied:
+                explained_bytes += self._size_of(replica)
+        have_snapshots_ended = all(each.is_streaming for each in link.waiting.values())
+        if have_snapshots_ended:
             link.first_backlog_bytes = link.first_backlog_bytes or backlog_bytes
             explained_bytes = min(explained_bytes, link.first_backlog_bytes)
-        if backlog_bytes > self.log_bytes_max + BACKLOG_FACTOR * explained_bytes:
+        if self._is_excessive(backlog_bytes, explained_bytes):
             link.copied.clear()
-        return not link.copied
+
+    def _is_excessive(self, backlog_bytes: int, size_bytes: int) -> bool:
+        return backlog_bytes > self.log_bytes_max + BACKLOG_FACTOR * size_bytes
 
     def _size_of(self, replica: Replica) -> int:
         """Estimate the size of the shard's next snapshot. A restarted learner knows only the growth of its shards."""

@@ -5,7 +5,7 @@ import pytest
 
 from shardraft.host.compaction import BACKLOG_FACTOR, LEARNER_ENTRIES_FACTOR
 from shardraft.sim.network import both_ways
-from tests.sim.narrow_link_scenarios import KEYS, LIMITS, SCENARIOS, VALUE_BYTES, Copying
+from tests.sim.narrow_link_scenarios import KEYS, LIMITS, SCENARIOS, VALUE_BYTES, VOTERS, Copying
 
 pytestmark = pytest.mark.heavy
 
@@ -91,6 +91,13 @@ def test_at_the_limit_of_the_host_a_learner_loses_its_entries_before_a_follower(
     assert for_learner.log_bytes <= UNRETAINED_BYTES_MAX
 
 
+def keys_by_shard(cluster):
+    keys = {1: [], 2: []}
+    for key in [b"%d" % number for number in range(2 * KEYS)]:
+        keys[cluster.world.shard_map.locate(key)[0].shard].append(key)
+    return keys
+
+
 def small_beside_large(parent_kind, seed=1):
     """Return a cluster whose writes all go to the only key of shard 1, a learner that is down, and its parent's log."""
     tiers = {"voter": (1,), "neighbor": (2,)}.get(parent_kind, (1, 1))
@@ -98,9 +105,7 @@ def small_beside_large(parent_kind, seed=1):
     learner = cluster.learners()[-1]
     if learner != 101:
         cluster.restart(101)
-    keys = {1: [], 2: []}
-    for key in [b"%d" % number for number in range(2 * KEYS)]:
-        keys[cluster.world.shard_map.locate(key)[0].shard].append(key)
+    keys = keys_by_shard(cluster)
     cluster.run(seconds=1)
     for key in keys[2]:
         cluster.write(key, bytes(VALUE_BYTES))
@@ -121,6 +126,16 @@ def test_a_small_busy_shard_beside_a_large_one_needs_one_snapshot_if_the_link_ke
     log_bytes = samples(cluster, lambda: log.log_bytes, 25)
     cluster.require_current(learner)
     assert parent_kind == "neighbor" or max(log_bytes) > 2 * LIMITS.log_bytes_max
+
+
+def test_a_snapshot_still_explains_a_backlog_after_its_shard_has_shrunk():
+    cluster, learner, _ = small_beside_large("voter")
+    cluster.join(learner, room=1.4)
+    cluster.run(seconds=1)
+    cluster.wait(*[cluster.delete(key) for key in keys_by_shard(cluster)[2]])
+    cluster.run_until(lambda: cluster.host(1).replicas[2].machine.size.size_bytes < VALUE_BYTES)
+    assert not cluster.installs[learner, 2]
+    cluster.require_current(learner)
 
 
 @pytest.mark.parametrize("parent_kind", ["voter", "learner", "restarted learner"])
@@ -161,6 +176,14 @@ def test_a_learner_that_has_grown_from_empty_knows_the_size_of_its_shards():
     assert sizes[1] == pytest.approx(sizes[0], rel=0.1)
 
 
+def test_a_restarted_learner_that_has_sent_no_snapshot_does_not_take_its_shards_for_empty():
+    cluster, _, _ = small_beside_large("restarted learner")
+    cluster.process(101).disk.store.size_bytes = 1 << 40  # An unlimited simulated disk reports no usage.
+    cluster.run(seconds=3)
+    parent = cluster.host(101)
+    assert parent.compaction._size_of(parent.replicas[2]) >= len(keys_by_shard(cluster)[2]) * VALUE_BYTES
+
+
 def with_a_backlog_that_all_voters_have():
     """Return a cluster whose learner has just installed its snapshot, and the sender."""
     cluster = Copying(log_bytes_max=KEYS * VALUE_BYTES)
@@ -181,6 +204,22 @@ def test_a_learner_leaves_a_dead_sender_for_a_parent_that_has_its_entries_and_th
     cluster.limit_links(101, room=0.5)
     cluster.run(seconds=20)
     cluster.limit_links(101, room=10)
+    cluster.require_current(101)
+
+
+def test_a_parent_that_lags_replaces_the_sender_only_once_it_has_caught_up():
+    cluster, sender = with_a_backlog_that_all_voters_have()
+    lagging = min(set(cluster.followers(1)) - {sender})
+    others = [host for host in VOTERS if host != lagging]
+    cluster.world.cut(both_ways([lagging], others))
+    cluster.run(seconds=1)
+    cluster.keys = []  # Further writes would make the lagging host compact the learner's entries.
+    cluster.world.cut(both_ways([101], others))
+    learner = cluster.host(101).tree.learner
+    cluster.run_until(lambda: not learner.is_following)
+    assert not any(samples(cluster, lambda: learner.is_following, 2))
+    cluster.world.uncut(both_ways([lagging], others))
+    cluster.run_until(lambda: learner.is_following, seconds_max=3)
     cluster.require_current(101)
 
 
