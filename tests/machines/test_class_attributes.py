@@ -511,11 +511,17 @@ def test_an_excluded_lazy_constant_is_not_reported(cluster):
     assert stored(cluster, KEYS.chunks)
 
 
-@pytest.mark.parametrize("is_state", [False, True])
-def test_a_pattern_from_a_static_method_is_state_if_it_depends_on_the_argument(cluster, is_state):
+@pytest.mark.parametrize("method", ["fixed", "from_argument", "through_a_variable"])
+def test_a_pattern_from_a_static_method_is_state_if_it_depends_on_the_argument(cluster, method):
     def from_argument(word):
         if cls.names is None:
             cls.names = re.compile(word.strip())
+
+    def through_a_variable(word):
+        sources = ["[0-9]+"]
+        sources.append(word)
+        if cls.names is None:
+            cls.names = re.compile("|".join(sources))
 
     def fixed(word):
         if cls.names is None:
@@ -523,7 +529,8 @@ def test_a_pattern_from_a_static_method_is_state_if_it_depends_on_the_argument(c
             cls.names = re.compile(source)
         return bool(cls.names.match(word.strip()))
 
-    load = staticmethod(from_argument if is_state else fixed)
+    method_named = {each.__name__: each for each in (fixed, from_argument, through_a_variable)}
+    load, is_state = staticmethod(method_named[method]), method != "fixed"
     cls = users(change=lambda self, name: self.load(name), names=None, load=load)
     assert ("Users.names has changed" in add(Copy(cluster, cls)).warnings[0]) == is_state
     assert bool(stored(cluster, KEYS.chunks)) != is_state
