@@ -43,6 +43,8 @@ WaitingRequest: TypeAlias = (
     | MeasureRequest
 )
 
+DEADLINES_PER_TURN_MAX: Final = 2048
+"""Removing all deadlines of a flood at once would keep a host with a CPU quota from sending its heartbeats."""
 
 _BEGUN_AT_ONCE: Final = (
     TransferRequest,
@@ -168,6 +170,7 @@ class PendingRequests:
 
     __slots__ = (
         "_deadlines",
+        "_deadlines_max",
         "_limits",
         "_outbox",
         "_refusing_until_us",
@@ -193,6 +196,8 @@ class PendingRequests:
         self.delayed = DelayedReplies(limits, outbox)
         self._deadlines: list[tuple[int, int]] = []
         """A heap of (deadline, serial number). Items of answered requests stay until they reach the top."""
+        self._deadlines_max = max(DEADLINES_PER_TURN_MAX, 2 * limits.turn_events_max)
+        """The most items that one call removes from ``_deadlines``. That is more than a turn adds."""
         self._waiting: dict[int, Pending] = {}
         """The unanswered requests, by serial number."""
         self.opening_writes: dict[tuple[ShardId, SessionId], dict[int, Pending]] = {}
@@ -315,14 +320,20 @@ class PendingRequests:
     def deadline_us(self) -> int | None:
         """When ``expire`` must next be called."""
         deadlines, waiting = self._deadlines, self._waiting
-        while deadlines and deadlines[0][1] not in waiting:
+        for _ in range(self._deadlines_max):
+            if not deadlines:
+                return None
+            if deadlines[0][1] in waiting:
+                return deadlines[0][0]
             heapq.heappop(deadlines)
-        return deadlines[0][0] if deadlines else None
+        return 0
 
     def expire(self, now_us: int) -> None:
-        """Fail every request whose deadline has passed with ``DeadlineExceeded``."""
+        """Fail the requests whose deadline has passed with ``DeadlineExceeded``, as far as one turn may."""
         deadlines = self._deadlines
-        while deadlines and deadlines[0][0] <= now_us:
+        for _ in range(self._deadlines_max):
+            if not deadlines or (deadlines[0][0] > now_us and deadlines[0][1] in self._waiting):
+                return
             pending = self._waiting.get(heapq.heappop(deadlines)[1])
             if pending is not None:
                 shard = pending.request.shard

@@ -11,7 +11,7 @@ from shardraft.config import HostConfig, Limits
 from shardraft.errors import NotLeader
 from shardraft.host.events import ConnectionClosed
 from shardraft.host.outbox import Outbox
-from shardraft.host.pending import PendingRequests
+from shardraft.host.pending import DEADLINES_PER_TURN_MAX, Pending, PendingRequests
 from shardraft.kv.commands import DELETE
 from shardraft.requests import Consistency, ErrorReply, ReadReply, ReadRequest, ScanReply, ScanRequest
 from tests.host.cluster import CLIENT, Cluster, put_batch, write_request
@@ -175,3 +175,27 @@ def test_an_answered_request_no_longer_has_a_deadline() -> None:
     waiting.expire(10_000_000)
     assert (waiting.count, waiting.deadline_us) == (0, None)
     assert len(outbox.replies[1]) == 2
+
+
+def admit_flood(turns: int) -> tuple[PendingRequests, list[Pending]]:
+    waiting = PendingRequests(Limits(), Outbox())
+    request = ReadRequest(1, SHARD, 1, 9_000, Consistency.LINEARIZABLE, (b"key",))
+    return waiting, [waiting.admit(1, request, 0) for _ in range(turns * DEADLINES_PER_TURN_MAX)]
+
+
+def test_the_requests_of_a_flood_time_out_over_several_turns() -> None:
+    waiting, _ = admit_flood(turns=3)
+    for turns_left in (2, 1, 0):
+        assert waiting.deadline_us == 9_000_000
+        waiting.expire(9_000_000)
+        assert waiting.count == turns_left * DEADLINES_PER_TURN_MAX
+
+
+def test_the_deadlines_of_an_answered_flood_are_removed_over_several_turns() -> None:
+    waiting, flood = admit_flood(turns=4)
+    for pending in flood[:-1]:
+        waiting.drop(pending)
+    assert waiting.deadline_us == 0
+    waiting.expire(1)  # A busy host calls only this.
+    assert waiting.deadline_us == 0
+    assert (waiting.deadline_us, waiting.count) == (9_000_000, 1)
