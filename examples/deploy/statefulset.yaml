@@ -249,7 +249,10 @@ spec:
               - secret: {name: shardraft-host-3}
               - secret: {name: shardraft-revocations, optional: true, items: [{key: ca.crl, path: ca.crl}]}
   volumeClaimTemplates:
-    - metadata:
+    # The API server adds the version and the kind. Without them here, Argo CD can stay out of sync.
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: data
       spec:
         accessModes: [ReadWriteOnce]

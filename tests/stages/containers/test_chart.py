@@ -102,6 +102,11 @@ def test_labels_reach_all_objects_and_pods_but_no_selector_or_claim():
         assert not re.search("team|app.kubernetes.io", str(immutable))
 
 
+def test_the_claim_template_has_the_version_and_kind_that_the_api_server_reports():
+    (claim,) = rendered("shop")["StatefulSet/shop"]["spec"]["volumeClaimTemplates"]
+    assert (claim.get("apiVersion"), claim.get("kind")) == ("v1", "PersistentVolumeClaim")
+
+
 @pytest.mark.parametrize("values", [ALL_KINDS, "--set tls.mode=none"])
 def test_another_name_replaces_that_of_the_release_except_in_helms_records(values):
     text = json.dumps(rendered(f"shop {values} --set fullnameOverride=store"))

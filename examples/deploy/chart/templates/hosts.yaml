@@ -81,7 +81,10 @@ spec:
   template:
     {{- include "shardraft.podTemplate" (list (include "shardraft.defaultHostPod" .) $hosts.podTemplate) | nindent 4 }}
   volumeClaimTemplates:
-    - metadata:
+    # The API server adds the version and the kind. Without them here, Argo CD can stay out of sync.
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: data
       spec:
         accessModes: [ReadWriteOnce]
