@@ -316,6 +316,30 @@ def test_folders_have_breadcrumbs_pages_and_urls(folder_page):
     assert methods == {"GET"}
 
 
+def test_back_returns_to_the_page_of_the_list_that_the_user_left(folder_page):
+    page = folder_page
+    first_name, number = page.locator(NAMES).first, page.locator("#key-page")
+    page.goto("ui/#/keys?folder=users/")
+    expect(first_name).to_have_text("00/")
+    page.locator("#keys-next").click()
+    page.get_by_role("link", name="77/").click()
+    for name in ("000", "050"):
+        expect(first_name).to_have_text(name)
+        page.locator("#keys-next").click()
+    expect(first_name).to_have_text("100")
+    for move, name, text in (page.go_back, "50/", "Page 2"), (page.go_forward, "100", "Page 3"):
+        move()
+        expect(first_name).to_have_text(name)
+        expect(number).to_have_text(text)
+    page.go_back()
+    expect(first_name).to_have_text("50/")
+    page.locator("#keys-previous").click()
+    page.get_by_role("link", name="07/").click()
+    expect(first_name).to_have_text("000")
+    page.go_back()
+    expect(first_name).to_have_text("00/")
+
+
 def test_any_bytes_can_name_a_folder(folder_page):
     page = folder_page
     page.goto("ui/#/keys?folder=odd/")

@@ -21,6 +21,7 @@ let prefix, isSearch, cursors, list, feed;
 export function openKeys(selection) {
   if (selection.prefix !== prefix) feed = new ChangeFeed(percentEncode(selection.prefix));
   if (selection.prefix !== prefix || selection.isSearch !== isSearch) cursors = [];
+  cursors = history.state?.cursors ?? cursors;
   ({ prefix, isSearch } = selection);
   render("breadcrumbs", breadcrumbs(prefix, selection.viewerPrefix, isSearch));
   openPage();
@@ -41,6 +42,7 @@ export function openKeys(selection) {
 }
 
 function openPage() {
+  history.replaceState({ cursors }, ""); // The browser's Back and Forward then return to this page of the list.
   const loadPage = (isSearch ? loadSearch : loadFolder).bind(null, prefix, PAGE_KEYS, cursors.at(-1));
   let lastPage;
   list?.stop();
