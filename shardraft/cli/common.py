@@ -20,7 +20,7 @@ from shardraft.cli.paths import UserPath
 from shardraft.errors import InvalidArgument
 from shardraft.local.sizes import check_host_count
 from shardraft.types import Endpoint, HostId
-from shardraft_router.endpoints import CERTIFICATES_VARIABLE, default_endpoints, parse_endpoints
+from shardraft_router.endpoints import CERTIFICATES_VARIABLE, default_endpoints, local_endpoints, parse_endpoints
 
 if TYPE_CHECKING:
     from shardraft.shards.shard_map import ShardMap
@@ -169,6 +169,16 @@ def target_of(endpoints: tuple[str, ...], timeout_seconds: float) -> Target:
         )
     source = click.get_current_context().get_parameter_source("timeout_seconds")
     return Target(named, timeout_seconds, source is click.core.ParameterSource.DEFAULT)
+
+
+def is_dev_cluster(target: Target, shard_map: ShardMap | None) -> bool:
+    """Returns whether ``target`` is the cluster in the default data directory of ``shardraft dev``.
+
+    Another cluster may listen on a port that a stopped dev cluster once used, so a known shard map must match too.
+    """
+    local = set(local_endpoints())
+    addresses = local if shard_map is None else {each.endpoint for each in shard_map.hosts}
+    return set(target.endpoints) <= local and addresses == local
 
 
 def with_router(

@@ -12,10 +12,11 @@ from shardraft.admin.health.findings import Finding
 from shardraft.admin.health.verdict import Health
 from shardraft.admin.selection import Selection
 from shardraft.cli.colour import BAD, COMMAND, GOOD, WARNING, print_coloured
-from shardraft.cli.common import json_option, print_json, target_of, target_options, with_router
+from shardraft.cli.common import is_dev_cluster, json_option, print_json, target_of, target_options, with_router
 from shardraft.cli.selecting import host_or_domain
 from shardraft.reporting import EXIT_REFUSED, EXIT_UNAVAILABLE
 from shardraft.requests.admin import named
+from shardraft_router import Router
 
 _EXIT_CODES: Final = {"healthy": 0, "degraded": EXIT_REFUSED, "unavailable": EXIT_UNAVAILABLE}
 _STYLES: Final = {
@@ -60,21 +61,23 @@ def health_command(can_stop: Selection, as_json: bool, endpoints: tuple[str, ...
     them, and 1 if not or if that is unknown. The check reserves nothing, so stop no other host meanwhile.
     An id names one process. Before you stop a service that has --processes, check machine:ID.
     """
-    health = with_router(
-        target_of(endpoints, timeout_seconds),
-        lambda router: router.admin.health(can_stop=can_stop or None),
-        awaits="nothing",
-    )
+    target = target_of(endpoints, timeout_seconds)
+
+    async def check(router: Router) -> tuple[Health, bool]:
+        health = await router.admin.health(can_stop=can_stop or None)
+        return health, is_dev_cluster(target, router._driver.core.shard_map)
+
+    health, is_dev = with_router(target, check, awaits="nothing")
     if as_json:
         print_json(health.as_value())
     else:
-        print_coloured("\n".join(_lines_of(health)), _STYLES)
+        print_coloured("\n".join(_lines_of(health, is_dev=is_dev)), _STYLES)
     if health.can_stop is not None:
         return 0 if health.can_stop.safe else EXIT_REFUSED
     return _EXIT_CODES[health.verdict]
 
 
-def _lines_of(health: Health) -> list[str]:
+def _lines_of(health: Health, *, is_dev: bool = False) -> list[str]:
     stop = health.can_stop
     hosts = named("host", stop.hosts) if stop and stop.hosts else "these hosts"
     lines = [health.verdict if stop is None else f"{'safe' if stop.safe else 'not safe'} to stop {hosts}"]
@@ -82,14 +85,14 @@ def _lines_of(health: Health) -> list[str]:
     for finding in (stop or health).findings:
         label = "warning: " if finding.severity == "warning" else ""
         lines.append(f"- {label}{finding.reason} [{finding.code}]")
-        lines += ["  remedy: as above"] if finding.remedy == previous_remedy else _remedy_lines(finding)
+        lines += ["  remedy: as above"] if finding.remedy == previous_remedy else _remedy_lines(finding, is_dev)
         previous_remedy = finding.remedy
     return lines
 
 
-def _remedy_lines(finding: Finding) -> list[str]:
+def _remedy_lines(finding: Finding, is_dev: bool) -> list[str]:
     steps, _, deployment_steps = finding.remedy.partition(f". {IN_A_DEPLOYMENT}")
-    parts = {"remedy": steps, "in a deployment": deployment_steps, "procedure": finding.page}
+    parts = {"remedy": steps, "in a deployment": "" if is_dev else deployment_steps, "procedure": finding.page}
     return [line for label, text in parts.items() if text for line in _step_lines(label, text)]
 
 

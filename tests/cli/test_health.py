@@ -1,16 +1,22 @@
 """The text that ``shardraft health`` prints."""
 
+import json
+import os
 import re
+import shutil
+import signal
 
 import pytest
 
 from docs.tools.finding_reference import EXAMPLE_VALUES
-from shardraft.admin.health.causes import Cause
+from shardraft.admin.health.causes import IN_A_DEPLOYMENT, Cause
 from shardraft.admin.health.findings import Finding
 from shardraft.admin.health.verdict import Health, health_of
 from shardraft.cli.health import _lines_of
 from shardraft.cli.main import run
 from tests.admin.test_redundancy import view_on
+from tests.dev_cluster import dev_cluster
+from tests.eventually import eventually
 from tests.rules import ROOT
 
 
@@ -39,6 +45,30 @@ def test_every_remedy_is_printed_completely_with_at_most_one_command_per_line():
         assert words("\n".join(lines)) == words(f"remedy: {remedy}")
         # A command that the remedy only mentions must not look like a step to copy.
         assert not any(re.fullmatch(r" +shardraft (archive|host --join|member|split)", line) for line in lines), cause
+
+
+@pytest.mark.slow
+def test_the_steps_for_a_deployment_are_omitted_only_for_the_dev_cluster(tmp_path, monkeypatch, capsys):
+    def health(*options):
+        run(["health", "--endpoint", endpoint, *options])
+        return capsys.readouterr().out
+
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    layout = tmp_path / "shardraft/dev/cluster.json"
+    layout.parent.mkdir(parents=True)
+    with dev_cluster(tmp_path, "--shards=1", "--learners=0", "--no-http", "--no-restart") as dev:
+        endpoint = dev.endpoints[1]
+        os.kill(dev.pids[0], signal.SIGKILL)
+        eventually(lambda: "in a deployment:" in health())
+        # A stopped dev cluster once used the port of one host.
+        layout.write_text(json.dumps({"hosts": [{"endpoint": endpoint}]}))
+        assert "in a deployment:" in health()
+        shutil.copy(dev.data_dir / "cluster.json", layout)
+        text = health()
+        assert "shardraft drain 1" in text
+        assert "deploy" not in text
+        assert IN_A_DEPLOYMENT in health("--json")
+    assert "deploy" not in health("--timeout=1")
 
 
 def test_the_help_lists_health_under_inspect(capsys):
