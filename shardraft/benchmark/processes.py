@@ -12,8 +12,8 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from multiprocessing.connection import Connection
-from typing import Final
+from multiprocessing.connection import Connection, wait
+from typing import Final, cast
 
 import trio
 
@@ -51,19 +51,26 @@ def client_processes(settings: Settings) -> Iterator[list[Connection]]:
                 process.join(max(0, deadline - time.monotonic()))
 
 
-def run_step(pipes: list[Connection], on_wait: Callable[[float], None] = lambda _seconds: None) -> Measurement:
-    """Run the next step, and return the sum of its results. ``on_wait`` receives the elapsed time at intervals."""
-    total, started_at, replies = Measurement(), time.monotonic(), []
+def run_step(pipes: list[Connection], on_wait: Callable[[float, int], None] = lambda *_: None) -> Measurement:
+    """Run the next step, and return the sum of its results.
+
+    At intervals, ``on_wait`` receives the elapsed time and the number of keys that the step has created.
+    """
+    total, started_at, created_keys = Measurement(), time.monotonic(), 0
+    replies: dict[Connection, Measurement | ShardraftError] = {}
     try:
         for pipe in pipes:
             pipe.send(None)
-        for pipe in pipes:
-            while not pipe.poll(_POLL_SECONDS):
-                on_wait(time.monotonic() - started_at)
-            replies.append(pipe.recv())
+        while waiting := [pipe for pipe in pipes if pipe not in replies]:
+            for pipe in cast(list[Connection], wait(waiting, _POLL_SECONDS)):
+                if isinstance(message := pipe.recv(), int):
+                    created_keys += message
+                else:
+                    replies[pipe] = message
+            on_wait(time.monotonic() - started_at, created_keys)
     except (EOFError, ConnectionError):
         raise ChildProcessError("a client process exited unexpectedly; if memory ran out, use fewer --keys") from None
-    for reply in replies:
+    for reply in (replies[pipe] for pipe in pipes):
         if isinstance(reply, ShardraftError):
             raise reply
         total.add(reply)
@@ -89,7 +96,6 @@ class _Client:
         self._settings, self._pipe = settings, pipe
         self._load = Load(0, settings.rate and settings.rate / settings.processes)
         self._steps = trio.Semaphore(0)
-        self._created_key_sets: set[bytes] = set()
 
     async def run(self, number: int) -> None:
         settings = self._settings
@@ -99,7 +105,7 @@ class _Client:
                 self._load.in_flight = in_flight
                 async with trio.open_nursery() as nursery:
                     try:
-                        await self._run_workload(WORKLOADS[name](router, settings, number), nursery)
+                        await self._run_workload(name, WORKLOADS[name](router, settings, number), nursery)
                     except ShardraftError as error:
                         self._reply(error)
                     except EOFError:
@@ -107,13 +113,13 @@ class _Client:
                     finally:
                         nursery.cancel_scope.cancel()
 
-    async def _run_workload(self, workload: Workload, nursery: trio.Nursery) -> None:
+    async def _run_workload(self, name: str, workload: Workload, nursery: trio.Nursery) -> None:
         seconds = self._settings.seconds
         await self._begin_step()
-        for batch in () if workload.key_set in self._created_key_sets else workload.batches():
+        for batch in workload.batches() if self._settings.creates_keys(name) else ():
             self._raise_if_stopped()
             await workload.create_keys(batch)
-        self._created_key_sets.add(workload.key_set)
+            self._reply(len(batch))
         await workload.start(nursery)
         await self._load.run(workload.call, min(WARM_UP_SECONDS_MAX, seconds / 5), workload.problems)
         workload.accesses = [0] * len(workload.keys)
@@ -151,6 +157,7 @@ class _Client:
         if self._load.is_stopped:
             raise EOFError
 
-    def _reply(self, reply: Measurement | ShardraftError) -> None:
+    def _reply(self, reply: Measurement | ShardraftError | int) -> None:
+        """Send the outcome of a step, or the number of keys in a batch that was just created."""
         with suppress(OSError):  # ``_receive`` handles a closed pipe.
             self._pipe.send(reply)

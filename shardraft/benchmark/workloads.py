@@ -41,6 +41,10 @@ class Settings:
     processes: int
     rate: int | None
 
+    def creates_keys(self, name: str) -> bool:
+        """Returns whether the workload ``name`` is the first of the run that uses its keys."""
+        return name == next(each for each in self.in_flight if WORKLOADS[each].key_set == WORKLOADS[name].key_set)
+
 
 class Workload:
     """One process's part of a workload. Keys are identified by their index in ``keys``."""

@@ -7,6 +7,7 @@ import secrets
 import shlex
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from multiprocessing.connection import Connection
@@ -16,17 +17,29 @@ import click
 
 from shardraft.benchmark.processes import client_processes, run_step
 from shardraft.benchmark.workloads import LIST_KEYS, VALUE_HEADER, WORKLOADS, Settings
-from shardraft.cli.bench_report import Report, Statuses, describe_cluster, requests_between, say
-from shardraft.cli.common import Decorated, Target, blocking_router, json_option, target_of, target_options
+from shardraft.cli.bench_report import Report, Statuses, describe_cluster, requests_between, say, shortages
+from shardraft.cli.common import (
+    Decorated,
+    Target,
+    blocking_router,
+    cluster_of,
+    is_dev_cluster,
+    json_option,
+    target_of,
+    target_options,
+)
+from shardraft.cli.deleting import Progress
 from shardraft.cli.durations import seconds_within
 from shardraft.cli.interrupts import clean_up_on_signals
 from shardraft.cli.selecting import single_option
-from shardraft.cli.terminal import fraction_progress
+from shardraft.cli.terminal import fraction_progress, spinner
 from shardraft.errors import PermissionDenied, ShardraftError
 from shardraft.reporting import EXIT_REFUSED, counted, line_of, shown, size_in_words
 from shardraft.requests import StatusReply
+from shardraft.shards.shard_map import ShardMap
 from shardraft_router import blocking
-from shardraft_router.endpoints import CERTIFICATES_VARIABLE, local_endpoints
+from shardraft_router.endpoints import CERTIFICATES_VARIABLE
+from shardraft_router.scan import delete_prefix
 
 STORED_BYTES_MAX: Final = 1 << 30
 KEYS_MAX: Final = 1_000_000
@@ -36,6 +49,8 @@ PROCESSES_MAX: Final = 256
 _STATUS_SECONDS: Final = 1.5
 """A silent host delays each status request this long, and a default run should still end within a minute."""
 _KEY_SUFFIX_BYTES: Final = len("transfer/255/999999")
+_SAMPLE_KEYS: Final = 10_000
+"""The number of keys from which each shard's share of the data is estimated."""
 
 
 def workload_names(text: str) -> list[str]:
@@ -106,9 +121,10 @@ def bench_command(yes: bool, as_json: bool, **options: Any) -> int:
     with blocking_router(target) as router:
         _check_access(router, settings)
         addresses, statuses = router.admin.addresses(), _statuses(router)
-        # Another cluster may be reachable at a port that a stopped dev cluster once used.
-        is_dev = set(target.endpoints) <= set(addresses.values()) == set(local_endpoints())
+        shard_map, _ = cluster_of(router)
+        is_dev = is_dev_cluster(target, shard_map)
         _announce(settings, describe_cluster(len(addresses), statuses), is_dev=is_dev)
+        _warn_about_space(settings, shard_map, statuses, is_dev=is_dev)
         if not (yes or is_dev):
             if not os.isatty(0):
                 raise click.UsageError("nothing was written: give --yes to confirm without a terminal")
@@ -173,11 +189,24 @@ def _announce(settings: Settings, cluster: str, *, is_dev: bool) -> None:
         f"from {counted(settings.processes, 'process', 'processes')}\n"
         f"Data     up to {settings.keys:,} keys per workload, values of {size_in_words(settings.value_bytes)}, "
         f"at most {size_in_words(_stored_bytes(settings))} stored\n"
+        "         The hosts' logs need disk space too.\n"
         f"Prefix   {shown(settings.prefix)}\n\n"
         "Other clients will slow down, and watches and archives will receive the writes.\n"
         "The keys are deleted at the end and after Ctrl-C. After a kill, run:\n"
         f"  {_cleanup_command(settings.prefix)}\n"
     )
+
+
+def _warn_about_space(settings: Settings, shard_map: ShardMap, statuses: Statuses, *, is_dev: bool) -> None:
+    # Range partitioning or a tag in the prefix puts all keys into one shard.
+    sample = Counter(shard_map.locate(b"%b%d" % (settings.prefix, number))[0].shard for number in range(_SAMPLE_KEYS))
+    bytes_by_shard = {shard: _stored_bytes(settings) * keys // _SAMPLE_KEYS for shard, keys in sample.items()}
+    if lines := "".join(f"  {each}\n" for each in shortages(statuses, bytes_by_shard, is_dev=is_dev)):
+        say(
+            f"warning: the data may not fit:\n{lines}"
+            "A full host refuses the puts of all clients, and a full learner pauses.\n"
+            "Lower --keys or --value-bytes.\n"
+        )
 
 
 def _cleanup_command(prefix: bytes) -> str:
@@ -198,10 +227,12 @@ def _statuses(router: blocking.Router) -> Statuses:
 
 
 def _measure(name: str, settings: Settings, router: blocking.Router, pipes: list[Connection], report: Report) -> None:
+    with spinner("keys created" if settings.creates_keys(name) else "warming up") as show_count:
+        progress = Progress(show_count, verb="created")
+        run_step(pipes, lambda _seconds, keys: progress.update(keys))  # Preparation.
     with fraction_progress(WORKLOADS[name].description) as show:
-        run_step(pipes)  # Preparation.
         before = _statuses(router)
-        run_step(pipes, lambda seconds: show(seconds / settings.seconds))
+        run_step(pipes, lambda seconds, _keys: show(seconds / settings.seconds))
         after = _statuses(router)
         result = run_step(pipes)  # Check.
     report.add(name, result, requests_between(before, after))
@@ -209,12 +240,20 @@ def _measure(name: str, settings: Settings, router: blocking.Router, pipes: list
 
 def _delete_keys(router: blocking.Router, prefix: bytes) -> int | None:
     """Delete the benchmark's keys and return their number, or None if some may remain."""
-    try:
+    deleted_keys = None
+    # If the terminal closes meanwhile, the spinner raises an OSError when it ends.
+    with suppress(OSError), spinner("keys deleted") as show:
         try:
-            return router.delete_prefix(prefix)
-        except KeyboardInterrupt:
-            say("Still deleting the benchmark's keys.")
-            return router.delete_prefix(prefix)
-    except (ShardraftError, KeyboardInterrupt) as error:
-        say(f"error: the cleanup failed: {line_of(error)}\nTo delete the keys, run: {_cleanup_command(prefix)}")
-        return None
+            try:
+                deleted_keys = _delete_prefix(router, prefix, Progress(show))
+            except KeyboardInterrupt:
+                say("Still deleting the benchmark's keys.")
+                deleted_keys = _delete_prefix(router, prefix, Progress(show))
+        except (ShardraftError, KeyboardInterrupt) as error:
+            say(f"error: the cleanup failed: {line_of(error)}\nTo delete the keys, run: {_cleanup_command(prefix)}")
+    return deleted_keys
+
+
+def _delete_prefix(router: blocking.Router, prefix: bytes, progress: Progress) -> int:
+    driver, _ = router._find()
+    return driver.run(delete_prefix, driver, prefix, None, progress.update)

@@ -14,9 +14,10 @@ from shardraft import __version__, build, why_plain
 from shardraft.benchmark.load import Measurement
 from shardraft.benchmark.workloads import WORKLOADS, Settings
 from shardraft.cli.common import json_of
-from shardraft.reporting import counted, shown
+from shardraft.platform.processes import usable_cores
+from shardraft.reporting import counted, shown, size_in_words
 from shardraft.requests import StatusReply
-from shardraft.types import HostId
+from shardraft.types import HostId, ShardId
 
 CPU_BOUND_SHARE: Final = 0.85
 """A client process that uses this share of a core limits the rate."""
@@ -42,6 +43,32 @@ def describe_cluster(hosts: int, statuses: Statuses) -> str:
         f"{counted(hosts, 'host')}{f' ({unreachable} unreachable)' if unreachable > 0 else ''}, "
         f"{counted(len(shards), 'shard')}, {counted(learners, 'learner')}, version {versions}"
     )
+
+
+def shortages(statuses: Statuses, bytes_by_shard: dict[ShardId, int], *, is_dev: bool) -> Iterator[str]:
+    """Describe each quota and disk that is too small for its share of the data. One that is unknown is omitted."""
+    needs = {host: sum(bytes_by_shard.get(each.shard, 0) for each in reply.shards) for host, reply in statuses.items()}
+    dev_disk_bytes = []
+    for host, reply in sorted(statuses.items()):
+        name, gauges = f"{'learner' if reply.tier else 'host'} {host}", dict(reply.counters)
+        # Earlier versions report only the quota.
+        limit = gauges.get("state_limit_bytes", gauges.get("state_quota_bytes"))
+        if limit is not None and "state_used_bytes" in gauges:
+            left_bytes = limit - gauges["state_used_bytes"]
+            yield from _shortage(name, needs[host], left_bytes, "in its quota (state_bytes_max)")
+        if "disk_limit_bytes" in gauges:
+            left_bytes = gauges["disk_limit_bytes"] - gauges["disk_data_bytes"]
+            if is_dev:
+                dev_disk_bytes.append(left_bytes)
+            else:
+                yield from _shortage(name, needs[host], left_bytes, "on its disk")
+    if dev_disk_bytes:  # These processes share one disk, and each reports all of its free space.
+        yield from _shortage("the cluster", sum(needs.values()), min(dev_disk_bytes), "on its disk")
+
+
+def _shortage(name: str, needed_bytes: int, left_bytes: int, where: str) -> Iterator[str]:
+    if needed_bytes > (left_bytes := max(0, left_bytes)):
+        yield f"{name} needs up to {size_in_words(needed_bytes)}, and has {size_in_words(left_bytes)} left {where}"
 
 
 def requests_between(before: Statuses, after: Statuses) -> Requests:
@@ -122,6 +149,11 @@ class Report:
         if names := ", ".join(name for name, each in results.items() if each.cpu_share >= CPU_BOUND_SHARE):
             remedy = f"Try --processes {2 * settings.processes}, on a machine with that many idle cores."
             yield "client_cpu", f"The client's CPU was the limit for {names}. {remedy}"
+        if settings.processes > (cores := usable_cores()):
+            processes = counted(settings.processes, "process", "processes")
+            cause = f"The client ran {processes} on {cores:g} core{'' if cores == 1 else 's'}"
+            effect = 'so it may have been the limit even if "client CPU" is low'
+            yield "few_cores", f"{cause}, {effect}. Each process needs an idle core."
         if names := ", ".join(name for name, each in results.items() if each.unsent_calls > each.calls / 100):
             remedy = "Lower --rate, or raise --in-flight."
             yield "rate_missed", f"The rate was not reached for {names}, so those latencies are lower bounds. {remedy}"

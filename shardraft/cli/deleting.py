@@ -6,6 +6,7 @@ import re
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from shardraft.cli.common import Target, json_of, print_done, print_json, with_router
@@ -20,10 +21,13 @@ _OUTCOME: Final = re.compile(r"; (it was not applied|its outcome is unknown)")
 
 
 class Progress:
-    """Counts the confirmed deletes. Without a terminal, it prints a line at intervals."""
+    """Counts the keys that were deleted or created. Without a terminal, it prints a line at intervals."""
 
-    def __init__(self, show: Callable[[int, str], None], clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self, show: Callable[[int, str], None], clock: Callable[[], float] = time.monotonic, verb: str = "deleted"
+    ) -> None:
         self.count = 0
+        self._verb = verb
         self._show = show
         self._clock = clock
         self._started_at = self._printed_at = clock()
@@ -35,7 +39,8 @@ class Progress:
         self._show(count, f"{count / max(now - self._started_at, 0.001):.0f} per second")
         if not sys.stderr.isatty() and now - self._printed_at >= PROGRESS_LINE_SECONDS:
             self._printed_at = now
-            print(f"deleted {counted(count, 'key')} so far", file=sys.stderr, flush=True)
+            with suppress(OSError):  # A closed terminal must not interrupt the work.
+                print(f"{self._verb} {counted(count, 'key')} so far", file=sys.stderr, flush=True)
 
 
 def delete_with_progress(prefix: bytes, target: Target, *, as_json: bool) -> int:

@@ -15,7 +15,7 @@ For durability, start with ``files``.
 - ``names``: name lookups that outlive an attempt to connect.
 - ``polling``: eventfd, poll and epoll, or portable substitutes.
 - ``process_groups``: runs a command so that it can be stopped together with its descendants.
-- ``processes``: fork hooks, resident memory, and the environment for child processes.
+- ``processes``: fork hooks, resident memory, usable cores, and the environment for child processes.
 - ``signals``: fast replacement of Python's signal handlers.
 - ``standard_error``: a ``sys.stderr`` that never blocks.
 - ``log_limit``: the rate limit on the lines that hosts and gateways log.

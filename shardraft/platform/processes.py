@@ -1,4 +1,4 @@
-"""Forks, the memory of this process, and child processes that run the same code as their parent."""
+"""Forks, the memory and cores of this process, and child processes that run the same code as their parent."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import os
 import site
 import sys
 import sysconfig
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
@@ -55,14 +55,32 @@ def machine_memory_bytes(root: Path = Path("/")) -> int | None:
     limits = []
     with suppress(OSError, ValueError):
         limits.append(os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE)
+    for group, is_v1 in _control_groups(root):
+        with suppress(OSError, ValueError):  # The group has no such file, or no limit.
+            limits.append(int((group / ("memory.limit_in_bytes" if is_v1 else "memory.max")).read_text()))
+    return min(limits, default=None)
+
+
+def usable_cores(root: Path = Path("/")) -> float:
+    """Return the number of cores that this process may run on, or the CPU quota of its control groups if lower."""
+    limits: list[float] = [len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1]
+    for group, is_v1 in _control_groups(root):
+        names = ("cpu.cfs_quota_us", "cpu.cfs_period_us") if is_v1 else ("cpu.max",)
+        with suppress(OSError, ValueError):  # The group has no such file, or no quota.
+            quota_us, period_us = (int(word) for name in names for word in (group / name).read_text().split())
+            if quota_us > 0:
+                limits.append(quota_us / period_us)
+    return min(limits)
+
+
+def _control_groups(root: Path) -> Iterator[tuple[Path, bool]]:
+    """Yield the directory of each control group that encloses this process, and whether it belongs to cgroup v1."""
     with suppress(OSError, ValueError):
         for line in (root / "proc/self/cgroup").read_text().splitlines():
             _, controller, name = line.split(":", 2)
-            group, file_name = Path(name.lstrip("/")), "memory.limit_in_bytes" if controller else "memory.max"
+            group = Path(name.lstrip("/"))
             for each in (group, *group.parents):
-                with suppress(OSError, ValueError):  # The group has no such file, or no limit.
-                    limits.append(int((root / "sys/fs/cgroup" / controller / each / file_name).read_text()))
-    return min(limits, default=None)
+                yield root / "sys/fs/cgroup" / controller / each, bool(controller)
 
 
 def child_environment() -> dict[str, str]:

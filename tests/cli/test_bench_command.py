@@ -13,10 +13,12 @@ from types import SimpleNamespace
 import attrs
 import pytest
 
+from shardraft import testing
 from shardraft.benchmark.load import Measurement
 from shardraft.benchmark.processes import run_step
 from shardraft.benchmark.workloads import VALUE_HEADER, WORKLOADS
-from shardraft.cli import bench, bench_report, main
+from shardraft.cli import bench, bench_report, deleting, main
+from shardraft.platform.processes import usable_cores
 from shardraft_router.blocking import open_router
 from tests.benchmark.test_measuring import SETTINGS
 from tests.dev_cluster import SHARDRAFT, dev_cluster
@@ -83,7 +85,8 @@ def test_invalid_options_are_refused(options, message, cluster, capsys):
         ({"accesses_by_shard": Counter({3: 100})}, {"one_shard"}),
     ],
 )
-def test_the_notes_name_what_limited_the_run(fields, codes, capsys):
+def test_the_notes_name_what_limited_the_run(fields, codes, monkeypatch, capsys):
+    monkeypatch.setattr(bench_report, "usable_cores", lambda: 1)
     report = bench_report.Report(attrs.evolve(SETTINGS, in_flight={"put": 1}), {1: "host:1"}, {}, as_json=True)
     report.add("put", Measurement(calls=100, seconds=1, **fields), {})
     report.finish(0)
@@ -92,6 +95,97 @@ def test_the_notes_name_what_limited_the_run(fields, codes, capsys):
         {"plain_client"} if "plain" in value["build"] else set()
     )
     assert value["workloads"][0]["hosts"] == [{"id": 1, "role": "host", "requests": None}]
+
+
+@pytest.mark.parametrize(("processes", "has_note"), [(1, False), (2, True)])
+def test_a_note_says_that_the_processes_outnumber_their_cores(processes, has_note, monkeypatch, capsys):
+    monkeypatch.setattr(bench_report, "usable_cores", lambda: 1)
+    settings = attrs.evolve(SETTINGS, in_flight={"put": 1}, processes=processes)
+    report = bench_report.Report(settings, {1: "host:1"}, {}, as_json=False)
+    report.add("put", Measurement(calls=100, seconds=1, cpu_share=0.4), {})
+    report.finish(0)
+    assert ("note: The client ran 2 processes on 1 core," in capsys.readouterr().out) is has_note
+
+
+@pytest.mark.parametrize(
+    ("files", "cores"),
+    [
+        ({"slice/cpu.max": "25000 50000", "slice/unit/cpu.max": "max 100000"}, 0.5),
+        ({"cpu,cpuacct/cpu.cfs_quota_us": "25000", "cpu,cpuacct/cpu.cfs_period_us": "100000"}, 0.25),
+        ({"cpu,cpuacct/cpu.cfs_quota_us": "-1", "cpu,cpuacct/cpu.cfs_period_us": "100000"}, 3),
+    ],
+)
+def test_the_affinity_and_the_quota_of_a_control_group_bound_the_cores(files, cores, tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _pid: {0, 2, 5}, raising=False)
+    groups = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
+    for name, text in {"proc/self/cgroup": "1:cpu,cpuacct:/unit\n0::/slice/unit", **groups}.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    assert usable_cores(tmp_path) == cores
+
+
+def status_with(*shards, tier=0, **gauges):
+    return SimpleNamespace(tier=tier, shards=[SimpleNamespace(shard=each) for each in shards], counters=gauges.items())
+
+
+def test_the_warning_compares_the_share_of_each_process_with_its_quota_and_disk():
+    statuses = {
+        1: status_with(1, state_used_bytes=100, state_limit_bytes=700, disk_data_bytes=100, disk_limit_bytes=700),
+        2: status_with(1, 2, state_used_bytes=100, state_quota_bytes=700),
+        3: status_with(2, disk_data_bytes=100, disk_limit_bytes=400),
+        4: status_with(1, 2),
+        101: status_with(1, 2, tier=1, state_used_bytes=900, state_limit_bytes=800, state_quota_bytes=9000),
+    }
+    assert list(bench_report.shortages(statuses, {1: 500, 2: 500}, is_dev=False)) == [
+        "host 2 needs up to 1,000 B, and has 600 B left in its quota (state_bytes_max)",
+        "host 3 needs up to 500 B, and has 300 B left on its disk",
+        "learner 101 needs up to 1,000 B, and has 0 B left in its quota (state_bytes_max)",
+    ]
+
+
+def test_all_copies_of_a_dev_cluster_must_fit_one_disk():
+    statuses = dict.fromkeys((1, 2), status_with(1, disk_data_bytes=0, disk_limit_bytes=900))
+    assert list(bench_report.shortages(statuses, {1: 500}, is_dev=False)) == []
+    assert list(bench_report.shortages(statuses, {1: 500}, is_dev=True)) == [
+        "the cluster needs up to 1,000 B, and has 900 B left on its disk"
+    ]
+
+
+@pytest.mark.slow
+def test_the_warning_about_space_precedes_the_confirmation():
+    with testing.cluster(hosts=1, config={"limits": {"state_bytes_max": 64 << 20}}) as small:
+        command = [*SHARDRAFT, "bench", "--workloads=put", "--endpoint", small.endpoint, "--timeout=60"]
+        fitting, too_large = (
+            subprocess.run([*command, size], stdin=subprocess.DEVNULL, capture_output=True, text=True).stderr
+            for size in ("--value-bytes=100", "--value-bytes=10000")
+        )
+    assert "logs need disk space too" in fitting
+    assert "warning" not in fitting
+    assert re.search(r"(?s)warning: .*host 1 needs up to 95.8 MiB.*state_bytes_max.*nothing was written", too_large)
+
+
+@pytest.mark.slow
+@pytest.mark.replaces_code
+def test_creating_and_deleting_the_keys_shows_progress(dev, router, monkeypatch, capsys):
+    monkeypatch.setattr(deleting, "PROGRESS_LINE_SECONDS", 0)
+    options = ["--yes", "--workloads=get,list", "--processes=2", "--endpoint", ",".join(dev.endpoints)]
+    assert main.run([*SHORT, *options]) == 0
+    lines = re.findall(r"(\w+) (\d+) keys so far", capsys.readouterr().err)
+    assert [line for line in lines if line[0] == "created"] == [("created", "30"), ("created", "60")]
+    assert lines[-1] == ("deleted", "60")
+
+
+@pytest.mark.slow
+@pytest.mark.replaces_code
+def test_a_failure_to_print_the_progress_does_not_prevent_the_cleanup(router, monkeypatch):
+    def write(_text):
+        raise BrokenPipeError
+
+    router.put("shardraft-bench-0/key", b"value")
+    with monkeypatch.context() as patch:
+        patch.setattr(deleting, "PROGRESS_LINE_SECONDS", 0)
+        patch.setattr("sys.stderr", SimpleNamespace(isatty=lambda: False, write=write))
+        assert bench._delete_keys(router, b"shardraft-bench-0/") == 1
 
 
 def test_the_requests_of_a_restarted_or_unreachable_host_are_unknown():
