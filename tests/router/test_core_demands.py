@@ -135,7 +135,7 @@ def test_a_replica_with_high_latency_is_soon_avoided() -> None:
 
     seen.lose = travel
     served = [read(seen).served_by for _ in range(60)]
-    assert (served.count(far), len(set(served))) == (3, 5)
+    assert (served.count(far), len(set(served))) == (2, 5)
 
 
 def test_a_token_that_no_replica_reaches_does_not_delay_other_reads() -> None:

@@ -26,7 +26,7 @@ from shardraft_router.core.routing.holds import (
     SEED,
     Holds,
 )
-from shardraft_router.core.routing.round_trips import QUEUEING_US_MAX, UNMEASURED_US, RecentMinimum
+from shardraft_router.core.routing.round_trips import QUEUEING_US_MAX, UNMEASURED_US, RecentMean, RecentMinimum
 from shardraft_router.core.routing.send_window import SendWindow
 
 NEXT_SEED_US: Final = 200_000
@@ -164,7 +164,11 @@ class Link:
         self.unexplained_us = -1
         """The longest part of a map request's round trip that the program's own lag cannot explain; -1 before any."""
         self.latency = RecentMinimum(0)
-        """The usual round trip of a read, including queueing and waits for proofs."""
+        """The usual round trip of a read, including queueing and waits for proofs. It ignores pauses and scans."""
+        self.mean = RecentMean()
+        """The mean round trip of a read, which determines the replica's share of the reads."""
+        self.credit = 0.0
+        """What the rotation owes to the replica. The one with the most credit gets the next read."""
         self.stalled_us = 0
         self.lacking: dict[ShardId, tuple[int, int]] = {}
         """For each shard that the host does not serve: since when, and until when the host is tried last."""
@@ -388,7 +392,7 @@ class Links:
         if link.host != host:
             if self.by_host.get(link.host) is link:  # A load balancer's address has led to another host this time.
                 self.by_host[link.host] = self._advertised.get(link.host, link)
-            link.distance, link.latency = RecentMinimum(QUEUEING_US_MAX), RecentMinimum(0)
+            link.distance, link.latency, link.mean = RecentMinimum(QUEUEING_US_MAX), RecentMinimum(0), RecentMean()
             link.parts, link.part_endpoints = 0, []
         link.host, link.tier = host, tier
         if link.reason and self.on_recovered is not None:

@@ -220,7 +220,7 @@ class Ranking:
         limit_us = near_limit_us(_nearest_of(measured))
         delays_us = [_delay_us(link) for link in measured if link.distance.us <= limit_us]
         self._load_us = min(sum(delays_us) // max(1, len(delays_us)), QUEUEING_US_MAX)
-        # A replica that is skipped for being slow gets no reads that could show its recovery.
+        # Only slow replies within one review indicate load. Rare ones must not add up, and admit another region.
         nearest = self.groups[0] if self.groups else []
         least_delay_us = min([_delay_us(link) for link in nearest if link.up], default=0)
         for link in nearest:

@@ -44,6 +44,8 @@ SEED_SURVEY_DELAY_US: Final = 100_000
 """If a seed answers the first read, the survey starts with the next read or after this long. A command needs none."""
 PREFERRED_SURVEY_DELAY_US: Final = (20_000_000, 60_000_000)
 """While the preferred replica answers, the survey only prepares for failover, so it starts after a random delay."""
+TOLERATED_DELAY_US: Final = 5_000
+"""This much of a replica's mean round trip does not reduce its share, so that idle learners get equal shares."""
 HEDGE_ROUND_TRIPS: Final = 4
 """A read is hedged after this many of its replica's usual round trips.
 
@@ -81,7 +83,6 @@ class Replicas:
     def __init__(self, links: Links, maps: MapSource, exchange: Exchange) -> None:
         self._links = links
         self._exchange = exchange
-        self._rotation = 0
         self._has_answered = False
         self._survey_due_us = NEVER_US
         self._behind: dict[ShardId, dict[str, int]] = {}
@@ -382,19 +383,30 @@ class Replicas:
         return found
 
     def _next_of(self, ready: list[Link], now_us: int) -> Link:
-        """Return the next of ``ready`` in rotation, skipping those that answer much more slowly than the fastest."""
+        """Return the next of ``ready`` in a rotation that gives each of them an equal share of the router's time."""
         if self.favored:
             for link in self.favored:
                 if link in ready:
                     return link
-        while True:
-            link = ready[self._rotation % len(ready)]
-            if len(ready) > 1:
-                self._rotation += 1
-            latency_us = _known_us(link.latency.us)
-            if latency_us <= 2 * NEAR_US or latency_us <= 2 * (NEAR_US + min([each.latency.us for each in ready])):
-                link.used_us = now_us
-                return link
+        fastest_us = UNMEASURED_US
+        for link in ready:
+            if link.mean.us < fastest_us and now_us < link.mean.outdated_us:
+                fastest_us = link.mean.us
+        chosen, total = ready[0], 0.0
+        for link in ready:
+            mean = link.mean
+            if now_us >= mean.outdated_us and fastest_us != UNMEASURED_US:
+                # A slow replica gets too few reads to show its recovery. Fading to 0 would flood it, or a new one.
+                mean.fade(fastest_us, now_us)
+            cost_us = mean.us - TOLERATED_DELAY_US
+            weight = fastest_us / cost_us if cost_us > fastest_us else 1.0
+            link.credit += weight
+            total += weight
+            if link.credit > chosen.credit:
+                chosen = link
+        chosen.credit -= total
+        chosen.used_us = now_us
+        return chosen
 
     def _last_resort(self, search: Search, now_us: int) -> Link | None:
         """Reconnect to the voters that have failed, and return any other connected link: the map may be outdated."""
@@ -457,6 +469,7 @@ class Replicas:
         self._has_answered = True
         link.distance.lower_to(now_us - sent_us)  # A read may have waited for a proof.
         link.latency.add(sent_us, now_us)
+        link.mean.add(sent_us, now_us, link.distance.us)
         if link.lacking:
             link.lacking.pop(shard, None)
         if not self._is_preferred(link):
