@@ -43,15 +43,40 @@ def test_a_slow_learner_does_not_slow_down_the_reads_at_the_others():
     assert busy_rate(4, is_slow=True) >= 0.9 * busy_rate(4, prefers=4, is_slow=True)
 
 
-@pytest.mark.parametrize("slow_us", [20_000, 40_000])
-def test_a_slow_learner_gets_an_equal_share_of_the_time(slow_us):
-    cluster = tree(4)
-    reader = Reader(cluster)
-    cluster.run(seconds=0.1)
-    reader.delay(101, slow_us)
+@pytest.mark.parametrize("learners", [2, 4])
+@pytest.mark.parametrize(
+    ("distance_us", "late_us"),
+    [(0, 20_000), (0, 40_000), (0, 100_000), (0, 2_000_000), (4_000, 38_000), (10_000, 44_000), (10_000, 100_000)],
+)
+def test_a_late_learner_costs_a_program_few_of_its_reads(distance_us, late_us, learners):
+    cluster = tree(learners)
+    reader = Reader(cluster, 1_000)
+    for node in (1, *cluster.learners()):
+        reader.delay(node, distance_us)
+    cluster.run(seconds=0.5)
+    usual_rate = measure(cluster, [reader], 0.5).total() / 0.5
+    reader.delay(101, distance_us + late_us)
     cluster.run(seconds=1)
-    measure(cluster, [reader], 1)
-    assert 0.2 < share(reader.waited_us, 101) < 0.35
+    served = measure(cluster, [reader], 3)
+    assert served.total() / 3 > 0.88 * usual_rate
+    assert not served[1]
+
+
+@pytest.mark.parametrize("fault", ["late", "hung"])
+def test_a_learner_that_is_silent_for_seconds_delays_few_reads_and_regains_its_share(fault):
+    cluster = tree(2)
+    reader = Reader(cluster, 20_000)
+    cluster.run(seconds=1)
+    if fault == "late":
+        reader.delay(101, 2_000_000)
+    else:
+        cluster.process(101).pause(8_000_000)
+    assert set(measure(cluster, [reader], 8)) <= {101, 102}
+    assert reader.hedges <= 3
+    assert reader.longest_us < 60_000
+    reader.delay(101, 0)
+    cluster.run(seconds=10)
+    assert 0.45 < share(measure(cluster, [reader], 1), 101) < 0.55
 
 
 @pytest.mark.parametrize(("pause_us", "tasks"), [(10, 1), (25_000, 1), (20_000, 3)])

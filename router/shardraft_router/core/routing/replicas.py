@@ -383,7 +383,7 @@ class Replicas:
         return found
 
     def _next_of(self, ready: list[Link], now_us: int) -> Link:
-        """Return the next of ``ready`` in a rotation that gives each of them an equal share of the router's time."""
+        """Return the next of ``ready`` in a rotation in which the slower ones get fewer reads."""
         if self.favored:
             for link in self.favored:
                 if link in ready:
@@ -399,7 +399,10 @@ class Replicas:
                 # A slow replica gets too few reads to show its recovery. Fading to 0 would flood it, or a new one.
                 mean.fade(fastest_us, now_us)
             cost_us = mean.us - TOLERATED_DELAY_US
-            weight = fastest_us / cost_us if cost_us > fastest_us else 1.0
+            speed = fastest_us / cost_us if cost_us > fastest_us else 1.0
+            # With the speed as its weight, a slow one of two replicas would take half of a blocking program's time.
+            # With the square, one that is five times slower would still take a fifth.
+            weight = speed * speed * speed
             link.credit += weight
             total += weight
             if link.credit > chosen.credit:
