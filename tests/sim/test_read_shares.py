@@ -2,7 +2,10 @@
 
 import pytest
 
+from shardraft.requests import Consistency
+from shardraft_router.core import RouterLimits
 from shardraft_router.core.routing.round_trips import NEAR_US
+from shardraft_router.core.speculation import KeyRead
 from tests.sim.cluster import Cluster
 from tests.sim.share_scenarios import LOCAL, REMOTE, Reader, measure, share, slow_pages, throttle, tree, two_regions
 from tests.sim.test_replica_choice import client_in, connections, read
@@ -105,6 +108,27 @@ def test_a_recovered_learner_regains_its_share_without_a_flood(fault, pause_us, 
     shares = [share(measure(cluster, [reader], 1), 101) for _ in range(10)]
     assert shares[-1] > 0.2
     assert max(shares) < 0.3
+
+
+def test_a_learner_keeps_its_turn_if_the_fast_path_declines_its_idle_connection():
+    cluster = tree_with_one_key(2)
+    client = cluster.world.add_client(RouterLimits(learners_refresh_ms=60_000), lambda call: None)
+    read(cluster, client, 10, pause=0.01)
+    cluster.process(101).pause(3_000_000)
+    read(cluster, client, 40, pause=0.1)
+    idle = client.core._links.at(cluster.process(101).endpoint)
+    for _ in range(100):
+        if not idle.is_confirmed(client.clock.now_us()):
+            break
+        assert set(read(cluster, client, pause=0.1)) == {102}
+    for _ in range(100):
+        now_us = client.clock.now_us()
+        if not KeyRead(client.core, now_us + 1_000_000, now_us, b"key").plan(Consistency.STALE, False):
+            break
+        cluster.run(seconds=0.03)
+    else:
+        pytest.fail("the learner got no turn")
+    assert set(read(cluster, client)) == {101}
 
 
 @pytest.mark.parametrize("queue_us", [0, 20_000])

@@ -230,7 +230,10 @@ class KeyRead(Speculation):
         """Return the next replica in rotation. This advances the rotation, which only spreads the load."""
         self.slow_us = self.core.limits.hedge_ms_min * 1000
         link = target.idle_link(self.sent_us)
-        return link if link is not None and link.is_confirmed(self.sent_us) else None
+        if link is None or link.is_confirmed(self.sent_us):
+            return link
+        self.core._replicas.favored = [link]  # A link that lost its turn would stay idle, and so lose every turn.
+        return None
 
     def take_read_reply(self, reply: ReadReply, now_us: int) -> bool:
         read = self._read

@@ -101,9 +101,10 @@ class Replicas:
         """Whether the router has made a read that does not need the leader. Until then it connects to no learner."""
         self.preferred: Link | None = None
         self.favored: list[Link] | None = None
-        """While a part of an ordered page chooses its replica, the links that the page already uses.
+        """The links that go before the rotation in the next choice.
 
-        They go before the rotation, so that the shards of one page share a request.
+        They are those that an ordered page already uses, so that its shards share a request, or the one whose turn the
+        fast path could not use.
         """
         self.budget = ReadBudget(exchange.limits)
         """Limits the reads that fall back to voters. A lagging tier could otherwise overload them, and stop writes."""
@@ -384,8 +385,10 @@ class Replicas:
 
     def _next_of(self, ready: list[Link], now_us: int) -> Link:
         """Return the next of ``ready`` in a rotation in which the slower ones get fewer reads."""
-        if self.favored:
-            for link in self.favored:
+        favored = self.favored
+        if favored:
+            self.favored = None
+            for link in favored:
                 if link in ready:
                     return link
         fastest_us = UNMEASURED_US
