@@ -171,6 +171,14 @@ def test_scans_among_the_gets_cause_no_hedges_and_few_reads_in_another_region(
     assert reader.hedges == 0
 
 
+def test_busy_learners_keep_at_least_an_equal_share_beside_a_region_that_load_has_admitted():
+    cluster, reader = two_regions()
+    for node in LOCAL:
+        reader.delay(node, 38_000)
+    cluster.run(seconds=3)
+    assert 0 < share(measure(cluster, [reader], 6), *REMOTE) < 0.45
+
+
 def test_rare_slow_replies_do_not_admit_another_region():
     cluster, reader = two_regions(pause_us=600_000)
     cluster.run(seconds=3)

@@ -26,7 +26,7 @@ from shardraft_router.core.routing.proof_search import (
     ProofSearch,
 )
 from shardraft_router.core.routing.ranking import Ranking
-from shardraft_router.core.routing.round_trips import NEAR_US, UNMEASURED_US
+from shardraft_router.core.routing.round_trips import NEAR_US, UNMEASURED_US, near_limit_us
 
 TRIES_PER_TIER: Final = 2
 """The most equally near learners of one tier that a read tries.
@@ -391,17 +391,20 @@ class Replicas:
             for link in favored:
                 if link in ready:
                     return link
-        fastest_us = UNMEASURED_US
+        fastest_us = nearest_us = UNMEASURED_US
         for link in ready:
+            nearest_us = min(nearest_us, link.distance.us)
             if link.mean.us < fastest_us and now_us < link.mean.outdated_us:
                 fastest_us = link.mean.us
-        chosen, total = ready[0], 0.0
+        chosen, total, limit_us = ready[0], 0.0, near_limit_us(nearest_us)
         for link in ready:
             mean = link.mean
             if now_us >= mean.outdated_us and fastest_us != UNMEASURED_US:
                 # A slow replica gets too few reads to show its recovery. Fading to 0 would flood it, or a new one.
                 mean.fade(fastest_us, now_us)
             cost_us = mean.us - TOLERATED_DELAY_US
+            if limit_us < link.distance.us < UNMEASURED_US:
+                cost_us += link.distance.us - limit_us  # Load has admitted it. It must not draw reads out of a region.
             speed = fastest_us / cost_us if cost_us > fastest_us else 1.0
             # With the speed as its weight, a slow one of two replicas would take half of a blocking program's time.
             # With the square, one that is five times slower would still take a fifth.
