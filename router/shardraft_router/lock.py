@@ -336,11 +336,21 @@ class Lease:
 async def acquire_repeatably(lease: Lease, acquisition_id: bytes) -> int:
     """Like ``Lease.acquire_detached``, but calls with the same id share one claim. Returns the fencing number.
 
-    Raises ``LeaseLost`` if the claim vanishes meanwhile. The holder's renewals must observe ``renewal_marker_of``.
+    Raises ``LeaseLost`` if the claim vanishes meanwhile. The holder must renew it with ``renew_detached``.
     """
     claim = await lease._acquire(acquisition_id)
     claim.detach()
     return claim.fencing
+
+
+async def renew_detached(lease: Lease, key: bytes, fencing: int) -> None:
+    """Give the claim ``key`` the TTL of ``lease``. Raises ``Conflict`` unless it exists with this fencing number."""
+    driver, timeout_seconds = lease._driver, lease._timeout_seconds
+    deadline_us = driver.dispatcher.begin_without_puts(timeout_seconds) or await driver.wait_for_slot(timeout_seconds)
+    call = driver.core.locks.renew(key, lease._ttl_ms, fencing, deadline_us)
+    await driver.dispatcher.wait(call)
+    if call.error is not None:
+        raise detached(call.error)
 
 
 class _ClaimObserver:

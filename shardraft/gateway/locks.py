@@ -15,7 +15,7 @@ from shardraft.errors import Conflict, InvalidArgument, LeaseLost, LockHeld
 from shardraft.gateway.exchange import HttpRequest, HttpResponse, Problem, json_response, text_field
 from shardraft.requests.locks import renewal_marker_of
 from shardraft_router import Delete, Keep, Put
-from shardraft_router.lock import Lease, acquire_repeatably
+from shardraft_router.lock import Lease, acquire_repeatably, renew_detached
 
 _RENEW_AFTER_TTL_SHARE: Final = 0.01
 """The fraction of its TTL that acquiring a lock may take before the gateway renews the lock for the caller.
@@ -60,13 +60,9 @@ async def renew_lock(request: HttpRequest) -> HttpResponse:
 
 
 async def _renew(request: HttpRequest, key: bytes, fencing: int, ttl: float) -> HttpResponse:
-    router, timeout = request.router, request.timeout_seconds
+    lease = request.router.lock(request.key, ttl_seconds=ttl, timeout_seconds=request.timeout_seconds)
     try:
-        if (marker := renewal_marker_of(key)) is None:
-            await router.keep(key, ttl, if_revision=fencing, timeout_seconds=timeout)
-        else:  # An abandoned attempt may be about to set a shorter TTL.
-            keep = Keep(key, if_revision=fencing, ttl_seconds=ttl)
-            await router.batch([keep, Delete(marker)], timeout_seconds=timeout)
+        await renew_detached(lease, key, fencing)
     except Conflict:
         raise Problem(409, "lease_lost", _NOT_HELD) from None
     return json_response({"fencing": fencing, "ttl_seconds": ttl})

@@ -9,8 +9,11 @@ from shardraft.host.events import DiskSpace
 from shardraft.host.splits.leader import FLUSH_US_MAX
 from shardraft.host.turn import DiskUsage
 from shardraft.kv.commands import ANY_REVISION, KEEP, PUT, PUT_EXPIRING, with_ttl
+from shardraft.requests.locks import CLAIM_ID_BYTES, REPEATABLE_ID_PREFIX
+from shardraft.shards.keyspace import LOCKS
 from shardraft.types import NEVER_US
 from shardraft_router.core import RouterLimits
+from shardraft_router.core.overload import write_continues
 from tests.sim.cluster import Cluster
 
 pytestmark = pytest.mark.heavy
@@ -102,7 +105,7 @@ def test_a_load_through_a_lease_is_slowed_and_keeps_its_lock():
 
 
 def test_a_renewal_that_shares_the_queue_of_a_loader_arrives_in_time():
-    """A gateway renews the locks of HTTP clients with ordinary writes."""
+    """``Router.keep`` is an ordinary write."""
     cluster = Loading()
 
     def write(kind):
@@ -117,6 +120,24 @@ def test_a_renewal_that_shares_the_queue_of_a_loader_arrives_in_time():
         write(KEEP)
         cluster.call_steadily(seconds=TTL_MS / 3000)
     assert cluster.read(b"claim") is not None
+
+
+@pytest.mark.parametrize("id_prefix", [b"", REPEATABLE_ID_PREFIX], ids=["without an id", "with an id"])
+def test_the_gateway_of_a_loader_renews_a_lock_ahead_of_the_load(id_prefix):
+    cluster = Loading()
+    core = cluster.loader.core
+    key = LOCKS + b"{lock}/" + id_prefix.ljust(CLAIM_ID_BYTES, b"0")
+    put = core.write(PUT_EXPIRING, key, with_ttl(60_000), ANY_REVISION, cluster.deadline_us())
+    cluster.loader.pump()
+    cluster.wait(put)
+    cluster.load(writers=RouterLimits().batches_in_flight_max + 1)
+    cluster.run(seconds=0.1)
+
+    renewal = core.locks.renew(key, TTL_MS, put.revision, cluster.loader.clock.now_us() + 300_000)
+    cluster.loader.pump()
+    cluster.wait(renewal)
+    assert renewal.error is None
+    assert write_continues(renewal), "an overloaded host must not refuse it"
 
 
 def test_a_split_does_not_pause_its_shard_until_a_merge_ends():

@@ -57,9 +57,7 @@ def stored(cluster, key):
 
 
 def renew_as_holder(client, granted, ttl_ms):
-    marker = renewal_marker_of(granted.key)
-    writes = [(KEEP, granted.key, with_ttl(ttl_ms), granted.fencing), (DELETE, marker, b"", ANY_REVISION)]
-    call = client.core.write_atomic(writes, client.clock.now_us() + 3_000_000)
+    call = client.core.locks.renew(granted.key, ttl_ms, granted.fencing, client.clock.now_us() + 3_000_000)
     call.waiter = None
     client.pump()
     return call

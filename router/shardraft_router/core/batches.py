@@ -18,7 +18,7 @@ from shardraft.kv.commands import ANY_REVISION, CHECK_RANGE, DELETE, KEEP, PUT, 
 from shardraft.requests import ClientReply
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import SessionId, ShardId
-from shardraft_router.core.calls import AtomicCall, PutsCall, UrgentWrite, WriteCall, WriteGroup
+from shardraft_router.core.calls import AtomicCall, PutsCall, UrgentAtomicCall, UrgentWrite, WriteCall, WriteGroup
 from shardraft_router.core.limits import RouterLimits
 from shardraft_router.core.overload import is_host_overloaded, write_continues
 from shardraft_router.core.routing.links import Link
@@ -250,7 +250,7 @@ class FrozenBatch:
         if self.maybe_applied or is_host_overloaded(self.cause):
             return True  # It may be in the log already, or its calls could not leave it after a refusal.
         # A renewal must not be refused with a new claim in its batch, but it must not carry a bulk load either.
-        is_urgent = isinstance(self.calls[0], UrgentWrite)
+        is_urgent = isinstance(self.calls[0], (UrgentWrite, UrgentAtomicCall))
         for call in self.calls:
             if write_continues(call) is is_urgent:
                 return is_urgent

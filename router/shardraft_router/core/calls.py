@@ -163,7 +163,7 @@ class AtomicCall(Call):
 
 
 class UrgentAtomicCall(AtomicCall):
-    """The put of a new claim together with its marker. It overtakes queued writes, like an ``UrgentWrite``."""
+    """The put or renewal of a claim together with its marker. It overtakes queued writes, like an ``UrgentWrite``."""
 
     __slots__ = ()
 

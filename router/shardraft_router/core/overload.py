@@ -68,7 +68,7 @@ def write_continues(call: Call) -> bool:
     if not isinstance(call, AtomicCall):
         return False
     if isinstance(call, UrgentAtomicCall):
-        return False  # A new claim with an id has a condition, but has read nothing.
+        return call.kinds[0] == KEEP  # A new claim with an id has a condition too, but has read nothing.
     is_blind = call.conditions.count(ANY_REVISION) == len(call.conditions) and CHECK_RANGE not in call.kinds
     return not is_blind or call.kinds.count(KEEP) == len(call.kinds)
 

@@ -299,6 +299,17 @@ class Locks:
         self.core.submit_routed(call)
         return call
 
+    def renew(self, key: bytes, ttl_ms: int, fencing: Revision, deadline_us: int) -> Call:
+        """Renew the claim ``key``, which no ``Claim`` of this router maintains, ahead of all queued writes."""
+        if renewal_marker_of(key) is None:
+            return self.write(KEEP, key, with_ttl(ttl_ms), fencing, deadline_us)
+        # An abandoned attempt may be about to set a shorter TTL. Deleting the marker prevents that.
+        routing = self._shard_map.routing_key(key)
+        kinds, keys = bytes([KEEP, DELETE]), (routing, routing + RENEWAL_MARKER_SUFFIX)
+        call = UrgentAtomicCall(kinds, keys, (with_ttl(ttl_ms), b""), (fencing, ANY_REVISION), deadline_us)
+        self.core.submit_routed(call)
+        return call
+
     def write(self, kind: int, key: bytes, value: bytes, condition: int, deadline_us: int) -> WriteCall:
         """Write a claim's key ahead of all queued writes, because a renewal behind a bulk load would arrive too
         late.
