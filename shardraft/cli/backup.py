@@ -142,6 +142,7 @@ def backup_command(path: Path, check: bool, stale: bool, archive: Path | None, a
     The backup has every write acknowledged before the command started, and each transaction entirely or not at all.
     Reads and writes continue, except that cross-shard writes wait briefly at the start.
     FILE is replaced only after the new backup has been read back and verified.
+    The command waits 30 s for a broken connection to return, or for an explicit --timeout if that is shorter.
 
     If FILE is -, the backup is verified in TMPDIR and then written to standard output, and the summary goes to
     standard error. With --check, - reads standard input.

@@ -14,7 +14,7 @@ from shardraft.sim.workloads.locks import refuse_lock_requests
 from shardraft.types import NEVER_US
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.locks.claims import Phase, Terms
-from shardraft_router.core.locks.repeatable import LISTED_ATTEMPTS_MAX, RepeatableClaim
+from shardraft_router.core.locks.repeatable import LISTED_ATTEMPTS_MAX, REPEAT_US_MAX, RepeatableClaim
 from shardraft_router.core.prefix_deletion import is_protected
 from tests.sim.test_lock_contention import claim, hold, release, started
 from tests.sim.test_watches import requests_to
@@ -103,7 +103,7 @@ def test_an_attempt_that_ends_withdraws_a_waiting_claim_after_five_seconds():
     client = gateway(cluster)
     first = queued(cluster, attempt(client))
     disconnect(client, first)
-    cluster.run(seconds=4.5)
+    cluster.run(seconds=5)
     assert stored(cluster, first.key)[0] == first.fencing
     cluster.run(seconds=1)
     assert stored(cluster, first.key) == stored(cluster, renewal_marker_of(first.key)) == (0, 0)
@@ -239,13 +239,24 @@ def slow_gateway(cluster):
     return client
 
 
-@pytest.mark.parametrize("delay_ms", range(4_550, 5_000, 100))
-def test_a_repeat_that_races_the_withdrawal_of_its_claim_gets_a_free_lock(delay_ms):
+def test_a_repeat_that_is_sent_after_exactly_five_seconds_keeps_its_place():
+    """Otherwise two callers with that pause would always queue behind each other's abandoned claim."""
+    cluster, holder, client, first = behind_a_holder()
+    later = queued(cluster, claim(gateway(cluster)))
+    disconnect(client, first)
+    release(cluster, holder)
+    cluster.run(seconds=5.1)
+    repeat = finished(cluster, attempt(client))
+    assert (repeat.error, repeat.fencing, later.is_acquired) == (None, first.fencing, False)
+
+
+@pytest.mark.parametrize("early_us", range(50_000, 500_000, 100_000))
+def test_a_repeat_that_races_the_withdrawal_of_its_claim_gets_a_free_lock(early_us):
     cluster, holder, client, first = behind_a_holder()
     slow = slow_gateway(cluster)
     disconnect(client, first)
     release(cluster, holder)
-    cluster.run(seconds=delay_ms / 1000)
+    cluster.run(seconds=(REPEAT_US_MAX - early_us) / 1e6)
     repeat = finished(cluster, attempt(slow))
     assert (repeat.error, stored(cluster, first.key)[0]) == (None, repeat.fencing)
 
@@ -295,7 +306,7 @@ def test_a_claim_is_withdrawn_if_its_caller_leaves_during_the_put():
     cluster.run(seconds=0.01)
     disconnect(cluster.client(), first)
     cluster.run_until(lambda: stored(cluster, first.key)[0])
-    cluster.run_until(lambda: not stored(cluster, first.key)[0], seconds_max=6)
+    cluster.run_until(lambda: not stored(cluster, first.key)[0], seconds_max=REPEAT_US_MAX / 1e6 + 1)
 
 
 @pytest.mark.parametrize("outage_after_seconds", [0, 1])

@@ -24,8 +24,11 @@ from shardraft_router.core.locks.queries import LocalWaiters
 from shardraft_router.core.paused_puts import may_lack_space
 from shardraft_router.core.tasks import Steps
 
-REPEAT_US_MAX: Final = 5_000_000
-"""How long a waiting claim keeps its place for a repeat, after an attempt has ended without a decision."""
+REPEAT_US_MAX: Final = 5_500_000
+"""How long a waiting claim keeps its place for a repeat, after an attempt has ended without a decision.
+
+The manual promises five seconds. The rest lets a repeat arrive that was sent after exactly that pause.
+"""
 _LEAVING: Final = b"leaving"
 """Begins the marker's value during that time. The claim is withdrawn only if no other attempt changes the marker."""
 _LIST: Final = b"attempts:"

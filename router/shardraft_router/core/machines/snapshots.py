@@ -162,7 +162,7 @@ class SnapshotCodec:
         """Return a warning for each class attribute that may be state, but does not stop snapshots."""
         return [
             f"snapshots omit the class attribute {self._cls.__name__}.{name}, which a method has set. If it is state, "
-            "move it into __init__. Otherwise list it in snapshot_excludes, which silences this warning"
+            "move it into __init__, as text or a bool. Otherwise list it in snapshot_excludes to silence this warning"
             for name in self._class_attributes.lazy_constants()
         ]
 
