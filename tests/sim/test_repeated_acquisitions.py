@@ -451,7 +451,7 @@ class Worker:
             client, made, _ = random.choice(self._attempts)
             random.choice((made.release, made.release, made.detach))()  # A disconnect, or a gateway that is killed.
             client.pump()
-        elif action < 0.15 and self.granted is not None and self._renewal is None:
+        elif action < 0.15 and self.granted is not None and self._renewal is None and client.core.shard_map:
             self.until_ms = min(self.until_ms, self._lease_end_ms(ttl_ms))  # A holder may shorten its own lease.
             self._renewal = renew_as_holder(client, self.granted, ttl_ms), self._lease_end_ms(ttl_ms)
         elif action > 0.96 and self.granted is not None:
