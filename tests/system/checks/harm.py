@@ -17,7 +17,7 @@ RELEASE_SECONDS = 2
 """A release tells its caller of a broken lock if the shard answers within this time (docs/python/locks.md)."""
 CLEANUP_SECONDS_MAX = 6
 """A release may wait for earlier writes, whose timeouts are at most 5 s."""
-REPEAT_SECONDS, DISCONNECT_SECONDS_MAX = 5, 2
+REPEAT_SECONDS, DISCONNECT_SECONDS_MAX = 5.5, 2
 """How long a gateway waits for the repeat of an acquisition, and may take to notice that its caller has left."""
 HEALTHY_AGE_SECONDS_MAX = 10
 """The age of a healthy watch stays below about four seconds (docs/python/watches.md)."""
