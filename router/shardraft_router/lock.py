@@ -263,6 +263,14 @@ class Lease:
             raise detached(call.error)
         return call.contenders[0].key if call.contenders and call.contenders[0].fencing == fencing else None
 
+    async def _keep(self, key: bytes, fencing: int) -> None:
+        driver, timeout = self._driver, self._timeout_seconds
+        deadline_us = driver.dispatcher.begin_without_puts(timeout) or await driver.wait_for_slot(timeout)
+        call = driver.core.locks.renew(key, self._ttl_ms, fencing, deadline_us)
+        await driver.dispatcher.wait(call)
+        if call.error is not None:
+            raise detached(call.error)
+
     async def _acquire(self, acquisition_id: bytes | None = None) -> Claim:
         if self._claim is not None:
             raise RuntimeError("a Lease is entered once; call router.lock again for another")
@@ -345,12 +353,7 @@ async def acquire_repeatably(lease: Lease, acquisition_id: bytes) -> int:
 
 async def renew_detached(lease: Lease, key: bytes, fencing: int) -> None:
     """Give the claim ``key`` the TTL of ``lease``. Raises ``Conflict`` unless it exists with this fencing number."""
-    driver, timeout_seconds = lease._driver, lease._timeout_seconds
-    deadline_us = driver.dispatcher.begin_without_puts(timeout_seconds) or await driver.wait_for_slot(timeout_seconds)
-    call = driver.core.locks.renew(key, lease._ttl_ms, fencing, deadline_us)
-    await driver.dispatcher.wait(call)
-    if call.error is not None:
-        raise detached(call.error)
+    await lease._keep(key, fencing)
 
 
 class _ClaimObserver:

@@ -15,6 +15,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 import shardraft_router
 from shardraft_router import Conflict, Put, blocking, command
 from shardraft_router.blocking import handover
+from shardraft_router.lock import renew_detached
 from shardraft_router.telemetry import instrument, uninstrument
 from shardraft_router.telemetry.attributes import KEY_BYTES_RECORDED_MAX, KEYS_RECORDED_MAX
 from tests.blocking.test_router import driver_of
@@ -161,6 +162,16 @@ def test_recorded_keys_are_limited_and_an_iterator_is_not_consumed(router, telem
     assert len(router.get_many(iter(keys))) == len(keys)
     with pytest.raises(TypeError, match="record_keys"):
         telemetry.start(record_keys="false")
+
+
+def test_a_gateways_renewal_of_a_lock_is_recorded(cluster, telemetry):
+    async def main():
+        async with shardraft_router.open_router(cluster.endpoints, timeout_seconds=60) as router:
+            key, fencing = await router.lock("renewed", ttl_seconds=600).acquire_detached()
+            await renew_detached(router.lock("renewed"), key, fencing)
+
+    anyio.run(main)
+    assert telemetry.names() == "lock keep"
 
 
 def test_an_awaited_blocking_call_is_still_refused_before_it_is_sent(router, telemetry):

@@ -23,6 +23,7 @@ Method: TypeAlias = Callable[..., Any]
 _SHARED_METHODS: Final[tuple[tuple[type, str, str], ...]] = (
     (Scan, "_read_page", "scan"),
     (Lease, "_acquire", "lock"),
+    (Lease, "_keep", "keep"),
     (Lease, "_release", "unlock"),
     (Watch, "__aenter__", "watch"),
     (Replica, "open", "open_replica"),
