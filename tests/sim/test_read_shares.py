@@ -7,7 +7,7 @@ from shardraft_router.core import RouterLimits
 from shardraft_router.core.routing.round_trips import NEAR_US
 from shardraft_router.core.speculation import KeyRead
 from tests.sim.cluster import Cluster
-from tests.sim.share_scenarios import LOCAL, REMOTE, Reader, measure, share, slow_pages, throttle, tree, two_regions
+from tests.sim.read_shares import LOCAL, REMOTE, Reader, measure, share, slow_pages, throttle, tree, two_regions
 from tests.sim.test_replica_choice import client_in, connections, read
 from tests.sim.test_replica_choice import tree as tree_with_one_key
 
