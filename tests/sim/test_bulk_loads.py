@@ -13,6 +13,8 @@ from shardraft.requests.locks import CLAIM_ID_BYTES, REPEATABLE_ID_PREFIX
 from shardraft.shards.keyspace import LOCKS
 from shardraft.types import NEVER_US
 from shardraft_router.core import RouterLimits
+from shardraft_router.core.locks.claims import Terms
+from shardraft_router.core.locks.repeatable import RepeatableClaim
 from shardraft_router.core.overload import write_continues
 from tests.sim.cluster import Cluster
 
@@ -23,11 +25,11 @@ BOUNDARY = b"\x02\x00"
 
 
 class Loading(Cluster):
-    def __init__(self, hosts=3):
+    def __init__(self, hosts=3, **router_limits):
         super().__init__(
             hosts=hosts, splits=True, config=HostConfig(limits=Limits(write_buffer_bytes_max=BUFFER_BYTES))
         )
-        self.loader, self.loads, self.numbers = self.world.add_client(RouterLimits()), [], count()
+        self.loader, self.loads, self.numbers = self.world.add_client(RouterLimits(**router_limits)), [], count()
         self.settle()
         self.run(seconds=7)
         self.write(b"small", b"")
@@ -124,13 +126,13 @@ def test_a_renewal_that_shares_the_queue_of_a_loader_arrives_in_time():
 
 @pytest.mark.parametrize("id_prefix", [b"", REPEATABLE_ID_PREFIX], ids=["without an id", "with an id"])
 def test_the_gateway_of_a_loader_renews_a_lock_ahead_of_the_load(id_prefix):
-    cluster = Loading()
+    cluster = Loading(batches_in_flight_max=1)
     core = cluster.loader.core
     key = LOCKS + b"{lock}/" + id_prefix.ljust(CLAIM_ID_BYTES, b"0")
     put = core.write(PUT_EXPIRING, key, with_ttl(60_000), ANY_REVISION, cluster.deadline_us())
     cluster.loader.pump()
     cluster.wait(put)
-    cluster.load(writers=RouterLimits().batches_in_flight_max + 1)
+    cluster.load(writers=1)
     cluster.run(seconds=0.1)
 
     renewal = core.locks.renew(key, TTL_MS, put.revision, cluster.loader.clock.now_us() + 300_000)
@@ -138,6 +140,20 @@ def test_the_gateway_of_a_loader_renews_a_lock_ahead_of_the_load(id_prefix):
     cluster.wait(renewal)
     assert renewal.error is None
     assert write_continues(renewal), "an overloaded host must not refuse it"
+
+
+def test_a_waiter_with_an_id_renews_its_claim_ahead_of_the_load():
+    cluster = Loading(batches_in_flight_max=1)
+    holder = cluster.claim(b"{lock}")
+    cluster.run_until(lambda: holder.is_acquired)
+    waiter = RepeatableClaim(cluster.loader.core.locks, Terms(b"{lock}", b"", 1_500, TIMEOUT_US, NEVER_US), list, b"id")
+    cluster.loader.pump()
+    cluster.run(seconds=0.1)
+    cluster.load(writers=1)
+    for _ in range(15):
+        cluster.run(seconds=0.1)
+        assert waiter.until_us - cluster.loader.clock.now_us() > 600_000, "a renewal has waited for a delayed reply"
+    assert not waiter.is_ended
 
 
 def test_a_split_does_not_pause_its_shard_until_a_merge_ends():

@@ -304,9 +304,18 @@ class Locks:
         if renewal_marker_of(key) is None:
             return self.write(KEEP, key, with_ttl(ttl_ms), fencing, deadline_us)
         # An abandoned attempt may be about to set a shorter TTL. Deleting the marker prevents that.
+        return self.renew_with_marker(key, ttl_ms, fencing, b"", ANY_REVISION, deadline_us)
+
+    def renew_with_marker(
+        self, key: bytes, ttl_ms: int, fencing: Revision, marker_value: bytes, marker_condition: int, deadline_us: int
+    ) -> AtomicCall:
+        """Renew the claim ``key`` and put its marker, ahead of all queued writes. An empty value deletes the marker."""
         routing = self._shard_map.routing_key(key)
-        kinds, keys = bytes([KEEP, DELETE]), (routing, routing + RENEWAL_MARKER_SUFFIX)
-        call = UrgentAtomicCall(kinds, keys, (with_ttl(ttl_ms), b""), (fencing, ANY_REVISION), deadline_us)
+        kinds, keys = (
+            bytes([KEEP, PUT_EXPIRING if marker_value else DELETE]),
+            (routing, routing + RENEWAL_MARKER_SUFFIX),
+        )
+        call = UrgentAtomicCall(kinds, keys, (with_ttl(ttl_ms), marker_value), (fencing, marker_condition), deadline_us)
         self.core.submit_routed(call)
         return call
 

@@ -160,8 +160,7 @@ class RepeatableClaim(Claim):
         ttl_ms = min(max(self._terms.ttl_ms, (read.ttl_ms or 0) + 1), TTL_MS_MAX)  # The read may have rounded down.
         sent_us = self._tasks.now_us
         value = b"" if others is None else with_ttl(ttl_ms, _LIST + b" ".join([*others, self._attempt_name]))
-        change = (PUT_EXPIRING if value else DELETE, self._marker, value, revision)
-        keep = self._locks.core.write_atomic([(KEEP, self.key, with_ttl(ttl_ms), fencing), change], deadline_us)
+        keep = self._locks.renew_with_marker(self.key, ttl_ms, fencing, value, revision, deadline_us)
         yield from self._await(keep)
         if self.fencing != fencing:
             return None  # A late reply proves nothing about the claim that this attempt has put since.
