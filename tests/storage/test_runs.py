@@ -264,9 +264,9 @@ def test_merged_rows_do_not_depend_on_the_batch_size(
         flush_at_random(store, table, random, index, 40)
     state = store._state
     with state.lmdb.begin(buffers=True) as reader:
-        runs = [state._run_databases[number] for number in state._runs]
+        runs = [reader.cursor(state._run_databases[number]) for number in state._runs]
         found: list[tuple[bytes, bytes]] = []
-        while rows := next_rows(reader, runs, found[-1][0] if found else b"", rows_max, bytes_max):
+        while rows := next_rows(runs, found[-1][0] if found else b"", rows_max, bytes_max):
             assert len(rows) <= rows_max
             assert sum(len(key) + len(record) for key, record in rows[:-1]) < bytes_max
             found += rows

@@ -18,7 +18,7 @@ from shardraft.kv.records import HEADER_BYTES, Record, check_record, encode_reco
 from shardraft.octets.blocks import Block
 from shardraft.octets.functions import first_index_key, merge_index, pack_index
 from shardraft.shards.keyspace import SLOT_BYTES, prefix_range
-from shardraft.storage.environment import Cursor, Database, Transaction
+from shardraft.storage.environment import Cursor, Transaction
 from shardraft.storage.layout import (
     INDEX_BLOCK_PREFIX,
     INDEX_END,
@@ -101,14 +101,14 @@ class Indexer:
             return rows if stopped_at is None else None
         return []
 
-    def merge(self, transaction: Transaction, runs: Sequence[Database], start: bytes) -> tuple[bytes | None, int]:
-        """Merge some blocks of ``runs``, newest first, into the main tree, from the user key ``start`` on.
+    def merge(self, transaction: Transaction, runs: Sequence[bytes], start: bytes) -> tuple[bytes | None, int]:
+        """Merge some blocks of the named ``runs``, newest first, into the main tree, from the user key ``start`` on.
 
         Returns the user key at which to continue or None at the end, and the cost (``merge_schedule``).
         """
         if not self._kept:
             return None, 0
-        blocks, end = _next_blocks([transaction.cursor(run) for run in runs], start)
+        blocks, end = _next_blocks([self._state.prefetcher.cursor(transaction, run) for run in runs], start)
         for _, changes in merge_index(blocks, start, end, None, ONE_BLOCK, False):
             stopped_at, rows = self._rows_for(transaction, changes, WRITTEN_PAGES_MAX)
             self._tree.put(transaction, rows)
@@ -123,8 +123,8 @@ class Indexer:
 
         Returns the first user key that ``pages_max`` left unmerged, if any, and the writes in ascending order.
         """
-        cursor = transaction.cursor(self._tree.database)
-        last_block = _last_block(cursor)
+        cursor = self._state.prefetcher.cursor(transaction, self._tree.name)
+        last_block = _last_block(transaction.cursor(self._tree.database))
         rows: dict[bytes, Record] = {}
         key = first_index_key(changes, b"")
         pages = 0

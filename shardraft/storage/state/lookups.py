@@ -5,7 +5,7 @@ This module is compiled, because its code runs for every key.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, Final
 
 from shardraft.errors import StorageError
@@ -31,11 +31,17 @@ _remembered: set[tuple[bytes, bytes]] = set()
 
 
 def look_up_keys(
-    transaction: Any, runs: Sequence[Any], prefix: bytes, keys: Sequence[bytes], bytes_max: int, time_slice: TimeSlice
+    transaction: Any,
+    runs: Sequence[Any],
+    large: Collection[tuple[int, bytes]],
+    prefix: bytes,
+    keys: Sequence[bytes],
+    bytes_max: int,
+    time_slice: TimeSlice,
 ) -> list[Stored | None]:
     """Return the values of the first ``keys`` in the namespace ``prefix``; see ``host.ports.Store.get_many``.
 
-    The transaction's default database must be the main tree, and ``runs`` must be newest first.
+    The transaction's default database must be the main tree. ``runs`` and ``large`` are those of ``VisibleRuns``.
     """
     cursors = [transaction.cursor(run) for run in runs]
     found: list[Stored | None] = []
@@ -45,7 +51,7 @@ def look_up_keys(
         if not time_slice.count_read() and found:
             break
         db_key = prefix + key
-        record = _find_in_runs(cursors, db_key) if cursors else None
+        record = _find_in_runs(cursors, large, db_key) if cursors else None
         if record is None and not absent_above < db_key < absent_below:
             in_tree = transaction.get(db_key)
             if in_tree is None:
@@ -73,7 +79,7 @@ def absent_keys(transaction: Any, runs: Sequence[Any], prefix: bytes, keys: list
     absent_above = absent_below = b""
     for key in keys:
         db_key = prefix + key
-        record = _find_in_runs(cursors, db_key)
+        record = _find_in_runs(cursors, (), db_key)
         if record is None and not absent_above < db_key < absent_below:
             if tree.set_key(db_key):
                 continue
@@ -83,11 +89,13 @@ def absent_keys(transaction: Any, runs: Sequence[Any], prefix: bytes, keys: list
     return absent
 
 
-def _find_in_runs(cursors: list[Any], db_key: bytes) -> bytes | None:
+def _find_in_runs(cursors: list[Any], large: Collection[tuple[int, bytes]], db_key: bytes) -> bytes | None:
     """Return the newest record of ``db_key``, which is empty for a deletion, or None if no run has the key."""
     try:
-        for cursor in cursors:
+        for position, cursor in enumerate(cursors):
             if cursor.set_range(db_key):
+                if large and (key := bytes(cursor.key())) != db_key and (position, key) in large:
+                    continue  # ``value`` would read every page of another key's record.
                 record = find_row(cursor.value(), db_key)
                 if record is not None:
                     return record

@@ -6,9 +6,9 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from operator import itemgetter
-from typing import Final
+from typing import Any, Final
 
-from shardraft.storage.environment import META, Database, Environment, Transaction
+from shardraft.storage.environment import META, Transaction
 from shardraft.storage.layout import INDEX_END, RUNS_KEY, Digests, RunSum, encode_runs
 from shardraft.storage.state.digests import DigestedTree
 from shardraft.storage.state.indexing import Indexer
@@ -20,21 +20,23 @@ from shardraft.storage.state.merge_schedule import (
     cost_of_rows,
     free_runs_beside,
 )
-from shardraft.storage.state.runs import RUN_NAMES, RUNS_MAX, BufferTransaction, Row, RunNumbers, check_run, next_rows
+from shardraft.storage.state.reading import KEYS, StateReader
+from shardraft.storage.state.runs import RUN_NAMES, RUNS_MAX, BufferTransaction, Row, RunNumbers, next_rows
 
 DEAD_BATCHES_MAX: Final = 16
 """A batch of mostly needless rows writes little, so up to this many of them count as one, and share its sync."""
 
+_key_of: Final = itemgetter(0)
 _record_of: Final = itemgetter(1)
 
 
-def verify_run(state: Environment, run: int, expected: RunSum | None) -> RunSum:
+def verify_run(state: StateReader, run: int, expected: RunSum | None) -> RunSum:
     """Verify an entire run, which takes about 50 ms, and return its digest.
 
     If the run had lost a row unnoticed, reads would return an older value of that key.
     """
-    with state.readahead.bulk_read(), state.lmdb.begin(buffers=True) as reader, state.error_context("runs"):
-        return check_run(reader, state.database(RUN_NAMES[run]), expected)
+    with state.prefetcher.bulk_read(), state.lmdb.begin(buffers=True) as reader, state.error_context("runs"):
+        return state.check_run(reader, run, expected)
 
 
 class Merger:
@@ -45,7 +47,7 @@ class Merger:
 
     def __init__(
         self,
-        state: Environment,
+        state: StateReader,
         digests: Digests,
         key_tree: DigestedTree,
         indexer: Indexer,
@@ -68,8 +70,8 @@ class Merger:
         """The user key at which the current merge continues with the key index, or None if it has merged all of it."""
         self.schedule = MergeSchedule((), 0)
         """The schedule of the current merge."""
-        with state.readahead.bulk_read(), state.lmdb.begin(buffers=True) as reader, state.error_context("runs"):
-            self._costs = {run: cost_of_leaves(reader.cursor(state.database(RUN_NAMES[run]))) for run in digests.runs}
+        with state.prefetcher.bulk_read(), state.lmdb.begin(buffers=True) as reader, state.error_context("runs"):
+            self._costs = {run: cost_of_leaves(state.prefetcher.cursor(reader, RUN_NAMES[run])) for run in digests.runs}
 
     @property
     def cost_of_runs(self) -> int:
@@ -123,19 +125,18 @@ class Merger:
         merge and returns 0. The caller must then publish the list of runs.
         """
         state = self._state
-        merging = [state.database(RUN_NAMES[run]) for run in self.runs]
-        with state.readahead.bulk_read(), self._changing() as transaction:
+        merging = [RUN_NAMES[run] for run in self.runs]
+        with state.prefetcher.bulk_read(), self._changing() as transaction:
             with state.lmdb.begin(self._key_tree.database, buffers=True) as reader:
-                merged = sum(
-                    self._merge_batch(transaction, reader, merging, rows_max, bytes_max) for _ in range(batches)
-                )
+                runs = [state.prefetcher.cursor(reader, name) for name in merging]
+                merged = sum(self._merge_batch(transaction, reader, runs, rows_max, bytes_max) for _ in range(batches))
             if not merged and is_indexing and self._blocks_merged_to is not None:
                 self._blocks_merged_to, cost = self._indexer.merge(transaction, merging, self._blocks_merged_to)
                 merged = max(1, cost)
             if not merged:
                 # Drop one run per transaction, because each drop takes milliseconds. Drop the oldest first: without the
                 # newer runs, its stale rows would shadow the merged values.
-                transaction.drop(merging[-1], delete=False)
+                state.empty_run(transaction, self.runs[-1])
                 del self._digests.runs[self.runs[-1]]
                 transaction.put(RUNS_KEY, encode_runs(tuple(self._digests.runs)), db=state.database(META))
         if not merged:
@@ -144,14 +145,15 @@ class Merger:
         return merged
 
     def _merge_batch(
-        self, transaction: Transaction, reader: BufferTransaction, runs: list[Database], rows_max: int, bytes_max: int
+        self, transaction: Transaction, reader: BufferTransaction, runs: list[Any], rows_max: int, bytes_max: int
     ) -> int:
         """Write the next rows of ``runs`` to the main tree, within the limits. Returns the cost of the rows read."""
         merged = 0
         for _ in range(DEAD_BATCHES_MAX):
-            rows = next_rows(reader, runs, self._merged_to, rows_max, bytes_max)
+            rows = next_rows(runs, self._merged_to, rows_max, bytes_max)
             if not rows:
                 break
+            self._state.prefetcher.request_rows(reader, KEYS, map(_key_of, rows))
             needed = _needed_rows(reader, rows)
             if self.runs[-1] not in self._filled_at:
                 # An earlier process may have merged these rows. If each start wrote them again, a host that is killed

@@ -28,15 +28,15 @@ from shardraft.storage.environment import CORRUPTION_ADVICE
 from shardraft.storage.layout import SHARD_KEY, NamespaceDigests
 
 _META: Final = struct.Struct("<40x48s48sQQ")  # free-page tree, main database, last page number, transaction id
-_TREE: Final = struct.Struct("<4xHH24xQQ")  # flags, depth, row count, root page
+TREE: Final = struct.Struct("<4xHH24xQQ")  # flags, depth, row count, root page
 _TREE_PAGES: Final = struct.Struct("<8xQQQ16x")  # the numbers of branch, leaf and overflow pages
-_HEADER: Final = struct.Struct("<Q2xHHH")  # page number, kind, end of the offsets, start of the rows
-_ROW: Final = struct.Struct("<IHH")  # record size and flags (in a branch page: the child's page number), key size
-_NUMBER: Final = struct.Struct("<Q")
+HEADER: Final = struct.Struct("<Q2xHHH")  # page number, kind, end of the offsets, start of the rows
+ROW: Final = struct.Struct("<IHH")  # record size and flags (in a branch page: the child's page number), key size
+NUMBER: Final = struct.Struct("<Q")
 _CHECKSUM_BYTES: Final = 4
 _BRANCH: Final = 1
 _LEAF: Final = 2
-_OVERFLOWS: Final = 1
+OVERFLOWS: Final = 1
 _IS_TREE: Final = 2
 _SORTED_PAGES_MAX: Final = 1 << 16
 
@@ -85,12 +85,12 @@ class _PageWalk:
         trees = self._records(main)
         self._total_pages = self._checked_pages + sum(sum(_TREE_PAGES.unpack(tree)) for _, tree in trees)
         for name, tree in trees:
-            if _TREE.unpack(tree)[0]:
+            if TREE.unpack(tree)[0]:
                 raise ValueError("a tree is sorted in another way")
             self._digest(tree, digests.get(name))
         for _, free_list in self._records(free):
             numbers = array("Q", free_list)
-            for number in numbers[1 : 1 + _NUMBER.unpack_from(free_list)[0]]:
+            for number in numbers[1 : 1 + NUMBER.unpack_from(free_list)[0]]:
                 # LMDB does not write a page that was freed in the transaction that allocated it, so a free page may be
                 # beyond the end of the file.
                 if number < len(self._is_used) and self._is_used[number]:
@@ -125,7 +125,7 @@ class _PageWalk:
 
     def _leaves(self, tree: bytes) -> Iterator[int]:
         """Check a tree's branch pages level by level, and return the numbers of its leaf pages in file order."""
-        _, depth, _, root = _TREE.unpack(tree)
+        _, depth, _, root = TREE.unpack(tree)
         level = array("Q")
         if root != 2**64 - 1:
             level.append(self._use(root))
@@ -154,8 +154,8 @@ class _PageWalk:
 
     def _read(self, number: int, kind: int) -> bytes:
         page = os.pread(self._descriptor, self._page_bytes, number * self._page_bytes)
-        own_number, own_kind, lower, upper = _HEADER.unpack_from(page)
-        if own_number != number or own_kind != kind or lower % 2 or not _HEADER.size <= lower <= upper:
+        own_number, own_kind, lower, upper = HEADER.unpack_from(page)
+        if own_number != number or own_kind != kind or lower % 2 or not HEADER.size <= lower <= upper:
             raise ValueError(f"page {number} has a wrong header")
         self._checked_pages += 1
         return page
@@ -166,8 +166,8 @@ class _PageWalk:
         for offset in offsets:
             if offset != end:
                 raise _misplaced(number)
-            low, high, key_bytes = _ROW.unpack_from(page, offset)
-            end += (_ROW.size + key_bytes + 1) & ~1
+            low, high, key_bytes = ROW.unpack_from(page, offset)
+            end += (ROW.size + key_bytes + 1) & ~1
             yield self._use(high << 32 | low)
         if end != len(page):
             raise _misplaced(number)
@@ -181,18 +181,18 @@ class _PageWalk:
         end, offsets = _offsets_of(page)
         rows = []
         for offset in offsets:
-            size, flags, key_bytes = _ROW.unpack_from(page, offset)
-            if offset != end or flags not in (0, _OVERFLOWS, _IS_TREE if wanted_bytes is None else 0):
+            size, flags, key_bytes = ROW.unpack_from(page, offset)
+            if offset != end or flags not in (0, OVERFLOWS, _IS_TREE if wanted_bytes is None else 0):
                 raise _misplaced(number)
-            at = offset + _ROW.size + key_bytes
+            at = offset + ROW.size + key_bytes
             record = page[at : at + size]
-            if flags == _OVERFLOWS:
-                pages = 1 + (_HEADER.size + size - 1) // len(page)
-                first = self._use(_NUMBER.unpack_from(page, at)[0], pages)
+            if flags == OVERFLOWS:
+                pages = 1 + (HEADER.size + size - 1) // len(page)
+                first = self._use(NUMBER.unpack_from(page, at)[0], pages)
                 self._checked_pages += pages
                 wanted = size if wanted_bytes is None else wanted_bytes
-                record = os.pread(self._descriptor, wanted, first * len(page) + _HEADER.size) if wanted else b""
-                size = _NUMBER.size
+                record = os.pread(self._descriptor, wanted, first * len(page) + HEADER.size) if wanted else b""
+                size = NUMBER.size
             rows.append((page[at - key_bytes : at], record))
             end = (at + size + 1) & ~1
         if end != len(page):
@@ -202,12 +202,12 @@ class _PageWalk:
 
 def _offsets_of(page: bytes) -> tuple[int, list[int]]:
     """Return the offset where a page's header says that its rows begin, and the sorted offsets of the rows."""
-    _, _, lower, upper = _HEADER.unpack_from(page)
-    return upper, sorted(array("H", page[_HEADER.size : lower]))
+    _, _, lower, upper = HEADER.unpack_from(page)
+    return upper, sorted(array("H", page[HEADER.size : lower]))
 
 
 def _check_count(tree: bytes, found: int) -> None:
-    rows = _TREE.unpack(tree)[2]
+    rows = TREE.unpack(tree)[2]
     if found != rows:
         raise ValueError(f"a tree has {found} rows and should have {rows}")
 

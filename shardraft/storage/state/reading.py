@@ -30,6 +30,7 @@ from shardraft.storage.layout import (
     RUNS_KEY,
     SHARD_KEY,
     SHARD_MAP_KEY,
+    RunSum,
     decode_digests,
     decode_index_marker,
     decode_runs,
@@ -55,11 +56,13 @@ from shardraft.storage.state.namespaces import (
     ReplicaRecord,
     read_replicas,
 )
+from shardraft.storage.state.prefetching import Prefetcher
 from shardraft.storage.state.renewals import StoredRenewals, renewed_record
 from shardraft.storage.state.runs import (
     CACHED_SECONDS,
     RUN_NAMES,
     Row,
+    VisibleRuns,
     check_run,
     newest_rows,
     rows_of_run,
@@ -89,12 +92,8 @@ class StateReader(Environment):
         self._keys: Database = self.database(KEYS)
         self._expiries: Database = self.database(EXPIRIES)
         self._run_databases = [self.database(name) for name in RUN_NAMES]
-        self._runs_to_read: Sequence[Database] = ()
-        """The databases of the visible runs, newest first.
-
-        ``StateEnvironment`` assigns a new tuple after each commit that changes the list, and never mutates it:
-        ``_begin_get`` detects a change by identity.
-        """
+        self._runs_to_read = VisibleRuns()
+        """Replaced after each commit that changes the list of runs. ``_begin_get`` detects that by identity."""
         self._runs_checked_for_snapshots: dict[int, float] = {}
         """When each run was last verified for a snapshot, so that the snapshots of many shards share one check."""
         self._namespaces_checked_for_snapshots: dict[bytes, tuple[float, set[bytes]]] = {}
@@ -115,6 +114,19 @@ class StateReader(Environment):
         """The arguments and the result of the last ``_select``. Most reads of a host name the same shards."""
         self._long_scans = LongScans()
         self.merge_demand = MergeDemand()
+        self.prefetcher = Prefetcher(self)
+
+    def close(self) -> None:
+        self.prefetcher.close()
+        super().close()
+
+    def check_run(self, transaction: lmdb.Transaction[Any], run: int, expected: RunSum | None) -> RunSum:
+        cursor = self.prefetcher.cursor(transaction, RUN_NAMES[run])
+        return check_run(transaction, self._run_databases[run], cursor, expected)
+
+    def empty_run(self, transaction: Transaction, run: int) -> None:
+        self.prefetcher.request_all(transaction, RUN_NAMES[run])  # LMDB reads the first page of each leaf to free it.
+        transaction.drop(self._run_databases[run], delete=False)
 
     def expiry_indexes(self, transaction: Transaction) -> ExpiryIndexes:
         """Return the list of expiry indexes as of ``transaction``. It is decoded again only if it has changed."""
@@ -150,7 +162,7 @@ class StateReader(Environment):
             transaction, runs = self._begin_get()
             self.readahead.suspend()
             try:
-                found = look_up_keys(transaction, runs, prefix, keys, bytes_max, time_slice)
+                found = look_up_keys(transaction, runs.databases, runs.large, prefix, keys, bytes_max, time_slice)
                 if prefix in self._renewed_prefixes:
                     self._apply_renewals(self._renewals(transaction, prefix), keys, found)
             finally:
@@ -169,7 +181,7 @@ class StateReader(Environment):
             if stored is not None and len(stored.value) > REWRITTEN_VALUE_BYTES_MAX:
                 found[position] = renewed(stored, renewals.find(keys[position]))
 
-    def _begin_get(self) -> tuple[Transaction, Sequence[Database]]:
+    def _begin_get(self) -> tuple[Transaction, VisibleRuns]:
         # Reading the list of runs from the database would cost as much as the get itself, so use the cached list. A
         # run's database is refilled only after the run has left that list. So if the list is the same before and after
         # the transaction begins, the transaction sees none of its runs refilled by a newer flush.
@@ -177,10 +189,10 @@ class StateReader(Environment):
         # ``buffers`` avoids copying entire leaves, of which only one record is needed.
         begin: Any = self.lmdb.begin
         while True:
-            databases = self._runs_to_read
-            transaction = begin(self._keys, buffers=bool(databases))
-            if databases is self._runs_to_read:
-                return transaction, databases
+            runs = self._runs_to_read
+            transaction = begin(self._keys, buffers=bool(runs.databases))
+            if runs is self._runs_to_read:
+                return transaction, runs
             transaction.abort()
 
     def scan(
@@ -240,7 +252,7 @@ class StateReader(Environment):
             is_long = self._begin_page(read_bytes, True, time_slice)
             try:
                 reading = IndexRead(transaction, reverse, with_records, rows_max, bytes_max, time_slice)
-                found = reading.read(runs, bounds, within)
+                found = reading.read(runs.databases, bounds, within)
                 if self._renewed_prefixes:
                     self._renew_records(transaction, reading.db_keys, found.records)
             finally:
@@ -288,7 +300,8 @@ class StateReader(Environment):
         self, transaction: Transaction, namespace: KeyNamespace, start: bytes = b"", end: bytes = b""
     ) -> Iterator[tuple[bytes, bytes]]:
         """Return a shard's current routing keys and unverified records in a read transaction, in ascending order."""
-        return newest_rows([source(start) for source in self._sources(transaction, namespace, start, end, False)])
+        sources = self._sources(transaction, namespace, start, end, False, prefetches=True)
+        return newest_rows([source(start) for source in sources])
 
     def _sources(
         self,
@@ -298,6 +311,8 @@ class StateReader(Environment):
         end: bytes,
         reverse: bool,
         within: KeyRange | None = None,
+        *,
+        prefetches: bool = False,
     ) -> list[Callable[[bytes], Iterator[Row]]]:
         """Return one function for each run, newest first, and one for the main tree.
 
@@ -326,9 +341,12 @@ class StateReader(Environment):
             return rows if renewals is None else renewals.apply_to(rows)
 
         source = read_back if reverse else read
-        cursors = [transaction.cursor(self._run_databases[run]) for run in runs]
+        tree, *cursors = [
+            self.prefetcher.cursor(transaction, name) if prefetches else transaction.cursor(self.database(name))
+            for name in (KEYS, *[RUN_NAMES[run] for run in runs])
+        ]
         in_runs = [partial(source, run, True) for run in cursors if within is None or may_have_keys(run, within)]
-        return [*in_runs, partial(source, transaction.cursor(self._keys), False)]
+        return [*in_runs, partial(source, tree, False)]
 
     def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
         """Return up to ``rows_max`` expiry rows after ``after`` that are due by ``until_ms``, earliest first.
@@ -361,7 +379,7 @@ class StateReader(Environment):
             checked = self._namespaces_checked_for_snapshots.pop(namespace.prefix, None)
             if checked is None or namespace.start in checked[1]:
                 for name, digests in ((KEYS, stored.keys), (EXPIRIES, stored.expiries)):
-                    check_namespace(transaction.cursor(self.database(name)), name, namespace.prefix, digests, pause)
+                    check_namespace(self.prefetcher.cursor(transaction, name), name, namespace.prefix, digests, pause)
                 checked = time.monotonic(), set()
             checked[1].add(namespace.start)
             separate = map(SHARD_KEY.pack, self.expiry_indexes(transaction).covering(namespace))
@@ -374,7 +392,7 @@ class StateReader(Environment):
                     run not in self._runs_checked_for_snapshots
                     or time.monotonic() - self._runs_checked_for_snapshots[run] > CACHED_SECONDS
                 ):
-                    check_run(transaction, self._run_databases[run], expected)
+                    self.check_run(transaction, run, expected)
                     self._runs_checked_for_snapshots[run] = time.monotonic()
                     pause()
 

@@ -23,7 +23,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from heapq import merge
 from itertools import islice
 from operator import itemgetter
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import lmdb
 
@@ -58,6 +58,8 @@ Verifying the data within this time would read only the cache, and so could not 
 """
 LEAF_BYTES_MAX: Final = 4_080
 """The size of a 4 KiB page without its header. A larger row gets a leaf of its own."""
+LARGE_LEAF_BYTES_MIN: Final = 16 << 10
+"""The keys of leaves of at least this size are kept in memory, so that a lookup of another key need not read them."""
 _LEAVES_AT_ONCE: Final = 12
 """The most leaves that ``next_rows`` reads from each run in one call."""
 DELETED: Final = b""
@@ -67,6 +69,19 @@ _record_of = itemgetter(1)
 
 PART_BYTES: Final = 1 << 20
 """The record bytes after which a transaction of ``migrate_legacy_runs`` ends. The last record may exceed it."""
+
+
+class VisibleRuns(NamedTuple):
+    """What a reader needs to know about the visible runs."""
+
+    databases: tuple[Database, ...] = ()
+    """Newest first."""
+    large: frozenset[tuple[int, bytes]] = frozenset()
+    """For each large leaf: the position of its run in ``databases``, and the database key of its only row."""
+
+
+def keys_of_large_rows(leaves: Iterable[Leaf]) -> list[bytes]:
+    return [key for key, leaf in leaves if len(leaf) >= LARGE_LEAF_BYTES_MIN and key >= INDEX_END]
 
 
 def leaves_of(prefix: bytes, changes: Mapping[bytes, Record | None], bytes_max: int) -> Iterator[list[Leaf]]:
@@ -143,13 +158,12 @@ def add_to_sum(found: RunSum, leaves: Iterable[tuple[bytes | memoryview, bytes |
     return count, digest
 
 
-def check_run(transaction: lmdb.Transaction[Any], run: Database, expected: RunSum | None) -> RunSum:
-    """Read an entire run and return its digest.
+def check_run(transaction: lmdb.Transaction[Any], run: Database, cursor: Cursor, expected: RunSum | None) -> RunSum:
+    """Read an entire run with a new ``cursor`` of it, and return its digest.
 
     Raises ``StorageError`` if the digest differs from ``expected`` (unless that is None), or if a stored leaf cannot be
     found by its key.
     """
-    cursor = transaction.cursor(run)
     found = add_to_sum(EMPTY_SUM, cursor)
     keys = cursor.iternext(keys=True, values=False)
     # A positioned cursor would search its own page first, and so skip the separators that reads depend on.
@@ -171,9 +185,7 @@ def newest_rows(sources: Sequence[Iterable[Row]]) -> Iterator[Row]:
                 yield key, record
 
 
-def next_rows(
-    reader: BufferTransaction, runs: Sequence[Database], after: bytes, rows_max: int, bytes_max: int
-) -> list[Row]:
+def next_rows(runs: Sequence[lmdb.Cursor[memoryview]], after: bytes, rows_max: int, bytes_max: int) -> list[Row]:
     """Return the next merged rows of ``runs`` after the key ``after``, in ascending order, including deletions.
 
     ``runs`` must be newest first. An empty result means that no rows remain. The result has at most ``rows_max`` rows,
@@ -182,8 +194,7 @@ def next_rows(
     """
     parts: list[tuple[memoryview, ...]] = []
     ends: list[bytes] = []
-    for run in runs:
-        cursor = reader.cursor(run)
+    for cursor in runs:
         leaves = list(islice(cursor, _LEAVES_AT_ONCE)) if cursor.set_range(after + b"\0") else []
         parts.append(tuple([leaf for _, leaf in leaves]))
         if len(leaves) == _LEAVES_AT_ONCE:

@@ -85,11 +85,14 @@ from shardraft.storage.state.runs import (
     CACHED_SECONDS,
     DELETED,
     MERGED_RUNS,
+    RUN_NAMES,
     RUNS_MAX,
     Leaf,
     Row,
     RunNumbers,
+    VisibleRuns,
     add_to_sum,
+    keys_of_large_rows,
     leaves_of,
     leaves_of_rows,
     migrate_legacy_runs,
@@ -146,9 +149,13 @@ class StateEnvironment(StateReader):
         try:
             self._digests = self._checked_digests(found)
             """The expected digests of the state. Updated with each change, and persisted by ``_changing``."""
-            with self.reading(EXPIRIES) as transaction:
+            with self.prefetcher.bulk_read(), self.reading(EXPIRIES) as transaction:
                 prefixes = self._digests.expiries
                 self._renewed_prefixes.update(each for each in prefixes if self._renewals(transaction, each).exist())
+                self._large_keys = {
+                    run: keys_of_large_rows(self.prefetcher.cursor(transaction, RUN_NAMES[run]))
+                    for run in self._digests.runs
+                }
             self._key_tree = DigestedTree(self, KEYS, self._digests.keys)
             self._expiry_tree = DigestedTree(self, EXPIRIES, self._digests.expiries)
             self._sweeper = Sweeper(self, self._key_tree, self._expiry_tree, self._changing, self._new_namespace)
@@ -292,10 +299,11 @@ class StateEnvironment(StateReader):
 
     def _measure_rows(self) -> None:
         with self.reading(META) as transaction:
-            trees = [transaction.stat(database) for database in (self._keys, *self._runs_to_read)]
+            trees = [transaction.stat(database) for database in (self._keys, *self._runs_to_read.databases)]
         self.readahead.set_size(sum(tree["entries"] for tree in trees), sum(tree["overflow_pages"] for tree in trees))
         state_bytes = sum(tree["psize"] * (tree["leaf_pages"] + tree["overflow_pages"]) for tree in trees)
         self._long_scans.set_size(state_bytes)
+        self.prefetcher.measure()
         self.merge_demand.state_bytes = state_bytes
 
     def _update_range(self, state: MachineState) -> None:
@@ -435,10 +443,10 @@ class StateEnvironment(StateReader):
         The transactions have a bounded size, because LMDB never releases the memory of their dirty pages.
         """
         run = self._run_databases[number]
-        with self.readahead.bulk_read(), self.writing() as transaction:
+        with self.prefetcher.bulk_read(), self.writing() as transaction:
             if transaction.stat(run)["entries"]:
-                transaction.drop(run, delete=False)
-        found, cost = EMPTY_SUM, 0
+                self.empty_run(transaction, number)
+        found, cost, self._large_keys[number] = EMPTY_SUM, 0, []
         is_all = False
         while not is_all:
             self._pace.begin_transaction()
@@ -450,6 +458,7 @@ class StateEnvironment(StateReader):
                     cursor.putmulti(leaves, append=True)
                     found = add_to_sum(found, leaves)
                     cost += cost_of_leaves(leaves)
+                    self._large_keys[number] += keys_of_large_rows(leaves)
                     size += sum(map(len, map(_leaf_in, leaves)))
                     is_all = not leaves
         self._merger.record_filled(number, cost)
@@ -502,7 +511,7 @@ class StateEnvironment(StateReader):
 
     def scrub(self) -> bool:
         """Verify the next rows for corruption. Returns False if the pass is complete and the next is not yet due."""
-        with self.readahead.bulk_read():
+        with self.prefetcher.bulk_read():
             return self.scrubbing.step()
 
     def runs_bytes(self) -> int:
@@ -549,7 +558,8 @@ class StateEnvironment(StateReader):
         """Publish the list of runs to readers. Call this after committing a transaction that changed the list."""
         self._runs: RunNumbers = tuple(self._digests.runs)
         """The visible runs, newest first."""
-        self._runs_to_read = tuple([self._run_databases[run] for run in self._runs])
+        large = frozenset((position, key) for position, run in enumerate(self._runs) for key in self._large_keys[run])
+        self._runs_to_read = VisibleRuns(tuple([self._run_databases[run] for run in self._runs]), large)
         self.run_sizes: tuple[int, ...] = tuple([self._bytes_of((run,)) for run in reversed(self._runs)])
         """The disk space of each visible run, oldest first. Any thread may read it."""
         self.merge_demand.runs_bytes = sum(self.run_sizes)

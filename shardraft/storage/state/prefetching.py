@@ -1,0 +1,208 @@
+"""Asks the kernel for exactly the pages that a merge, a snapshot or the scrub will read next.
+
+Adjacent rows lie on pages all over the file. If the state exceeds the memory, the kernel's readahead (``readahead``)
+therefore reads up to a hundred pages for each one that is needed, and evicts them before their turn. Without readahead,
+each page would wait for the disk by itself. py-lmdb reveals no page numbers, so this module finds them in the file.
+
+The requests are only hints: a corrupt page ends them, and the read that follows detects the corruption.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+import sys
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, nullcontext, suppress
+from itertools import groupby
+from typing import Any, Final
+
+from shardraft.platform.processes import machine_memory_bytes
+from shardraft.storage.environment import Environment
+from shardraft.storage.state.namespaces import AFTER_ALL_KEYS
+from shardraft.storage.state.pages import HEADER, NUMBER, OVERFLOWS, ROW, TREE
+
+CACHED_SHARE_MAX: Final = 0.75
+"""A state that takes more than this share of the memory is prefetched. A smaller one gains more from readahead."""
+WINDOW_PAGES_MIN: Final = 16
+WINDOW_PAGES_MAX: Final = 128
+"""A cursor requests the pages ahead of it in windows, which double in size up to this one."""
+REQUEST_BYTES_MAX: Final = 128 << 10
+"""Linux may ignore the rest of a larger request."""
+_BAD_PAGE: Final = (OSError, OverflowError, IndexError, struct.error)
+
+
+class _Page:
+    """A branch or leaf page. As a sequence, it has the keys of its rows."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+        self._offsets = struct.unpack_from(f"<{(HEADER.unpack_from(data)[2] - HEADER.size) // 2}H", data, HEADER.size)
+
+    def __len__(self) -> int:
+        return len(self._offsets)
+
+    def __getitem__(self, row: int) -> bytes:
+        at = self._offsets[row] + ROW.size
+        return self._data[at : at + ROW.unpack_from(self._data, at - ROW.size)[2]]
+
+    def branch_to(self, key: bytes) -> int:
+        """Return the row of a branch page that leads to ``key``. The first row has no key."""
+        return bisect_right(self, key, 1) - 1
+
+    def child(self, row: int) -> int:
+        low, high, _ = ROW.unpack_from(self._data, self._offsets[row])
+        return int(high << 32 | low)
+
+    def overflow(self, row: int) -> range:
+        """Return the numbers of the pages with the record of a leaf's row, or none if the leaf itself has it."""
+        size, flags, key_bytes = ROW.unpack_from(self._data, at := self._offsets[row])
+        if flags != OVERFLOWS:
+            return range(0)
+        (first,) = NUMBER.unpack_from(self._data, at + ROW.size + key_bytes)
+        return range(first, first + 1 + (HEADER.size + size - 1) // len(self._data))
+
+
+class Prefetcher:
+    """Prefetches pages of one environment while ``is_on``. Any thread may use it, with its own transaction."""
+
+    def __init__(self, environment: Environment) -> None:
+        self._environment = environment
+        self._roots = environment.lmdb.open_db()
+        self._page_bytes: int = environment.lmdb.stat()["psize"]
+        self._descriptor = -1
+        """The state's file, which is opened when it is first needed."""
+        self.is_on = False
+        self.measure()
+
+    def measure(self) -> None:
+        """Set ``is_on`` from the current sizes of the state and of the memory."""
+        memory_bytes = machine_memory_bytes() if hasattr(os, "posix_fadvise") else None
+        is_large = memory_bytes is not None and self._environment.used_bytes() > CACHED_SHARE_MAX * memory_bytes
+        if is_large and self._descriptor < 0:
+            with suppress(OSError):  # Without a free descriptor, readahead serves until the next call.
+                self._descriptor = os.open(self._environment.path / "data.mdb", os.O_RDONLY)
+                os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_RANDOM)
+        self.is_on = is_large and self._descriptor >= 0
+
+    def close(self) -> None:
+        if self._descriptor >= 0:
+            os.close(self._descriptor)
+        self._descriptor, self.is_on = -1, False
+
+    def bulk_read(self) -> AbstractContextManager[None]:
+        """Return the context for a bulk read that uses this object: readahead, unless pages are prefetched."""
+        return nullcontext() if self.is_on else self._environment.readahead.bulk_read()
+
+    def cursor(self, transaction: Any, name: bytes) -> Any:
+        """Return a cursor for reading many ascending rows of the database ``name``."""
+        cursor = transaction.cursor(self._environment.database(name))
+        return _PrefetchingCursor(cursor, self, self._tree(transaction, name)) if self.is_on else cursor
+
+    def request_rows(self, transaction: Any, name: bytes, db_keys: Iterable[bytes]) -> None:
+        """Request the leaves for these ascending keys, and the records of those that exist."""
+        if not self.is_on:
+            return
+        depth, root = self._tree(transaction, name)
+        level = [(root, list(db_keys))] if depth else []
+        with suppress(*_BAD_PAGE):
+            for _ in range(depth - 1):
+                pages = [(self._read(number), keys) for number, keys in level]
+                level = [
+                    (page.child(row), [*some]) for page, keys in pages for row, some in groupby(keys, page.branch_to)
+                ]
+                self._request(range(number, number + 1) for number, _ in level)
+            for number, keys in level:
+                leaf = self._read(number)
+                rows = [(bisect_left(leaf, key), key) for key in keys]
+                self._request(leaf.overflow(row) for row, key in rows if row < len(leaf) and leaf[row] == key)
+
+    def request_all(self, transaction: Any, name: bytes) -> None:
+        if self.is_on:
+            self.request_from(self._tree(transaction, name), b"", sys.maxsize)
+
+    def request_from(self, tree: tuple[int, int], db_key: bytes, pages_max: int) -> bytes:
+        """Request about ``pages_max`` pages with the rows from ``db_key`` on. Returns the first key beyond them."""
+        wanted: list[range] = []
+        end = AFTER_ALL_KEYS
+        with suppress(*_BAD_PAGE):
+            for leaf in self._leaves_from(*tree, db_key, min(pages_max, WINDOW_PAGES_MAX)) if tree[0] else ():
+                row = bisect_left(leaf, db_key)
+                while row < len(leaf) and pages_max > 0:
+                    if pages := leaf.overflow(row):
+                        wanted.append(pages)
+                        pages_max -= len(pages)
+                    row += 1
+                if row < len(leaf):
+                    end = leaf[row]
+                    break
+                pages_max -= 1
+            self._request(wanted)
+        return end
+
+    def _leaves_from(self, depth: int, number: int, db_key: bytes, at_once: int) -> Iterator[_Page]:
+        page = self._read(number)
+        if depth == 1:
+            yield page
+            return
+        first = page.branch_to(db_key)
+        for row in range(first, len(page)):
+            if depth == 2 and (row - first) % at_once == 0:
+                following = map(page.child, range(row, min(row + at_once, len(page))))
+                self._request(range(leaf, leaf + 1) for leaf in following)
+            yield from self._leaves_from(depth - 1, page.child(row), db_key, at_once)
+
+    def _tree(self, transaction: Any, name: bytes) -> tuple[int, int]:
+        """Return the depth and the root page of a database, as last committed before ``transaction`` began."""
+        _, depth, _, root = TREE.unpack(transaction.get(name, bytes(TREE.size), db=self._roots))
+        return depth, root
+
+    def _read(self, number: int) -> _Page:
+        return _Page(os.pread(self._descriptor, self._page_bytes, number * self._page_bytes))
+
+    def _request(self, wanted: Iterable[range]) -> None:
+        """Start reading these pages. Adjacent ones share a request, because network disks ration requests."""
+        joined: list[list[int]] = []
+        for first, end in sorted((pages.start, pages.stop) for pages in wanted if pages):
+            if joined and joined[-1][1] == first:
+                joined[-1][1] = end
+            else:
+                joined.append([first, end])
+        for first, end in joined:
+            for at in range(first * self._page_bytes, end_at := end * self._page_bytes, REQUEST_BYTES_MAX):
+                os.posix_fadvise(self._descriptor, at, min(REQUEST_BYTES_MAX, end_at - at), os.POSIX_FADV_WILLNEED)
+
+
+class _PrefetchingCursor:
+    """Wraps an LMDB cursor, and requests the next window of pages whenever the cursor leaves the current one."""
+
+    def __init__(self, cursor: Any, prefetcher: Prefetcher, tree: tuple[int, int]) -> None:
+        self._cursor = cursor
+        self._prefetcher = prefetcher
+        self._tree = tree
+        self._start = self._end = b""
+        self._window_pages = WINDOW_PAGES_MIN
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._cursor, name)
+
+    def set_range(self, db_key: bytes) -> bool:
+        self._reach(db_key)
+        return bool(self._cursor.set_range(db_key))
+
+    def next(self) -> bool:
+        is_found = bool(self._cursor.next())
+        if is_found:
+            self._reach(bytes(self._cursor.key()))
+        return is_found
+
+    def __iter__(self) -> Iterator[Any]:
+        for db_key in self._cursor.iternext(keys=True, values=False):
+            self._reach(bytes(db_key))
+            yield db_key, self._cursor.value()
+
+    def _reach(self, db_key: bytes) -> None:
+        if not self._start <= db_key < self._end:
+            self._start, self._end = db_key, self._prefetcher.request_from(self._tree, db_key, self._window_pages)
+            self._window_pages = min(2 * self._window_pages, WINDOW_PAGES_MAX)

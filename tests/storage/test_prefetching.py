@@ -1,0 +1,153 @@
+"""Beyond memory, bulk reads request the pages that they need and few others, and lookups skip large neighbors."""
+
+import os
+import re
+from random import Random
+
+import pytest
+
+from shardraft.kv.commands import Stored
+from shardraft.storage.state import prefetching, reading, runs
+from shardraft.storage.state.prefetching import CACHED_SHARE_MAX, WINDOW_PAGES_MAX
+from shardraft.storage.state.runs import LARGE_LEAF_BYTES_MIN
+from tests.contracts.store_world import flush, scanned, state_at
+from tests.storage.test_digests import started_store
+from tests.storage.test_hidden_keys import PAGE_BYTES
+from tests.storage.test_readahead import record_readahead
+
+pytestmark = pytest.mark.linux
+
+
+def table_of(index, numbers):
+    """Each value has a unique mark in its middle. Two thirds of them need overflow pages."""
+    halves = {number: bytes((150, 1_200, 3_000)[number % 3]) for number in numbers}
+    return {b"%0200d" % n: Stored(index, half + b"<%d:%d>" % (index, n) + half) for n, half in halves.items()}
+
+
+def pages_with(store, index, numbers):
+    """Return, for each of these values, the pages of the file that have its mark. Some may be free."""
+    data, found = (store.directory / "state" / "data.mdb").read_bytes(), {}
+    for mark in re.finditer(rb"<%d:(\d+)>" % index, data):
+        found.setdefault(int(mark[1]), set()).add(mark.start() // PAGE_BYTES)
+    return [found[number] for number in numbers]
+
+
+@pytest.fixture
+def requested(monkeypatch):
+    """Make the memory tiny. Returns the list that receives the number of each requested page."""
+    pages, advise = [], os.posix_fadvise
+
+    def record(descriptor, offset, size, advice):
+        if advice == os.POSIX_FADV_WILLNEED:
+            pages.extend(range(offset // PAGE_BYTES, (offset + size) // PAGE_BYTES))
+        advise(descriptor, offset, size, advice)
+
+    monkeypatch.setattr(os, "posix_fadvise", record)
+    monkeypatch.setattr(prefetching, "machine_memory_bytes", lambda: 1)
+    return pages
+
+
+@pytest.fixture
+def store(disk_world, requested, monkeypatch):
+    """A main tree with 1,500 keys in four levels, and a run that overwrites 30 of them."""
+    store = started_store(disk_world)
+    flush(store, state_at(1, 1), table_of(1, range(1_500)), 1)
+    monkeypatch.setattr("shardraft.storage.state.writing.SMALL_FLUSH_RECORDS_MAX", 1)
+    flush(store, state_at(1, 2), table_of(2, range(0, 1_500, 50)), 2)
+    requested.clear()
+    return store
+
+
+def test_a_merge_requests_its_runs_and_the_rows_that_it_replaces_but_no_others(store, requested, monkeypatch):
+    numbers = range(0, 1_500, 50)
+    needed = pages_with(store, 1, numbers) + pages_with(store, 2, numbers)
+    has_readahead = record_readahead(monkeypatch, store, runs, "merge_leaves")
+    store.state.purge()
+    assert all(pages & set(requested) for pages in needed)
+    assert len(set(requested)) < 5 * len(numbers)
+    assert has_readahead == {False}
+    expected = table_of(1, range(1_500)) | table_of(2, numbers)
+    assert all(store.get(1, key) == stored for key, stored in expected.items())
+
+
+def scrub(store):
+    while store.state.scrub():
+        pass
+
+
+@pytest.mark.parametrize("work", [lambda store: store.spool_snapshot(1, 1, 1), scrub])
+def test_a_snapshot_and_the_scrub_request_every_record(store, requested, work):
+    work(store)
+    unique = set(requested)
+    assert all(pages & unique for pages in pages_with(store, 1, range(1_500)) + pages_with(store, 2, [0, 50, 1_450]))
+
+
+def test_a_cursor_requests_a_bounded_window_ahead(store, requested):
+    with store.state.reading(reading.KEYS) as transaction:
+        rows = list(transaction.cursor())
+        for row, expected in zip(store.state.prefetcher.cursor(transaction, reading.KEYS), rows, strict=True):
+            assert row == expected
+            assert len(requested) <= 2 * WINDOW_PAGES_MAX + 2, "the leaves, and the pages of their large records"
+            requested.clear()
+
+
+def test_a_client_s_scan_and_a_state_that_fits_request_nothing(store, requested, monkeypatch):
+    assert len(list(scanned(store, 1))) == 1_500
+    assert not requested
+    for spare_bytes, is_on in (-2, True), (2, False):
+        memory_bytes = store.state.used_bytes() / CACHED_SHARE_MAX + spare_bytes
+        monkeypatch.setattr(prefetching, "machine_memory_bytes", lambda size=memory_bytes: size)
+        store.state.prefetcher.measure()
+        assert store.state.prefetcher.is_on is is_on
+    store.spool_snapshot(1, 1, 1)
+    store.state.purge()
+    assert not requested
+
+
+def test_a_corrupt_page_only_ends_the_requests(store, monkeypatch):
+    random, read = Random(1), os.pread
+
+    def read_corrupt(*arguments):
+        page = bytearray(read(*arguments))
+        for _ in range(random.randrange(4) if page else 0):
+            page[random.randrange(random.choice([40, len(page)]))] = random.randrange(256)
+        return bytes(page)
+
+    monkeypatch.setattr(os, "pread", read_corrupt)
+    monkeypatch.setattr(os, "posix_fadvise", lambda *_: None)
+    with store.state.reading(reading.KEYS) as transaction:
+        rows = list(transaction.cursor())
+        for _ in range(10):
+            assert list(store.state.prefetcher.cursor(transaction, reading.KEYS)) == rows
+            store.state.prefetcher.request_rows(transaction, reading.KEYS, [key for key, _ in rows])
+
+
+class Recording:
+    """Wraps a transaction and its cursors, and records the size of each value that a cursor returns."""
+
+    def __init__(self, wrapped, sizes):
+        self._wrapped, self._sizes = wrapped, sizes
+
+    def __getattr__(self, name):
+        return getattr(self._wrapped, name)
+
+    def cursor(self, *arguments):
+        return Recording(self._wrapped.cursor(*arguments), self._sizes)
+
+    def value(self):
+        self._sizes.append(len(value := self._wrapped.value()))
+        return value
+
+
+@pytest.mark.parametrize("is_reopened", [False, True])
+def test_a_lookup_does_not_read_a_large_neighbor_in_a_run(disk_world, monkeypatch, is_reopened):
+    monkeypatch.setattr("shardraft.storage.state.writing.SMALL_FLUSH_RECORDS_MAX", 1)
+    store, small, large = started_store(disk_world), Stored(1, b"small"), Stored(2, bytes(LARGE_LEAF_BYTES_MIN))
+    flush(store, state_at(1, 1), {b"a": small, b"b": small}, 1)
+    flush(store, state_at(1, 2), {b"b": large, b"c": large}, 2)
+    store = disk_world.reopen(store) if is_reopened else store
+    sizes, look_up = [], reading.look_up_keys
+    monkeypatch.setattr(reading, "look_up_keys", lambda first, *rest: look_up(Recording(first, sizes), *rest))
+    assert store.get(1, b"a") == small, "the older run's leaf has the same key as a large one"
+    assert max(sizes) < LARGE_LEAF_BYTES_MIN
+    assert [store.get(1, key) for key in (b"b", b"bb", b"c")] == [large, None, large]
