@@ -362,7 +362,7 @@ bench-scaling: $(VENV)/benching $(COMPILE)
 ## install the other systems, as far as pip has them
 bench-deps: $(VENV)/benching
 	$(INSTALL) --group bench-peers
-	@echo "for the rest, on Debian: apt-get install --no-install-recommends redis-server redis-tools nats-server nghttp2-client"
+	@echo "for the rest, on Debian: apt-get install --no-install-recommends redis-server nats-server nghttp2-client"
 
 ## puts per second on this machine
 bench-puts: $(VENV)/benching $(COMPILE)

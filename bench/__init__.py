@@ -7,22 +7,17 @@ and durability guarantee. Start reading at ``__main__``.
 - ``__main__``: the command line of the comparison.
 - ``harness``: the plan, the workloads, the measurements and the report.
 - ``systems``: one adapter per measured system.
-- ``proxied_cluster``: a cluster behind nginx, for ``tunnel`` and the tests.
+- ``proxied_cluster``: a cluster behind nginx, for the tests.
 - ``used_store``: the steps of ``size`` that measure a store with deleted keys, and queues.
 - ``story``: the step of ``size`` that loads, repairs, copies and restores a cluster beside a checked bystander.
 - ``capacity``: two programs that measure what added hosts and learners give.
 
 The other modules are separate programs (``python -m bench.NAME``):
 
-- ``agreement``: checks that ``shardraft bench`` and the comparison report the same rates.
 - ``busy_hosts``: a bystander's calls and locks during heavy work under CPU quotas, beside etcd.
-- ``first_minutes``: cluster startup time, and the latency of a blocking put.
 - ``fleet``: the cost of many idle watchers, in-memory replicas and registrations, beside etcd.
-- ``full_logs``: the time that a host takes to start with full logs.
-- ``gateway``: the cost of idle and stalled connections to the HTTP gateway.
 - ``http_comparison``: the HTTP gateway beside etcd and an earlier version, and with several processes.
 - ``large_tree``: the cost of large read trees to the voters, in the simulator.
-- ``learner_parts``: CPU time and traffic of a learner with four parts, compared with an undivided one.
 - ``local_replica``: read latency of ``router.open_replica``.
 - ``local_store``: puts and gets of ``open_local``, compared with sqlite3.
 - ``lone_caller``: one blocking caller with one shard and with eight, beside etcd.
@@ -32,11 +27,8 @@ The other modules are separate programs (``python -m bench.NAME``):
 - ``profile_puts``: a CPU profile of puts.
 - ``publish``: writes the tables of docs/reference/performance.md from the saved results in ``results``.
 - ``read_tree``: replication delay at each tier of learners.
-- ``replica_reads``: read throughput of a learner under each read policy.
 - ``shards``: CPU, memory and turn length by the number of shards. Its hosts run in ``timed_host``.
 - ``size``: the cost of each operation by the number of keys, cached and not. Its hosts run in ``evicting_host``.
 - ``slow_disks``: shardraft beside etcd while every sync is delayed.
 - ``tls``: the cost of TLS.
-- ``tunnel``: the cost of connecting through nginx.
-- ``watches``: the cost of watchers to a learner.
 """

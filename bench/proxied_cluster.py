@@ -1,4 +1,4 @@
-"""Three hosts behind examples/deploy/nginx.conf on loopback, for ``bench.tunnel`` and ``make test-nginx``."""
+"""Three hosts behind examples/deploy/nginx.conf on loopback, for ``make test-nginx``."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ LEARNER: Final = 101
 
 
 class ProxiedCluster:
-    """A cluster behind nginx. Clients must set SSL_CERT_FILE to ``web_ca``. Without ``https``, nginx serves HTTP."""
+    """A cluster behind nginx. Clients must set SSL_CERT_FILE to ``web_ca``."""
 
-    def __init__(self, directory: Path, *, tls: bool, https: bool = True) -> None:
+    def __init__(self, directory: Path, *, tls: bool) -> None:
         self.port, self.passthrough_port, *ports = free_ports(10)
         self.addresses = {member: f"{LOOPBACK}:{ports.pop()}" for member in (*HOSTS, LEARNER, 4)}
         self.gateways = {host: f"{LOOPBACK}:{ports.pop()}" for host in HOSTS}
-        self.url = f"{'https' if https else 'http'}://{LOOPBACK}:{self.port}/store"
+        self.url = f"https://{LOOPBACK}:{self.port}/store"
         # nginx gets a separate CA, so that it holds no certificate that the cluster trusts.
         self._web = Authority.create(directory / "web", "web").issue("nginx", "read", serves=[LOOPBACK])
         self.web_ca = self._web / "ca.crt"
@@ -38,7 +38,7 @@ class ProxiedCluster:
         text = re.sub(r"10\.0\.0\.(\d):7400", lambda found: self.addresses[int(found[1])], EXAMPLE.read_text())
         text = re.sub(r"10\.0\.0\.(\d):7480", lambda found: self.gateways[int(found[1])], text)
         for old, new in {
-            "listen 443 ssl": f"listen {LOOPBACK}:{self.port}{' ssl' if self.url.startswith('https') else ''}",
+            "listen 443 ssl": f"listen {LOOPBACK}:{self.port} ssl",
             "listen 7443": f"listen {LOOPBACK}:{self.passthrough_port}",
             "/etc/nginx/web": str(self._web),
             "/run/nginx.pid": str(directory / "nginx.pid"),

@@ -1,6 +1,6 @@
 """Runs one block in its own process: starts the system, runs the rows, and prints each outcome as a line of JSON.
 
-The process leads a process group that contains all servers and load generators. It kills that group when its standard
+The process leads a process group that contains all servers and clients. It kills that group when its standard
 input is closed, which happens when the parent has finished or was killed.
 
     python -m bench.harness.block DIRECTORY < block.json
@@ -19,10 +19,10 @@ from pathlib import Path
 import anyio
 
 from bench.harness.launching import StartError
-from bench.harness.ports import DrivenSystem, Servers, System
+from bench.harness.ports import Servers, System
 from bench.harness.rows import Block, Measurement, Outcome, Row
 from bench.harness.stage import Stage
-from bench.harness.workloads import run_driven_row, run_row
+from bench.harness.workloads import run_row
 from bench.systems import find_system
 
 CONNECT_SECONDS_MAX = 60.0
@@ -83,17 +83,12 @@ class BlockRunner:
         seconds_max = row.seconds + row.warm_up_seconds + ROW_SECONDS_EXTRA * max(1, row.times) + row.records / 1_000
         try:
             with anyio.fail_after(seconds_max):
-                found = await self._measure(stage, row)
+                found = await run_row(stage, row)
         except Exception as error:
             return self._outcome(row, failure=describe(error))
         if found.wrong:
             return self._outcome(row, failure=f"read back something else: {found.wrong:,} of {found.read_back:,} wrong")
         return self._outcome(row, measurement=found)
-
-    async def _measure(self, stage: Stage, row: Row) -> Measurement:
-        if isinstance(self._system, DrivenSystem):
-            return await run_driven_row(stage, row, self._system.driver(stage.servers, stage.client))
-        return await run_row(stage, row)
 
     def fail_remaining(self, failure: str) -> None:
         for row in self._remaining:

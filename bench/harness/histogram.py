@@ -22,14 +22,6 @@ def encode_latencies(latencies_ns: array[int]) -> str:
     return _text(histogram)
 
 
-def encode_counts(counts: Iterable[tuple[float, int]]) -> str:
-    """Return an encoded histogram of (milliseconds, count) pairs, as reported by external load generators."""
-    histogram = _empty()
-    for milliseconds, count in counts:
-        histogram.record_value(min(max(1, round(1000 * milliseconds)), LATENCY_US_MAX), count)
-    return _text(histogram)
-
-
 def merge(encoded: Iterable[str]) -> str:
     """Return the sum of encoded histograms. The empty string represents an empty histogram."""
     total = _empty()
@@ -47,11 +39,6 @@ def percentiles_ms(encoded: str, wanted: Iterable[float]) -> tuple[float, ...] |
     if not histogram.get_total_count():
         return None
     return tuple(histogram.get_value_at_percentile(percentage) / 1000 for percentage in wanted)
-
-
-def count_of(encoded: str) -> int:
-    """Return the number of latencies in an encoded histogram."""
-    return int(HdrHistogram.decode(encoded.encode()).get_total_count()) if encoded else 0
 
 
 def _empty() -> HdrHistogram:

@@ -17,8 +17,8 @@ from bench.harness.rows import YCSB_MIXES, Block, Cluster, Kind, Row
 
 BLOCK_SECONDS_EXTRA = 90.0
 ROW_SECONDS_EXTRA = 20.0
-PUTTERS = ("shardraft", "etcd", "redis", "nats", "pysyncobj", "pysyncobj-at-once", "shardraft-asyncio", "etcd-h2load")
-READERS = ("shardraft", "etcd", "redis", "nats", "redis-benchmark", "etcd-h2load", "shardraft-asyncio")
+PUTTERS = ("shardraft", "etcd", "redis", "nats", "pysyncobj", "pysyncobj-at-once", "shardraft-asyncio")
+READERS = ("shardraft", "etcd", "redis", "nats", "shardraft-asyncio")
 
 
 @attrs.frozen(slots=True, kw_only=True)
@@ -45,7 +45,6 @@ class Scale:
     idle_settle_seconds: float = 8.0
     idlers: tuple[str, ...] = ("shardraft", "etcd", "redis", "nats", "pysyncobj")
     memory_systems: tuple[str, ...] = ("shardraft", "etcd", "redis", "nats", "pysyncobj-at-once")
-    simulated_seeds: int = 20
     minutes_max: float = 55.0
 
 
@@ -54,8 +53,8 @@ QUICK = Scale(
     seconds=1.2,
     warm_up_seconds=0.4,
     rounds=1,
-    putters=("shardraft", "etcd", "pysyncobj-at-once", "etcd-h2load"),
-    readers=("shardraft", "etcd", "redis", "redis-benchmark", "etcd-h2load"),
+    putters=("shardraft", "etcd", "pysyncobj-at-once"),
+    readers=("shardraft", "etcd", "redis"),
     in_flight=(1, 64, 256),
     batches=(100,),
     records=20_000,
@@ -70,7 +69,6 @@ QUICK = Scale(
     idle_settle_seconds=4.0,
     idlers=("shardraft", "etcd"),
     memory_systems=("shardraft", "etcd"),
-    simulated_seeds=4,
     minutes_max=8.0,
 )
 MEMORY_RECORDS = 100_000
@@ -79,9 +77,6 @@ LISTED_KEYS = 20_000
 CONTENTION_SECONDS_MAX = 2.0
 IDLE_SHARDS = 1_000
 SYNC_DELAY_MS = 5.0
-SIMULATED_SHARDS = 2
-SIMULATED_LEARNERS = 2
-"""The simulated shards and learners match the defaults of ``shardraft sim``."""
 
 
 def make_plan(scale: Scale, systems: dict[str, System], *, kinds: Iterable[str] = ()) -> list[Block]:
@@ -90,7 +85,7 @@ def make_plan(scale: Scale, systems: dict[str, System], *, kinds: Iterable[str] 
     ``kinds`` selects rows by key prefix; if it is empty, all rows are selected. The kinds ``asynchronous``,
     ``blocking`` and ``contention`` select the rows of those published tables.
     """
-    parts = (_puts, _reads, _mixes, _workers, _contenders, _variations, _failover_idle_memory, _simulated)
+    parts = (_puts, _reads, _mixes, _workers, _contenders, _variations, _failover_idle_memory)
     layouts = [layout for part in parts for layout in part(scale)]
     blocks: list[Block] = []
     for name, cluster, rows in layouts:
@@ -223,12 +218,3 @@ def _failover_idle_memory(scale: Scale) -> list[LayoutOptions]:
     layouts.append(("shardraft", Cluster(shards=IDLE_SHARDS), [many]))
     memory = Row(key="memory", kind=Kind.MEMORY, records=MEMORY_RECORDS)
     return [*layouts, *((name, Cluster(), [memory]) for name in scale.memory_systems)]
-
-
-def _simulated(scale: Scale) -> list[LayoutOptions]:
-    events = Row(key="simulator-events", kind=Kind.SIMULATION, times=scale.simulated_seeds)
-    idle = Row(key="simulator-idle", kind=Kind.SIMULATED_IDLE, seconds=scale.seconds)
-    return [
-        ("simulator", Cluster(shards=SIMULATED_SHARDS, readers=SIMULATED_LEARNERS), [events]),
-        ("simulator", Cluster(shards=SIMULATED_SHARDS), [idle]),
-    ]

@@ -6,9 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Literal, Protocol, runtime_checkable
 
-import attrs
-
-from bench.harness.rows import Cluster, Kind, Row
+from bench.harness.rows import Cluster, Kind
 
 
 class Servers(Protocol):
@@ -94,36 +92,3 @@ class Failing(Protocol):
 
     async def restart(self, name: str) -> None:
         """Restart the named process, and wait until the cluster is healthy."""
-
-
-@attrs.frozen(slots=True)
-class Driven:
-    """A load generator's report: the operation count, the duration, and an encoded latency histogram."""
-
-    operations: int
-    seconds: float
-    histogram: str
-
-
-class Driver(Protocol):
-    """Runs an external load generator."""
-
-    async def prepare(self, row: Row) -> None:
-        """Write the data that the row reads."""
-
-    async def drive(self, row: Row, seconds: float) -> Driven:
-        """Run the load generator. Raises ``DriverError`` if it fails or its report cannot be parsed."""
-
-    async def check(self, row: Row, driven: Sequence[Driven]) -> tuple[int, int]:
-        """Verify all runs of the row against the system. Returns the numbers of checked and wrong operations."""
-
-
-class DriverError(Exception):
-    """A load generator failed."""
-
-
-@runtime_checkable
-class DrivenSystem(Protocol):
-    """A system whose rows are run by a ``Driver`` instead of by calls of a ``Client``."""
-
-    def driver(self, servers: Servers, client: Client) -> Driver: ...

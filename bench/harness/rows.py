@@ -24,12 +24,7 @@ class Kind(StrEnum):
     FAILOVER = "failover"
     IDLE = "idle"
     MEMORY = "memory"
-    SIMULATION = "simulator-events"
-    SIMULATED_IDLE = "simulator-idle"
 
-
-SIMULATED = frozenset({Kind.SIMULATION, Kind.SIMULATED_IDLE})
-"""The kinds of rows that run the simulator in a separate process, and start no servers."""
 
 CONTENDING_ROUTERS = 10
 CONTENTION_MIXES = {
@@ -87,7 +82,7 @@ class Row:
     """The number of keys to write beforehand."""
     mix: str = ""
     times: int = 0
-    """The number of failovers, or of simulated seeds."""
+    """The number of failovers."""
 
     @property
     def unit(self) -> str:
@@ -98,8 +93,6 @@ class Row:
             return "entries"
         if self.kind is Kind.GET_MANY:
             return "keys"
-        if self.kind in SIMULATED:
-            return "events" if self.kind is Kind.SIMULATION else "simulated seconds"
         return "gets" if self.kind in (Kind.GETS, Kind.STALE_GETS) else "operations"
 
     @property
@@ -121,8 +114,6 @@ class Row:
             Kind.CONTENDERS: f"{work}, {self.in_flight:,} tasks on {self.routers:,} routers",
             Kind.IDLE: "idle",
             Kind.MEMORY: f"memory after {self.records:,} keys",
-            Kind.SIMULATION: f"simulator events, default faults and every invariant, {self.times} seeds",
-            Kind.SIMULATED_IDLE: "simulated seconds per second, idle",
         }[self.kind] + (f", for {self.seconds:.0f} s" if self.key.endswith("-steady") else "")
 
     @classmethod

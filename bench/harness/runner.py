@@ -120,7 +120,7 @@ def _exit_reason(process: subprocess.Popen[bytes], log: Path) -> str:
 
 
 def _kill(process: subprocess.Popen[bytes]) -> None:
-    """Kill the block's remaining processes: the client, the servers and the load generators."""
+    """Kill the block's remaining processes: the clients and the servers."""
     try:
         os.killpg(process.pid, signal.SIGKILL)
     except ProcessLookupError:

@@ -107,15 +107,12 @@ def _against(key: str, system: str, bound: float, text: str, other_key: str = ""
 _PER_CLIENT_TARGETS = (
     _against("puts-64", "etcd", 4.0, "rate / etcd's"),
     _against("puts-256", "etcd", 5.0, "rate / etcd's"),
-    _against("puts-64", "etcd-h2load", 2.0, "rate / etcd's with h2load"),
-    _against("puts-256", "etcd-h2load", 2.5, "rate / etcd's with h2load"),
     _against("batches-100", "etcd", 3.0, "rate / etcd's in transactions of 100"),
     _against("gets-64", "etcd", 6.0, "rate / etcd's"),
     _against("gets-256", "etcd", 8.0, "rate / etcd's"),
     _against("stale-gets-64", "etcd", 8.0, "rate / etcd's serializable"),
     _against("stale-gets-256", "etcd", 10.0, "rate / etcd's serializable"),
     _against("stale-gets-256", "redis", 5.0, "rate / Redis sub-replica's"),
-    _against("stale-gets-256", "redis-benchmark", 1.2, "rate / Redis sub-replica's with redis-benchmark"),
     _against("get-many-100", "etcd", 25.0, "keys/s / etcd's gets/s, 256 in flight", "gets-256"),
 )
 TARGETS = (
@@ -155,8 +152,6 @@ TARGETS = (
         for mix in ("lock", "counter", "transfer", "cross-shard")
         for many in ("1000", "200-routers")
     ),
-    Target("simulator-events", "events/s on one core", rate, 20_000, True, system="simulator"),
-    Target("simulator-idle", "simulated s per s on one core", rate, 200, True, system="simulator"),
 )
 
 

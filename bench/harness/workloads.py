@@ -11,12 +11,11 @@ import attrs
 
 from bench.harness.contenders import run_contenders
 from bench.harness.failover import failover
-from bench.harness.histogram import count_of, encode_latencies
+from bench.harness.histogram import encode_latencies
 from bench.harness.keys import value_of
 from bench.harness.load import Load
-from bench.harness.ports import Driver
 from bench.harness.process import Meter, Usage
-from bench.harness.rows import SIMULATED, Kind, Measurement, Row
+from bench.harness.rows import Kind, Measurement, Row
 from bench.harness.stage import Stage
 from bench.harness.workers import run_workers
 from bench.harness.ycsb import ycsb
@@ -30,25 +29,6 @@ SEED = 20_14
 async def run_row(stage: Stage, row: Row) -> Measurement:
     """Run one row through the system's client. Errors propagate to the caller."""
     return await _RUN[row.kind](stage, row)
-
-
-async def run_driven_row(stage: Stage, row: Row, driver: Driver) -> Measurement:
-    """Run one row with an external load generator."""
-    await driver.prepare(row)
-    warm_up = [await driver.drive(row, row.warm_up_seconds)] if row.warm_up_seconds else []
-    meter = Meter(stage.servers.pids)
-    meter.begin()
-    driven = await driver.drive(row, row.seconds)
-    usage = meter.end()
-    stage.servers.check()
-    checked, wrong = await driver.check(row, [*warm_up, driven])
-    return attrs.evolve(
-        measurement(None, usage, read_back=checked, wrong=wrong),
-        operations=driven.operations,
-        calls=count_of(driven.histogram),
-        seconds=driven.seconds,
-        histogram=driven.histogram,
-    )
 
 
 async def _writes(stage: Stage, row: Row) -> Measurement:
@@ -216,4 +196,4 @@ _RUN: dict[Kind, Callable[[Stage, Row], Awaitable[Measurement]]] = {
     Kind.IDLE: _idle,
     Kind.MEMORY: _memory,
 }
-assert set(_RUN) == set(Kind) - SIMULATED, "every kind of row can be run; these have a driver"
+assert set(_RUN) == set(Kind), "every kind of row can be run"

@@ -6,14 +6,10 @@ through ``System.missing``. Start reading at ``shardraft``.
 - ``shardraft``: this project, with a trio or an asyncio client.
 - ``slow_sync``: simulates a slow disk for any server.
 - ``etcd``: etcd with a Python gRPC client.
-- ``etcd_h2load``: etcd with h2load as the load generator.
 - ``etcd_messages``: encodes and decodes etcd's protobuf messages.
 - ``redis``: Redis with redis-py.
-- ``redis_benchmark``: Redis with redis-benchmark as the load generator.
 - ``nats``: NATS JetStream.
 - ``pysyncobj``: PySyncObj.
-- ``simulator``: shardraft's simulator.
-- ``simulating``: the child process that runs the simulations.
 - ``unoffered``: the base class for clients that support only some calls.
 """
 
@@ -25,25 +21,19 @@ from bench.harness.ports import System
 def all_systems() -> dict[str, System]:
     """Return all systems by name."""
     from bench.systems.etcd import Etcd
-    from bench.systems.etcd_h2load import EtcdH2load
     from bench.systems.nats import Nats
     from bench.systems.pysyncobj import PySyncObj
     from bench.systems.redis import Redis
-    from bench.systems.redis_benchmark import RedisBenchmark
     from bench.systems.shardraft import Shardraft
-    from bench.systems.simulator import Simulator
 
     found: list[System] = [
         Shardraft("shardraft", "trio"),
         Shardraft("shardraft-asyncio", "asyncio"),
         Etcd(),
-        EtcdH2load(),
         Redis(),
-        RedisBenchmark(),
         Nats(),
         PySyncObj("pysyncobj", sends_at_once=False),
         PySyncObj("pysyncobj-at-once", sends_at_once=True),
-        Simulator(),
     ]
     return {system.name: system for system in found}
 

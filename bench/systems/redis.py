@@ -93,11 +93,6 @@ class RedisClient(BaseClient):
             if cursor == 0:
                 return list(found.items())
 
-    async def information(self, *, of_last: bool) -> dict[str, Any]:
-        """Return the ``INFO stats`` counters of the last replica if ``of_last`` is set, otherwise of the primary."""
-        counters: dict[str, Any] = await (self._last if of_last else self._primary).info("stats")
-        return counters
-
     async def close(self) -> None:
         await self._primary.aclose()
         await self._last.aclose()

@@ -14,7 +14,7 @@ import anyio
 
 from bench.harness.launching import LOOPBACK, Processes, free_ports
 from bench.harness.ports import Servers
-from bench.harness.rows import SIMULATED, Cluster, Kind
+from bench.harness.rows import Cluster, Kind
 from bench.harness.workers import BlockingClient, Tenure
 from bench.systems.slow_sync import SlowDisk
 from shardraft import __version__, build
@@ -170,7 +170,7 @@ class ShardraftWorker:
 class Shardraft:
     """shardraft, from the checkout that contains the benchmark."""
 
-    offers = frozenset(Kind) - SIMULATED
+    offers = frozenset(Kind)
     is_ordered = True
     promise = "fsync on a majority"
     promise_in_full = "A write is acknowledged once a majority of the shard's voters have it fsynced in their logs."

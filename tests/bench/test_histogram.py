@@ -6,7 +6,7 @@ from array import array
 
 import pytest
 
-from bench.harness.histogram import LATENCY_US_MAX, count_of, encode_counts, encode_latencies, merge, percentiles_ms
+from bench.harness.histogram import LATENCY_US_MAX, encode_latencies, merge, percentiles_ms
 
 
 def test_percentiles_of_a_thousand_latencies_are_exact_to_three_digits() -> None:
@@ -17,14 +17,7 @@ def test_percentiles_of_a_thousand_latencies_are_exact_to_three_digits() -> None
 def test_merged_histograms_equal_one_histogram_of_all_latencies() -> None:
     low, high = array("q", [1_000_000] * 90), array("q", [50_000_000] * 10)
     merged = merge([encode_latencies(low), "", encode_latencies(high)])
-    assert count_of(merged) == 100
     assert percentiles_ms(merged, [50, 90, 91]) == percentiles_ms(encode_latencies(low + high), [50, 90, 91])
-
-
-def test_counts_per_latency_give_the_same_histogram_as_individual_latencies() -> None:
-    assert encode_counts([(1.0, 3), (2.0, 1)]) == encode_latencies(
-        array("q", [1_000_000, 2_000_000, 1_000_000, 1_000_000])
-    )
 
 
 def test_latencies_outside_the_range_are_clamped() -> None:
@@ -36,4 +29,3 @@ def test_an_empty_histogram_has_no_percentiles() -> None:
     assert percentiles_ms("", [50]) is None
     assert percentiles_ms(encode_latencies(array("q")), [50]) is None
     assert merge([]) == ""
-    assert count_of("") == 0

@@ -11,7 +11,6 @@ from bench.harness.ports import System
 from bench.harness.rows import Kind
 from bench.harness.targets import OWN, TARGETS
 from bench.systems import all_systems
-from shardraft.sim.options import SimulationOptions
 from tests.bench.fake import FakeSystem
 
 
@@ -51,18 +50,6 @@ def test_the_full_plan_has_the_required_workloads() -> None:
     repeated = {key for key in keys if re.fullmatch(r"(puts|batches)-\d+", key)}
     assert {f"{key}-slow-sync" for key in repeated} <= keys
     assert "idle-shards-1000" in keys
-
-
-def test_the_simulator_is_measured_with_its_default_options_and_idle() -> None:
-    for scale in (FULL, QUICK):
-        events, idle = make_plan(scale, all_systems(), kinds=["simulator"])
-        assert [row.workload for row in (*events.rows, *idle.rows)] == [
-            f"simulator events, default faults and every invariant, {scale.simulated_seeds} seeds",
-            "simulated seconds per second, idle",
-        ]
-        assert events.cluster.shards == idle.cluster.shards == SimulationOptions(seed=1).shards
-        assert (1,) * events.cluster.readers == SimulationOptions(seed=1).learners
-        assert (events.cluster.members, idle.cluster.members, idle.cluster.readers) == (3, 3, 0)
 
 
 def test_systems_are_interleaved_and_reversed_in_the_second_round() -> None:

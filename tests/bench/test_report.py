@@ -111,7 +111,7 @@ def test_a_target_is_printed_beside_its_row_with_its_value_and_verdict() -> None
     slower = attrs.evolve(MEASURED, operations=2_000)
     text = printed(Results([outcome("puts-64", "shardraft"), outcome("puts-64", "etcd", slower)]))
     assert "rate / etcd's: 5, ≥ 4 ✓" in text
-    assert "rate / etcd's with h2load: ≥ 2, not measured" in text
+    assert "rate / etcd's: ≥ 4, not measured" in printed(Results([outcome("puts-64", "shardraft")]))
 
 
 def test_a_target_is_missed_below_its_bound_and_unknown_when_a_row_failed() -> None:

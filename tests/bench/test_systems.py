@@ -15,7 +15,6 @@ from bench.profile_puts import stacks_by_thread
 from bench.systems import all_systems, find_system
 from bench.systems import etcd_messages as messages
 from bench.systems.etcd import etcd_program, etcd_version
-from bench.systems.redis_benchmark import _bucket_counts
 from bench.systems.slow_sync import SlowDisk
 
 
@@ -61,10 +60,6 @@ def test_etcd_responses_are_decoded() -> None:
     assert messages.read_status(status) == messages.EtcdStatus(member=129, leader=129, revision=9)
     with pytest.raises(ValueError, match="field 1 is of a kind"):
         messages.read_entries(b"\x09" + bytes(8))
-
-
-def test_cumulative_counts_are_converted_to_counts_per_bucket() -> None:
-    assert _bucket_counts([(0.1, 5), (0.2, 8), (0.2, 8), (0.3, 10), (0.4, 10)]) == [(0.1, 5), (0.2, 3), (0.3, 2)]
 
 
 def test_stacks_are_counted_once_per_function_and_thread() -> None:
