@@ -12,7 +12,7 @@ logs together. At the host's limit, the entries that only learners need are drop
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Final
 
 from shardraft.host.context import HostContext
@@ -53,8 +53,6 @@ BACKLOG_FACTOR: Final = 2
 
 _Needs = dict[HostId, Index]
 """For each host or learner, the index above which it needs the entries of a log."""
-
-Compact = Callable[[tuple[ShardId, Index, Term]], None]
 
 
 class Compaction:
