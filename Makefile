@@ -364,6 +364,11 @@ bench-deps: $(VENV)/benching
 	$(INSTALL) --group bench-peers
 	@echo "for the rest, on Debian: apt-get install --no-install-recommends redis-server nats-server nghttp2-client"
 
+# Published tables always measure the compiled build, so PLAIN has no effect.
+## measure and publish the tables of docs/reference/performance.md that predate this release, or TABLES='tls shards'
+tables: bench-deps compiled
+	$(COMPILED_FIRST) $(BIN)/python -m bench.tables $(TABLES)
+
 ## puts per second on this machine
 bench-puts: $(VENV)/benching $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m bench --quick --systems shardraft --only puts,batches

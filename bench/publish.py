@@ -1,7 +1,7 @@
 """Writes the tables of docs/reference/performance.md from the results in bench/results.
 
     python -m bench.publish              # rewrite the page
-    python -m bench.publish tls splits   # first replace these results with the latest ones in bench/out/tables
+    python -m bench.publish tls shards   # first replace these results with the latest ones in bench/out/tables
 
 The page names each table in a comment, and this program replaces the text from there to the comment that ends it.
 """
@@ -19,6 +19,10 @@ from bench.harness.saved import DEFAULT_OUT, Figure, Table, saved_path
 RESULTS: Final = Path(__file__).resolve().with_name("results")
 PAGE: Final = RESULTS.parents[1] / "docs/reference/performance.md"
 GENERATED: Final = re.compile(r"<!-- table: ([\w-]+) -->\n.*?<!-- end of table -->\n", re.DOTALL)
+
+
+class Unpublishable(Exception):
+    """A result is missing, or must not replace the published table."""
 
 
 def with_tables(page: str, results: Path) -> str:
@@ -42,18 +46,31 @@ def incomplete_rows(published: Table, measured: Table) -> list[str]:
 
 
 def checked_result(name: str, out: Path, page: str, *, allows_fewer: bool) -> Table:
-    """Return the latest result of the table ``name``. Exits if it cannot replace the published one."""
+    """Return the latest result of the table ``name``. Raises ``Unpublishable``."""
     if name not in GENERATED.findall(page):
-        sys.exit(f"error: {PAGE.name} has no table {name!r}; its tables are: {', '.join(GENERATED.findall(page))}")
+        raise Unpublishable(f"{PAGE.name} has no table {name!r}; its tables are: {', '.join(GENERATED.findall(page))}")
     if not saved_path(name, out).exists():
-        sys.exit(f"error: {saved_path(name, out)} does not exist: run the table's benchmark first")
+        raise Unpublishable(f"{saved_path(name, out)} does not exist: run the table's benchmark first")
     measured, published = Table.read(saved_path(name, out)), RESULTS / f"{name}.json"
     if published.exists() and not allows_fewer and (labels := incomplete_rows(Table.read(published), measured)):
-        sys.exit(
-            f"error: the new table {name!r} lacks figures in the rows {labels}: "
-            "run the whole benchmark, or publish it with --allow-fewer"
+        raise Unpublishable(
+            f"the new table {name!r} lacks figures in the rows {labels}: "
+            f"run the whole benchmark, or accept that with `python -m bench.publish --allow-fewer {name}`"
         )
     return measured
+
+
+def publish_tables(names: list[str], out: Path, *, allows_fewer: bool = False) -> None:
+    """Publish the latest results of all these tables or of none, and rewrite the page. Raises ``Unpublishable``."""
+    page = PAGE.read_text(encoding="utf-8")
+    tables = {name: checked_result(name, out, page, allows_fewer=allows_fewer) for name in names}
+    for name, table in tables.items():
+        table.write(RESULTS / f"{name}.json")
+    try:
+        PAGE.write_text(with_tables(page, RESULTS), encoding="utf-8")
+    except FileNotFoundError as error:
+        advice = "run that table's benchmark, and publish the table by name"
+        raise Unpublishable(f"{error.filename} does not exist: {advice}") from None
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -64,14 +81,10 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--out", type=Path, default=DEFAULT_OUT, help="where the benchmarks saved (default: bench/out)")
     parser.add_argument("--allow-fewer", action="store_true", help="accept a table that lacks published figures")
     options = parser.parse_args(arguments)
-    page = PAGE.read_text(encoding="utf-8")
-    tables = {name: checked_result(name, options.out, page, allows_fewer=options.allow_fewer) for name in options.names}
-    for name, table in tables.items():
-        table.write(RESULTS / f"{name}.json")
     try:
-        PAGE.write_text(with_tables(page, RESULTS), encoding="utf-8")
-    except FileNotFoundError as error:
-        sys.exit(f"error: {error.filename} does not exist: run that table's benchmark, and publish the table by name")
+        publish_tables(options.names, options.out, allows_fewer=options.allow_fewer)
+    except Unpublishable as error:
+        sys.exit(f"error: {error}")
     print(f"Wrote the tables of docs/reference/{PAGE.name}. Check that the sentences around them still hold.")
 
 
