@@ -2,9 +2,8 @@
 
     python -m bench.read_tree
 
-"Visible" is the time from the acknowledgement of a write to the reply of the first read that returns it. Reads are
-issued back to back, so it includes one read through the system's Python client, which "read" shows separately. "Age" is
-the age that shardraft reports for a read with a bound of 100 ms. A separate process generates the load.
+A write is *visible* when a read returns it, counted from its acknowledgement. Reads are issued back to back, so this
+delay includes one read through the system's Python client, which is also shown. A separate process generates the load.
 
 shardraft's first tier replicates from the leader, like the replicas of etcd and Redis; in the "follower" rows it
 replicates from a follower. The systems are measured in alternation. Finally, parents are killed or paused in a tree of
@@ -26,12 +25,14 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 import attrs
 
 from bench.harness.launching import LOOPBACK, StartError
 from bench.harness.rows import Cluster
+from bench.harness.saved import Cell, Figure, save_table
 from bench.systems import etcd_messages
 from bench.systems.etcd import Etcd, EtcdServers
 from bench.systems.redis import Redis, RedisServers
@@ -42,9 +43,9 @@ from shardraft_router import Bounded, Router, Stale, open_router
 
 KEY = b"probe"
 VALUE = b"v" * 100
-BOUND = Bounded(0.1)
 WAIT_SECONDS_MAX = 60
 ROUNDS = 5
+LABELS = {"follower": "shardraft below a follower", "redis": "Redis"}
 
 
 @attrs.frozen
@@ -53,7 +54,6 @@ class Connection:
 
     put: Callable[[bytes, bytes], Awaitable[object]]
     get: Callable[[], Awaitable[bytes | None]]
-    router: Router | None = None
 
 
 @asynccontextmanager
@@ -66,7 +66,7 @@ async def connect_to(system: str, endpoint: str) -> AsyncIterator[Connection]:
                 reading = await router.read(KEY, policy=Stale())
                 return reading.value if reading.served_by == endpoint else None
 
-            yield Connection(router.put, read, router)
+            yield Connection(router.put, read)
     elif system == "etcd":
         import grpc
 
@@ -171,15 +171,10 @@ async def load(system: str, endpoint: str, rate: int) -> AsyncIterator[Callable[
         process.join()
 
 
-async def probe(writer: Connection, replica: Connection) -> tuple[float, float, float, float | None]:
-    """Write a value and poll ``replica`` until it returns that value.
-
-    Returns, in seconds: the write latency, the delay until the value is visible, the latency of one read, and the age
-    of a bounded read (None for systems other than shardraft).
-    """
+async def probe(writer: Connection, replica: Connection) -> tuple[float, float]:
+    """Write a value, and return the milliseconds that one read at ``replica`` takes and until the value is visible."""
     value = os.urandom(16)
     async with asyncio.timeout(WAIT_SECONDS_MAX):
-        sent = time.perf_counter()
         await writer.put(KEY, value)
         acknowledged = time.perf_counter()
         while await replica.get() != value:
@@ -189,18 +184,8 @@ async def probe(writer: Connection, replica: Connection) -> tuple[float, float, 
     began = time.perf_counter()
     await replica.get()
     read = time.perf_counter() - began
-    age = None if replica.router is None else (await replica.router.read(KEY, policy=BOUND)).age_seconds
     await asyncio.sleep(random.uniform(0.002, 0.01))
-    return acknowledged - sent, visible, read, age
-
-
-def quantile_ms(seconds: Sequence[float | None], share: float) -> str:
-    known = sorted(each for each in seconds if each is not None)
-    return f"{known[int(share * len(known))] * 1000:.2f}" if known else "-"
-
-
-def row(*cells: object) -> None:
-    print(f"{cells[0]:10}" + "".join(f"{cell:>13}" for cell in cells[1:]), flush=True)
+    return 1000 * read, 1000 * visible
 
 
 async def measure(systems: Sequence[str], rate: int, seconds: float) -> None:
@@ -213,24 +198,27 @@ async def measure(systems: Sequence[str], rate: int, seconds: float) -> None:
             for replica in connections[1:]:
                 await probe(connections[0], replica)
             chains[system] = endpoints[0], connections
-        for writes in (0, rate):
-            await measure_interleaved(chains, writes, seconds)
+        idle, loaded = [await measure_interleaved(chains, writes, seconds) for writes in (0, rate)]
+    rows: list[list[Cell]] = [[label, *idle[label][:2], *loaded[label][1:]] for label in idle]
+    header = ["replica", "one read, ms", "visible, ms", "visible under load, ms", "puts per second of that load"]
+    save_table("tier-delay", header, rows)
 
 
-async def measure_interleaved(chains: dict[str, tuple[str, list[Connection]]], writes: int, seconds: float) -> None:
-    samples = defaultdict(list)
-    rates = dict.fromkeys(chains, 0.0)
+async def measure_interleaved(
+    chains: dict[str, tuple[str, list[Connection]]], writes: int, seconds: float
+) -> dict[str, list[Figure]]:
+    """Return for each replica the two medians of its probes, and the rate that the load achieved."""
+    rounds = defaultdict(list)
     for system, (endpoint, (writer, *replicas)) in list(chains.items()) * ROUNDS:
         async with load(system, endpoint, writes) as achieved:
             for tier, replica in enumerate(replicas, 1):
-                end = time.perf_counter() + seconds / ROUNDS
+                end, probes = time.perf_counter() + seconds / ROUNDS, []
                 while time.perf_counter() < end:
-                    samples[system, tier].append(await probe(writer, replica))
-            rates[system] += achieved() / ROUNDS
-    for (system, tier), probes in samples.items():
-        put, visible, read, age = zip(*probes, strict=True)
-        figures = ((put, 0.5), (visible, 0.5), (visible, 0.95), (read, 0.5), (age, 0.5), (age, 0.95))
-        row(system, tier, f"{rates[system]:.0f}", *itertools.starmap(quantile_ms, figures))
+                    probes.append(await probe(writer, replica))
+                medians = map(median, zip(*probes, strict=True))
+                rounds[f"{LABELS.get(system, system)}, tier {tier}"].append((*medians, achieved()))
+    styles = (".2f", ".2f", ",.0f")
+    return {label: list(map(Figure.of, zip(*each, strict=True), styles)) for label, each in rounds.items()}
 
 
 # Recovery after the loss of a parent.
@@ -276,7 +264,6 @@ async def main() -> None:
     parser.add_argument("--seconds", type=float, default=3.0, help="for each row (default: %(default)s)")
     arguments = parser.parse_args()
     missing = {"etcd": Etcd().missing(), "redis": Redis().missing()}
-    row("ms", "tier", "writes/s", "put p50", "visible p50", "visible p95", "read p50", "age p50", "age p95")
     for system in arguments.systems:
         if missing.get(system):
             print(f"{system} is skipped: {missing[system]}")

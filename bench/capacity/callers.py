@@ -5,8 +5,9 @@ from __future__ import annotations
 import multiprocessing
 import random
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import cache
 from multiprocessing.connection import Connection
 from typing import NamedTuple
@@ -22,11 +23,14 @@ DATA = dict.fromkeys([*KEYS, b"few/1", b"few/2", b"few/3"], VALUE)
 ACCOUNTS = [b"account/%d" % number for number in range(3_000)]
 _PREPARING_MAX = 12
 """The number of callers that connect at once. More would starve the hosts."""
+SLOW_FACTOR = 4
+"""The usual quota divided by that of a slow server."""
 
-Call = Callable[[bytes], bool]
-"""Makes one call for a key, and returns whether the result is correct."""
+Call = Callable[[bytes], bool | str]
+"""Makes one call for a key. Returns False for a wrong result, and otherwise True or the endpoint that answered."""
 Workload = Callable[[str, ExitStack], Call]
 """Prepares calls to an endpoint. The stack closes at the end of the round."""
+Throttle = Callable[[Sequence[int], float], AbstractContextManager[None]]
 
 
 class Deployment(NamedTuple):
@@ -34,6 +38,8 @@ class Deployment(NamedTuple):
 
     endpoints: Sequence[str]
     pids: Sequence[int]
+    voter: str | None = None
+    """The endpoint of the voter beside learners, whose reads are counted separately."""
 
 
 class Setup(NamedTuple):
@@ -42,14 +48,18 @@ class Setup(NamedTuple):
     cluster: Deployment
     workload: Workload
     callers: int
+    throttle: Throttle = cpu_quota
+    slow_pid: int | None = None
 
 
 class Round(NamedTuple):
     calls_per_second: float
+    """Without the reads that ``Deployment.voter`` answered."""
     mean_ms: float
-    """The callers divided by the rate. A median would hide the pauses that the quota causes."""
+    """The callers divided by the rate of all calls. A median would hide the pauses that the quota causes."""
     quota_used: float
-    """The part of its quota that the busiest server used. If it is well below 1, something else limited the rate."""
+    """The part of its quota that the busiest server used, apart from a slow one. Near 1, it limited the rate."""
+    total_per_second: float
 
 
 # Workloads.
@@ -110,7 +120,7 @@ def check_balances(cluster: Deployment) -> None:
 
 def stale_reads(endpoint: str, _stack: ExitStack) -> Call:
     router, policy = _router(endpoint), Stale()
-    return lambda key: router.read(key, policy).value == VALUE
+    return lambda key: (reading := router.read(key, policy)).value == VALUE and reading.served_by
 
 
 def preferred_stale_reads(endpoint: str, stack: ExitStack) -> Call:
@@ -138,19 +148,19 @@ def redis_reads(endpoint: str, stack: ExitStack) -> Call:
 
 
 def _serve(pipe: Connection) -> None:
-    """In each round: prepare a workload, report that, make calls until the given time, and report their number."""
+    """In each round: prepare a workload, report that, make calls until the given time, and count them by result."""
     while True:
         workload, endpoint = pipe.recv()
         with ExitStack() as stack:
-            call, count = workload(endpoint, stack), 0
+            call, counts = workload(endpoint, stack), Counter[bool | str]()
             call(random.choice(KEYS))
-            pipe.send(0)
+            pipe.send(counts)
             end = pipe.recv()
-            while time.monotonic() < end or not count:
-                if not call(random.choice(KEYS)):
+            while time.monotonic() < end or not counts:
+                if not (result := call(random.choice(KEYS))):
                     raise RuntimeError(f"{workload.__name__} at {endpoint} returned a wrong result")
-                count += 1
-            pipe.send(count)
+                counts[result] += 1
+            pipe.send(counts)
 
 
 @contextmanager
@@ -172,10 +182,10 @@ def start_callers(count: int) -> Iterator[list[Connection]]:
         yield pipes
 
 
-def _exchange(callers: Sequence[Connection], messages: Sequence[object]) -> int:
+def _exchange(callers: Sequence[Connection], messages: Sequence[object]) -> Counter[object]:
     for pipe, message in zip(callers, messages, strict=True):
         pipe.send(message)
-    return sum(pipe.recv() for pipe in callers)
+    return sum((pipe.recv() for pipe in callers), Counter())
 
 
 def cpu_meter(pids: Sequence[int]) -> Callable[[], list[float]]:
@@ -193,16 +203,19 @@ def cpu_meter(pids: Sequence[int]) -> Callable[[], list[float]]:
 
 def measure(setup: Setup, pipes: Sequence[Connection], share: float, seconds: float) -> Round:
     """Run one round in which each server gets ``share`` of a core. The round lasts until its last call has ended."""
-    (endpoints, pids), callers = setup.cluster, pipes[: setup.callers]
+    (endpoints, pids, voter), callers = setup.cluster, pipes[: setup.callers]
     jobs = [(setup.workload, endpoints[number % len(endpoints)]) for number in range(len(callers))]
     # The callers connect before the quota begins, because so many handshakes would time out under it.
     for first in range(0, len(callers), _PREPARING_MAX):
         _exchange(callers[first : first + _PREPARING_MAX], jobs[first : first + _PREPARING_MAX])
-    with cpu_quota(pids, share):
+    pids = [pid for pid in pids if pid != setup.slow_pid]
+    slow_quota = setup.throttle([setup.slow_pid], share / SLOW_FACTOR) if setup.slow_pid else nullcontext()
+    with setup.throttle(pids, share), slow_quota:
         meter, began = cpu_meter(pids), time.monotonic()
-        calls = _exchange(callers, [began + seconds] * len(callers))
+        counts = _exchange(callers, [began + seconds] * len(callers))
         elapsed = time.monotonic() - began
-        return Round(calls / elapsed, 1000 * len(callers) * elapsed / calls, max(meter()) / elapsed / share)
+        rate, used = counts.total() / elapsed, max(meter()) / elapsed / share
+        return Round((counts.total() - counts[voter]) / elapsed, 1000 * len(callers) / rate, used, rate)
 
 
 def compare(

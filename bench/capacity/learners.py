@@ -4,7 +4,8 @@
 
 In "shardraft", routers choose their replicas. In "prefer", "etcd" and "redis", callers are assigned evenly to the
 replicas. etcd 3.5 allows only one learner, so its replicas are voting members. In the control, all callers are assigned
-to one replica of the larger cluster. Use an otherwise idle Linux machine.
+to one replica of the larger cluster. The quotas are those of control groups, which usually need root. Without them,
+the program stops and continues the servers with signals. Use an otherwise idle Linux machine.
 """
 
 from __future__ import annotations
@@ -16,8 +17,9 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from bench.capacity import callers, clients, regions
-from bench.capacity.callers import DATA, TIMEOUT_SECONDS, Deployment, Setup
-from bench.capacity.report import Report, parser_for
+from bench.capacity.callers import DATA, SLOW_FACTOR, TIMEOUT_SECONDS, Deployment, Setup, Throttle
+from bench.capacity.report import ONE_SLOW, Report, parser_for
+from bench.harness.cpu_quota import can_use_cgroups, cgroup_quotas, cpu_quota
 from bench.harness.launching import LOOPBACK, Processes
 from bench.harness.rows import Cluster
 from bench.harness.saved import Cell, Figure, save_table
@@ -34,8 +36,9 @@ async def start_shardraft(stack: ExitStack, replicas: int) -> Deployment:
     running = await asyncio.to_thread(stack.enter_context, cluster(hosts=1, shards=8, learners=replicas))
     async with open_router(running.endpoint) as router:
         await router.put_many(DATA)
-    _voter, *learners = sorted(running.pids)
-    return Deployment([running.endpoint_of(each) for each in learners], list(running.pids.values()))
+    members = sorted(running.pids)
+    voter, *learners = map(running.endpoint_of, members)
+    return Deployment(learners, [running.pids[each] for each in members], voter)
 
 
 async def start_etcd(stack: ExitStack, replicas: int) -> Deployment:
@@ -67,20 +70,22 @@ SYSTEMS = {
 }
 
 
-async def measure_gains(report: Report, system: str, options: argparse.Namespace) -> None:
+async def measure_gains(report: Report, system: str, throttle: Throttle, options: argparse.Namespace) -> None:
     label, start, reads = SYSTEMS[system]
     size, many = options.learners, options.callers * options.learners
     with ExitStack() as stack:
-        small, larger = await start(stack, 1), await start(stack, size)
-        control = Setup(Deployment(larger.endpoints[-1:], larger.pids), reads, many)
+        # The slow replica has its own cluster, because routers would still avoid it in the next setup.
+        small, larger, uneven = [await start(stack, replicas) for replicas in (1, size, size)]
+        control = Setup(larger._replace(endpoints=larger.endpoints[-1:]), reads, many, throttle)
         if system == "shardraft":
-            larger = larger._replace(endpoints=[",".join(larger.endpoints)])
+            larger, uneven = (each._replace(endpoints=[",".join(each.endpoints)]) for each in (larger, uneven))
             control = control._replace(workload=callers.preferred_stale_reads)
         setups = {
-            f"1 replica, {options.callers} callers": Setup(small, reads, options.callers),
-            f"1 replica, {many} callers": Setup(small, reads, many),
-            f"{size} replicas, {many} callers": Setup(larger, reads, many),
+            f"1 replica, {options.callers} callers": Setup(small, reads, options.callers, throttle),
+            f"1 replica, {many} callers": Setup(small, reads, many, throttle),
+            f"{size} replicas, {many} callers": Setup(larger, reads, many, throttle),
             f"{size} replicas, {many} callers at one": control,
+            f"{size} replicas, {many} callers, {ONE_SLOW}": Setup(uneven, reads, many, throttle, uneven.pids[-1]),
         }
         pipes = stack.enter_context(callers.start_callers(many))
         await asyncio.sleep(1)  # The last write must reach all replicas.
@@ -119,13 +124,15 @@ async def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--learners", type=int, choices=range(2, 17), default=4, metavar="N", help=size)
     options = parser.parse_args(arguments)
     await measure_routing(options.only, options.rounds * options.seconds, options.out)
-    report = Report("learners", f"{options.learners} replicas over 1", options.learners, options.out)
+    has_cgroups = can_use_cgroups(options.cpu_percent / 100 / SLOW_FACTOR)
+    throttle, name = (cgroup_quotas, "cgroup quotas") if has_cgroups else (cpu_quota, "stop signals")
+    report = Report("learners", f"{options.learners} replicas over 1", options.learners, options.out, name)
     missing = {"etcd": Etcd().missing(), "redis": Redis().missing()}
     for system in [each for each in SYSTEMS if each in options.only]:
         if missing.get(system):
             print(f"{system} is skipped: {missing[system]}")
         else:
-            await measure_gains(report, system, options)
+            await measure_gains(report, system, throttle, options)
     report.save()
 
 

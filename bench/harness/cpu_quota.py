@@ -7,7 +7,7 @@ import os
 import signal
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from multiprocessing.synchronize import Event
 from pathlib import Path
 
@@ -39,6 +39,21 @@ def cgroup_quota(pid: int, share: float) -> Iterator[None]:
         with suppress(ProcessLookupError):
             (former / "cgroup.procs").write_text(str(pid))
         group.rmdir()
+
+
+@contextmanager
+def cgroup_quotas(pids: Sequence[int], share: float) -> Iterator[None]:
+    with ExitStack() as stack:
+        for pid in pids:
+            stack.enter_context(cgroup_quota(pid, share))
+        yield
+
+
+def can_use_cgroups(share: float) -> bool:
+    """Try a quota of ``share``. Even root may lack the CPU controller, and the kernel refuses less than 1 %."""
+    with suppress(OSError), cgroup_quota(os.getpid(), share):
+        return True
+    return False
 
 
 @contextmanager
