@@ -8,6 +8,7 @@ and durability guarantee. Start reading at ``__main__``.
 - ``harness``: the plan, the workloads, the measurements and the report.
 - ``systems``: one adapter per measured system.
 - ``proxied_cluster``: a cluster behind nginx, for the tests.
+- ``timed_host``, ``evicting_host``: the host processes of ``shards`` and of ``size``.
 - ``used_store``: the steps of ``size`` that measure a store with deleted keys, and queues.
 - ``story``: the step of ``size`` that loads, repairs, copies and restores a cluster beside a checked bystander.
 - ``capacity``: two programs that measure what added hosts and learners give.
@@ -15,20 +16,23 @@ and durability guarantee. Start reading at ``__main__``.
 The other modules are separate programs (``python -m bench.NAME``):
 
 - ``busy_hosts``: a bystander's calls and locks during heavy work under CPU quotas, beside etcd.
+- ``distance``: what compression saves a distant learner, and how fast its snapshots arrive.
 - ``fleet``: the cost of many idle watchers, in-memory replicas and registrations, beside etcd.
 - ``http_comparison``: the HTTP gateway beside etcd and an earlier version, and with several processes.
 - ``large_tree``: the cost of large read trees to the voters, in the simulator.
 - ``local_replica``: read latency of ``router.open_replica``.
 - ``local_store``: puts and gets of ``open_local``, compared with sqlite3.
 - ``lone_caller``: one blocking caller with one shard and with eight, beside etcd.
+- ``machine_snapshots``: the cost of a state machine's checked snapshot.
 - ``machines``: throughput of ``router.machine``.
 - ``overload``: the calls that succeed in time when more are offered than the cluster can serve, beside etcd.
 - ``peers``: everyday blocking calls beside etcd, ZooKeeper, Consul, NATS, Valkey and PostgreSQL.
 - ``profile_puts``: a CPU profile of puts.
 - ``publish``: writes the tables of docs/reference/performance.md from the saved results in ``results``.
 - ``read_tree``: replication delay at each tier of learners.
-- ``shards``: CPU, memory and turn length by the number of shards. Its hosts run in ``timed_host``.
-- ``size``: the cost of each operation by the number of keys, cached and not. Its hosts run in ``evicting_host``.
+- ``shards``: CPU, memory and turn length by the number of shards.
+- ``size``: the cost of each operation by the number of keys, cached and not.
 - ``slow_disks``: shardraft beside etcd while every sync is delayed.
+- ``tables``: measures the published tables again, with their recorded commands.
 - ``tls``: the cost of TLS.
 """

@@ -7,14 +7,18 @@ This package is the server side. Applications that use a cluster import ``shardr
 - ``types``, ``levels``, ``errors``, ``config``, ``reporting``, ``octets``: basic values, feature levels, exceptions,
   settings, exit codes and bulk operations on byte strings.
 - ``raft``, ``kv``, ``shards``, ``learner``: one Raft group, the state machine, the shard map and the read tree.
-- ``requests``, ``placement``, ``admin``: client requests, the planner and administrative procedures. ``meta`` is the
-  former name of ``placement``.
+- ``requests``, ``placement``, ``admin``: client requests, the planner and administrative procedures.
+- ``meta``: the former name of ``placement``.
 - ``host``: one process as a pure state machine.
 - ``wire``, ``tls``, ``tunnel``, ``transport``: message encoding, TLS, WebSocket tunnels and connections.
 - ``storage``, ``platform``: persistence, and the differences between operating systems.
 - ``server``, ``sim``: the two drivers of a host, with real I/O and in a deterministic simulation.
-- ``cli``, ``gateway``, ``bulk``: the commands, the HTTP interface, and import and export.
-- ``local``, ``embedding``, ``testing``: hosts in child processes, for development, applications and their tests.
+- ``archive``: the continuous archive as pure code, which the simulator runs too.
+- ``archiving``: the I/O around ``archive``: the archiver that writes the files, and the code that reads them.
+- ``__main__``, ``cli``, ``gateway``: the entry point, the commands and the HTTP interface.
+- ``bulk``, ``benchmark``, ``deploy``: import and export, the load of ``shardraft bench``, and deployments on machines.
+- ``local``, ``testing``: whole clusters that end with their parent process, for ``shardraft dev`` and for tests.
+- ``embedding``: one supervised host that an application's processes share, for ``open_local`` and ``open_host``.
 - ``freezing``: the hook for PyInstaller.
 
 Start reading at docs/internals/architecture.md, and then at ``raft`` and ``host``.

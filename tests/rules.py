@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterator
 from functools import cache, lru_cache
 from pathlib import Path
@@ -220,6 +221,20 @@ def _loaded_by(module: Module) -> list[str]:
         for inner in range(node.body[0].lineno, (node.body[-1].end_lineno or 0) + 1)
     }
     return [target for line, target in imports_of(module) if line not in quiet]
+
+
+def list_mismatches(package: Path) -> list[str]:
+    """Return the differences between the directory ``package`` and the list of modules in its docstring.
+
+    An item of that list starts with one or more names in double backquotes, and a colon follows them.
+    """
+    docstring = ast.get_docstring(_parse((package / "__init__.py").read_text())) or ""
+    heads = re.findall(r"(?m)^- ((?:``[\w-]+``,\s+)*``[\w-]+``):", docstring)
+    listed = {name for head in heads for name in re.findall(r"[\w-]+", head)}
+    present = {path.stem for path in package.iterdir() if path.suffix in (".py", ".c")} - {"__init__"}
+    present |= {path.parent.name for path in package.glob("*/__init__.py")}
+    omitted = [f"{package}/__init__.py omits {name}" for name in sorted(present - listed)]
+    return omitted + [f"{package}/__init__.py lists {name}, which does not exist" for name in sorted(listed - present)]
 
 
 def too_long(name: str, text: str) -> list[tuple[str, int]]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -128,6 +129,22 @@ def test_the_router_reaches_only_the_packages_that_a_client_needs() -> None:
     assert packages <= base | {"shards", "kv", "requests", "placement", "admin", "wire", "tls", "router", "router.core"}
     assert "lmdb" not in reached
     assert "shardraft.tls.authority" not in reached
+
+
+def test_each_package_lists_exactly_its_modules_and_packages() -> None:
+    starts = [path for path in TEXTS if path.startswith(("shardraft/", "router/shardraft_router/", "bench/"))]
+    packages = [(ROOT / path).parent for path in starts if path.endswith("/__init__.py")]
+    assert ROOT / "shardraft/host" in packages
+    assert [problem for package in packages for problem in rules.list_mismatches(package)] == []
+
+
+def test_an_omitted_module_and_a_listed_one_that_does_not_exist_are_found(tmp_path: Path) -> None:
+    (tmp_path / "inner").mkdir()
+    for name in ("first.py", "native.c", "mentioned.py", "inner/__init__.py", "notes.txt"):
+        (tmp_path / name).touch()
+    (tmp_path / "__init__.py").write_text('"""Text.\n\n- ``first``, ``gone``,\n  ``native``: use ``mentioned``.\n"""')
+    problems = [problem.removeprefix(f"{tmp_path}/__init__.py ") for problem in rules.list_mismatches(tmp_path)]
+    assert problems == ["omits inner", "omits mentioned", "lists gone, which does not exist"]
 
 
 def test_files_and_functions_are_small() -> None:

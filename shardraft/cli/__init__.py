@@ -4,10 +4,14 @@ A command parses its arguments, calls a lower package, prints the result, and tu
 code. It must not implement a rule of the system: an application can do everything that a command can. A command's
 module is imported only when the command is invoked, so that ``--help`` is fast.
 
-Start with ``main``, whose ``SECTIONS`` maps each command to its module. Most modules are named after their command. The
-others are:
+Start with ``main``, whose ``SECTIONS`` maps each command to its module.
 
 - ``main``: the entry point, the list of commands, and error handling.
+- ``archive``, ``away``, ``backup``, ``bench``, ``certificates``, ``clients``, ``compact``, ``deploy``, ``dev``,
+  ``drain``, ``du``, ``expect``, ``gateway``, ``health``, ``history``, ``hosts``, ``level``, ``lock``, ``locks``,
+  ``member``, ``plan``, ``recover``, ``restore``, ``revert``, ``shards``, ``shrink``, ``sim``, ``split``, ``status``,
+  ``tokens``, ``transfer``, ``tree``, ``watch``: the commands of the same names.
+- ``deploy_install``, ``deploy_procedures``, ``deploy_rollout``: subcommands of ``deploy``.
 - ``data``: ``get``, ``put``, ``add``, ``keep``, ``delete``, ``scan`` and ``ls``.
 - ``deleting``: ``delete --prefix``.
 - ``bench_report``: the output of ``bench``.

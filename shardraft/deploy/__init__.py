@@ -27,6 +27,7 @@ To install a machine's directory, start with ``install``:
 - ``install_record``: what earlier runs did.
 - ``installed_files``: reads, checks and copies the files.
 - ``installed_credentials``: installs the certificates, and refuses a second copy of the deployment.
+- ``installed_authorities``: tracks the CAs that a machine trusts.
 - ``installed_tokens``: installs the token file without its revoked access tokens.
 - ``service_files``: writes a service's unit and options, and puts the former ones back.
 - ``interruptions``: replaces files that belong together.

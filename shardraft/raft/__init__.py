@@ -13,6 +13,7 @@ Start with the contract below, then read ``core`` and ``table``.
 - ``role``: the base class of the roles, and the rules for granting votes.
 - ``follower``, ``candidate``, ``leader``: the roles.
 - ``progress``: a leader's replication state for one follower.
+- ``commit_timer``: how long a leader's entries take to commit.
 - ``backlog``: the limit on what all leaders of a host send to lagging followers in one turn.
 - ``read_index``: ReadIndex and the leader lease.
 - ``membership``: configurations, their encoding, and quorum arithmetic.

@@ -19,7 +19,8 @@ Start reading at ``run``, then ``world`` and ``process``.
 - ``world``: one cluster with its clients, and the operations that faults and tests apply to it.
 - ``machines``: the layout of worlds whose hosts share machines within failure domains.
 - ``clock``: the queue of scheduled actions, and each machine's drifting clock.
-- ``process``: the main loop that drives one host. ``turn_cost`` gives its turns a duration under overload.
+- ``process``: the main loop that drives one host.
+- ``turn_cost``: the duration of its turns under overload.
 - ``client``: the driver of one router core.
 - ``network``: frames, streams, partitions and bandwidth limits.
 - ``peers``: connections between voter hosts, and from learners to their parents.

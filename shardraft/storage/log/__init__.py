@@ -9,7 +9,7 @@ This package never interprets an entry's payload, and never writes again after a
 - ``log``: ``SegmentedLog``, the interface that the store uses. Start reading here.
 - ``blocks``: the on-disk format of a block.
 - ``commits``: joins the batches of turns into blocks on the main loop, and reports when they are durable.
-- ``writers``: the threads that write blocks; ``block_writer.c`` is the compiled implementation.
+- ``writers``, ``block_writer``: the threads that write blocks, in Python and in C.
 - ``segment``: one segment file, and the spare segment that is created in advance.
 - ``segments``: the set of segments: starting new ones, deleting unneeded ones, and moving entries out of old ones.
 - ``shard_logs``: the in-memory index of each shard's entries.

@@ -10,6 +10,7 @@ These modules are not compiled, so their classes must not inherit from other cla
 - ``snapshots``: saves and restores an instance, also across releases of the class.
 - ``comparison``: finds state that a snapshot would lose.
 - ``class_attributes``: finds state that is kept in the class instead of the instance.
+- ``class_code``: reads the class's bytecode, to learn which attributes its commands may use.
 - ``storage``: reads and writes the machine's keys.
 - ``format``: the stored keys and records.
 - ``values``: Python values as JSON.
