@@ -40,7 +40,7 @@ class Readahead:
         self._switch = switch
         self._lock = threading.Lock()
         self._bulk_reads = 0
-        self._has_large_rows = False
+        self.has_large_rows = False
         switch(False)
 
     @contextmanager
@@ -54,7 +54,7 @@ class Readahead:
 
     def suspend(self) -> None:
         """Turn readahead off for lookups, until ``resume`` is called or a bulk read begins or ends."""
-        if self._bulk_reads and not self._has_large_rows:
+        if self._bulk_reads and not self.has_large_rows:
             self._switch(False)
 
     def resume(self) -> None:
@@ -76,13 +76,13 @@ class Readahead:
 
     def set_size(self, rows: int, pages: int) -> None:
         """Record how many rows the file has, and how many pages they take."""
-        self._has_large_rows = pages >= LARGE_ROW_PAGES_MIN * rows > 0
+        self.has_large_rows = pages >= LARGE_ROW_PAGES_MIN * rows > 0
         self._update(0)
 
     def _update(self, added_bulk_reads: int) -> None:
         with self._lock:
             self._bulk_reads += added_bulk_reads
-            self._switch(self._bulk_reads > 0 or self._has_large_rows)
+            self._switch(self._bulk_reads > 0 or self.has_large_rows)
 
 
 class LongScans:

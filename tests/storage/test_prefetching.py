@@ -7,10 +7,13 @@ from random import Random
 import pytest
 
 from shardraft.kv.commands import Stored
+from shardraft.shards.keyspace import Partitioning
 from shardraft.storage.state import prefetching, reading, runs
-from shardraft.storage.state.prefetching import CACHED_SHARE_MAX, WINDOW_PAGES_MAX
+from shardraft.storage.state.prefetching import CACHED_SHARE_MAX, RECORD_PAGES_MAX, WINDOW_PAGES_MAX, WINDOW_PAGES_MIN
 from shardraft.storage.state.runs import LARGE_LEAF_BYTES_MIN
+from tests.contracts.store_walks import WalkedHost
 from tests.contracts.store_world import flush, scanned, state_at
+from tests.kv.replica import put
 from tests.storage.test_digests import started_store
 from tests.storage.test_hidden_keys import PAGE_BYTES
 from tests.storage.test_readahead import record_readahead
@@ -102,6 +105,34 @@ def test_a_client_s_scan_and_a_state_that_fits_request_nothing(store, requested,
     store.spool_snapshot(1, 1, 1)
     store.state.purge()
     assert not requested
+
+
+def test_a_merge_requests_the_key_index_but_a_small_flush_does_not(disk_world, requested, monkeypatch):
+    host = WalkedHost(disk_world, Partitioning.HASH, shards=1)
+    for numbers in range(0, 2_000, 2), range(1, 2_000, 200):
+        host.apply([put(b"%0100d" % number, b"") for number in numbers])
+        requested.clear()
+        host.flush()
+    assert not requested
+    monkeypatch.setattr("shardraft.storage.state.writing.SMALL_FLUSH_RECORDS_MAX", 1)
+    host.apply([put(b"%0100d" % number, b"") for number in (3, 5)])
+    host.flush()
+    monkeypatch.setattr(host.store.state.prefetcher, "request_rows", lambda *_: None)
+    host.store.state.purge()
+    assert len(set(requested)) >= WINDOW_PAGES_MIN
+
+
+def test_the_request_for_a_replaced_record_is_bounded_and_large_rows_keep_readahead(store, requested, disk_world):
+    large = {b"large": Stored(3, bytes(4 * RECORD_PAGES_MAX * PAGE_BYTES))}
+    flush(store, state_at(1, 3), large, 3)
+    store.state.purge()
+    requested.clear()
+    with store.state.reading(reading.KEYS) as transaction:
+        store.state.prefetcher.request_rows(transaction, reading.KEYS, [store.state.namespaces[1].prefix + b"large"])
+    assert RECORD_PAGES_MAX < len(requested) < RECORD_PAGES_MAX + 5
+    other = started_store(disk_world)
+    flush(other, state_at(1, 3), large, 1)
+    assert not other.state.prefetcher.is_on
 
 
 def test_a_corrupt_page_only_ends_the_requests(store, monkeypatch):

@@ -110,21 +110,23 @@ class Indexer:
             return None, 0
         blocks, end = _next_blocks([self._state.prefetcher.cursor(transaction, run) for run in runs], start)
         for _, changes in merge_index(blocks, start, end, None, ONE_BLOCK, False):
-            stopped_at, rows = self._rows_for(transaction, changes, WRITTEN_PAGES_MAX)
+            stopped_at, rows = self._rows_for(transaction, changes, WRITTEN_PAGES_MAX, prefetches=True)
             self._tree.put(transaction, rows)
             merged = merge_index((changes,), start, stopped_at or end, None, ONE_BLOCK, False)
             return stopped_at or end or None, cost_of_blocks(len(rows), sum(count_in(block) for _, block in merged))
         return end or None, 0
 
     def _rows_for(
-        self, transaction: Transaction, changes: bytes, pages_max: int | None
+        self, transaction: Transaction, changes: bytes, pages_max: int | None, *, prefetches: bool = False
     ) -> tuple[bytes | None, list[Row]]:
         """Compute the writes that merge the block ``changes`` into the blocks of the main tree.
 
         Returns the first user key that ``pages_max`` left unmerged, if any, and the writes in ascending order.
         """
-        cursor = self._state.prefetcher.cursor(transaction, self._tree.name)
-        last_block = _last_block(transaction.cursor(self._tree.database))
+        cursor = transaction.cursor(self._tree.database)
+        last_block = _last_block(cursor)
+        if prefetches:
+            cursor = self._state.prefetcher.cursor(transaction, self._tree.name)
         rows: dict[bytes, Record] = {}
         key = first_index_key(changes, b"")
         pages = 0

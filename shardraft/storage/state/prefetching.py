@@ -15,7 +15,6 @@ import sys
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
-from itertools import groupby
 from typing import Any, Final
 
 from shardraft.platform.processes import machine_memory_bytes
@@ -28,6 +27,8 @@ CACHED_SHARE_MAX: Final = 0.75
 WINDOW_PAGES_MIN: Final = 16
 WINDOW_PAGES_MAX: Final = 128
 """A cursor requests the pages ahead of it in windows, which double in size up to this one."""
+RECORD_PAGES_MAX: Final = 32
+"""How much of a record is requested before it is replaced. A batch can delete more large records than fit in memory."""
 REQUEST_BYTES_MAX: Final = 128 << 10
 """Linux may ignore the rest of a larger request."""
 _BAD_PAGE: Final = (OSError, OverflowError, IndexError, struct.error)
@@ -55,13 +56,26 @@ class _Page:
         low, high, _ = ROW.unpack_from(self._data, self._offsets[row])
         return int(high << 32 | low)
 
+    def divide(self, keys: list[bytes]) -> Iterator[tuple[int, list[bytes]]]:
+        """Yield each child of a branch page to which some of the ascending ``keys`` lead, with those keys."""
+        start = 0
+        while start < len(keys):
+            row = self.branch_to(keys[start])
+            end = bisect_left(keys, self[row + 1], start + 1) if row + 1 < len(self) else len(keys)
+            yield self.child(row), keys[start:end]
+            start = end
+
     def overflow(self, row: int) -> range:
-        """Return the numbers of the pages with the record of a leaf's row, or none if the leaf itself has it."""
-        size, flags, key_bytes = ROW.unpack_from(self._data, at := self._offsets[row])
-        if flags != OVERFLOWS:
-            return range(0)
-        (first,) = NUMBER.unpack_from(self._data, at + ROW.size + key_bytes)
-        return range(first, first + 1 + (HEADER.size + size - 1) // len(self._data))
+        return _overflow_of(self._data, self._offsets[row])
+
+
+def _overflow_of(leaf: bytes, at: int) -> range:
+    """Return the numbers of the pages with the record of the row at offset ``at``, or none if the leaf has it."""
+    size, flags, key_bytes = ROW.unpack_from(leaf, at)
+    if flags != OVERFLOWS:
+        return range(0)
+    (first,) = NUMBER.unpack_from(leaf, at + ROW.size + key_bytes)
+    return range(first, first + 1 + (HEADER.size + size - 1) // len(leaf))
 
 
 class Prefetcher:
@@ -77,14 +91,14 @@ class Prefetcher:
         self.measure()
 
     def measure(self) -> None:
-        """Set ``is_on`` from the current sizes of the state and of the memory."""
+        """Set ``is_on`` from the sizes of the state and of the memory. Large rows keep readahead, which suits them."""
         memory_bytes = machine_memory_bytes() if hasattr(os, "posix_fadvise") else None
         is_large = memory_bytes is not None and self._environment.used_bytes() > CACHED_SHARE_MAX * memory_bytes
         if is_large and self._descriptor < 0:
             with suppress(OSError):  # Without a free descriptor, readahead serves until the next call.
                 self._descriptor = os.open(self._environment.path / "data.mdb", os.O_RDONLY)
                 os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_RANDOM)
-        self.is_on = is_large and self._descriptor >= 0
+        self.is_on = is_large and self._descriptor >= 0 and not self._environment.readahead.has_large_rows
 
     def close(self) -> None:
         if self._descriptor >= 0:
@@ -101,22 +115,20 @@ class Prefetcher:
         return _PrefetchingCursor(cursor, self, self._tree(transaction, name)) if self.is_on else cursor
 
     def request_rows(self, transaction: Any, name: bytes, db_keys: Iterable[bytes]) -> None:
-        """Request the leaves for these ascending keys, and the records of those that exist."""
+        """Request the leaves for these ascending keys, and the first pages of the records that they already have."""
         if not self.is_on:
             return
         depth, root = self._tree(transaction, name)
         level = [(root, list(db_keys))] if depth else []
         with suppress(*_BAD_PAGE):
             for _ in range(depth - 1):
-                pages = [(self._read(number), keys) for number, keys in level]
-                level = [
-                    (page.child(row), [*some]) for page, keys in pages for row, some in groupby(keys, page.branch_to)
-                ]
+                level = [each for number, keys in level for each in _Page(self._read(number)).divide(keys)]
                 self._request(range(number, number + 1) for number, _ in level)
             for number, keys in level:
                 leaf = self._read(number)
-                rows = [(bisect_left(leaf, key), key) for key in keys]
-                self._request(leaf.overflow(row) for row, key in rows if row < len(leaf) and leaf[row] == key)
+                # Searching the bytes is several times faster than bisecting. A false match only wastes a request.
+                rows = [at - ROW.size for at in map(leaf.find, keys) if at > HEADER.size]
+                self._request(_overflow_of(leaf, at)[:RECORD_PAGES_MAX] for at in rows)
 
     def request_all(self, transaction: Any, name: bytes) -> None:
         if self.is_on:
@@ -142,7 +154,7 @@ class Prefetcher:
         return end
 
     def _leaves_from(self, depth: int, number: int, db_key: bytes, at_once: int) -> Iterator[_Page]:
-        page = self._read(number)
+        page = _Page(self._read(number))
         if depth == 1:
             yield page
             return
@@ -158,8 +170,8 @@ class Prefetcher:
         _, depth, _, root = TREE.unpack(transaction.get(name, bytes(TREE.size), db=self._roots))
         return depth, root
 
-    def _read(self, number: int) -> _Page:
-        return _Page(os.pread(self._descriptor, self._page_bytes, number * self._page_bytes))
+    def _read(self, number: int) -> bytes:
+        return os.pread(self._descriptor, self._page_bytes, number * self._page_bytes)
 
     def _request(self, wanted: Iterable[range]) -> None:
         """Start reading these pages. Adjacent ones share a request, because network disks ration requests."""
@@ -204,5 +216,6 @@ class _PrefetchingCursor:
 
     def _reach(self, db_key: bytes) -> None:
         if not self._start <= db_key < self._end:
-            self._start, self._end = db_key, self._prefetcher.request_from(self._tree, db_key, self._window_pages)
+            self._start = self._start if db_key == self._end else db_key  # A merge returns to rows that it has passed.
+            self._end = self._prefetcher.request_from(self._tree, db_key, self._window_pages)
             self._window_pages = min(2 * self._window_pages, WINDOW_PAGES_MAX)

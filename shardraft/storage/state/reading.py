@@ -385,7 +385,9 @@ class StateReader(Environment):
             separate = map(SHARD_KEY.pack, self.expiry_indexes(transaction).covering(namespace))
             for prefix in (EXPIRY_INDEXES_KEY, *separate):
                 if prefix != namespace.prefix:
-                    check_namespace(transaction.cursor(self._expiries), EXPIRIES, prefix, stored.expiries, pause)
+                    check_namespace(
+                        self.prefetcher.cursor(transaction, EXPIRIES), EXPIRIES, prefix, stored.expiries, pause
+                    )
             self._namespaces_checked_for_snapshots[namespace.prefix] = checked
             for run, expected in stored.runs.items():
                 if (
