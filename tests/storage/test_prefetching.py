@@ -9,7 +9,13 @@ import pytest
 from shardraft.kv.commands import Stored
 from shardraft.shards.keyspace import Partitioning
 from shardraft.storage.state import prefetching, reading, runs
-from shardraft.storage.state.prefetching import CACHED_SHARE_MAX, RECORD_PAGES_MAX, WINDOW_PAGES_MAX, WINDOW_PAGES_MIN
+from shardraft.storage.state.prefetching import (
+    MEMORY_FACTOR,
+    PAGES_PER_MERGED_ROW,
+    RECORD_PAGES_MAX,
+    WINDOW_PAGES_MAX,
+    WINDOW_PAGES_MIN,
+)
 from shardraft.storage.state.runs import LARGE_LEAF_BYTES_MIN
 from tests.contracts.store_walks import WalkedHost
 from tests.contracts.store_world import flush, scanned, state_at
@@ -47,6 +53,7 @@ def requested(monkeypatch):
 
     monkeypatch.setattr(os, "posix_fadvise", record)
     monkeypatch.setattr(prefetching, "machine_memory_bytes", lambda: 1)
+    monkeypatch.setattr(prefetching, "PAGES_PER_MERGED_ROW", 0)
     return pages
 
 
@@ -94,13 +101,14 @@ def test_a_cursor_requests_a_bounded_window_ahead(store, requested):
             requested.clear()
 
 
-def test_a_client_s_scan_and_a_state_that_fits_request_nothing(store, requested, monkeypatch):
+def test_scans_dense_merges_and_a_state_that_fits_request_nothing(store, requested, monkeypatch):
     assert len(list(scanned(store, 1))) == 1_500
     assert not requested
-    for spare_bytes, is_on in (-2, True), (2, False):
-        memory_bytes = store.state.used_bytes() / CACHED_SHARE_MAX + spare_bytes
+    monkeypatch.setattr(prefetching, "PAGES_PER_MERGED_ROW", PAGES_PER_MERGED_ROW)
+    for rows, excess_pages, is_on in (0, 1, True), (1, 7, True), (1, 5, False), (0, -1, False):
+        memory_bytes = (store.state.used_bytes() - excess_pages * PAGE_BYTES) / MEMORY_FACTOR
         monkeypatch.setattr(prefetching, "machine_memory_bytes", lambda size=memory_bytes: size)
-        store.state.prefetcher.measure()
+        store.state.prefetcher.measure(rows)
         assert store.state.prefetcher.is_on is is_on
     store.spool_snapshot(1, 1, 1)
     store.state.purge()

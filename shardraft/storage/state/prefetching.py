@@ -1,6 +1,6 @@
 """Asks the kernel for exactly the pages that a merge, a snapshot or the scrub will read next.
 
-Adjacent rows lie on pages all over the file. If the state exceeds the memory, the kernel's readahead (``readahead``)
+Adjacent rows lie on pages all over the file. If the state far exceeds the memory, the kernel's readahead (``readahead``)
 therefore reads up to a hundred pages for each one that is needed, and evicts them before their turn. Without readahead,
 each page would wait for the disk by itself. py-lmdb reveals no page numbers, so this module finds them in the file.
 
@@ -22,8 +22,12 @@ from shardraft.storage.environment import Environment
 from shardraft.storage.state.namespaces import AFTER_ALL_KEYS
 from shardraft.storage.state.pages import HEADER, NUMBER, OVERFLOWS, ROW, TREE
 
-CACHED_SHARE_MAX: Final = 0.75
-"""A state that takes more than this share of the memory is prefetched. A smaller one gains more from readahead."""
+MEMORY_FACTOR: Final = 2
+PAGES_PER_MERGED_ROW: Final = 6
+"""A state is prefetched if it exceeds ``MEMORY_FACTOR`` times the memory by this many pages for each row of a merge.
+
+Otherwise much of what is read ahead gets used, and a large read costs far less per page than a single one.
+"""
 WINDOW_PAGES_MIN: Final = 16
 WINDOW_PAGES_MAX: Final = 128
 """A cursor requests the pages ahead of it in windows, which double in size up to this one."""
@@ -88,12 +92,13 @@ class Prefetcher:
         self._descriptor = -1
         """The state's file, which is opened when it is first needed."""
         self.is_on = False
-        self.measure()
+        self.measure(0)
 
-    def measure(self) -> None:
-        """Set ``is_on`` from the sizes of the state and of the memory. Large rows keep readahead, which suits them."""
-        memory_bytes = machine_memory_bytes() if hasattr(os, "posix_fadvise") else None
-        is_large = memory_bytes is not None and self._environment.used_bytes() > CACHED_SHARE_MAX * memory_bytes
+    def measure(self, merged_rows: int) -> None:
+        """Set ``is_on`` for merges of about ``merged_rows`` rows. Large rows keep readahead, which suits them."""
+        excess_bytes = self._environment.used_bytes() - PAGES_PER_MERGED_ROW * merged_rows * self._page_bytes
+        memory_bytes = machine_memory_bytes() if excess_bytes > 0 and hasattr(os, "posix_fadvise") else None
+        is_large = memory_bytes is not None and excess_bytes > MEMORY_FACTOR * memory_bytes
         if is_large and self._descriptor < 0:
             with suppress(OSError):  # Without a free descriptor, readahead serves until the next call.
                 self._descriptor = os.open(self._environment.path / "data.mdb", os.O_RDONLY)

@@ -260,6 +260,7 @@ class StateEnvironment(StateReader):
             self._update_range(image.state)
         self.sweep()
         self._measure_rows()
+        self.prefetcher.measure(MERGED_RUNS * records)
         self.merge_demand.flushed(images)
         return max(records * ROW_COST, self._merger.cost_of_runs - cost_before)
 
@@ -303,7 +304,6 @@ class StateEnvironment(StateReader):
         self.readahead.set_size(sum(tree["entries"] for tree in trees), sum(tree["overflow_pages"] for tree in trees))
         state_bytes = sum(tree["psize"] * (tree["leaf_pages"] + tree["overflow_pages"]) for tree in trees)
         self._long_scans.set_size(state_bytes)
-        self.prefetcher.measure()
         self.merge_demand.state_bytes = state_bytes
 
     def _update_range(self, state: MachineState) -> None:
