@@ -58,12 +58,12 @@ a host runs between two waits; and the non-waiting code on the path of each rout
 """
 
 HOT_MODULES: Final = (
-    "shardraft/host/commits.py",
-    "shardraft/host/flushing.py",
+    "shardraft/host/disk/commits.py",
+    "shardraft/host/disk/flushing.py",
     "shardraft/host/host.py",
     "shardraft/host/outbox.py",
-    "shardraft/host/pending.py",
     "shardraft/host/rounds.py",
+    "shardraft/host/serving/pending.py",
     "shardraft/host/timing.py",
     "shardraft/host/voter.py",
     "shardraft/raft/core.py",

@@ -11,9 +11,9 @@ import attrs
 from shardraft.config import Limits
 from shardraft.errors import StorageError
 from shardraft.host.outbox import Outbox
-from shardraft.host.pending import PendingRequests
 from shardraft.host.ports import Store
 from shardraft.host.replica import Replica, UnknownEntryKind
+from shardraft.host.serving.pending import PendingRequests
 from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import DELETE, PUT, PUT_EXPIRING, Batch, BatchCodec, Expiring, Stored, ttl_in, written_value
 from shardraft.kv.splits import decode_split_step

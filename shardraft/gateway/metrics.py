@@ -80,7 +80,7 @@ COUNTERS: Final = {
     "log_lines_dropped_total": "Lines that the process dropped because its standard error was stalled or failed.",
     "outdated_backup": "1 for up to a day while the last backup is by an older version, and may split transactions.",
 }
-"""The help text of each named counter in a status reply (``host.counters``)."""
+"""The help text of each named counter in a status reply (``host.status.counters``)."""
 STORAGE_GAUGES: Final = {
     "state_used_bytes": "Pages of the state file that hold data. They count towards the quota.",
     "disk_data_bytes": "The size of the state, plus the space that merging its recent writes needs.",
@@ -273,7 +273,7 @@ HISTOGRAMS: Final = {
     "write_latency": ("write_duration_seconds", "Time from receiving a batch of writes until its reply or timeout."),
     "read_latency": ("read_duration_seconds", "Time from receiving a read or scan until its reply or timeout."),
 }
-"""The metric and the help text of each histogram in a status reply (``host.counters``)."""
+"""The metric and the help text of each histogram in a status reply (``host.status.counters``)."""
 
 
 def render(own: ClusterView, cluster: ClusterView, backend: Backend) -> bytes:

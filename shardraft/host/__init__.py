@@ -43,31 +43,6 @@ Replicas:
 - ``tree``: the feed to children in the read tree, and a learner's links to its parents.
 - ``directory``: collects the learners below all voter hosts, for routers.
 
-Persistence:
-
-- ``commits``: log batches in flight, and the messages that wait for their sync.
-- ``flushing``: when applied state is written to disk.
-- ``compaction``: when logs are compacted, and for which replicas entries are retained.
-- ``sync_times``: the duration of recent syncs, which tells a slow disk from a stalled one.
-- ``memory``: the budgets that the caches and histories of all replicas share.
-- ``free_space``: how much disk space each kind of write may use.
-- ``disk_space``: leadership transfers and refused writes on low disk space.
-
-Requests:
-
-- ``clients``: admission checks and dispatch.
-- ``maps``: replies to requests for the shard map.
-- ``pending``: waiting requests and their deadlines.
-- ``delayed_replies``: slows bulk loaders before the write buffers are full.
-- ``overload``: detects overload, and decides which requests the host has no time for.
-- ``reply_pacing``: keeps large replies within the window of their connection.
-- ``lock_queues``: a leader's index of lock queues.
-- ``client_accounts``: attributes work and lock claims to clients.
-- ``claim_writes``: groups the writes of a contended lock's waiters.
-- ``readiness``: whether a rolling restart may move on from this process.
-- ``counters``: the counters for status replies and metrics.
-- ``recent_events``: the latest elections, splits, moves and restarts, for status replies.
-
 Shared by all parts:
 
 - ``context``: the state and services that each constructor receives.
@@ -77,10 +52,14 @@ Shared by all parts:
 Subpackages:
 
 - ``control``: administration: members, addresses, reports, feature levels, backup and recovery.
+- ``disk``: log syncs, flushes, compaction, and the budgets for memory and disk space.
 - ``identity``: which cluster a data directory belongs to, and who may connect.
+- ``locks``: a leader's lock queues, and the writes of their waiters.
 - ``reads``: freshness proofs and scans.
+- ``serving``: admitting and dispatching requests, overload, and pacing replies.
 - ``snapshots``: snapshot transfers.
 - ``splits``: shard splits, and the measurements that they are planned from.
+- ``status``: readiness, counters and recent events.
 - ``throttling``: detecting a lack of CPU time, and handing leaderships to faster voters.
 - ``transactions``: two-phase commit across shards.
 - ``watches``: the change history, and the long polls of watchers.

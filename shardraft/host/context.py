@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from shardraft.config import HostConfig
-from shardraft.host.commits import Commits
-from shardraft.host.flushing import Flusher
+from shardraft.host.disk.commits import Commits
+from shardraft.host.disk.flushing import Flusher
+from shardraft.host.disk.sync_times import SyncTimes
 from shardraft.host.outbox import Outbox
-from shardraft.host.pending import PendingRequests
 from shardraft.host.ports import Codec, Store
 from shardraft.host.reads.answerable import AnswerableReads
 from shardraft.host.replica import Replica
-from shardraft.host.sync_times import SyncTimes
+from shardraft.host.serving.pending import PendingRequests
 from shardraft.kv.time_slice import UNLIMITED, TimeSlice
 from shardraft.raft.backlog import BacklogBudget
 from shardraft.raft.log import MemoryMeter
@@ -24,14 +24,14 @@ if TYPE_CHECKING:
     from shardraft.host.control.archivers import Archivers
     from shardraft.host.control.levels import Levels
     from shardraft.host.control.reports import HostReporter
-    from shardraft.host.disk_space import DiskSpaceMonitor
+    from shardraft.host.disk.disk_space import DiskSpaceMonitor
     from shardraft.host.lifecycle import ReplicaLifecycle, ReplicaMaker
     from shardraft.host.local_time import LocalTime
-    from shardraft.host.readiness import ReadinessCheck
     from shardraft.host.reads.proofs import Proofs
     from shardraft.host.rounds import Rounds
     from shardraft.host.snapshots.service import SnapshotService
     from shardraft.host.splits.measuring import Measuring
+    from shardraft.host.status.readiness import ReadinessCheck
     from shardraft.host.throttling.monitor import ThrottlingMonitor
     from shardraft.host.transactions.reservations import Reservations
     from shardraft.host.transactions.service import Transactions

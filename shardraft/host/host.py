@@ -7,8 +7,6 @@ from random import Random
 
 from shardraft.config import HostConfig
 from shardraft.host import events
-from shardraft.host.clients import Clients
-from shardraft.host.compaction import Compaction
 from shardraft.host.context import HostContext
 from shardraft.host.control.addresses import AddressBook
 from shardraft.host.control.administration import Administration, Departure
@@ -18,11 +16,12 @@ from shardraft.host.control.fencing import Fencing
 from shardraft.host.control.levels import Levels
 from shardraft.host.control.recovery import Recovery
 from shardraft.host.control.reports import HostReporter
-from shardraft.host.disk_space import DiskSpaceMonitor
+from shardraft.host.disk.compaction import Compaction
+from shardraft.host.disk.disk_space import DiskSpaceMonitor
+from shardraft.host.disk.memory import MemoryBudgets
 from shardraft.host.lifecycle import ReplicaLifecycle, ReplicaMaker
 from shardraft.host.local_time import LocalTime
-from shardraft.host.lock_queues import LockQueues
-from shardraft.host.memory import MemoryBudgets
+from shardraft.host.locks.lock_queues import LockQueues
 from shardraft.host.messages import (
     Ask,
     HashCheck,
@@ -38,15 +37,16 @@ from shardraft.host.messages import (
     TransactionMessage,
 )
 from shardraft.host.ports import Codec, Recovered, RecoveredShard, Store, first_state
-from shardraft.host.readiness import ReadinessCheck
 from shardraft.host.reads.catch_up import CatchUp
 from shardraft.host.reads.proofs import Proofs
 from shardraft.host.rounds import Rounds
+from shardraft.host.serving.clients import Clients
 from shardraft.host.snapshots.outbound import OutboundSnapshots
 from shardraft.host.snapshots.service import SnapshotService
 from shardraft.host.splits.leader import SplitLeader
 from shardraft.host.splits.local import LocalSplits
 from shardraft.host.splits.measuring import Measuring
+from shardraft.host.status.readiness import ReadinessCheck
 from shardraft.host.throttling.monitor import ThrottlingMonitor
 from shardraft.host.timing import Deadlines, DiskWatch, Piggybacking, Timing
 from shardraft.host.transactions.reservations import Reservations

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from shardraft.host.client_accounts import ClientAccounts
-from shardraft.host.counters import Counters
 from shardraft.host.messages import LinkMessage, PeerMessage
-from shardraft.host.reply_pacing import ReplyPacing
+from shardraft.host.serving.client_accounts import ClientAccounts
+from shardraft.host.serving.reply_pacing import ReplyPacing
+from shardraft.host.status.counters import Counters
 from shardraft.host.turn import HostLogEvent, SnapshotCommand
 from shardraft.requests import ClientReply
 from shardraft.types import HostId

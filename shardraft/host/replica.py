@@ -13,8 +13,8 @@ import attrs
 
 from shardraft.config import Limits
 from shardraft.errors import InvalidArgument, WrongShard
-from shardraft.host.pending import Pending, PendingRequests
 from shardraft.host.reads.scans import scan_page
+from shardraft.host.serving.pending import Pending, PendingRequests
 from shardraft.host.transactions.held_keys import (
     blocker_of_get,
     blocker_of_scan,

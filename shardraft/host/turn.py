@@ -63,7 +63,7 @@ class DiskUsage:
     siblings_bytes: int = 0
     """The sum of ``unused_bytes - merge_bytes`` over the other processes on this disk."""
     reuses_pages: bool = False
-    """Whether writes are assumed to fit into the free pages of the state file (``free_space.PageReuse``)."""
+    """Whether writes are assumed to fit into the free pages of the state file (``disk.free_space.PageReuse``)."""
     has_spare_runs: bool = True
     """Whether the store could write the flushes of a split without merging first."""
 

@@ -10,13 +10,13 @@ from typing import Final, TypeAlias
 import attrs
 
 from shardraft.errors import NotLeader, Overloaded, SessionExpired, ShardraftError, TooLarge
-from shardraft.host.claim_writes import ClaimWrites
 from shardraft.host.context import HostContext
 from shardraft.host.expiry import ExpiryTimer
+from shardraft.host.locks.claim_writes import ClaimWrites
 from shardraft.host.messages import DelegatedChunk, HashCheck, SnapshotChunkReply, SnapshotDelegationReply
-from shardraft.host.pending import Pending
 from shardraft.host.reads.answerable import AnswerableReads
 from shardraft.host.replica import HashChecker, Replica
+from shardraft.host.serving.pending import Pending
 from shardraft.host.splits.durations import TransactionDurations
 from shardraft.host.splits.load import Load
 from shardraft.host.turn import ReplicaStopped
@@ -269,7 +269,7 @@ class Voter(Replica):
         return self.machine.transactions.blocks(batch) and self.machine.sessions.result_of(batch) is None
 
     def append_deferred(self, pending: Pending, batch: Batch, now_us: int) -> None:
-        """Append a write that has waited for a hold, or for its group of ``claim_writes``."""
+        """Append a write that has waited for a hold, or for its group of ``locks.claim_writes``."""
         assert isinstance(pending.request, WriteRequest)
         payload = pending.request.payload
         try:

@@ -7,7 +7,7 @@ from heapq import nlargest
 from operator import sub
 from typing import Final
 
-from shardraft.host.client_accounts import ClientAccount
+from shardraft.host.serving.client_accounts import ClientAccount
 from shardraft.requests.clients import (
     LISTED_CLIENTS_MAX,
     NAME_CHARACTERS_MAX,

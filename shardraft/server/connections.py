@@ -9,7 +9,6 @@ from typing import Final, TypeAlias
 import attrs
 
 from shardraft.errors import ErrorCode, ProtocolError, ShardraftError, Unavailable
-from shardraft.host.client_accounts import ClientAccount
 from shardraft.host.events import (
     ConnectionClosed,
     Event,
@@ -23,6 +22,7 @@ from shardraft.host.host import Host
 from shardraft.host.identity.guard import IdentityGuard
 from shardraft.host.identity.incarnations import Start
 from shardraft.host.messages import MESSAGES_TO_PARENT, LevelNotice
+from shardraft.host.serving.client_accounts import ClientAccount
 from shardraft.host.turn import FenceHosts
 from shardraft.levels import KEEPALIVE_LEVEL
 from shardraft.requests import AddressRequest, ClientRequest, ErrorReply, MapRequest, StatusRequest

@@ -64,7 +64,7 @@ class LinkContext:
     refusals: dict[str, str] = attrs.Factory(dict)
     """Maps an endpoint to the reason for its latest rejection of this process, if a retry cannot fix that rejection.
 
-    See ``host.readiness``.
+    See ``host.status.readiness``.
     """
     via: TunnelUrl | None = None
     peer_statuses: dict[HostId, PeerStatus] = attrs.Factory(dict)

@@ -1,7 +1,7 @@
 """Asks the other hosts whether the shards for which this host has found no leader have one.
 
 A host receives Raft messages only on connections that its peers open. If they dial an outdated address, it receives
-nothing, just as in a stopped cluster. Its own connections still work, so it can ask (``host.readiness``).
+nothing, just as in a stopped cluster. Its own connections still work, so it can ask (``host.status.readiness``).
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ class Pace:
     """Pauses the flush thread between the transactions of a flush. ``clock`` and ``sleep`` use seconds.
 
     The pauses are budgeted from the idle time before the flush, so back-to-back flushes hardly pause. Otherwise writes
-    that fill the buffer faster than it is flushed would have to wait for the pauses (``host.flushing``).
+    that fill the buffer faster than it is flushed would have to wait for the pauses (``host.disk.flushing``).
     """
 
     def __init__(

@@ -6,9 +6,9 @@ import attrs
 
 from shardraft.config import Limits
 from shardraft.host.outbox import Outbox
-from shardraft.host.pending import PendingRequests
 from shardraft.host.ports import RecoveredShard, Store
 from shardraft.host.replica import LearnerReplica
+from shardraft.host.serving.pending import PendingRequests
 from shardraft.host.turn import StateBatch
 from shardraft.host.watches.history import SAVED_BYTES_MAX
 from shardraft.kv.state_machine import ShardStateMachine

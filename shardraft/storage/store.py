@@ -18,7 +18,7 @@ import lmdb
 
 from shardraft.config import Limits
 from shardraft.errors import SnapshotFailed, StorageError
-from shardraft.host.free_space import FreeSpace, PageReuse, state_limit_bytes
+from shardraft.host.disk.free_space import FreeSpace, PageReuse, state_limit_bytes
 from shardraft.host.ports import Convert, Recovered, RecoveredShard, Tombstone
 from shardraft.host.turn import DiskUsage, LogBatch, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry

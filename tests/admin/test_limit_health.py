@@ -6,7 +6,7 @@ import pytest
 from shardraft.admin.health.limits import WARNING_PERCENT, limit_findings
 from shardraft.admin.view import view_of
 from shardraft.config import Limits
-from shardraft.host.free_space import FreeSpace, state_limit_bytes
+from shardraft.host.disk.free_space import FreeSpace, state_limit_bytes
 from shardraft.host.turn import DiskUsage
 from shardraft.kv.sessions import SessionRecord, SessionTable
 from shardraft.requests.admin import DiskStatus

@@ -13,7 +13,7 @@ from shardraft.admin.recover import TRANSACTIONS_WARNING, recover
 from shardraft.admin.view import view_of
 from shardraft.errors import InvalidArgument, Unavailable
 from shardraft.gateway.metrics import _of_processes
-from shardraft.host.counters import OUTDATED_BACKUP_US
+from shardraft.host.status.counters import OUTDATED_BACKUP_US
 from shardraft.host.transactions.status import STUCK_US
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import StatusRequest

@@ -14,7 +14,7 @@ from shardraft import testing
 from shardraft.gateway import Gateway
 from shardraft.gateway.metrics import ACCESS_GAUGES, COUNTERS, HISTOGRAMS, OF_PROCESSES, STORAGE_GAUGES, TLS_GAUGES
 from shardraft.gateway.routes import ROUTES
-from shardraft.host.counters import Counters
+from shardraft.host.status.counters import Counters
 from tests.eventually import eventually
 from tests.gateway.calling import Caller, served
 from tests.rules import ROOT

@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardraft.host.client_accounts import NAMED_CLAIMS_MAX, RECENT_US, ClientAccount, ClientAccounts
+from shardraft.host.serving.client_accounts import NAMED_CLAIMS_MAX, RECENT_US, ClientAccount, ClientAccounts
 from shardraft.kv.commands import DELETE, KEEP, PUT_EXPIRING, Batch, BatchResult, Outcome, with_ttl
 from shardraft.requests import Consistency, ReadRequest
 from tests.host.cluster import CLIENT, Cluster, put_batch, write_request

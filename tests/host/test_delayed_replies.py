@@ -4,7 +4,10 @@ import attrs
 import pytest
 
 from shardraft.config import HostConfig, Limits
-from shardraft.host.delayed_replies import (
+from shardraft.host.disk.flushing import NEARLY_FULL_PERCENT
+from shardraft.host.events import StateFlushed, StopRequested
+from shardraft.host.outbox import Outbox
+from shardraft.host.serving.delayed_replies import (
     DELAY_US_MAX,
     DELAYED_OPERATIONS_MAX,
     DELAYED_TTL_MS_MIN,
@@ -13,9 +16,6 @@ from shardraft.host.delayed_replies import (
     REPLY_OPERATIONS,
     DelayedReplies,
 )
-from shardraft.host.events import StateFlushed, StopRequested
-from shardraft.host.flushing import NEARLY_FULL_PERCENT
-from shardraft.host.outbox import Outbox
 from shardraft.kv.commands import KEEP, PUT, PUT_EXPIRING, BatchResult, with_ttl
 from shardraft.requests import WriteReply
 from tests.host.cluster import Cluster, put_batch, write_request

@@ -4,7 +4,7 @@ import attrs
 import pytest
 
 from shardraft.errors import SessionExpired
-from shardraft.host.claim_writes import GROUPS_MAX
+from shardraft.host.locks.claim_writes import GROUPS_MAX
 from shardraft.host.transactions.messages import Vote
 from shardraft.host.transactions.service import TICK_US
 from shardraft.kv.commands import ANY_REVISION, PUT_EXPIRING, Batch, Outcome, with_ttl

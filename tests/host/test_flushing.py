@@ -8,7 +8,7 @@ import attrs
 import pytest
 
 from shardraft.config import HostConfig, Limits
-from shardraft.host.flushing import EARLY_FLUSH_PAUSE_US_MIN, EARLY_FLUSH_PAUSES, Flusher
+from shardraft.host.disk.flushing import EARLY_FLUSH_PAUSE_US_MIN, EARLY_FLUSH_PAUSES, Flusher
 from shardraft.kv.commands import DELETE
 from shardraft.kv.dead_rows import DEAD_ROWS_MIN
 from tests.host.cluster import Cluster, put_batch, write_request

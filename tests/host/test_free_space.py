@@ -6,7 +6,7 @@ from random import Random
 import attrs
 
 from shardraft.config import Limits
-from shardraft.host.free_space import FreeSpace
+from shardraft.host.disk.free_space import FreeSpace
 from shardraft.host.turn import DiskUsage
 
 MIB = 1 << 20

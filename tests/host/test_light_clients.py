@@ -4,7 +4,6 @@ import attrs
 import pytest
 
 from shardraft.host.events import RequestReceived
-from shardraft.host.pending import Pending
 from shardraft.host.reads.light_clients import (
     CREDIT_BYTES_MAX,
     HALF_LIFE_US,
@@ -15,6 +14,7 @@ from shardraft.host.reads.light_clients import (
     LightClients,
 )
 from shardraft.host.reads.queue import EXAMINED_READS_MAX
+from shardraft.host.serving.pending import Pending
 from shardraft.requests import Consistency, OrderedScanRequest, ReadRequest, ScanPart, ScanRequest
 from tests.host.cluster import CLIENT
 from tests.host.test_overload import KEY, Rig

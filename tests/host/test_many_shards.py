@@ -8,10 +8,10 @@ import attrs
 import pytest
 
 from shardraft.config import HostConfig, Limits, RaftConfig
-from shardraft.host.compaction import REVIEWED_LOGS_MAX
 from shardraft.host.control.reports import BOUNDARY_SEARCHES_MAX
+from shardraft.host.disk.compaction import REVIEWED_LOGS_MAX
+from shardraft.host.disk.flushing import CAPTURED_ITEMS_MAX, IMAGE_ITEMS
 from shardraft.host.events import StateFlushed
-from shardraft.host.flushing import CAPTURED_ITEMS_MAX, IMAGE_ITEMS
 from shardraft.host.reads.proofs import TURN_ASKS_MAX
 from shardraft.host.splits.load import WINDOWS_MIN
 from shardraft.host.splits.sizes import REFRESHED_SHARDS_MAX

@@ -6,7 +6,8 @@ import pytest
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import DeadlineExceeded, Overloaded
 from shardraft.host.events import ConnectionClosed
-from shardraft.host.overload import (
+from shardraft.host.reads.queue import KEPT_READS
+from shardraft.host.serving.overload import (
     ABANDONED_US_MIN,
     BACKLOG_MIN,
     CALM_US,
@@ -15,7 +16,6 @@ from shardraft.host.overload import (
     REPORTED_US_MIN,
     WINDOW_US,
 )
-from shardraft.host.reads.queue import KEPT_READS
 from shardraft.requests import Consistency, ErrorReply, MapRequest, ReadRequest, ScanRequest, StatusRequest
 from shardraft.requests.locks import LockRequest
 from shardraft_router.core.overload import CALM_US as BACKOFF_US

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from shardraft.host.recent_events import EVENTS_MAX, MERGE_US, RecentEvents
+from shardraft.host.status.recent_events import EVENTS_MAX, MERGE_US, RecentEvents
 from shardraft.host.turn import ShardSplit
 from shardraft.raft.ready import BecameLeader
 from shardraft.requests import ChangeMembersRequest, Consistency, ReadRequest, StatusReply, StatusRequest

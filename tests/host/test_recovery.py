@@ -17,8 +17,8 @@ from shardraft.host.control.backups import (
     PINNED_BYTES_MIN,
     SPOOLING_BYTES_MAX,
 )
+from shardraft.host.disk.free_space import FreeSpace
 from shardraft.host.events import ConnectionClosed, DiskSpace, HostsFenced, RequestReceived
-from shardraft.host.free_space import FreeSpace
 from shardraft.host.turn import DiskUsage
 from shardraft.requests import ClientRequest, ErrorReply
 from shardraft.requests.recovery import (

@@ -11,7 +11,7 @@ from shardraft.config import HostConfig, Limits
 from shardraft.errors import NotLeader
 from shardraft.host.events import ConnectionClosed
 from shardraft.host.outbox import Outbox
-from shardraft.host.pending import DEADLINES_PER_TURN_MAX, Pending, PendingRequests
+from shardraft.host.serving.pending import DEADLINES_PER_TURN_MAX, Pending, PendingRequests
 from shardraft.kv.commands import DELETE
 from shardraft.requests import Consistency, ErrorReply, ReadReply, ReadRequest, ScanReply, ScanRequest
 from tests.host.cluster import CLIENT, Cluster, put_batch, write_request

@@ -7,7 +7,7 @@ from shardraft.config import Limits
 from shardraft.errors import Overloaded
 from shardraft.host.events import ConnectionClosed, RequestReceived
 from shardraft.host.reads.paced import RESUMED_READS_MAX, WAITING_READS_MAX, WINDOW_WAIT_US_MAX
-from shardraft.host.reply_pacing import EXCESS_WINDOWS_MAX
+from shardraft.host.serving.reply_pacing import EXCESS_WINDOWS_MAX
 from shardraft.requests import (
     ChangesRequest,
     ChangesStatus,

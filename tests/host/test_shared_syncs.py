@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardraft.host.commits import SHARED_SYNC_WAIT_US_MAX
+from shardraft.host.disk.commits import SHARED_SYNC_WAIT_US_MAX
 from shardraft.kv.transactions.steps import Prepare
 from tests.host.transacting import TransactingCluster, put
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardraft.host.sync_times import SLOW_FOR_US, SLOW_SYNC_US, SYNC_MEMORY_US, WORKING_SYNC_US_MAX, SyncTimes
+from shardraft.host.disk.sync_times import SLOW_FOR_US, SLOW_SYNC_US, SYNC_MEMORY_US, WORKING_SYNC_US_MAX, SyncTimes
 
 SECOND = 1_000_000
 

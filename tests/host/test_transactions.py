@@ -7,7 +7,7 @@ import pytest
 
 from shardraft.config import Limits
 from shardraft.errors import InvalidArgument, Overloaded, PermissionDenied, TooLarge, WrongShard
-from shardraft.host.disk_space import FLUSH_RETRY_MS
+from shardraft.host.disk.disk_space import FLUSH_RETRY_MS
 from shardraft.host.events import DiskSpace, PeerFrameReceived
 from shardraft.host.messages import TransactionMessage
 from shardraft.host.transactions.messages import Receipt, Vote

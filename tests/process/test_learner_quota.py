@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardraft.host.free_space import LEARNER_RESERVE_BYTES
+from shardraft.host.disk.free_space import LEARNER_RESERVE_BYTES
 from shardraft_router.blocking import open_router
 from tests.process.cluster import ProcessCluster
 

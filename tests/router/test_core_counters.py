@@ -4,7 +4,7 @@ import attrs
 import pytest
 
 from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, Overloaded
-from shardraft.host.overload import overloaded_error
+from shardraft.host.serving.overload import overloaded_error
 from shardraft.kv.commands import ADD, PRESENT, PUT_EXPIRING, Expiring, level_of
 from shardraft.kv.counters import AMOUNT_MAX
 from shardraft_router.core import RouterLimits

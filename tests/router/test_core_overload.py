@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from shardraft.errors import DeadlineExceeded, Overloaded
-from shardraft.host.overload import overloaded_error
+from shardraft.host.serving.overload import overloaded_error
 from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT, with_ttl
 from shardraft.requests import Consistency, OrderedScanRequest
 from shardraft.shards.keyspace import RENEWAL_MARKER_SUFFIX, prefix_range

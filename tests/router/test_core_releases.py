@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from shardraft.errors import LeaseLost, WrongShard
-from shardraft.host.overload import overloaded_error
+from shardraft.host.serving.overload import overloaded_error
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.earlier_writes import CompoundWrite

@@ -9,7 +9,7 @@ import attrs
 import pytest
 
 from shardraft.errors import NotLeader, ShardraftError, Unavailable
-from shardraft.host.overload import overloaded_error
+from shardraft.host.serving.overload import overloaded_error
 from shardraft.host.voter import session_error
 from shardraft.kv.commands import ANY_REVISION, PUT, Refusal
 from shardraft.requests import ClientRequest

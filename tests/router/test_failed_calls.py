@@ -4,7 +4,7 @@ import anyio
 import pytest
 
 from shardraft.errors import PermissionDenied, ShardraftError
-from shardraft.host.overload import overloaded_error
+from shardraft.host.serving.overload import overloaded_error
 from shardraft.requests import ErrorReply, MapRequest
 from shardraft_router import Put, blocking, open_router
 from tests.garbage import no_cycles

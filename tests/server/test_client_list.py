@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from shardraft.host.client_accounts import ClientAccount
+from shardraft.host.serving.client_accounts import ClientAccount
 from shardraft.requests.clients import (
     LISTED_CLIENTS_MAX,
     LISTED_NAMES_MAX,

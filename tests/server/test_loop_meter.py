@@ -1,6 +1,6 @@
 """The metric of the longest turn."""
 
-from shardraft.host.counters import Counters
+from shardraft.host.status.counters import Counters
 from shardraft.server.loop_meter import LONGEST_TURN_POLLS, LoopMeter
 
 

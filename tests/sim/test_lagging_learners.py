@@ -6,8 +6,8 @@ from shardraft.admin.health.learners import LEARNER_AGE_SECONDS_MAX
 from shardraft.admin.health.verdict import health_of
 from shardraft.admin.view import Unreachable, view_of
 from shardraft.config import HostConfig, Limits
+from shardraft.host.disk.free_space import LEARNER_RESERVE_BYTES
 from shardraft.host.events import DiskSpace
-from shardraft.host.free_space import LEARNER_RESERVE_BYTES
 from shardraft.host.turn import DiskUsage
 from shardraft.requests import Consistency, ReadReply, StatusRequest
 from shardraft.requests.recovery import FetchRequest, RecoveryReply

@@ -6,8 +6,8 @@ See docs/troubleshooting/slowness.md.
 import pytest
 
 from shardraft.admin.operations import set_mark
+from shardraft.host.disk.sync_times import SYNC_MEMORY_US
 from shardraft.host.events import StopRequested
-from shardraft.host.sync_times import SYNC_MEMORY_US
 from shardraft.raft.leader import LAST_RESORT_TIMEOUTS
 from shardraft.shards.marks import MarkKind
 from shardraft.sim.operators.procedures import SimAdmin

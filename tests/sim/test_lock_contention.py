@@ -8,7 +8,7 @@ import pytest
 
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import DeadlineExceeded, InvalidArgument, LockHeld, Unavailable
-from shardraft.host import lock_queues
+from shardraft.host.locks import lock_queues
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import ErrorReply, LockRequest, ScanRequest, WriteRequest
 from shardraft.requests.locks import CLAIM_ID_BYTES, HOLDER_NAME_BYTES_MAX

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from shardraft.errors import LockHeld
-from shardraft.host.claim_writes import DELAYED_BYTES_MAX, GROUPS_MAX
+from shardraft.host.locks.claim_writes import DELAYED_BYTES_MAX, GROUPS_MAX
 from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT_EXPIRING, with_ttl
 from shardraft.sim.disk import SimDisk
 from shardraft.types import NEVER_US

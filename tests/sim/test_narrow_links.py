@@ -3,7 +3,7 @@
 import attrs
 import pytest
 
-from shardraft.host.compaction import BACKLOG_FACTOR, LEARNER_ENTRIES_FACTOR
+from shardraft.host.disk.compaction import BACKLOG_FACTOR, LEARNER_ENTRIES_FACTOR
 from shardraft.sim.network import both_ways
 from tests.sim.narrow_link_scenarios import KEYS, LIMITS, SCENARIOS, VALUE_BYTES, VOTERS, Copying
 

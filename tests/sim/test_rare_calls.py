@@ -2,9 +2,9 @@
 
 import pytest
 
-from shardraft.host import reply_pacing
-from shardraft.host.pending import PendingRequests
 from shardraft.host.reads.queue import ReadQueue
+from shardraft.host.serving import reply_pacing
+from shardraft.host.serving.pending import PendingRequests
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft_router.core.calls import AtomicCall

@@ -3,7 +3,7 @@
 import pytest
 
 from shardraft.cli import main
-from shardraft.host.reply_pacing import ReplyPacing
+from shardraft.host.serving.reply_pacing import ReplyPacing
 from shardraft.sim.options import MODES, SimulationOptions
 from shardraft.sim.run import simulate
 

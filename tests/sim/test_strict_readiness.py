@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from shardraft.host.readiness import CUT_OFF_US_MAX
+from shardraft.host.status.readiness import CUT_OFF_US_MAX
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.sim.scenarios.enrollment import EnrollingHosts
 from tests.sim.cluster import Cluster

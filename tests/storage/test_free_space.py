@@ -6,7 +6,7 @@ import pytest
 
 from shardraft.config import Limits
 from shardraft.errors import StorageError
-from shardraft.host.free_space import FILE_GROWTH_BYTES_MAX, FreeSpace
+from shardraft.host.disk.free_space import FILE_GROWTH_BYTES_MAX, FreeSpace
 from shardraft.kv.commands import Stored
 from shardraft.storage.directory import DataDirectory
 from shardraft.storage.state import writing

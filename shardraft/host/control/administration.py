@@ -10,12 +10,12 @@ from typing import Final
 import attrs
 
 from shardraft.errors import Conflict, InvalidArgument, NotLeader, Overloaded, ShardraftError, Unavailable, WrongShard
-from shardraft.host.compaction import compaction_at
 from shardraft.host.context import HostContext
 from shardraft.host.control.priorities import apply_preferences
+from shardraft.host.disk.compaction import compaction_at
 from shardraft.host.events import StopRequested
-from shardraft.host.pending import Pending
 from shardraft.host.replica import Replica
+from shardraft.host.serving.pending import Pending
 from shardraft.host.splits.guards import is_splitting
 from shardraft.host.voter import Voter, live_followers, live_match_indexes
 from shardraft.learner.messages import AttachOutcome

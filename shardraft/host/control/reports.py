@@ -16,10 +16,10 @@ from shardraft.host.context import HostContext
 from shardraft.host.control.administration import next_replica
 from shardraft.host.control.busy_time import BusyTime
 from shardraft.host.control.priorities import apply_preferences
-from shardraft.host.recent_events import RecentEvents
 from shardraft.host.splits.guards import is_splitting
 from shardraft.host.splits.sizes import ShardSizes
 from shardraft.host.splits.timers import SplitTimers
+from shardraft.host.status.recent_events import RecentEvents
 from shardraft.host.voter import Voter, followers_of, live_followers
 from shardraft.levels import PLANNER_LEVEL
 from shardraft.placement.coordinator import Coordinator

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from shardraft.errors import ShardraftError, Unavailable
-from shardraft.host.overload import ABANDONED_US_MIN
-from shardraft.host.pending import Pending, PendingRequests, SharedRead
 from shardraft.host.reads.paced import PacedReads
 from shardraft.host.reads.queue import ReadQueue
 from shardraft.host.replica import Replica
+from shardraft.host.serving.overload import ABANDONED_US_MIN
+from shardraft.host.serving.pending import Pending, PendingRequests, SharedRead
 from shardraft.host.transactions.held_keys import (
     HOLD_WAIT_US_MAX,
     key_held_error,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from shardraft.host.pending import Pending, continues
+from shardraft.host.serving.pending import Pending, continues
 from shardraft.requests import OrderedScanRequest, ScanRequest
 
 LIGHT_FACTOR: Final = 4

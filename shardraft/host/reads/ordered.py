@@ -13,9 +13,9 @@ import attrs
 
 from shardraft.config import Limits
 from shardraft.errors import InvalidArgument, ShardraftError, Unavailable, WrongShard
-from shardraft.host.pending import Pending, PendingRequests, SharedRead
 from shardraft.host.reads.answerable import AnswerableReads
 from shardraft.host.replica import SCAN_BYTES, Replica
+from shardraft.host.serving.pending import Pending, PendingRequests, SharedRead
 from shardraft.host.transactions.held_keys import blocker_of_scan, is_linearizable
 from shardraft.kv.commands import Expiring
 from shardraft.kv.walk import COUNT_KEYS_MAX, KeyPage, KeyWalk

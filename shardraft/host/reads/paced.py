@@ -5,9 +5,9 @@ from __future__ import annotations
 from heapq import heappop, heappush
 from typing import Final, TypeAlias
 
-from shardraft.host.pending import Pending, PendingRequests, SharedRead
 from shardraft.host.replica import Replica
-from shardraft.host.reply_pacing import slow_link_error
+from shardraft.host.serving.pending import Pending, PendingRequests, SharedRead
+from shardraft.host.serving.reply_pacing import slow_link_error
 from shardraft.types import NEVER_US
 
 WINDOW_WAIT_US_MAX: Final = 2_000_000

@@ -19,9 +19,9 @@ import attrs
 from shardraft.errors import InvalidArgument, NotYet, ShardraftError, TooStale, Unavailable
 from shardraft.host.context import HostContext
 from shardraft.host.messages import Ask, Proof
-from shardraft.host.pending import Pending
 from shardraft.host.reads.stuck import StuckRefusals
 from shardraft.host.replica import Replica
+from shardraft.host.serving.pending import Pending
 from shardraft.host.voter import Voter
 from shardraft.learner.learner import STUCK_US
 from shardraft.levels import HEALING_LEVEL

@@ -11,10 +11,10 @@ from collections import deque
 from itertools import islice
 from typing import Final, TypeAlias
 
-from shardraft.host.overload import overloaded_error, wait_us_max
-from shardraft.host.pending import Pending, PendingRequests, continues
 from shardraft.host.reads.light_clients import LIGHT_READS_MAX, LightClients
 from shardraft.host.reads.paced import Reader
+from shardraft.host.serving.overload import overloaded_error, wait_us_max
+from shardraft.host.serving.pending import Pending, PendingRequests, continues
 
 KEPT_READS: Final = 2
 """A read is served, however long it has waited, unless this many wait behind it. Otherwise the host could fall idle."""

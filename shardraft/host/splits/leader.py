@@ -12,7 +12,7 @@ from typing import Final
 from shardraft.errors import Conflict, InvalidArgument, NotLeader, Overloaded, ShardraftError
 from shardraft.host.context import HostContext
 from shardraft.host.control.administration import next_replica
-from shardraft.host.pending import Pending
+from shardraft.host.serving.pending import Pending
 from shardraft.host.splits.durations import DRAIN_US_MAX
 from shardraft.host.splits.guards import awaits_child
 from shardraft.host.voter import Voter

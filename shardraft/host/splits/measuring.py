@@ -10,7 +10,7 @@ import attrs
 
 from shardraft.errors import InvalidArgument, NotLeader
 from shardraft.host.context import HostContext
-from shardraft.host.pending import Pending
+from shardraft.host.serving.pending import Pending
 from shardraft.host.voter import Voter
 from shardraft.kv.records import row_bytes
 from shardraft.kv.time_slice import TIME_SLICE_US

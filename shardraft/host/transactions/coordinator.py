@@ -8,8 +8,8 @@ from __future__ import annotations
 from typing import Final
 
 from shardraft.errors import Overloaded, ShardraftError, TooLarge, Unavailable, WrongShard
-from shardraft.host.disk_space import FLUSH_RETRY_MS, MUST_FLUSH, RETRY_MS
-from shardraft.host.pending import Pending
+from shardraft.host.disk.disk_space import FLUSH_RETRY_MS, MUST_FLUSH, RETRY_MS
+from shardraft.host.serving.pending import Pending
 from shardraft.host.transactions.context import TransactionContext
 from shardraft.host.transactions.held_keys import HELD_RETRY_MS
 from shardraft.host.transactions.messages import AWAITS_FLUSH, OpenListRequest, Receipt, TryPrepare, Vote

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from shardraft.errors import NotLeader, Unavailable
-from shardraft.host.pending import Pending
+from shardraft.host.serving.pending import Pending
 from shardraft.host.transactions.context import TransactionContext
 from shardraft.host.transactions.coordinator import Coordinator, refusal_error
 from shardraft.host.transactions.held_keys import key_held_error

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from shardraft.host.disk_space import FLUSH_RETRY_MS
+from shardraft.host.disk.disk_space import FLUSH_RETRY_MS
 from shardraft.host.transactions.context import TransactionContext
 from shardraft.host.transactions.messages import AWAITS_FLUSH, OpenListRequest, Receipt, TryPrepare, Vote
 from shardraft.host.transactions.proposals import Proposals

@@ -8,8 +8,8 @@ import attrs
 
 from shardraft.errors import NotLeader
 from shardraft.host.context import HostContext
+from shardraft.host.disk.sync_times import WORKING_SYNC_US_MAX
 from shardraft.host.messages import TransactionMessage
-from shardraft.host.sync_times import WORKING_SYNC_US_MAX
 from shardraft.host.transactions.context import TransactionContext
 from shardraft.host.transactions.leader import TransactionLeader
 from shardraft.host.voter import Voter

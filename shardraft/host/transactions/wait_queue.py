@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from shardraft.host.expiry import OVERDUE_US
-from shardraft.host.pending import Pending
+from shardraft.host.serving.pending import Pending
 from shardraft.host.transactions.held_keys import HOLD_WAIT_US_MAX
 from shardraft.kv.commands import Batch, ranges_of
 from shardraft.kv.ranges import GrowingKeys, RangeQuery, RangeUnion

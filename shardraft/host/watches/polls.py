@@ -24,8 +24,8 @@ import attrs
 from shardraft.config import Limits
 from shardraft.errors import Conflict, InvalidArgument, Overloaded, ShardraftError, Unavailable
 from shardraft.host.context import HostContext
-from shardraft.host.pending import REFUSING_US
 from shardraft.host.replica import Replica
+from shardraft.host.serving.pending import REFUSING_US
 from shardraft.host.watches.history import EntryChanges
 from shardraft.host.watches.ranges import RangeIndex
 from shardraft.host.watches.standing import StandingPoll, StandingPolls

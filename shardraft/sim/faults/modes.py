@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 
 from shardraft.host.events import DiskSpace, RequestReceived, Tick
 from shardraft.host.host import Host
-from shardraft.host.overload import LONG_TURN_US_MIN, WAIT_US_MAX
+from shardraft.host.serving.overload import LONG_TURN_US_MIN, WAIT_US_MAX
 from shardraft.host.turn import DiskUsage
 from shardraft.host.watches.polls import STEP_BYTES_MAX
 from shardraft.learner.feed import STEP_ENTRIES_MAX

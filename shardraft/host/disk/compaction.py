@@ -16,8 +16,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from shardraft.host.context import HostContext
-from shardraft.host.free_space import FreeSpace
-from shardraft.host.memory import even_share
+from shardraft.host.disk.free_space import FreeSpace
+from shardraft.host.disk.memory import even_share
 from shardraft.host.replica import Replica
 from shardraft.host.turn import DiskUsage, SnapshotLogEvent
 from shardraft.host.voter import Voter

@@ -11,12 +11,12 @@ from shardraft import __version__, build
 from shardraft.errors import InvalidArgument, NotLeader, Overloaded, ShardraftError, Unavailable, WrongShard
 from shardraft.host.context import HostContext
 from shardraft.host.events import RequestReceived
-from shardraft.host.maps import MapReplies
-from shardraft.host.overload import overloaded_error
-from shardraft.host.pending import Pending
 from shardraft.host.reads.ordered import OrderedScan, request_for_part, scan_refusal
 from shardraft.host.reads.proofs import Proofs, lineage_refusal
 from shardraft.host.replica import Replica
+from shardraft.host.serving.maps import MapReplies
+from shardraft.host.serving.overload import overloaded_error
+from shardraft.host.serving.pending import Pending
 from shardraft.host.transactions.service import Transactions
 from shardraft.host.transactions.status import stuck_transactions, transaction_counters
 from shardraft.host.voter import Voter, followers_of

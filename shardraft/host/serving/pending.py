@@ -7,9 +7,9 @@ from typing import Final, TypeAlias
 
 from shardraft.config import Limits
 from shardraft.errors import Applied, DeadlineExceeded, Overloaded, ShardraftError
-from shardraft.host.delayed_replies import DelayedReplies
 from shardraft.host.outbox import Outbox
-from shardraft.host.overload import Overload, patience_us
+from shardraft.host.serving.delayed_replies import DelayedReplies
+from shardraft.host.serving.overload import Overload, patience_us
 from shardraft.kv.commands import Batch
 from shardraft.kv.transactions.table import Hold
 from shardraft.requests import (

@@ -29,7 +29,10 @@ EARLY_FLUSH_PAUSES: Final = 4
 It also waits for at least ``EARLY_FLUSH_PAUSE_US_MIN``.
 """
 NEARLY_FULL_PERCENT: Final = 150
-"""From this share of one write buffer on, replies to large writes wait (``delayed_replies``). Applying stops at 200."""
+"""From this share of one write buffer on, replies to large writes wait (``serving.delayed_replies``).
+
+Applying stops at 200.
+"""
 _BUFFERS_WITHOUT_SPACE: Final = 3
 """How many write buffers a host fills if it cannot flush. A crash can leave a little over two in the log."""
 _IMAGE_BYTES: Final = 64 << 10

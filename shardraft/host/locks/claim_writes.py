@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final, TypeAlias
 
-from shardraft.host.pending import Pending
+from shardraft.host.serving.pending import Pending
 from shardraft.kv.commands import DELETE, KEEP, PUT_EXPIRING, Batch
 from shardraft.requests.locks import CLAIM_ID_BYTES
 from shardraft.shards.keyspace import LOCKS, RENEWAL_MARKER_SUFFIX

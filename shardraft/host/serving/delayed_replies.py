@@ -1,6 +1,6 @@
 """Slows bulk loaders before the write buffers are full, by delaying the replies to their writes.
 
-Full buffers stop a host from applying entries, and then every call waits (``flushing``). A router has only a few
+Full buffers stop a host from applying entries, and then every call waits (``disk.flushing``). A router has only a few
 batches in flight, so late replies slow it, and the remaining room serves the other clients. The writes themselves are
 applied as usual: to the protocol, a delay is the same as a slow network.
 """
@@ -12,7 +12,7 @@ from typing import Final
 
 from shardraft.config import Limits
 from shardraft.host.outbox import Outbox
-from shardraft.host.overload import wait_us_max
+from shardraft.host.serving.overload import wait_us_max
 from shardraft.kv.commands import KEEP, PUT_EXPIRING, Batch, ttl_in
 from shardraft.requests import WriteReply, WriteRequest
 from shardraft.types import NEVER_US

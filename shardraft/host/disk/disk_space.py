@@ -15,7 +15,7 @@ from typing import Final
 
 from shardraft.errors import Overloaded, ShardraftError
 from shardraft.host.context import HostContext
-from shardraft.host.free_space import BUFFERS_PER_ROOM, ENTRY_GROWTH, FreeSpace, in_whole_mib, state_limit_bytes
+from shardraft.host.disk.free_space import BUFFERS_PER_ROOM, ENTRY_GROWTH, FreeSpace, in_whole_mib, state_limit_bytes
 from shardraft.host.replica import Replica
 from shardraft.host.turn import DiskSpaceLogEvent, DiskUsage
 from shardraft.host.voter import Voter

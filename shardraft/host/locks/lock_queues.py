@@ -12,8 +12,8 @@ from heapq import heappop, heappush
 from typing import Final
 
 from shardraft.errors import InvalidArgument, NotLeader, Overloaded, ShardraftError, WrongShard
-from shardraft.host.client_accounts import ClientAccounts
 from shardraft.host.context import HostContext
+from shardraft.host.serving.client_accounts import ClientAccounts
 from shardraft.host.voter import Voter
 from shardraft.kv.scan import ROW_BYTES
 from shardraft.kv.state_machine import ShardStateMachine
