@@ -1,6 +1,6 @@
 """Asks the kernel for exactly the pages that a merge, a snapshot or the scrub will read next.
 
-Adjacent rows lie on pages all over the file. If the state far exceeds the memory, the kernel's readahead (``readahead``)
+Adjacent rows lie on pages all over the file. If the state far exceeds the memory, the kernel's readahead
 therefore reads up to a hundred pages for each one that is needed, and evicts them before their turn. Without readahead,
 each page would wait for the disk by itself. py-lmdb reveals no page numbers, so this module finds them in the file.
 
