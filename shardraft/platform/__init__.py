@@ -8,7 +8,7 @@ For durability, start with ``files``.
 
 - ``at_once``, ``system_calls``: the system calls of every request, in Python and in C.
 - ``clock``: a monotonic clock that includes suspension, the identity of the boot, and the CPU time of threads.
-- ``files``: syncs, preallocation, page cache eviction and the limit on open files. Needs a POSIX system.
+- ``files``: syncs, preallocation, the page cache, and the limit on open files. Needs a POSIX system.
 - ``init_process``: forwards signals and reaps orphans as process 1 of a container.
 - ``pinned_directory``: a path that follows an open directory when it is renamed. Needs a POSIX system.
 - ``memory_maps``: the limit on address space, and the readahead of a mapped file. Needs a POSIX system.

@@ -1,4 +1,4 @@
-"""Durable writes and file limits on Linux and macOS."""
+"""Durable writes, the page cache and file limits on Linux and macOS."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import fcntl
 import os
 import resource
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +17,8 @@ _FULL_SYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
 On macOS, ``fsync`` and ``O_DSYNC`` leave the data in that cache.
 """
 _MACOS_OPEN_MAX: Final = 10_240
+_PREFETCH_BYTES_MAX: Final = 128 << 10
+"""Linux may ignore the rest of a larger request."""
 
 
 def sync(descriptor: int) -> None:
@@ -72,6 +75,24 @@ def drop_cached_pages(descriptor: int) -> None:
     """Evict a synced file from the page cache, where the system allows that."""
     if sys.platform == "linux" and hasattr(os, "posix_fadvise"):
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def open_for_prefetching(path: Path) -> int | None:
+    """Open a file whose reads have no readahead. Returns None if that fails, or if the system cannot ``prefetch``."""
+    if sys.platform == "linux" and hasattr(os, "posix_fadvise"):
+        with suppress(OSError):
+            descriptor = os.open(path, os.O_RDONLY)
+            with suppress(OSError):
+                os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_RANDOM)
+            return descriptor
+    return None
+
+
+def prefetch(descriptor: int, start: int, end: int) -> None:
+    """Start reading these bytes of a file from ``open_for_prefetching`` into the page cache."""
+    if sys.platform == "linux":
+        for at in range(start, end, _PREFETCH_BYTES_MAX):
+            os.posix_fadvise(descriptor, at, min(_PREFETCH_BYTES_MAX, end - at), os.POSIX_FADV_WILLNEED)
 
 
 def count_open_files() -> int:

@@ -17,6 +17,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, Final
 
+from shardraft.platform.files import open_for_prefetching, prefetch
 from shardraft.platform.processes import machine_memory_bytes
 from shardraft.storage.environment import Environment
 from shardraft.storage.state.namespaces import AFTER_ALL_KEYS
@@ -33,8 +34,6 @@ WINDOW_PAGES_MAX: Final = 128
 """A cursor requests the pages ahead of it in windows, which double in size up to this one."""
 RECORD_PAGES_MAX: Final = 32
 """How much of a record is requested before it is replaced. A batch can delete more large records than fit in memory."""
-REQUEST_BYTES_MAX: Final = 128 << 10
-"""Linux may ignore the rest of a larger request."""
 _BAD_PAGE: Final = (OSError, OverflowError, IndexError, struct.error)
 
 
@@ -97,12 +96,11 @@ class Prefetcher:
     def measure(self, merged_rows: int) -> None:
         """Set ``is_on`` for merges of about ``merged_rows`` rows. Large rows keep readahead, which suits them."""
         excess_bytes = self._environment.used_bytes() - PAGES_PER_MERGED_ROW * merged_rows * self._page_bytes
-        memory_bytes = machine_memory_bytes() if excess_bytes > 0 and hasattr(os, "posix_fadvise") else None
+        memory_bytes = machine_memory_bytes() if excess_bytes > 0 else None
         is_large = memory_bytes is not None and excess_bytes > MEMORY_FACTOR * memory_bytes
         if is_large and self._descriptor < 0:
-            with suppress(OSError):  # Without a free descriptor, readahead serves until the next call.
-                self._descriptor = os.open(self._environment.path / "data.mdb", os.O_RDONLY)
-                os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_RANDOM)
+            descriptor = open_for_prefetching(self._environment.path / "data.mdb")
+            self._descriptor = -1 if descriptor is None else descriptor
         self.is_on = is_large and self._descriptor >= 0 and not self._environment.readahead.has_large_rows
 
     def close(self) -> None:
@@ -187,8 +185,7 @@ class Prefetcher:
             else:
                 joined.append([first, end])
         for first, end in joined:
-            for at in range(first * self._page_bytes, end_at := end * self._page_bytes, REQUEST_BYTES_MAX):
-                os.posix_fadvise(self._descriptor, at, min(REQUEST_BYTES_MAX, end_at - at), os.POSIX_FADV_WILLNEED)
+            prefetch(self._descriptor, first * self._page_bytes, end * self._page_bytes)
 
 
 class _PrefetchingCursor:
