@@ -1,4 +1,4 @@
-"""Beyond memory, bulk reads request the pages that they need and few others, and lookups skip large neighbors."""
+"""Beyond memory, merges request the pages that they need and few others, and lookups skip large neighbors."""
 
 import os
 import re
@@ -9,6 +9,7 @@ import pytest
 from shardraft.kv.commands import Stored
 from shardraft.shards.keyspace import Partitioning
 from shardraft.storage.state import prefetching, reading, runs
+from shardraft.storage.state.merging import verify_run
 from shardraft.storage.state.prefetching import (
     MEMORY_FACTOR,
     PAGES_PER_MERGED_ROW,
@@ -80,16 +81,9 @@ def test_a_merge_requests_its_runs_and_the_rows_that_it_replaces_but_no_others(s
     assert all(store.get(1, key) == stored for key, stored in expected.items())
 
 
-def scrub(store):
-    while store.state.scrub():
-        pass
-
-
-@pytest.mark.parametrize("work", [lambda store: store.spool_snapshot(1, 1, 1), scrub])
-def test_a_snapshot_and_the_scrub_request_every_record(store, requested, work):
-    work(store)
-    unique = set(requested)
-    assert all(pages & unique for pages in pages_with(store, 1, range(1_500)) + pages_with(store, 2, [0, 50, 1_450]))
+def test_the_check_of_a_run_requests_all_its_records(store, requested):
+    verify_run(store.state, store.state._runs[0], None)
+    assert all(pages & set(requested) for pages in pages_with(store, 2, range(0, 1_500, 50)))
 
 
 def test_a_cursor_requests_a_bounded_window_ahead(store, requested):

@@ -1,4 +1,4 @@
-"""Asks the kernel for exactly the pages that a merge, a snapshot or the scrub will read next.
+"""Asks the kernel for exactly the pages that a merge or the check of a run will read next.
 
 Adjacent rows lie on pages all over the file. If the state far exceeds the memory, the kernel's readahead
 therefore reads up to a hundred pages for each one that is needed, and evicts them before their turn. Without readahead,

@@ -300,8 +300,7 @@ class StateReader(Environment):
         self, transaction: Transaction, namespace: KeyNamespace, start: bytes = b"", end: bytes = b""
     ) -> Iterator[tuple[bytes, bytes]]:
         """Return a shard's current routing keys and unverified records in a read transaction, in ascending order."""
-        sources = self._sources(transaction, namespace, start, end, False, prefetches=True)
-        return newest_rows([source(start) for source in sources])
+        return newest_rows([source(start) for source in self._sources(transaction, namespace, start, end, False)])
 
     def _sources(
         self,
@@ -311,8 +310,6 @@ class StateReader(Environment):
         end: bytes,
         reverse: bool,
         within: KeyRange | None = None,
-        *,
-        prefetches: bool = False,
     ) -> list[Callable[[bytes], Iterator[Row]]]:
         """Return one function for each run, newest first, and one for the main tree.
 
@@ -341,12 +338,9 @@ class StateReader(Environment):
             return rows if renewals is None else renewals.apply_to(rows)
 
         source = read_back if reverse else read
-        tree, *cursors = [
-            self.prefetcher.cursor(transaction, name) if prefetches else transaction.cursor(self.database(name))
-            for name in (KEYS, *[RUN_NAMES[run] for run in runs])
-        ]
+        cursors = [transaction.cursor(self._run_databases[run]) for run in runs]
         in_runs = [partial(source, run, True) for run in cursors if within is None or may_have_keys(run, within)]
-        return [*in_runs, partial(source, tree, False)]
+        return [*in_runs, partial(source, transaction.cursor(self._keys), False)]
 
     def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
         """Return up to ``rows_max`` expiry rows after ``after`` that are due by ``until_ms``, earliest first.
@@ -379,15 +373,13 @@ class StateReader(Environment):
             checked = self._namespaces_checked_for_snapshots.pop(namespace.prefix, None)
             if checked is None or namespace.start in checked[1]:
                 for name, digests in ((KEYS, stored.keys), (EXPIRIES, stored.expiries)):
-                    check_namespace(self.prefetcher.cursor(transaction, name), name, namespace.prefix, digests, pause)
+                    check_namespace(transaction.cursor(self.database(name)), name, namespace.prefix, digests, pause)
                 checked = time.monotonic(), set()
             checked[1].add(namespace.start)
             separate = map(SHARD_KEY.pack, self.expiry_indexes(transaction).covering(namespace))
             for prefix in (EXPIRY_INDEXES_KEY, *separate):
                 if prefix != namespace.prefix:
-                    check_namespace(
-                        self.prefetcher.cursor(transaction, EXPIRIES), EXPIRIES, prefix, stored.expiries, pause
-                    )
+                    check_namespace(transaction.cursor(self._expiries), EXPIRIES, prefix, stored.expiries, pause)
             self._namespaces_checked_for_snapshots[namespace.prefix] = checked
             for run, expected in stored.runs.items():
                 if (

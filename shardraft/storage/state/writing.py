@@ -511,7 +511,7 @@ class StateEnvironment(StateReader):
 
     def scrub(self) -> bool:
         """Verify the next rows for corruption. Returns False if the pass is complete and the next is not yet due."""
-        with self.prefetcher.bulk_read():
+        with self.readahead.bulk_read():
             return self.scrubbing.step()
 
     def runs_bytes(self) -> int:
