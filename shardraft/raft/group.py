@@ -164,7 +164,7 @@ class Group:
         self.lacks_space = False
         """Whether the host is low on disk space. If so, this replica leads only while no other voter can."""
         self.is_throttled = self.has_slow_disk = False
-        """The two causes of ``is_slow``. A host that still admits its clients after a restart counts as throttled."""
+        """The two causes of ``is_slow``. A host that is still busy with its restart counts as throttled."""
         self.timer_delay_ms = UNKNOWN_DELAY
         """The host sets this. ``HeartbeatReply`` documents it."""
         self.feeds = self.is_watched = False

@@ -392,7 +392,8 @@ class Running:
             self._telemetry.warn("connection-storm", waiting=listener.pacer.waiting, abandoned=listener.abandoned_total)
         elif was_storm and not storms.is_storm:
             self._telemetry.log("connection-storm-ended", abandoned=listener.abandoned_total)
-        if self._host.throttling.report_admission(storms.is_behind, now_us()):
+        throttling = self._host.throttling
+        if throttling.report_admission(storms.is_behind, now_us()) | throttling.check_backlog(now_us()):
             self._inbox.wake()
 
     def _measure_process(self, meter: LoopMeter) -> None:

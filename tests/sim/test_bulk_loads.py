@@ -7,6 +7,7 @@ import pytest
 from shardraft.config import HostConfig, Limits
 from shardraft.host.events import DiskSpace
 from shardraft.host.splits.leader import FLUSH_US_MAX
+from shardraft.host.throttling.monitor import POSTPONE_US_MAX
 from shardraft.host.turn import DiskUsage
 from shardraft.kv.commands import ANY_REVISION, KEEP, PUT, PUT_EXPIRING, with_ttl
 from shardraft.requests.locks import CLAIM_ID_BYTES, REPEATABLE_ID_PREFIX
@@ -154,6 +155,30 @@ def test_a_waiter_with_an_id_renews_its_claim_ahead_of_the_load():
         cluster.run(seconds=0.1)
         assert waiter.until_us - cluster.loader.clock.now_us() > 600_000, "a renewal has waited for a delayed reply"
     assert not waiter.is_ended
+
+
+def test_a_restarted_host_gets_no_leadership_until_it_has_applied_its_backlog():
+    cluster = Loading()
+    host = cluster.leader()
+    cluster.crash(host)
+    for number in range(12):
+        cluster.write(b"large/%d" % number, bytes(BUFFER_BYTES // 4))
+    cluster.restart(host)
+    cluster.process(host).disk.hang(log=False, state=True)
+
+    def poll(seconds):
+        """Act as the host's driver."""
+        for _ in range(seconds):
+            throttling, now_us = cluster.host(host).throttling, cluster.process(host).clock.now_us()
+            throttling.report_admission(False, now_us)
+            throttling.check_backlog(now_us)
+            cluster.call_steadily(seconds=1)
+
+    poll(POSTPONE_US_MAX // 1_000_000 + 10)
+    assert cluster.leader() != host
+    cluster.process(host).disk.release()
+    poll(10)
+    assert cluster.leader() == host
 
 
 def test_a_split_does_not_pause_its_shard_until_a_merge_ends():

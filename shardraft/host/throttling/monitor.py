@@ -10,7 +10,7 @@ from shardraft.host.throttling.detector import CpuUsage, ThrottlingDetector
 from shardraft.host.throttling.handover import Handover
 from shardraft.host.turn import ThrottlingChanged
 from shardraft.raft.messages import TIMER_DELAY_MS_MAX, UNKNOWN_DELAY
-from shardraft.types import NEVER_US
+from shardraft.types import NEVER_US, Index, ShardId
 
 POSTPONE_US_MAX: Final = 60_000_000
 """For this long after its start, a host that cannot admit its clients yet asks for no leaderships."""
@@ -27,6 +27,10 @@ class ThrottlingMonitor:
         self._is_admitting = False
         """Whether this host has started recently, and its time goes into the handshakes of waiting clients."""
         self._postpone_until_us: int | None = None
+        self._has_backlog = False
+        """Whether this host has started recently, and is at least a second behind in applying committed entries."""
+        self._commit_indexes: dict[ShardId, Index] = {}
+        """Each voter's commit index at the last ``check_backlog``."""
         self._voters = context.voters
         self._outbox = context.outbox
         self._touch = context.touch
@@ -56,7 +60,7 @@ class ThrottlingMonitor:
     @property
     def declines_leadership(self) -> bool:
         """Whether this host asks leaders and the planner to give it no leaderships. It still campaigns."""
-        return self.is_throttled or self._is_admitting
+        return self.is_throttled or self._is_admitting or self._has_backlog
 
     def report_admission(self, is_behind: bool, now_us: int) -> bool:
         """Record whether clients wait to be admitted. Returns whether the host needs a turn.
@@ -71,6 +75,21 @@ class ThrottlingMonitor:
             return False
         self._tell_voters(now_us)
         return True
+
+    def check_backlog(self, now_us: int) -> bool:
+        """Decline leaderships until the entries that were missed are applied. Returns whether the host needs a turn.
+
+        A leader sees only that this host has stored its entries. As a leader, this host would make all calls wait for
+        that backlog. The driver calls this after each ``report_admission``.
+        """
+        had_backlog = self._has_backlog
+        if not had_backlog and now_us >= (self._postpone_until_us or 0):
+            return False
+        voters, earlier = [each for each in self._voters.values() if not each.stopped], self._commit_indexes
+        self._has_backlog = any(each.machine.last_applied < earlier.get(each.shard, 0) for each in voters)
+        self._commit_indexes = {each.shard: each.raft.commit_index for each in voters}
+        self._tell_voters(now_us)
+        return had_backlog or self._has_backlog
 
     def gauges(self) -> dict[str, int]:
         """Return the gauges for a status reply."""
