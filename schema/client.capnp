@@ -1010,7 +1010,7 @@ struct SurveyReply {
   storesRemovals @16 :Bool;
   # Whether the host stores `ShardMap.removals`.
   isThrottled @17 :Bool;
-  # Whether the host gets too little CPU time to lead.
+  # Whether the host gets too little CPU time to lead, or is busy with its restart.
   hasSlowDisk @18 :Bool;
   # Whether the host's recent log syncs took longer than `election_timeout_ms`.
   storesExpectations @19 :Bool;

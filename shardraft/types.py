@@ -267,7 +267,7 @@ class Fitness(IntEnum):
     LEAVING = 1
     """The host is draining or in maintenance."""
     SLOW = 2
-    """The host is throttled, has a slow disk, or still catches up or admits its clients after a restart."""
+    """The host is throttled, has a slow disk, or still applies a backlog or admits its clients after a restart."""
     FIT = 3
 
 

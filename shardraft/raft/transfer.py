@@ -100,7 +100,7 @@ class LeadershipTransfer:
             text = f"the host of replica {replica} has too little disk space to lead"
             raise Conflict(text, shard=raft.shard)
         if replica is not None and target.is_slow and self._has_better_voters():
-            causes = "is throttled, has a slow disk, or still catches up or admits its clients after a restart"
+            causes = "is throttled, has a slow disk, or still applies a backlog or admits its clients after a restart"
             text = f"host {raft.host_of(replica)} {causes}: see shardraft health, or try again later"
             raise Conflict(text, shard=raft.shard)
         self._begin(target.replica, keep)

@@ -169,7 +169,7 @@ class HostReport(AdminReply):
     stores_removals: bool = False
     """Whether the host stores ``ShardMap.removals``; False up to version 0.4.0."""
     is_throttled: bool = False
-    """Whether the host gets too little CPU time to lead; False up to version 0.5.0."""
+    """Whether the host gets too little CPU time to lead, or is busy with its restart; False up to version 0.5.0."""
     has_slow_disk: bool = False
     """Whether recent log syncs took longer than ``election_timeout_ms``; False up to version 0.5.0."""
     stores_expectations: bool = False

@@ -7,7 +7,7 @@ import pytest
 from shardraft.config import HostConfig, Limits
 from shardraft.host.events import DiskSpace
 from shardraft.host.splits.leader import FLUSH_US_MAX
-from shardraft.host.throttling.monitor import POSTPONE_US_MAX
+from shardraft.host.throttling.monitor import BACKLOG_US_MAX
 from shardraft.host.turn import DiskUsage
 from shardraft.kv.commands import ANY_REVISION, KEEP, PUT, PUT_EXPIRING, with_ttl
 from shardraft.requests.locks import CLAIM_ID_BYTES, REPEATABLE_ID_PREFIX
@@ -157,7 +157,8 @@ def test_a_waiter_with_an_id_renews_its_claim_ahead_of_the_load():
     assert not waiter.is_ended
 
 
-def test_a_restarted_host_gets_no_leadership_until_it_has_applied_its_backlog():
+@pytest.mark.parametrize("is_applied", [True, False], ids=["until it is applied", "for a limited time"])
+def test_a_restarted_host_gets_no_leadership_while_it_has_a_backlog(is_applied):
     cluster = Loading()
     host = cluster.leader()
     cluster.crash(host)
@@ -166,19 +167,25 @@ def test_a_restarted_host_gets_no_leadership_until_it_has_applied_its_backlog():
     cluster.restart(host)
     cluster.process(host).disk.hang(log=False, state=True)
 
+    throttling, clock = cluster.host(host).throttling, cluster.process(host).clock
+
     def poll(seconds):
         """Act as the host's driver."""
         for _ in range(seconds):
-            throttling, now_us = cluster.host(host).throttling, cluster.process(host).clock.now_us()
-            throttling.report_admission(False, now_us)
-            throttling.check_backlog(now_us)
+            throttling.check_backlog(clock.now_us())
             cluster.call_steadily(seconds=1)
 
-    poll(POSTPONE_US_MAX // 1_000_000 + 10)
+    throttling.check_backlog(clock.now_us() - BACKLOG_US_MAX + 30_000_000)
+    poll(15)
     assert cluster.leader() != host
-    cluster.process(host).disk.release()
-    poll(10)
-    assert cluster.leader() == host
+    if is_applied:
+        cluster.process(host).disk.release()
+        poll(10)
+        assert cluster.leader() == host
+    else:
+        cluster.run(seconds=15)
+        throttling.check_backlog(clock.now_us())
+        assert not throttling.declines_leadership
 
 
 def test_a_split_does_not_pause_its_shard_until_a_merge_ends():

@@ -14,6 +14,8 @@ from shardraft.types import NEVER_US, Index, ShardId
 
 POSTPONE_US_MAX: Final = 60_000_000
 """For this long after its start, a host that cannot admit its clients yet asks for no leaderships."""
+BACKLOG_US_MAX: Final = 600_000_000
+"""For this long after its start, a host that has a backlog of entries to apply asks for no leaderships."""
 
 
 class ThrottlingMonitor:
@@ -29,6 +31,7 @@ class ThrottlingMonitor:
         self._postpone_until_us: int | None = None
         self._has_backlog = False
         """Whether this host has started recently, and is at least a second behind in applying committed entries."""
+        self._backlog_until_us: int | None = None
         self._commit_indexes: dict[ShardId, Index] = {}
         """Each voter's commit index at the last ``check_backlog``."""
         self._voters = context.voters
@@ -80,16 +83,18 @@ class ThrottlingMonitor:
         """Decline leaderships until the entries that were missed are applied. Returns whether the host needs a turn.
 
         A leader sees only that this host has stored its entries. As a leader, this host would make all calls wait for
-        that backlog. The driver calls this after each ``report_admission``.
+        that backlog. The driver calls this about once a second.
         """
-        had_backlog = self._has_backlog
-        if not had_backlog and now_us >= (self._postpone_until_us or 0):
-            return False
-        voters, earlier = [each for each in self._voters.values() if not each.stopped], self._commit_indexes
+        if self._backlog_until_us is None:
+            self._backlog_until_us = now_us + BACKLOG_US_MAX
+        voters = [each for each in self._voters.values() if not each.stopped] if now_us < self._backlog_until_us else []
+        had_backlog, earlier = self._has_backlog, self._commit_indexes
         self._has_backlog = any(each.machine.last_applied < earlier.get(each.shard, 0) for each in voters)
         self._commit_indexes = {each.shard: each.raft.commit_index for each in voters}
+        if not had_backlog and not self._has_backlog:
+            return False
         self._tell_voters(now_us)
-        return had_backlog or self._has_backlog
+        return True
 
     def gauges(self) -> dict[str, int]:
         """Return the gauges for a status reply."""
