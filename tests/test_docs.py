@@ -304,11 +304,18 @@ def test_the_committed_reference_is_current(page: str) -> None:
 
 
 def test_the_figures_of_the_readme_are_rounded_ratios_of_the_performance_page() -> None:
-    def rounded_ratio(row: str, column: int) -> str:
-        line = next(line for line in PAGES["reference/performance.md"].splitlines() if line.startswith(f"| {row} |"))
-        return format(float(re.findall(r"\| ([\d.]+)", line[1:])[column]), ".1f")
+    def rounded_ratio(table: str, row: str, position: int) -> str:
+        lines = PAGES["reference/performance.md"].partition(f"<!-- table: {table} -->")[2].splitlines()
+        line = next(line for line in lines if line.startswith(f"| {row} |"))
+        return format(float(re.findall(r"(?:\||or) ([\d.]+)", line[1:])[position]), ".1f")
 
-    cells = (("the same callers", 0), ("4 times the callers", 0), ("puts, 32 blocking processes", -1))
+    cells = (
+        ("hosts", "the same callers", 0),
+        ("hosts", "4 times the callers", 0),
+        ("learners", "4 times the callers", 0),
+        ("learners", "4 times the callers", 1),
+        ("blocking", "puts, 32 blocking processes", -1),
+    )
     assert re.findall(r"([\d.]+)\s+times", README) == [rounded_ratio(*cell) for cell in cells]
     (version,) = re.findall(r"etcd \d[\d.]*\d", README)
     assert version in PAGES["reference/performance.md"]
