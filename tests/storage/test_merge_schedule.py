@@ -184,6 +184,20 @@ def test_a_flush_is_stored_and_released_before_it_reports_the_progress_of_its_me
     assert 1 <= percentages[-1] < 35 < percentages[0]
 
 
+def test_verifying_and_dropping_runs_count_as_progress_and_a_tiny_flush_ends_the_drops(load, monkeypatch):
+    load.flush([SMALL] * 4)
+    monkeypatch.setattr(writing, "CACHED_SECONDS", 0)
+    state = load.store.state
+    state.merge_oldest(4)
+    steps = load.begin_flush(SMALL)
+    assert 100 > next(steps) > next(steps) > next(steps)
+    assert not load.merged, "these steps have only verified runs"
+    while state.merging_runs == 4:
+        state.merge_oldest(4)
+    assert list(load.begin_flush(TINY)) == [67, 34]
+    assert not state.merging_runs
+
+
 def test_the_cost_of_a_run_covers_its_rows_and_a_block_of_the_key_index_for_each():
     prefix, changes = b"\0\0\0\1", {b"%03d" % number: bytes(number) for number in range(200)}
     cost = sum(map(cost_of_leaves, leaves_of(prefix, changes, 1000)))

@@ -20,6 +20,12 @@ A flush merges about as much cost as it adds. A small flush merges more if the m
 """
 INDEX_SHARE: Final = 4
 """The cost of a run includes 1 / ``INDEX_SHARE`` of the cost of its rows for the key index."""
+READ_SHARE: Final = 16
+"""Verifying or dropping a run counts as 1 / ``READ_SHARE`` of its cost towards a flush's share of the merging.
+
+Both read the whole run, which takes seconds for all runs of a merge if they have left the page cache. Without a cost,
+the write buffers would get no room meanwhile. The schedule omits this cost.
+"""
 RUNS_PER_FLUSH_MAX: Final = 2
 """A merge takes at most this many runs for each flush that can share it.
 
@@ -48,7 +54,7 @@ def cost_of_rows(rows: Sequence[Row]) -> int:
 
 
 def cost_of_blocks(blocks: int, entries: int) -> int:
-    """Return the cost of writing ``blocks`` of the key index for ``entries`` of the runs.
+    """Return the cost of merging ``blocks`` of the key index for ``entries`` of the runs.
 
     It never exceeds what ``cost_of_leaves`` includes for them. Otherwise the merge would seem further along than it is.
     """

@@ -14,6 +14,7 @@ from shardraft.storage.state.digests import DigestedTree
 from shardraft.storage.state.indexing import Indexer
 from shardraft.storage.state.lookups import absent_keys
 from shardraft.storage.state.merge_schedule import (
+    READ_SHARE,
     RUNS_PER_FLUSH_MAX,
     MergeSchedule,
     cost_of_leaves,
@@ -70,8 +71,10 @@ class Merger:
         """The user key at which the current merge continues with the key index, or None if it has merged all of it."""
         self.schedule = MergeSchedule((), 0)
         """The schedule of the current merge."""
-        with state.prefetcher.bulk_read(), state.lmdb.begin(buffers=True) as reader, state.error_context("runs"):
-            self._costs = {run: cost_of_leaves(state.prefetcher.cursor(reader, RUN_NAMES[run])) for run in digests.runs}
+        self.cost_of_drops = 0
+        """The cost of dropping ``runs`` once the current merge has begun with that, and otherwise 0."""
+        with state.readahead.bulk_read(), state.lmdb.begin(buffers=True) as reader, state.error_context("runs"):
+            self._costs = {run: cost_of_leaves(reader.cursor(state.database(RUN_NAMES[run]))) for run in digests.runs}
 
     @property
     def cost_of_runs(self) -> int:
@@ -94,18 +97,22 @@ class Merger:
                 verify_run(self._state, run, self._digests.runs[run])
                 yield
 
-    def check_next_run(self, runs: Iterable[int]) -> bool:
-        """Verify the first of ``runs`` that is not yet verified. Returns False if all of them already are.
+    def check_next_run(self, runs: Iterable[int]) -> int:
+        """Verify the first of ``runs`` that is not yet verified. Returns the cost, or 0 if all of them already are.
 
         Call this before a run's rows are merged or rewritten: they then get new digests, which would hide corruption.
         """
         run = next((run for run in runs if run not in self._checked), None)
-        if run is not None:
-            verify_run(self._state, run, self._digests.runs[run])
-            self._checked.add(run)
-        return run is not None
+        if run is None:
+            return 0
+        verify_run(self._state, run, self._digests.runs[run])
+        self._checked.add(run)
+        return self._cost_of_reading(run)
 
-    def check_old_run(self, age_seconds_min: float) -> bool:
+    def _cost_of_reading(self, run: int) -> int:
+        return 1 + self._costs[run] // READ_SHARE
+
+    def check_old_run(self, age_seconds_min: float) -> int:
         """Like ``check_next_run``, for those runs of the current merge that have at least this age."""
         filled_by = time.monotonic() - age_seconds_min
         return self.check_next_run(run for run in self.runs if self._filled_at.get(run, filled_by) <= filled_by)
@@ -122,7 +129,7 @@ class Merger:
         """Merge batches of rows, each within the limits, in one transaction. Returns their cost, at least 1.
 
         Once all rows are merged, it merges blocks of the key index instead. After those, it drops the oldest run of the
-        merge and returns 0. The caller must then publish the list of runs.
+        merge. The caller must then publish the list of runs.
         """
         state = self._state
         merging = [RUN_NAMES[run] for run in self.runs]
@@ -140,7 +147,9 @@ class Merger:
                 del self._digests.runs[self.runs[-1]]
                 transaction.put(RUNS_KEY, encode_runs(tuple(self._digests.runs)), db=state.database(META))
         if not merged:
-            self.runs = self.runs[:-1]
+            dropped, self.runs = self.runs[-1], self.runs[:-1]
+            self.cost_of_drops = sum(map(self._cost_of_reading, self.runs))
+            return self._cost_of_reading(dropped)
         self.schedule.remaining -= merged
         return merged
 

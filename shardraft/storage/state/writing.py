@@ -85,7 +85,6 @@ from shardraft.storage.state.runs import (
     CACHED_SECONDS,
     DELETED,
     MERGED_RUNS,
-    RUN_NAMES,
     RUNS_MAX,
     Leaf,
     Row,
@@ -149,12 +148,11 @@ class StateEnvironment(StateReader):
         try:
             self._digests = self._checked_digests(found)
             """The expected digests of the state. Updated with each change, and persisted by ``_changing``."""
-            with self.prefetcher.bulk_read(), self.reading(EXPIRIES) as transaction:
+            with self.readahead.bulk_read(), self.reading(EXPIRIES) as transaction:
                 prefixes = self._digests.expiries
                 self._renewed_prefixes.update(each for each in prefixes if self._renewals(transaction, each).exist())
                 self._large_keys = {
-                    run: keys_of_large_rows(self.prefetcher.cursor(transaction, RUN_NAMES[run]))
-                    for run in self._digests.runs
+                    run: keys_of_large_rows(transaction.cursor(self._run_databases[run])) for run in self._digests.runs
                 }
             self._key_tree = DigestedTree(self, KEYS, self._digests.keys)
             self._expiry_tree = DigestedTree(self, EXPIRIES, self._digests.expiries)
@@ -260,7 +258,7 @@ class StateEnvironment(StateReader):
             self._update_range(image.state)
         self.sweep()
         self._measure_rows()
-        self.prefetcher.measure(MERGED_RUNS * records)
+        self.prefetcher.record_flush(records)
         self.merge_demand.flushed(images)
         return max(records * ROW_COST, self._merger.cost_of_runs - cost_before)
 
@@ -272,7 +270,8 @@ class StateEnvironment(StateReader):
         then write to the state. After another flush it may abandon these steps, because the schedule covers their work.
         """
         self._start_merge_if_due()
-        budget = min(cost, self._merger.schedule.share)
+        # The next merge cannot begin until the runs of this one are dropped, so even a cheap flush drops them all.
+        budget = max(min(cost, self._merger.schedule.share), self._merger.cost_of_drops)
         total, merged = max(1, budget, self._merger.schedule.overdue(free_runs_beside(len(self._runs)))), 0
         while self._merging and (merged < budget or self.is_merge_behind):
             yield max(1, 100 - 100 * merged // total)
@@ -546,10 +545,10 @@ class StateEnvironment(StateReader):
 
     def _check_or_merge(self, batches: int) -> int:
         """Verify a run of the current merge that may have left the page cache, or else do ``Merger.merge``."""
-        if self._merger.check_old_run(CACHED_SECONDS):
-            return 0
+        if cost := self._merger.check_old_run(CACHED_SECONDS):
+            return cost
         merged = self._merger.merge(batches, MERGE_RECORDS_MAX, TRANSACTION_BYTES_MAX, is_indexing=self.is_indexing)
-        if not merged:
+        if len(self._digests.runs) < len(self._runs):
             self._refresh_runs()
             self._sweeper.may_be_unowned = True  # The merge may have copied rows of a removed shard.
         return merged
