@@ -56,8 +56,8 @@ from shardraft.storage.log.writers import make_writer
 from shardraft.storage.pacing import LoopPace
 from shardraft.wire.client import encode_reply
 
-MERGE_REPORT_US: Final = 100_000
-"""How often the host learns the progress of a flush's merging."""
+MERGE_SLICE_US: Final = 100_000
+"""A flush's merging runs for this long at a time. The host then learns its progress, and other jobs take their turn."""
 ENCODING_REPLIES_MAX: Final = 16
 """The most long replies that wait to be encoded. The main loop encodes further ones itself, so they cannot pile up."""
 
@@ -217,26 +217,25 @@ class Driver:
 
     def _run_flush(self, number: int, steps: Iterator[int]) -> Callable[[], None]:
         self._merge_steps = steps  # The store adds the rest of the previous flush's merging to these steps.
-        is_merging = self._take_step(steps, now_us() + MERGE_REPORT_US) > 0
+        is_merging = self._take_steps(steps, 0) > 0
         return lambda: self._state_written(StateFlushed(now_us(), number, is_merging))
 
-    def _run_merge(self, steps: Iterator[int], report_us: int) -> Callable[[], None]:
+    def _run_merge(self, steps: Iterator[int]) -> Callable[[], None]:
         if steps is not self._merge_steps:
             return nothing
-        is_report_due = now_us() >= report_us
-        remaining_percent = self._take_step(steps, now_us() + MERGE_REPORT_US if is_report_due else report_us)
-        if remaining_percent and not is_report_due:
-            return nothing
+        remaining_percent = self._take_steps(steps, MERGE_SLICE_US)
         return lambda: self._state_written(MergeAdvanced(now_us(), remaining_percent))
 
-    def _take_step(self, steps: Iterator[int], report_us: int) -> int:
-        """Do one of ``steps``, and return the remaining percentage of the merging.
+    def _take_steps(self, steps: Iterator[int], duration_us: int) -> int:
+        """Do ``steps`` for ``duration_us``, but at least one. Returns the remaining percentage of the merging.
 
-        The next step is queued behind the other jobs, because a shard that is being split waits for several of them.
+        The rest is queued behind the other jobs, because a shard that is being split waits for several of them.
         """
-        remaining_percent = next(steps, 0)
+        end_us = now_us() + duration_us
+        while (remaining_percent := next(steps, 0)) and now_us() < end_us:
+            pass
         if remaining_percent:
-            self._state.submit(partial(self._run_merge, steps, report_us))
+            self._state.submit(partial(self._run_merge, steps))
         else:
             self._merge_steps = None
         return remaining_percent

@@ -18,7 +18,7 @@ from shardraft.kv.dead_rows import DEAD_ROWS_MIN
 from shardraft.kv.time_slice import TIME_SLICE_US
 from shardraft.learner.messages import Attach, ChildHello
 from shardraft.server.boot import open_voter_store
-from shardraft.server.driver import MERGE_REPORT_US, Driver
+from shardraft.server.driver import MERGE_SLICE_US, Driver
 from shardraft.server.inbox import Inbox
 from shardraft.server.options import ServerOptions
 from shardraft.server.turns import Network
@@ -121,32 +121,34 @@ async def state_jobs(tmp_path, monkeypatch):
     store.close()
 
 
-@pytest.mark.parametrize(("step_us", "expected"), [(MERGE_REPORT_US // 10, [0]), (MERGE_REPORT_US // 2, [40, 0])])
+def merge_steps(monkeypatch, step_us):
+    for step, remaining_percent in enumerate([100, 80, 60, 40, 20]):
+        monkeypatch.setattr("shardraft.server.driver.now_us", lambda step=step: step * step_us)
+        yield remaining_percent
+
+
+@pytest.mark.parametrize(("step_us", "expected"), [(MERGE_SLICE_US // 10, [0]), (MERGE_SLICE_US // 2, [60, 20, 0])])
 async def test_a_flush_is_reported_at_once_and_its_merge_periodically(state_jobs, monkeypatch, step_us, expected):
     driver, run = state_jobs
-
-    def steps():
-        for step, remaining_percent in enumerate([100, 80, 60, 40, 20]):
-            monkeypatch.setattr("shardraft.server.driver.now_us", lambda step=step: step * step_us)
-            yield remaining_percent
-
-    driver._run_flush(7, steps())()
+    driver._run_flush(7, merge_steps(monkeypatch, step_us))()
     assert run() == [(StateFlushed, 7, True), *[(MergeAdvanced, each) for each in expected]]
 
 
-async def test_a_flush_waits_for_one_step_of_a_merge_and_takes_over_the_rest(state_jobs):
+async def test_a_flush_waits_for_one_slice_of_a_merge_and_takes_over_the_rest(state_jobs, monkeypatch):
+    """If other jobs ran after each step, the chunks of a snapshot would slow the merge several times."""
     driver, run = state_jobs
-    first = iter([100, 80, 60, 40])
+    first = merge_steps(monkeypatch, MERGE_SLICE_US // 2)
     driver._run_flush(7, first)()
     driver._state.submit(lambda: driver._run_flush(8, iter([100, 50])))
-    assert run() == [(StateFlushed, 7, True), (StateFlushed, 8, True), (MergeAdvanced, 0)]
-    assert list(first) == [60, 40]
+    assert run() == [(StateFlushed, 7, True), (MergeAdvanced, 60), (StateFlushed, 8, True), (MergeAdvanced, 0)]
+    assert list(first) == [40, 20]
 
 
 @pytest.mark.parametrize(("steps", "pauses"), [([], 1), ([100, 80, 60], 0)])
 async def test_staging_a_snapshot_pauses_the_state_thread_only_without_a_merge(state_jobs, monkeypatch, steps, pauses):
     (driver, run), paused = state_jobs, []
     monkeypatch.setattr(driver._pace, "yield_to_loop", lambda: paused.append(True))
+    monkeypatch.setattr("shardraft.server.driver.MERGE_SLICE_US", 0)
     driver._run_flush(7, iter(steps))()
     driver._run_snapshot_command(StageChunk(1, 0, b"a chunk"))
     run()
