@@ -188,6 +188,21 @@ def test_a_restarted_host_gets_no_leadership_while_it_has_a_backlog(is_applied):
         assert not throttling.declines_leadership
 
 
+def test_a_host_that_has_recovered_does_not_decline_leaderships_during_a_later_backlog():
+    cluster = Loading()
+    host = cluster.leader()
+    throttling, clock = cluster.host(host).throttling, cluster.process(host).clock
+    throttling.check_backlog(clock.now_us())
+    cluster.process(host).disk.hang(log=False, state=True)
+    for number in range(12):
+        cluster.put(b"large/%d" % number, bytes(BUFFER_BYTES // 4))
+        cluster.run(seconds=0.1)
+    cluster.run_until(lambda: cluster.host(host).flusher.stalled)
+    for _ in range(3):
+        cluster.run(seconds=1)
+        assert not throttling.check_backlog(clock.now_us())
+
+
 def test_a_split_does_not_pause_its_shard_until_a_merge_ends():
     cluster = Loading()
     cluster.begin_long_merge()
