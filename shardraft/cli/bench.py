@@ -34,6 +34,7 @@ from shardraft.cli.interrupts import clean_up_on_signals
 from shardraft.cli.selecting import single_option
 from shardraft.cli.terminal import fraction_progress, spinner
 from shardraft.errors import PermissionDenied, ShardraftError
+from shardraft.platform.processes import usable_cores
 from shardraft.reporting import EXIT_REFUSED, counted, line_of, shown, size_in_words
 from shardraft.requests import StatusReply
 from shardraft.shards.shard_map import ShardMap
@@ -109,9 +110,9 @@ def bench_command(yes: bool, as_json: bool, **options: Any) -> int:
     watch      put a key, and wait until a watch delivers the change
 
     Other clients slow down meanwhile, and watches and archives receive the writes. The command writes only below a new
-    random prefix, and deletes those keys at the end and after Ctrl-C. It asks for confirmation, except for the default
-    cluster of "shardraft dev". While reshaping is on, a run of several minutes can split shards for load, and much data
-    can split them for size. Splits are permanent.
+    random prefix, and deletes those keys at the end and after Ctrl-C. It asks for confirmation, unless the data fits
+    the default cluster of "shardraft dev". While reshaping is on, a run of several minutes can split shards for load,
+    and much data can split them for size. Splits are permanent.
 
     The exit code is nonzero if a call failed or a value was wrong.
     """
@@ -124,8 +125,8 @@ def bench_command(yes: bool, as_json: bool, **options: Any) -> int:
         shard_map, _ = cluster_of(router)
         is_dev = is_dev_cluster(target, shard_map)
         _announce(settings, describe_cluster(len(addresses), statuses), is_dev=is_dev)
-        _warn_about_space(settings, shard_map, statuses, is_dev=is_dev)
-        if not (yes or is_dev):
+        has_warned = _warn_about_space(settings, shard_map, statuses, is_dev=is_dev)
+        if not yes and (has_warned or not is_dev):
             if not os.isatty(0):
                 raise click.UsageError("nothing was written: give --yes to confirm without a terminal")
             if not click.confirm("Start the benchmark?", err=True):
@@ -153,7 +154,7 @@ def _settings(target: Target, options: dict[str, Any]) -> Settings:
         seconds=options["duration"],
         keys=keys,
         value_bytes=options["value_bytes"],
-        processes=options["processes"] or max(1, min(4, (os.cpu_count() or 1) // 2, keys // LIST_KEYS)),
+        processes=options["processes"] or max(1, min(4, int(usable_cores()) // 2, keys // LIST_KEYS)),
         rate=rate,
     )
     if not settings.seconds > 0:  # NaN passes click's range check.
@@ -197,7 +198,8 @@ def _announce(settings: Settings, cluster: str, *, is_dev: bool) -> None:
     )
 
 
-def _warn_about_space(settings: Settings, shard_map: ShardMap, statuses: Statuses, *, is_dev: bool) -> None:
+def _warn_about_space(settings: Settings, shard_map: ShardMap, statuses: Statuses, *, is_dev: bool) -> bool:
+    """Warn if the data may not fit, and return whether it did."""
     # Range partitioning or a tag in the prefix puts all keys into one shard.
     sample = Counter(shard_map.locate(b"%b%d" % (settings.prefix, number))[0].shard for number in range(_SAMPLE_KEYS))
     bytes_by_shard = {shard: _stored_bytes(settings) * keys // _SAMPLE_KEYS for shard, keys in sample.items()}
@@ -205,8 +207,9 @@ def _warn_about_space(settings: Settings, shard_map: ShardMap, statuses: Statuse
         say(
             f"warning: the data may not fit:\n{lines}"
             "A full host refuses the puts of all clients, and a full learner pauses.\n"
-            "Lower --keys or --value-bytes.\n"
+            "Lower --keys or --value-bytes. Keys that were just deleted may still count as used space.\n"
         )
+    return bool(lines)
 
 
 def _cleanup_command(prefix: bytes) -> str:
@@ -244,11 +247,12 @@ def _delete_keys(router: blocking.Router, prefix: bytes) -> int | None:
     # If the terminal closes meanwhile, the spinner raises an OSError when it ends.
     with suppress(OSError), spinner("keys deleted") as show:
         try:
+            first = Progress(show)
             try:
-                deleted_keys = _delete_prefix(router, prefix, Progress(show))
+                deleted_keys = _delete_prefix(router, prefix, first)
             except KeyboardInterrupt:
                 say("Still deleting the benchmark's keys.")
-                deleted_keys = _delete_prefix(router, prefix, Progress(show))
+                deleted_keys = first.count + _delete_prefix(router, prefix, Progress(show))
         except (ShardraftError, KeyboardInterrupt) as error:
             say(f"error: the cleanup failed: {line_of(error)}\nTo delete the keys, run: {_cleanup_command(prefix)}")
     return deleted_keys

@@ -166,6 +166,35 @@ def test_the_warning_about_space_precedes_the_confirmation():
 
 @pytest.mark.slow
 @pytest.mark.replaces_code
+def test_after_a_warning_about_space_a_dev_cluster_needs_a_confirmation_too(dev, monkeypatch, capsys):
+    monkeypatch.setattr(bench, "is_dev_cluster", lambda *_: True)
+    monkeypatch.setattr(bench, "shortages", lambda *_, **__: ["too little space"])
+    monkeypatch.setattr(os, "isatty", lambda _: False)
+    assert main.run([*SHORT, "--endpoint", ",".join(dev.endpoints)]) == 2
+    assert "give --yes" in capsys.readouterr().err
+
+
+@pytest.mark.replaces_code
+@pytest.mark.parametrize(("cores", "processes"), [(0.5, 1), (4, 2), (64, 4)])
+def test_the_default_number_of_processes_follows_the_usable_cores(cores, processes, monkeypatch):
+    monkeypatch.setattr(bench, "usable_cores", lambda: cores)
+    options = bench.bench_command.make_context("bench", []).params
+    assert bench._settings(SimpleNamespace(endpoints=(), timeout_seconds=1), options).processes == processes
+
+
+@pytest.mark.replaces_code
+def test_an_interrupted_cleanup_counts_the_keys_of_both_attempts(monkeypatch):
+    def delete_prefix(_router, _prefix, progress):
+        monkeypatch.setattr(bench, "_delete_prefix", lambda *_: 5)
+        progress.update(3)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(bench, "_delete_prefix", delete_prefix)
+    assert bench._delete_keys(None, b"prefix/") == 8
+
+
+@pytest.mark.slow
+@pytest.mark.replaces_code
 def test_creating_and_deleting_the_keys_shows_progress(dev, router, monkeypatch, capsys):
     monkeypatch.setattr(deleting, "PROGRESS_LINE_SECONDS", 0)
     options = ["--yes", "--workloads=get,list", "--processes=2", "--endpoint", ",".join(dev.endpoints)]
