@@ -198,6 +198,15 @@ def test_verifying_and_dropping_runs_count_as_progress_and_a_tiny_flush_ends_the
     assert not state.merging_runs
 
 
+def test_a_merge_that_is_behind_reports_progress_until_it_has_freed_a_run(load, monkeypatch):
+    monkeypatch.setattr(writing, "CACHED_SECONDS", 0)
+    for _ in range(RUNS_MAX - SPARE_RUNS - 1):
+        load.begin_flush(SMALL)
+    percentages = list(load.begin_flush(SMALL))
+    assert len(load.store.state.run_sizes) < RUNS_MAX - SPARE_RUNS
+    assert 1 < percentages[-1] < 35
+
+
 def test_the_cost_of_a_run_covers_its_rows_and_a_block_of_the_key_index_for_each():
     prefix, changes = b"\0\0\0\1", {b"%03d" % number: bytes(number) for number in range(200)}
     cost = sum(map(cost_of_leaves, leaves_of(prefix, changes, 1000)))

@@ -99,11 +99,10 @@ def test_scans_dense_merges_and_a_state_that_fits_request_nothing(store, request
     assert len(list(scanned(store, 1))) == 1_500
     assert not requested
     monkeypatch.setattr(prefetching, "PAGES_PER_MERGED_ROW", PAGES_PER_MERGED_ROW)
-    for rows, excess_pages, is_on in (0, 1, True), (1, 49, True), (1, 47, False), (0, -1, False):
+    for rows, excess_pages, is_on in (0, 1, True), (1, 7, True), (1, 5, False), (0, -1, False):
         memory_bytes = (store.state.used_bytes() - excess_pages * PAGE_BYTES) / MEMORY_FACTOR
         monkeypatch.setattr(prefetching, "machine_memory_bytes", lambda size=memory_bytes: size)
-        for _ in range(runs.MERGED_RUNS):
-            store.state.prefetcher.record_flush(rows)
+        store.state.prefetcher.measure(rows)
         assert store.state.prefetcher.is_on is is_on
     store.spool_snapshot(1, 1, 1)
     store.state.purge()
@@ -112,9 +111,12 @@ def test_scans_dense_merges_and_a_state_that_fits_request_nothing(store, request
 
 def test_neither_a_small_flush_nor_a_restart_makes_a_dense_merge_prefetch(store, disk_world, monkeypatch):
     monkeypatch.setattr(prefetching, "PAGES_PER_MERGED_ROW", PAGES_PER_MERGED_ROW)
-    flush(store, state_at(1, 3), table_of(3, [0]), 3)
+    flush(store, state_at(1, 3), table_of(3, range(1_500)), 3)
+    store = disk_world.reopen(store)
     assert not store.state.prefetcher.is_on
-    assert not disk_world.reopen(store).state.prefetcher.is_on
+    for index in range(4, 5 + runs.MERGED_RUNS):
+        flush(store, state_at(1, index), table_of(index, [0]), index)
+        assert not store.state.prefetcher.is_on
 
 
 def test_a_merge_requests_the_key_index_but_a_small_flush_does_not(disk_world, requested, monkeypatch):

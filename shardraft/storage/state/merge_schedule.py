@@ -49,6 +49,10 @@ def cost_of_leaves(leaves: Iterable[tuple[bytes | memoryview, bytes | memoryview
     return cost + cost // INDEX_SHARE
 
 
+def rows_in_leaves(leaves: Iterable[tuple[bytes | memoryview, bytes | memoryview]]) -> int:
+    return sum(count_in(leaf) for key, leaf in leaves if bytes(key) >= INDEX_END)
+
+
 def cost_of_rows(rows: Sequence[Row]) -> int:
     return ROW_COST * len(rows) + sum(map(len, chain.from_iterable(rows)))
 

@@ -16,10 +16,12 @@ from shardraft.storage.state.lookups import absent_keys
 from shardraft.storage.state.merge_schedule import (
     READ_SHARE,
     RUNS_PER_FLUSH_MAX,
+    SPARE_RUNS,
     MergeSchedule,
     cost_of_leaves,
     cost_of_rows,
     free_runs_beside,
+    rows_in_leaves,
 )
 from shardraft.storage.state.reading import KEYS, StateReader
 from shardraft.storage.state.runs import RUN_NAMES, RUNS_MAX, BufferTransaction, Row, RunNumbers, next_rows
@@ -74,15 +76,21 @@ class Merger:
         self.cost_of_drops = 0
         """The cost of dropping ``runs`` once the current merge has begun with that, and otherwise 0."""
         with state.readahead.bulk_read(), state.lmdb.begin(buffers=True) as reader, state.error_context("runs"):
-            self._costs = {run: cost_of_leaves(reader.cursor(state.database(RUN_NAMES[run]))) for run in digests.runs}
+            databases = {run: state.database(RUN_NAMES[run]) for run in digests.runs}
+            self._costs = {run: cost_of_leaves(reader.cursor(database)) for run, database in databases.items()}
+            self._rows = {run: rows_in_leaves(reader.cursor(database)) for run, database in databases.items()}
 
     @property
     def cost_of_runs(self) -> int:
         """The cost of merging all visible runs from their start."""
         return sum(self._costs[run] for run in self._digests.runs)
 
-    def record_filled(self, run: int, cost: int) -> None:
-        self._costs[run] = cost
+    @property
+    def rows_of_largest_run(self) -> int:
+        return max((self._rows[run] for run in self._digests.runs), default=0)
+
+    def record_filled(self, run: int, cost: int, rows: int) -> None:
+        self._costs[run], self._rows[run] = cost, rows
         self._checked.discard(run)
         self._filled_at[run] = time.monotonic()
 
@@ -114,8 +122,20 @@ class Merger:
 
     def check_old_run(self, age_seconds_min: float) -> int:
         """Like ``check_next_run``, for those runs of the current merge that have at least this age."""
+        return self.check_next_run(self._runs_to_check(age_seconds_min))
+
+    def _runs_to_check(self, age_seconds_min: float) -> list[int]:
         filled_by = time.monotonic() - age_seconds_min
-        return self.check_next_run(run for run in self.runs if self._filled_at.get(run, filled_by) <= filled_by)
+        return [r for r in self.runs if r not in self._checked and self._filled_at.get(r, filled_by) <= filled_by]
+
+    def overdue_cost(self, age_seconds_min: float) -> int:
+        """Return the cost of catching up with the schedule, including the checks and drops that it omits."""
+        free_runs = free_runs_beside(len(self._digests.runs))
+        if not self.schedule.is_behind(free_runs):
+            return 0
+        dropped = () if free_runs else self.runs[-1 - SPARE_RUNS :]
+        read_runs = (*self._runs_to_check(age_seconds_min), *dropped)
+        return self.schedule.overdue(free_runs) + sum(map(self._cost_of_reading, read_runs))
 
     def start(self, runs_max: int = RUNS_MAX) -> None:
         """Start a merge of at most ``runs_max`` of the oldest visible runs, unless a merge is in progress."""

@@ -13,7 +13,6 @@ import os
 import struct
 import sys
 from bisect import bisect_left, bisect_right
-from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, Final
@@ -23,7 +22,6 @@ from shardraft.platform.processes import machine_memory_bytes
 from shardraft.storage.environment import Environment
 from shardraft.storage.state.namespaces import AFTER_ALL_KEYS
 from shardraft.storage.state.pages import HEADER, NUMBER, OVERFLOWS, ROW, TREE
-from shardraft.storage.state.runs import MERGED_RUNS
 
 MEMORY_FACTOR: Final = 2
 PAGES_PER_MERGED_ROW: Final = 6
@@ -92,14 +90,10 @@ class Prefetcher:
         self._page_bytes: int = environment.lmdb.stat()["psize"]
         self._descriptor = -1
         """The state's file, which is opened when it is first needed."""
-        self._flushed_rows: deque[int] = deque(maxlen=MERGED_RUNS)
-        """The rows of the last flushes. One small flush does not make the current merge a small one."""
         self.is_on = False
 
-    def record_flush(self, rows: int) -> None:
-        """Set ``is_on`` for merges of flushes like the last ones. Large rows keep readahead, which suits them."""
-        self._flushed_rows.append(rows)
-        merged_rows = MERGED_RUNS * max(self._flushed_rows)
+    def measure(self, merged_rows: int) -> None:
+        """Set ``is_on`` for merges of about ``merged_rows`` rows. Large rows keep readahead, which suits them."""
         excess_bytes = self._environment.used_bytes() - PAGES_PER_MERGED_ROW * merged_rows * self._page_bytes
         memory_bytes = machine_memory_bytes() if excess_bytes > 0 else None
         is_large = memory_bytes is not None and excess_bytes > MEMORY_FACTOR * memory_bytes

@@ -65,7 +65,13 @@ from shardraft.storage.state.digests import DigestedTree, compare_digests
 from shardraft.storage.state.expiries import expiry_rows
 from shardraft.storage.state.indexing import Indexer, rows_for_run
 from shardraft.storage.state.lookups import absent_keys
-from shardraft.storage.state.merge_schedule import ROW_COST, SPARE_RUNS, cost_of_leaves, free_runs_beside
+from shardraft.storage.state.merge_schedule import (
+    ROW_COST,
+    SPARE_RUNS,
+    cost_of_leaves,
+    free_runs_beside,
+    rows_in_leaves,
+)
 from shardraft.storage.state.merging import Merger, verify_run
 from shardraft.storage.state.namespaces import (
     AFTER_ALL_KEYS,
@@ -258,7 +264,7 @@ class StateEnvironment(StateReader):
             self._update_range(image.state)
         self.sweep()
         self._measure_rows()
-        self.prefetcher.record_flush(records)
+        self.prefetcher.measure(MERGED_RUNS * max(records, self._merger.rows_of_largest_run))
         self.merge_demand.flushed(images)
         return max(records * ROW_COST, self._merger.cost_of_runs - cost_before)
 
@@ -270,9 +276,9 @@ class StateEnvironment(StateReader):
         then write to the state. After another flush it may abandon these steps, because the schedule covers their work.
         """
         self._start_merge_if_due()
-        # The next merge cannot begin until the runs of this one are dropped, so even a cheap flush drops them all.
+        # The next merge cannot begin until the runs of this one are dropped, so a cheap flush ends the drops too.
         budget = max(min(cost, self._merger.schedule.share), self._merger.cost_of_drops)
-        total, merged = max(1, budget, self._merger.schedule.overdue(free_runs_beside(len(self._runs)))), 0
+        total, merged = max(1, budget, self._merger.overdue_cost(CACHED_SECONDS)), 0
         while self._merging and (merged < budget or self.is_merge_behind):
             yield max(1, 100 - 100 * merged // total)
             if self.merging_runs:  # Other work may have ended the merge meanwhile.
@@ -445,7 +451,7 @@ class StateEnvironment(StateReader):
         with self.prefetcher.bulk_read(), self.writing() as transaction:
             if transaction.stat(run)["entries"]:
                 self.empty_run(transaction, number)
-        found, cost, self._large_keys[number] = EMPTY_SUM, 0, []
+        found, cost, rows, self._large_keys[number] = EMPTY_SUM, 0, 0, []
         is_all = False
         while not is_all:
             self._pace.begin_transaction()
@@ -457,10 +463,11 @@ class StateEnvironment(StateReader):
                     cursor.putmulti(leaves, append=True)
                     found = add_to_sum(found, leaves)
                     cost += cost_of_leaves(leaves)
+                    rows += rows_in_leaves(leaves)
                     self._large_keys[number] += keys_of_large_rows(leaves)
                     size += sum(map(len, map(_leaf_in, leaves)))
                     is_all = not leaves
-        self._merger.record_filled(number, cost)
+        self._merger.record_filled(number, cost, rows)
         return found
 
     def _run_to_fill(self) -> int:
