@@ -7,7 +7,7 @@ import pytest
 from shardraft.config import HostConfig, Limits
 from shardraft.host.events import DiskSpace
 from shardraft.host.splits.leader import FLUSH_US_MAX
-from shardraft.host.throttling.monitor import BACKLOG_US_MAX
+from shardraft.host.throttling.monitor import BACKLOG_US_MAX, RECOVERED_US
 from shardraft.host.turn import DiskUsage
 from shardraft.kv.commands import ANY_REVISION, KEEP, PUT, PUT_EXPIRING, with_ttl
 from shardraft.requests.locks import CLAIM_ID_BYTES, REPEATABLE_ID_PREFIX
@@ -188,11 +188,12 @@ def test_a_restarted_host_gets_no_leadership_while_it_has_a_backlog(is_applied):
         assert not throttling.declines_leadership
 
 
-def test_a_host_that_has_recovered_does_not_decline_leaderships_during_a_later_backlog():
+@pytest.mark.parametrize("leads", [True, False])
+def test_a_host_that_has_recovered_does_not_decline_leaderships_during_a_later_backlog(leads):
     cluster = Loading()
-    host = cluster.leader()
+    host = cluster.leader() if leads else cluster.leader() % 3 + 1
     throttling, clock = cluster.host(host).throttling, cluster.process(host).clock
-    throttling.check_backlog(clock.now_us())
+    throttling.check_backlog(clock.now_us() - (0 if leads else RECOVERED_US))
     cluster.process(host).disk.hang(log=False, state=True)
     for number in range(12):
         cluster.put(b"large/%d" % number, bytes(BUFFER_BYTES // 4))

@@ -252,11 +252,7 @@ class ReadinessCheck:
 
     def _is_behind(self, voter: Voter) -> bool:
         """Returns whether ``voter`` may be needed for a majority, and is not known to have caught up."""
-        raft, machine = voter.raft, voter.machine
+        raft = voter.raft
         # A replica that was staging when the host stopped may have been promoted since.
         may_vote = self._recovered.get(voter.shard) == raft.replica and raft.replica in raft.membership.staging
-        if voter.stopped or not (raft.is_voter or may_vote):
-            return False
-        # Also require an applied entry of the leader's term. Until a new leader has committed such an entry, its commit
-        # index may be too low.
-        return not 0 < raft.caught_up_term <= machine.last_applied_term or machine.last_applied < raft.caught_up_index
+        return not voter.stopped and (raft.is_voter or may_vote) and not voter.has_caught_up

@@ -16,6 +16,8 @@ POSTPONE_US_MAX: Final = 60_000_000
 """For this long after its start, a host that cannot admit its clients yet asks for no leaderships."""
 BACKLOG_US_MAX: Final = 600_000_000
 """For at most this long after its start, a host that has a backlog of entries to apply asks for no leaderships."""
+RECOVERED_US: Final = 30_000_000
+"""That time ends once the host has caught up and leads a shard, or else this long after it has caught up."""
 
 
 class ThrottlingMonitor:
@@ -91,10 +93,10 @@ class ThrottlingMonitor:
         had_backlog, earlier = self._has_backlog, self._commit_indexes
         self._has_backlog = any(each.machine.last_applied < earlier.get(each.shard, 0) for each in voters)
         self._commit_indexes = {each.shard: each.raft.commit_index for each in voters}
-        is_current = all(v.raft.caught_up_term and v.machine.last_applied >= v.raft.caught_up_index for v in voters)
-        if is_current and not self._has_backlog and any(each.raft.leading is not None for each in voters):
+        if voters and not self._has_backlog and all(each.has_caught_up for each in voters):
             # The host has recovered. A load may delay it again, and each change of the flag would wake all its groups.
-            self._backlog_until_us = now_us
+            leads = any(each.raft.leading is not None for each in voters)
+            self._backlog_until_us = min(self._backlog_until_us, now_us + (0 if leads else RECOVERED_US))
         if not had_backlog and not self._has_backlog:
             return False
         self._tell_voters(now_us)
