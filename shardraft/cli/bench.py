@@ -110,9 +110,9 @@ def bench_command(yes: bool, as_json: bool, **options: Any) -> int:
     watch      put a key, and wait until a watch delivers the change
 
     Other clients slow down meanwhile, and watches and archives receive the writes. The command writes only below a new
-    random prefix, and deletes those keys at the end and after Ctrl-C. It asks for confirmation, unless the data fits
-    the default cluster of "shardraft dev". While reshaping is on, a run of several minutes can split shards for load,
-    and much data can split them for size. Splits are permanent.
+    random prefix, and deletes those keys at the end and after Ctrl-C. It asks for confirmation; the default cluster of
+    "shardraft dev" needs none in a script, or if the data fits. While reshaping is on, a run of several minutes can
+    split shards for load, and much data can split them for size. Splits are permanent.
 
     The exit code is nonzero if a call failed or a value was wrong.
     """
@@ -126,7 +126,7 @@ def bench_command(yes: bool, as_json: bool, **options: Any) -> int:
         is_dev = is_dev_cluster(target, shard_map)
         _announce(settings, describe_cluster(len(addresses), statuses), is_dev=is_dev)
         has_warned = _warn_about_space(settings, shard_map, statuses, is_dev=is_dev)
-        if not yes and (has_warned or not is_dev):
+        if not yes and (not is_dev or (has_warned and os.isatty(0))):
             if not os.isatty(0):
                 raise click.UsageError("nothing was written: give --yes to confirm without a terminal")
             if not click.confirm("Start the benchmark?", err=True):
@@ -154,7 +154,7 @@ def _settings(target: Target, options: dict[str, Any]) -> Settings:
         seconds=options["duration"],
         keys=keys,
         value_bytes=options["value_bytes"],
-        processes=options["processes"] or max(1, min(4, int(usable_cores()) // 2, keys // LIST_KEYS)),
+        processes=options["processes"] or max(1, min(_default_processes(), keys // LIST_KEYS)),
         rate=rate,
     )
     if not settings.seconds > 0:  # NaN passes click's range check.
@@ -179,6 +179,11 @@ def _check_access(router: blocking.Router, settings: Settings) -> None:
         router.get(settings.prefix + bytes(_KEY_SUFFIX_BYTES))
     except PermissionDenied as error:
         raise click.ClickException(f"{line_of(error)}; give --prefix with a prefix that it may write") from None
+
+
+def _default_processes() -> int:
+    """Leave half of the machine to a cluster that may share it, and stay within this process's CPU limit."""
+    return min(4, (os.cpu_count() or 1) // 2, int(usable_cores()))
 
 
 def _announce(settings: Settings, cluster: str, *, is_dev: bool) -> None:

@@ -153,7 +153,7 @@ class Report:
             processes = counted(settings.processes, "process", "processes")
             cause = f"The client ran {processes} on {cores:g} core{'' if cores == 1 else 's'}"
             effect = 'so it may have been the limit even if "client CPU" is low'
-            remedy = "Give it more cores" if settings.processes == 1 else "Lower --processes"
+            remedy = "Give it more cores" if settings.processes == 1 else "Give it more cores, or lower --processes"
             yield "few_cores", f"{cause}, {effect}. {remedy}: each process needs an idle core."
         if names := ", ".join(name for name, each in results.items() if each.unsent_calls > each.calls / 100):
             remedy = "Lower --rate, or raise --in-flight."

@@ -166,18 +166,20 @@ def test_the_warning_about_space_precedes_the_confirmation():
 
 @pytest.mark.slow
 @pytest.mark.replaces_code
-def test_after_a_warning_about_space_a_dev_cluster_needs_a_confirmation_too(dev, monkeypatch, capsys):
+@pytest.mark.parametrize(("has_terminal", "exit_code"), [(True, 1), (False, 0)])
+def test_after_a_warning_about_space_a_dev_cluster_asks_in_a_terminal(dev, has_terminal, exit_code, monkeypatch):
     monkeypatch.setattr(bench, "is_dev_cluster", lambda *_: True)
     monkeypatch.setattr(bench, "shortages", lambda *_, **__: ["too little space"])
-    monkeypatch.setattr(os, "isatty", lambda _: False)
-    assert main.run([*SHORT, "--endpoint", ",".join(dev.endpoints)]) == 2
-    assert "give --yes" in capsys.readouterr().err
+    monkeypatch.setattr(os, "isatty", lambda descriptor: has_terminal and descriptor == 0)
+    monkeypatch.setattr(bench.click, "confirm", lambda *_, **__: False)
+    assert main.run([*SHORT, "--workloads", "get", "--endpoint", ",".join(dev.endpoints)]) == exit_code
 
 
 @pytest.mark.replaces_code
-@pytest.mark.parametrize(("cores", "processes"), [(0.5, 1), (4, 2), (64, 4)])
+@pytest.mark.parametrize(("cores", "processes"), [(0.5, 1), (2, 2), (6, 3)])
 def test_the_default_number_of_processes_follows_the_usable_cores(cores, processes, monkeypatch):
     monkeypatch.setattr(bench, "usable_cores", lambda: cores)
+    monkeypatch.setattr(os, "cpu_count", lambda: 6)
     options = bench.bench_command.make_context("bench", []).params
     assert bench._settings(SimpleNamespace(endpoints=(), timeout_seconds=1), options).processes == processes
 
