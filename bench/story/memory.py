@@ -10,7 +10,7 @@ HOST_MEMORY_BYTES = 1 << 30
 _GROUPS = Path("/sys/fs/cgroup")
 
 
-def limit_memory(stack: ExitStack, name: str) -> tuple[str, ...]:
+def limit_memory(stack: ExitStack, name: str, memory_bytes: int = HOST_MEMORY_BYTES) -> tuple[str, ...]:
     """Create a control group that lasts until ``stack`` closes, and return the prefix that runs a command in it.
 
     The prefix is empty where control groups are not available.
@@ -24,7 +24,7 @@ def limit_memory(stack: ExitStack, name: str) -> tuple[str, ...]:
         group.mkdir()
         stack.callback(group.rmdir)
         with open(group / setting, "r+") as limit:
-            limit.write(str(HOST_MEMORY_BYTES))
+            limit.write(str(memory_bytes))
     except OSError:
         return ()
     return "sh", "-c", 'echo $$ > "$0" && exec "$@"', str(group / "cgroup.procs")
