@@ -200,6 +200,7 @@ def test_verifying_and_dropping_runs_count_as_progress_and_a_tiny_flush_ends_the
 
 def test_a_merge_that_is_behind_reports_progress_until_it_has_freed_a_run(load, monkeypatch):
     monkeypatch.setattr(writing, "CACHED_SECONDS", 0)
+    monkeypatch.setattr("shardraft.storage.state.merging.READ_SHARE", 2)
     for _ in range(RUNS_MAX - SPARE_RUNS - 1):
         load.begin_flush(SMALL)
     percentages = list(load.begin_flush(SMALL))
