@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import subprocess
 import sys
 import tempfile
 import time
@@ -22,9 +21,10 @@ from bench.harness.launching import LOOPBACK, Processes, free_ports
 from bench.harness.machine import describe_machine
 from bench.harness.process import disk_bytes, read_bytes
 from bench.story.bystander import Bystander
-from bench.story.data import BATCH_BYTES, KEY_BYTES
+from bench.story.data import BATCH_BYTES, KEY_BYTES, StoryError
 from bench.story.memory import limit_memory
 from bench.story.report import HEADER, measure
+from bench.story.steps import WAIT_SECONDS_MAX, run_command
 from shardraft_router.blocking import open_router
 
 MEMORY_BYTES, VALUE_BYTES, WRITERS, STEP_MEGABYTES = 2 << 30, 1_000, 4, 2_000
@@ -51,6 +51,7 @@ class LargeHost:
         self.router = stack.enter_context(open_router(self.address))
         self.bystander = Bystander(stack, self.address)
         self.bystander.take_calls()
+        self.servers.check()
         self.has_failed = False
 
     def start(self, role: str, member: int, address: str, *options: str) -> None:
@@ -60,7 +61,9 @@ class LargeHost:
     def run_step(self, name: str, megabytes: int, action: Callable[[], None]) -> None:
         pid, size = self.servers.pid_of(str(HOST)), megabytes * BATCH_BYTES
         read, written = read_bytes(pid), disk_bytes(pid)
-        step, _ = measure(name, action, self.servers, self.bystander)
+        step, has_finished = measure(name, action, self.servers, self.bystander)
+        if not has_finished:
+            raise SystemExit("\n  FAILED: ".join([str(step), *step.failures()]))
         costs = f"read {(read_bytes(pid) - read) / size:.1f}, wrote {(disk_bytes(pid) - written) / size:.1f}"
         print(f"{step}; {megabytes / step.seconds:.1f} MB/s; {costs}", *step.failures(), sep="\n  FAILED: ", flush=True)
         self.has_failed |= bool(step.failures())
@@ -71,7 +74,7 @@ class LargeHost:
 
     def back_up(self) -> None:
         path = self.servers.directory / "backup"
-        subprocess.run([*_SHARDRAFT, "backup", path, f"--endpoint={self.address}"], check=True, stdout=sys.stderr)
+        run_command(*_SHARDRAFT, "backup", str(path), f"--endpoint={self.address}")
         path.unlink()
 
     def copy_to_learner(self) -> None:
@@ -79,10 +82,14 @@ class LargeHost:
             replies = [reply for reply in self.router.admin.view().processes if reply.host == member]
             return {shard.shard: shard.applied_index for reply in replies for shard in reply.shards}
 
-        wanted = applied_indexes(HOST)
+        if not (wanted := applied_indexes(HOST)):
+            raise StoryError("the host does not report its status")
+        deadline = time.monotonic() + WAIT_SECONDS_MAX
         self.start("learner", LEARNER, self.learner_address, f"--parent={self.address}")
         while wanted:
             self.servers.check()
+            if time.monotonic() > deadline:
+                raise StoryError(f"the learner has not caught up within {WAIT_SECONDS_MAX} s")
             time.sleep(1)
             applied = applied_indexes(LEARNER)
             wanted = {shard: index for shard, index in wanted.items() if applied.get(shard, 0) < index}

@@ -128,7 +128,9 @@ class Story:
         shutil.rmtree(self.directory / str(LOST_HOST))
         self.start("host", NEW_HOST, f"--join={self.endpoint}")
         self.wait_until(lambda: "started" in self.servers.log_path(str(NEW_HOST)).read_text(), "the new host")
-        _run(*_SHARDRAFT, "member", "replace", f"--host={LOST_HOST}", f"--by={NEW_HOST}", f"--endpoint={self.endpoint}")
+        run_command(
+            *_SHARDRAFT, "member", "replace", f"--host={LOST_HOST}", f"--by={NEW_HOST}", f"--endpoint={self.endpoint}"
+        )
         replicas = [replica for report in self.router.admin.survey() for replica in report.replicas]
         for number in {replica.shard for replica in replicas}:
             sizes = [replica.size_bytes for replica in replicas if replica.shard == number]
@@ -173,12 +175,12 @@ class Story:
 
     def back_up(self) -> None:
         self.saved.versions = list(self.data.versions)
-        _run(*self.distant, "backup", f"{self.directory}/backup", f"--endpoint={self.endpoint}")
+        run_command(*self.distant, "backup", f"{self.directory}/backup", f"--endpoint={self.endpoint}")
 
     def restore(self) -> None:
         address = self.addresses[RESTORED_HOST]
         peer, target = f"--peer={RESTORED_HOST}={address}", f"--data-dir={self.directory}/{RESTORED_HOST}"
-        _run(*_SHARDRAFT, "restore", f"{self.directory}/backup", f"--id={RESTORED_HOST}", peer, target)
+        run_command(*_SHARDRAFT, "restore", f"{self.directory}/backup", f"--id={RESTORED_HOST}", peer, target)
         self.start("host", RESTORED_HOST, peer)
         with open_router(address) as router:
             self.wait_until(partial(_is_serving, router), "the restored cluster")
@@ -200,7 +202,7 @@ def _is_served(router: Router, address: str, key: bytes, value: bytes | None) ->
     return reading.served_by == address
 
 
-def _run(*command: str) -> None:
+def run_command(*command: str) -> None:
     ran = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_SECONDS_MAX, check=False)
     if ran.returncode:
         raise StoryError(f"{' '.join(command)} exited with code {ran.returncode}: {ran.stderr[-1000:]}")

@@ -87,7 +87,9 @@ def _number_option(
     high=IN_FLIGHT_MAX,
     help="Concurrent calls per process; by default 64, or 1 for watch without --rate.",
 )
-@_number_option("--processes", high=PROCESSES_MAX, help="Client processes; by default one per two cores, up to 4.")
+@_number_option(
+    "--processes", high=PROCESSES_MAX, help="Client processes; by default half the cores, up to 4 or the CPU limit."
+)
 @_number_option("--rate", help="Make N calls per second in total, and count latency from when each call was due.")
 @single_option("--prefix", metavar="TEXT", help="Create the random prefix below this one.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")

@@ -180,7 +180,7 @@ class Group:
         self.caught_up_term: Term = 0
         """The term in which ``caught_up_index`` was recorded, or 0 until then.
 
-        Both serve the host's readiness check.
+        Both serve the host's checks of readiness and of its backlog.
         """
         self.lease_us = config.lease_ms * 1000
         # Before a restart, this replica may have acknowledged a heartbeat on which the leader's lease still depends. So

@@ -11,8 +11,8 @@ from shardraft.storage.state import digests, writing
 from shardraft.storage.state.merge_schedule import (
     RUNS_PER_FLUSH_MAX,
     SPARE_RUNS,
+    RunSize,
     cost_of_blocks,
-    cost_of_leaves,
     cost_of_rows,
 )
 from shardraft.storage.state.runs import MERGED_RUNS, RUNS_MAX, leaves_of
@@ -210,6 +210,6 @@ def test_a_merge_that_is_behind_reports_progress_until_it_has_freed_a_run(load, 
 
 def test_the_cost_of_a_run_covers_its_rows_and_a_block_of_the_key_index_for_each():
     prefix, changes = b"\0\0\0\1", {b"%03d" % number: bytes(number) for number in range(200)}
-    cost = sum(map(cost_of_leaves, leaves_of(prefix, changes, 1000)))
+    cost = sum(RunSize(leaves).cost for leaves in leaves_of(prefix, changes, 1000))
     merged = cost_of_rows([(prefix + key, record) for key, record in changes.items()]) + cost_of_blocks(200, 200)
     assert merged <= cost <= 1.1 * merged

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from itertools import chain
-from typing import Final
+from typing import Final, TypeAlias
 
 from shardraft.storage.layout import INDEX_END
 from shardraft.storage.state.runs import LEAF_BYTES_MAX, RUNS_MAX, Row
@@ -37,20 +37,27 @@ SPARE_RUNS: Final = 2
 A split needs up to two: for the flush that was already captured, and for the entries since. A restart needs one.
 """
 
+Leaves: TypeAlias = Iterable[tuple[bytes | memoryview, bytes | memoryview]]
+"""The (key, leaf) pairs of a run."""
+
 
 def free_runs_beside(runs: int) -> int:
     """Return how many run databases are free beside this many ``runs``, without the spare ones."""
     return max(0, RUNS_MAX - SPARE_RUNS - runs)
 
 
-def cost_of_leaves(leaves: Iterable[tuple[bytes | memoryview, bytes | memoryview]]) -> int:
-    """Return an upper bound on ``cost_of_rows`` plus ``cost_of_blocks`` for these (key, leaf) pairs of a run."""
-    cost = sum(len(leaf) + ROW_COST * count_in(leaf) for key, leaf in leaves if bytes(key) >= INDEX_END)
-    return cost + cost // INDEX_SHARE
+class RunSize:
+    """The rows of a run, and an upper bound on its ``cost_of_rows`` plus ``cost_of_blocks``."""
 
+    def __init__(self, leaves: Leaves = ()) -> None:
+        self.rows = self.cost = 0
+        self.add(leaves)
 
-def rows_in_leaves(leaves: Iterable[tuple[bytes | memoryview, bytes | memoryview]]) -> int:
-    return sum(count_in(leaf) for key, leaf in leaves if bytes(key) >= INDEX_END)
+    def add(self, leaves: Leaves) -> None:
+        sizes = [(len(leaf), count_in(leaf)) for key, leaf in leaves if bytes(key) >= INDEX_END]
+        cost = sum(size + ROW_COST * rows for size, rows in sizes)
+        self.cost += cost + cost // INDEX_SHARE
+        self.rows += sum(rows for _, rows in sizes)
 
 
 def cost_of_rows(rows: Sequence[Row]) -> int:
@@ -60,7 +67,7 @@ def cost_of_rows(rows: Sequence[Row]) -> int:
 def cost_of_blocks(blocks: int, entries: int) -> int:
     """Return the cost of merging ``blocks`` of the key index for ``entries`` of the runs.
 
-    It never exceeds what ``cost_of_leaves`` includes for them. Otherwise the merge would seem further along than it is.
+    It never exceeds what ``RunSize`` includes for them. Otherwise the merge would seem further along than it is.
     """
     return min(blocks * LEAF_BYTES_MAX, entries * ROW_COST // INDEX_SHARE)
 

@@ -18,10 +18,9 @@ from shardraft.storage.state.merge_schedule import (
     RUNS_PER_FLUSH_MAX,
     SPARE_RUNS,
     MergeSchedule,
-    cost_of_leaves,
+    RunSize,
     cost_of_rows,
     free_runs_beside,
-    rows_in_leaves,
 )
 from shardraft.storage.state.reading import KEYS, StateReader
 from shardraft.storage.state.runs import RUN_NAMES, RUNS_MAX, BufferTransaction, Row, RunNumbers, next_rows
@@ -76,21 +75,19 @@ class Merger:
         self.cost_of_drops = 0
         """The cost of dropping ``runs`` once the current merge has begun with that, and otherwise 0."""
         with state.readahead.bulk_read(), state.lmdb.begin(buffers=True) as reader, state.error_context("runs"):
-            databases = {run: state.database(RUN_NAMES[run]) for run in digests.runs}
-            self._costs = {run: cost_of_leaves(reader.cursor(database)) for run, database in databases.items()}
-            self._rows = {run: rows_in_leaves(reader.cursor(database)) for run, database in databases.items()}
+            self._sizes = {run: RunSize(reader.cursor(state.database(RUN_NAMES[run]))) for run in digests.runs}
 
     @property
     def cost_of_runs(self) -> int:
         """The cost of merging all visible runs from their start."""
-        return sum(self._costs[run] for run in self._digests.runs)
+        return sum(self._sizes[run].cost for run in self._digests.runs)
 
     @property
     def rows_of_largest_run(self) -> int:
-        return max((self._rows[run] for run in self._digests.runs), default=0)
+        return max((self._sizes[run].rows for run in self._digests.runs), default=0)
 
-    def record_filled(self, run: int, cost: int, rows: int) -> None:
-        self._costs[run], self._rows[run] = cost, rows
+    def record_filled(self, run: int, size: RunSize) -> None:
+        self._sizes[run] = size
         self._checked.discard(run)
         self._filled_at[run] = time.monotonic()
 
@@ -118,7 +115,7 @@ class Merger:
         return self._cost_of_reading(run)
 
     def _cost_of_reading(self, run: int) -> int:
-        return 1 + self._costs[run] // READ_SHARE
+        return 1 + self._sizes[run].cost // READ_SHARE
 
     def check_old_run(self, age_seconds_min: float) -> int:
         """Like ``check_next_run``, for those runs of the current merge that have at least this age."""
@@ -143,7 +140,7 @@ class Merger:
             flushes = 1 + free_runs_beside(len(self._digests.runs))
             self.runs = tuple(self._digests.runs)[-min(runs_max, RUNS_PER_FLUSH_MAX * flushes) :]
             self._merged_to, self._blocks_merged_to = INDEX_END, b""
-            self.schedule = MergeSchedule([self._costs[run] for run in self.runs], flushes)
+            self.schedule = MergeSchedule([self._sizes[run].cost for run in self.runs], flushes)
 
     def merge(self, batches: int, rows_max: int, bytes_max: int, *, is_indexing: bool) -> int:
         """Merge batches of rows, each within the limits, in one transaction. Returns their cost, at least 1.

@@ -65,13 +65,7 @@ from shardraft.storage.state.digests import DigestedTree, compare_digests
 from shardraft.storage.state.expiries import expiry_rows
 from shardraft.storage.state.indexing import Indexer, rows_for_run
 from shardraft.storage.state.lookups import absent_keys
-from shardraft.storage.state.merge_schedule import (
-    ROW_COST,
-    SPARE_RUNS,
-    cost_of_leaves,
-    free_runs_beside,
-    rows_in_leaves,
-)
+from shardraft.storage.state.merge_schedule import ROW_COST, SPARE_RUNS, RunSize, free_runs_beside
 from shardraft.storage.state.merging import Merger, verify_run
 from shardraft.storage.state.namespaces import (
     AFTER_ALL_KEYS,
@@ -451,7 +445,7 @@ class StateEnvironment(StateReader):
         with self.prefetcher.bulk_read(), self.writing() as transaction:
             if transaction.stat(run)["entries"]:
                 self.empty_run(transaction, number)
-        found, cost, rows, self._large_keys[number] = EMPTY_SUM, 0, 0, []
+        found, run_size, self._large_keys[number] = EMPTY_SUM, RunSize(), []
         is_all = False
         while not is_all:
             self._pace.begin_transaction()
@@ -462,12 +456,11 @@ class StateEnvironment(StateReader):
                     leaves = next(slices, [])
                     cursor.putmulti(leaves, append=True)
                     found = add_to_sum(found, leaves)
-                    cost += cost_of_leaves(leaves)
-                    rows += rows_in_leaves(leaves)
+                    run_size.add(leaves)
                     self._large_keys[number] += keys_of_large_rows(leaves)
                     size += sum(map(len, map(_leaf_in, leaves)))
                     is_all = not leaves
-        self._merger.record_filled(number, cost, rows)
+        self._merger.record_filled(number, run_size)
         return found
 
     def _run_to_fill(self) -> int:
