@@ -30,7 +30,10 @@ def test_snapshots_and_entries_shrink_on_both_tiers(tmp_path):
         router = stack.enter_context(open_router(cluster.voter_endpoints, certificates=operator, timeout_seconds=60))
 
         def is_current(learner):
-            return any(each.host == learner and each.lag_entries == 0 for each in router.admin.view().learners)
+            # A learner without lag serves reads only once a leader has confirmed that it has caught up.
+            view = router.admin.view()
+            is_ready = any(each.host == learner and each.readiness.ready for each in view.processes)
+            return is_ready and any(each.host == learner and each.lag_entries == 0 for each in view.learners)
 
         router.put_many(values)
         router.admin.compact(router.admin.view().shards[0].shard, 1, timeout_seconds=60)
