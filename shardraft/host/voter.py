@@ -190,8 +190,8 @@ class Voter(Replica):
         return self.raft.commit_index
 
     @property
-    def has_caught_up(self) -> bool:
-        """Whether this voter has applied what its leader had committed when they first matched."""
+    def has_applied_backlog(self) -> bool:
+        """Whether this voter has applied what its leader had committed when they first matched after its start."""
         raft, machine = self.raft, self.machine
         # Until a new leader has committed an entry of its term, its commit index may be too low.
         return 0 < raft.caught_up_term <= machine.last_applied_term and machine.last_applied >= raft.caught_up_index

@@ -54,6 +54,16 @@ def test_a_new_voter_serves_once_it_has_caught_up():
     assert serves(cluster, 4)
 
 
+def test_a_voter_serves_stale_reads_after_a_restart_without_a_leader():
+    cluster = Cluster()
+    cluster.write(b"old", b"value")
+    cluster.run(seconds=80)  # Until the state is flushed.
+    cluster.crash(*cluster.members())
+    cluster.restart(1)
+    cluster.run(seconds=0.1)
+    assert serves(cluster, 1)
+
+
 def test_a_split_keeps_a_learner_ready_and_its_new_shard_needs_no_leader():
     cluster = Cluster(learners=(1,), splits=True)
     [learner] = cluster.learners()

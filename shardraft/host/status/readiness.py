@@ -255,4 +255,4 @@ class ReadinessCheck:
         raft = voter.raft
         # A replica that was staging when the host stopped may have been promoted since.
         may_vote = self._recovered.get(voter.shard) == raft.replica and raft.replica in raft.membership.staging
-        return not voter.stopped and (raft.is_voter or may_vote) and not voter.has_caught_up
+        return not voter.stopped and (raft.is_voter or may_vote) and not voter.has_applied_backlog

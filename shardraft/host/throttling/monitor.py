@@ -93,7 +93,7 @@ class ThrottlingMonitor:
         had_backlog, earlier = self._has_backlog, self._commit_indexes
         self._has_backlog = any(each.machine.last_applied < earlier.get(each.shard, 0) for each in voters)
         self._commit_indexes = {each.shard: each.raft.commit_index for each in voters}
-        if voters and not self._has_backlog and all(each.has_caught_up for each in voters):
+        if voters and not self._has_backlog and all(each.has_applied_backlog for each in voters):
             # The host has recovered. A load may delay it again, and each change of the flag would wake all its groups.
             leads = any(each.raft.leading is not None for each in voters)
             self._backlog_until_us = min(self._backlog_until_us, now_us + (0 if leads else RECOVERED_US))
