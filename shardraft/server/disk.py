@@ -59,6 +59,10 @@ class DiskThread:
         """Queue ``job`` to run after all previously submitted jobs."""
         self._queue.put(job)
 
+    @property
+    def has_queued_jobs(self) -> bool:
+        return not self._queue.empty()
+
     async def stop(self) -> bool:
         """Finish the submitted jobs and stop the thread. Returns whether it exited within ``STOP_SECONDS_MAX``."""
         self._queue.put(None)

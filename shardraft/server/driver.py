@@ -57,7 +57,12 @@ from shardraft.storage.pacing import LoopPace
 from shardraft.wire.client import encode_reply
 
 MERGE_SLICE_US: Final = 100_000
-"""A flush's merging runs for this long at a time. The host then learns its progress, and other jobs take their turn."""
+"""A flush's merging runs for at most this long at a time. The host then learns its progress."""
+MERGE_TIME_RATIO: Final = 4
+"""A merge yields to other jobs once it has run this many times as long as it has just waited for such jobs.
+
+So the short jobs of a split hardly wait, and the many chunks of a snapshot do not starve the merge.
+"""
 ENCODING_REPLIES_MAX: Final = 16
 """The most long replies that wait to be encoded. The main loop encodes further ones itself, so they cannot pile up."""
 
@@ -217,25 +222,27 @@ class Driver:
 
     def _run_flush(self, number: int, steps: Iterator[int]) -> Callable[[], None]:
         self._merge_steps = steps  # The store adds the rest of the previous flush's merging to these steps.
-        is_merging = self._take_steps(steps, 0) > 0
+        is_merging = self._take_steps(steps, 0, 0) > 0
         return lambda: self._state_written(StateFlushed(now_us(), number, is_merging))
 
-    def _run_merge(self, steps: Iterator[int]) -> Callable[[], None]:
+    def _run_merge(self, steps: Iterator[int], queued_us: int) -> Callable[[], None]:
         if steps is not self._merge_steps:
             return nothing
-        remaining_percent = self._take_steps(steps, MERGE_SLICE_US)
+        remaining_percent = self._take_steps(steps, MERGE_SLICE_US, MERGE_TIME_RATIO * (now_us() - queued_us))
         return lambda: self._state_written(MergeAdvanced(now_us(), remaining_percent))
 
-    def _take_steps(self, steps: Iterator[int], duration_us: int) -> int:
-        """Do ``steps`` for ``duration_us``, but at least one. Returns the remaining percentage of the merging.
+    def _take_steps(self, steps: Iterator[int], duration_us: int, yield_after_us: int) -> int:
+        """Do at least one of ``steps``, and queue the rest. Returns the remaining percentage of the merging.
 
-        The rest is queued behind the other jobs, because a shard that is being split waits for several of them.
+        It stops after ``duration_us``, or already after ``yield_after_us`` if another job is queued.
         """
-        end_us = now_us() + duration_us
-        while (remaining_percent := next(steps, 0)) and now_us() < end_us:
-            pass
+        began_us = now_us()
+        while remaining_percent := next(steps, 0):
+            elapsed_us = now_us() - began_us
+            if elapsed_us >= duration_us or (elapsed_us >= yield_after_us and self._state.has_queued_jobs):
+                break
         if remaining_percent:
-            self._state.submit(partial(self._run_merge, steps))
+            self._state.submit(partial(self._run_merge, steps, now_us()))
         else:
             self._merge_steps = None
         return remaining_percent

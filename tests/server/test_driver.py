@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -18,7 +19,7 @@ from shardraft.kv.dead_rows import DEAD_ROWS_MIN
 from shardraft.kv.time_slice import TIME_SLICE_US
 from shardraft.learner.messages import Attach, ChildHello
 from shardraft.server.boot import open_voter_store
-from shardraft.server.driver import MERGE_SLICE_US, Driver
+from shardraft.server.driver import MERGE_SLICE_US, MERGE_TIME_RATIO, Driver
 from shardraft.server.inbox import Inbox
 from shardraft.server.options import ServerOptions
 from shardraft.server.turns import Network
@@ -109,6 +110,7 @@ async def state_jobs(tmp_path, monkeypatch):
     jobs, reported = [], []
     monkeypatch.setattr("shardraft.server.driver.now_us", lambda: 0)
     monkeypatch.setattr(driver._state, "submit", jobs.append)
+    monkeypatch.setattr(type(driver._state), "has_queued_jobs", property(lambda _: bool(jobs)))
     monkeypatch.setattr(driver, "_state_written", reported.append)
 
     def run():
@@ -134,14 +136,37 @@ async def test_a_flush_is_reported_at_once_and_its_merge_periodically(state_jobs
     assert run() == [(StateFlushed, 7, True), *[(MergeAdvanced, each) for each in expected]]
 
 
-async def test_a_flush_waits_for_one_slice_of_a_merge_and_takes_over_the_rest(state_jobs, monkeypatch):
-    """If other jobs ran after each step, the chunks of a snapshot would slow the merge several times."""
+async def test_a_flush_waits_for_one_step_of_a_merge_and_takes_over_the_rest(state_jobs, monkeypatch):
     driver, run = state_jobs
-    first = merge_steps(monkeypatch, MERGE_SLICE_US // 2)
+    first = merge_steps(monkeypatch, MERGE_SLICE_US // 10)
     driver._run_flush(7, first)()
     driver._state.submit(lambda: driver._run_flush(8, iter([100, 50])))
-    assert run() == [(StateFlushed, 7, True), (MergeAdvanced, 60), (StateFlushed, 8, True), (MergeAdvanced, 0)]
-    assert list(first) == [40, 20]
+    assert run() == [(StateFlushed, 7, True), (MergeAdvanced, 80), (StateFlushed, 8, True), (MergeAdvanced, 0)]
+    assert list(first) == [60, 40, 20]
+
+
+@pytest.mark.parametrize(("job_ms", "merged_ms"), [(0, 1), (5, 5 * MERGE_TIME_RATIO), (500, MERGE_SLICE_US // 1000)])
+async def test_a_merge_takes_time_in_proportion_to_the_jobs_beside_it(state_jobs, monkeypatch, job_ms, merged_ms):
+    """A split waits for a series of short jobs, while a snapshot's chunks take long and must not starve the merge."""
+    (driver, run), clock, waits = state_jobs, SimpleNamespace(ms=0), []
+    monkeypatch.setattr("shardraft.server.driver.now_us", lambda: 1000 * clock.ms)
+
+    def steps():
+        for _ in range(1000):
+            clock.ms += 1
+            yield 50
+
+    def job(queued_ms):
+        waits.append(clock.ms - queued_ms)
+        clock.ms += job_ms
+        if len(waits) < 4:
+            driver._state.submit(partial(job, clock.ms))
+        return lambda: None
+
+    driver._run_flush(7, steps())()
+    driver._state.submit(partial(job, clock.ms))
+    run()
+    assert waits == [1, merged_ms, merged_ms, merged_ms]
 
 
 @pytest.mark.parametrize(("steps", "pauses"), [([], 1), ([100, 80, 60], 0)])
