@@ -57,9 +57,9 @@ from shardraft.storage.pacing import LoopPace
 from shardraft.wire.client import encode_reply
 
 MERGE_SLICE_US: Final = 100_000
-"""A flush's merging runs for at most this long at a time. The host then learns its progress."""
+"""A merge runs for about this long at a time, unless other jobs are queued. The host then learns its progress."""
 MERGE_TIME_RATIO: Final = 4
-"""A merge yields to other jobs once it has run this many times as long as it has just waited for such jobs.
+"""A merge yields to other jobs once it has run this many times as long as it has just waited for the thread.
 
 So the short jobs of a split hardly wait, and the many chunks of a snapshot do not starve the merge.
 """

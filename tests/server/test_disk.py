@@ -38,6 +38,22 @@ async def test_jobs_run_in_order_and_their_results_reach_the_loop_in_order() -> 
     assert done == list(range(100))
 
 
+async def test_a_running_job_sees_whether_others_are_queued() -> None:
+    seen: list[bool] = []
+    thread, finished = DiskThread("disk", unreached, soon()), trio.Event()
+
+    def job() -> Callable[[], None]:
+        seen.append(thread.has_queued_jobs)
+        thread.submit(lambda: finished.set)
+        seen.append(thread.has_queued_jobs)
+        return lambda: None
+
+    thread.submit(job)
+    await finished.wait()
+    assert await thread.stop()
+    assert seen == [False, True]
+
+
 async def test_no_job_runs_after_a_failure() -> None:
     failures: list[BaseException] = []
     ran: list[int] = []
