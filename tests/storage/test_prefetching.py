@@ -1,4 +1,4 @@
-"""Beyond memory, merges request the pages that they need and few others, and lookups skip large neighbors."""
+"""Beyond memory, bulk reads request the pages that they need and few others, and lookups skip large neighbors."""
 
 import os
 import re
@@ -9,11 +9,11 @@ import pytest
 from shardraft.kv.commands import Stored
 from shardraft.shards.keyspace import Partitioning
 from shardraft.storage.state import prefetching, reading, runs
-from shardraft.storage.state.merging import verify_run
 from shardraft.storage.state.prefetching import (
     MEMORY_FACTOR,
     PAGES_PER_MERGED_ROW,
     RECORD_PAGES_MAX,
+    SHARD_MEMORY_FACTOR,
     WINDOW_PAGES_MAX,
     WINDOW_PAGES_MIN,
 )
@@ -81,9 +81,27 @@ def test_a_merge_requests_its_runs_and_the_rows_that_it_replaces_but_no_others(s
     assert all(store.get(1, key) == stored for key, stored in expected.items())
 
 
-def test_the_check_of_a_run_requests_all_its_records(store, requested):
-    verify_run(store.state, store.state._runs[0], None)
-    assert all(pages & set(requested) for pages in pages_with(store, 2, range(0, 1_500, 50)))
+def scrub(store):
+    while store.state.scrub():
+        pass
+
+
+@pytest.mark.parametrize("work", [lambda store: store.spool_snapshot(1, 1, 1), scrub])
+def test_a_snapshot_and_the_scrub_request_every_record(store, requested, work):
+    work(store)
+    unique = set(requested)
+    assert all(pages & unique for pages in pages_with(store, 1, range(1_500)) + pages_with(store, 2, [0, 50, 1_450]))
+
+
+@pytest.mark.parametrize(("excess_pages", "is_on"), [(1, True), (-1, False)])
+def test_snapshots_prefetch_only_far_beyond_memory(store, requested, disk_world, monkeypatch, excess_pages, is_on):
+    """Free pages do not count. A restart must not matter, because a host that is only backed up never flushes."""
+    memory_bytes = (store.state.merge_demand.state_bytes - excess_pages * PAGE_BYTES) / SHARD_MEMORY_FACTOR
+    monkeypatch.setattr(prefetching, "machine_memory_bytes", lambda: memory_bytes)
+    store = disk_world.reopen(store)
+    requested.clear()
+    store.spool_snapshot(1, 1, 1)
+    assert all(pages & set(requested) for pages in pages_with(store, 1, range(1, 1_500, 50))) is is_on
 
 
 def test_a_cursor_requests_a_bounded_window_ahead(store, requested):
@@ -101,10 +119,9 @@ def test_scans_dense_merges_and_a_state_that_fits_request_nothing(store, request
     monkeypatch.setattr(prefetching, "PAGES_PER_MERGED_ROW", PAGES_PER_MERGED_ROW)
     for rows, excess_pages, is_on in (0, 1, True), (1, 7, True), (1, 5, False), (0, -1, False):
         memory_bytes = (store.state.used_bytes() - excess_pages * PAGE_BYTES) / MEMORY_FACTOR
-        monkeypatch.setattr(prefetching, "machine_memory_bytes", lambda size=memory_bytes: size)
-        store.state.prefetcher.measure(rows)
+        monkeypatch.setattr(store.state.prefetcher, "_memory_bytes", memory_bytes)
+        store.state.prefetcher.measure(store.state.used_bytes(), rows)
         assert store.state.prefetcher.is_on is is_on
-    store.spool_snapshot(1, 1, 1)
     store.state.purge()
     assert not requested
 

@@ -143,11 +143,11 @@ class OutgoingSnapshots:
                 keys += count
                 digest = add_to_digest(digest, chunk)
             if level >= EXPIRY_LEVEL:
-                for chunk in encode_expiries(
-                    self._state.expiries(transaction, namespace), self._chunk_bytes, len(file) + 1
-                ):
-                    self._write(file, shard, len(file) + 1, chunk)
-                    digest = add_to_digest(digest, chunk)
+                with self._state.readahead.bulk_read():  # Expiry rows are not prefetched.
+                    expiries = self._state.expiries(transaction, namespace)
+                    for chunk in encode_expiries(expiries, self._chunk_bytes, len(file) + 1):
+                        self._write(file, shard, len(file) + 1, chunk)
+                        digest = add_to_digest(digest, chunk)
         chunks = len(file) + 1
         inline = b"" if level >= STATE_CHUNKS_LEVEL else machine
         manifest = encode_manifest(Manifest(shard, chunks, keys, digest, len(machine), inline, file.size))

@@ -1,4 +1,4 @@
-"""Asks the kernel for exactly the pages that a merge or the check of a run will read next.
+"""Asks the kernel for exactly the pages that a merge, a snapshot or the scrub will read next.
 
 Adjacent rows lie on pages all over the file. If the state far exceeds the memory, the kernel's readahead
 therefore reads up to a hundred pages for each one that is needed, and evicts them before their turn. Without readahead,
@@ -29,6 +29,8 @@ PAGES_PER_MERGED_ROW: Final = 6
 
 Otherwise much of what is read ahead gets used, and a large read costs far less per page than a single one.
 """
+SHARD_MEMORY_FACTOR: Final = 4
+"""Snapshots and the scrub, which read whole shards, are prefetched if the state exceeds this many times the memory."""
 WINDOW_PAGES_MIN: Final = 16
 WINDOW_PAGES_MAX: Final = 128
 """A cursor requests the pages ahead of it in windows, which double in size up to this one."""
@@ -84,19 +86,23 @@ def _overflow_of(leaf: bytes, at: int) -> range:
 class Prefetcher:
     """Prefetches pages of one environment while ``is_on``. Any thread may use it, with its own transaction."""
 
-    def __init__(self, environment: Environment) -> None:
+    def __init__(self, environment: Environment, memory_factor: int) -> None:
         self._environment = environment
+        self._memory_factor = memory_factor
+        self._memory_bytes = machine_memory_bytes()
         self._roots = environment.lmdb.open_db()
         self._page_bytes: int = environment.lmdb.stat()["psize"]
         self._descriptor = -1
         """The state's file, which is opened when it is first needed."""
         self.is_on = False
 
-    def measure(self, merged_rows: int) -> None:
-        """Set ``is_on`` for merges of about ``merged_rows`` rows. Large rows keep readahead, which suits them."""
-        excess_bytes = self._environment.used_bytes() - PAGES_PER_MERGED_ROW * merged_rows * self._page_bytes
-        memory_bytes = machine_memory_bytes() if excess_bytes > 0 else None
-        is_large = memory_bytes is not None and excess_bytes > MEMORY_FACTOR * memory_bytes
+    def measure(self, state_bytes: int, merged_rows: int = 0) -> None:
+        """Set ``is_on`` for a state of this size, and for merges of about ``merged_rows`` rows, if any.
+
+        Large rows keep readahead, which suits them.
+        """
+        excess_bytes = state_bytes - PAGES_PER_MERGED_ROW * merged_rows * self._page_bytes
+        is_large = self._memory_bytes is not None and excess_bytes > self._memory_factor * self._memory_bytes
         if is_large and self._descriptor < 0:
             descriptor = open_for_prefetching(self._environment.path / "data.mdb")
             self._descriptor = -1 if descriptor is None else descriptor

@@ -56,7 +56,7 @@ from shardraft.storage.state.namespaces import (
     ReplicaRecord,
     read_replicas,
 )
-from shardraft.storage.state.prefetching import Prefetcher
+from shardraft.storage.state.prefetching import MEMORY_FACTOR, SHARD_MEMORY_FACTOR, Prefetcher
 from shardraft.storage.state.renewals import StoredRenewals, renewed_record
 from shardraft.storage.state.runs import (
     CACHED_SECONDS,
@@ -114,10 +114,14 @@ class StateReader(Environment):
         """The arguments and the result of the last ``_select``. Most reads of a host name the same shards."""
         self._long_scans = LongScans()
         self.merge_demand = MergeDemand()
-        self.prefetcher = Prefetcher(self)
+        self.prefetcher = Prefetcher(self, MEMORY_FACTOR)
+        """For merges and the checks of runs."""
+        self.shard_prefetcher = Prefetcher(self, SHARD_MEMORY_FACTOR)
+        """For snapshots and the scrub."""
 
     def close(self) -> None:
         self.prefetcher.close()
+        self.shard_prefetcher.close()
         super().close()
 
     def check_run(self, transaction: lmdb.Transaction[Any], run: int, expected: RunSum | None) -> RunSum:
@@ -300,7 +304,8 @@ class StateReader(Environment):
         self, transaction: Transaction, namespace: KeyNamespace, start: bytes = b"", end: bytes = b""
     ) -> Iterator[tuple[bytes, bytes]]:
         """Return a shard's current routing keys and unverified records in a read transaction, in ascending order."""
-        return newest_rows([source(start) for source in self._sources(transaction, namespace, start, end, False)])
+        sources = self._sources(transaction, namespace, start, end, False, prefetches=True)
+        return newest_rows([source(start) for source in sources])
 
     def _sources(
         self,
@@ -310,12 +315,15 @@ class StateReader(Environment):
         end: bytes,
         reverse: bool,
         within: KeyRange | None = None,
+        *,
+        prefetches: bool = False,
     ) -> list[Callable[[bytes], Iterator[Row]]]:
         """Return one function for each run, newest first, and one for the main tree.
 
         Each takes a start key, and iterates over the shard's rows in that source up to ``end``. If ``reverse``, each
         takes an end instead, and iterates down to ``start``. Runs also yield deletions. A run is left out if it is
-        known to lack the user keys ``within``, which saves a seek in each of its slots.
+        known to lack the user keys ``within``, which saves a seek in each of its slots. ``prefetches`` is for an
+        ascending read of a whole shard.
         """
         with self.error_context("runs"):
             runs = decode_runs(transaction.get(RUNS_KEY, db=self.database(META)))
@@ -338,9 +346,12 @@ class StateReader(Environment):
             return rows if renewals is None else renewals.apply_to(rows)
 
         source = read_back if reverse else read
-        cursors = [transaction.cursor(self._run_databases[run]) for run in runs]
+        tree, *cursors = [
+            self.shard_prefetcher.cursor(transaction, name) if prefetches else transaction.cursor(self.database(name))
+            for name in (KEYS, *[RUN_NAMES[run] for run in runs])
+        ]
         in_runs = [partial(source, run, True) for run in cursors if within is None or may_have_keys(run, within)]
-        return [*in_runs, partial(source, transaction.cursor(self._keys), False)]
+        return [*in_runs, partial(source, tree, False)]
 
     def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
         """Return up to ``rows_max`` expiry rows after ``after`` that are due by ``until_ms``, earliest first.
@@ -364,6 +375,7 @@ class StateReader(Environment):
         A verification from the last ``CACHED_SECONDS`` is not repeated, so that the snapshots of several shards share
         it. But a second snapshot of the same shard always verifies the namespace again.
         """
+        cursor_of = partial(self.shard_prefetcher.cursor, transaction)
         with self.error_context("digests"):
             stored = decode_digests(transaction.get(DIGESTS_KEY, b"", db=self.database(META)))
             since = time.monotonic() - CACHED_SECONDS
@@ -373,20 +385,21 @@ class StateReader(Environment):
             checked = self._namespaces_checked_for_snapshots.pop(namespace.prefix, None)
             if checked is None or namespace.start in checked[1]:
                 for name, digests in ((KEYS, stored.keys), (EXPIRIES, stored.expiries)):
-                    check_namespace(transaction.cursor(self.database(name)), name, namespace.prefix, digests, pause)
+                    check_namespace(cursor_of(name), name, namespace.prefix, digests, pause)
                 checked = time.monotonic(), set()
             checked[1].add(namespace.start)
             separate = map(SHARD_KEY.pack, self.expiry_indexes(transaction).covering(namespace))
             for prefix in (EXPIRY_INDEXES_KEY, *separate):
                 if prefix != namespace.prefix:
-                    check_namespace(transaction.cursor(self._expiries), EXPIRIES, prefix, stored.expiries, pause)
+                    check_namespace(cursor_of(EXPIRIES), EXPIRIES, prefix, stored.expiries, pause)
             self._namespaces_checked_for_snapshots[namespace.prefix] = checked
             for run, expected in stored.runs.items():
                 if (
                     run not in self._runs_checked_for_snapshots
                     or time.monotonic() - self._runs_checked_for_snapshots[run] > CACHED_SECONDS
                 ):
-                    self.check_run(transaction, run, expected)
+                    with self.prefetcher.bulk_read():
+                        self.check_run(transaction, run, expected)
                     self._runs_checked_for_snapshots[run] = time.monotonic()
                     pause()
 

@@ -12,10 +12,10 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from shardraft.kv.records import check_record
-from shardraft.storage.environment import Environment
 from shardraft.storage.layout import SHARD_KEY
 from shardraft.storage.state.digests import DigestedTree, read_rows
 from shardraft.storage.state.lookups import misdirected_lookup
+from shardraft.storage.state.reading import StateReader
 
 SECONDS_BETWEEN: Final = 86_400.0
 """The time from the start of one pass of the scrub to the start of the next."""
@@ -31,7 +31,7 @@ class Scrubbing:
 
     def __init__(
         self,
-        environment: Environment,
+        environment: StateReader,
         keys: DigestedTree,
         expiries: DigestedTree,
         check_runs: Callable[[], Iterator[None]],
@@ -83,7 +83,7 @@ class Scrubbing:
     def _audit(self, tree: DigestedTree) -> bool:
         with self._environment.reading(tree.name) as transaction, self._environment.error_context(tree.name.decode()):
             last = tree.audited_to
-            rows = read_rows(transaction.cursor(), last + b"\0")
+            rows = read_rows(self._environment.shard_prefetcher.cursor(transaction, tree.name), last + b"\0")
             for db_key, record in rows:
                 if tree is self._keys:
                     check_record(db_key[SHARD_KEY.size :], record)

@@ -258,7 +258,7 @@ class StateEnvironment(StateReader):
             self._update_range(image.state)
         self.sweep()
         self._measure_rows()
-        self.prefetcher.measure(MERGED_RUNS * max(records, self._merger.rows_of_largest_run))
+        self.prefetcher.measure(self.used_bytes(), MERGED_RUNS * max(records, self._merger.rows_of_largest_run))
         self.merge_demand.flushed(images)
         return max(records * ROW_COST, self._merger.cost_of_runs - cost_before)
 
@@ -303,6 +303,7 @@ class StateEnvironment(StateReader):
         self.readahead.set_size(sum(tree["entries"] for tree in trees), sum(tree["overflow_pages"] for tree in trees))
         state_bytes = sum(tree["psize"] * (tree["leaf_pages"] + tree["overflow_pages"]) for tree in trees)
         self._long_scans.set_size(state_bytes)
+        self.shard_prefetcher.measure(state_bytes)
         self.merge_demand.state_bytes = state_bytes
 
     def _update_range(self, state: MachineState) -> None:
@@ -510,7 +511,7 @@ class StateEnvironment(StateReader):
 
     def scrub(self) -> bool:
         """Verify the next rows for corruption. Returns False if the pass is complete and the next is not yet due."""
-        with self.readahead.bulk_read():
+        with self.shard_prefetcher.bulk_read():
             return self.scrubbing.step()
 
     def runs_bytes(self) -> int:
