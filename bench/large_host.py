@@ -105,6 +105,8 @@ def main() -> int:
         for first in range(0, megabytes, STEP_MEGABYTES):
             batches = range(first, min(megabytes, first + STEP_MEGABYTES))
             host.run_step(f"to {batches.stop:,} MB", len(batches), partial(host.load, batches))
+        # Measuring the shards that are still due for a split would dominate the reads of the next steps.
+        host.router.admin.reshape(False)
         host.run_step("back up", megabytes, host.back_up)
         host.run_step("new learner", megabytes, host.copy_to_learner)
         return int(host.has_failed)
