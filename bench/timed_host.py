@@ -33,6 +33,7 @@ class StepTimer(trio.abc.Instrument):
         self._report = report
         self._began = self._began_cpu = 0.0
         self._longest = self._longest_cpu = 0.0
+        self._is_report_due = False
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
         self._began, self._began_cpu = time.perf_counter(), time.thread_time()
@@ -40,8 +41,15 @@ class StepTimer(trio.abc.Instrument):
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         self._longest = max(self._longest, time.perf_counter() - self._began)
         self._longest_cpu = max(self._longest_cpu, time.thread_time() - self._began_cpu)
+        if self._is_report_due:
+            self._is_report_due = False
+            self._write_report()
 
-    def write_report(self, *_: object) -> None:
+    def request_report(self, *_: object) -> None:
+        """Report after the next step. A signal can interrupt ``after_task_step``, which would undo an earlier reset."""
+        self._is_report_due = True
+
+    def _write_report(self) -> None:
         unfinished = self._report.with_suffix(".new")
         unfinished.write_text(json.dumps({"seconds": self._longest, "cpu_seconds": self._longest_cpu}))
         unfinished.replace(self._report)
@@ -50,7 +58,7 @@ class StepTimer(trio.abc.Instrument):
 
 if __name__ == "__main__":
     timer = StepTimer(Path(sys.argv.pop(1)))
-    signal.signal(signal.SIGUSR1, timer.write_report)
+    signal.signal(signal.SIGUSR1, timer.request_report)
     with (
         mock.patch.object(trio, "run", partial(trio.run, instruments=[timer])),
         mock.patch.object(inbox, "OTHERS_WAIT_US_MAX", inbox.OTHERS_WAIT_US_MIN),
