@@ -4,7 +4,7 @@ A *step* is the time from when trio resumes a task until the task yields. Here t
 4 ms, so its longest step is a close upper bound on the longest turn. Steps also include reading sockets, collecting
 garbage, and the work of all other tasks, which delay heartbeats as much as a turn does.
 
-On SIGUSR1, the longest step since the previous signal is written to the file ``REPORT`` as JSON.
+When a step ends after SIGUSR1, the longest step since the previous report is written to the file ``REPORT`` as JSON.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class StepTimer(trio.abc.Instrument):
             self._write_report()
 
     def request_report(self, *_: object) -> None:
-        """Report after the next step. A signal can interrupt ``after_task_step``, which would undo an earlier reset."""
+        """Only sets a flag: a signal can interrupt ``after_task_step``, which would then restore the former maximum."""
         self._is_report_due = True
 
     def _write_report(self) -> None:
