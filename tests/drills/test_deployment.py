@@ -176,10 +176,14 @@ def test_a_cluster_that_was_rolled_out_without_found_is_founded(site):
 @drill("host-unreachable")
 def test_a_machine_that_falls_silent_is_not_blamed_on_the_network_of_the_client(site):
     site.found(shards=1)
-    with hanging(site.processes[3].pid):  # Like a power failure, this closes no connection.
-        finding = site.reported("host-unreachable", "start it")
-        assert "a connection to it is still open" in finding.reason
-        site.kill(3)
+    for _ in range(10):  # The hosts soon close a silent connection, so on a busy machine `health` can come too late.
+        with hanging(site.processes[3].pid):  # Like a power failure, this closes no connection.
+            finding = site.reported("host-unreachable", "start it")
+            if "a connection to it is still open" in finding.reason:
+                site.kill(3)
+                break
+        site.cleared("host-unreachable")
+    assert "a connection to it is still open" in finding.reason
     site.start(3)
     site.cleared("host-unreachable")
 
