@@ -17,10 +17,11 @@ from shardraft.sim.checks.history import Operation, OperationKind
 from shardraft.sim.checks.linearizable import check
 from shardraft.sim.client import SimClient
 from shardraft.sim.failure import SimulationFailure
+from shardraft.sim.faults.modes import REQUEST_DELAYS_US
 from shardraft.sim.faults.schedule import Faults
 from shardraft.sim.network import REGION_ROUND_TRIPS_US
 from shardraft.sim.operators.probes import Probes
-from shardraft.sim.options import FULL_SESSIONS, SimulationOptions
+from shardraft.sim.options import FULL_SESSIONS, OVERLOAD, SimulationOptions
 from shardraft.sim.process import TURN_DELAY_US
 from shardraft.sim.report import Report
 from shardraft.sim.scenarios.addresses import AddressChanges
@@ -168,6 +169,8 @@ class Simulation:
             return True  # The workload delayed this client's replies, so hosts did appear silent.
         if self.options.regions and client.core.limits.silence_ms_max * 1000 < 2 * max(REGION_ROUND_TRIPS_US):
             return True
+        if OVERLOAD in self.world.modes and client.core.limits.silence_ms_max * 1000 < 2 * max(REQUEST_DELAYS_US):
+            return True  # A ping has only half of the timeout, and the mode delays it like any request.
         if client.core.limits.silence_ms_max * 1000 < self._filling_us():
             return True
         watchers, config = self.world.watchers, self.world.config

@@ -18,7 +18,7 @@ from shardraft_router.core.writes import WriteLane
 
 pytestmark = [pytest.mark.heavy, pytest.mark.replaces_code]
 
-SEEDS_MAX = 30
+SEEDS_MAX = 150  # Only about one seed in twenty sheds a read.
 """A test ends at the first seeds that suffice. Only a failure runs this many."""
 
 

@@ -38,7 +38,7 @@ _FIRST_US_MAX: Final = 3_000_000
 _EPISODE_US: Final = (100_000, 1_500_000)
 _BETWEEN_US: Final = (200_000, 6_000_000)
 _SLOW_READ_US: Final = 7_000
-_REQUEST_DELAYS_US: Final = (0, 2_000, 50_000)
+REQUEST_DELAYS_US: Final = (0, 2_000, 50_000)
 _REQUESTS_MAX: Final = (1, 2, 4)
 _REFUSED_SHARES: Final = (0.05, 0.1, 0.3, 0.9)
 """A low share of refusals keeps the routers' backoffs active, and still lets the workloads progress."""
@@ -236,7 +236,7 @@ def _shorten_turns(process: Process, random: Random) -> list[End]:
     host = process.host
     if host is None:
         return []
-    process.request_delay_us = random.choice(_REQUEST_DELAYS_US)
+    process.request_delay_us = random.choice(REQUEST_DELAYS_US)
     host.tree.feed.step_entries_max = host.backlog_budget.entries_max = host.polls.step_bytes_max = random.randint(1, 4)
     return [
         partial(setattr, process, "request_delay_us", 0),
