@@ -18,7 +18,7 @@ from shardraft_router.core.writes import WriteLane
 
 pytestmark = [pytest.mark.heavy, pytest.mark.replaces_code]
 
-SEEDS_MAX = 150  # Only about one seed in twenty sheds a read.
+SEEDS_MAX = 30
 """A test ends at the first seeds that suffice. Only a failure runs this many."""
 
 
@@ -46,8 +46,8 @@ def expect(monkeypatch, missing):
     return expect
 
 
-def run_until_none_is_missing(missing, mode, **flags):
-    for seed in range(SEEDS_MAX):
+def run_until_none_is_missing(missing, mode, seeds_max=SEEDS_MAX, **flags):
+    for seed in range(seeds_max):
         simulate(SimulationOptions(seed=seed, seconds=4.0, learners=(), only_faults=(), modes=(mode,), **flags))
         if not missing:
             return
@@ -73,7 +73,7 @@ def test_an_overloaded_host_sheds_queued_reads(monkeypatch, missing):
 
     missing.add("shed read")
     monkeypatch.setattr(ReadQueue, "_shed", observed)
-    run_until_none_is_missing(missing, "overload")
+    run_until_none_is_missing(missing, "overload", seeds_max=150)  # Only about one seed in twenty sheds a read.
 
 
 @pytest.mark.nightly
