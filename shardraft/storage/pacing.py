@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from shardraft.host.disk.flushing import NEARLY_FULL_PERCENT
 from shardraft.platform.clock import other_thread_cpu_seconds
 
 PAUSE_SECONDS_MAX: Final = 0.02
@@ -17,8 +18,11 @@ PAUSE_SECONDS_MAX: Final = 0.02
 
 A pause otherwise lasts as long as the previous transaction.
 """
-SHARE_OF_IDLE_TIME: Final = 0.5
-"""A flush may pause, in total, for this fraction of the idle time since the previous flush began."""
+SHARE_OF_INTERVAL: Final = (NEARLY_FULL_PERCENT - 100) / 100
+"""The fraction of the time between flushes that a flush may take, including its pauses.
+
+Under a steady load, the write buffers are nearly full after this time.
+"""
 SNAPSHOT_PAUSE_SECONDS_MAX: Final = 0.05
 """The longest single pause in snapshot work."""
 SNAPSHOT_PAUSES_PER_WORK: Final = 6
@@ -28,8 +32,8 @@ SNAPSHOT_PAUSES_PER_WORK: Final = 6
 class Pace:
     """Pauses the flush thread between the transactions of a flush. ``clock`` and ``sleep`` use seconds.
 
-    The pauses are budgeted from the idle time before the flush, so back-to-back flushes hardly pause. Otherwise writes
-    that fill the buffer faster than it is flushed would have to wait for the pauses (``host.disk.flushing``).
+    A flush pauses only as far as it can still end before the write buffers are nearly full. Otherwise a bulk load would
+    wait for the pauses (``host.serving.delayed_replies``).
     """
 
     def __init__(
@@ -49,14 +53,14 @@ class Pace:
     def begin_flush(self) -> None:
         """Start a flush, and compute how long it may sleep in total between its transactions.
 
-        The limit is ``SHARE_OF_IDLE_TIME`` of the time that the flush thread was idle since the previous flush began.
+        The previous flush predicts both the work of this one and the time until the next.
         """
         now = self._clock()
         self._left_seconds = 0.0
         if self._flush_begun is not None:
-            idle_seconds = now - self._flush_begun - self._work_seconds
-            self._left_seconds = SHARE_OF_IDLE_TIME * idle_seconds
-            self.is_saturated = idle_seconds < self._work_seconds
+            interval_seconds = now - self._flush_begun
+            self._left_seconds = max(0.0, SHARE_OF_INTERVAL * interval_seconds - self._work_seconds)
+            self.is_saturated = interval_seconds < 2 * self._work_seconds
         self._flush_begun = now
         self._transaction_begun = None
         self._work_seconds = 0.0

@@ -1,9 +1,10 @@
-"""A flush pauses for as long as it works, within a budget of idle time. Snapshot work pauses if the loop is busy."""
+"""A flush pauses for as long as it works, within a budget of time. Snapshot work pauses if the loop is busy."""
 
 from __future__ import annotations
 
 import pytest
 
+from shardraft.host.disk.flushing import NEARLY_FULL_PERCENT
 from shardraft.storage.pacing import PAUSE_SECONDS_MAX, SNAPSHOT_PAUSE_SECONDS_MAX, LoopPace, Pace
 
 
@@ -52,11 +53,24 @@ def test_a_pause_lasts_as_long_as_the_previous_transaction_up_to_the_limit(pace:
     assert flush(pace, time, 0.01, 0.003, 4 * PAUSE_SECONDS_MAX, 0.01) == [0.01, 0.003, PAUSE_SECONDS_MAX]
 
 
-def test_the_pauses_of_a_flush_take_at_most_half_of_the_preceding_idle_time(pace: Pace, time: Time) -> None:
+def test_work_and_pauses_take_at_most_half_of_the_time_between_flushes(pace: Pace, time: Time) -> None:
     flush(pace, time, 0.01, 0.01)
     time.now += 0.04
-    # The previous flush began 0.06 s ago, and 0.01 s of that was recorded as work. The budget is half of 0.05 s.
-    assert flush(pace, time, 0.01, 0.01, 0.01, 0.01, 0.01) == [0.01, 0.01, 0.005]
+    # The previous flush began 0.06 s ago, and 0.01 s of that was recorded as work. That leaves 0.02 s for pauses.
+    assert flush(pace, time, 0.01, 0.005, 0.01, 0.01, 0.01) == [0.01, 0.005, 0.005]
+
+
+@pytest.mark.parametrize("fill_seconds", [0.2, 0.5, 0.8, 1.2, 1.6, 4.0])
+def test_pauses_do_not_slow_a_loader_whose_replies_wait_for_the_flush(
+    pace: Pace, time: Time, fill_seconds: float
+) -> None:
+    """The loader fills a buffer in ``fill_seconds``, but stops while a flush lasts and the buffers are nearly full."""
+    until_delayed = fill_seconds * (NEARLY_FULL_PERCENT - 100) / 100
+    for _ in range(10):
+        paused = sum(flush(pace, time, *[0.01] * 50))
+        time.now += fill_seconds - min(0.5 + paused, until_delayed)
+    assert paused <= max(0, until_delayed - 0.5) + 0.03
+    assert paused > 0 or until_delayed < 0.5
 
 
 def test_flushes_that_follow_each_other_closely_do_not_pause(pace: Pace, time: Time) -> None:
