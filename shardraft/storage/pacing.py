@@ -21,7 +21,7 @@ A pause otherwise lasts as long as the previous transaction.
 SHARE_OF_INTERVAL: Final = (NEARLY_FULL_PERCENT - 100) / 100
 """The fraction of the time between flushes that a flush may take, including its pauses.
 
-Under a steady load, the write buffers are nearly full after this time.
+Under a steady load, the write buffers are nearly full after this time, unless a merge has begun to release room.
 """
 SNAPSHOT_PAUSE_SECONDS_MAX: Final = 0.05
 """The longest single pause in snapshot work."""
@@ -32,8 +32,8 @@ SNAPSHOT_PAUSES_PER_WORK: Final = 6
 class Pace:
     """Pauses the flush thread between the transactions of a flush. ``clock`` and ``sleep`` use seconds.
 
-    A flush pauses only as far as it can still end before the write buffers are nearly full. Otherwise a bulk load would
-    wait for the pauses (``host.serving.delayed_replies``).
+    The pauses are limited so that a flush ends about when the write buffers are nearly full, at the latest. Otherwise a
+    bulk load would wait for the pauses (``host.serving.delayed_replies``).
     """
 
     def __init__(
@@ -46,7 +46,7 @@ class Pace:
         self._work_seconds = 0.0
         """The time spent in the completed transactions of the current flush, excluding pauses."""
         self._left_seconds = 0.0
-        """The remaining pause budget of the current flush."""
+        """The remaining pause budget of the current flush. It may be negative."""
         self.is_saturated = False
         """Whether the thread worked longer than it was idle between the starts of the last two flushes."""
 
@@ -59,7 +59,7 @@ class Pace:
         self._left_seconds = 0.0
         if self._flush_begun is not None:
             interval_seconds = now - self._flush_begun
-            self._left_seconds = max(0.0, SHARE_OF_INTERVAL * interval_seconds - self._work_seconds)
+            self._left_seconds = SHARE_OF_INTERVAL * interval_seconds - self._work_seconds
             self.is_saturated = interval_seconds < 2 * self._work_seconds
         self._flush_begun = now
         self._transaction_begun = None

@@ -69,6 +69,7 @@ def test_pauses_do_not_slow_a_loader_whose_replies_wait_for_the_flush(
     for _ in range(10):
         paused = sum(flush(pace, time, *[0.01] * 50))
         time.now += fill_seconds - min(0.5 + paused, until_delayed)
+    # The last transaction does not count as work, and the resulting delay lengthens the next interval.
     assert paused <= max(0, until_delayed - 0.5) + 0.03
     assert paused > 0 or until_delayed < 0.5
 
@@ -76,7 +77,7 @@ def test_pauses_do_not_slow_a_loader_whose_replies_wait_for_the_flush(
 def test_flushes_that_follow_each_other_closely_do_not_pause(pace: Pace, time: Time) -> None:
     flush(pace, time, *[0.01] * 50)
     pauses = [sum(flush(pace, time, *[0.01] * 50)) for _ in range(5)]
-    assert max(pauses) <= 0.01
+    assert not any(pauses)
 
 
 def test_the_pace_is_saturated_while_work_exceeds_idle_time(pace: Pace, time: Time) -> None:

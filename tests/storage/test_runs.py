@@ -307,7 +307,7 @@ def test_idle_merging_does_not_reduce_the_pause_budget_of_the_next_flush(store: 
     assert not pauses, "who calls it waits between the pieces, and is free for other jobs"
     work(60.0)
     flush_at_random(store, table, random, 4, 30)
-    assert store._state._pace._left_seconds > 10, "the time at rest was idle"
+    assert store._state._pace._left_seconds > 10, "idle merging must not count as the flush's work"
 
 
 def test_rows_of_the_first_source_hide_those_of_the_others() -> None:
