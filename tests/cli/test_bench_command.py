@@ -8,6 +8,7 @@ import signal
 import subprocess
 from collections import Counter
 from contextlib import contextmanager, suppress
+from multiprocessing import Pipe
 from types import SimpleNamespace
 
 import attrs
@@ -202,8 +203,21 @@ def test_creating_and_deleting_the_keys_shows_progress(dev, router, monkeypatch,
     options = ["--yes", "--workloads=get,list", "--processes=2", "--endpoint", ",".join(dev.endpoints)]
     assert main.run([*SHORT, *options]) == 0
     lines = re.findall(r"(\w+) (\d+) keys so far", capsys.readouterr().err)
-    assert [line for line in lines if line[0] == "created"] == [("created", "30"), ("created", "60")]
+    # The reports of the two processes may arrive together.
+    assert [count for verb, count in lines if verb == "created"] in (["30", "60"], ["60"])
     assert lines[-1] == ("deleted", "60")
+
+
+def test_a_step_reports_the_keys_that_all_processes_have_created_so_far():
+    (first, first_child), (second, second_child) = Pipe(), Pipe()
+    counts = []
+    with first, first_child, second, second_child:
+        for message in (30, Measurement()):
+            first_child.send(message)
+        for message in (20, 10, Measurement()):
+            second_child.send(message)
+        run_step([first, second], lambda _seconds, keys: counts.append(keys))
+    assert counts == [50, 60, 60]
 
 
 @pytest.mark.slow
