@@ -48,7 +48,7 @@ PYTEST_WITH_FRAMEWORKS := $(if $(COMPILE),PYTHONPATH=$(COMPILED):$(CURDIR)) $(BI
 demo: $(VENV)/running
 	$(BIN)/python examples/demo.py
 
-# ONCE=1 runs exactly the tests that "make test-compiled" leaves out, including the slow ones.
+# ONCE=1 runs exactly the tests that "make test-compiled test-seeds" leaves out, including the slow ones.
 ## the everyday tests; TESTS=PATH runs a part, including its slow tests; SHUFFLE=SEED shuffles
 test: $(VENV)/developing
 	$(PYTEST) -m "$(ORDINARY)$(if $(ONCE), and not compiled,$(if $(TESTS),, and not slow and not heavy))" $(TESTS)
@@ -112,7 +112,7 @@ clean:
 
 ## hundreds of simulations, compiled; PLAIN=1 needs no C compiler
 test-seeds: $(VENV)/developing $(COMPILE)
-	$(AS_COMPILED) $(PYTEST) $(if $(COMPILE),-o pythonpath=) -m "seeds and not nightly"
+	$(AS_COMPILED) $(PYTEST) $(if $(COMPILE),-o pythonpath= --require-compiled) -m "seeds and not nightly"
 
 # SINCE=COMMIT selects the bugs whose patch or patched files have changed since. If there are none, pytest exits with code 5.
 ## check that each planted bug is still found by its recorded seed; SINCE=COMMIT
@@ -134,8 +134,8 @@ sim-soak: $(VENV)/developing $(COMPILE)
 test-slow: $(VENV)/developing
 	$(PYTEST) -m "$(ORDINARY) and slow"
 
-COMPILED_TIERS ?= not planted and not nightly
-## unit tests, real clusters, heavy tests and seeds on the compiled build; TESTS=PATH; needs a C compiler
+COMPILED_TIERS ?= $(ORDINARY)
+## unit tests, real clusters and heavy tests on the compiled build; TESTS=PATH; needs a C compiler
 test-compiled: $(VENV)/developing compiled
 	$(COMPILED_FIRST) $(PYTEST) -o pythonpath= --require-compiled -m "compiled and $(COMPILED_TIERS)" $(TESTS)
 

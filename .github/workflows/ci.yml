@@ -24,7 +24,7 @@ jobs:
           - stages: venv check docs
           - stages: test
           - stages: planted
-          - stages: compile compiled builds system
+          - stages: compile seeds compiled builds system
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     env:

@@ -125,7 +125,7 @@ def test_every_test_target_is_a_stage():
     words = " ".join([*stages_of("run").values(), *stages_of("nightly").values()]).split()
     targets = re.findall(r"^(test[\w-]*):", (ROOT / "Makefile").read_text(), re.MULTILINE)
     # These run a part of what test-python, test and test-compiled run.
-    assert set(targets) - set(words) == {"test-newest", "test-seeds", "test-slow"}
+    assert set(targets) - set(words) == {"test-newest", "test-slow"}
 
 
 def test_every_supported_python_is_tested_compiled():
