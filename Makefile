@@ -110,9 +110,9 @@ clean:
 
 ### Simulation
 
-## hundreds of simulations, compiled; PLAIN=1 needs no C compiler
+## hundreds of simulations, compiled; TESTS=PATH; PLAIN=1 needs no C compiler
 test-seeds: $(VENV)/developing $(COMPILE)
-	$(AS_COMPILED) $(PYTEST) $(if $(COMPILE),-o pythonpath= --require-compiled) -m "seeds and not nightly"
+	$(AS_COMPILED) $(PYTEST) $(if $(COMPILE),-o pythonpath= --require-compiled) -m "seeds and not nightly" $(TESTS)
 
 # SINCE=COMMIT selects the bugs whose patch or patched files have changed since. If there are none, pytest exits with code 5.
 ## check that each planted bug is still found by its recorded seed; SINCE=COMMIT

@@ -121,6 +121,11 @@ def test_a_landing_runs_each_test_once_and_the_night_runs_it_plain(directory):
         assert bool(selecting(runs_of(stages_of("nightly")["plain"]), file, markers)) == is_compiled
 
 
+def test_a_landing_runs_the_seeds_once_and_compiled():
+    (run,) = selecting(pytest_runs("run"), ROOT / "tests/sim/test_seeds.py", ["seeds"])
+    assert run.require_compiled
+
+
 def test_every_test_target_is_a_stage():
     words = " ".join([*stages_of("run").values(), *stages_of("nightly").values()]).split()
     targets = re.findall(r"^(test[\w-]*):", (ROOT / "Makefile").read_text(), re.MULTILINE)

@@ -64,7 +64,8 @@ def planted(bug: PlantedBug) -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="planted-") as name:
         tree = Path(name).resolve()
         for package in PACKAGES:
-            shutil.copytree(TREE / package, tree / package)
+            # Another process may be writing bytecode, and would rename its temporary file during the copy.
+            shutil.copytree(TREE / package, tree / package, ignore=shutil.ignore_patterns("*.pyc.*"))
         for path in apply(bug, tree):
             # Python validates cached bytecode by the source's modification time and size, which a patch may leave
             # unchanged.
