@@ -20,6 +20,7 @@ LEVELS = {
     "6ad524526301ad6c9e4f032d2d869e40d174b393": 5,  # 0.7.0
     "a020388778f5944d4f5a63e6a5ef61026bd37f4d": 5,  # 0.8.0
     "877653e48faa595d48737d10eb8b9cb67d88f02f": 6,  # 0.9.0
+    "d32bc8fefbaf8069a385ffd1542bf436ec81ff31": 6,  # 0.10.0
 }
 """The commits that clusters are upgraded from, and their feature levels. Each release adds its own."""
 
