@@ -36,7 +36,6 @@ WORLD = (
     "kinds",
     "modes",
     "only_faults",
-    "upgrade_from",
     *feature_flags(),
 )
 """The simulation options that a patch's ``World`` line may set."""

@@ -11,10 +11,11 @@ from collections import Counter
 
 import pytest
 
-from shardraft.levels import FEATURE_LEVEL
+from shardraft.levels import FEATURE_LEVEL, LEVEL_MIN
 from shardraft.sim.faults.upgrades import DOWNGRADED, RAISED_IN_TRANSACTION, UPGRADED, VERSION_REFUSED
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
+from shardraft.sim.world import World
 
 SEEDS = 8
 
@@ -30,23 +31,23 @@ def test_the_feature_level_rises_safely_under_faults() -> None:
 
 
 @pytest.mark.seeds
-@pytest.mark.parametrize("level", [4, 5], ids=["0.3.0", "0.4.0"])
-def test_a_release_is_upgraded_under_transactions_locks_and_watches(level) -> None:
+def test_a_release_is_upgraded_under_transactions_locks_and_watches() -> None:
     load = {"transactions": True, "locks": True, "watchers": 1, "late_learners": 1, "kinds": ("worsen network",)}
     counts = Counter()
     for seed in range(4):
-        report = simulate(SimulationOptions(seed=seed, seconds=7.0, upgrades=True, upgrade_from=level, **load))
+        report = simulate(SimulationOptions(seed=seed, seconds=7.0, upgrades=True, **load))
         counts.update(report.faults_by_kind | report.checked)
         assert report.faults_by_kind[UPGRADED] >= report.hosts + report.learners
     for name in ("new_replicas", "cross_shard_commits", "locks_taken", "changes_watched"):
         assert counts[name], name
-    assert bool(counts[RAISED_IN_TRANSACTION]) == (level < FEATURE_LEVEL)
+    assert counts[RAISED_IN_TRANSACTION]
 
 
-def test_seeds_start_at_every_level_but_mostly_at_the_previous_one() -> None:
-    levels = Counter(SimulationOptions(seed=seed, upgrades=True).initial_level for seed in range(200))
-    assert sorted(levels) == list(range(FEATURE_LEVEL + 1))
-    assert [level for level, _ in levels.most_common(2)] == [FEATURE_LEVEL - 1, 0]
+@pytest.mark.parametrize(("upgrades", "level"), [(False, FEATURE_LEVEL), (True, LEVEL_MIN)])
+def test_only_a_world_with_upgrades_starts_at_the_lowest_level(upgrades, level) -> None:
+    world = World(SimulationOptions(seed=1, upgrades=upgrades))
+    world.start()
+    assert {process.host.levels.in_use for process in world.processes.values()} == {level}
 
 
 @pytest.mark.heavy
