@@ -26,10 +26,9 @@ from shardraft.archiving.integrity import CurrentFiles, check_trailer
 from shardraft.archiving.obsolete import expired_files, merged_segments
 from shardraft.archiving.timeline import Chain
 from shardraft.errors import StorageError
-from shardraft.platform.files import sync
+from shardraft.platform.durable import rename_file, sync, sync_directory
 from shardraft.reporting import counted
 from shardraft.storage.backup_file import read_backup
-from shardraft.storage.directory import rename_file, sync_directory
 from shardraft.types import INTEGER_MAX
 
 LOCK_NAME: Final = "archiver.lock"

@@ -39,7 +39,7 @@ from shardraft.archive.eras import FIRST_ERAS, Era
 from shardraft.archive.segments import Base, Page, Position, Segment, SessionLimits
 from shardraft.archiving.dates import EPOCH, MICROSECOND
 from shardraft.errors import StorageError
-from shardraft.storage.directory import replace_file
+from shardraft.platform.durable import replace_file
 from shardraft.types import Index, ShardId
 
 Content = TypeVar("Content")
@@ -284,11 +284,7 @@ def _write(path: Path, header: dict[str, Any], eras: tuple[Era, ...], bodies: li
         header = {**header, "eras": [attrs.astuple(era) for era in eras]}
     packed = zlib.compress(json.dumps(header, default=bytes.hex).encode(), 1)
     lead = _LEAD.pack(MAGIC, version, len(packed), zlib.crc32(packed))
-    try:
-        replace_file(path, b"".join([lead, packed, *bodies]))
-    except OSError:
-        path.with_name(f"{path.name}.tmp").unlink(missing_ok=True)  # The next attempt has another name.
-        raise
+    replace_file(path, b"".join([lead, packed, *bodies]))
 
 
 def _read_header(path: Path) -> tuple[dict[str, Any], int]:

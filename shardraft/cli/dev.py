@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shlex
 import signal
 import socket
@@ -36,7 +35,7 @@ from shardraft.local.layout import (
     is_cluster_ready,
     parts_of,
     remove,
-    write_atomically,
+    write_json,
 )
 from shardraft.local.sizes import tiers
 from shardraft.local.supervisor import LEVELS, Supervisor, take_lock
@@ -406,7 +405,7 @@ class Dev:
             value["http"] = str(self.gateway.endpoint)
         if self.admin:
             value["certificates"] = str(self.admin)
-        write_atomically(self.options.ready_file, json.dumps(value, indent=2) + "\n")
+        write_json(self.options.ready_file, value)
 
 
 def stop_signals() -> tuple[signal.Signals, ...]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import fcntl
 import os
-import stat
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -24,7 +23,6 @@ from shardraft.gateway.access_tokens import (
     new_token,
     read_token_file,
 )
-from shardraft.platform.files import sync
 from shardraft.tls.chain import date_of
 
 _file_option = single_option(
@@ -118,17 +116,12 @@ def _editing(path: Path, *, may_create: bool) -> Iterator[list[AccessToken]]:
     try:
         # Without a lock, a concurrent command could undo a revocation. The file is replaced, so lock its directory.
         fcntl.flock(directory, fcntl.LOCK_EX)
-        is_new = may_create and not path.exists()
-        data = b"" if is_new else read_token_file(path)
+        data = b"" if may_create and not path.exists() else read_token_file(path)
         # An operator may have created an empty file, to set its owner and mode.
         tokens = [] if may_create and not data else decode_tokens(data, path)
         yield tokens
-        with replace_on_success(path) as file:
-            if is_new:  # Whoever can write the file can create access tokens.
-                os.fchmod(file.fileno(), os.fstat(file.fileno()).st_mode & ~(stat.S_IWGRP | stat.S_IWOTH))
+        # The gateway may run as another user. Whoever can write the file can create access tokens.
+        with replace_on_success(path, 0o644) as file:
             file.write(encode_tokens(tokens))
-            file.flush()
-            sync(file.fileno())
-        sync(directory)
     finally:
         os.close(directory)

@@ -5,14 +5,12 @@ from __future__ import annotations
 import fcntl
 import os
 import stat
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from shardraft.platform.files import sync
-from shardraft.storage.directory import sync_directory
+from shardraft.platform.durable import replacing
 
 PUBLIC: Final = 0o644
 PRIVATE: Final = 0o600
@@ -26,17 +24,9 @@ def write_file(path: Path, data: bytes, mode: int = PUBLIC) -> bool:
         if path.read_bytes() == data and stat.S_IMODE(path.stat().st_mode) == mode:
             return False
     path.parent.mkdir(parents=True, exist_ok=True)
-    descriptor, temporary = tempfile.mkstemp(prefix=TEMPORARY_PREFIX, dir=path.parent)
-    try:
-        with open(descriptor, "wb") as file:
-            file.write(data)
-            file.flush()
-            os.fchmod(descriptor, mode)
-            sync(descriptor)
-        os.replace(temporary, path)
-    finally:
-        Path(temporary).unlink(missing_ok=True)
-    sync_directory(path.parent)
+    with replacing(path, PRIVATE, TEMPORARY_PREFIX) as file:
+        file.write(data)
+        os.fchmod(file.fileno(), mode)  # The operator's umask must not lock out the service's user.
     return True
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from shardraft.deploy.files import TEMPORARY_PREFIX
-from shardraft.storage.directory import sync_directory
+from shardraft.platform.durable import sync_directory
 
 _AT_FDCWD: Final = -100
 _RENAME_EXCHANGE: Final = 2

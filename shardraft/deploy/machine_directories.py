@@ -15,7 +15,7 @@ from shardraft.deploy.manifest import Manifest
 from shardraft.deploy.system import Account, System
 from shardraft.deploy.units import ARCHIVE_UNIT, file_name, installed_location, main_unit, read_overrides, settings_of
 from shardraft.errors import Conflict
-from shardraft.storage.directory import sync_directory
+from shardraft.platform.durable import sync_directory
 
 _ASIDE: Final = "stranded"
 _ARCHIVE_LOCK: Final = "archiver.lock"

@@ -37,8 +37,9 @@ from shardraft.embedding.options import Options, StoredOptions, command_line, wi
 from shardraft.embedding.ports import LOOPBACK, reserve_any_port, reserve_port
 from shardraft.embedding.reaping import BACKGROUND_REAPER, ProcessGroups
 from shardraft.errors import InvalidArgument, ShardraftError, Unavailable
+from shardraft.platform.durable import sync_directory
 from shardraft.platform.processes import child_environment
-from shardraft.storage.directory import DataDirectory, sync_directory
+from shardraft.storage.directory import DataDirectory
 from shardraft.types import Endpoint
 
 CHECK_SECONDS: Final = 1.0

@@ -13,6 +13,7 @@ from shardraft import __version__
 from shardraft.embedding.deferred_log import warn
 from shardraft.embedding.directory import Directory, Status
 from shardraft.errors import InvalidArgument
+from shardraft.platform.durable import replace_file
 
 
 def save_copy(directory: Directory, arguments: list[str]) -> None:
@@ -21,9 +22,7 @@ def save_copy(directory: Directory, arguments: list[str]) -> None:
     contents = _contents(path)
     if contents is not None and contents != _contents(directory.config_copy) and not _why_invalid(path):
         with suppress(OSError):  # A host must also start on a full disk.
-            temporary = directory.config_copy.with_suffix(".tmp")
-            temporary.write_bytes(contents)
-            temporary.replace(directory.config_copy)
+            replace_file(directory.config_copy, contents, 0o666)
 
 
 def path_for_restart(directory: Directory, path: str | None) -> str | None:

@@ -20,6 +20,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
+from shardraft.platform.durable import replace_file
 from shardraft.platform.pinned_directory import PinnedDirectory
 
 SUPERVISOR_MODULE: Final = "shardraft.embedding.supervisor"
@@ -145,10 +146,7 @@ class Directory:
             return Status("stopped")
 
     def write_status(self, status: Status) -> None:
-        """Replace the status file atomically. It is not synced, because the status is meaningless after a reboot."""
-        temporary = self.status.with_suffix(".tmp")
-        temporary.write_text(json.dumps(status._asdict()))
-        temporary.replace(self.status)
+        replace_file(self.status, json.dumps(status._asdict()).encode(), 0o666)
 
 
 def open_lock(path: Path) -> int:

@@ -17,12 +17,12 @@ from shardraft.embedding.directory import Directory, inherited_port
 from shardraft.embedding.ports import reserve_port
 from shardraft.embedding.supervisor import announce
 from shardraft.errors import InvalidArgument
+from shardraft.platform.durable import rename_file, sync_directory
 from shardraft.reporting import CANNOT_LISTEN, EXIT_REFUSED, EXIT_USAGE
 from shardraft.server.app import run
 from shardraft.server.options import LocalSockets, ServerOptions
 from shardraft.server.processes.supervised import stop_with_supervisor
 from shardraft.shards.splits import SHARDS_MAX
-from shardraft.storage.directory import rename_file, sync_directory
 from shardraft.tls.credentials import Credentials
 from shardraft.types import Endpoint
 

@@ -10,7 +10,8 @@ import attrs
 
 from shardraft.embedding.directory import Directory
 from shardraft.errors import InvalidArgument
-from shardraft.storage.directory import DataDirectory, replace_file
+from shardraft.platform.durable import replace_file
+from shardraft.storage.directory import DataDirectory
 
 Options: TypeAlias = dict[str, Any]
 """The arguments of ``open_host`` or ``open_local`` as JSON values, and ``kind``: "local", "voter" or "learner"."""

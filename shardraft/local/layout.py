@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import json
-import os
 import random
 import re
 import secrets
@@ -20,9 +19,8 @@ import click
 
 from shardraft.admin.view import view_of
 from shardraft.local.fork_server import SHARDRAFT
-from shardraft.platform.files import sync
+from shardraft.platform.durable import replace_file
 from shardraft.requests import StatusReply
-from shardraft.storage.directory import sync_directory
 from shardraft.types import NO_HOST, Endpoint, HostId
 
 FORMAT_VERSION: Final = 1
@@ -323,15 +321,10 @@ def port_is_free(port: int) -> bool:
     return True
 
 
-def write_atomically(path: Path, text: str) -> None:
-    """Replace ``path`` atomically: a reader sees the old content or all of ``text``, even after a crash."""
+def write_json(path: Path, value: object) -> None:
+    """Replace a file that other programs may be reading."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    partial = path.with_name(f".{path.name}.{os.getpid()}")
-    with partial.open("w") as file:
-        file.write(text)
-        file.flush()
-        sync(file.fileno())
-    partial.replace(path)
+    replace_file(path, json.dumps(value, indent=2).encode() + b"\n", 0o666, f".{path.name}.")
 
 
 def _save(path: Path, layout: Layout) -> None:
@@ -346,8 +339,7 @@ def _save(path: Path, layout: Layout) -> None:
             for node in layout.learners
         ],
     }
-    write_atomically(path, json.dumps(value, indent=2) + "\n")
-    sync_directory(path.parent)  # The hosts' data is unusable without the cluster token, so make it durable first.
+    write_json(path, value)
 
 
 def _load(path: Path) -> Layout:

@@ -4,11 +4,12 @@ Features are detected by name where possible, because some Python builds and lib
 on Linux too. That also lets tests/platform exercise the fallbacks on Linux. This package imports nothing else from
 shardraft, and pure code must not import it.
 
-For durability, start with ``files``.
+For durability, start with ``durable``.
 
 - ``at_once``, ``system_calls``: the system calls of every request, in Python and in C.
 - ``clock``: a monotonic clock that includes suspension, the identity of the boot, and the CPU time of threads.
-- ``files``: syncs, preallocation, the page cache, and the limit on open files. Needs a POSIX system.
+- ``durable``: syncs, and the atomic replacement of a file.
+- ``files``: preallocation, the page cache, and the limit on open files. Needs a POSIX system.
 - ``init_process``: forwards signals and reaps orphans as process 1 of a container.
 - ``pinned_directory``: a path that follows an open directory when it is renamed. Needs a POSIX system.
 - ``memory_maps``: the limit on address space, and the readahead of a mapped file. Needs a POSIX system.

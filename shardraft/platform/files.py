@@ -1,9 +1,8 @@
-"""Durable writes, the page cache and file limits on Linux and macOS."""
+"""Preallocation, the page cache and file limits on Linux and macOS."""
 
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import resource
 import sys
@@ -11,44 +10,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-_FULL_SYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
-"""The macOS ``fcntl`` command that flushes the drive's cache, or None on other systems.
-
-On macOS, ``fsync`` and ``O_DSYNC`` leave the data in that cache.
-"""
 _MACOS_OPEN_MAX: Final = 10_240
 _PREFETCH_BYTES_MAX: Final = 128 << 10
 """Linux may ignore the rest of a larger request."""
-
-
-def sync(descriptor: int) -> None:
-    """Make a file or directory durable."""
-    os.fsync(descriptor)
-    flush_drive_cache(descriptor)
-
-
-def flush_drive_cache(descriptor: int) -> None:
-    """Flush the drive's cache on macOS, so that an earlier ``fsync`` or ``O_DSYNC`` write is durable.
-
-    Does nothing on Linux, where ``fsync`` and ``O_DSYNC`` already flush that cache.
-    """
-    if _FULL_SYNC is not None:
-        try:
-            fcntl.fcntl(descriptor, _FULL_SYNC)
-        except OSError as error:
-            # Network file systems do not support F_FULLFSYNC.
-            if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
-                raise
-
-
-def flush_drive_cache_at(path: Path) -> None:
-    """Call ``flush_drive_cache`` on a file that a library has synced through its own descriptor."""
-    if _FULL_SYNC is not None:
-        descriptor = os.open(path, os.O_RDONLY)
-        try:
-            flush_drive_cache(descriptor)
-        finally:
-            os.close(descriptor)
 
 
 def write_parts(descriptor: int, parts: tuple[bytes, ...], offset: int) -> int:

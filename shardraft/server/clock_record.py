@@ -21,7 +21,8 @@ import attrs
 
 from shardraft.errors import StorageError
 from shardraft.platform.clock import boot_id, namespace_offset_us
-from shardraft.storage.directory import DataDirectory, replace_file
+from shardraft.platform.durable import replace_file
+from shardraft.storage.directory import DataDirectory
 from shardraft.storage.identity import check_directory, read_identity_file
 from shardraft.storage.log.clock import now_us
 from shardraft.types import Identity, ShardId

@@ -10,7 +10,8 @@ from typing import Final
 
 from shardraft.errors import ErrorCode, ProtocolError, StorageError
 from shardraft.host.identity.incarnations import KnownIncarnations, Start
-from shardraft.storage.directory import DataDirectory, replace_file
+from shardraft.platform.durable import replace_file
+from shardraft.storage.directory import DataDirectory
 from shardraft.types import HostId
 
 _FORMAT_VERSION: Final = 1

@@ -13,9 +13,10 @@ from typing import Final
 import attrs
 
 from shardraft.errors import InvalidArgument, StorageError
+from shardraft.platform.durable import sync_directory
 from shardraft.server.options import ServerOptions
 from shardraft.server.processes.options import is_emptied_founder
-from shardraft.storage.directory import PERMIT_NAME, DataDirectory, sync_directory
+from shardraft.storage.directory import PERMIT_NAME, DataDirectory
 from shardraft.storage.identity import has_identity
 from shardraft.storage.identity_record import read_record
 from shardraft.types import Endpoint

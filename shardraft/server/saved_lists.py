@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from shardraft.errors import InvalidArgument, StorageError
-from shardraft.storage.directory import replace_file
+from shardraft.platform.durable import replace_file
 from shardraft.tls.revocation import Revocations, issuers_path
 
 OWN_LISTS: Final = "revoked.crl"

@@ -36,12 +36,12 @@ from shardraft.kv.records import check_record, decode_record
 from shardraft.kv.state_machine import MachineState
 from shardraft.kv.transactions.table import TransactionTable
 from shardraft.octets.functions import crc32
-from shardraft.platform import files
+from shardraft.platform import durable, files
+from shardraft.platform.durable import rename_file
 from shardraft.requests.recovery import ReplicaInfo
 from shardraft.shards.founding import FOUNDING_ID_BYTES
 from shardraft.shards.keyspace import user_key
 from shardraft.shards.shard_map import Shard, ShardMap
-from shardraft.storage.directory import rename_file
 from shardraft.storage.snapshots.incoming import CheckedSnapshot
 from shardraft.types import NO_HOST, ShardId
 from shardraft.wire.stored import decode_shard_map, encode_shard_map, shard_map_flags
@@ -191,7 +191,7 @@ class BackupFile:
         """
         self._part(_END, self._hash.digest())
         self._file.flush()
-        files.sync(self._file.fileno())
+        durable.sync(self._file.fileno())
         files.drop_cached_pages(self._file.fileno())
         backup = read_backup(self._partial, self._on_verified)
         rename_file(self._partial, self._path)

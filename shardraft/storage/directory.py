@@ -1,4 +1,4 @@
-"""File-level operations on a data directory: its paths, its lock, atomic file replacement and free space."""
+"""File-level operations on a data directory: its paths, its lock and free space."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from typing import Final
 import attrs
 
 from shardraft.errors import StorageError
-from shardraft.platform.files import sync
 from shardraft.platform.pinned_directory import PinnedDirectory
 
 IDENTITY_NAME: Final = "identity"
@@ -169,35 +168,6 @@ def explain_removal(path: Path) -> str:
 
 def _unusable(path: Path, error: OSError) -> StorageError:
     return StorageError(f"{path} cannot be used ({error.strerror}): make it a directory that this user may write")
-
-
-def replace_file(path: Path, content: bytes) -> None:
-    """Write ``content`` to ``path`` atomically and durably. After a crash the file has its old or its new content."""
-    temporary = path.with_name(path.name + ".tmp")
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-    try:
-        view = memoryview(content)
-        while view:
-            view = view[os.write(descriptor, view) :]
-        sync(descriptor)
-    finally:
-        os.close(descriptor)
-    rename_file(temporary, path)
-
-
-def rename_file(source: Path, target: Path) -> None:
-    """Rename a file and sync the target's directory. The source's directory is not synced if it is a different one."""
-    source.rename(target)
-    sync_directory(target.parent)
-
-
-def sync_directory(path: Path) -> None:
-    """Sync a directory, so that the creation, renaming and deletion of its files are durable."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        sync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def data_directory_in(path: Path, *, is_embedded: bool = False) -> Path:

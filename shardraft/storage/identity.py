@@ -21,15 +21,8 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from shardraft.errors import StorageError
-from shardraft.storage.directory import (
-    CREATING_NAME,
-    RESTORING_NAME,
-    DataDirectory,
-    DirectoryLock,
-    rename_file,
-    replace_file,
-    sync_directory,
-)
+from shardraft.platform.durable import rename_file, replace_file, sync_directory
+from shardraft.storage.directory import CREATING_NAME, RESTORING_NAME, DataDirectory, DirectoryLock
 from shardraft.storage.environment import NEW_MAP_BYTES
 from shardraft.storage.inspection import REPLACE_HOST
 from shardraft.storage.log.log import SegmentedLog

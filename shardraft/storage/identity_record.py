@@ -11,8 +11,8 @@ import attrs
 
 from shardraft.errors import StorageError
 from shardraft.host.identity.record import IdentityRecord, LostReplica
+from shardraft.platform.durable import replace_file
 from shardraft.shards.founding import Directory, Vote
-from shardraft.storage.directory import replace_file
 
 RECORD_NAME: Final = "founding.json"
 _FORMAT_VERSION: Final = 1

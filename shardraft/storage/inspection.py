@@ -31,7 +31,7 @@ from pathlib import Path
 from typing import Final
 
 from shardraft.errors import StorageError
-from shardraft.platform import files
+from shardraft.platform import durable, files
 from shardraft.platform.processes import child_environment
 from shardraft.storage.directory import LOCK_NAME
 from shardraft.storage.environment import explain_failure
@@ -167,7 +167,7 @@ def _drop(path: Path) -> None:
     except OSError:
         return
     try:
-        files.sync(descriptor)  # Sync first, because the kernel does not evict dirty pages.
+        durable.sync(descriptor)  # Sync first, because the kernel does not evict dirty pages.
         if not path.is_dir():
             files.drop_cached_pages(descriptor)
             _clear_lost_writes(path, descriptor)
@@ -193,7 +193,7 @@ def _clear_lost_writes(path: Path, descriptor: int) -> None:
                     raise
                 with path.open("r+b", buffering=0) as file:
                     os.pwrite(file.fileno(), bytes(min(block_bytes, end - at)), at)
-                    files.sync(file.fileno())
+                    durable.sync(file.fileno())
 
 
 def _unallocated_ranges(descriptor: int) -> Iterator[tuple[int, int]]:

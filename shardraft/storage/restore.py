@@ -20,6 +20,7 @@ from shardraft.host.identity.record import IdentityRecord
 from shardraft.host.ports import begin_recovery_epoch, empty_state
 from shardraft.kv.state_machine import MachineState
 from shardraft.levels import FEATURE_LEVEL
+from shardraft.platform.durable import rename_file, replace_file
 from shardraft.raft.membership import encode_membership
 from shardraft.shards.founding import FOUNDING_ID_BYTES, RESTORED
 from shardraft.shards.labels import HostLabel
@@ -27,7 +28,7 @@ from shardraft.shards.lineage import first_number
 from shardraft.shards.marks import DRAIN_LOST, EXPECTATION_KINDS, MarkKind
 from shardraft.shards.shard_map import HostAddress, Shard, ShardMap
 from shardraft.storage.backup_file import Advance, Backup
-from shardraft.storage.directory import DataDirectory, DirectoryLock, rename_file, replace_file
+from shardraft.storage.directory import DataDirectory, DirectoryLock
 from shardraft.storage.identity import create_data_directory
 from shardraft.storage.identity_record import RECORD_NAME, write_record
 from shardraft.storage.restore_placement import Placement, locations_of, spread

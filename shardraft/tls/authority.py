@@ -6,7 +6,6 @@ import fcntl
 import os
 import re
 import secrets
-import tempfile
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -21,7 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from shardraft.errors import Conflict, InvalidArgument
-from shardraft.platform.files import sync
+from shardraft.platform.durable import replacing, sync
 from shardraft.tls.credentials import CERTIFICATE, KEY, TRUSTED, sibling_certificate, sibling_certificates
 from shardraft.tls.crl_format import decode_lists
 from shardraft.tls.key_directories import create_key_directory
@@ -323,12 +322,9 @@ def _write(path: Path, data: bytes, mode: int) -> None:
     The file keeps its owner, so that a renewal by root does not lock out the process that uses the certificate.
     """
     create_key_directory(path.parent)
-    with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as file:
+    with replacing(path, temporary_prefix=f".{path.name}.") as file:
         file.write(data)
-        file.flush()
         os.fchmod(file.fileno(), mode)
         with suppress(FileNotFoundError, PermissionError):  # Only root may change the owner.
             old = path.stat()
             os.fchown(file.fileno(), old.st_uid, old.st_gid)
-        sync(file.fileno())
-    os.replace(file.name, path)

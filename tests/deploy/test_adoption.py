@@ -51,8 +51,7 @@ class ByHand:
 
 @pytest.fixture
 def cluster(tmp_path, monkeypatch):
-    monkeypatch.setattr("shardraft.deploy.files.sync", lambda _: None)
-    monkeypatch.setattr("shardraft.deploy.files.sync_directory", lambda _: None)
+    monkeypatch.setattr("shardraft.platform.durable.sync", lambda _: None)
     return ByHand(tmp_path)
 
 

@@ -109,8 +109,7 @@ class Machine(System):
 
 @pytest.fixture(autouse=True)
 def without_syncs(monkeypatch):
-    monkeypatch.setattr("shardraft.deploy.files.sync", lambda _: None)
-    monkeypatch.setattr("shardraft.deploy.files.sync_directory", lambda _: None)
+    monkeypatch.setattr("shardraft.platform.durable.sync", lambda _: None)
 
 
 @pytest.fixture

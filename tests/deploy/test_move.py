@@ -18,8 +18,7 @@ from shardraft.tls.authority import Authority
 
 @pytest.fixture
 def prod(tmp_path, monkeypatch):
-    monkeypatch.setattr("shardraft.deploy.files.sync", lambda _: None)
-    monkeypatch.setattr("shardraft.deploy.files.sync_directory", lambda _: None)
+    monkeypatch.setattr("shardraft.platform.durable.sync", lambda _: None)
     hosts, parents = ["10.0.0.1", "10.0.0.2", "10.0.0.3:7500"], [("10.0.0.4", "10.0.0.3")]
     init_deployment(
         tmp_path / "prod", Changes(hosts=hosts, learners=["10.0.0.4"], parents=parents, archiver="10.0.0.3")

@@ -19,7 +19,7 @@ from shardraft.local.layout import (
     PortReservations,
     ensure_layout,
     port_is_free,
-    write_atomically,
+    write_json,
 )
 from tests.ports import reserve_port, reserve_ports
 
@@ -198,7 +198,7 @@ def test_a_port_that_is_listened_on_is_not_free() -> None:
 
 def test_writing_atomically_replaces_and_leaves_nothing_else(tmp_path: Path) -> None:
     path = tmp_path / "deep" / "ready.json"
-    write_atomically(path, "one")
-    write_atomically(path, "two")
-    assert path.read_text() == "two"
+    write_json(path, "one")
+    write_json(path, "two")
+    assert path.read_text() == '"two"\n'
     assert list(path.parent.iterdir()) == [path]

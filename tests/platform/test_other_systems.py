@@ -15,7 +15,7 @@ import pytest
 from shardraft import HostFailed, open_local, testing
 from shardraft.bulk.directories import DirectoryWriter
 from shardraft.cli import main
-from shardraft.platform import files
+from shardraft.platform import durable, files
 from shardraft.platform.polling import READABLE, WRITABLE, Waker, new_poll
 from shardraft.storage.log.segment import write_all
 from shardraft.transport.sockets import is_cut_off
@@ -131,13 +131,13 @@ def test_on_macos_a_write_fails_if_the_drive_cache_cannot_be_flushed(tmp_path, m
     def fail(_descriptor, command):
         raise OSError(errno.EIO, f"command {command}")
 
-    monkeypatch.setattr(files, "_FULL_SYNC", 51)
+    monkeypatch.setattr(durable, "_FULL_SYNC", 51)
     monkeypatch.setattr(fcntl, "fcntl", fail)
     with (tmp_path / "file").open("wb") as file:
         with pytest.raises(OSError, match="command 51"):
             write_all(file.fileno(), (b"block",), 0)
         with pytest.raises(OSError, match="command 51"):
-            files.sync(file.fileno())
+            durable.sync(file.fileno())
 
 
 def test_the_portable_waker_never_blocks_and_is_cleared_at_once(monkeypatch):

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from shardraft.errors import StorageError
-from shardraft.storage.directory import DataDirectory, replace_file
+from shardraft.platform.durable import replace_file
+from shardraft.storage.directory import DataDirectory
 from shardraft.storage.identity import create_data_directory, has_identity, read_identity_file
 from shardraft.storage.store import open_store
 from shardraft.types import Identity

@@ -10,7 +10,6 @@ import json
 import os
 import stat
 import struct
-import tempfile
 import threading
 import time
 from collections.abc import Iterable
@@ -21,6 +20,7 @@ from zlib import crc32
 
 import attrs
 
+from shardraft.platform.durable import replace_file
 from shardraft.shards.founding import may_match
 from shardraft_router.core import RouterCore
 from shardraft_router.core.watches.replica_store import KEY_OVERHEAD_BYTES, ReplicaShard
@@ -108,7 +108,7 @@ class CacheFile:
             self.path.parent.mkdir(0o700, parents=True, exist_ok=True)
             if is_first:
                 self._delete_abandoned_files()
-            self._replace(self._encode(state))
+            replace_file(self.path, self._encode(state), temporary_prefix=self._temporary_prefix)
             self._written_serial = serial
 
     def _check_replaceable(self) -> None:
@@ -119,18 +119,6 @@ class CacheFile:
             with self.path.open("rb") as file:
                 if file.read(len(_MAGIC)) not in (b"", _MAGIC):
                     raise OSError("it is not a cache file, so it is left unchanged: delete it, or choose another path")
-
-    def _replace(self, content: bytes) -> None:
-        descriptor, temporary = tempfile.mkstemp(prefix=self._temporary_prefix, dir=self.path.parent)  # Mode 0600.
-        try:
-            with open(descriptor, "wb") as file:
-                file.write(content)
-                file.flush()
-                os.fsync(descriptor)
-            Path(temporary).replace(self.path)
-        except BaseException:
-            Path(temporary).unlink(missing_ok=True)
-            raise
 
     def _delete_abandoned_files(self) -> None:
         for path in self.path.parent.glob(f"{self._temporary_prefix}*"):

@@ -24,8 +24,8 @@ import attrs
 
 from shardraft.errors import StorageError
 from shardraft.host.turn import LogBatch
+from shardraft.platform.durable import replace_file
 from shardraft.raft.ready import HardState, LogSummary
-from shardraft.storage.directory import replace_file
 from shardraft.storage.environment import explain_failure
 from shardraft.storage.inspection import REPLACE_HOST
 from shardraft.storage.layout import FORMAT_BYTES, check_format, encode_format

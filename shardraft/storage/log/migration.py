@@ -17,9 +17,10 @@ import lmdb
 
 from shardraft.errors import StorageError
 from shardraft.host.turn import LogBatch
+from shardraft.platform.durable import sync_directory
 from shardraft.raft.entry import Entry, EntryError, decode_entry
 from shardraft.raft.ready import LogWrite
-from shardraft.storage.directory import DataDirectory, sync_directory
+from shardraft.storage.directory import DataDirectory
 from shardraft.storage.identity import check_holders, read_identity_file
 from shardraft.storage.inspection import DATA_NAME, REPLACE_HOST, dry_run, inspect_data_file
 from shardraft.storage.layout import FORMAT_KEY, IDENTITY_KEY, check_format, decode_base

@@ -16,8 +16,8 @@ from typing import Final
 
 import attrs
 
-from shardraft.platform import files
-from shardraft.storage.directory import sync_directory
+from shardraft.platform import durable, files
+from shardraft.platform.durable import sync_directory
 from shardraft.storage.log.blocks import BLOCK_HEADER_BYTES, SEAL_BYTES, Block, ItemKind
 from shardraft.storage.log.clock import now_us
 from shardraft.storage.log.shard_logs import shard_item
@@ -128,7 +128,7 @@ class Spare:
                 while written < size:
                     zeros = bytes(min(WRITE_BYTES, size - written))
                     written += os.pwrite(fd, zeros, self._made_bytes + written)
-            files.sync(fd)
+            durable.sync(fd)
             return size
         finally:
             os.close(fd)
@@ -179,7 +179,7 @@ def write_all(fd: int, parts: tuple[bytes, ...], at: int) -> None:
         while rest := rest[written:]:
             at += written
             written = os.pwrite(fd, rest, at)
-    files.flush_drive_cache(fd)
+    durable.flush_drive_cache(fd)
     if os.fstat(fd).st_nlink == 0:
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
 
@@ -253,7 +253,7 @@ class Segment:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
             files.allocate(fd, segment_bytes)
-            files.sync(fd)
+            durable.sync(fd)
         finally:
             os.close(fd)
         sync_directory(directory)
@@ -314,7 +314,7 @@ class Segment:
     def write_again(self, begin: int) -> None:
         """Rewrite and sync the blocks from offset ``begin`` on, in case they are only in the page cache."""
         self._write((self.read(begin, self.end - begin),), begin, self._fds[0])
-        files.sync(self._fds[0])
+        durable.sync(self._fds[0])
 
     def clear(self, end: int) -> None:
         """Erase the remains of torn blocks: durably write zeros from the end of the last valid block to ``end``."""

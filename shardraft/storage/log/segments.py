@@ -14,7 +14,7 @@ from typing import Final
 
 import attrs
 
-from shardraft.storage.directory import sync_directory
+from shardraft.platform.durable import sync_directory
 from shardraft.storage.log.blocks import ITEM_HEADER_BYTES, SEAL_BYTES, Block, ItemKind
 from shardraft.storage.log.segment import PlacedBlock, Segment, Spare, segment_path
 from shardraft.storage.log.shard_logs import OFFSET_MASK, ShardLogs, shard_item
