@@ -18,7 +18,7 @@ from shardraft.cli.durations import duration
 from shardraft.cli.operating import operate
 from shardraft.cli.selecting import host_or_domain
 from shardraft.placement.state import state_of
-from shardraft.placement.steps import in_words
+from shardraft.reporting import duration_in_words
 
 if TYPE_CHECKING:
     from shardraft_router import Router
@@ -53,7 +53,7 @@ def away_command(selection: Selection, seconds: float | None, undo: bool, as_jso
         line = (
             "is not in maintenance"
             if undo
-            else f"is in maintenance for {in_words(away_ms)}: until then it is not replaced"
+            else f"is in maintenance for {duration_in_words(away_ms)}: until then it is not replaced"
         )
         value = {"id": hosts[0], "ids": list(hosts), "away_ms": away_ms}
         for text in [json_of(value)] if as_json else [f"host {host} {line}" for host in hosts]:

@@ -14,7 +14,7 @@ from shardraft.admin.view import ClusterView
 from shardraft.cli.common import json_of, json_option, print_done, target_of, target_options, with_router
 from shardraft.cli.durations import duration
 from shardraft.errors import Conflict, Unavailable
-from shardraft.placement.steps import in_words
+from shardraft.reporting import duration_in_words
 from shardraft.requests.admin import named
 
 if TYPE_CHECKING:
@@ -106,6 +106,6 @@ def _as_text(view: ClusterView) -> str:
     missing, within, lag = set(view.missing_learners), declared_lag_seconds(view), archive_lag_seconds(view)
     lines = [f"learner {host}: {'missing' if host in missing else 'present'}" for host in view.expected_learners]
     if within:
-        state = "lag unknown" if lag is None else f"{in_words(round(1000 * lag))} behind"
-        lines.append(f"archive within {in_words(1000 * within)}: {archive_problem(view) or state}")
+        state = "lag unknown" if lag is None else f"{duration_in_words(round(1000 * lag))} behind"
+        lines.append(f"archive within {duration_in_words(1000 * within)}: {archive_problem(view) or state}")
     return "\n".join(lines) or "no learner and no archive is expected"

@@ -10,7 +10,6 @@ from pathlib import Path
 import click
 
 from shardraft.archive.eras import AGREEMENT_US_MAX, STEP_US_MAX
-from shardraft.archiving.dates import format_duration
 from shardraft.archiving.replay import Overrun, check_chain, write_backup
 from shardraft.archiving.timeline import Chain, Gap, Timeline, shards_in_words
 from shardraft.cli.common import print_json
@@ -18,7 +17,7 @@ from shardraft.cli.selecting import single_option
 from shardraft.cli.terminal import logged_progress
 from shardraft.cli.times import format_time, format_uncertainty, parse_time
 from shardraft.errors import InvalidArgument, StorageError
-from shardraft.reporting import EXIT_REFUSED, counted
+from shardraft.reporting import EXIT_REFUSED, counted, duration_in_words
 from shardraft.storage.backup_file import Backup, BackupFile
 
 at_option = single_option(
@@ -63,7 +62,7 @@ def warn_of_clock(chain: Chain) -> None:
 def _clock_error_in_words(chain: Chain) -> str:
     return (
         f"the times from {format_time(chain.start_us)} to {format_time(chain.reach_us)} may be early or late by "
-        f"{format_duration(chain.trust.error_us)}, because the archiver's clock was set later"
+        f"{duration_in_words(chain.trust.error_us // 1000)}, because the archiver's clock was set later"
     )
 
 
@@ -109,8 +108,8 @@ def replayed_backup(
         if overwrites and chain.trust.error_us > AGREEMENT_US_MAX:
             raise InvalidArgument(
                 f"the archiver's clock was set after {format_time(at_us)}, so that time may be wrong by "
-                f"{format_duration(chain.trust.error_us)}: write its state with shardraft backup --from, check it, "
-                "and revert from that backup"
+                f"{duration_in_words(chain.trust.error_us // 1000)}: write its state with shardraft backup --from, "
+                "check it, and revert from that backup"
             )
         print(f"replaying {directory} to {format_time(at_us)}", file=sys.stderr, flush=True)
         try:

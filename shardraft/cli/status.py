@@ -16,7 +16,7 @@ from shardraft.admin.view import ClusterView, ShardView, change_of, level_in_wor
 from shardraft.cli.common import json_option, print_json, target_of, target_options, with_router
 from shardraft.cli.outages import why_unavailable
 from shardraft.cli.tree import tree_as_value
-from shardraft.reporting import EXIT_UNAVAILABLE, counted, size_in_words
+from shardraft.reporting import EXIT_UNAVAILABLE, counted, duration_in_words, size_in_words
 from shardraft.requests import StatusReply
 from shardraft.shards.lineage import NUMBERS_GAP
 from shardraft.types import NO_HOST, HostId
@@ -143,7 +143,7 @@ def _host_rows(view: ClusterView) -> list[tuple[str, ...]]:
 
 def _host_cells(host: StatusReply) -> tuple[str, ...]:
     ready = {True: "yes", False: "no", None: "unknown"}[host.readiness.ready]
-    return host.version, host.build or "unknown", ready, _duration(host.uptime_ms), _free(host)
+    return host.version, host.build or "unknown", ready, duration_in_words(host.uptime_ms), _free(host)
 
 
 def _shard_cells(shard: ShardView) -> tuple[str, ...]:
@@ -237,10 +237,3 @@ def _print_tls(hosts: Sequence[dict[str, int]], replies: Sequence[StatusReply]) 
 
 def _free(host: StatusReply) -> str:
     return "unknown" if host.room.free_bytes is None else size_in_words(host.room.free_bytes)
-
-
-def _duration(milliseconds: int) -> str:
-    seconds = milliseconds // 1000
-    if seconds < 120:
-        return f"{seconds} s"
-    return f"{seconds // 60} min" if seconds < 7200 else f"{seconds // 3600} h"

@@ -11,14 +11,13 @@ import click
 
 from shardraft.archive.schedule import IDLE_INTERVAL_US
 from shardraft.archiving import dates
-from shardraft.archiving.dates import format_duration
 from shardraft.archiving.deletions import BURST_PAUSE_US_MAX, Burst, Deletions
 from shardraft.archiving.history import History
 from shardraft.bulk.records import fields_of
 from shardraft.bulk.reverting import CREATE, Revert
 from shardraft.cli.replaying import gap_fields, gap_in_words, open_timeline, refusal, warn_of_clock, warn_of_problems
 from shardraft.cli.times import format_time, format_uncertainty, parse_period
-from shardraft.reporting import counted, shown
+from shardraft.reporting import counted, duration_in_words, shown
 from shardraft.types import INTEGER_MAX
 
 BURSTS_SHOWN_MAX: Final = 20
@@ -89,9 +88,12 @@ class Undeletion:
         self._warn_of_gaps()
         if self._deletions.adjacent:
             adjacent = counted(self._deletions.adjacent, "more deletion")
-            _say(f"warning: this period leaves out {adjacent} within {format_duration(BURST_PAUSE_US_MAX)} of it")
+            pause = duration_in_words(BURST_PAUSE_US_MAX // 1000)
+            _say(f"warning: this period leaves out {adjacent} within {pause} of it")
         age_us = dates.wall_us() - self.end_us
-        warning, age = ("warning: ", f", {format_duration(age_us)} ago") if age_us > END_AGE_US_MAX else ("", "")
+        warning, age = (
+            ("warning: ", f", {duration_in_words(age_us // 1000)} ago") if age_us > END_AGE_US_MAX else ("", "")
+        )
         _say(f"{warning}the archive ends at {format_time(self.end_us)}{age}: later changes are not in it")
         if self.until_us == self.end_us and (warning or not self._bursts):
             _say("if keys were deleted later, check the archiver, or run shardraft archive DIR --once now")

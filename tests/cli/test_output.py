@@ -12,6 +12,7 @@ import pytest
 
 from shardraft.admin.view import Unreachable, view_of
 from shardraft.cli.colour import print_coloured
+from shardraft.cli.durations import duration
 from shardraft.cli.escaping import EscapingStream, escape_controls
 from shardraft.cli.main import run
 from shardraft.cli.operating import Report
@@ -19,7 +20,7 @@ from shardraft.cli.output_files import replace_on_success
 from shardraft.cli.status import _print_tables
 from shardraft.cli.terminal import SafeConsole
 from shardraft.errors import Unavailable
-from shardraft.reporting import size_in_words
+from shardraft.reporting import duration_in_words, size_in_words
 
 TEXT = "a\x1b]0;title\x07\x9b\rb"
 
@@ -99,6 +100,12 @@ def test_coloured_text_is_neither_markup_nor_wrapped(screen):
     terminal, rest = screen(), " [red]:smile: 1" * 20
     print_coloured(f"a\x1bc{rest}", {"^a": "bold"})
     assert terminal.getvalue() == f"\x1b[1ma\x1b[0m\\x1bc{rest}\n"
+
+
+@pytest.mark.parametrize("text", ["1 s", "119 s", "2 min", "119 min", "2 h", "2 h 10 min", "47 h", "2 d", "7 d 10 h"])
+def test_a_duration_is_rounded_up_and_printed_as_options_accept_it(text):
+    time_ms = round(1000 * duration(text))
+    assert duration_in_words(time_ms) == duration_in_words(time_ms - 1) == text
 
 
 def test_sizes_have_binary_units():

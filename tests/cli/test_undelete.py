@@ -142,8 +142,8 @@ def test_a_period_that_cuts_through_deletions_and_an_old_end_are_warnings(archiv
     script(archive, {b"%d" % second: {1: b"", second: None} for second in range(2, 12)})
     archive.end_round(1000 - END_AGE_US_MAX / 1e6 - 1)
     notes = undelete(6, f"--until={time_of(7)}", "--dry-run").err
-    assert "leaves out 4 more deletions within 2s" in notes
-    assert f"warning: the archive ends at {time_of(879)}, 2m1s ago" in notes
+    assert "leaves out 4 more deletions within 2 s" in notes
+    assert f"warning: the archive ends at {time_of(879)}, 3 min ago" in notes
 
 
 def test_a_revert_refuses_a_time_whose_clock_was_corrected_later(archive, router, shardraft):
@@ -153,8 +153,8 @@ def test_a_revert_refuses_a_time_whose_clock_was_corrected_later(archive, router
     path = files.segment_path(archive.directory, date(7200), date(7200), 1)
     files.write_segment(path, Segment(positions, ()), CLUSTER_ID, FOUNDING_ID, eras)
     words = "key", "--from=archive", f"--at={time_of(1)}", "--yes"
-    assert "may be wrong by 2h" in shardraft("revert", *words, code=2).err
-    assert "early or late by 2h" in shardraft("revert", *words, "--only-missing").err
+    assert "may be wrong by 2 h" in shardraft("revert", *words, code=2).err
+    assert "early or late by 2 h" in shardraft("revert", *words, "--only-missing").err
     assert router.get(b"key") == b"old"
     (uncertain,) = records(shardraft("archive", "archive", "--check", "--json"))[0]["uncertain"]
     assert uncertain == {"start": time_of(0), "end": time_of(2), "clock_error_seconds": 7200}
