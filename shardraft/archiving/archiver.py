@@ -29,10 +29,10 @@ from shardraft.archive.schedule import ROUND_INTERVAL_US, Backlog, JobSchedule
 from shardraft.archive.segments import Base, Segment
 from shardraft.archive.states import ARCHIVING, CATCHING_UP, RETRYING, STRANDED, base_progress, status_line
 from shardraft.archiving import files
-from shardraft.archiving.dates import format_duration, format_time
+from shardraft.archiving.dates import format_time
 from shardraft.archiving.directory import ArchiveDirectory
 from shardraft.errors import Conflict, PermissionDenied, ShardraftError, StorageError, Unavailable, Unimplemented
-from shardraft.reporting import line_of, size_in_words
+from shardraft.reporting import duration_in_words, line_of, size_in_words
 from shardraft.requests.error_texts import is_cluster_mismatch
 from shardraft.storage.backup_file import Backup
 
@@ -228,7 +228,7 @@ class Archiver:
     def _begin_era(self, jump_us: int) -> Procedure[None]:
         self._log(
             f"warning: this machine's clock has jumped {'forward' if jump_us > 0 else 'back'} by "
-            f"{format_duration(abs(jump_us))}, so the archive has a gap; taking a new base"
+            f"{duration_in_words(abs(jump_us) // 1000)}, so the archive has a gap; taking a new base"
         )
         self.directory.begin_era(self._clock(), jump_us)
         self.copier.restart_dates(jump_us)

@@ -17,12 +17,3 @@ def wall_us() -> int:
 def format_time(time_us: int) -> str:
     """Return the local time with its zone. It is exact, so that ``--at`` can separate changes in one millisecond."""
     return (EPOCH + time_us * MICROSECOND).astimezone().isoformat(timespec="microseconds")
-
-
-def format_duration(duration_us: int) -> str:
-    """Return a duration as ``--keep`` accepts it, such as 1d12h, rounded to seconds."""
-    seconds, text = round(duration_us / 1e6), ""
-    for unit, size in (("d", 86_400), ("h", 3600), ("m", 60), ("s", 1)):
-        count, seconds = divmod(seconds, size)
-        text += f"{count}{unit}" if count else ""
-    return text or "0s"

@@ -20,14 +20,13 @@ from shardraft.archive.eras import FIRST_ERAS, Era
 from shardraft.archive.retention import KEEP_US_DEFAULT, inferred_keep_us
 from shardraft.archive.segments import HOUR_US, Base, Position, Segment
 from shardraft.archiving import files
-from shardraft.archiving.dates import format_duration
 from shardraft.archiving.files import SegmentFile, unreadable
 from shardraft.archiving.integrity import CurrentFiles, check_trailer
 from shardraft.archiving.obsolete import expired_files, merged_segments
 from shardraft.archiving.timeline import Chain
 from shardraft.errors import StorageError
 from shardraft.platform.durable import rename_file, sync, sync_directory
-from shardraft.reporting import counted
+from shardraft.reporting import counted, duration_in_words
 from shardraft.storage.backup_file import read_backup
 from shardraft.types import INTEGER_MAX
 
@@ -127,7 +126,7 @@ class ArchiveDirectory:
         """
         if given_us is not None:
             if self.keep_us not in (None, given_us):
-                self._log(f"{self.path} now keeps {format_duration(given_us)} of history")
+                self._log(f"{self.path} now keeps {duration_in_words(given_us // 1000)} of history")
             self.keep_us = given_us
         elif self.is_new:
             self.keep_us = KEEP_US_DEFAULT
@@ -137,7 +136,8 @@ class ArchiveDirectory:
         span_us = inferred_keep_us(bases, self.latest_us)
         if records_span:
             self.keep_us = span_us
-            self._log(f"{self.path} records no --keep, so it keeps {format_duration(span_us)}; --keep changes that")
+            span = duration_in_words(span_us // 1000)
+            self._log(f"{self.path} records no --keep, so it keeps {span}; --keep changes that")
         return span_us
 
     def warn_of_break(self, problem: str) -> None:
@@ -209,7 +209,7 @@ class ArchiveDirectory:
             # The last segment has the positions, from which the next archiver resumes.
             paths = [*bases, *files.backup_paths(self.path), *files.segment_paths(self.path)[:-1]]
             for path in expired_files(paths, bases, eras, (now_us - keep_us, now_us), self._warn, on_step):
-                self.delete(path, f"the last {format_duration(keep_us)} do not need it")
+                self.delete(path, f"the last {duration_in_words(keep_us // 1000)} do not need it")
         this_hour = eras[-1].number, now_us // HOUR_US
         groups = merged_segments(path for path in files.segment_paths(self.path) if _hour_of(path) < this_hour)
         # An interrupted merge leaves its parts behind, and so does the download of a copy.

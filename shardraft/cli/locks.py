@@ -10,10 +10,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from shardraft.bulk.records import data_field
 from shardraft.cli.common import json_option, print_json, target_of, target_options, with_router
 from shardraft.cli.shards import print_rows
-from shardraft.reporting import shown
+from shardraft.reporting import shown, text_field
 
 if TYPE_CHECKING:
     from shardraft_router.held_locks import HeldLock
@@ -59,13 +58,13 @@ def locks_command(prefix: str, limit: int, as_json: bool, **target: Any) -> int:
 
 def _as_value(lock: HeldLock) -> dict[str, Any]:
     return {
-        **data_field("name", lock.name),
-        **data_field("holder", lock.holder.name),
+        **text_field("name", lock.name),
+        **text_field("holder", lock.holder.name),
         "client_name": lock.holder.client_name or None,
         "fencing": lock.holder.fencing,
         "ttl_seconds": lock.ttl_seconds,
         "waiting": lock.waiting,
-        **data_field("key", lock.holder.key),
+        **text_field("key", lock.holder.key),
     }
 
 

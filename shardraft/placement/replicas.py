@@ -8,8 +8,8 @@ from collections.abc import Iterator, Sequence
 from shardraft.placement.domains import Domains
 from shardraft.placement.draft import IMBALANCE_MIN, VOTERS, Draft, hosts_needed, voters_for, without
 from shardraft.placement.state import ShardState
-from shardraft.placement.steps import Action, Step, hosts_in_words, in_words
-from shardraft.reporting import counted
+from shardraft.placement.steps import Action, Step, hosts_in_words
+from shardraft.reporting import counted, duration_in_words
 from shardraft.types import NO_HOST, HostId
 
 
@@ -42,7 +42,7 @@ class ReplicaPlanner:
             for shard in list(self._open.values()):
                 rule(shard)
         if self._state.manual_ms:
-            text = f"an operator moved something: rebalancing is paused for {in_words(self._state.manual_ms)}"
+            text = f"an operator moved something: rebalancing is paused for {duration_in_words(self._state.manual_ms)}"
             self._draft.wait(0, NO_HOST, text)
             return
         for rule in (self._grow, self._keep_together, self._separate):
@@ -60,16 +60,17 @@ class ReplicaPlanner:
             elif host not in draft.staying:
                 continue
             elif each.away_ms:
-                draft.wait(0, host, f"host {host} is in maintenance for {in_words(each.away_ms)}")
+                draft.wait(0, host, f"host {host} is in maintenance for {duration_in_words(each.away_ms)}")
             elif not each.answers:
-                left = in_words(state.config.dead_after_ms - each.silent_ms)
+                left = duration_in_words(state.config.dead_after_ms - each.silent_ms)
                 draft.wait(0, host, f"host {host} is unreachable: it will be considered dead in {left}")
             elif each.avoided_ms:
-                draft.wait(0, host, f"host {host} did not take a replica: it gets none for {in_words(each.avoided_ms)}")
+                left = duration_in_words(each.avoided_ms)
+                draft.wait(0, host, f"host {host} did not take a replica: it gets none for {left}")
             elif host in draft.starting and (
                 not draft.replica_counts[host] or most - draft.replica_counts[host] >= IMBALANCE_MIN
             ):
-                left = in_words(state.config.settle_ms - each.uptime_ms)
+                left = duration_in_words(state.config.settle_ms - each.uptime_ms)
                 draft.wait(0, host, f"host {host} has just started: it gets no replicas for {left}")
             elif not draft.has_space(host) and most - draft.replica_counts[host] >= IMBALANCE_MIN:
                 draft.wait(0, host, f"host {host} has too little disk space for replicas (free_bytes_min)")
@@ -230,7 +231,7 @@ class ReplicaPlanner:
         The new shard serves watches from its parent's history, which exists only on hosts that hold both halves.
         """
         if shard.together_ms:
-            reason = f"after a split, both halves stay on the same hosts for {in_words(shard.together_ms)}"
+            reason = f"after a split, both halves stay on the same hosts for {duration_in_words(shard.together_ms)}"
             self._postpone(shard, NO_HOST, reason)
 
     def _separate(self, shard: ShardState) -> None:

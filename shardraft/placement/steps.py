@@ -38,12 +38,6 @@ def hosts_in_words(hosts: Iterable[HostId]) -> str:
     return f"host{'s' * (len(numbers) > 1)} {' '.join(numbers)}"
 
 
-def in_words(time_ms: int) -> str:
-    """Format a duration, rounded up to whole seconds, minutes or hours."""
-    unit, unit_ms = ("s", 1000) if time_ms < 120_000 else ("min", 60_000) if time_ms < 7_200_000 else ("h", 3_600_000)
-    return f"{-(-time_ms // unit_ms)} {unit}"
-
-
 def describe(step: Step) -> str:
     """Describe a step in one line."""
     add, remove = hosts_in_words(step.add), hosts_in_words(step.remove)

@@ -150,7 +150,7 @@ def test_the_directory_remembers_its_retention_and_every_deletion_is_logged(arch
     work(archive, 10)
     deleted = before - set(archive.path.iterdir())
     assert {path.suffix for path in deleted} == {".base", ".backup", ".segment"}
-    assert all(f"deleted {path}, because the last 4s do not need it" in archive.log for path in deleted)
+    assert all(f"deleted {path}, because the last 4 s do not need it" in archive.log for path in deleted)
     assert archive.accepts(archive.true_us - 4 * SECOND_US)
 
 

@@ -9,7 +9,7 @@ from shardraft.admin.health.causes import Cause
 from shardraft.admin.health.findings import Finding, Severity, finding_of
 from shardraft.admin.procedure import listed
 from shardraft.admin.view import ClusterView
-from shardraft.placement.steps import in_words
+from shardraft.reporting import duration_in_words
 from shardraft.requests.admin import NAMED_MAX, named
 from shardraft.shards.marks import MarkKind
 
@@ -56,12 +56,13 @@ def archive_problem(view: ClusterView) -> str:
         return ""
     if lag is not None:
         allowed = declared or UNDECLARED_LAG_SECONDS_MAX
-        text = f"the archive is {in_words(round(1000 * lag))} behind; the limit is {in_words(1000 * allowed)}"
+        limit = duration_in_words(1000 * allowed)
+        text = f"the archive is {duration_in_words(round(1000 * lag))} behind; the limit is {limit}"
         return text if lag > allowed else ""
     if _reported_lags(view):
         return "the archive's lag is unknown, because the archiver's clock is ahead of this machine's"
     # Hosts keep the archiver's report only in memory, so its absence means nothing just after their start.
     uptime_ms = max((reply.uptime_ms for reply in view.hosts), default=0)
     if declared and uptime_ms > 1000 * declared:
-        return f"an archive is expected, but no archiver has reported for {in_words(uptime_ms)}"
+        return f"an archive is expected, but no archiver has reported for {duration_in_words(uptime_ms)}"
     return ""
