@@ -15,6 +15,7 @@ from typing import Any, Final
 import attrs
 
 from shardraft.errors import InvalidArgument, PermissionDenied
+from shardraft.reporting import counted
 from shardraft.requests.kinds import Right
 from shardraft.shards.keyspace import LOCKS, KeyRange
 from shardraft.tls.chain import WARNING_SECONDS, date_of
@@ -82,11 +83,14 @@ def new_token(name: str, grants: Iterable[str], days: float) -> tuple[AccessToke
     return AccessToken(name, hash_of(secret.encode()), expires, tuple(map(parse_grant, grants))), secret
 
 
-def expiry_warning(tokens: Iterable[AccessToken]) -> str:
-    """Return a warning that names the access tokens that have expired or expire soon, or else ""."""
+def expiry_warning(tokens: Iterable[AccessToken], *, names_tokens: bool = True) -> str:
+    """Return a warning that names or counts the access tokens that have expired or expire soon, or else ""."""
     now = time.time()
     # The file does not say when a token was created, so a short validity does not shorten the period of warning.
     ending = [token for token in tokens if token.expires - now < WARNING_SECONDS]
+    if ending and not names_tokens:
+        number = counted(len(ending), "access token has expired or expires", "access tokens have expired or expire")
+        return f"{number} soon; shardraft tokens list shows which"
     # Those that still work come first, so that expired ones that nobody revoked cannot hide them.
     ending.sort(key=lambda token: (token.expires <= now, abs(token.expires - now), token.name))
     parts = [

@@ -60,7 +60,8 @@ class AdmissionPolicy:
         """If set, the gateway's own server shows this certificate instead of that in ``credentials``."""
         self.refusals = RefusalLog()
         self._certificate_warnings = WarningLog("certificate-warning")
-        self._takes_plain = takes_plain
+        # Plain text beside HTTPS is for a cluster that migrates to TLS. ``https_certificate`` alone never allows it.
+        self._takes_plain = takes_plain and credentials is not None
         self._names = {b"localhost"}
         if credentials is not None:
             own = credentials.certificate
@@ -82,14 +83,14 @@ class AdmissionPolicy:
             self.https_certificate.refresh()
             self._certificate_warnings.record(self.https_certificate.warning())
 
-    def findings(self) -> list[Finding]:
+    def findings(self, *, names_tokens: bool) -> list[Finding]:
         """Return the warnings about the HTTPS certificate and the token file, which no host can report."""
         findings = []
         if self.https_certificate is not None and (warning := self.https_certificate.warning()):
             findings.append(finding_of("warning", "certificate", Cause.HTTPS_CERTIFICATE, f"this gateway: {warning}"))
         if self.tokens is not None:
             self.tokens.refresh()
-            for reason, cause in self.tokens.warnings():
+            for reason, cause in self.tokens.warnings(names_tokens=names_tokens):
                 findings.append(finding_of("warning", "access-token", cause, f"this gateway: {reason}"))
         return findings
 

@@ -44,13 +44,17 @@ class TokenFile:
         self._warning_log = WarningLog("token-warning")
         self._reload()
 
-    def warnings(self) -> list[tuple[str, Cause]]:
-        """Return the reason and the cause of each problem that needs an operator."""
+    def warnings(self, *, names_tokens: bool = True) -> list[tuple[str, Cause]]:
+        """Return the reason and the cause of each problem that needs an operator.
+
+        Without ``names_tokens``, the reasons reveal no name and no grant, which may be those of another tenant.
+        """
         if self._tokens is None:
-            return [(self._fault, Cause.TOKEN_FILE_UNUSABLE)]
+            reason = self._fault if names_tokens else "the token file cannot be used; the log says why"
+            return [(reason, Cause.TOKEN_FILE_UNUSABLE)]
         found = [
             (mount_warning("token file", self._path), Cause.TOKEN_FILE_MOUNTED),
-            (expiry_warning(self._tokens.values()), Cause.TOKEN_EXPIRES),
+            (expiry_warning(self._tokens.values(), names_tokens=names_tokens), Cause.TOKEN_EXPIRES),
         ]
         return [(reason, cause) for reason, cause in found if reason]
 

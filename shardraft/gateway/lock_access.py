@@ -29,6 +29,11 @@ _ANY_CLAIM_ID: Final = b"0" * CLAIM_ID_BYTES
 _BEFORE_CLAIM_ID: Final = {Partitioning.HASH: b"/", Partitioning.RANGE: LOCKS}
 
 
+def may_read_all(request: HttpRequest) -> bool:
+    """Return whether no prefix limits what the caller may read."""
+    return b"" in _prefixes_of(request, Right.READ)
+
+
 def check_lock_names(request: HttpRequest, right: Right, names: Iterable[bytes]) -> None:
     """Raise ``PermissionDenied`` unless each lock name, or beginning of one, has a prefix of the caller."""
     prefixes = _prefixes_of(request, right)

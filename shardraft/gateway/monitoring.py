@@ -156,7 +156,7 @@ async def metrics(request: HttpRequest) -> HttpResponse:
 async def cluster_health(request: HttpRequest) -> HttpResponse:
     can_stop = request.arguments.get("can_stop")
     verdict = await request.router.admin.health(can_stop=can_stop, timeout_seconds=request.timeout_seconds)
-    verdict = attrs.evolve(verdict, findings=(*verdict.findings, *request.backend.access_findings()))
+    verdict = attrs.evolve(verdict, findings=(*verdict.findings, *request.backend.access_findings(request)))
     return json_response(verdict.as_value())
 
 

@@ -170,7 +170,7 @@ def test_the_quota_is_nearly_used(site, remedy):
 def test_the_streams_of_a_gateway_run_out(site):
     site.certificates = False
     site.found(machines=(1,))
-    with served(Gateway(site.endpoints, limits=GatewayLimits(streams_max=5))) as call:
+    with served(Gateway(site.endpoints, limits=GatewayLimits(streams_max=5), takes_plain=True)) as call:
 
         def findings():
             return [Finding(**each) for each in call("GET", "/v1/health").json["findings"]]

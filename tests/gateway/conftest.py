@@ -19,5 +19,5 @@ def cluster() -> Iterator[testing.BlockingCluster]:
 
 @pytest.fixture(scope="module")
 def call(cluster: testing.BlockingCluster) -> Iterator[Caller]:
-    with served(Gateway(cluster.endpoints, allowed_hosts=["Store.example:80"])) as caller:
+    with served(Gateway(cluster.endpoints, allowed_hosts=["Store.example:80"], takes_plain=True)) as caller:
         yield caller

@@ -69,7 +69,7 @@ def test_at_most_plans_max_kinds_are_remembered(cluster, monkeypatch):
     monkeypatch.setattr(
         Dispatch, "start_request", lambda self, request: (start_request(self, request), sizes.append(len(self._plans)))
     )
-    with served(Gateway(cluster.endpoints)) as call:
+    with served(Gateway(cluster.endpoints, takes_plain=True)) as call:
         eventually(lambda: [call("GET", f"/v1/kv/absent?timeout={30 + each}") for each in range(5)] and max(sizes) > 1)
     assert max(sizes) == 2
 
@@ -84,7 +84,7 @@ def test_at_most_plans_max_kinds_are_remembered(cluster, monkeypatch):
     ],
 )
 def test_an_exception_ends_only_its_request(cluster, monkeypatch, caplog, method, path, broken):
-    gateway = Gateway(cluster.endpoints)
+    gateway = Gateway(cluster.endpoints, takes_plain=True)
     with served(gateway) as call, closing(http.client.HTTPConnection("127.0.0.1", call.port)) as other:
         other.request("PUT", "/v1/kv/other", b"v")
         other.getresponse().read()
@@ -104,7 +104,7 @@ def test_with_opentelemetry_each_request_has_a_task_for_its_spans(cluster, monke
     assert not CallbackRouter.is_instrumented()
     telemetry.instrument()
     try:
-        with served(Gateway(cluster.endpoints)) as call:
+        with served(Gateway(cluster.endpoints, takes_plain=True)) as call:
             assert [call("GET", "/v1/kv/absent").status for _ in range(2)] == [404, 404]
     finally:
         telemetry.uninstrument()

@@ -89,7 +89,7 @@ def use_and_end(caller, context, random):
 @pytest.mark.parametrize("seed", range(20))
 def test_nothing_refers_to_a_connection_that_has_ended(cluster, connections, tmp_path, has_tls, seed):
     random, context = Random(seed), None
-    gateway = Gateway(cluster.endpoints, limits=IMPATIENT, tunnel=True)
+    gateway = Gateway(cluster.endpoints, limits=IMPATIENT, tunnel=True, takes_plain=True)
     if has_tls:
         folder = outside_certificate(tmp_path)
         gateway, context = with_https(gateway, folder), trusting(folder)

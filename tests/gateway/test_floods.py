@@ -46,7 +46,7 @@ FLOODS = {  # What is sent first, and what is then repeated.
 def gateway(cluster):
     # A server that has stopped reading may notice a disconnect only when it writes.
     limits = GatewayLimits(held_bytes_max=2 * MIB, heartbeat_ms=100)
-    return Gateway(cluster.endpoints, timeout_seconds=60, limits=limits)
+    return Gateway(cluster.endpoints, timeout_seconds=60, limits=limits, takes_plain=True)
 
 
 @pytest.fixture(scope="module")

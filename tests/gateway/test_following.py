@@ -151,7 +151,7 @@ def test_writes_during_a_listing_are_neither_repeated_nor_skipped(
         return await read(listing)
 
     monkeypatch.setattr(PagedListing, "read", write_and_read)
-    gateway = Gateway(cluster.endpoints, limits=GatewayLimits(head_bytes_max=head_bytes_max))
+    gateway = Gateway(cluster.endpoints, limits=GatewayLimits(head_bytes_max=head_bytes_max), takes_plain=True)
     with served(gateway) as call, call.open("GET", following(prefix)) as stream:
         copy, position = read_listing(stream)
         ids, expected = [position], dict.fromkeys(keys, "0") | dict.fromkeys(keys[::50], rounds[-1])
@@ -169,7 +169,7 @@ def test_writes_during_a_listing_are_neither_repeated_nor_skipped(
 def test_stalled_followers_stay_within_the_limits_and_delay_no_small_listing(cluster: BlockingCluster) -> None:
     items = fill(cluster, {f"large/{number}": "x" * 500_000 for number in range(40)})
     small = fill(cluster, {"small/a": "1"})
-    gateway = Gateway(cluster.endpoints, limits=GatewayLimits(held_bytes_max=5 * MIB, listings_max=1))
+    gateway = Gateway(cluster.endpoints, limits=GatewayLimits(held_bytes_max=5 * MIB, listings_max=1), takes_plain=True)
     request = head("GET", following("large/") + "&timeout=60")
     with served(gateway) as call, call.connect(request) as stalled:
         eventually(lambda: gateway.usage.held_bytes > 0)
@@ -185,7 +185,7 @@ def test_stalled_followers_stay_within_the_limits_and_delay_no_small_listing(clu
 @pytest.mark.slow
 def test_a_page_above_the_memory_limit_is_still_sent(cluster: BlockingCluster) -> None:
     items = fill(cluster, {f"above/{number}": "x" * 30_000 for number in range(10)})
-    with served(Gateway(cluster.endpoints, limits=GatewayLimits(held_bytes_max=40_000))) as call:
+    with served(Gateway(cluster.endpoints, limits=GatewayLimits(held_bytes_max=40_000), takes_plain=True)) as call:
         assert listing_of(call, following("above/"))[0] == items
 
 
@@ -196,7 +196,10 @@ def test_a_listing_covers_many_shards(partitioning: Any, monkeypatch: pytest.Mon
     monkeypatch.setattr(
         PagedListing, "advance", lambda listing, size: widths.append(len(listing._last_read)) or advance(listing, size)
     )
-    with testing.cluster(hosts=1, shards=20, partitioning=partitioning) as own, served(Gateway(own.endpoints)) as call:
+    with (
+        testing.cluster(hosts=1, shards=20, partitioning=partitioning) as own,
+        served(Gateway(own.endpoints, takes_plain=True)) as call,
+    ):
         items = fill(own, {f"{letter}/{number}": "1" for letter in "0Amz" for number in range(30)})
         assert listing_of(call, following(""))[0] == items
         assert max(widths) == PAGES_AT_ONCE_MAX
@@ -207,14 +210,14 @@ def test_a_listing_covers_many_shards(partitioning: Any, monkeypatch: pytest.Mon
 def test_a_compacted_id_starts_a_new_listing() -> None:
     with testing.cluster(hosts=1, shards=1) as own:
         fill(own, {"config/gone": "1"})
-        with served(Gateway(own.endpoints)) as call:
+        with served(Gateway(own.endpoints, takes_plain=True)) as call:
             position = listing_of(call, following("config/"))[1]
         own.restart(1)  # The host forgets the watch, for which it would keep the history.
         with open_router(own.endpoints, timeout_seconds=60) as router:
             router.delete("config/gone")
             router.put("config/new", b"2")
             router.admin.compact(router.admin.view().shards[0].shard, 1)
-        with served(Gateway(own.endpoints)) as call:
+        with served(Gateway(own.endpoints, takes_plain=True)) as call:
             with call.open("GET", f"/v1/watch?prefix=config/&token={position}") as stream:
                 assert (next_event(stream)["event"], next_event(stream)["code"]) == ("ready", "compacted")
             copy, _ = listing_of(call, following("config/"), LATER_LISTING, last_event_id=position)
@@ -223,7 +226,10 @@ def test_a_compacted_id_starts_a_new_listing() -> None:
 
 @pytest.mark.slow
 def test_a_recovery_starts_a_new_listing_in_an_open_stream_and_for_an_earlier_id() -> None:
-    with testing.cluster(hosts=3, shards=1) as own, served(Gateway(own.endpoints, timeout_seconds=60)) as call:
+    with (
+        testing.cluster(hosts=3, shards=1) as own,
+        served(Gateway(own.endpoints, timeout_seconds=60, takes_plain=True)) as call,
+    ):
         with call.open("GET", following("config/")) as stream:
             position = read_listing(stream)[1]
             own.kill(2)
@@ -239,13 +245,16 @@ def test_a_recovery_starts_a_new_listing_in_an_open_stream_and_for_an_earlier_id
 @pytest.mark.slow
 def test_an_id_from_before_a_restore_starts_a_new_listing(tmp_path: Path) -> None:
     backup, restored = tmp_path / "backup", tmp_path / "restored"
-    with testing.cluster(hosts=1, shards=1) as own, served(Gateway(own.endpoints)) as call:
+    with testing.cluster(hosts=1, shards=1) as own, served(Gateway(own.endpoints, takes_plain=True)) as call:
         saved = fill(own, {"config/saved": "1"})
         subprocess.run([*SHARDRAFT, "backup", backup, "--endpoint", own.endpoint], check=True)
         fill(own, {"config/lost": "2"})
         position = listing_of(call, following("config/"))[1]
     subprocess.run([*SHARDRAFT, "restore", backup, "--data-dir", restored], check=True)
-    with dev_cluster(tmp_path, "--data-dir", str(restored)) as running, served(Gateway(running.endpoints)) as call:
+    with (
+        dev_cluster(tmp_path, "--data-dir", str(restored)) as running,
+        served(Gateway(running.endpoints, takes_plain=True)) as call,
+    ):
         assert listing_of(call, following("config/"), LATER_LISTING, last_event_id=position)[0] == saved
 
 
@@ -254,10 +263,10 @@ def test_only_a_first_listing_may_be_stale_during_an_outage() -> None:
     with testing.cluster(hosts=1, shards=2, learners=1) as own:
         items = fill(own, {"config/a": "1", "config/b": "2"})
         learner, path = own.endpoint_of(max(own.pids)), following("config/") + "&policy=stale"
-        with served(Gateway(learner, near=learner)) as call:
+        with served(Gateway(learner, near=learner, takes_plain=True)) as call:
             assert listing_of(call, following("config/"))[0] == items
         own.kill(1)
-        with served(Gateway(learner, near=learner, limits=GatewayLimits(listings_max=1))) as call:
+        with served(Gateway(learner, near=learner, limits=GatewayLimits(listings_max=1), takes_plain=True)) as call:
             call("GET", following("config/") + "&timeout=0.2").problem(503)
             refusal = call("GET", path + "&timeout=0.2", last_event_id=LATER_LISTING).body.decode().splitlines()
             assert (refusal[0], refusal[-2]) == ("event: error", f"id: {LATER_LISTING}")

@@ -63,7 +63,7 @@ UNREAD = {
 
 @pytest.fixture(scope="module")
 def gateway(cluster):
-    return Gateway(cluster.endpoints, tunnel=True, timeout_seconds=60)
+    return Gateway(cluster.endpoints, tunnel=True, timeout_seconds=60, takes_plain=True)
 
 
 @pytest.fixture(scope="module")
@@ -105,7 +105,9 @@ def test_requests_before_a_framing_error_are_answered(cluster, kind):
     lines, body = AMBIGUOUS[kind]
     before = head("PUT", "/v1/kv/before", "Content-Length: 0")
     sent = before + head("PUT", "/v1/kv/framing/refused", *lines) + body + HIDDEN
-    gateway = Gateway(cluster.endpoints, timeout_seconds=60, limits=GatewayLimits(body_silence_ms_max=100))
+    gateway = Gateway(
+        cluster.endpoints, timeout_seconds=60, limits=GatewayLimits(body_silence_ms_max=100), takes_plain=True
+    )
     with served(gateway) as call, call.connect(sent) as connection:
         assert statuses_of(connection) in ([200], [200, 400], [200, 408])
 

@@ -70,7 +70,7 @@ def test_if_match_star_leaves_no_ttl_behind(call):
 
 
 def test_heartbeats_can_be_named_events_with_data(cluster):
-    gateway = Gateway(cluster.endpoints, limits=GatewayLimits(heartbeat_ms=20))
+    gateway = Gateway(cluster.endpoints, limits=GatewayLimits(heartbeat_ms=20), takes_plain=True)
     with served(gateway) as call, call.open("GET", "/v1/watch/idle?heartbeat=event") as stream:
         _, heartbeat = next_event(stream), next_event(stream)
     assert (heartbeat["event"], bool(heartbeat["id"])) == ("heartbeat", True)
@@ -78,7 +78,7 @@ def test_heartbeats_can_be_named_events_with_data(cluster):
 
 
 def test_the_default_heartbeat_has_its_age_in_a_comment_and_no_data(cluster):
-    gateway = Gateway(cluster.endpoints, limits=GatewayLimits(heartbeat_ms=20))
+    gateway = Gateway(cluster.endpoints, limits=GatewayLimits(heartbeat_ms=20), takes_plain=True)
     with served(gateway) as call, call.open("GET", "/v1/watch/idle") as stream:
         next_event(stream)
         identity, comment = iter(stream.readline, b"\n")

@@ -97,7 +97,7 @@ def test_a_removed_ca_identifies_no_caller(secured, own, tmp_path, is_key_missin
 
 def test_a_renewal_applies_once_both_files_match(cluster, tmp_path, caplog):
     old, new = outside_certificate(tmp_path, "old.example"), outside_certificate(tmp_path, "new.example")
-    with served(with_https(Gateway(cluster.endpoints), old)) as plain:
+    with served(with_https(Gateway(cluster.endpoints, takes_plain=True), old)) as plain:
         before, after = Caller(plain.port, trusting(old)), Caller(plain.port, trusting(new))
         plain("GET", "/").problem(403)
         shutil.copy(new / "tls.crt", old)
@@ -114,7 +114,9 @@ def test_a_renewal_applies_once_both_files_match(cluster, tmp_path, caplog):
 @pytest.mark.parametrize(("sent", "status"), [(b"", b""), (b"GET /", b"408")])
 def test_a_handshake_without_a_request_times_out_without_a_status(cluster, tmp_path, sent, status):
     web = outside_certificate(tmp_path)
-    with served(with_https(Gateway(cluster.endpoints, limits=GatewayLimits(head_ms_max=300)), web)) as plain:
+    with served(
+        with_https(Gateway(cluster.endpoints, limits=GatewayLimits(head_ms_max=300), takes_plain=True), web)
+    ) as plain:
 
         def gets_the_status():
             # On a busy machine, the limit can pass during the handshake.
@@ -156,6 +158,25 @@ def test_plain_text_needs_loopback_or_a_mounting_application(secured, own, tmp_p
 
     anyio.run(main)
     assert [message["status"] for message in sent if "status" in message] == statuses
+
+
+def test_a_gateway_that_would_admit_everyone_must_say_so(cluster):
+    for options in ({}, {"certificates": False}, {"tunnel": True}):
+        with pytest.raises(InvalidArgument, match=r"pass tokens=FILE, or .* takes_plain=True"):
+            Gateway(cluster.endpoints, **options)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_tokens", [False, True])
+def test_an_https_certificate_refuses_plain_text_in_a_cluster_without_tls(cluster, tmp_path, has_tokens):
+    web, file = outside_certificate(tmp_path), tmp_path / "tokens.json"
+    token, call = bearer(add_token(file, "reader", "read")), Caller(reserve_port(), trusting(web))
+    command = ["gateway", f"--endpoint={cluster.endpoint}", f"--http=127.0.0.1:{call.port}"]
+    command += [f"--https-certificate={web}/tls.crt", f"--https-key={web}/tls.key"]
+    with running(*command, *[f"--http-tokens={file}"] * has_tokens):
+        eventually(lambda: status_of(call, "/healthz") == 200)
+        assert call("GET", "/v1/kv", **token).status == 200
+        assert "plain text" in Caller(call.port)("GET", "/v1/kv", **token).problem(403)["detail"]
 
 
 def test_unsafe_or_incomplete_options_are_refused(secured, own, tmp_path):

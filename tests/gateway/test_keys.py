@@ -54,7 +54,7 @@ def test_a_range_is_listed_in_reverse_and_counted(call: Caller) -> None:
 
 
 def test_listings_above_the_limit_wait_for_a_slot(cluster: BlockingCluster) -> None:
-    with served(Gateway(cluster.endpoints, limits=GatewayLimits(listings_max=1))) as call:
+    with served(Gateway(cluster.endpoints, limits=GatewayLimits(listings_max=1), takes_plain=True)) as call:
         assert call("GET", "/v1/kv?cursor=x").status == 400
         for connection in [call.connect(head("GET", "/v1/kv?prefix=none")) for _ in range(5)]:
             with connection:
@@ -64,7 +64,7 @@ def test_listings_above_the_limit_wait_for_a_slot(cluster: BlockingCluster) -> N
 def test_a_learner_answers_every_policy_at_its_own_tier(cluster: BlockingCluster, call: Caller) -> None:
     for node in call("GET", "/v1/tree").json["nodes"]:
         value = b"%d" % node["id"]
-        with served(Gateway(cluster.endpoints, near=cluster.endpoint_of(node["id"]))) as near:
+        with served(Gateway(cluster.endpoints, near=cluster.endpoint_of(node["id"]), takes_plain=True)) as near:
             token = near("PUT", "/v1/kv/tiers", value).headers["shardraft-token"]
             for query in ("", f"at_least={token}", "max_age=30", "policy=stale", f"max_age=9&at_least={token}"):
                 # The router skips a learner that replies slowly, which can happen on a busy machine, so retry.

@@ -33,7 +33,7 @@ REFUSED = {
 
 
 def limited(cluster: BlockingCluster, **limits: int) -> Gateway:
-    return Gateway(cluster.endpoints, limits=GatewayLimits(**limits))
+    return Gateway(cluster.endpoints, limits=GatewayLimits(**limits), takes_plain=True)
 
 
 @pytest.mark.parametrize("kind", REFUSED)

@@ -65,7 +65,7 @@ def test_metrics_count_reads_writes_and_errors(call: Caller) -> None:
 def test_a_scrape_refreshes_the_age_of_a_learner_without_readers() -> None:
     with testing.cluster(hosts=1, shards=1, learners=(1,)) as cluster:
         learner = cluster.endpoint_of(max(cluster.pids))
-        with served(Gateway(learner, near=learner)) as call:
+        with served(Gateway(learner, near=learner, takes_plain=True)) as call:
             ages = [0.0]
 
             def is_younger() -> bool:
@@ -87,7 +87,7 @@ def test_sync_duration_buckets_are_cumulative() -> None:
 def test_without_a_majority_a_gateway_stays_ready_and_reports_the_shards() -> None:
     with (
         testing.cluster(hosts=3, shards=1) as cluster,
-        served(Gateway(cluster.endpoints, near=cluster.endpoint_of(1))) as call,
+        served(Gateway(cluster.endpoints, near=cluster.endpoint_of(1), takes_plain=True)) as call,
     ):
         call("PUT", "/v1/kv/k", b"v")
         eventually(lambda: call("GET", "/v1/kv/k?policy=stale").body == b"v")

@@ -49,7 +49,7 @@ def call():
     """A gateway of a separate cluster, because the odd keys would appear in other tests' lists."""
     with (
         testing.cluster(hosts=1, shards=2) as cluster,
-        served(Gateway(cluster.endpoints, timeout_seconds=60)) as caller,
+        served(Gateway(cluster.endpoints, timeout_seconds=60, takes_plain=True)) as caller,
     ):
         yield caller
 

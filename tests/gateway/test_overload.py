@@ -57,7 +57,9 @@ def test_list_requests_wait_briefly_only_after_one_has_waited_too_long():
 
 
 def test_a_full_gateway_still_serves_the_holder_of_a_lock_and_health(cluster):
-    gateway = Gateway(cluster.endpoints, limits=GatewayLimits(requests_max=1, body_silence_ms_max=60_000))
+    gateway = Gateway(
+        cluster.endpoints, limits=GatewayLimits(requests_max=1, body_silence_ms_max=60_000), takes_plain=True
+    )
     with served(gateway) as call:
         fencing = call("POST", "/v1/locks/kept?ttl=60").json["fencing"]
         with call.connect(head("PUT", "/v1/kv/unfinished", "Content-Length: 1")):
@@ -83,7 +85,7 @@ def test_refused_puts_that_fill_a_gateway_leave_room_for_reads_and_deletes():
             body = json.dumps({"operations": [operation]}).encode()
             return status("POST", "/v1/batch", body, Content_Type="application/json")
 
-        gateway = Gateway(server.endpoints, limits=GatewayLimits(requests_max=1))
+        gateway = Gateway(server.endpoints, limits=GatewayLimits(requests_max=1), takes_plain=True)
         with served(gateway) as call:
             assert call("PUT", "/v1/kv/old", b"").status == 200
             eventually(lambda: gateway.usage.requests == 0)

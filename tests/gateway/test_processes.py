@@ -19,6 +19,7 @@ from shardraft.testing import BlockingCluster
 from shardraft.types import Endpoint
 from tests.dev_cluster import SHARDRAFT
 from tests.eventually import eventually
+from tests.gateway.access import add_token, bearer
 from tests.gateway.calling import Caller
 from tests.ports import reserve_port
 from tests.rules import ROOT
@@ -94,16 +95,24 @@ async def test_the_port_of_a_gateway_that_keeps_dying_is_closed(monkeypatch: pyt
     assert listener.fileno() == -1
 
 
-def test_the_example_mounts_the_app_in_fastapi(cluster: BlockingCluster) -> None:
-    call = Caller(reserve_port())
-    command = [sys.executable, "-m", "uvicorn", "--app-dir", "examples", "mounted_gateway:app", f"--port={call.port}"]
-    with subprocess.Popen(command, cwd=ROOT, env=os.environ | {"SHARDRAFT_ENDPOINT": cluster.endpoint}) as program:
+def test_the_example_mounts_the_app_in_fastapi(cluster, tmp_path):
+    call, token = Caller(reserve_port()), bearer(add_token(tmp_path / "tokens.json", "demo", "write"))
+    command = [
+        sys.executable,
+        "-m",
+        "uvicorn",
+        f"--app-dir={ROOT}/examples",
+        "mounted_gateway:app",
+        f"--port={call.port}",
+    ]
+    with subprocess.Popen(command, cwd=tmp_path, env=os.environ | {"SHARDRAFT_ENDPOINT": cluster.endpoint}) as program:
         try:
             eventually(lambda: status_of(call, "/store/healthz") == 200)
             for key, value in (("greeting", b"Ahoy"), ("%FE", b"e"), ("%FF", b"f")):
-                assert call("PUT", f"/store/v1/kv/{key}", value).status == 200
-            assert call("GET", "/store/v1/kv/%FE").body == b"e"
+                assert call("PUT", f"/store/v1/kv/{key}", value, **token).status == 200
+            call("GET", "/store/v1/kv/%FE").problem(401)
+            assert call("GET", "/store/v1/kv/%FE", **token).body == b"e"
             assert call("GET", "/greet/Ada").json == {"text": "Ahoy, Ada", "visits": 1}
-            assert call("GET", "/store/openapi.json").json["servers"] == [{"url": "/store"}]
+            assert call("GET", "/store/openapi.json", **token).json["servers"] == [{"url": "/store"}]
         finally:
             program.kill()

@@ -47,7 +47,10 @@ def test_a_permanent_error_keeps_its_status(call):
 
 @pytest.mark.parametrize("caller", ["surplus", "new"])
 def test_the_connection_limit_refuses_no_caller_while_another_connection_is_idle(cluster, caller):
-    gateway, probe = Gateway(cluster.endpoints, limits=GatewayLimits(connections_max=1)), head("GET", "/healthz")
+    gateway, probe = (
+        Gateway(cluster.endpoints, limits=GatewayLimits(connections_max=1), takes_plain=True),
+        head("GET", "/healthz"),
+    )
     with served(gateway) as call, call.connect(head("PUT", "/v1/kv/busy", "Content-Length: 1")) as busy:
         eventually(lambda: gateway.usage.requests == 1)
         with call.connect() as replaced, call.connect() as surplus:

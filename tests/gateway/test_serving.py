@@ -12,7 +12,7 @@ from tests.gateway.calling import head, read_response, served
 
 
 def test_each_ready_socket_has_one_turn_before_any_has_a_second():
-    server, turns = GatewayServer(Gateway()), []
+    server, turns = GatewayServer(Gateway(takes_plain=True)), []
     sockets = range(2 * SERVED_AT_ONCE + 1)
     keys = [SimpleNamespace(data=Mock(on_ready=lambda _, each=each: turns.append(each))) for each in sockets]
     server._selector, server._connections = Mock(select=lambda _: [(key, 1) for key in keys]), Mock()
@@ -44,7 +44,7 @@ def test_a_stop_waits_for_a_request_in_flight(cluster, monkeypatch):
 
     monkeypatch.setattr("shardraft.gateway.serving.STOP_SECONDS_MAX", 60)
     monkeypatch.setattr(GatewayServer, "_stop", stop_and_finish_the_body)
-    gateway = Gateway(cluster.endpoints, limits=GatewayLimits(body_silence_ms_max=60_000))
+    gateway = Gateway(cluster.endpoints, limits=GatewayLimits(body_silence_ms_max=60_000), takes_plain=True)
     with served(gateway) as call:
         connection = call.connect(head("PUT", "/v1/kv/stopping", "Content-Length: 1"))
         eventually(lambda: gateway.usage.requests == 1)

@@ -19,7 +19,7 @@ from tests.sim.cluster import Cluster
 @pytest.mark.slow
 @pytest.mark.parametrize("silent", [3, 101])
 def test_a_gateway_stays_ready_and_reports_a_hung_process_until_it_resumes(silent):
-    with testing.cluster(shards=1, learners=1) as cluster, served(Gateway(cluster.endpoints)) as call:
+    with testing.cluster(shards=1, learners=1) as cluster, served(Gateway(cluster.endpoints, takes_plain=True)) as call:
         eventually(lambda: len(call("GET", "/v1/status").json["learners"]) == 1)
         os.kill(cluster.pids[silent], signal.SIGSTOP)
         try:

@@ -38,7 +38,7 @@ def test_a_watch_sends_each_change_and_resumes_at_another_gateway(cluster: Block
     call("PUT", "/v1/kv/seen", b"\xff")
     call("DELETE", "/v1/kv/seen")
     with (
-        served(Gateway(cluster.endpoints)) as other,
+        served(Gateway(cluster.endpoints, takes_plain=True)) as other,
         other.open("GET", "/v1/watch/seen", last_event_id=first["id"]) as stream,
     ):
         _, second, third = (next_event(stream) for _ in range(3))
@@ -61,7 +61,10 @@ def test_the_curl_commands_of_the_readme_put_get_and_watch(call: Caller) -> None
 
 def test_a_reader_that_lags_misses_nothing(cluster: BlockingCluster) -> None:
     limits = GatewayLimits(lag_ms_max=1, heartbeat_ms=20)
-    with served(Gateway(cluster.endpoints, limits=limits)) as call, call.open("GET", "/v1/watch?prefix=lag") as stream:
+    with (
+        served(Gateway(cluster.endpoints, limits=limits, takes_plain=True)) as call,
+        call.open("GET", "/v1/watch?prefix=lag") as stream,
+    ):
         next_event(stream)
         assert stream.readline().startswith(b"id: "), "a quiet watch says where it stands"
         revisions = [call("PUT", "/v1/kv/lag/k", b"x" * size).json["revision"] for size in [200_000, 1] * 8]
@@ -84,7 +87,7 @@ def test_a_burst_reaches_every_watcher_while_others_disconnect(call: Caller, cap
 
 
 def test_streams_are_limited_and_end_with_their_caller_or_the_gateway(cluster: BlockingCluster) -> None:
-    gateway = Gateway(cluster.endpoints, limits=GatewayLimits(streams_max=1, requests_max=1))
+    gateway = Gateway(cluster.endpoints, limits=GatewayLimits(streams_max=1, requests_max=1), takes_plain=True)
     with served(gateway) as call:
         with call.open("GET", "/v1/watch/quiet"):
             assert call("GET", "/v1/watch/quiet").problem(503)["code"] == "overloaded"

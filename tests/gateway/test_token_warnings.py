@@ -33,7 +33,7 @@ def gauges(call, secret):
 
 def test_an_access_token_is_named_from_30_days_before_its_expiry_until_it_is_revoked(cluster, tmp_path, caplog):
     file = tmp_path / "tokens.json"
-    secret = add_token(file, "lasting", "read:a/", days=31)
+    secret = add_token(file, "lasting", "read", days=31)
     with served(Gateway(cluster.endpoints, tokens=file)) as call:
         assert (reasons(call, secret), gauges(call, secret)["warning"]) == ([], 0)
         add_token(file, "checkout", "write:shop/", days=29)
@@ -45,6 +45,18 @@ def test_an_access_token_is_named_from_30_days_before_its_expiry_until_it_is_rev
         revoke(file, "checkout")
         assert (reasons(call, secret), gauges(call, secret)["warning"]) == ([], 0)
     assert logged(caplog, "token-warning") == [reason.removeprefix("this gateway: ")]
+
+
+def test_a_caller_with_a_prefix_gets_only_the_number_of_expiring_access_tokens(cluster, tmp_path):
+    file = tmp_path / "tokens.json"
+    tenant = add_token(file, "first", "write:first/", "read:shared/", days=365)
+    monitor = add_token(file, "monitor", "write:monitor/", "read", days=365)
+    add_token(file, "rival", "write:rival/", days=7)
+    with served(Gateway(cluster.endpoints, tokens=file)) as call:
+        assert "1 access token has expired or expires soon" in reasons(call, tenant)[0]
+        assert "the access token rival expires" in reasons(call, monitor)[0]
+        for path in ("/v1/health", "/v1/status", "/metrics", "/ui/api/cluster"):
+            assert b"rival" not in call("GET", path, **bearer(tenant)).body
 
 
 def test_expired_access_tokens_do_not_hide_one_that_expires_soon():
@@ -73,8 +85,10 @@ def test_a_token_file_that_is_mounted_alone_warns_and_admits_nobody_once_replace
 def test_an_unusable_token_file_is_reported_to_callers_with_certificates(cluster, tmp_path):
     policy = Gateway(cluster.endpoints, tokens=tmp_path / "absent.json").policy
     assert policy.gauges() == {"gateway_token_file_unusable": 1}
-    (finding,) = policy.findings()
+    (finding,) = policy.findings(names_tokens=True)
     assert "absent.json cannot be read" in finding.reason
+    (finding,) = policy.findings(names_tokens=False)
+    assert "absent.json" not in finding.reason
 
 
 def test_only_a_wrong_bearer_token_is_challenged_as_invalid(cluster, tmp_path):

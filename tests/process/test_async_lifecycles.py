@@ -280,7 +280,7 @@ async def http_get(app, path):
 
 def test_a_gateway_outlives_its_first_event_loop(cluster, router):
     asyncio.run(router.put("mounted", b"value"))
-    gateway = Gateway(cluster.endpoint)
+    gateway = Gateway(cluster.endpoint, takes_plain=True)
     for backend in ("asyncio", "asyncio", "trio"):
         assert anyio.run(http_get, gateway, "/v1/kv/mounted", backend=backend) == (200, b"value")
 

@@ -44,7 +44,7 @@ def test_the_view_has_the_learner_that_it_asks_without_the_voters(tmp_path, caps
         assert re.search(r"(?m)^\W*101\W+1\W+none", capsys.readouterr().out)
         assert run(["status", "--json", "--endpoint", endpoint]) == EXIT_UNAVAILABLE
         assert [each["id"] for each in json.loads(capsys.readouterr().out)["learners"]] == [101, 201]
-        with served(Gateway(endpoint)) as call:
+        with served(Gateway(endpoint, takes_plain=True)) as call:
             learners = call("GET", "/ui/api/cluster").json["learners"]
             assert [(each["id"], each["is_reachable"]) for each in learners] == [(101, True), (201, True)]
             assert call("GET", "/readyz").status == 200
@@ -86,7 +86,7 @@ def test_a_router_and_a_gateway_without_learners_notice_a_restore(tmp_path, capl
     backup = str(tmp_path / "backup")
     with process_cluster(tmp_path, hosts=1, shards=1) as cluster:
         assert run(["backup", backup, "--endpoint", *cluster.voter_endpoints]) == 0
-        with served(Gateway(cluster.voter_endpoints)) as call:
+        with served(Gateway(cluster.voter_endpoints, takes_plain=True)) as call:
             assert call("GET", "/readyz").status == 200
             restore(cluster, backup)
             eventually(lambda: b"restart their programs and gateways" in call("GET", "/readyz").body)

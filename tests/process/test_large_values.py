@@ -35,7 +35,10 @@ def test_values_at_the_ceiling_pass_through_hosts_a_learner_a_gateway_and_a_back
     # The first value almost fills a page, so that a scan gets the largest possible reply.
     items = {b"a": bytes((4 << 20) - 1000), b"http": value, longest_key: value}
     with cluster(hosts=3, shards=1, learners=1, config={"limits": {"value_bytes_max": CEILING_BYTES}}) as hosts:
-        with open_router(hosts.endpoints, timeout_seconds=60) as router, served(Gateway(hosts.endpoints)) as call:
+        with (
+            open_router(hosts.endpoints, timeout_seconds=60) as router,
+            served(Gateway(hosts.endpoints, takes_plain=True)) as call,
+        ):
             router.put(b"a", items[b"a"])
             with router.watch(key=longest_key) as changes:
                 router.put(longest_key, value, ttl_seconds=3600)
@@ -75,7 +78,7 @@ def is_accepted(write, router):
 def test_a_program_that_only_retries_its_write_learns_a_raised_limit(retries_in_outage):
     with cluster(hosts=1, shards=1) as hosts, ExitStack() as stack:
         routers = {write: stack.enter_context(open_router(hosts.endpoints, timeout_seconds=60)) for write in WRITES}
-        call = stack.enter_context(served(Gateway(hosts.endpoints)))
+        call = stack.enter_context(served(Gateway(hosts.endpoints, takes_plain=True)))
         assert call("PUT", "/v1/kv/photo", b"").status == 200
         for write, router in routers.items():
             with pytest.raises(TooLarge, match=REMEDY):

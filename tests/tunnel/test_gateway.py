@@ -55,7 +55,7 @@ def cluster():
 
 @pytest.fixture(scope="module")
 def gateway(cluster):
-    return Gateway(cluster.endpoints, tunnel=True, tunnel_allow=[learner_of(cluster)])
+    return Gateway(cluster.endpoints, tunnel=True, tunnel_allow=[learner_of(cluster)], takes_plain=True)
 
 
 @pytest.fixture(scope="module")
@@ -77,7 +77,7 @@ def test_an_async_client_works_through_a_url(call, gateway, backend):
 
 
 def test_a_blocking_client_moves_to_another_url(cluster):
-    gateways = [Gateway(cluster.endpoints, tunnel=True) for _ in range(2)]
+    gateways = [Gateway(cluster.endpoints, tunnel=True, takes_plain=True) for _ in range(2)]
     with ExitStack() as first, ExitStack() as second:
         urls = [url_of(first.enter_context(served(gateways[0]))), url_of(second.enter_context(served(gateways[1])))]
         with blocking.open_router(urls, timeout_seconds=60) as router:
@@ -107,7 +107,7 @@ def test_status_covers_all_members_when_the_first_connection_is_slow(call, monke
 
 
 def test_the_tunnel_is_off_by_default(cluster):
-    with served(Gateway(cluster.endpoints)) as call:
+    with served(Gateway(cluster.endpoints, takes_plain=True)) as call:
         expect_failure(url_of(call), False, "HTTP 403: the tunnel is disabled")
 
 
@@ -116,7 +116,7 @@ def test_only_members_on_the_allow_list_are_dialed(cluster, call):
         eventually(lambda: answering(router) == 2)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         other = f"127.0.0.1:{listener.getsockname()[1]}"
-        with served(Gateway(cluster.endpoints, tunnel=True, tunnel_allow=[other])) as strict:
+        with served(Gateway(cluster.endpoints, tunnel=True, tunnel_allow=[other], takes_plain=True)) as strict:
             assert "known host" in strict.raw(upgrade(f"/raft/{other}")).problem(403)["detail"]
             request = upgrade(f"/raft/{learner_of(cluster)}")
             eventually(lambda: "--http-tunnel-allow" in strict.raw(request).problem(403)["detail"])
@@ -134,7 +134,9 @@ def test_gateways_and_hosts_refuse_browsers(cluster, call):
 def test_connections_are_limited_and_a_refusal_leaves_the_others_open():
     # Unlike a host, this socket never closes a silent connection.
     with socket.create_server(("127.0.0.1", 0)) as member:
-        gateway = Gateway(f"127.0.0.1:{member.getsockname()[1]}", tunnel=True, limits=GatewayLimits(tunnels_max=1))
+        gateway = Gateway(
+            f"127.0.0.1:{member.getsockname()[1]}", tunnel=True, limits=GatewayLimits(tunnels_max=1), takes_plain=True
+        )
         with served(gateway) as call:
             with call.connect(upgrade("/raft")) as first:
                 assert read_response(first).status == 101
@@ -166,7 +168,7 @@ def served_by_uvicorn(app):
 
 def test_a_mounted_gateway_serves_the_tunnel(cluster):
     app = FastAPI()
-    app.mount("/store", Gateway(cluster.endpoints, tunnel=True))
+    app.mount("/store", Gateway(cluster.endpoints, tunnel=True, takes_plain=True))
     with served_by_uvicorn(app) as call:
         assert call.raw(upgrade("/store/raft", "Origin: http://localhost")).status == 403
         with blocking.open_router(url_of(call) + "/store", timeout_seconds=60) as router:
@@ -199,7 +201,7 @@ def test_with_tls_the_host_checks_the_caller_and_no_allow_list_is_needed():
 
 
 def test_a_client_passes_authentication_around_a_mounted_gateway(cluster):
-    gateway = Gateway(cluster.endpoints, tunnel=True)
+    gateway = Gateway(cluster.endpoints, tunnel=True, takes_plain=True)
 
     async def guarded(scope, receive, send):
         if scope["type"] == "websocket" and (b"authorization", b"Bearer open") not in scope["headers"]:
@@ -216,7 +218,7 @@ def test_a_client_passes_authentication_around_a_mounted_gateway(cluster):
 
 
 def test_standard_logging_shows_who_was_refused_and_why(cluster, caplog):
-    with served_by_uvicorn(Gateway(cluster.endpoints, tunnel=True)) as call:
+    with served_by_uvicorn(Gateway(cluster.endpoints, tunnel=True, takes_plain=True)) as call:
         assert call.raw(upgrade("/raft", "Origin: http://page.example")).status == 403
     assert "refused a caller at 127.0.0.1: the tunnel refuses browsers" in caplog.text
 

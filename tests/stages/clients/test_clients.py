@@ -59,7 +59,7 @@ class Served:
 @pytest.fixture(scope="module", params=["http", "https"])
 def gateway(request, cluster, tmp_path_factory):
     web, is_https = outside_certificate(tmp_path_factory.mktemp("web")), request.param == "https"
-    plain = Gateway(cluster.endpoints, timeout_seconds=60)
+    plain = Gateway(cluster.endpoints, timeout_seconds=60, takes_plain=True)
     with served(with_https(plain, web) if is_https else plain) as call:
         yield Served(request.param, Caller(call.port, trusting(web) if is_https else None), web / "ca.crt")
 

@@ -114,7 +114,11 @@ def await_text(log: Path, text: str) -> None:
 def test_the_node_example_keeps_its_copy_and_its_lock_while_gateways_are_killed(tmp_path: Path) -> None:
     file, logs = tmp_path / "tokens.json", [tmp_path / "holder", tmp_path / "waiter"]
     secret = add_token(file, "worker", "read:{config}/", "write:jobs/")
-    with testing.cluster(hosts=1) as own, served(Gateway(own.endpoints)) as call, ExitStack() as stack:
+    with (
+        testing.cluster(hosts=1) as own,
+        served(Gateway(own.endpoints, takes_plain=True)) as call,
+        ExitStack() as stack,
+    ):
         gateways = [KilledGateway(own, stack, "--http-tokens", str(file)) for _ in range(2)]
         command = [program("node", "Debian's package nodejs"), ROOT / "examples/http_worker.mjs"]
         command += [f"http://127.0.0.1:{gateway.port}" for gateway in gateways]

@@ -204,7 +204,7 @@ def check_that_a_burst_pauses_the_feed(page, router):
 
 
 def test_keys_and_locks_work_by_keyboard_under_a_sub_path(browser, cluster):
-    gateway = Gateway(cluster.endpoints)
+    gateway = Gateway(cluster.endpoints, takes_plain=True)
     with blocking.open_router(cluster.endpoints) as router, mounted(gateway) as base, page_of(browser, base) as page:
         router.put_many({b"many/%02d" % n: b"" for n in range(60)} | {b"a&b/\xff": b"\0\xfe", "a&b/\u202ex": b"1\n2"})
         revision = router.put(f"a&b/{MARKUP}", MARKUP.encode(), ttl_seconds=36_000)
@@ -278,7 +278,10 @@ def folders():
 
 @pytest.fixture
 def folder_page(browser, folders):
-    with served(Gateway(folders.endpoints)) as call, page_of(browser, f"http://127.0.0.1:{call.port}/") as page:
+    with (
+        served(Gateway(folders.endpoints, takes_plain=True)) as call,
+        page_of(browser, f"http://127.0.0.1:{call.port}/") as page,
+    ):
         yield page
 
 
@@ -458,7 +461,7 @@ def test_the_feed_replaces_a_silent_stream_but_not_one_with_events(browser, clus
 def test_the_page_shows_an_unreachable_cluster_as_unavailable(browser):
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
-        gateway = Gateway(f"127.0.0.1:{unused.getsockname()[1]}")
+        gateway = Gateway(f"127.0.0.1:{unused.getsockname()[1]}", takes_plain=True)
         with served(gateway) as call, page_of(browser, f"http://127.0.0.1:{call.port}/") as page:
             page.goto("ui/")
             expect(page.locator(".verdict h2")).to_have_text("Unavailable")
