@@ -12,7 +12,8 @@ from contextlib import suppress
 from typing import Final
 
 from shardraft.errors import Conflict, InvalidArgument, LeaseLost, LockHeld
-from shardraft.gateway.exchange import HttpRequest, HttpResponse, Problem, json_response, text_field
+from shardraft.gateway.exchange import HttpRequest, HttpResponse, Problem, json_response
+from shardraft.reporting import text_field
 from shardraft.requests.locks import renewal_marker_of
 from shardraft_router import Delete, Keep, Put
 from shardraft_router.lock import Lease, acquire_repeatably, renew_detached

@@ -15,7 +15,6 @@ import pytest
 
 from shardraft.server.processes.gateway import GatewayProcess, listen_for_http
 from shardraft.server.processes.supervisor import ChildCommand
-from shardraft.testing import BlockingCluster
 from shardraft.types import Endpoint
 from tests.dev_cluster import SHARDRAFT
 from tests.eventually import eventually

@@ -9,9 +9,10 @@ from urllib.parse import unquote
 
 from shardraft.errors import Unavailable
 from shardraft.gateway.access_tokens import ROLES, AccessToken
-from shardraft.gateway.exchange import TEXT, HttpRequest, HttpResponse, Problem, json_response, text_field
+from shardraft.gateway.exchange import TEXT, HttpRequest, HttpResponse, Problem, json_response
 from shardraft.gateway.keys import listing_slot
 from shardraft.gateway.ui.lock_list import list_locks
+from shardraft.reporting import text_field
 from shardraft.requests.kinds import Right
 from shardraft.tls.roles import RIGHTS, Principal
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from shardraft.gateway.exchange import text_field
+from shardraft.reporting import text_field
 from shardraft_router import Router
 from shardraft_router.held_locks import HeldLock, held_locks
 
