@@ -79,8 +79,8 @@ class PlantedBug:
         given: dict[str, object] = {"modes": ()}
         for option, value in zip(words[::2], words[1::2], strict=True):
             name = option.removeprefix("--")
-            if name in ("hosts", "spares", "readers", "watchers", "shards", "parts", "upgrade-from"):
-                given[name.replace("-", "_")] = int(value)
+            if name in ("hosts", "spares", "readers", "watchers", "shards", "parts"):
+                given[name] = int(value)
             elif feature_flags().get(flag := name.replace("-", "_")):
                 given[flag] = value == "yes"
             elif name == "seconds":

@@ -152,6 +152,7 @@ KNOWN = {
         "vote-lost-with-the-log",
         "log-not-reconciled-at-start",
         "log-reset-before-the-state",
+        "install-not-swept",
         "start-believes-the-page-cache",
         "wiped-disk-let-in",
         "old-copy-let-in",

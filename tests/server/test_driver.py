@@ -59,7 +59,7 @@ async def test_a_snapshot_without_disk_space_or_a_rejected_chunk_is_not_fatal(tm
     def job() -> Callable[[], None]:
         return lambda: done.append(True)
 
-    driver._run_snapshot_command(StageChunk(1, 0, b"of another program"))
+    driver._submit(StageChunk(1, 0, b"of another program"))
     driver._state.submit(job)
     host.snapshots._outbound.want(SnapshotTarget(1, connection=9), now_us())
     await driver.run(
@@ -175,6 +175,6 @@ async def test_staging_a_snapshot_pauses_the_state_thread_only_without_a_merge(s
     monkeypatch.setattr(driver._pace, "yield_to_loop", lambda: paused.append(True))
     monkeypatch.setattr("shardraft.server.driver.MERGE_SLICE_US", 0)
     driver._run_flush(7, iter(steps))()
-    driver._run_snapshot_command(StageChunk(1, 0, b"a chunk"))
+    driver._submit(StageChunk(1, 0, b"a chunk"))
     run()
     assert len(paused) == pauses

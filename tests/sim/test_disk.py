@@ -10,7 +10,7 @@ import pytest
 
 from shardraft.errors import StorageError
 from shardraft.host.events import SnapshotInstalled, SnapshotSpooled, StateFlushed
-from shardraft.host.turn import InstallSnapshot, LogBatch, SpoolSnapshot, StageChunk, StateBatch
+from shardraft.host.turn import InstallSnapshot, LogBatch, RemoveReplica, SpoolSnapshot, StageChunk, StateBatch
 from shardraft.kv.commands import Stored
 from shardraft.kv.state_machine import MachineImage
 from shardraft.raft.entry import EntryKind, encode_entry
@@ -34,7 +34,11 @@ class DiskBench:
         self.committed: list[tuple[int, ...]] = []
         self.events: list[tuple[Any, ...]] = []
         self.disk.on_committed = self.committed.append
-        self.disk.on_event = lambda *event: self.events.append(event)
+        self.disk.on_event = self._record
+
+    def _record(self, make_event, *fields) -> None:
+        event = make_event(0, *fields)
+        self.events.append((type(event), *attrs.astuple(event, recurse=False)[1:]))
 
     def append(self, number: int) -> None:
         """Submit a log batch for turn ``number`` that appends the entry with index ``number``."""
@@ -223,3 +227,17 @@ def test_a_crash_can_occur_between_the_two_steps_of_a_snapshot_install() -> None
         recovered = bench.store.recover().shards[0]
         assert recovered.log.first_index == recovered.state.last_applied + 1
     assert seen == {(0, 1), (1, 1), (1, 2)}
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+def test_the_rows_of_a_removed_replica_are_swept_even_after_a_crash(crashes) -> None:
+    bench = DiskBench()
+    bench.store.states[1].items.update({b"%d" % number: Stored(1, b"v") for number in range(100)})
+    bench.disk.submit_state(RemoveReplica(1, 1))
+    bench.agenda.run_until(1_000)
+    assert bench.store.unowned_rows == 100
+    if crashes:
+        bench.disk.crash()
+        bench.disk.open_store()
+    bench.agenda.run_until(100_000)
+    assert bench.store.unowned_rows == 0
