@@ -11,8 +11,7 @@
 In version 2, the cluster's founding id (16 bytes) follows the time. A cluster without one writes version 1.
 
 The flags of the shard map's envelope record whether the backup was taken with ``--stale``: 1 if not, and 2 if so.
-Versions up to 0.2.0 write 0 and ignore the flags, so they can still restore the file. A backup that was replayed from
-an archive has the flags 3, which versions up to 0.4.0 read like 0.
+A backup that was replayed from an archive has the flags 3. In old backups the flags are 0, which means unknown.
 
 Each checksum is the CRC-32 of its payload, and locates corruption. The final hash verifies the file as a whole.
 """

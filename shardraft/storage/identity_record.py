@@ -1,4 +1,4 @@
-"""The file that holds a directory's ``IdentityRecord``. Versions before 0.2.0 ignore it and leave it unchanged."""
+"""The file that holds a directory's ``IdentityRecord``."""
 
 from __future__ import annotations
 

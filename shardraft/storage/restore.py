@@ -97,11 +97,9 @@ class Restore:
         payload = _TICKET.pack(self.cluster_id, self.created_us)
         hosts = ",".join(str(address.host) for address in self.hosts).encode()
         if self.placed_hosts != self.hosts:
-            # Older versions would also place replicas on the skipped hosts. Change the hash, so that those versions
-            # reject the ticket.
             hosts += b" partly placed"
         if self._placement != self._consecutive_placement:
-            # The host ids imply the consecutive placement, whose ticket stays valid for older versions.
+            # The host ids imply the consecutive placement. Its hash must not change: founding ids derive from it.
             hosts += "".join(f" {','.join(map(str, voters))}" for voters in self._placement).encode()
         ticket_hash = hashlib.blake2b(payload + self.backup.digest + hosts, digest_size=_TICKET_HASH_BYTES).digest()
         return base64.b32encode(payload + ticket_hash).decode().lower()

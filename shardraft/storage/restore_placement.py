@@ -55,7 +55,7 @@ def crowded_shards(shard_map: ShardMap) -> list[ShardId]:
 def spread(consecutive: Placement, locations: tuple[Location, ...]) -> Placement:
     """Return a placement that keeps each shard's voters apart, and gives the hosts of a domain equal shares.
 
-    Returns ``consecutive``, the placement of earlier versions, if it separates the voters equally well.
+    Returns ``consecutive``, the default placement, if it separates the voters equally well.
     """
     replicas: Counter[HostId] = Counter()
     leaders: Counter[HostId] = Counter()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shardraft.host.ports import Store
-from shardraft.levels import FEATURE_LEVEL
+from shardraft.levels import FEATURE_LEVEL, LEVEL_MIN
 from shardraft.types import LEVEL_NOT_HELD
 from tests.contracts.store_world import StoreFixtures, StoreWorld, started
 
@@ -13,10 +13,10 @@ from tests.contracts.store_world import StoreFixtures, StoreWorld, started
 class StoreLevelsContract(StoreFixtures):
     """The tests of ``StoreContract`` for feature levels."""
 
-    def test_an_unused_store_is_not_raised_and_not_held(self, world: StoreWorld) -> None:
+    def test_an_unused_store_has_the_lowest_level_and_is_not_held(self, world: StoreWorld) -> None:
         store = world.make_store()
         found = store.recover()
-        assert (store.level, found.level, found.level_hold) == (0, 0, LEVEL_NOT_HELD)
+        assert (store.level, found.level, found.level_hold) == (LEVEL_MIN, LEVEL_MIN, LEVEL_NOT_HELD)
 
     def test_a_level_is_durable_at_once_and_never_falls(self, world: StoreWorld, store: Store) -> None:
         store.raise_level(FEATURE_LEVEL)

@@ -36,15 +36,11 @@ class DiskWorld:
         self._root = root
         self._open: list[DiskStore] = []
         self._made = 0
-        self.level = 0
-        """The feature level to which new stores are raised."""
 
     def make_store(self) -> DiskStore:
         directory = self.next_directory()
         create_data_directory(directory, CLUSTER, HOST)
-        store = self.open(directory)
-        store.raise_level(self.level)
-        return store
+        return self.open(directory)
 
     def open(self, directory: Path) -> DiskStore:
         store = open_store(directory, cluster_id=CLUSTER, host=HOST, limits=LIMITS)
@@ -99,6 +95,11 @@ def used_store(disk_world: DiskWorld) -> DiskStore:
     append(store, LogWrite(1, 0, None, (entry(1, 50, 2, b"entry-needle" * 500),)))
     flush(store, state_at(1, 30, 2), {b"%03d" % number: Stored(number, b"value-needle" * 20) for number in range(200)})
     return store
+
+
+def prefix_of(store: DiskStore, shard: int) -> bytes:
+    """Return the start of the database keys of a shard's rows."""
+    return store.state.namespaces[shard].prefix
 
 
 def write_block(store: DiskStore, *items: tuple[int, bytes]) -> None:

@@ -17,7 +17,7 @@ from shardraft.storage.log.shard_logs import base_item, shard_item
 from shardraft.storage.store import DiskStore, open_store
 from shardraft.wire.stored import encode_machine_state, encode_shard_map
 from tests.contracts.store_world import CLUSTER, HOST, SHARD_MAP, entry, read, scanned, state_at
-from tests.storage.conftest import DiskWorld, flip_everywhere, write_block
+from tests.storage.conftest import DiskWorld, flip_everywhere, prefix_of, write_block
 
 
 def recover(world: DiskWorld, directory: Path) -> DiskStore:
@@ -92,7 +92,7 @@ def test_a_flipped_bit_in_a_value_is_noticed_by_every_reader(used: Path, disk_wo
 def test_a_flipped_bit_in_a_key_is_noticed(used: Path, disk_world: DiskWorld) -> None:
     """The record's checksum covers its key, so the record does not verify under the corrupted key."""
     store = recover(disk_world, used)
-    flip_everywhere(used / "state" / "data.mdb", shard_key(1) + b"199")
+    flip_everywhere(used / "state" / "data.mdb", prefix_of(store, 1) + b"199")
     with pytest.raises(StorageError, match="is damaged"):
         store.get(1, b"19y")
 
@@ -102,7 +102,7 @@ def test_a_flipped_bit_in_a_spooled_snapshot_is_detected(used: Path, disk_world:
     store.spool_snapshot(1, 1)
     flip_everywhere(used / "copies" / "outgoing-1", b"value-needle")
     with pytest.raises(StorageError, match="the disk changed it"):
-        store.read_chunk(1, 1)
+        store.read_chunk(1, 2)
 
 
 @pytest.mark.sweep

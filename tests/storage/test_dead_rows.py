@@ -69,8 +69,8 @@ def test_a_merge_is_requested_once_the_skipped_rows_justify_the_size_of_the_runs
 @pytest.mark.heavy
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_repeated_reads_visit_as_many_rows_as_in_a_fresh_store(disk_world, monkeypatch, low_limits, layout):
-    partitioning, level, prefix = LAYOUTS[layout]
-    visits, host = Visits(monkeypatch), UsedHost(disk_world, partitioning, level=level, shards=1)
+    partitioning, has_index, prefix = LAYOUTS[layout]
+    visits, host = Visits(monkeypatch), UsedHost(disk_world, partitioning, has_index=has_index, shards=1)
     host.apply([put(b"%s%02d" % (prefix, number)) for number in range(LIVE)])
     host.flush()
     for name, read in reads_of(host, prefix).items():
@@ -87,8 +87,8 @@ def test_repeated_reads_visit_as_many_rows_as_in_a_fresh_store(disk_world, monke
 @pytest.mark.heavy
 @pytest.mark.parametrize("layout", ["index", "tag", "range"])
 def test_a_queue_with_an_unfinished_job_keeps_its_cost(disk_world, monkeypatch, low_limits, layout):
-    partitioning, level, prefix = LAYOUTS[layout]
-    visits, host = Visits(monkeypatch), UsedHost(disk_world, partitioning, level=level, shards=1)
+    partitioning, has_index, prefix = LAYOUTS[layout]
+    visits, host = Visits(monkeypatch), UsedHost(disk_world, partitioning, has_index=has_index, shards=1)
     jobs = [b"%s%03d" % (prefix, number) for number in range(301)]
     host.apply(list(map(put, jobs)))
     host.flush()
@@ -219,9 +219,9 @@ def test_every_kind_of_read_agrees_with_a_model_while_dead_rows_are_removed(disk
     monkeypatch.setattr(dead_rows, "DEAD_ROW_BYTES", 1 << 20)
     monkeypatch.setattr(writing, "MERGE_RECORDS_MAX", 40)
     monkeypatch.setattr(writing, "TRANSACTION_BYTES_MAX", 32 << 10)
-    partitioning, level, _ = LAYOUTS[("range", "index", "slots")[seed % 3]]
+    partitioning, has_index, _ = LAYOUTS[("range", "index", "slots")[seed % 3]]
     clock = count(step=TIME_SLICE_US // 5).__next__ if seed % 2 else None
-    host = UsedHost(disk_world, partitioning, level=level, slots=8, seed=seed, clock=clock)
+    host = UsedHost(disk_world, partitioning, has_index=has_index, slots=8, seed=seed, clock=clock)
     host.run(60)
     assert host.merge_steps
     host.flush()

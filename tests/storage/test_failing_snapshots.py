@@ -11,10 +11,9 @@ import pytest
 
 from shardraft.errors import SnapshotFailed, SnapshotRefused, StorageError
 from shardraft.kv.commands import Stored
-from shardraft.kv.records import encode_record
 from shardraft.storage import store as store_module
-from tests.contracts.store_world import flush, scanned, started, state_at
-from tests.storage.conftest import DiskWorld, used_store
+from tests.contracts.store_world import flush, state_at
+from tests.storage.conftest import DiskWorld
 
 MIB = 1 << 20
 
@@ -43,30 +42,13 @@ def test_spooling_fails_if_the_disk_fills_up_meanwhile(
     assert list((used / "copies").iterdir()) == []
 
 
-def test_an_incoming_snapshot_that_will_not_fit_is_refused_early(
-    used: Path, disk_world: DiskWorld, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    store = disk_world.open(used)
-    _, _, chunks = store.spool_snapshot(1, 1)
-    assert chunks > 8
-    size = (used / "copies" / "outgoing-1").stat().st_size
-    monkeypatch.setattr(store._incoming, "_space_for_files", lambda: size)
-    store.stage_chunk(1, 0, store.read_chunk(1, 0))
-    with pytest.raises(SnapshotFailed, match="more, and the disk has"):
-        store.stage_chunk(1, 1, store.read_chunk(1, 1))
-    assert not (used / "copies" / "incoming-1").exists()
-
-
 def test_a_missing_snapshot_directory_fails_only_snapshots(used: Path, disk_world: DiskWorld) -> None:
     """The same happens if the disk has no inodes left, or another user owns the directory."""
     store = disk_world.open(used)
     store.spool_snapshot(1, 1)
-    first = store.read_chunk(1, 0)
     shutil.rmtree(used / "copies")
     with pytest.raises(SnapshotFailed, match="cannot be made"):
         store.spool_snapshot(1, 2)
-    with pytest.raises(SnapshotFailed, match="cannot be made"):
-        store.stage_chunk(1, 0, first)
     store.drop_snapshot(1)
     flush(store, state_at(1, 50, 2), {b"000": Stored(1, b"goes on")})
 
@@ -76,8 +58,6 @@ def test_an_io_error_on_a_snapshot_file_fails_the_snapshot(
 ) -> None:
     store = disk_world.open(used)
     store.spool_snapshot(1, 1)
-    chunks = [store.read_chunk(1, number) for number in range(2)]
-    store.stage_chunk(1, 0, chunks[0])
 
     def fail(*_: object) -> int:
         raise OSError(5, "Input/output error")
@@ -85,14 +65,9 @@ def test_an_io_error_on_a_snapshot_file_fails_the_snapshot(
     monkeypatch.setattr(os, "pwrite", fail)
     with pytest.raises(SnapshotFailed, match="cannot be written"):
         store.spool_snapshot(1, 2)
-    with pytest.raises(SnapshotFailed, match="cannot be written"):
-        store.stage_chunk(1, 1, chunks[1])
     monkeypatch.setattr(os, "pread", fail)
     with pytest.raises(SnapshotFailed, match="cannot be read"):
         store.read_chunk(1, 1)
-    monkeypatch.undo()
-    with pytest.raises(SnapshotRefused, match="no snapshot of shard 1 is staged"):
-        store.install_snapshot(1, 30, 2)
 
 
 def test_leftover_snapshot_files_are_deleted_before_startup_writes_anything(
@@ -127,20 +102,6 @@ def test_the_reserve_on_a_small_disk_leaves_space_for_snapshots(disk_world, monk
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(total=disk_mib << 20))
     monkeypatch.setattr("shardraft.storage.directory.DataDirectory.free_bytes", lambda _: disk_mib << 20)
     assert disk_world.make_store().space_for_snapshots() == space_mib << 20
-
-
-def test_a_snapshot_that_fails_while_it_is_installed_at_level_0_frees_its_pages(disk_world):
-    store = used_store(disk_world)
-
-    def records():
-        for key in (b"a", b"b", b"c"):
-            yield key, encode_record(key, Stored(1, bytes(MIB)))
-        raise SnapshotFailed("unreadable chunk")
-
-    with pytest.raises(SnapshotFailed, match="unreadable chunk"):
-        store.state.replace_shard(state_at(1, 50, 2), records())
-    assert store.disk_usage().state_bytes < MIB < store.disk_usage().unused_bytes
-    assert len(scanned(started(disk_world.reopen(store)), 1)) == 200
 
 
 def test_an_error_context_does_not_make_a_failed_snapshot_fatal(disk_world):

@@ -17,7 +17,6 @@ from shardraft.errors import StorageError
 from shardraft.kv.commands import Expiring, Stored
 from shardraft.kv.records import encode_record
 from shardraft.kv.renewals import Renewal
-from shardraft.levels import FEATURE_LEVEL
 from shardraft.storage.layout import RENEWAL_MARK, SHARD_KEY
 from shardraft.storage.shrink import shrink_state
 from shardraft.storage.state.expiries import _rows_after, expiry_rows
@@ -40,10 +39,9 @@ def run_idle_work(store: DiskStore) -> None:
         pass
 
 
-@pytest.fixture(params=[0, 1], ids=["level 0", "level 1"])
-def directory(disk_world: DiskWorld, request: pytest.FixtureRequest) -> Path:
+@pytest.fixture
+def directory(disk_world: DiskWorld) -> Path:
     """A closed data directory whose keys are all in the main tree."""
-    disk_world.level = request.param
     store = disk_world.make_store()
     store.save_shard_map(SHARD_MAP)
     store.recover()
@@ -106,7 +104,6 @@ def test_a_changed_separator_of_a_run_is_detected_by_scrubbing_and_at_startup(di
         for at in set(found) - {-1}:
             data[at + 3] += step  # By 1,000 keys, which is less than the leaves of one page hold.
 
-    disk_world.level = FEATURE_LEVEL
     store = disk_world.make_store()
     store.save_shard_map(SHARD_MAP)
     store.recover()
@@ -191,10 +188,8 @@ def test_keys_are_scrubbed_once_a_day(directory: Path, disk_world: DiskWorld) ->
     run_idle_work(store)
 
 
-@pytest.mark.parametrize("level", [0, 1])
-def test_a_run_that_lost_a_leaf_is_detected_at_startup_and_while_idle(disk_world: DiskWorld, level: int) -> None:
+def test_a_run_that_lost_a_leaf_is_detected_at_startup_and_while_idle(disk_world: DiskWorld) -> None:
     """Rows that are missing from a run would expose older values."""
-    disk_world.level = level
     store = disk_world.make_store()
     store.save_shard_map(SHARD_MAP)
     store.recover()

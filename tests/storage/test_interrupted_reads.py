@@ -25,9 +25,11 @@ def put_others(host, batch):
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_short_slices_add_little_work_beside_runs_and_buffers_of_other_keys(disk_world, monkeypatch, layout):
     monkeypatch.setattr(writing, "SMALL_FLUSH_RECORDS_MAX", 0)
-    partitioning, level, prefix = LAYOUTS[layout]
+    partitioning, has_index, prefix = LAYOUTS[layout]
     visits, row_us = Visits(monkeypatch), 0
-    host = WalkedHost(disk_world, partitioning, level=level, shards=1, slots=64, clock=lambda: visits.rows * row_us)
+    host = WalkedHost(
+        disk_world, partitioning, has_index=has_index, shards=1, slots=64, clock=lambda: visits.rows * row_us
+    )
     host.apply([put(b"%s%d" % (prefix, number)) for number in range(KEYS)])
     for batch in range(SOURCES - 1):
         host.flush()
@@ -44,8 +46,8 @@ def test_short_slices_add_little_work_beside_runs_and_buffers_of_other_keys(disk
 @pytest.mark.parametrize("reverse", [False, True])
 @pytest.mark.parametrize("layout", ["tag without index", "range"])
 def test_an_interrupted_count_of_rows_in_key_order_returns_a_partial_page(disk_world, layout, reverse):
-    partitioning, level, prefix = LAYOUTS[layout]
-    host = WalkedHost(disk_world, partitioning, level=level, clock=count(step=TIME_SLICE_US // 4).__next__)
+    partitioning, has_index, prefix = LAYOUTS[layout]
+    host = WalkedHost(disk_world, partitioning, has_index=has_index, clock=count(step=TIME_SLICE_US // 4).__next__)
     host.apply([put(b"%s%d" % (prefix, number)) for number in range(KEYS)])
     host.flush()
     host.time_slice.begin()

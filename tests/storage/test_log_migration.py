@@ -39,7 +39,14 @@ def terms(directory: Path) -> tuple[int, ...]:
 
 def test_nothing_of_the_old_log_is_left(directory: Path) -> None:
     assert terms(directory) == TERMS
-    assert sorted(path.name for path in directory.iterdir()) == ["copies", "identity", "lock", "log", "state"]
+    assert sorted(path.name for path in directory.iterdir()) == [
+        "copies",
+        "identity",
+        "limits.json",
+        "lock",
+        "log",
+        "state",
+    ]
     assert sorted(path.name for path in (directory / "log").iterdir()) == ["identity", "segment-00000001"]
     assert terms(directory) == TERMS, "the second start finds nothing to take over"
 
@@ -64,6 +71,7 @@ def end_at(call: int, patch: pytest.MonkeyPatch) -> None:
         return run
 
     patch.setattr(Path, "rename", counted(Path.rename))
+    patch.setattr(Path, "replace", counted(Path.replace))
     patch.setattr(former_log, "sync_directory", counted(former_log.sync_directory))
     patch.setattr(former_log.shutil, "rmtree", counted(shutil.rmtree))
 

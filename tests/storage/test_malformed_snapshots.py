@@ -28,9 +28,10 @@ def expiries(key):
 
 
 def snapshot(*following, **changes):
-    """Return the chunks of a snapshot of shard 1 with one key, with ``changes`` to its manifest."""
+    """Return the chunks of a snapshot of shard 1 with one key, with ``changes`` to its manifest of kind 32."""
     manifest = files.Manifest(1, 1 + len(following), 1, reduce(files.add_to_digest, following, 0), len(STATE), STATE)
-    return [files.encode_manifest(attrs.evolve(manifest, **changes)), *following]
+    *fields, state, _ = attrs.astuple(attrs.evolve(manifest, **changes))
+    return [files._encode_chunk(files._MANIFEST_KIND, 0, files._MANIFEST.pack(*fields) + state), *following]
 
 
 def verify(chunks):
@@ -79,14 +80,11 @@ def test_expiry_rows_span_several_chunks():
 
 def test_a_store_keeps_its_state_when_it_cannot_install_a_snapshot(disk_world):
     store = used_store(disk_world)
-    with pytest.raises(SnapshotFailed, match="has keys that expire"):
-        stage(store, snapshot(expiries(b"a")))
     with pytest.raises(SnapshotFailed, match=f"{LIMITS.frame_bytes_max} at most"):
         stage(store, [bytes(LIMITS.frame_bytes_max + 1)])
-    stage(store, snapshot(records(b"a")))
     disk_world.fill_disk(store, is_full=True)
     with pytest.raises(SnapshotFailed, match="more, and the disk has"):
-        store.install_snapshot(1, 60, 2)
+        stage(store, snapshot(records(b"a")))
     assert recovered(disk_world.reopen(store), 1).state == state_at(1, 30, 2)
 
 

@@ -17,7 +17,9 @@ from tests.storage.conftest import used_store
 def test_an_expiry_row_with_a_wrong_checksum_is_refused(disk_world):
     store = used_store(disk_world)
     with store.state.writing() as transaction:
-        transaction.put(EXPIRY_KEY.pack(1, 5) + b"000", bytes(4), db=store.state.database(EXPIRIES))
+        transaction.put(
+            EXPIRY_KEY.pack(store.state.namespaces[1].number, 5) + b"000", bytes(4), db=store.state.database(EXPIRIES)
+        )
     with pytest.raises(StorageError, match="expires, b'000', is damaged"):
         store.due(1, 10, 1)
 

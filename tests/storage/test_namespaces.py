@@ -1,6 +1,8 @@
-"""Key namespaces at feature level 1: allocation, sharing, and sweeps that never touch another shard's keys."""
+"""Key namespaces: allocation, sharing, and sweeps that never touch another shard's keys."""
 
 from __future__ import annotations
+
+from unittest.mock import Mock
 
 import attrs
 import pytest
@@ -22,14 +24,18 @@ KEYS = {b"%03d" % number: Stored(1, b"value %d" % number) for number in range(50
 
 @pytest.fixture
 def store(disk_world: DiskWorld, monkeypatch: pytest.MonkeyPatch) -> DiskStore:
-    """A store raised to level 1 after shard 1 got ``KEYS`` and shard 2 one key. A sweep deletes at most seven rows."""
+    """A migrated store, whose namespaces equal the shard ids. Shard 1 has ``KEYS``, and shard 2 one key.
+
+    A sweep deletes at most seven rows.
+    """
     monkeypatch.setattr(sweeping, "SWEPT_ROWS_MAX", 7)
     store = disk_world.make_store()
-    store.save_shard_map(SHARD_MAP)
+    with monkeypatch.context() as level_0:
+        level_0.setattr(store.state, "_new_namespace", Mock(side_effect=[1, 2]))
+        store.save_shard_map(SHARD_MAP)
     store.recover()
     flush(store, state_at(1, 0, 0), dict(KEYS))
     flush(store, state_at(2, 0, 0), {b"z": Stored(1, b"of another shard")}, number=2)
-    store.raise_level(1)
     return store
 
 
@@ -46,7 +52,7 @@ def run_idle_work(store: DiskStore) -> int:
     return pieces
 
 
-def test_keys_stay_where_they_were_when_the_directory_is_raised(store: DiskStore, disk_world: DiskWorld) -> None:
+def test_the_keys_of_a_migrated_directory_stay_where_they_were(store: DiskStore, disk_world: DiskWorld) -> None:
     flush(store, state_at(1, 0, 0), {b"new": None, b"001": Stored(2, b"later")}, number=3)
     run_idle_work(store)
     again = disk_world.crash(store)

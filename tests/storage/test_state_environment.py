@@ -103,9 +103,8 @@ def test_a_snapshot_can_be_spooled_during_a_flush(store: DiskStore) -> None:
 
 def test_snapshot_files_of_a_crashed_process_are_removed_at_startup(store: DiskStore, disk_world: DiskWorld) -> None:
     store.spool_snapshot(1, 1)
-    store.stage_chunk(1, 0, store.read_chunk(1, 0))
     again = disk_world.crash(store)
-    assert len(list((store.directory / "copies").iterdir())) == 2
+    assert len(list((store.directory / "copies").iterdir())) == 1
     assert list((again.directory / "copies").iterdir()) == []
 
 

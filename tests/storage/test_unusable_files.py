@@ -19,7 +19,7 @@ from shardraft.raft.ready import HardState, LogWrite
 from shardraft.storage import identity, identity_record, inspection, verify
 from shardraft.storage.directory import LOCK_NAME, DataDirectory
 from shardraft.storage.inspection import dry_run
-from shardraft.storage.limits_file import write_limits
+from shardraft.storage.limits_file import forget_limits, write_limits
 from shardraft.storage.log.blocks import ItemKind
 from shardraft.storage.log.shard_logs import hard_state_item
 from shardraft.storage.log.start import verify_entry
@@ -168,6 +168,7 @@ def test_an_lmdb_error_in_a_read_is_reported(used, disk_world):
 
 
 def test_a_failed_shrink_keeps_the_state(used, disk_world, monkeypatch):
+    forget_limits(used)  # So that shrink does not apply the log, whose entries are not batches.
     with monkeypatch.context() as patch:
         patch.setattr(os, "fchmod", fail)
         with pytest.raises(StorageError, match="cannot be rewritten"):

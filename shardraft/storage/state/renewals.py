@@ -1,4 +1,4 @@
-"""The storage of renewals, from feature level 2 on.
+"""The storage of renewals.
 
 A *renewal* is a new expiry time for a large value, stored without rewriting the value (``kv.renewals``). It is a row of
 the expiries database, under an expiry time that no key can have, so the digests, the daily scrub and the deletion of
