@@ -11,8 +11,6 @@ from shardraft.sim.run import simulate
     ("flags", "problem"),
     [
         (["--addresses", "--disaster"], "cannot be combined"),
-        (["--upgrade-from=4"], "needs --upgrades"),
-        (["--upgrades", "--upgrade-from=99"], "feature level from 0"),
         (["--seconds=inf"], "finite"),
         (["--seconds=nan"], "--seconds"),
         (["--kinds=reuse address"], "reuse address"),

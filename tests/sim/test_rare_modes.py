@@ -13,7 +13,6 @@ SIGNS = {
     "throttling": "ThrottlingChanged",
     "full sessions": "sessions_max",
     "refused connections": "refuses the connection",
-    "old hosts": "unknown request",
 }
 WORKLOADS = [
     {"locks": True},

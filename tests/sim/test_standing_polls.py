@@ -87,17 +87,6 @@ def test_a_poll_that_is_not_extended_is_answered_after_its_periods():
     assert [type(reply) for turn in turns for reply in turn] == [PollProgress] * 9 + [ChangesReply]
 
 
-def test_a_router_polls_each_second_at_a_host_without_the_offer():
-    cluster = started()
-    cluster.client().hosts_without_standing = {LEARNER}
-    watch(cluster)
-    cluster.run(seconds=2)
-    polls = requests_to(cluster, LEARNER, ChangesRequest)
-    cluster.run(seconds=5)
-    assert 5 <= len(polls) <= 6
-    assert not any(poll.period_ms for poll in polls)
-
-
 def test_a_token_advances_within_a_period_and_only_the_advanced_shard_is_listed():
     cluster = started(shards=4)
     watcher = watch(cluster)
@@ -273,15 +262,13 @@ def test_periods_are_rounded_and_the_time_to_stand_is_limited():
     assert limit_periods(0, 1_000) == 1
 
 
-@pytest.mark.parametrize(("is_offered", "requests"), [(True, range(1, 4)), (False, range(19, 22))])
-def test_a_lock_waiter_asks_every_ten_seconds_where_the_leader_offers_it(is_offered, requests):
+def test_a_lock_waiter_asks_every_ten_seconds():
     cluster = Cluster(hosts=1)
-    cluster.client().hosts_without_standing = set() if is_offered else {1}
     holder, waiter = hold(cluster), claim(cluster.client())
     cluster.run(seconds=1)
     queries = requests_to(cluster, 1, LockRequest)
     cluster.run(seconds=20)
-    assert len(queries) in requests
+    assert 1 <= len(queries) <= 3
     assert cluster.client().hosts_dropped == 0
     holder.release()
     cluster.client().pump()

@@ -1,7 +1,5 @@
 """Routers find their replicas through the directory, with few connections (docs/protocol/routing.md)."""
 
-from collections import Counter
-
 import attrs
 import pytest
 
@@ -153,16 +151,6 @@ def test_a_tree_beyond_the_bound_is_sampled_and_shared_evenly(monkeypatch):
     for client in clients:
         client.kill()
     cluster.run_until(lambda: 106 not in known.by_host, seconds_max=1_200)
-
-
-def test_routers_survey_the_voters_beside_a_host_without_the_directory():
-    cluster = tree(3)
-    cluster.world.peers.set_hosts_without_directory({1})
-    cluster.run(seconds=3)
-    assert all(cluster.host(node).tree.directory is None for node in [*VOTERS, *cluster.learners()])
-    clients, _ = start_fleet(cluster, 18, [101])
-    assert set(connections(cluster, *clients)) == set(cluster.learners())
-    assert sum((Counter(VOTERS & set(client.dials)) for client in clients), Counter()) == dict.fromkeys(VOTERS, 18)
 
 
 @pytest.mark.replaces_code

@@ -29,10 +29,8 @@ def streaming_host(shards, **limits):
     return host, lambda: [reply for reply in host.process.replies if reply.request_id == 1000]
 
 
-@pytest.mark.parametrize("streams", [True, False])
-def test_changes_take_no_new_poll_unless_one_side_does_not_stream(streams):
+def test_changes_take_no_new_poll():
     cluster = started(shards=4)
-    cluster.client().hosts_without_streaming = set() if streams else {LEARNER}
     watcher = watch(cluster)
     cluster.run(seconds=3)
     polls, turns = requests_to(cluster, LEARNER, ChangesRequest), record_turns(cluster, LEARNER)
@@ -41,7 +39,7 @@ def test_changes_take_no_new_poll_unless_one_side_does_not_stream(streams):
         assert take(cluster, watcher, 1) == [(key, b"1")]
         cluster.run(seconds=0.1)
     pages = pages_of(of_kind(turns, PollProgress))
-    assert ([len(page.keys) for page in pages], len(polls)) == (([1, 1, 1], 0) if streams else ([], 3))
+    assert ([len(page.keys) for page in pages], len(polls)) == ([1, 1, 1], 0)
 
 
 def test_a_client_that_does_not_read_gets_no_more_changes_than_its_poll_allows():

@@ -17,8 +17,7 @@ from shardraft.requests.recovery import FenceRequest, ForceRecoverRequest, HoldS
 from shardraft.requests.splits import RecordSplitRequest
 from shardraft.shards.lineage import SMALL_GAP
 from shardraft.sim.scenarios.disaster import Aftermath
-from shardraft.sim.scenarios.paused_recovery import without_blocking
-from tests.sim.split_scenarios import PartialLossScene, before_each_request
+from tests.sim.split_scenarios import PartialLossScene, before_each_request, without_blocking
 
 
 class Interrupted(Exception):
@@ -42,7 +41,7 @@ def health(scene):
 
 
 def drop_the_split(scene):
-    """Recover the cluster with a map that lacks a split, which the hosts accept as those of 0.2.0 do."""
+    """Recover the cluster with a map that lacks a split. Hosts of 0.2.0 could store such a map."""
     scene.world.invariants.check_splits = lambda host, turn: None
 
     def accept_any_map(request):

@@ -8,11 +8,10 @@ from random import Random
 from typing import Any, Final, TypeVar
 
 from shardraft.admin.operations import ATTEMPT_MS, request_leader
-from shardraft.admin.procedure import Procedure, Receive, Send
+from shardraft.admin.procedure import Procedure, Send
 from shardraft.errors import ShardraftError
 from shardraft.requests import ChangeMembersRequest
 from shardraft.requests.placement import PushMapRequest
-from shardraft.requests.splits import RecordSplitRequest, SplitReply
 from shardraft.shards.splits import REGISTER_SHARD
 from shardraft.sim.operators.procedures import SimAdmin
 from shardraft.sim.operators.splits import Splitter
@@ -27,22 +26,6 @@ _PUSH_PAUSE_CHANCE: Final = 0.5
 """The probability of a pause before a request that publishes new ranges, where a split does the most harm."""
 
 
-def without_blocking(procedure: Procedure[_Result]) -> Procedure[_Result]:
-    """Run a recovery as the client of 0.2.0 does, which relies on a hold alone and records no blocking split."""
-    value: Any = None
-    while True:
-        try:
-            effect = procedure.send(value)
-            if isinstance(effect, Send) and isinstance(effect.request, RecordSplitRequest):
-                assert isinstance(procedure.send(None), Receive), "a request to a leader must be awaited at once"
-                value = [SplitReply(0)]
-                continue
-        except StopIteration as stop:
-            result: _Result = stop.value
-            return result
-        value = yield effect
-
-
 class RecoveryPauses:
     """Suspends the operator's ``recover``. Has its own generator, so that runs without splits are not affected."""
 
@@ -51,8 +34,6 @@ class RecoveryPauses:
         self._splitter = splitter
         self._survivors = survivors
         self._random = Random(world.options.seed ^ 0x9A05)
-        self.is_old_client = self._random.random() < 0.5
-        """Whether the operator runs ``without_blocking``, so that only the hosts can protect a split."""
 
     def spare_register(self, lost: Sequence[HostId]) -> None:
         """In most runs, remove the register shard from the hosts that will be lost, so that splits can go on."""
@@ -66,7 +47,6 @@ class RecoveryPauses:
 
     def paused(self, procedure: Procedure[_Result]) -> Procedure[_Result]:
         """Run ``procedure`` with random pauses before its requests."""
-        procedure = without_blocking(procedure) if self.is_old_client else procedure
         value: Any = None
         while True:
             try:
