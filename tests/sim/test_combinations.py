@@ -35,11 +35,8 @@ def test_an_open_client_follows_late_learners_reused_addresses_and_a_moved_clust
 
 @pytest.mark.seeds
 @pytest.mark.parametrize("seed", [1, 2, 3])
-@pytest.mark.parametrize("level", [0, 4])
-def test_upgrades_finish_with_a_lost_host_and_a_spare_that_never_joins(seed, level):
-    options = SimulationOptions(
-        seed=seed, seconds=4.0, spares=1, planner=True, upgrades=True, upgrade_from=level, kinds=("lose host",)
-    )
+def test_upgrades_finish_with_a_lost_host_and_a_spare_that_never_joins(seed):
+    options = SimulationOptions(seed=seed, seconds=4.0, spares=1, planner=True, upgrades=True, kinds=("lose host",))
     assert "lose host" in simulate(options).faults_by_kind
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from shardraft.errors import InvalidArgument, LeaseLost
+from shardraft.errors import LeaseLost
 from shardraft.kv.commands import ANY_REVISION, PUT, PUT_EXPIRING, with_ttl
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
@@ -65,41 +65,6 @@ def test_a_restart_of_all_hosts_forgets_only_the_time_that_was_not_logged() -> N
     cluster.crash(1, 2, 3)
     cluster.restart(1, 2, 3)
     assert 25_000 <= expiry_ms(cluster) - began_ms < 29_000
-
-
-def test_expiry_is_refused_below_its_feature_level_and_fails_no_other_write() -> None:
-    cluster = Cluster(hosts=1, shards=1)
-    cluster.crash(1)
-    cluster.process(1).feature_level = cluster.process(1).disk.store.level = 0
-    cluster.restart(1)
-    client = cluster.client()
-    deadline_us = client.clock.now_us() + 10**7
-    expiring = client.core.write(PUT_EXPIRING, b"key", with_ttl(1), ANY_REVISION, deadline_us)
-    plain = client.core.write(PUT, b"other", b"", ANY_REVISION, deadline_us)
-    client.pump()
-    cluster.wait(expiring, plain)
-    assert isinstance(expiring.error, InvalidArgument)
-    assert "feature level 1" in str(expiring.error)
-    assert plain.error is None
-
-
-def test_a_plain_put_is_not_blocked_by_a_put_that_waits_for_the_feature_level() -> None:
-    cluster = Cluster(hosts=3, shards=1)
-    for host in (1, 2, 3):
-        cluster.crash(host)
-        cluster.process(host).disk.store.level = 0
-    for host in (1, 2):
-        cluster.restart(host)
-    client = cluster.client()
-    deadline_us = client.clock.now_us() + 4_000_000
-    expiring = client.core.write(PUT_EXPIRING, b"key", with_ttl(1), ANY_REVISION, deadline_us)
-    plain = client.core.write(PUT, b"other", b"", ANY_REVISION, deadline_us + 500_000)
-    client.pump()
-    cluster.wait(plain)
-    assert (plain.error, expiring.done) == (None, False)
-    cluster.wait(expiring)
-    assert expiring.error is not None
-    assert expiring.error.applied == "no"
 
 
 def claim_of(cluster: Cluster, ttl_ms: int) -> Claim:

@@ -77,20 +77,19 @@ def test_every_pair(source, rival):
 @pytest.mark.nightly
 @pytest.mark.parametrize(("source", "rival"), PAIRS)
 @pytest.mark.parametrize(
-    ("shards", "round_trip_ms", "tagged", "in_order"),
+    ("shards", "round_trip_ms", "tagged"),
     [
-        (1, 1, False, False),
-        (1, 50, False, False),
-        (2, 10, False, False),
-        (8, 1, True, False),
-        (8, 50, True, False),
-        (8, 50, False, True),
-        (64, 10, False, False),
-        (64, 50, False, False),
+        (1, 1, False),
+        (1, 50, False),
+        (2, 10, False),
+        (8, 1, True),
+        (8, 50, True),
+        (64, 10, False),
+        (64, 50, False),
     ],
 )
-def test_every_pair_in_every_cluster(shards, round_trip_ms, tagged, in_order, source, rival):
-    Contest(2, shards, round_trip_ms, tagged, in_order).check(source, [rival])
+def test_every_pair_in_every_cluster(shards, round_trip_ms, tagged, source, rival):
+    Contest(2, shards, round_trip_ms, tagged).check(source, [rival])
 
 
 @pytest.mark.heavy

@@ -179,14 +179,6 @@ def test_a_disaster_in_the_middle_of_a_split(features, seed):
     assert report.checked["replicas_compared"] >= 3
 
 
-@pytest.mark.heavy
-def test_recovery_works_where_splits_are_allowed_but_their_feature_level_is_not_in_use():
-    report = simulate(
-        SimulationOptions(seed=103, seconds=3.0, splits=True, disaster=True, upgrades=True, upgrade_from=0)
-    )
-    assert report.checked["replicas_compared"]
-
-
 @pytest.mark.seeds
 @pytest.mark.parametrize("seed", range(4))
 def test_disks_are_emptied_around_splits(seed):

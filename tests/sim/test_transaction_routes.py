@@ -126,17 +126,6 @@ def test_searches_for_an_unreachable_leader_are_limited():
     assert 0 < len(queries) <= 2 * 4_000_000 // routes.SEARCH_US_MIN
 
 
-def test_hosts_send_no_route_signals_while_an_earlier_version_may_be_running():
-    scene = Scene(*TRIANGLE)
-    scene.commit(1)
-    for host in (1, 2, 3):
-        scene.cluster.host(host).levels.in_use = routes.ROUTES_LEVEL - 1
-    scene.world.peers.leave_half_open(both((1, 2)))
-    scene.world.agenda.after(800_000, scene.world.peers.reopen, both((1, 2)))
-    scene.commit(5)
-    assert not scene.signals()
-
-
 @pytest.mark.heavy
 def test_worlds_check_the_progress_of_transactions_under_half_open_links():
     options = SimulationOptions(seed=1, hosts=3, shards=3, seconds=2.5, transactions=True, kinds=(HALF_OPEN,))

@@ -6,10 +6,12 @@ import pytest
 
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import Simulation, simulate
-from tests.sim.transaction_scenarios import SCENARIOS
+from tests.sim.transaction_scenarios import SCENARIOS, UNSTAGED
 
 
-@pytest.mark.parametrize("name", SCENARIOS)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.replaces_code] * name.endswith(UNSTAGED)) for name in SCENARIOS]
+)
 @pytest.mark.sweep
 def test_scenario(name):
     SCENARIOS[name](0)
