@@ -25,6 +25,7 @@ from shardraft.kv.commands import (
     Batch,
     BatchCodec,
     Expiry,
+    is_ttl_check,
     ttl_in,
     with_ttl,
     written_value,
@@ -245,6 +246,8 @@ class ShardOracle:
         if batch.kinds[offset] == CHECK_RANGE or not _holds(batch, offset, found[0] if found else 0):
             return
         kind, value = batch.kinds[offset], batch.values[offset]
+        if is_ttl_check(kind, value) and key in self.expires_ms:
+            return
         if kind == ADD:
             ttl_ms, amount = ADD_VALUE.unpack(value)
             count = parse_counter(found[1]) if found else 0
@@ -278,6 +281,9 @@ class ShardOracle:
                     return False
                 continue
             if not _holds(batch, offset, revisions.get(key, self.items.get(key, _ABSENT)[0])):
+                return False
+            # No client sends a TTL check after another operation on the same key.
+            if is_ttl_check(batch.kinds[offset], batch.values[offset]) and key in self.expires_ms:
                 return False
             if batch.kinds[offset] != KEEP:
                 revisions[key] = 0 if batch.kinds[offset] == DELETE else revision
