@@ -71,7 +71,6 @@ async def readiness(request: HttpRequest) -> HttpResponse:
     if unjudged:
         lines.append(f"shards that cannot be judged from here: {listed(unjudged, ', ')}")
     lines += [f"learner {reply.host} has no parent" for reply in replies if reply.tier and reply.parent == NO_HOST]
-    lines += [f"{_name(reply)} is too old to report readiness" for reply in replies if reply.readiness.ready is None]
     return HttpResponse(200, TEXT, "".join(f"{line}\n" for line in lines + reasons).encode())
 
 
@@ -127,20 +126,11 @@ def _name(reply: StatusReply) -> str:
 
 
 def _why_not_strictly_ready(reply: StatusReply) -> str:
-    reason = reply.readiness.strict_reason
-    if reason is None and not reply.tier:
-        return "its version does not report strict readiness: upgrade it, or leave out strict"
-    return reason or _why_not_ready(reply)
+    return reply.readiness.strict_reason or _why_not_ready(reply)
 
 
 def _why_not_ready(reply: StatusReply) -> str:
-    if reply.readiness.ready is not None:
-        return "" if reply.readiness.ready else reply.readiness.reason or reply.readiness.code
-    # Version 0.1.0 does not report readiness, so infer the most serious problems from the status of its shards.
-    if any(shard.role == "stopped" or shard.following == "diverged" for shard in reply.shards):
-        return "it has diverged from the cluster"
-    is_empty = not min((shard.applied_index for shard in reply.shards), default=0)
-    return "this learner has not received every shard yet" if reply.tier and is_empty else ""
+    return "" if reply.readiness.ready else reply.readiness.reason or reply.readiness.code
 
 
 async def metrics(request: HttpRequest) -> HttpResponse:

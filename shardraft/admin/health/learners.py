@@ -45,7 +45,7 @@ def learner_findings(view: ClusterView) -> Iterator[Finding]:
 
 
 def is_paused(reply: StatusReply) -> bool:
-    """Returns whether a learner has stopped replicating for lack of space. Versions up to 0.4.0 never do."""
+    """Returns whether a learner has stopped replicating for lack of space."""
     return any(shard.following == "paused" for shard in reply.shards)
 
 
