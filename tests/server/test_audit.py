@@ -12,16 +12,19 @@ from shardraft.platform.log_limit import CALLER_LINES_MAX, LogLimit
 from shardraft.requests.admin import HoldLevelRequest
 from shardraft.requests.archive import ArchivedRequest, EntriesRequest
 from shardraft.requests.kinds import Right
-from shardraft.requests.placement import MoveRequest
+from shardraft.requests.placement import MoveRequest, PushMapRequest
 from shardraft.requests.recovery import FenceRequest, FetchRequest, InventoryRequest, ReplayRequest
-from shardraft.requests.splits import SplitRequest
+from shardraft.requests.splits import RecordSplitRequest, SplitRequest
 from shardraft.requests.table import REQUEST_KINDS
 from shardraft.server.audit import ACTIONS, ConnectionAudit
 from shardraft.server.telemetry import RATE_LIMIT_LINES_MAX, Telemetry, _TextFormatter
+from shardraft.shards.marks import Mark, MarkKind
+from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.tls.roles import Principal
 from shardraft.transport.log_events import AdminRequested, ConnectionRefused
 from shardraft.types import LEVEL_NOT_HELD
 
+SHARD_MAP = ShardMap.bootstrap(b"c" * 16, (HostAddress(1, "h1:1"),), 1)
 QUERIES = {"HostReportRequest", "MeasureRequest", "InventoryRequest", "ClientsRequest"}
 STEPS_OF_AUDITED_ACTIONS = {"PinRequest", "PauseRequest", "HoldSplitsRequest", "StageRequest"}
 
@@ -53,6 +56,29 @@ def test_an_action_of_many_requests_logs_one_line():
 def test_an_archiver_logs_one_line_per_connection():
     report, fetch = ArchivedRequest(0, (), (), 0), EntriesRequest(0, 1, 1, 2)
     assert actions(report, fetch, report, fetch) == actions(fetch, fetch) == ["archive"]
+
+
+def test_a_step_that_the_planner_retries_logs_one_line():
+    records = [RecordSplitRequest(0, 1, 0, 4, boundary) for boundary in (b"k", b"k", b"l")]
+    assert actions(*records, RecordSplitRequest(0, 1, 0, 5, b"l")) == ["record-split"] * 2
+    splits = [SplitRequest(0, 2, 0, intent) for intent in (b"first", b"first", b"second")]
+    assert actions(*splits) == ["split shard 2"] * 2
+    changes = [MoveRequest(0, shard, 0, 5, (4,), (3,)) for shard in (1, 2)]
+    others = MoveRequest(0, 1, 0, 6, (4,), (3,)), MoveRequest(0, 1, 0, 6, (5,), (3,))
+    assert actions(*changes, *changes, *others) == actions(*changes) + actions(others[0]) + actions(others[1])
+
+
+def test_a_map_that_is_pushed_again_logs_one_line():
+    def push(version, remaining_ms):
+        marks = (Mark(MarkKind.AWAY, 2, version, remaining_ms),)
+        return PushMapRequest(0, attrs.evolve(SHARD_MAP, marks=marks))
+
+    assert actions(push(1, 9000), push(1, 8500), push(2, 9000)) == ["change-settings host 2 away"] * 2
+
+
+def test_each_transfer_is_logged_because_the_same_request_can_succeed_twice():
+    transfer = MoveRequest(0, 1, 0, 5, lead=2)
+    assert len(actions(transfer, transfer)) == 2
 
 
 def test_the_changes_that_a_host_requests_are_logged():
