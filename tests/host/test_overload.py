@@ -9,9 +9,9 @@ from shardraft.host.events import ConnectionClosed
 from shardraft.host.reads.queue import KEPT_READS
 from shardraft.host.serving.overload import (
     ABANDONED_US_MIN,
-    BACKLOG_MIN,
     CALM_US,
     LONG_TURN_US_MIN,
+    QUEUED_REQUESTS_MIN,
     RECURRENCE_US,
     REPORTED_US_MIN,
     WINDOW_US,
@@ -142,10 +142,10 @@ def test_the_last_reads_are_served_however_long_they_have_waited():
     assert rig.outcomes(reads).count("served") == 1 + KEPT_READS
 
 
-def test_writes_beyond_the_backlog_are_refused_at_once_unless_they_continue_or_are_patient():
+def test_writes_beyond_the_queue_are_refused_at_once_unless_they_continue_or_are_patient():
     rig = Rig().overloaded()
     rig.turns(10)
-    writes = [rig.write() for _ in range(BACKLOG_MIN + 1)]
+    writes = [rig.write() for _ in range(QUEUED_REQUESTS_MIN + 1)]
     others = [rig.write(continues=True), rig.write(timeout_ms=10_000), rig.send(MapRequest(0))]
     others += [rig.send(StatusRequest(0)), rig.send(LockRequest(0, 1, 100, KEY, b"", 0, False))]
     rig.turns(1)
@@ -157,7 +157,7 @@ def test_writes_beyond_the_backlog_are_refused_at_once_unless_they_continue_or_a
 def test_a_flood_of_scans_does_not_make_the_host_refuse_writes():
     rig = Rig().overloaded()
     rig.turns(10)
-    for _ in range(2 * BACKLOG_MIN):
+    for _ in range(2 * QUEUED_REQUESTS_MIN):
         rig.send(ScanRequest(0, 1, 1, 10_000, Consistency.LINEARIZABLE, b"", b"", 10))
     write = rig.write()
     rig.turns(30)

@@ -2,10 +2,10 @@
 
 import pytest
 
-from shardraft.host.throttling.monitor import POSTPONE_US_MAX
+from shardraft.host.throttling.restart_load import ADMITTING_US_MAX
 from tests.sim.test_throttling import started
 
-POSTPONE_SECONDS = POSTPONE_US_MAX // 1_000_000
+POSTPONE_SECONDS = ADMITTING_US_MAX // 1_000_000
 
 
 def restarted(**options):
@@ -21,7 +21,7 @@ def restarted(**options):
 def report(cluster, seconds, is_behind=True):
     """Act as the driver of host 1, which reports once a second whether clients wait."""
     for _ in range(seconds):
-        cluster.host(1).throttling.report_admission(is_behind, cluster.process(1).clock.now_us())
+        cluster.host(1).throttling.restart.report_admission(is_behind, cluster.process(1).clock.now_us())
         cluster.run(seconds=1)
 
 

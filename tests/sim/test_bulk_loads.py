@@ -7,7 +7,7 @@ import pytest
 from shardraft.config import HostConfig, Limits
 from shardraft.host.events import DiskSpace
 from shardraft.host.splits.leader import FLUSH_US_MAX
-from shardraft.host.throttling.monitor import BACKLOG_US_MAX, RECOVERED_US
+from shardraft.host.throttling.restart_load import APPLYING_US_MAX, RECOVERED_US
 from shardraft.host.turn import DiskUsage
 from shardraft.kv.commands import ANY_REVISION, KEEP, PUT, PUT_EXPIRING, with_ttl
 from shardraft.requests.locks import CLAIM_ID_BYTES, REPEATABLE_ID_PREFIX
@@ -172,10 +172,10 @@ def test_a_restarted_host_gets_no_leadership_while_it_has_a_backlog(is_applied):
     def poll(seconds):
         """Act as the host's driver."""
         for _ in range(seconds):
-            throttling.check_backlog(clock.now_us())
+            throttling.restart.check_unapplied(clock.now_us())
             cluster.call_steadily(seconds=1)
 
-    throttling.check_backlog(clock.now_us() - BACKLOG_US_MAX + 30_000_000)
+    throttling.restart.check_unapplied(clock.now_us() - APPLYING_US_MAX + 30_000_000)
     poll(15)
     assert cluster.leader() != host
     if is_applied:
@@ -184,7 +184,7 @@ def test_a_restarted_host_gets_no_leadership_while_it_has_a_backlog(is_applied):
         assert cluster.leader() == host
     else:
         cluster.run(seconds=15)
-        throttling.check_backlog(clock.now_us())
+        throttling.restart.check_unapplied(clock.now_us())
         assert not throttling.declines_leadership
 
 
@@ -193,7 +193,7 @@ def test_a_host_that_has_recovered_does_not_decline_leaderships_during_a_later_b
     cluster = Loading()
     host = cluster.leader() if leads else cluster.leader() % 3 + 1
     throttling, clock = cluster.host(host).throttling, cluster.process(host).clock
-    throttling.check_backlog(clock.now_us() - (0 if leads else RECOVERED_US))
+    throttling.restart.check_unapplied(clock.now_us() - (0 if leads else RECOVERED_US))
     cluster.process(host).disk.hang(log=False, state=True)
     for number in range(12):
         cluster.put(b"large/%d" % number, bytes(BUFFER_BYTES // 4))
@@ -201,7 +201,7 @@ def test_a_host_that_has_recovered_does_not_decline_leaderships_during_a_later_b
     cluster.run_until(lambda: cluster.host(host).flusher.stalled)
     for _ in range(3):
         cluster.run(seconds=1)
-        assert not throttling.check_backlog(clock.now_us())
+        assert not throttling.restart.check_unapplied(clock.now_us())
 
 
 def test_a_split_does_not_pause_its_shard_until_a_merge_ends():
