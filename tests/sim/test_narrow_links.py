@@ -3,7 +3,8 @@
 import attrs
 import pytest
 
-from shardraft.host.disk.compaction import BACKLOG_FACTOR, LEARNER_ENTRIES_FACTOR
+from shardraft.host.disk.compaction import LEARNER_ENTRIES_FACTOR
+from shardraft.learner.feed import BACKLOG_FACTOR
 from shardraft.sim.network import both_ways
 from tests.sim.narrow_link_scenarios import KEYS, LIMITS, SCENARIOS, VALUE_BYTES, VOTERS, Copying
 

@@ -21,7 +21,7 @@ from shardraft.host.disk.memory import even_share
 from shardraft.host.replica import Replica
 from shardraft.host.turn import DiskUsage, SnapshotLogEvent
 from shardraft.host.voter import Voter
-from shardraft.learner.shard_feed import Link
+from shardraft.learner.feed import LogSizes
 from shardraft.raft.log import RaftLog
 from shardraft.types import NO_HOST, HostId, Index, ShardId, Term
 
@@ -47,9 +47,6 @@ LEARNER_ENTRIES_FACTOR: Final = 2
 
 The factor exceeds 1 because logs of small entries stay near that limit without any learner.
 """
-
-BACKLOG_FACTOR: Final = 2
-"""A slow learner's backlog may exceed the log's usual limit by this multiple of the shard's size."""
 
 _Needs = dict[HostId, Index]
 """For each host or learner, the index above which it needs the entries of a log."""
@@ -172,43 +169,29 @@ class Compaction:
 
     def _without_slow_learners(self, replica: Replica, learners: _Needs) -> _Needs:
         """Return ``learners`` without those that should get another snapshot of the shard instead of their backlog."""
-        kept = dict(learners)
-        for learner, index in learners.items():
-            # A spooled snapshot and a disconnected learner have no link. Timers end the retention for them.
-            link = self._feed.link_of(learner)
-            if link is not None and self._is_excessive(_bytes_above(replica.log, index), self._size_of(replica)):
-                self._review_backlog(link)
-                if not link.copied:
-                    del kept[learner]
-        return kept
+        if not learners:
+            return learners
+        sizes = LogSizes(self._log_bytes_above, self._snapshot_bytes, self.log_bytes_max)
+        return {
+            learner: index
+            for learner, index in learners.items()
+            if not self._feed.is_too_slow(learner, replica.shard, index, sizes)
+        }
 
-    def _review_backlog(self, link: Link) -> None:
-        """Clear ``link.copied`` if the snapshots of those shards no longer explain the backlog of all shards together.
+    def _log_bytes_above(self, shard: ShardId, index: Index) -> int:
+        """Estimate the size of the entries above ``index`` that the shard's log still has, from their average size."""
+        replica = self._replicas.get(shard)
+        if replica is None:
+            return 0
+        log = replica.log
+        return min(log.log_bytes, log.log_bytes * (log.last_index - index) // max(1, _length_of(log)))
 
-        The snapshot of a large shard delays a small one even on a link that keeps up. But on such a link, the backlog
-        stays smaller than the snapshots, and shrinks once they have ended. The result must last: otherwise compacting
-        one log would lower the total, and so excuse the backlogs of the other shards.
-        """
-        backlog_bytes = explained_bytes = 0
-        for shard, replica in self._replicas.items():
-            cursor = link.cursors.get(shard)
-            if cursor is not None and cursor.is_streaming:
-                backlog_bytes += _bytes_above(replica.log, cursor.acknowledged_index)
-            if shard in link.copied:
-                explained_bytes += self._size_of(replica)
-        have_snapshots_ended = all(each.is_streaming for each in link.waiting.values())
-        if have_snapshots_ended:
-            link.first_backlog_bytes = link.first_backlog_bytes or backlog_bytes
-            explained_bytes = min(explained_bytes, link.first_backlog_bytes)
-        if self._is_excessive(backlog_bytes, explained_bytes):
-            link.copied.clear()
-
-    def _is_excessive(self, backlog_bytes: int, size_bytes: int) -> bool:
-        return backlog_bytes > self.log_bytes_max + BACKLOG_FACTOR * size_bytes
-
-    def _size_of(self, replica: Replica) -> int:
+    def _snapshot_bytes(self, shard: ShardId) -> int:
         """Estimate the size of the shard's next snapshot. A restarted learner knows only the growth of its shards."""
-        size, sent_bytes = replica.machine.size, self._snapshots.sent_bytes.get(replica.shard, 0)
+        replica = self._replicas.get(shard)
+        if replica is None:
+            return 0
+        size, sent_bytes = replica.machine.size, self._snapshots.sent_bytes.get(shard, 0)
         if size.size_bytes is None:
             return sent_bytes + max(0, size.growth_bytes) if sent_bytes else self._state_bytes
         return max(size.size_bytes, sent_bytes)
@@ -312,11 +295,6 @@ def compaction_at(replica: Replica, cut: Index) -> tuple[ShardId, Index, Term] |
 
 def _length_of(log: RaftLog) -> int:
     return log.last_index - log.first_index + 1
-
-
-def _bytes_above(log: RaftLog, index: Index) -> int:
-    """Estimate the size of the entries above ``index`` that ``log`` still has, from their average size."""
-    return min(log.log_bytes, log.log_bytes * (log.last_index - index) // max(1, _length_of(log)))
 
 
 def _retains_nearly_all(log: RaftLog, needs: _Needs, bytes_max: int) -> bool:
