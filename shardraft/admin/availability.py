@@ -150,7 +150,7 @@ class Availability:
 
 def _host_conditions(reply: StatusReply) -> Condition:
     return (
-        _if(reply.readiness.ready is False, Condition.UNREADY)
+        _if(not reply.readiness.ready, Condition.UNREADY)
         | _if(reply.readiness.code == DISK_STALLED, Condition.HUNG)
         | _if(bool(reply.room.reason), Condition.SPACE_WARNING)
         | _if(reply.room.refused >= Refused.PUTS, Condition.LOW)

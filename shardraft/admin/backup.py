@@ -11,7 +11,7 @@ from shardraft.admin.cut import CutPoint, notify, pin_cut, read_indexes
 from shardraft.admin.downloads import Disconnected, Downloads
 from shardraft.admin.inventory import Inventory, Node, catch_up_warnings, hold_splits, take_inventory
 from shardraft.admin.procedure import OnProgress, Procedure, Result, Sleep, invoke, listed, new_deadline, now, report
-from shardraft.errors import ShardraftError, Unavailable, Unimplemented
+from shardraft.errors import ShardraftError, Unavailable
 from shardraft.reporting import line_of, size_in_words
 from shardraft.requests.recovery import (
     PAUSE_MS_MAX,
@@ -60,7 +60,7 @@ class BackupSink(Protocol[Result_co]):
 
 @runtime_checkable
 class RecordsStaleness(Protocol):
-    """An optional method of a ``BackupSink``. Sinks that were written for version 0.2.0 lack it."""
+    """An optional method of a ``BackupSink``."""
 
     def record_stale(self, stale: bool) -> None:
         """Record whether the backup is taken with ``stale``. Called before ``begin``."""
@@ -82,8 +82,6 @@ def back_up(
     move. After a break, the backup waits ``RESUME_US_MAX`` for a host, unless an explicit ``timeout_us`` is shorter.
     """
     found = yield from take_inventory(endpoints, stale=stale)
-    if found.outdated and not found.holdings:
-        raise Unimplemented("the hosts run a version without backups: upgrade one, or use shardraft export")
     if stale:
         yield from report(on_progress, STALE_WARNING)
     founding = founding_id()
@@ -252,7 +250,7 @@ class _Backup:
         replicas = [each for each in holdings if each.shard == shard.shard]
         leader = pinned_on = NO_HOST
         if self._stale:
-            replicas = [each for each in replicas if each.end in (None, shard.key_range.end)] or replicas
+            replicas = [each for each in replicas if each.end == shard.key_range.end] or replicas
             index = max((each.commit_index for each in replicas), default=0)
             replicas = [each for each in replicas if each.commit_index == index]
         elif self._cut:
@@ -322,7 +320,7 @@ class _Backup:
         transaction has changed the shard in between.
         """
         shard = mapped.shard
-        if snapshot.end not in (None, mapped.key_range.end):
+        if snapshot.end != mapped.key_range.end:
             raise _RangeMoved(f"shard {shard} was split")
         point = self._cut.get(shard)
         if point is None:

@@ -81,7 +81,7 @@ def _unheard_hosts(view: ClusterView) -> set[HostId]:
 def needs_confirmation(view: ClusterView) -> bool:
     """Returns whether a shard seems to have lost its quorum, but may only be in an election.
 
-    The replicas' states do not distinguish the two, and hosts of version 0.2.0 report nothing else.
+    The replicas' states do not distinguish the two.
     """
     if view.all_led:
         return False

@@ -26,7 +26,7 @@ class Copy:
     host: HostId
     is_learner: bool
     shard: ShardId
-    copied_bytes: int | None = None
+    copied_bytes: int = 0
     total_bytes: int | None = None
     idle_seconds: int | None = None
 
@@ -39,8 +39,6 @@ class Copy:
         return self.idle_seconds is not None and self.idle_seconds <= IDLE_SECONDS_MAX
 
     def progress_in_words(self) -> str:
-        if self.copied_bytes is None:
-            return "progress unknown"
         if not self.copied_bytes:
             return "waiting for the sender"
         total = "an unknown total" if self.total_bytes is None else size_in_words(self.total_bytes)
@@ -52,13 +50,10 @@ class Copy:
 
 def copies_in(replies: Sequence[StatusReply]) -> list[Copy]:
     """Return the copies that ``replies`` report, sorted by receiver and shard."""
-    reporting = {reply.host for reply in replies if reply.snapshots is not None}
-    copies = {
-        (reply.host, shard): Copy(reply.host, reply.tier > 0, shard, 0 if reply.host in reporting else None)
-        for reply, shard in _awaited(replies)
-    }
+    reporting = {reply.host for reply in replies}
+    copies = {(reply.host, shard): Copy(reply.host, reply.tier > 0, shard) for reply, shard in _awaited(replies)}
     for reply in replies:
-        for each in reply.snapshots or ():
+        for each in reply.snapshots:
             # A sender only estimates the bytes, so the receiver's own report takes precedence.
             if each.host == reply.host or each.host not in reporting:
                 is_child = any(child.host == each.host for child in reply.children)
@@ -68,7 +63,7 @@ def copies_in(replies: Sequence[StatusReply]) -> list[Copy]:
 
 
 def _awaited(replies: Sequence[StatusReply]) -> Iterator[tuple[StatusReply, ShardId]]:
-    """Yield each process that has answered and needs a snapshot, with the shard. Every version reports that."""
+    """Yield each process that has answered and needs a snapshot, with the shard."""
     answered = {reply.host: reply for reply in replies}
     for reply in replies:
         for status in reply.shards:

@@ -170,7 +170,7 @@ def _read_states(found: Inventory) -> Procedure[list[ReplicaInfo]]:
 
 def read_indexes(found: Inventory, shards: Sequence[Shard]) -> Procedure[dict[ShardId, tuple[HostId, Index]]]:
     """Return each shard's leader, and the index of a linearizable read there, which covers all acknowledged writes."""
-    candidates = {shard.shard: found.outdated for shard in shards}
+    candidates: dict[ShardId, list[HostId]] = {shard.shard: [] for shard in shards}
     for each in found.filled_holdings:
         if each.replica and each.shard in candidates:
             hosts = candidates[each.shard]

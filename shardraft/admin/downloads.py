@@ -8,7 +8,7 @@ from typing import Final
 from shardraft.admin.cut import CutPoint
 from shardraft.admin.inventory import Inventory, Node, fetch_chunks
 from shardraft.admin.procedure import Outcome, Procedure, Receive, Send, Sleep, now, request_one
-from shardraft.errors import Conflict, ShardraftError, Unavailable, Unimplemented
+from shardraft.errors import Conflict, ShardraftError, Unavailable
 from shardraft.reporting import line_of
 from shardraft.requests.recovery import RESUME_US_MAX, FetchRequest, PauseRequest, PinRequest, RecoveryReply
 from shardraft.types import NO_HOST, HostId, Index, ShardId
@@ -87,7 +87,7 @@ class Downloads:
 
     def _fetch_first(self, node: Node, shard: ShardId, index_min: Index) -> Procedure[RecoveryReply]:
         fetch_id = self.fetch_ids.get(node.host, 0)
-        request = FetchRequest(0, shard, 0, index_min, knows_transactions=True, is_resumable=True, fetch_id=fetch_id)
+        request = FetchRequest(0, shard, 0, index_min, is_resumable=True, fetch_id=fetch_id)
         first = yield from request_one(node.endpoint, request, RecoveryReply)
         self.fetch_ids[node.host] = first.fetch_id
         self._errors.pop(node.host, None)
@@ -150,9 +150,6 @@ class Downloads:
         if fetch_id != self.fetch_ids[host] and self._errors and host not in self._errors:
             # A host drops its pinned snapshots when it takes over a shard from a source that has failed.
             return "; ".join(f"{self._nodes[each].name}: {error}" for each, error in self._errors.items())
-        if not fetch_id:
-            cause = self._errors.get(host, "its connection broke, or it restarted or lacks disk space")
-            return f"{name}: {cause}; its version cannot resume a backup"
         outcome = (yield from self._probe({host: fetch_id}))[host]
         if isinstance(outcome, ShardraftError):
             return f"{name}: {line_of(outcome)}"
@@ -160,4 +157,4 @@ class Downloads:
 
 
 def _is_answer(outcome: Outcome) -> bool:
-    return isinstance(outcome, RecoveryReply | Conflict | Unimplemented)
+    return isinstance(outcome, RecoveryReply | Conflict)

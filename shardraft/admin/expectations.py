@@ -7,7 +7,7 @@ from typing import Final
 
 from shardraft.admin.operations import host_reports, push_marks
 from shardraft.admin.procedure import Procedure, new_deadline
-from shardraft.errors import Conflict, InvalidArgument
+from shardraft.errors import InvalidArgument
 from shardraft.requests.admin import named
 from shardraft.requests.placement import map_of
 from shardraft.shards.marks import MARKS_MAX, MarkKind
@@ -30,9 +30,6 @@ def expect_archive(within_seconds: int) -> Procedure[None]:
 def _set_expectations(kind: MarkKind, hosts: list[HostId], value: int) -> Procedure[None]:
     deadline_us = yield from new_deadline()
     replies = yield from host_reports()
-    storing = {reply.host for reply in replies if reply.stores_expectations}
-    if not storing:
-        raise Conflict("no reachable host can store expectations: upgrade the hosts to version 0.7.0 or later")
     shard_map = map_of(replies)
     declared = {mark.host for mark in shard_map.marks if mark.kind is kind}
     if kind is MarkKind.EXPECTED_LEARNER and not value:
@@ -44,4 +41,5 @@ def _set_expectations(kind: MarkKind, hosts: list[HostId], value: int) -> Proced
             f"at most {EXPECTED_LEARNERS_MAX:,} learner ids can be declared, including those that were undone: "
             "reuse an earlier id, and leave autoscaled learners undeclared"
         )
-    yield from push_marks(replies, [(kind, host, value) for host in hosts], storing, deadline_us)
+    reachable = {reply.host for reply in replies}
+    yield from push_marks(replies, [(kind, host, value) for host in hosts], reachable, deadline_us)

@@ -9,7 +9,7 @@ from typing import Final
 import attrs
 
 from shardraft.admin.procedure import Outcome, Procedure, Receive, Send, expect, listed, request_all, request_one
-from shardraft.errors import Conflict, Unavailable, Unimplemented
+from shardraft.errors import Conflict, Unavailable
 from shardraft.requests import MapReply, MapRequest, StatusReply, StatusRequest
 from shardraft.requests.error_texts import Reason, has_reason, is_cluster_mismatch
 from shardraft.requests.recovery import FetchRequest, HoldSplitsRequest, InventoryRequest, RecoveryReply, ReplicaInfo
@@ -23,12 +23,12 @@ _REQUESTS: Final = (MapRequest(0), StatusRequest(0), InventoryRequest(0))
 
 @attrs.frozen(slots=True)
 class Node:
-    """A reachable host or learner. ``holdings`` describes its replicas, or is None if its version predates backups."""
+    """A reachable host or learner. ``holdings`` describes its replicas."""
 
     host: HostId
     endpoint: str
     map_reply: MapReply
-    holdings: tuple[ReplicaInfo, ...] | None
+    holdings: tuple[ReplicaInfo, ...]
     leads: frozenset[ShardId] = frozenset()
 
     @property
@@ -71,13 +71,8 @@ class Inventory:
         return sorted(known.union(expected_learners(self.shard_map.marks)) - self.nodes.keys())
 
     @property
-    def outdated(self) -> list[HostId]:
-        """The voter hosts whose version supports neither backup nor recovery."""
-        return [host for host in self.hosts if self.nodes[host].holdings is None]
-
-    @property
     def holdings(self) -> list[ReplicaInfo]:
-        return [held for _, node in sorted(self.nodes.items()) for held in node.holdings or ()]
+        return [held for _, node in sorted(self.nodes.items()) for held in node.holdings]
 
     @property
     def filled_holdings(self) -> list[ReplicaInfo]:
@@ -154,26 +149,23 @@ def _query(endpoints: Sequence[str]) -> Procedure[dict[str, list[Outcome]]]:
 
 def _node_of(endpoint: str, outcomes: list[Outcome]) -> Node:
     map_reply, status, inventory = outcomes
-    holdings = None if isinstance(inventory, Unimplemented) else expect(inventory, RecoveryReply).holdings
+    holdings = expect(inventory, RecoveryReply).holdings
     reply = expect(status, StatusReply)
     leads = frozenset(each.shard for each in reply.shards if each.role == "leader")
     return Node(reply.host, endpoint, expect(map_reply, MapReply), holdings, leads)
 
 
 def catch_up_warnings(found: Inventory, sources: Mapping[ShardId, ReplicaInfo]) -> list[str]:
-    """Return a warning for each process that is the source of a shard, but is not known to have caught up on it."""
-    doubtful: dict[tuple[HostId, bool | None], list[ShardId]] = {}
+    """Return a warning for each process that is the source of a shard, but has never caught up on it."""
+    doubtful: dict[HostId, list[ShardId]] = {}
     for shard, source in sorted(sources.items()):
         if source.host and not source.has_caught_up:
-            doubtful.setdefault((source.host, source.has_caught_up), []).append(shard)
+            doubtful.setdefault(source.host, []).append(shard)
     warnings = []
-    for (host, has_caught_up), shards in doubtful.items():
+    for host, shards in doubtful.items():
         name = f"learner {host}" if found.shard_map.host_by_id(host) is None else f"host {host}"
-        caught_up = f"caught up on shards {listed(shards, ',')}"
         warnings.append(
-            f"warning: it is unknown whether {name} ever {caught_up}, because it runs an older version"
-            if has_caught_up is None
-            else f"warning: {name} never {caught_up}, so writes of any age may be missing"
+            f"warning: {name} never caught up on shards {listed(shards, ',')}, so writes of any age may be missing"
         )
     return warnings
 
@@ -197,9 +189,7 @@ def fetch_snapshot(
 
     Returns the first reply, which has the snapshot's index and term.
     """
-    first = yield from request_one(
-        endpoint, FetchRequest(0, shard, 0, index_min, knows_transactions=True), RecoveryReply
-    )
+    first = yield from request_one(endpoint, FetchRequest(0, shard, 0, index_min), RecoveryReply)
     yield from take(0, first.data)
     yield from fetch_chunks(endpoint, shard, first, 1, take)
     return first

@@ -33,7 +33,7 @@ from shardraft.admin.recover_splits import (
 )
 from shardraft.admin.selection import selected_hosts
 from shardraft.config import CLIENT_TIMEOUT_MS_MAX
-from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable, Unimplemented
+from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable
 from shardraft.requests import AddressReply, AddressRequest
 from shardraft.requests.placement import HostReport, HostReportRequest, PushMapRequest
 from shardraft.requests.recovery import (
@@ -251,7 +251,7 @@ def _fence(found: Inventory, lost: Sequence[HostId]) -> Procedure[None]:
 def _mark_lost(found: Inventory, lost: Sequence[HostId]) -> Procedure[bool]:
     """Record in the hosts' shard maps that the fenced hosts are lost, so that the planner does not wait for them.
 
-    Returns whether any host accepted the update. At feature level 0, all hosts refuse it.
+    Returns whether any host accepted the update.
     """
     nodes = [found.nodes[host] for host in found.hosts]
     version = 1 + max([mark.version for node in nodes for mark in node.map_reply.shard_map.marks], default=0)
@@ -335,8 +335,6 @@ def plan_recovery(found: Inventory, backup: SavedBackup | None, wall_us: int) ->
     """Choose a source and a host for each shard that cannot elect a leader."""
     if not found.hosts:
         raise Unavailable("only learners are reachable: save their data with shardraft backup --stale, then restore it")
-    if found.outdated:
-        raise Unimplemented(f"hosts {listed(found.outdated, ',')} run an older version: upgrade them first")
     holdings, shard_map = _holdings_of(found, backup), _map_for(found, backup)
     steps: list[ShardRecovery] = []
     healthy = []

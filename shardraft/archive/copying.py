@@ -17,7 +17,7 @@ from shardraft.admin.cut import READS_IN_FLIGHT_MAX
 from shardraft.admin.procedure import Outcome, Procedure, Receive, Send, expect, now, request_all
 from shardraft.archive.eras import ClockGain
 from shardraft.archive.segments import Base, Page, Position, Segment, SessionLimits
-from shardraft.errors import Conflict, PermissionDenied, ShardraftError, Unavailable, Unimplemented
+from shardraft.errors import Conflict, PermissionDenied, ShardraftError, Unavailable
 from shardraft.kv.splits import DIVIDE, decode_split_step
 from shardraft.kv.state_machine import MachineState
 from shardraft.raft.entry import Entry, EntryKind
@@ -82,7 +82,6 @@ class Copier:
         self._reachable: list[str] = []
         self._leaders: dict[ShardId, _Leader] = {}
         self._limits: list[SessionLimits] = []
-        self._no_leader: ShardraftError = Unavailable("no leader can be reached")
         self._pages: list[Page] = []
         if base is not None:
             self.use_base(base)
@@ -178,7 +177,7 @@ class Copier:
         known = {shard: each.offset_us_min for shard, each in self.positions.items() if each.offset_us_min is not None}
         led = [shard for shard in known if shard in self._leaders]
         if known and not led:
-            raise self._no_leader
+            raise _no_leader()
         total_us = min((self._leaders[shard].offset_us_max - known[shard] for shard in led), default=0)
         indexes = {shard: self.positions[shard].index for shard in led[:_CLOCK_PROBES_MAX]}
         sent_us, unexplained_us = self._clock(), 0
@@ -205,13 +204,10 @@ class Copier:
         outcomes = yield from request_all(hosts, report, (yield from now()) + _WAIT_US)
         received_us = self._clock()
         self._reachable, self._leaders, limits = [], {}, []
-        self._no_leader = Unavailable("no leader can be reached")
         for endpoint, reply in zip(hosts, outcomes, strict=True):
             if isinstance(reply, PermissionDenied):
                 raise reply
-            if isinstance(reply, Unimplemented):
-                self._no_leader = Unimplemented(f"the host at {endpoint} runs a version without archives: upgrade it")
-            elif isinstance(reply, ArchivedReply):
+            if isinstance(reply, ArchivedReply):
                 self._reachable.append(endpoint)
                 limits.append(SessionLimits(reply.sessions_max, reply.session_idle_ms_min, reply.session_window_max))
                 for shard, term, time_us in zip(reply.shards, reply.terms, reply.times_us, strict=True):
@@ -219,7 +215,7 @@ class Copier:
                         self._leaders[shard] = _Leader(endpoint, term, sent_us - time_us, received_us - time_us)
         if not limits:  # After a restore, a stranded learner among the seeds still sends the former cluster's map.
             errors = [each for each in outcomes if isinstance(each, ShardraftError)]
-            raise next(filter(is_cluster_mismatch, errors), self._no_leader)
+            raise next(filter(is_cluster_mismatch, errors), _no_leader())
         self._limits = limits
 
     def copy_round(self) -> Procedure[Segment]:
@@ -275,7 +271,7 @@ class Copier:
     def _read_indexes(self) -> Procedure[dict[ShardId, Index]]:
         """Return, for each shard with a working leader, an index that covers everything committed before the call."""
         shards, epoch = self.shard_map.shards, self.shard_map.epoch
-        self.failures.update({each.shard: self._no_leader for each in shards if each.shard not in self._leaders})
+        self.failures.update({each.shard: _no_leader() for each in shards if each.shard not in self._leaders})
         led = [each for each in shards if each.shard in self._leaders]
         targets = {}
         for start in range(0, len(led), READS_IN_FLIGHT_MAX):
@@ -393,3 +389,7 @@ def _diverged(shard: ShardId) -> Conflict:
         f"the log of shard {shard} does not continue the archive, as after data directories were replaced by older "
         "copies: archive into a new directory"
     )
+
+
+def _no_leader() -> Unavailable:
+    return Unavailable("no leader can be reached")

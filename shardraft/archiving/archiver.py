@@ -127,7 +127,7 @@ class Archiver:
             yield from self._pause(began_us + ROUND_INTERVAL_US, is_failing=bool(problem))
 
     def _is_fatal(self, error: Exception) -> bool:
-        if isinstance(error, Unimplemented):  # A continuous archiver waits for the hosts' upgrade.
+        if isinstance(error, Unimplemented):  # A continuous archiver waits until hosts that are too old are upgraded.
             return self.options.once and not self._has_copied
         is_disk_error = not isinstance(error, ShardraftError)
         return isinstance(error, Conflict | PermissionDenied) or (self.options.once and is_disk_error)

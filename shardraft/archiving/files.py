@@ -16,7 +16,7 @@ shard can be read alone. The header has each section's size and CRC-32. A sectio
 
     first u64 | last u64 | offset_us i64 | floor_us i64 | uncertainty_us i64 | bytes u32 | entries (``raft.entry``)
 
-Format 2 adds the list of eras to the header. The first era has format 1, so that version 0.5.0 can read it.
+Format 2 adds the list of eras to the header. The segments of the first era have format 1.
 
 All functions raise ``OSError``, and those that read raise ``StorageError`` for a damaged or newer file.
 """
@@ -87,7 +87,7 @@ class SegmentFile:
     eras: tuple[Era, ...]
     """The archive's eras so far. The segment belongs to the last."""
     keep_us: int | None
-    """The archive's retention. Version 0.5.0 recorded none."""
+    """The archive's retention. None in a segment that version 0.5.0 wrote."""
     oldest_us: int | None
     """The earliest date in the name of any file that the directory has had since it records this."""
 

@@ -51,8 +51,7 @@ def shortages(statuses: Statuses, bytes_by_shard: dict[ShardId, int], *, is_dev:
     dev_disk_bytes = []
     for host, reply in sorted(statuses.items()):
         name, gauges = f"{'learner' if reply.tier else 'host'} {host}", dict(reply.counters)
-        # Earlier versions report only the quota.
-        limit = gauges.get("state_limit_bytes", gauges.get("state_quota_bytes"))
+        limit = gauges.get("state_limit_bytes")
         if limit is not None and "state_used_bytes" in gauges:
             left_bytes = limit - gauges["state_used_bytes"]
             yield from _shortage(name, needs[host], left_bytes, "in its quota (state_bytes_max)")

@@ -11,13 +11,11 @@ import click
 from shardraft.cli.common import json_option, print_json, target_of, target_options, with_router
 from shardraft.cli.shards import format_size, print_rows
 from shardraft.reporting import exit_code_of, line_of
-from shardraft.requests.admin import named
 from shardraft.requests.clients import (
     LISTED_CLIENTS_MAX,
     ClientConnection,
     ClientsReply,
     NameTotal,
-    cost_of,
     largest_totals,
 )
 from shardraft.types import HostId
@@ -69,19 +67,18 @@ def clients_command(limit: int, as_json: bool, endpoints: tuple[str, ...], timeo
     replies = [each for each in results if isinstance(each, ClientsReply)]
     failures = [each for each in results if not isinstance(each, ClientsReply)]
     rows = [(reply.host, each) for reply in replies for each in reply.connections]
-    rows = sorted(rows, key=lambda row: -_cost(row[1]))[:limit]
+    rows = sorted(rows, key=lambda row: -row[1].cost_per_second)[:limit]
     total = sum(reply.total for reply in replies)
     names = _largest_names(replies)
-    unknown = [reply.host for reply in replies if reply.total and not reply.names]
     if as_json:
         clients = [{"host": host, **attrs.asdict(each)} for host, each in rows]
         failed = [{"endpoint": each.endpoint, "error": line_of(each.error)} for each in failures]
         totals = [{"host": host, **attrs.asdict(each)} for host, each in names]
-        print_json({"clients": clients, "total": total, "names": totals, "names_unknown": unknown, "failed": failed})
+        print_json({"clients": clients, "total": total, "names": totals, "failed": failed})
     else:
         print_rows(_COLUMNS, [(host, *_cells_of(each)) for host, each in rows])
         print(f"{len(rows)} of {total:,} client connections")
-        _print_names(names, unknown)
+        _print_names(names)
     for failure in failures:
         reason = line_of(failure.error).removeprefix(f"{failure.endpoint}: ")
         print(f"error: {failure.endpoint}: {reason}", file=sys.stderr)
@@ -101,15 +98,10 @@ def _largest_names(replies: Sequence[ClientsReply]) -> list[tuple[HostId, NameTo
     return [(hosts[each], each) for each in largest_totals(list(hosts))]
 
 
-def _print_names(names: Sequence[tuple[HostId, NameTotal]], unknown: Sequence[HostId]) -> None:
+def _print_names(names: Sequence[tuple[HostId, NameTotal]]) -> None:
     if names:
         print("\nmost connections and polls:")
         print_rows(_TOTAL_COLUMNS, [(host, *_cells_of_total(each)) for host, each in names])
-    if unknown:
-        print(
-            f"the totals by name are unknown for {named('host', unknown)} (an older version): "
-            f"look for names that recur with --limit {LISTED_CLIENTS_MAX}"
-        )
 
 
 def _cells_of_total(total: NameTotal) -> list[str]:
@@ -121,20 +113,15 @@ def _cell_of_name(name: str) -> str:
     return (name if name.isprintable() else repr(name)) or "-"
 
 
-def _cost(client: ClientConnection) -> float:
-    """Return the figure to rank by. For a host that reports no cost, the traffic is a lower bound."""
-    return client.cost_per_second or cost_of(client.requests_per_second, client.bytes_per_second)
-
-
 def _cells_of(client: ClientConnection) -> list[str]:
     return [
         _cell_of_name(client.client_name),
         _cell_of_name(client.name),
         client.address,
-        "?" if client.cost_per_second is None else f"{client.cost_per_second:,.1f}",
+        f"{client.cost_per_second:,.1f}",
         f"{client.requests_per_second:,.1f}",
         format_size(round(client.bytes_per_second)),
-        "?" if client.polls is None else f"{client.polls:,}",
+        f"{client.polls:,}",
         f"{client.requests:,}",
         format_size(client.received_bytes),
         format_size(client.sent_bytes),

@@ -47,7 +47,7 @@ def locks_command(prefix: str, limit: int, as_json: bool, **target: Any) -> int:
     elif locks:
         print_rows(_COLUMNS, [_cells_of(lock) for lock in locks])
         if not all(lock.holder.client_name for lock in locks):
-            print("?: a new leader learns the client at the claim's next renewal; hosts up to 0.6.0 never do")
+            print("?: a new leader learns the client at the claim's next renewal")
     else:
         print("no locks found")
     if not is_complete:

@@ -109,7 +109,7 @@ def load_between(earlier: Sequence[HostReport], later: Sequence[HostReport], sec
     for report in later:
         for each in report.replicas:
             before = counts.get((report.host, each.shard))
-            if before is not None and each.reads is not None and each.reads >= before:
+            if before is not None and each.reads >= before:
                 reads[report.host, each.shard] = (each.reads - before) / seconds
     return Load(writes, reads)
 

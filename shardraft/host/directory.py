@@ -33,7 +33,6 @@ SAMPLE_US: Final = 5_000_000
 class _Peer:
     def __init__(self) -> None:
         self.is_linked = False
-        self.accepts_updates = False
         self.entries: tuple[DirectoryEntry, ...] | None = None
         """The learners below the peer. They outlast a link, because the peer may not notice that it broke."""
         self.received_version = 0
@@ -46,7 +45,7 @@ class DirectoryBuilder:
 
     def __init__(self, context: HostContext) -> None:
         self.directory: Directory | None = None
-        """None until all linked hosts have sent their learners, and so always beside a host of an earlier version."""
+        """None until all linked hosts have sent their learners."""
         self.deadline_us = 0
         self.descendants: tuple[DescendantAddress, ...] = ()
         self._outbox = context.outbox
@@ -64,13 +63,11 @@ class DirectoryBuilder:
         self.descendants = descendants
         self.schedule()
 
-    def peer_connected(self, host: HostId, accepts_updates: bool) -> None:
+    def peer_connected(self, host: HostId) -> None:
         peer = self._peers.setdefault(host, _Peer())
-        peer.is_linked, peer.accepts_updates = True, accepts_updates
+        peer.is_linked = True
         # The peer may have restarted, even on an empty disk, from which it counts its versions anew.
         peer.received_version = peer.acknowledged_version = peer.resend_us = 0
-        if not accepts_updates:
-            peer.entries = None
         self.schedule()
 
     def peer_disconnected(self, host: HostId) -> None:
@@ -80,7 +77,7 @@ class DirectoryBuilder:
 
     def received(self, host: HostId, update: DirectoryUpdate) -> None:
         peer = self._peers.get(host)
-        if peer is None or not peer.accepts_updates:
+        if peer is None:
             return
         if update.directory is None:
             if update.version == self._version:
@@ -99,9 +96,7 @@ class DirectoryBuilder:
         by_host = {entry.host: entry for peer in linked for entry in peer.entries or ()}
         by_host.update({entry.host: entry for entry in self._own.entries})
         self._pause_until_us = now_us + max(PAUSE_US_MIN, min(PAUSE_US_PER_LEARNER * len(by_host), SAMPLE_US))
-        if any(not peer.accepts_updates for peer in linked):
-            self.directory = None
-        elif 2 * (len(linked) + 1) <= len(voters):
+        if 2 * (len(linked) + 1) <= len(voters):
             self.directory = outdated(self.directory)  # A new one would miss most learners.
         elif voters and all(peer.entries is not None for peer in linked):
             self._publish(list(by_host.values()), now_us)
@@ -115,7 +110,7 @@ class DirectoryBuilder:
         if has_changed:
             self._own, self._version = own, self._version + 1
         for host, peer in self._peers.items():
-            if peer.is_linked and peer.accepts_updates and peer.acknowledged_version != self._version:
+            if peer.is_linked and peer.acknowledged_version != self._version:
                 if has_changed or now_us >= peer.resend_us:
                     peer.resend_us = now_us + RESEND_US
                     self._outbox.to_host(host, DirectoryUpdate(self._version, own))

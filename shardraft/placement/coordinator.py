@@ -20,7 +20,7 @@ from shardraft.placement.splits import finishing_request, starting_request
 from shardraft.placement.state import DOUBLINGS_MAX, ClusterState, ShardState, state_of
 from shardraft.requests.placement import FailedMove, HostReport, MoveRequest, map_to_push
 from shardraft.requests.splits import RecordSplitRequest, SplitRequest
-from shardraft.shards.marks import EXPECTATION_KINDS, without_remaining_time
+from shardraft.shards.marks import without_remaining_time
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, HostId, Index, ShardId
 
@@ -248,19 +248,15 @@ def _is_behind(reply: HostReport, shard_map: ShardMap) -> bool:
     own = reply.shard_map
     if own.epoch < shard_map.epoch:
         return True
-    marks = [mark for mark in shard_map.marks if reply.stores_expectations or mark.kind not in EXPECTATION_KINDS]
-    if without_remaining_time(own.marks) != without_remaining_time(marks) or any(
-        own.host_by_id(each.host) is None for each in shard_map.hosts
-    ):
+    if without_remaining_time(own.marks) != without_remaining_time(shard_map.marks):
         return True
-    if reply.stores_removals and (
-        own.removals != shard_map.removals
-        or any(own.host_by_id(host) and not shard_map.host_by_id(host) for host in shard_map.removed_hosts())
-    ):
+    if own.removals != shard_map.removals:
         return True
-    stores_labels = reply.leader_priority is not None
-    if stores_labels and any(own.label_of(each.host) != shard_map.label_of(each.host) for each in shard_map.hosts):
+    if any(own.host_by_id(host) and not shard_map.host_by_id(host) for host in shard_map.removed_hosts()):
         return True
+    for host in [each.host for each in shard_map.hosts]:
+        if own.host_by_id(host) is None or own.label_of(host) != shard_map.label_of(host):
+            return True
     elsewhere = {each.shard: each.membership for each in shard_map.shards if not each.membership.replica_on(reply.host)}
     is_left_over = any(report.shard in elsewhere for report in reply.replicas)
     return is_left_over or any(elsewhere.get(each.shard, each.membership) != each.membership for each in own.shards)

@@ -45,19 +45,13 @@ class EntryKind(IntEnum):
     EXPIRY = 4
     """Expires the sessions that were last used before the time in the payload (u64, microseconds of the log's time)."""
     KEY_EXPIRY = 5
-    """Deletes the keys that are due at this entry's time, up to the limits in the payload (``kv.expiries``).
-
-    Requires feature level 1.
-    """
+    """Deletes the keys that are due at this entry's time, up to the limits in the payload (``kv.expiries``)."""
     FOUNDING = 6
-    """Proposes the founding id of an upgraded cluster; only the first such entry has an effect.
-
-    Requires feature level 2.
-    """
+    """Proposes the founding id of an upgraded cluster; only the first such entry has an effect."""
     TRANSACTION = 7
-    """Steps of transactions across shards (``kv.transactions.steps``). Requires feature level 2."""
+    """Steps of transactions across shards (``kv.transactions.steps``)."""
     SPLIT = 8
-    """A step of a split (``kv.splits``). Requires feature level 2."""
+    """A step of a split (``kv.splits``)."""
 
 
 class EntryError(ValueError):

@@ -14,7 +14,7 @@ from shardraft.raft.entry import Entry
 from shardraft.types import Index, ReplicaId, ShardId, Term
 
 UNKNOWN_DELAY: Final = 0
-"""The ``timer_delay_ms`` of a host that has not measured it, such as one of version 0.5.0 or earlier."""
+"""The ``timer_delay_ms`` of a host that has not measured it."""
 TIMER_DELAY_MS_MAX: Final = 0xFFFF
 
 

@@ -108,7 +108,7 @@ class LeadershipTransfer:
     def _has_better_voters(self) -> bool:
         """Returns whether this leader and another voter are fit to lead, so that no drain needs a slow one.
 
-        A planner of version 0.5.0 or earlier knows nothing of slow hosts, and would otherwise undo a handover.
+        A planner whose reports predate a handover would otherwise undo it.
         """
         is_fit = self._own_fitness(self._leader.raft.is_slow) is Fitness.FIT
         return is_fit and any(self.is_fit(each) for each in self._active_voters())

@@ -50,9 +50,9 @@ class ClientConnection:
     """In both directions."""
     client_name: str = ""
     """The name that the router gave itself. Unlike ``name``, it is not verified."""
-    polls: int | None = None
-    """The open polls of watches and in-memory replicas. None from hosts up to version 0.6.0, as is the cost."""
-    cost_per_second: float | None = None
+    polls: int = 0
+    """The open polls of watches and in-memory replicas."""
+    cost_per_second: float = 0.0
     """An estimate of the host's work, including the rows walked, as an equivalent rate of small requests."""
 
 
@@ -94,7 +94,7 @@ class ClientsReply(AdminReply):
     """The number of client connections, including those that are not listed."""
     connections: tuple[ClientConnection, ...]
     names: tuple[NameTotal, ...] = ()
-    """The names with the most connections or polls, among all connections. Empty from hosts up to version 0.6.0."""
+    """The names with the most connections or polls, among all connections."""
 
 
 KINDS: Final[list[RequestKind]] = [RequestKind("clients", ClientsRequest, ClientsReply, Right.ADMINISTER)]

@@ -34,7 +34,7 @@ class HostReportRequest(AdminRequest):
 REJOIN_REPORT_REQUEST: Final = HostReportRequest(1, 0xFFFF_FFFF)
 """The request with which a host collects reports to rejoin after its disk was emptied.
 
-Hosts answer it even at feature level 0, because the level cannot rise until the emptied host has rejoined.
+Its ``shard`` tells the receiver that the sender is no placement coordinator.
 """
 
 
@@ -132,8 +132,8 @@ class ReplicaReport:
     """The remaining time before the planner may split the shard again after a cancelled split."""
     split_obstacle: str = ""
     """Why the replica cancelled the last split that it attempted as the leader; empty if that split succeeded."""
-    reads: int | None = None
-    """The keys and the pages of scans that clients have requested from this replica; None up to version 0.6.0."""
+    reads: int = 0
+    """The keys and the pages of scans that clients have requested from this replica."""
 
 
 @attrs.frozen(slots=True)
@@ -159,21 +159,16 @@ class HostReport(AdminReply):
     split.
     """
     level: int = 0
-    """The feature level in use; 0 from version 0.1.0."""
-    leader_priority: int | None = None
-    """None before version 0.4.0. Such a host also stores no host labels."""
+    """The feature level in use."""
+    leader_priority: int = LEADER_PRIORITY_DEFAULT
     busy_percent: int | None = None
     """The share of the last ``load_window_ms`` for which the main loop was busy; None if unknown."""
     sustained_percent: int = 0
     """The share of CPU time that may justify a split (``BusyTime.sustained_percent``)."""
-    stores_removals: bool = False
-    """Whether the host stores ``ShardMap.removals``; False up to version 0.4.0."""
     is_throttled: bool = False
-    """Whether the host gets too little CPU time to lead, or is busy with its restart; False up to version 0.5.0."""
+    """Whether the host gets too little CPU time to lead, or is busy with its restart."""
     has_slow_disk: bool = False
-    """Whether recent log syncs took longer than ``election_timeout_ms``; False up to version 0.5.0."""
-    stores_expectations: bool = False
-    """Whether the host stores the marks of ``EXPECTATION_KINDS``; False up to version 0.6.0."""
+    """Whether recent log syncs took longer than ``election_timeout_ms``."""
 
 
 def latest_intent(replies: Sequence[HostReport]) -> tuple[Split, ...]:
@@ -197,10 +192,9 @@ def _known_splits(replies: Sequence[HostReport]) -> tuple[Split, ...]:
 
 def _reported_label(reply: HostReport, stored: HostLabel) -> HostLabel:
     """Return the label of the reporting host, with a new version if it differs from the ``stored`` one."""
-    priority = LEADER_PRIORITY_DEFAULT if reply.leader_priority is None else reply.leader_priority
-    if (reply.domain, priority) == (stored.domain, stored.leader_priority):
+    if (reply.domain, reply.leader_priority) == (stored.domain, stored.leader_priority):
         return stored
-    return HostLabel(reply.host, stored.version + 1, reply.domain, priority)
+    return HostLabel(reply.host, stored.version + 1, reply.domain, reply.leader_priority)
 
 
 def map_of(replies: Sequence[HostReport]) -> ShardMap:

@@ -36,7 +36,7 @@ def trust_gauges(fingerprints: Iterable[bytes]) -> dict[str, int]:
 
 
 def trusted_in(gauges: Mapping[str, int], prefix: str = "") -> set[str]:
-    """Return the beginning of each trusted CA's fingerprint. Empty means unknown, as up to version 0.7.0."""
+    """Return the beginning of each trusted CA's fingerprint."""
     return _suffixes(gauges, prefix + _TRUSTED)
 
 

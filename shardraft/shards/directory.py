@@ -20,7 +20,7 @@ class DirectoryEntry:
     endpoint: str
     tier: int
     parts: int = 0
-    """The number of parts of the learner; 0 if it is undivided, or a learner of an earlier version has reported it."""
+    """The number of parts of the learner; 0 if it is undivided."""
 
 
 @attrs.frozen(slots=True)

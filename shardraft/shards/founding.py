@@ -63,7 +63,7 @@ class Directory:
 
 @attrs.frozen(slots=True, kw_only=True)
 class PeerIdentity:
-    """The identity that a host or learner presents in its hello. Versions before 0.2.0 present none."""
+    """The identity that a host or learner presents in its hello."""
 
     founding_id: bytes = b""
     directory: Directory = attrs.field(factory=Directory)

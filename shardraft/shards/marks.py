@@ -15,11 +15,11 @@ MARKS_MAX: Final = 4096
 MAINTENANCE_MS_MAX: Final = 30 * 86_400_000
 """The longest maintenance period. A host that will be down for longer must be drained instead."""
 DRAIN_LOST: Final = 2
-"""The value of a ``DRAIN`` mark for a host that ``recover`` fenced. Older versions read it as an ordinary drain."""
+"""The value of a ``DRAIN`` mark for a host that ``recover`` fenced."""
 DRAIN_REMOVED: Final = 3
 """The least value of a ``DRAIN`` mark that ``member remove`` sets, which adds a number of machines.
 
-``machines.machines_to_record`` gives that number. Older versions pass the value on, and read it as an ordinary drain.
+``machines.machines_to_record`` gives that number.
 """
 
 
@@ -39,7 +39,7 @@ class MarkKind(IntEnum):
 
 
 EXPECTATION_KINDS: Final = (MarkKind.EXPECTED_LEARNER, MarkKind.EXPECTED_ARCHIVE)
-"""The kinds that ``shardraft expect`` sets. Versions up to 0.6.0 drop such marks."""
+"""The kinds that ``shardraft expect`` sets."""
 
 
 @attrs.frozen(slots=True)

@@ -177,7 +177,7 @@ class ShardMap:
         host, the address in the base map wins. Configurations are not merged if the epochs differ and the base map has
         no splits. Each host gets its newer label and removal record, and ``departed_hosts`` are left out.
 
-        The expectations are merged too, because the base map may come from a version that drops them.
+        The expectations are merged too, because the base map may not have received them yet.
         """
         later, earlier = (other, self) if other.epoch > self.epoch else (self, other)
         joined = later.with_hosts(earlier.hosts).with_removals(earlier.removals)

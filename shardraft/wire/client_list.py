@@ -21,8 +21,8 @@ def encode_clients(reply: ClientsReply) -> bytes:
         item.receivedBytes, item.sentBytes = each.received_bytes, each.sent_bytes
         item.requestsPerSecond, item.bytesPerSecond = each.requests_per_second, each.bytes_per_second
         item.clientName = each.client_name
-        item.polls = -1 if each.polls is None else each.polls
-        item.costPerSecond = -1.0 if each.cost_per_second is None else each.cost_per_second
+        item.polls = each.polls
+        item.costPerSecond = each.cost_per_second
     if reply.names:
         for item, total in zip(body.init("names", len(reply.names)), reply.names, strict=True):
             item.name, item.isCertificate = total.name, total.is_certificate
@@ -40,8 +40,8 @@ def decode_clients(request_id: int, reader: Any) -> ClientsReply:
     connections = [
         ClientConnection(
             item.address, item.name, item.serial, item.role, item.connectedMs, item.requests, item.receivedBytes,
-            item.sentBytes, item.requestsPerSecond, item.bytesPerSecond, item.clientName,
-            None if item.polls < 0 else item.polls, None if item.costPerSecond < 0 else item.costPerSecond,
+            item.sentBytes, item.requestsPerSecond, item.bytesPerSecond, item.clientName, item.polls,
+            item.costPerSecond,
         )
         for item in reader.connections
     ]  # fmt: skip

@@ -42,11 +42,11 @@ def encode_report(reply: HostReport) -> bytes:
     body.host, body.uptimeMs, body.domain = reply.host, reply.uptime_ms, reply.domain
     body.diskBytes, body.freeBytes, body.manualMs = reply.disk_bytes, reply.free_bytes, reply.manual_ms
     body.intent, body.level = intent, reply.level
-    body.leaderPriority = -1 if reply.leader_priority is None else reply.leader_priority
+    body.leaderPriority = reply.leader_priority
     body.busyPercent = -1 if reply.busy_percent is None else reply.busy_percent
-    body.sustainedPercent, body.storesRemovals = reply.sustained_percent, reply.stores_removals
+    body.sustainedPercent = reply.sustained_percent
     body.isThrottled, body.hasSlowDisk = reply.is_throttled, reply.has_slow_disk
-    body.storesExpectations = reply.stores_expectations
+    body.storesRemovals = body.storesExpectations = True
     write_shard_map(body.init("shardMap"), reply.shard_map)
     _write_config(body.init("config"), reply.config)
     for builder, report in zip(body.init("replicas", len(reply.replicas)), reply.replicas, strict=True):
@@ -79,13 +79,11 @@ def decode_report(request_id: int, reader: Any) -> HostReport:
         tuple([FailedMove(each.host, max(1, each.times), each.agoMs) for each in reader.setbacks]),
         decode_splits(reader.intent),
         reader.level,
-        None if reader.leaderPriority < 0 else reader.leaderPriority,
+        reader.leaderPriority,
         None if reader.busyPercent < 0 else reader.busyPercent,
         reader.sustainedPercent,
-        reader.storesRemovals,
         reader.isThrottled,
         reader.hasSlowDisk,
-        stores_expectations=reader.storesExpectations,
     )
 
 
@@ -139,7 +137,7 @@ def _write_report(builder: Any, report: ReplicaReport) -> None:
     builder.measuredBytes, builder.isMeasuring = report.measured_bytes, report.is_measuring
     builder.middle, builder.loadBoundary = report.middle, report.load_boundary
     builder.togetherMs, builder.retryMs = report.together_ms, report.retry_ms
-    builder.reads = -1 if report.reads is None else report.reads
+    builder.reads = report.reads
     if report.split_obstacle:
         builder.splitObstacle = report.split_obstacle
     if report.operations_per_second is not None:
@@ -175,7 +173,7 @@ def _read_report(reader: Any) -> ReplicaReport:
         reader.togetherMs,
         reader.retryMs,
         reader.splitObstacle,
-        reads=None if reader.reads < 0 else reader.reads,
+        reads=reader.reads,
     )
 
 

@@ -4,12 +4,10 @@ from collections import Counter
 
 import pytest
 
-from shardraft.errors import TooStale, Unavailable
+from shardraft.errors import TooStale
 from shardraft.host.events import DiskSpace
-from shardraft.host.reads.stuck import STALE_READER_US, StuckRefusals
 from shardraft.learner.learner import STUCK_US
 from shardraft.requests import Consistency
-from shardraft.requests.error_texts import Reason, with_reason
 from shardraft.sim.network import both_ways
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.freshness import Demand
@@ -93,19 +91,6 @@ def test_a_read_that_reaches_only_a_paused_learner_fails_as_too_stale():
     assert isinstance(call.error, TooStale)
     assert "cannot advance" in str(call.error)
     assert read(cluster, client, 1, Consistency.STALE) == {101: 1}
-
-
-def test_every_second_refusal_is_unavailable_unless_the_connection_makes_stale_reads():
-    refusals, stuck = StuckRefusals(), with_reason(Reason.LEARNER_STUCK, TooStale())
-
-    def kinds(now_us, error=stuck):
-        return [type(refusals.error_for(7, 1, error, now_us)) for _ in range(3)]
-
-    assert kinds(0, TooStale()) == [TooStale] * 3
-    assert kinds(0) == [TooStale, Unavailable, TooStale]
-    refusals.stale_read(7, 0)
-    assert kinds(STALE_READER_US - 1) == [TooStale] * 3
-    assert kinds(STALE_READER_US) == [Unavailable, TooStale, Unavailable]
 
 
 def resume(cluster, node):

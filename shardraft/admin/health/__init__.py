@@ -28,7 +28,7 @@ health_of needs_planner_state
 
 
 def __getattr__(name: str) -> Any:
-    """Earlier programs and their pickles look up these names here. An eager import would be circular."""
+    """Stored pickles look up these names here. An eager import would be circular."""
     if name not in _EXPORTS.split():
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(_import_lazily(f"{__name__}.verdict"), name)

@@ -27,17 +27,10 @@ class Shortage:
 
 
 def connection_shortages(view: ClusterView) -> list[Shortage] | None:
-    """Return the worst shortage of each host that has one, largest first. None if no host reports its limit."""
+    """Return the worst shortage of each host that has one, largest first. None until all report their limits."""
     gauges = {reply.host: dict(reply.counters) for reply in view.hosts}
-    reporting = {host: each for host, each in gauges.items() if "connections" in each and "connections_max" in each}
-    if not reporting:
+    if not gauges or not all("connections" in each and "connections_max" in each for each in gauges.values()):
         return None
-    # Hosts up to version 0.3.0 report neither gauge. They are more likely as busy as the others than idle.
-    assumed = {
-        "connections": max(each["connections"] for each in reporting.values()),
-        "connections_max": min(each["connections_max"] for each in reporting.values()),
-    }
-    gauges = {host: reporting.get(host, assumed) for host in gauges}
     leaders = {shard.leader for shard in view.shards}
     worst: dict[HostId, Shortage] = {}
     for name, lost in _survivable_losses(view):
@@ -96,15 +89,12 @@ def _connections_added(view: ClusterView, gauges: Mapping[HostId, Mapping[str, i
     - A program that uses several shards is connected to the other leaders already.
     - The other programs, such as watchers, can use any replica. They spread evenly.
     """
-    leaders = {shard.leader for shard in view.shards}
     renewing = others = 0
     for reply in view.hosts:
         if reply.host in lost:
             own = gauges[reply.host]
             clients = _clients_of(reply, own["connections"], peers=len(view.hosts) - 1)
-            # Hosts up to version 0.6.0 do not classify their clients. The processes of one machine may all have the
-            # same clients, so their sum would be a false alarm.
-            own_renewing = own.get("connections_renewing", clients // len(lost) if reply.host in leaders else 0)
+            own_renewing = own.get("connections_renewing", 0)
             renewing += own_renewing
             others += max(0, clients - own_renewing - own.get("connections_multi_shard", 0))
     return renewing + others // max(1, len(view.hosts) - len(lost))

@@ -122,8 +122,7 @@ def _of_resource(reply: StatusReply, gauges: Mapping[str, int], resource: _Resou
 
 
 def _quota(reply: StatusReply, gauges: Mapping[str, int]) -> Iterator[Finding]:
-    # Earlier versions report only the quota.
-    used, limit = gauges.get("state_used_bytes"), gauges.get("state_limit_bytes", gauges.get("state_quota_bytes"))
+    used, limit = gauges.get("state_used_bytes"), gauges.get("state_limit_bytes")
     if used is not None and limit is not None and _is_near(used, limit):
         amounts = f"{size_in_words(used)} of the {size_in_words(limit)}"
         reason = f"{_name_of(reply)} uses {amounts} that its quota allows (state_bytes_max); {_consequence(reply)}"

@@ -35,7 +35,7 @@ def unreachable_ranges(view: ClusterView, state: ClusterState | None) -> tuple[s
 
 
 def fenced_hosts(view: ClusterView) -> set[HostId]:
-    """Return the hosts that ``recover`` has fenced. Hosts of 0.2.0 report them only in the marks of their maps."""
+    """Return the hosts that ``recover`` has fenced. The marks of the map also name those that others fenced."""
     marks = view.shard_map.marks if view.shard_map else ()
     fenced = {mark.host for mark in marks if mark.kind is MarkKind.DRAIN and mark.value == DRAIN_LOST}
     return fenced.union(*[reply.fenced for reply in view.hosts]) - {reply.host for reply in view.hosts}

@@ -1,6 +1,6 @@
 """The health warnings about slow disks, throttled processes, overload and connection storms.
 
-Each process judges itself, and reports the result among the counters of its status. Versions up to 0.5.0 report none.
+Each process judges itself, and reports the result among the counters of its status.
 
 See docs/troubleshooting/slowness.md.
 """

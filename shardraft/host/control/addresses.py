@@ -187,7 +187,7 @@ class AddressBook:
     def _is_member_again(self, host: HostId, pushed: ShardMap) -> bool:
         """Returns whether ``pushed`` has the removed ``host`` in a configuration that is not known to be outdated.
 
-        A coordinator of version 0.4.0 does not pass a readmission on, and a shard's member must never be locked out.
+        A readmission may not have reached this host, and a shard's member must never be locked out.
         """
         known = {each.shard: each.membership_index for each in self.present_shards()}
         return any(each.membership_index >= known.get(each.shard, 0) for each in pushed.shards_on(host))

@@ -4,7 +4,6 @@
 on comparing the clocks of two hosts.
 
 - ``proofs``: an upper bound on the age of each replica's state, and the reads that wait for a bound or a token.
-- ``stuck``: the errors with which a learner that cannot advance refuses those reads.
 - ``catch_up``: when a new replica begins to serve reads.
 - ``answerable``: the queue of reads that no longer wait, which limits the work of each turn.
 - ``queue``: the order of those reads, and which of them an overloaded host refuses.

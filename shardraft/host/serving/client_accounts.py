@@ -35,7 +35,7 @@ class ClientAccount:
 
     def __init__(self, name: str, address: str) -> None:
         self.name = name
-        """The router's ``client_name``; empty up to version 0.6.0."""
+        """The router's ``client_name``."""
         self.address = address
         self.work_bytes = 0
         """The work beyond the fixed cost of the requests, as an equivalent number of bytes copied."""
