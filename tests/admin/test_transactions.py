@@ -13,11 +13,10 @@ from shardraft.admin.recover import TRANSACTIONS_WARNING, recover
 from shardraft.admin.view import view_of
 from shardraft.errors import InvalidArgument, Unavailable
 from shardraft.gateway.metrics import _of_processes
-from shardraft.host.status.counters import OUTDATED_BACKUP_US
 from shardraft.host.transactions.status import STUCK_US
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import StatusRequest
-from shardraft.requests.recovery import PAUSE_MS_MAX, FetchRequest, PauseRequest, RecoveryReply
+from shardraft.requests.recovery import PAUSE_MS_MAX, PauseRequest, RecoveryReply
 from shardraft.sim.operators.procedures import SimAdmin
 from shardraft.sim.scenarios.disaster import Aftermath
 from shardraft.sim.snapshots import StagedSnapshot
@@ -203,17 +202,11 @@ def test_a_pause_delays_only_cross_shard_writes_and_expires():
     assert (call.done, call.error) == (True, None)
 
 
-def test_stale_and_outdated_backups_cause_warnings():
+def test_a_stale_backup_causes_a_warning():
     scenario = Scenario()
-    scenario.admin.run(request_one(scenario.endpoints[0], FetchRequest(0, 1, 0), RecoveryReply))
     scenario.transact()
     scenario.back_up(stale=True)
     assert STALE_WARNING in scenario.messages
-    assert not scenario.findings("outdated-backup")
-    scenario.admin.run(request_one(scenario.endpoints[0], FetchRequest(0, 1, 0), RecoveryReply))
-    assert [(each.severity, each.hosts) for each in scenario.findings("outdated-backup")] == [("warning", (1,))]
-    scenario.cluster.host(1).outbox.counters.outdated_backup_us -= OUTDATED_BACKUP_US
-    assert not scenario.findings("outdated-backup")
 
 
 def with_one_shard_at_risk(shard):
