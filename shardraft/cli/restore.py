@@ -29,7 +29,7 @@ from shardraft.cli.sources import warn_if_stale
 from shardraft.cli.terminal import logged_progress
 from shardraft.config import Limits
 from shardraft.errors import StorageError
-from shardraft.local.layout import LayoutOptions, ensure_layout
+from shardraft.local.layout import LOOPBACK, LayoutOptions, ensure_layout
 from shardraft.local.sizes import PROCESSES_MAX
 from shardraft.reporting import size_in_words
 from shardraft.requests.admin import named
@@ -46,6 +46,8 @@ from shardraft.types import NO_HOST, Endpoint, HostId
 
 _LOCAL_HOST: Final = 1
 """The id of the only host of a local store."""
+_LOCAL_ENDPOINT: Final = Endpoint(LOOPBACK, 1)
+"""A placeholder until the store's first start. The backup's address could lead clients to the original cluster."""
 
 
 @click.command("restore")
@@ -57,7 +59,7 @@ _LOCAL_HOST: Final = 1
     metavar="DIR",
     help="An empty directory. Without --id, each host gets a subdirectory in it.",
 )
-@click.option("--local", is_flag=True, help="Restore a local store: DIR is the path to give to open_local.")
+@click.option("--local", is_flag=True, help="Restore as a local store: DIR is the path to give to open_local.")
 @single_option("--id", "host", type=positive_id, metavar="N", help="Restore this host only.")
 @click.option(
     "--processes",
@@ -123,8 +125,6 @@ def restore_command(
         check_vacant(data_dir, host or NO_HOST)
     backup = checked_backup(path)
     warn_if_stale(backup, KeyRange())
-    if local and [each.host for each in backup.shard_map.hosts] != [_LOCAL_HOST]:
-        raise click.UsageError("this is the backup of a cluster, not of a local store: use --id without --local")
     existing = nearest_existing(data_dir)
     if data_dir != given:
         given.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -132,6 +132,8 @@ def restore_command(
         partitioning = backup.shard_map.partitioning.name.lower()
         layout = ensure_layout(data_dir, LayoutOptions(wanted["hosts"], len(backup.shards), partitioning=partitioning))
         peers = [(node.host, node.endpoint) for node in layout.hosts]
+    elif local:
+        peers = [(_LOCAL_HOST, _LOCAL_ENDPOINT)]
     addresses = _addresses(peers, processes) or list(backup.shard_map.hosts)
     ids = [node.host for node in addresses]
     if host is not None and host not in ids:
