@@ -20,7 +20,6 @@ NEEDED: Final = ("anyio", "attrs", "cryptography", "pycapnp", "websockets")
 """The project's dependencies that the client needs. The router imports trio only in an application that runs trio."""
 FOR_TRIO: Final = ("anyio", "outcome", "trio")
 """The dependencies of the extra ``shardraft-client[trio]``."""
-_GATEWAY_EXTRA: Final = "uvloop"
 _SHARED: Final = ("requires-python", "license", "license-files", "keywords")
 _PYINSTALLER_GROUP: Final = "pyinstaller40"
 
@@ -37,7 +36,7 @@ def make_wheel(root: Path, into: Path) -> Path:
         ],
         "entry-points": {_PYINSTALLER_GROUP: full_project["entry-points"][_PYINSTALLER_GROUP]},
         "optional-dependencies": {
-            **{name: lines for name, lines in full_project["optional-dependencies"].items() if name != _GATEWAY_EXTRA},
+            **full_project["optional-dependencies"],
             "trio": [line for line in full_project["dependencies"] if line.startswith(FOR_TRIO)],
         },
     }

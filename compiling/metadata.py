@@ -16,8 +16,8 @@ _SOURCE_FILES: Final = ("pyproject.toml", "hatch_build.py")
 
 
 def must_compile() -> bool:
-    """Returns whether to fail rather than fall back to plain Python. Scripts for 0.1.0 set the second variable."""
-    return _is_set("SHARDRAFT_REQUIRE_COMPILED") or _is_set("HATCH_BUILD_HOOKS_ENABLE")
+    """Returns whether to fail rather than fall back to plain Python."""
+    return _is_set("SHARDRAFT_REQUIRE_COMPILED")
 
 
 def why_not_compile() -> str:

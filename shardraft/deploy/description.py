@@ -248,7 +248,7 @@ class Description:
         return placed
 
     def encode(self) -> bytes:
-        # Version 0.6.0 refuses a file with a field that it does not know.
+        # Stored deployments omit these defaults, and writing them would change the file.
         defaults = {"voters": VOTERS_DEFAULT, "data_dir": "", "archive_dir": ""}
         omitted = [name for name, default in defaults.items() if getattr(self, name) == default]
         return encode_document(self, FORMAT, omitted)

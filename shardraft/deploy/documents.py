@@ -14,7 +14,7 @@ from shardraft.errors import InvalidArgument
 Document = TypeVar("Document")
 
 OPTIONAL: Final = {"is_optional": True}
-"""The metadata of a field that is omitted while it has its default, because earlier versions refuse unknown fields."""
+"""The metadata of a field that is omitted while it has its default, so that adding the field changes no stored file."""
 _KINDS: Final = {str: "a string", int: "a whole number", float: "a number", bool: "true or false"}
 
 

@@ -12,7 +12,7 @@ from shardraft.deploy.manifest import GATEWAY
 
 FORMAT: Final = 1
 HISTORY: Final = Path(GATEWAY, "history.json")
-"""Version 0.6.0 refuses new fields in the manifest, and restarts the service for a changed file beside the manifest."""
+"""It is among the gateway's credentials, where a changed file does not restart the service."""
 
 
 @attrs.frozen(slots=True, kw_only=True)
@@ -30,7 +30,7 @@ class History:
 
 
 def read_history(path: Path) -> History:
-    """Read a history, which is empty if version 0.6.0 wrote the directory. Raises ``InvalidArgument``."""
+    """Read a history, which is empty if the directory has none. Raises ``InvalidArgument``."""
     try:
         return read_document(path, History, FORMAT)
     except FileNotFoundError:

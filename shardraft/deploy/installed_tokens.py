@@ -47,7 +47,7 @@ def token_steps(data: bytes, history: History, config_dir: Path, manifest: Manif
     """Yield the steps that install the token file ``data``. ``history`` is that of the directory."""
     path, record = config_dir / TOKENS, read_token_record(config_dir)
     offered, held = decode_tokens(data, path), _read_usable(path)
-    # Version 0.6.0 installs a history, but keeps no record.
+    # A machine may have an installed history, but no record yet.
     revoked = {*record.revoked, *history.revoked_tokens, *read_history(config_dir / HISTORY).revoked_tokens}
     if held is not None:
         revoked |= set(record.installed) - set(_hashes(held))

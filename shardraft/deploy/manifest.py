@@ -81,7 +81,7 @@ class Manifest:
         return f"{self.name}.env"
 
     def encode(self) -> bytes:
-        # Version 0.6.0 refuses a file with a field that it does not know.
+        # Stored manifests omit these defaults, and a changed file would cause an install.
         return encode_document(self, FORMAT, [name for name in ("data_dir", "archive_dir") if not getattr(self, name)])
 
 

@@ -33,6 +33,8 @@ from shardraft.wire.hello import Purpose
 from shardraft_router.blocking import Router, open_router
 
 REQUEST_SECONDS: Final = 5.0
+_TOO_OLD: Final = "too old"
+"""A part of the router's reason for refusing a host below ``CLIENT_LEVEL_MIN``."""
 
 
 class Observer:
@@ -83,6 +85,10 @@ class Observer:
     def view(self) -> ClusterView:
         with self._router(self._host_endpoints()) as router:
             return router.admin.view(learners=False)
+
+    def too_old_hosts(self) -> list[str]:
+        """Return the endpoints of the running hosts that the router refuses because of their version."""
+        return [each.endpoint for each in self.view().unreachable if _TOO_OLD in each.reason]
 
     def knows_leader(self) -> bool:
         """Returns whether a process reports a leader, which proves that it belongs to a cluster."""

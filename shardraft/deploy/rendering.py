@@ -83,7 +83,7 @@ def _membership_options(description: Description, machine: Machine) -> dict[str,
         # With the deployment's id in its token, a host refuses data that another cluster has left on its disk.
         token = f"{description.name}-{description.id}"
         founding = {"PEER": ",".join(description.peers), "SHARDS": str(description.shards), "CLUSTER": token}
-        # Version 0.6.0 does not know this variable, and an unchanged file needs no install.
+        # Stored files omit the default, and a changed file would cause an install.
         voters = "" if description.voters == VOTERS_DEFAULT else str(description.voters)
         return {**founding, "VOTERS": voters, **common}
     others = [host for host in description.oldest_hosts if host.id != machine.id]

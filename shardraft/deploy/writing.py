@@ -95,7 +95,7 @@ class Writer:
         return read_history(path if path.exists() else copy)
 
     def _write_history(self, machine: Machine, history: History) -> None:
-        # An unchanged directory of version 0.6.0 gets no file, because that would call for an install.
+        # An unchanged directory without a history gets no file, because that would call for an install.
         if history != History():
             for path in self._history_paths(machine):
                 write_file(path, history.encode())

@@ -35,13 +35,11 @@ class ScriptedMachine(Machine):
     def __init__(self, root):
         super().__init__(root)
         self.verdicts, self.safe_stops, self.safe_stops_max, self.has_leader = [], 0, 2, False
-        self.deleted_program = self.program_without_check = None
+        self.deleted_program = None
 
     def run(self, *command):
         if self.deleted_program in command:
             raise Conflict("the program does not exist")
-        if self.program_without_check in command:
-            raise Conflict("No such option: --check-start")
         if command[0] == "systemd-run":
             self.properties = [each.split("=", 2)[1:] for each in command if each.startswith("--property=")]
             settings = dict(self.properties)
@@ -180,10 +178,17 @@ def test_a_failed_upgrade_restores_the_options_and_only_a_version_that_can_run(
     assert [path.read_text() for path in member.unit_dir.iterdir()] == [unit_text(UNIT, program)]
 
 
-def test_a_failed_upgrade_returns_to_a_version_that_has_no_start_check(deployment, member):
-    member.verdicts, member.program_without_check = [STOPPED], EXAMPLE_PROGRAM
-    with pytest.raises(Conflict, match="The former version and options are back"):
-        member.install(deployment / HOST, force=False, program=NEW_PROGRAM)
+@pytest.mark.parametrize("force", [False, True])
+def test_an_upgrade_beside_a_host_that_is_too_old_stops_nothing(deployment, member, monkeypatch, force):
+    monkeypatch.setattr(Observer, "too_old_hosts", lambda _: ["10.0.0.2:7400"])
+    before = member.files()
+    with pytest.raises(Conflict, match=r"10\.0\.0\.2:7400 runs shardraft 0\.8\.0 or earlier.*systemctl stop"):
+        member.install(deployment / HOST, force=force, program=NEW_PROGRAM)
+    assert (member.files(), member.verbs, member.safe_stops) == (before, [], 0)
+
+    member.units[UNIT] = attrs.evolve(member.units[UNIT], state="inactive")
+    member.install(deployment / HOST, force=force, program=NEW_PROGRAM)
+    assert member.verbs == ["restart"]
 
 
 def test_a_later_failure_does_not_undo_a_forced_upgrade(deployment, member):

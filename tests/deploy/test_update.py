@@ -325,7 +325,7 @@ def test_the_expect_commands_follow_the_learners_and_the_archiver(prod, capsys):
 
 @pytest.mark.slow
 def test_compression_changes_only_the_named_learner_and_can_be_turned_off(prod):
-    assert "compress" not in (prod / "cluster.json").read_text()  # Earlier versions refuse unknown fields.
+    assert "compress" not in (prod / "cluster.json").read_text()  # A default changes no stored file.
     assert listed(update_deployment(prod, Changes(compress=["10.0.0.4"]))) == ["10.0.0.4"]
     assert run(["deploy", "update", str(prod), "--compress", "10.0.0.5"]) == 0
     paths = [prod / each / read_manifest(prod / each).environment_file for each in MACHINES[3:]]

@@ -1,0 +1,9 @@
+import pytest
+
+from shardraft.deploy.observer import Observer
+
+
+@pytest.fixture(autouse=True)
+def without_version_requests(monkeypatch):
+    """The machines of these tests do not exist, so nothing may ask them. ``tests/upgrade`` asks real hosts."""
+    monkeypatch.setattr(Observer, "too_old_hosts", lambda _: [])
