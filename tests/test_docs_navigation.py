@@ -64,10 +64,6 @@ def test_the_home_page_has_the_examples_and_the_picture_of_the_readme_but_no_con
     assert "Troubleshooting" in set(headings(INDEX)) - set(headings(home))
 
 
-def test_the_site_offers_the_history_as_a_download():
-    assert navigation.site_source("page", "[old](../HISTORY.md#renamed)") == "[old](path:../HISTORY.md)"
-
-
 def test_a_build_removes_the_page_of_a_renamed_section(tmp_path):
     for title in ("Before", "After"):
         (tmp_path / "index.md").write_text(f"{navigation.CONTENTS_MARKER}\n## {title}\n\n[Page](page.md)\n")

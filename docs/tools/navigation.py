@@ -45,8 +45,6 @@ def children(name: str, text: str) -> list[str]:
 
 def site_source(name: str, text: str) -> str:
     """Return a page as Sphinx should read it: without the contents, and with a hidden toctree of its children."""
-    # Sphinx takes a link to any Markdown file for a page of the site. The scheme "path" makes it a download.
-    text = re.sub(r"\]\(([./]+HISTORY\.md)[^)]*\)", r"](path:\1)", text)
     if not (pages := children(name, text)):
         return text
     return "\n".join([text.partition(CONTENTS_MARKER)[0], "```{toctree}", ":hidden:", "", *pages, "```\n"])

@@ -35,7 +35,7 @@ def level_command(
 
     \b
     shardraft level
-    shardraft level --hold 0
+    shardraft level --hold 6
     shardraft level --release
 
     The feature level rises once all voter hosts run a new version. That enables the new features, and hosts can no

@@ -27,6 +27,9 @@ def shrink_command(data_dir: Path, as_json: bool) -> int:
     A running host reuses that space for new keys, but its state file never shrinks. This command rewrites the file,
     and needs as much free space as the live keys take. It is safe to interrupt, and the files keep their owner.
 
+    Like a start of the host, it migrates a data directory of an earlier version, which that version may then refuse.
+    So during an upgrade, run it only on hosts that have already started with this version.
+
     The log keeps its size. As an optional last step, run shardraft compact once all hosts are running again. That
     destroys the history for undoing mistakes and for resuming watches.
 
