@@ -19,7 +19,7 @@ import anyio
 
 import shardraft_router
 from shardraft import testing
-from shardraft_router import ShardraftError, UnconditionalWriteWarning, blocking
+from shardraft_router import ShardraftError, blocking
 from tests.arguments.surface import Caller, public_calls, resolved
 from tests.arguments.values import ODD, equivalents
 
@@ -101,7 +101,6 @@ class Sweep:
 
     def run(self):
         with testing.cluster(hosts=1, shards=2) as cluster, warnings.catch_warnings():
-            warnings.simplefilter("ignore", UnconditionalWriteWarning)
             warnings.filterwarnings("ignore", ".* cache file", RuntimeWarning)
             anyio.run(self._run, cluster.endpoints[0], backend="trio" if self._client == "trio" else "asyncio")
         return self

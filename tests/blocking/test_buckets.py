@@ -21,7 +21,6 @@ from shardraft_router.blocking import (
     Keep,
     Put,
     Stale,
-    UnconditionalWriteWarning,
 )
 
 
@@ -72,7 +71,8 @@ def test_if_unchanged_refuses_anything_but_a_reading(router):
     assert router.get("unwritten") is None
 
 
-def test_if_revision_none_writes_and_warns_once_at_the_callers_line(router):
+def test_if_revision_none_is_refused_before_anything_is_written(router):
+    revision = router.put("{none}", b"old")
     with router.lock("none", ttl_seconds=60) as lease:
         for write in (
             lambda: router.put("{none}", b"", if_revision=None),
@@ -83,19 +83,41 @@ def test_if_revision_none_writes_and_warns_once_at_the_callers_line(router):
             lambda: lease.put("{none}", b"", if_revision=None),
             lambda: router.bucket("{none}").put("", 1, if_revision=None),
         ):
-            with pytest.warns(UnconditionalWriteWarning, match="if_unchanged") as warned:
+            with pytest.raises(TypeError, match=r"if_unchanged=reading.*UNCONDITIONAL"):
                 write()
-            assert [warning.filename for warning in warned] == [__file__]
-    assert router.get("{none}") == b"1"
+    reading = router.read("{none}")
+    assert (reading.revision, reading.ttl_seconds) == (revision, None)
 
 
-def test_unambiguous_conditions_do_not_warn(router, recwarn):
+def test_of_two_buyers_who_read_an_absent_key_only_one_succeeds(router):
+    reading = router.read("seat")
+    router.put("seat", b"ann", if_unchanged=reading)
+    with pytest.raises(Conflict):
+        router.put("seat", b"bob", if_unchanged=reading)
+
+
+@pytest.mark.parametrize("prefix", ["tenant1", "users/ann", "caf\u00e9", "cafe\u0301", "\u79df\u6237"])
+def test_a_text_prefix_needs_a_separator_and_bytes_keep_the_existing_keys(router, prefix):
+    router.put(prefix + "key", b"1")
+    with pytest.raises(InvalidArgument, match="separator") as raised:
+        router.bucket(prefix)
+    assert repr(prefix + "/") in str(raised.value)
+    assert repr(prefix.encode()) in str(raised.value)
+    assert router.bucket(prefix + "/").count() == 0
+    assert list(router.bucket(prefix.encode()).scan(keys_only=True)) == [("key", None)]
+
+
+@pytest.mark.parametrize("prefix", ["a/", "a:", "{a}", "a.", "a_", "a-", "a ", "a\0"])
+def test_any_punctuation_is_a_separator(router, prefix):
+    assert router.bucket(prefix).raw_key("key") == prefix.encode() + b"key"
+
+
+def test_unambiguous_conditions_are_accepted(router):
     router.put("quiet", b"", if_revision=None, if_absent=True)
     router.put("quiet", b"", if_revision=UNCONDITIONAL)
     write = pickle.loads(pickle.dumps(Put("quiet", b"")))
     router.batch([write])
     assert write.if_revision is None
-    assert not recwarn.list
 
 
 def test_text_keys_are_utf8_and_come_back_as_bytes(router):
@@ -209,7 +231,7 @@ def test_every_error_is_importable_from_both_clients():
 def test_reprs_name_the_endpoints_keys_and_state(cluster, router):
     for each in (router, router.admin, router.bucket("a/")):
         assert cluster.endpoints[0] in repr(each)
-    for each in (router.bucket("jobs"), router.scan(prefix="jobs"), router.watch(key="jobs"), router.lock("jobs")):
+    for each in (router.bucket("jobs/"), router.scan(prefix="jobs"), router.watch(key="jobs"), router.lock("jobs")):
         assert "jobs" in repr(each)
     with router.lock("jobs", ttl_seconds=60) as lease:
         assert f"fencing {lease.fencing}, held" in repr(lease)

@@ -33,7 +33,6 @@ from shardraft_router.blocking import (
     Router,
     ShardraftError,
     Stale,
-    UnconditionalWriteWarning,
     connection,
     handover,
     open_router,
@@ -566,11 +565,26 @@ def test_invalid_arguments_raise_as_on_the_ordinary_path(rig: Rig) -> None:
         assert errors[0] == errors[1]
 
 
-def test_an_explicit_if_revision_of_none_warns_at_the_callers_line(rig: Rig) -> None:
+def test_an_explicit_if_revision_of_none_is_refused(rig: Rig) -> None:
     rig.warm_up("put", "")
-    with pytest.warns(UnconditionalWriteWarning) as warned:
+    with pytest.raises(TypeError, match="if_unchanged"):
         rig.router.put("warm", b"", if_revision=None)
-    assert [each.filename for each in warned] == [__file__]
+
+
+@pytest.mark.parametrize("write", [lambda r: r.put("warm", b""), lambda r: r.delete("warm"), lambda r: r.add("sum")])
+def test_a_write_in_a_transaction_is_refused(rig: Rig, write) -> None:
+    rig.warm_up("put", "")
+    with pytest.raises(RuntimeError, match="inside the function of a transaction"):
+        rig.router.transact(lambda _: write(rig.router))
+
+
+def test_a_put_that_meets_a_ttl_is_refused_after_one_run_of_the_function(rig: Rig) -> None:
+    rig.ordinary.put("held", b"held", ttl_seconds=600)
+    rig.warm_up("put", "")
+    runs = []
+    with pytest.raises(TypeError, match="keep_ttl"):
+        rig.router.transact(lambda transaction: runs.append(transaction.put("held", b"sold")))
+    assert (len(runs), rig.router.get("held")) == (1, b"held")
 
 
 def test_causal_tokens_cover_fast_writes_and_reads(rig: Rig) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from shardraft import open_local
 from shardraft.embedding.deferred_log import deferring_warnings, warn
-from shardraft_router import Unavailable, UnconditionalWriteWarning
+from shardraft_router import Unavailable
 from shardraft_router.adapters.outages import Outage
 from tests.embedding.processes import kill_host_and_supervisor
 from tests.eventually import eventually
@@ -53,22 +53,9 @@ def test_a_handler_of_warnings_may_use_the_router(router, monkeypatch, tmp_path)
     shown = []
     monkeypatch.setattr(logging.getLogger(), "handlers", [])
     monkeypatch.setattr(warnings, "showwarning", lambda _, kind, path, *__: shown.append((kind, path, router.get("?"))))
-    router.put("key", b"", if_revision=None)
-    router.keep("key", 60, if_revision=None)
-    router.delete("key", if_revision=None)
-    with router.lock("lock") as lease:
-        lease.put("{lock}/key", b"", if_revision=None)
-    assert shown.count((UnconditionalWriteWarning, __file__, None)) == 4
     (tmp_path / "cache").write_bytes(b"corrupt")
     with router.open_replica("prefix/", cache_file=tmp_path / "cache"):
         eventually(lambda: RuntimeWarning in [kind for kind, *_ in shown])
-
-
-@pytest.mark.filterwarnings("error")
-def test_a_warning_that_is_an_error_stops_an_unconditional_write(router):
-    with pytest.raises(UnconditionalWriteWarning):
-        router.put("stopped", b"", if_revision=None)
-    assert router.get("stopped") is None
 
 
 @pytest.mark.slow

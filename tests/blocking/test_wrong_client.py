@@ -75,11 +75,11 @@ def test_the_blocking_client_used_like_the_async_one(router: Router) -> None:
 AWAITED_CALLS = [
     *("router.get('k')", "router.read('k')", "router.put('k', b'', ttl_seconds=9)", "router.delete('k')"),
     *("router.add('k')", "router.get_many(['k'])", "router.put_many({'k': b''})", "router.put(*['k', b''], **{})"),
-    *("router.get('k' if router else 'j')", "(router\n.bucket('k')\n.put('k', 1))", "router.admin.health()"),
-    *("router.transact(len)", "router.bucket('k').transact(len)", "router.scan()", "router.bucket('k').watch()"),
+    *("router.get('k' if router else 'j')", "(router\n.bucket('k/')\n.put('k', 1))", "router.admin.health()"),
+    *("router.transact(len)", "router.bucket('k/').transact(len)", "router.scan()", "router.bucket('k/').watch()"),
     *("router.lock('k').acquire()", "router.lock('k').release()", "router.register('k', b'').start()"),
     *("router.machine('k', Counter).open()", "router.machine('k', Counter).do(Counter.increment)"),
-    *("router.open_replica('k').open()", "router.bucket('k').open_replica().open()", "router.close()"),
+    *("router.open_replica('k').open()", "router.bucket('k/').open_replica().open()", "router.close()"),
     *("open_router(endpoints)", "shardraft.open_local(path)"),
 ]
 

@@ -26,7 +26,6 @@ from shardraft_router import (
     LockHeld,
     Put,
     Router,
-    UntaggedBatchWarning,
     open_router,
 )
 
@@ -98,13 +97,12 @@ async def test_a_batch_depends_on_a_key_that_it_does_not_write(router: Router, t
     assert (await router.get(tag + b"a"), (await router.read(tag)).revision) == (b"1", revision)
 
 
-async def test_batches_and_leases_need_no_tags(router: Router, recwarn) -> None:
+async def test_batches_and_leases_need_no_tags(router: Router) -> None:
     assert len({slot_of(key, 1024) for key in (b"a", b"b", b"luck")}) == 3
     await router.batch([Put(b"a", b""), Put(b"b", b"")])
     async with router.lock(b"luck", ttl_seconds=LONG) as lease:
         await lease.put(b"a", b"guarded")
     assert await router.get(b"a") == b"guarded"
-    assert not [each for each in recwarn if each.category is UntaggedBatchWarning]
 
 
 async def test_waiters_acquire_a_lock_in_arrival_order(router: Router, tag: bytes) -> None:

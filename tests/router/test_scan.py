@@ -58,7 +58,7 @@ async def test_the_cursors_of_scan_page_visit_each_key_once(router: Router, reve
 
 
 async def test_a_bucket_does_not_decode_the_values_that_it_omits(router: Router) -> None:
-    bucket = router.bucket("key 29")  # Its values are not JSON.
+    bucket = router.bucket(b"key 29")  # Its values are not JSON.
     assert [entry async for entry in bucket.scan(reverse=True, keys_only=True, limit=2)] == [("9", None), ("8", None)]
     assert [(item.key, item.value) for item in (await bucket.scan_page(keys_only=True, limit=1)).items] == [("0", None)]
     assert (await bucket.count(), await bucket.count(start="7")) == (10, 3)
