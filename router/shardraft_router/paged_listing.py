@@ -6,7 +6,6 @@ from collections import deque
 from itertools import islice
 from typing import Final, TypeAlias
 
-from shardraft.errors import Unimplemented
 from shardraft.shards.keyspace import KeyRange
 from shardraft.types import Revision
 from shardraft_router.core.arguments import Duration
@@ -88,8 +87,6 @@ class PagedListing:
                     await driver.wait(page)
                 if page.error is not None:
                     raise detached(page.error)
-                if page.revision is None:
-                    raise Unimplemented("watches need feature level 1: upgrade all hosts")
                 keys = [key[self._slot_bytes :] for key in page.found_keys]
                 listed += zip(keys, page.found_values, page.found_revisions, strict=True)
                 self._last_read.append((page.next_start, page.revision))

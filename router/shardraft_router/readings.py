@@ -42,7 +42,7 @@ class Reading:
     served_by: str
     tier: int
     ttl_ms: int | None = None
-    """The remaining TTL as the replica reported it: 0 if the key does not expire, None if the replica did not say."""
+    """The remaining TTL as the replica reported it: 0 if the key does not expire, None from an in-memory replica."""
     key: bytes | None = attrs.field(default=None, eq=False, repr=False)
     """The key that was read, so that ``if_unchanged`` can refuse the reading of another key."""
 
@@ -50,12 +50,10 @@ class Reading:
     def ttl_seconds(self) -> float | None:
         """The key's remaining TTL; None if it does not expire or is absent.
 
-        Raises ``Unimplemented`` if the replica that answered is too old to report it.
+        Raises ``Unimplemented`` for a reading of an in-memory replica, which does not track TTLs.
         """
         if self.ttl_ms is None and self.value is not None:
-            if self.served_by == SERVED_LOCALLY:
-                raise Unimplemented("an in-memory replica does not track TTLs: use router.read")
-            raise Unimplemented(f"the TTL is unknown: upgrade the host at {self.served_by}, which does not report TTLs")
+            raise Unimplemented("an in-memory replica does not track TTLs: use router.read")
         return self.ttl_ms / 1000 if self.ttl_ms else None
 
     def __repr__(self) -> str:

@@ -15,7 +15,7 @@ from shardraft.types import INTEGER_MAX, META_SHARD, Index, ShardId
 from shardraft_router.core.routing.founding import FoundingPin, digests_differ
 
 UNKNOWN_INDEX: Final = INTEGER_MAX
-"""Stands for the log index of a write whose reply did not include one, as from a host of an older version.
+"""Stands for the log index of a write whose reply did not include one.
 
 Only a linearizable read is certain to see such a write.
 """
@@ -74,7 +74,7 @@ class Demand:
     def founding_digest(self) -> int:
         """The digest of the founding id of the token's cluster, or 0 if unknown.
 
-        Tokens store the digest as the index of the reserved shard id ``META_SHARD``, which older routers ignore.
+        Tokens store the digest as the index of the reserved shard id ``META_SHARD``.
         """
         return self.indexes.get(META_SHARD, 0)
 
@@ -165,8 +165,8 @@ class Frontier:
         """Returns whether the token of ``demand`` may have been made under a shard map with different key ranges.
 
         Its per-shard indexes are then unusable, because the shards may have held other keys. That includes a
-        token without indexes: a router of 0.1.0 makes one for a child shard that it has not used, even if it wrote the
-        child's keys in the parent.
+        token without indexes: a stored token of 0.1.0 has none for a child shard that its router had not used, even
+        if that router wrote the child's keys in the parent.
         """
         if demand.epoch:
             return demand.epoch != self._epoch
@@ -190,7 +190,7 @@ class Frontier:
         shards = list(shard_map.shards) if keys is None else [shard_map.locate(key)[0] for key in keys]
         indexes = {each.shard: self.index_for(demand, each.shard) for each in shards}
         # Where shards can split, even a token without indexes carries the epoch. A reader then does not take a child
-        # shard's keys from the parent, and can distinguish the token from an empty one of 0.1.0.
+        # shard's keys from the parent, and can distinguish the token from a stored one without an epoch.
         if not any(indexes.values()) and shard_map.epoch == FIRST_EPOCH and not self.may_split:
             return encode_token(b"", {})
         indexes[META_SHARD] = self.founding.digest or demand.founding_digest

@@ -84,8 +84,7 @@ def encode_token(cluster_id: bytes, keys: KeyRange, position: WatchPosition | No
     if position is not None:
         founding = digest_of(cluster_id[_CLUSTER_ID_BYTES:])
         if founding:
-            # Store the founding id's digest as an extra (revision, start key) pair with an empty key. Older routers
-            # ignore it, because the first real pair has the same key and overwrites it.
+            # The founding id's digest is an extra (revision, start key) pair with an empty key.
             pieces.append(_STEP.pack(founding, 0))
         for start, revision in zip(position.starts, position.revisions, strict=True):
             pieces += (_STEP.pack(revision, len(start)), start)
