@@ -17,6 +17,7 @@ import os
 import struct
 from array import array
 from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from itertools import compress, count
 from pathlib import Path
 from typing import Final, TypeAlias
@@ -51,10 +52,25 @@ def check_pages(
 
     The environment must not be written meanwhile. Raises ``StorageError`` if the file is unreadable or inconsistent.
     """
+    with _walking(environment, on_checked) as walk:
+        return walk.walk(digested)
+
+
+def read_database(environment: Path, name: bytes) -> dict[bytes, bytes]:
+    """Return the rows of a small database without LMDB, which would write, and could crash on a damaged page.
+
+    Raises ``StorageError`` like ``check_pages``.
+    """
+    with _walking(environment, None) as walk:
+        return walk.database(name)
+
+
+@contextmanager
+def _walking(environment: Path, on_checked: OnChecked) -> Iterator[_PageWalk]:
     path = environment / "data.mdb"
     try:
         with path.open("rb", buffering=0) as file:
-            return _PageWalk(file.fileno(), on_checked or (lambda fraction: None)).walk(digested)
+            yield _PageWalk(file.fileno(), on_checked or (lambda fraction: None))
     except OSError as error:
         raise StorageError(
             f"{path} cannot be read ({error.strerror}): replace this host under a new id and check the disk"
@@ -77,9 +93,17 @@ class _PageWalk:
         self._use(0, 2)
         self._total_pages = len(self._is_used)
 
-    def walk(self, digested: Collection[bytes]) -> dict[bytes, NamespaceDigests]:
+    def _newest_meta(self) -> tuple[bytes, bytes, int]:
         metas = [_META.unpack(os.pread(self._descriptor, _META.size, at)) for at in (0, self._page_bytes)]
         free, main, last_page, _ = max(metas, key=lambda meta: meta[3])
+        return free, main, last_page
+
+    def database(self, name: bytes) -> dict[bytes, bytes]:
+        trees = dict(self._records(self._newest_meta()[1]))
+        return dict(self._records(trees[name])) if name in trees else {}
+
+    def walk(self, digested: Collection[bytes]) -> dict[bytes, NamespaceDigests]:
+        free, main, last_page = self._newest_meta()
         del self._is_used[last_page + 1 :]
         digests: dict[bytes, NamespaceDigests] = {name: {} for name in digested}
         trees = self._records(main)
