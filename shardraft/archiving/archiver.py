@@ -31,7 +31,7 @@ from shardraft.archive.states import ARCHIVING, CATCHING_UP, RETRYING, STRANDED,
 from shardraft.archiving import files
 from shardraft.archiving.dates import format_time
 from shardraft.archiving.directory import ArchiveDirectory
-from shardraft.errors import Conflict, PermissionDenied, ShardraftError, StorageError, Unavailable, Unimplemented
+from shardraft.errors import Conflict, PermissionDenied, ShardraftError, StorageError, Unavailable
 from shardraft.reporting import duration_in_words, line_of, size_in_words
 from shardraft.requests.error_texts import is_cluster_mismatch
 from shardraft.storage.backup_file import Backup
@@ -127,8 +127,6 @@ class Archiver:
             yield from self._pause(began_us + ROUND_INTERVAL_US, is_failing=bool(problem))
 
     def _is_fatal(self, error: Exception) -> bool:
-        if isinstance(error, Unimplemented):  # A continuous archiver waits until hosts that are too old are upgraded.
-            return self.options.once and not self._has_copied
         is_disk_error = not isinstance(error, ShardraftError)
         return isinstance(error, Conflict | PermissionDenied) or (self.options.once and is_disk_error)
 

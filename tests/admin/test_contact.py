@@ -47,7 +47,7 @@ def assert_unjudged(view):
         attrs.evolve(LEADERLESS, uptime_ms=CONNECTING_MS_MAX - 1),
         attrs.evolve(LEADERLESS, readiness=Readiness(False, "refused", "its certificate has expired")),
     ],
-    ids=["leader", "follower", "electing", "rejected", "starting", "rejected and of an older version"],
+    ids=["leader", "follower", "electing", "rejected", "starting", "rejected before any link"],
 )
 def test_hosts_that_the_reachable_host_has_not_lost_cannot_be_judged(reply):
     assert_unjudged(seen_alone(reply))

@@ -37,7 +37,6 @@ def learner(snapshots, applied=0, shards=(1,)):
 @pytest.mark.parametrize(
     ("snapshots", "copied_bytes", "words", "is_advancing"),
     [
-        (None, None, "progress unknown", False),
         ((), 0, "waiting for the sender", False),
         ((PROGRESS,), 3 << 20, "3 MiB of 8 MiB", True),
         ((attrs.evolve(PROGRESS, total_bytes=None),), 3 << 20, "3 MiB of an unknown total", True),
@@ -101,9 +100,9 @@ def test_queued_shards_are_listed_together():
     assert line == "learner 101 is copying shard 1 (3 MiB of 8 MiB), shards 2-99 (waiting for the sender)"
 
 
-def test_the_progress_of_an_older_voter_is_unknown_and_a_dead_one_copies_nothing():
+def test_a_voter_without_chunks_waits_for_its_sender_and_a_dead_one_copies_nothing():
     leader = process(1, shard(1, "leader", membership=STAGING, followers=(FollowerStatus(4, 0, 0, True),)))
-    assert copies_in([leader, process(9)]) == [Copy(9, False, 1, None, None)]
+    assert copies_in([leader, process(9)]) == [Copy(9, False, 1, 0, None)]
     assert copies_in([leader]) == []
 
 

@@ -60,8 +60,8 @@ def test_a_learner_that_a_host_lists_is_present(status):
 
 @pytest.mark.parametrize(
     ("parent", "descendants", "missing"),
-    [(9, (), [101]), (1, (), [101]), (50, (50,), [101]), (50, (), [])],
-    ids=["below a dead host", "no longer a child", "no longer a descendant", "below an earlier version"],
+    [(9, (), [101]), (1, (), [101]), (50, (50,), [101]), (50, (50, 101), [])],
+    ids=["below a dead host", "no longer a child", "no longer a descendant", "still a descendant"],
 )
 def test_the_last_report_of_a_dead_host_does_not_hide_a_missing_learner(parent, descendants, missing):
     view = view_with(LEARNER, children=(ChildStatus(50, "h:50", 1, 0, True),), descendants=descendants)
@@ -111,7 +111,7 @@ def with_coordinator():
 
 
 @pytest.mark.heavy
-def test_expectations_are_pushed_only_to_hosts_that_store_them():
+def test_expectations_are_pushed_to_a_host_that_lacks_them():
     cluster, admin = with_coordinator()
     absent = cluster.followers()[0]
     cluster.crash(absent)
@@ -121,8 +121,8 @@ def test_expectations_are_pushed_only_to_hosts_that_store_them():
     cluster.run(seconds=1)
     first, *others = admin.run(host_reports())
     marks = tuple(mark for mark in first.shard_map.marks if mark.kind not in EXPECTATION_KINDS)
-    older = attrs.evolve(first, shard_map=attrs.evolve(first.shard_map, marks=marks), stores_expectations=False)
-    assert 1 not in Coordinator(cluster.leader(), first.config).decide([older, *others], 0).behind
+    lacking = attrs.evolve(first, shard_map=attrs.evolve(first.shard_map, marks=marks))
+    assert 1 in Coordinator(cluster.leader(), first.config).decide([lacking, *others], 0).behind
 
 
 @pytest.mark.heavy

@@ -14,12 +14,8 @@ SHARD_MAP = ReportedCluster(shards=1)._map()
 
 
 def clients(renewing=0, multi_shard=0, others=0, peers=2, limit=LIMIT):
-    gauges = {"connections_renewing": renewing, "connections_multi_shard": multi_shard}
-    return gauges | released(renewing + multi_shard + others, peers, limit)
-
-
-def released(count, peers=2, limit=LIMIT):
-    return {"connections": count + peers, "connections_max": limit}
+    total = {"connections": renewing + multi_shard + others + peers, "connections_max": limit}
+    return total | {"connections_renewing": renewing, "connections_multi_shard": multi_shard}
 
 
 def view_with(*gauges, machines=(1, 2, 3), groups=((1, 2, 3),), leaders=(1, 2, 3)):
@@ -41,10 +37,9 @@ def needs(*gauges, **layout):
 
 
 @pytest.mark.parametrize("machines", [(1, 2, 3), (1, 1, 1)], ids=["three machines", "one machine"])
-@pytest.mark.parametrize("report", [clients, released])
-def test_one_host_must_have_room_for_the_registered_programs_of_another(report, machines):
-    assert needs(report(2048), report(2047), report(1000), machines=machines) == {}
-    assert needs(report(2048), report(2048), report(1000), machines=machines) == {1: LIMIT + 1, 2: LIMIT + 1}
+def test_one_host_must_have_room_for_the_registered_programs_of_another(machines):
+    assert needs(clients(2048), clients(2047), clients(1000), machines=machines) == {}
+    assert needs(clients(2048), clients(2048), clients(1000), machines=machines) == {1: LIMIT + 1, 2: LIMIT + 1}
 
 
 def test_the_warning_names_the_worst_case_and_all_hosts_that_lack_room():
@@ -68,16 +63,14 @@ def test_watchers_spread_over_the_remaining_hosts():
     assert needs(*[clients(others=2800)] * 3) == dict.fromkeys((1, 2, 3), 4201)
 
 
-@pytest.mark.parametrize("report", [clients, released])
-def test_the_only_leader_passes_its_programs_to_a_host_that_has_none(report):
-    assert needs(report(4000), report(0), report(0), leaders=(1,)) == {}
-    assert needs(report(4000), report(0), report(0, limit=740), leaders=(1,)) == {3: 4001}
+def test_the_only_leader_passes_its_programs_to_a_host_that_has_none():
+    assert needs(clients(4000), clients(0), clients(0), leaders=(1,)) == {}
+    assert needs(clients(4000), clients(0), clients(0, limit=740), leaders=(1,)) == {3: 4001}
 
 
 def test_all_processes_of_a_machine_fail_together():
     layout = {"machines": (1, 2, 3) * 2, "groups": ((1, 2, 3), (4, 5, 6)), "leaders": range(1, 7)}
     assert needs(*[clients(1300, peers=5)] * 6, **layout) == {}
-    assert needs(*[released(1700, peers=5)] * 6, **layout) == {}
     (finding,) = failover_findings(view_with(*[clients(1400, peers=5)] * 6, **layout))
     assert finding.reason.startswith("if machine 10.0.0.2 fails, host 1 may need 4,203 connections")
 
@@ -88,5 +81,4 @@ def test_a_loss_that_costs_a_quorum_is_not_a_matter_of_connections():
 
 
 def test_a_host_that_reports_no_connections_is_not_taken_for_idle():
-    assert needs(clients(2100), {}, clients(0)) == {1: 4201, 2: 4201}
-    assert connection_shortages(view_with({}, {}, {})) is None
+    assert connection_shortages(view_with(clients(2100), {}, clients(0))) is None

@@ -151,10 +151,9 @@ def test_a_majority_in_one_of_several_domains_is_a_warning(domains, warns):
 @pytest.mark.parametrize(
     ("change", "expected", "can_stop"),
     [
-        ({"readiness": Readiness()}, ["healthy", "readiness-unknown"], [1, 2, 3]),
         ({"readiness": Readiness(False, "new-cause", "why")}, ["degraded", "new-cause"], [3]),
         ({"room": DiskStatus(1, Refused.PUTS, "full")}, ["degraded", "disk-space"], [1, 2, 3]),
-        ({"counters": (("certificate_warning", 1),)}, ["healthy", "certificate"], [1, 2, 3]),
+        ({"certificate_warning": "it expires soon"}, ["healthy", "certificate"], [1, 2, 3]),
     ],
 )
 def test_the_readiness_disk_and_certificate_of_a_host_become_findings(change, expected, can_stop):

@@ -38,7 +38,10 @@ def test_a_learner_degrades_the_cluster_only_if_it_is_behind(changes, works):
 def test_a_whole_branch_may_be_unreachable_but_a_part_without_a_parent_is_down():
     parents = {201: 1, 202: 201, 203: 202, 1201: 0}
     addresses = tuple(LearnerAddress(host, f"h:{host}", 1, parent) for host, parent in parents.items())
-    assert firewalled_learners(attrs.evolve(view_with(*parents), learner_addresses=addresses)) == {201, 202, 203}
+    view = view_with(*parents)
+    first = attrs.evolve(view.hosts[0], descendants=(201, 202, 203))
+    view = view_of([first, *view.hosts[1:]], None, view.unreachable)
+    assert firewalled_learners(attrs.evolve(view, learner_addresses=addresses)) == {201, 202, 203}
 
 
 def test_a_learner_that_only_a_dead_host_has_listed_does_not_count_as_connected():

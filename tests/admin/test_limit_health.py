@@ -64,7 +64,7 @@ def test_a_resource_is_a_warning_from_80_percent_until_something_is_refused(tier
     assert found(399, 0) == []
     assert found(400, 0) == found(500, 0) == [("warning", f"{name}-low")]
     assert found(0, 1) == found(500, 1) == [("degraded", f"{name}-full")]
-    assert findings_with(tier, **{used: 500}) == [], "an earlier version reports no limit"
+    assert findings_with(tier, **{used: 500}) == [], "the limit is not measured yet"
 
 
 @pytest.mark.parametrize(("tier", "quota", "limit"), [(0, 1000, 1000), (1, 1128, 1000), (1, 100, 50)])
@@ -74,7 +74,6 @@ def test_the_quota_of_a_learner_ends_where_it_pauses(tier, quota, limit):
     assert findings_with(tier, state_used_bytes=used - 1, **gauges) == []
     (finding,) = findings_with(tier, state_used_bytes=used, **gauges)
     assert (finding.severity, finding.code) == ("warning", "quota-low")
-    assert findings_with(tier, state_used_bytes=used, state_quota_bytes=limit << 20) == [finding], "an earlier version"
 
 
 @pytest.mark.parametrize("size", [1024, 100_000])

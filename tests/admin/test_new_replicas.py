@@ -1,10 +1,9 @@
 """Stale backups and recoveries whose only sources are replicas that have not caught up."""
 
-import attrs
 import pytest
 
 from shardraft.admin.backup import back_up
-from shardraft.admin.inventory import catch_up_warnings, take_inventory
+from shardraft.admin.inventory import take_inventory
 from shardraft.admin.recover import recover
 from shardraft.errors import Unavailable
 from shardraft.sim.operators.procedures import SimAdmin
@@ -69,10 +68,3 @@ def test_recover_warns_once_of_a_source_that_never_caught_up(lost):
     assert (step.source.host, step.source.has_caught_up, step.is_done) == (child, False, bool(lost))
     [warning] = warnings_in(events)
     assert f"learner {child} never caught up" in warning
-
-
-def test_a_source_of_an_earlier_version_is_reported_as_unknown():
-    found = run(cluster_before_its_learners(shards=2), take_inventory)
-    sources = {each.shard: attrs.evolve(each, has_caught_up=None) for each in found.nodes[1].holdings}
-    [warning] = catch_up_warnings(found, sources)
-    assert "unknown whether host 1 ever caught up on shards 1,2" in warning

@@ -29,7 +29,7 @@ from tests.admin.test_health import cluster, losing
 THIRD = "a third machine is needed"
 
 
-def view_on(machines, voters=3, domain="zone", removed=0, down=(), version="0.10.0"):
+def view_on(machines, voters=3, domain="zone", removed=0, down=()):
     """Return a view with one of ``machines`` for each host. ``removed`` is the drain mark of a host that has left."""
     addresses = tuple(HostAddress(host, f"{machine}:{host}") for host, machine in enumerate(machines, 1))
     shard_map = attrs.evolve(
@@ -38,7 +38,6 @@ def view_on(machines, voters=3, domain="zone", removed=0, down=(), version="0.10
         marks=(Mark(MarkKind.DRAIN, 9, 1, removed),) if removed else (),
     )
     replies = losing(cluster(Membership.of({host: host for host in range(1, voters + 1)})), *down)
-    replies = [attrs.evolve(reply, version=version) for reply in replies]
     return view_of(replies, shard_map, [Unreachable(host, "", "refused") for host in down])
 
 
@@ -46,7 +45,6 @@ def view_on(machines, voters=3, domain="zone", removed=0, down=(), version="0.10
     ("view", "code", "remedy"),
     [
         (view_on("aabc"), "machine-majority", "wait for the planner"),
-        (view_on("aabc", version="0.5.0+s1a2"), "machine-majority", "upgrade hosts 1, 2, 3"),
         (view_on("aab"), "machine-majority", THIRD),
         (view_on("aab", domain=""), "domain-majority", THIRD),
         (view_on("aaa", removed=DRAIN_REMOVED + 3), "machine-majority", "a second and a third machine are needed"),
@@ -110,11 +108,9 @@ def test_a_machine_with_half_of_the_voters_is_a_warning():
     assert "an even number of voters" in finding.remedy
 
 
-@pytest.mark.parametrize(("version", "warns"), [("0.5.0", True), ("0.6.0", False)])
-def test_a_removal_warns_that_an_older_planner_ignores_machines(version, warns):
-    (warning,) = removal_warnings(view_on("abca", version=version), 3, None)
+def test_a_removal_warns_that_a_machine_is_needed():
+    (warning,) = removal_warnings(view_on("abca"), 3, None)
     assert THIRD in warning
-    assert ("may put a majority on one machine" in warning) == warns
 
 
 def running_on(layout):
@@ -221,7 +217,9 @@ def test_a_full_host_counts_as_a_loss():
     assert machine_losses_survived(view_of([*view.hosts[:-1], full], view.shard_map)) == 0
 
 
-@pytest.mark.parametrize(("readiness", "losses"), [(Readiness(False, DISK_STALLED, "it hangs"), 0), (Readiness(), 1)])
+@pytest.mark.parametrize(
+    ("readiness", "losses"), [(Readiness(False, DISK_STALLED, "it hangs"), 0), (Readiness(True), 1)]
+)
 def test_a_host_that_reports_that_it_is_not_ready_counts_as_a_loss(readiness, losses):
     view = view_on("abc")
     third = attrs.evolve(view.hosts[-1], readiness=readiness)

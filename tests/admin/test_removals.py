@@ -92,15 +92,13 @@ def test_only_a_newer_configuration_brings_a_removed_host_back():
         assert cluster.host(1).addresses.knows(5) == (pushed is newer)
 
 
-@pytest.mark.parametrize("stores_removals", [True, False])
-def test_records_are_pushed_only_to_hosts_that_store_them(stores_removals):
+def test_records_are_pushed_to_a_host_that_lacks_them():
     cluster, admin = without_host_5()
     admin.run(remove_hosts(5))
     cluster.run(seconds=5)
     first, *others = [decode_reply(encode_reply(each)) for each in admin.run(host_reports())]
-    assert first.stores_removals
-    first = attrs.evolve(first, shard_map=attrs.evolve(first.shard_map, removals=()), stores_removals=stores_removals)
-    assert (1 in Coordinator(cluster.leader(), first.config).decide([first, *others], 0).behind) == stores_removals
+    first = attrs.evolve(first, shard_map=attrs.evolve(first.shard_map, removals=()))
+    assert 1 in Coordinator(cluster.leader(), first.config).decide([first, *others], 0).behind
 
 
 def test_the_number_of_records_is_limited():

@@ -44,10 +44,10 @@ def reply(host, tier=0, **gauges):
     ],
 )
 def test_each_kind_of_slowness_is_named_with_its_figure(gauges, code, reason, metrics):
-    slow, earlier_version, well = reply(1, **gauges), reply(2), reply(3, **dict.fromkeys(gauges, 0))
-    assert [(each.code, each.reason) for each in slowness_findings([slow, earlier_version, well])] == [(code, reason)]
+    slow, unmeasured, well = reply(1, **gauges), reply(2), reply(3, **dict.fromkeys(gauges, 0))
+    assert [(each.code, each.reason) for each in slowness_findings([slow, unmeasured, well])] == [(code, reason)]
     assert slowness_codes(slow) == [code]
-    scraped = [each for family in _of_processes([slow, earlier_version], 0) for each in family.samples]
+    scraped = [each for family in _of_processes([slow, unmeasured], 0) for each in family.samples]
     values = {(each.name, each.labels.get("host")): each.value for each in scraped}
     for name, value in metrics.items():
         assert values[f"shardraft_{name}", "1"] == value

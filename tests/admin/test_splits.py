@@ -99,17 +99,6 @@ def test_split_and_reshape_are_refused_below_their_feature_level():
             admin.run(procedure)
 
 
-def test_reshape_waits_for_a_host_that_is_still_starting():
-    cluster = Cluster(splits=True)
-    cluster.crash(3)
-    for host in (1, 2):
-        cluster.host(host).levels.in_use = 1
-        cluster.host(host).levels.raised = 1
-    cluster.world.agenda.after(2_000_000, cluster.restart, 3)
-    assert SimAdmin(cluster.world, ENDPOINTS).run(reshape(True))
-    assert cluster.now_ms > 2_000
-
-
 @pytest.mark.heavy
 def test_an_unfinished_split_is_reported_blocks_others_and_is_not_repeated():
     cluster, admin = started(shards=2)

@@ -25,7 +25,7 @@ DRIFT_US = 50_000
 class SimulatedArchive:
     def __init__(self, folder, monkeypatch, seed=1):
         monkeypatch.setattr("shardraft.archiving.replay.CapnpBatchCodec", PlainCodec)
-        monkeypatch.setattr("shardraft.storage.directory.sync", lambda descriptor: None)
+        monkeypatch.setattr("shardraft.platform.durable.sync", lambda descriptor: None)
         self.path, self.log, self.clock_error_us = folder / "archive", [], 0
         self.statuses = []
         self.cluster = Cluster(hosts=1, shards=2, seed=seed)

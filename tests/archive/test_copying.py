@@ -6,11 +6,11 @@ import attrs
 import pytest
 
 from shardraft.admin.operations import compact
-from shardraft.admin.procedure import Receive, request_one
+from shardraft.admin.procedure import request_one
 from shardraft.archive import copying
 from shardraft.archive.copying import Copier
 from shardraft.config import HostConfig, Limits
-from shardraft.errors import Conflict, InvalidArgument, Unavailable, Unimplemented
+from shardraft.errors import Conflict, InvalidArgument, Unavailable
 from shardraft.host.control.archivers import ARCHIVER_IDLE_US_MAX, ENTRIES_BYTES_MAX
 from shardraft.requests.archive import ArchivedReply, ArchivedRequest, EntriesReply, EntriesRequest
 from shardraft.sim.operators.procedures import SimAdmin
@@ -249,29 +249,6 @@ def test_pages_and_rounds_are_limited(monkeypatch):
         archive.copy()
     assert {page.last - page.first for page in archive.pages} <= {0, 1}
     assert sum(page.last - page.first + 1 for page in archive.pages) == 30
-
-
-def test_an_older_host_is_named_and_copying_continues_after_its_upgrade():
-    def with_old_hosts(procedure, old):
-        value = None
-        while True:
-            try:
-                effect = procedure.send(value)
-            except StopIteration:
-                return
-            value = yield effect
-            for number, send in enumerate(effect.sent if isinstance(effect, Receive) else ()):
-                if isinstance(send.request, ArchivedRequest) and send.endpoint in old:
-                    value[number] = Unimplemented("unknown request")
-
-    archive = Archive()
-    archive.write(b"value")
-    with pytest.raises(Unimplemented, match="runs a version without archives"):
-        archive.run(with_old_hosts(archive.copier.copy_round(), archive.endpoints))
-    leader = archive.cluster.process(archive.cluster.leader()).endpoint
-    archive.run(with_old_hosts(archive.copier.copy_round(), [leader]))
-    assert leader in str(archive.copier.failures[1])
-    assert archive.copy().pages
 
 
 def test_invalid_requests_fail_alone():

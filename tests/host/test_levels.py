@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from shardraft.errors import Conflict, InvalidArgument, Overloaded
+from shardraft.errors import Conflict
 from shardraft.host.events import LevelRaised, LinkFrameReceived, PeerFrameReceived
 from shardraft.host.messages import LevelNotice
 from shardraft.host.turn import LevelTurn, RaiseLevel
-from shardraft.kv.commands import ANY_REVISION, PUT_EXPIRING, with_ttl
 from shardraft.learner.messages import ParentHello
+from shardraft.levels import LEVEL_MIN
 from shardraft.raft.messages import Heartbeat
 from shardraft.requests import (
     ChangeMembersReply,
@@ -23,17 +23,16 @@ from shardraft.requests import (
 )
 from shardraft.sim.store import SimStore
 from shardraft.types import LEVEL_NOT_HELD
-from tests.host.cluster import CLUSTER_ID, Cluster, Process, write_request
-from tests.host.transacting import batch_of
+from tests.host.cluster import CLUSTER_ID, Cluster, Process
 
-OLD, NEW = 0, 1
+OLD, NEW = LEVEL_MIN, LEVEL_MIN + 1
 SHARD = 1
-RISEN = LevelNotice(able=1, agreed=1, raised=1, in_use=1)
+RISEN = LevelNotice(able=NEW, agreed=NEW, raised=NEW, in_use=NEW)
 
 
 def make_cluster(*known: int, hold: int = LEVEL_NOT_HELD) -> Cluster:
-    """Return a cluster of connected hosts that support the levels in ``known``. Their directories start at level 0."""
-    cluster = Cluster(len(known), shards=1, raised=0)
+    """Return a cluster of connected hosts that support the levels in ``known``. Their directories start at ``OLD``."""
+    cluster = Cluster(len(known), shards=1, raised=OLD)
     for host, level in enumerate(known, 1):
         cluster.processes[host].level_hold = hold
         restart(cluster, host, level)
@@ -44,7 +43,7 @@ def make_cluster(*known: int, hold: int = LEVEL_NOT_HELD) -> Cluster:
 def restart(cluster: Cluster, host: int, known: int = NEW) -> Process:
     """Restart a host with a version that supports level ``known``, and connect it to every compatible host."""
     process = cluster.crash(host)
-    assert process.store.level <= known, "a program of before starts from a raised directory"
+    assert process.store.level <= known, "an older version cannot start from a raised directory"
     process.feature_level = known
     process.start(cluster.now_us)
     for other in cluster.processes:
@@ -78,34 +77,15 @@ def status(cluster: Cluster, host: int, request_id: int = 99) -> LevelStatus:
 
 @pytest.mark.parametrize("hosts", [1, 3, 5])
 def test_the_level_rises_if_every_host_supports_it(hosts: int) -> None:
-    assert levels(make_cluster(*[NEW] * hosts)) == [(1, 1)] * hosts
+    assert levels(make_cluster(*[NEW] * hosts)) == [(NEW, NEW)] * hosts
 
 
-def test_level_1_comes_into_use_even_if_a_host_does_not_support_level_2() -> None:
-    cluster = make_cluster(2, 2, 1)
-    assert levels(cluster) == [(1, 1)] * 3
-    restart(cluster, 3, 2)
+def test_a_level_comes_into_use_even_if_a_host_does_not_support_the_next() -> None:
+    cluster = make_cluster(NEW + 1, NEW + 1, NEW)
+    assert levels(cluster) == [(NEW, NEW)] * 3
+    restart(cluster, 3, NEW + 1)
     cluster.run(1)
-    assert levels(cluster) == [(2, 2)] * 3
-
-
-@pytest.mark.sweep
-@pytest.mark.parametrize("cross_shard", [False, True])
-@pytest.mark.parametrize(("hold", "first_error"), [(LEVEL_NOT_HELD, Overloaded), (0, InvalidArgument)])
-def test_a_write_may_be_retried_while_newly_connected_hosts_agree_on_the_level(cross_shard, hold, first_error):
-    cluster = Cluster(3, shards=1, raised=0)
-    for process in cluster.processes.values():
-        process.level_hold = hold
-        process.start(cluster.now_us)
-    cluster.run(60)  # Founding can be slow, so the grace period must not count from the host's start.
-    cluster.connect(1, 2)
-    cluster.connect(1, 3)
-    leader = cluster.leader_of(SHARD)
-    batch = batch_of(1, [(PUT_EXPIRING, b"key", with_ttl(1000), ANY_REVISION)], cross_shard=cross_shard)
-    for request_id in (1, 2):
-        cluster.send_request(leader, write_request(request_id, SHARD, batch))
-        cluster.run(6)  # Hosts 2 and 3 never connect, so the level does not rise.
-    assert [type(reply.error) for reply in leader.replies] == [first_error, InvalidArgument]
+    assert levels(cluster) == [(NEW + 1, NEW + 1)] * 3
 
 
 def test_the_level_waits_for_the_last_old_host_and_the_status_names_that_host(cluster_of_old: Cluster) -> None:
@@ -113,12 +93,12 @@ def test_the_level_waits_for_the_last_old_host_and_the_status_names_that_host(cl
     for host in (1, 2):
         restart(cluster, host)
         cluster.run(1)
-        assert levels(cluster) == [(0, 0)] * 3
-    assert status(cluster, 1) == LevelStatus(1, 0, 0, LEVEL_NOT_HELD, awaited=(3,))
+        assert levels(cluster) == [(OLD, OLD)] * 3
+    assert status(cluster, 1) == LevelStatus(NEW, OLD, OLD, LEVEL_NOT_HELD, awaited=(3,))
     restart(cluster, 3)
     cluster.run(1)
-    assert levels(cluster) == [(1, 1)] * 3
-    assert status(cluster, 1, 100) == LevelStatus(1, 1, 1, LEVEL_NOT_HELD)
+    assert levels(cluster) == [(NEW, NEW)] * 3
+    assert status(cluster, 1, 100) == LevelStatus(NEW, NEW, NEW, LEVEL_NOT_HELD)
 
 
 @pytest.fixture
@@ -135,12 +115,12 @@ def test_a_host_that_is_down_blocks_the_level_until_it_is_removed(cluster_of_old
         restart(cluster, host)
         cluster.disconnect(host, 3)
     cluster.run(5)
-    assert levels(cluster)[:2] == [(0, 0)] * 2
+    assert levels(cluster)[:2] == [(OLD, OLD)] * 2
     assert status(cluster, 1).awaited == (3,)
     leader = cluster.leader_of(SHARD).host.host
     assert isinstance(send_request(cluster, leader, ChangeMembersRequest(7, SHARD, 5_000, 0, 3)), ChangeMembersReply)
     cluster.run(1)
-    assert levels(cluster)[:2] == [(1, 1)] * 2
+    assert levels(cluster)[:2] == [(NEW, NEW)] * 2
 
 
 def test_a_stopped_replica_does_not_keep_the_level_waiting_for_a_removed_host() -> None:
@@ -152,34 +132,34 @@ def test_a_stopped_replica_does_not_keep_the_level_waiting_for_a_removed_host() 
     cluster.processes[leader % 4 + 1].host.voters[SHARD].stopped = True
     assert isinstance(send_request(cluster, leader, ChangeMembersRequest(7, SHARD, 5_000, 0, 5)), ChangeMembersReply)
     cluster.run(2)
-    assert levels(cluster)[:4] == [(1, 1)] * 4
+    assert levels(cluster)[:4] == [(NEW, NEW)] * 4
 
 
 def test_the_level_also_waits_for_hosts_that_share_a_shard_with_a_peer() -> None:
     """Host 2 reports that a host that shares a shard with it lacks the level. Host 1 has no link to that host."""
     cluster = make_cluster(OLD, OLD, OLD)
     process = restart(cluster, 1)
-    for host, agreed in ((2, 0), (3, 1)):
-        process.host.step(PeerFrameReceived(cluster.now_us, host, (LevelNotice(1, agreed, 0, 0),)))
+    for host, agreed in ((2, OLD), (3, NEW)):
+        process.host.step(PeerFrameReceived(cluster.now_us, host, (LevelNotice(NEW, agreed, OLD, OLD),)))
     cluster.run(1)
-    assert process.store.level == 0
-    process.host.step(PeerFrameReceived(cluster.now_us, 2, (LevelNotice(1, 1, 0, 0),)))
+    assert process.store.level == OLD
+    process.host.step(PeerFrameReceived(cluster.now_us, 2, (LevelNotice(NEW, NEW, OLD, OLD),)))
     cluster.run(1)
-    assert (process.store.level, process.host.levels.in_use) == (1, 0)
+    assert (process.store.level, process.host.levels.in_use) == (NEW, OLD)
 
 
 def test_a_new_host_without_shards_is_not_raised_before_the_other_hosts() -> None:
     cluster = make_cluster(OLD, OLD, OLD)
-    newcomer = Process(4, SimStore(CLUSTER_ID, 4, cluster.shard_map), cluster.config, cluster.now_us, False)
+    newcomer = Process(4, SimStore(CLUSTER_ID, 4, cluster.shard_map, level=OLD), cluster.config, cluster.now_us, False)
     cluster.processes[4] = newcomer
     cluster.run(1)
     restart(cluster, 4)
     cluster.run(1)
-    assert (newcomer.store.level, newcomer.host.levels.in_use) == (0, 0)
+    assert (newcomer.store.level, newcomer.host.levels.in_use) == (OLD, OLD)
     for host in (1, 2, 3):
         restart(cluster, host)
     cluster.run(1)
-    assert levels(cluster) == [(1, 1)] * 4
+    assert levels(cluster) == [(NEW, NEW)] * 4
 
 
 # The level never falls.
@@ -191,9 +171,9 @@ def test_the_level_stays_in_use_on_a_host_that_restarts_while_the_others_are_dow
         cluster.crash(host)
     process = cluster.processes[1]
     process.start(cluster.now_us)
-    assert process.host.levels.in_use == 1
+    assert process.host.levels.in_use == NEW
     process.host.begin_turn(cluster.now_us)
-    assert process.host.levels.in_use == 1
+    assert process.host.levels.in_use == NEW
 
 
 def test_a_host_adopts_the_level_that_a_peer_reports_as_in_use() -> None:
@@ -202,7 +182,7 @@ def test_a_host_adopts_the_level_that_a_peer_reports_as_in_use() -> None:
     process = cluster.processes[1]
     process.host.step(PeerFrameReceived(cluster.now_us, 2, (RISEN,)))
     cluster.run(1)
-    assert (process.store.level, process.host.levels.in_use) == (1, 1)
+    assert (process.store.level, process.host.levels.in_use) == (NEW, NEW)
 
 
 # An operator's hold on the level.
@@ -211,33 +191,39 @@ def test_a_host_adopts_the_level_that_a_peer_reports_as_in_use() -> None:
 def test_a_hold_on_one_host_blocks_the_level_and_survives_a_restart(cluster_of_old: Cluster) -> None:
     cluster = cluster_of_old
     restart(cluster, 1)
-    assert send_request(cluster, 1, HoldLevelRequest(7, 0)) == HoldLevelReply(7)
+    assert send_request(cluster, 1, HoldLevelRequest(7, OLD)) == HoldLevelReply(7)
     for host in (1, 2, 3):
         restart(cluster, host)
     cluster.run(1)
-    assert levels(cluster) == [(0, 0)] * 3
+    assert levels(cluster) == [(OLD, OLD)] * 3
     assert status(cluster, 2).awaited == (1,)
     send_request(cluster, 1, HoldLevelRequest(8, LEVEL_NOT_HELD))
     cluster.run(1)
-    assert levels(cluster) == [(1, 1)] * 3
+    assert levels(cluster) == [(NEW, NEW)] * 3
 
 
 def test_a_process_may_be_started_with_a_hold() -> None:
-    cluster = make_cluster(NEW, NEW, NEW, hold=0)
-    assert levels(cluster) == [(0, 0)] * 3
+    cluster = make_cluster(NEW, NEW, NEW, hold=OLD)
+    assert levels(cluster) == [(OLD, OLD)] * 3
     for host in (1, 2, 3):
         send_request(cluster, host, HoldLevelRequest(host, LEVEL_NOT_HELD))
     cluster.run(1)
-    assert levels(cluster) == [(1, 1)] * 3
+    assert levels(cluster) == [(NEW, NEW)] * 3
+
+
+def test_a_hold_below_the_lowest_level_means_that_level() -> None:
+    cluster = make_cluster(NEW, NEW, NEW, hold=OLD - 1)
+    assert levels(cluster) == [(OLD, OLD)] * 3
+    assert status(cluster, 1).hold == OLD
 
 
 def test_a_hold_below_the_raised_level_is_refused() -> None:
     cluster = make_cluster(NEW, NEW, NEW)
-    reply = send_request(cluster, 2, HoldLevelRequest(7, 0))
+    reply = send_request(cluster, 2, HoldLevelRequest(7, OLD))
     assert isinstance(reply, ErrorReply)
     assert isinstance(reply.error, Conflict)
-    assert send_request(cluster, 2, HoldLevelRequest(8, 1)) == HoldLevelReply(8)
-    assert levels(cluster) == [(1, 1)] * 3
+    assert send_request(cluster, 2, HoldLevelRequest(8, NEW)) == HoldLevelReply(8)
+    assert levels(cluster) == [(NEW, NEW)] * 3
 
 
 # Level notices on links.
@@ -246,13 +232,13 @@ def test_a_hold_below_the_raised_level_is_refused() -> None:
 def test_a_level_comes_into_use_in_the_turn_that_announces_it() -> None:
     process = make_cluster(NEW, NEW, OLD).processes[1]
     process.host.step(PeerFrameReceived(0, 2, (RISEN,)))
-    assert process.host.begin_turn(0).levels == LevelTurn(None, (RaiseLevel(1),))
-    process.host.step(LevelRaised(0, 1))
-    assert process.host.levels.in_use == 0
+    assert process.host.begin_turn(0).levels == LevelTurn(None, (RaiseLevel(NEW),))
+    process.host.step(LevelRaised(0, NEW))
+    assert process.host.levels.in_use == OLD
     turn = process.host.begin_turn(0)
     assert turn.levels is not None
     assert turn.levels.notice is not None
-    assert turn.levels.notice.in_use == process.host.levels.in_use == 1
+    assert turn.levels.notice.in_use == process.host.levels.in_use == NEW
 
 
 def test_a_host_ignores_a_peer_that_uses_a_higher_level_until_it_is_raised_itself() -> None:
@@ -278,7 +264,7 @@ def test_a_notice_of_an_unsupported_level_blocks_its_sender_and_is_not_adopted()
     process = cluster.processes[1]
     process.host.step(PeerFrameReceived(cluster.now_us, 2, (LevelNotice(9, 9, 9, 9),)))
     cluster.run(1)
-    assert process.store.level == 1
+    assert process.store.level == NEW
     assert process.host.levels.blocked_until_level == {2: 9}
 
 
@@ -287,7 +273,7 @@ def test_a_notice_of_an_unsupported_level_blocks_its_sender_and_is_not_adopted()
 
 def test_a_learner_is_raised_with_its_parent_and_waits_until_it_is() -> None:
     cluster = Cluster(1, shards=1)
-    learner = cluster.add_learner(101, 1, raised=0)
+    learner = cluster.add_learner(101, 1, raised=OLD)
     learner.is_raising = False
     (link,) = learner.links
     learner.host.step(LinkFrameReceived(cluster.now_us, link, (RISEN,)))
@@ -297,7 +283,7 @@ def test_a_learner_is_raised_with_its_parent_and_waits_until_it_is() -> None:
     cluster.raise_directory(learner)
     cluster.run(0.1)
     assert learner.host.tree.parent == 1
-    assert learner.host.levels.in_use == 1
+    assert learner.host.levels.in_use == NEW
 
 
 def test_a_parent_closes_the_link_of_a_child_that_sends_a_level_notice() -> None:

@@ -23,15 +23,15 @@ class Chain:
     ``asks`` records the follower's proof requests, which are dropped while ``is_cut`` is set.
     """
 
-    def __init__(self, raised: int = 1, config: HostConfig | None = None) -> None:
-        self.cluster = cluster = Cluster(shards=1, config=config, raised=raised)
+    def __init__(self, config: HostConfig | None = None) -> None:
+        self.cluster = cluster = Cluster(shards=1, config=config)
         cluster.run(2.0)
         owner, self.key = cluster.shard_map.locate(b"key")
         self.shard = owner.shard
         self.leader = cluster.leader_of(self.shard)
         self.follower = next(each for each in cluster.processes.values() if each is not self.leader)
-        self.learner = cluster.add_learner(101, self.follower.host.host, raised)
-        self.leaf = cluster.add_learner(102, 101, raised)
+        self.learner = cluster.add_learner(101, self.follower.host.host)
+        self.leaf = cluster.add_learner(102, 101)
         cluster.run(1.0)
         self.asks: list[Ask] = []
         self.is_cut = False
@@ -211,13 +211,6 @@ def test_a_token_from_before_a_recovery_is_refused(chain: Chain) -> None:
     index = chain.put(b"value")
     chain.leaf.host.replicas[chain.shard].machine.lineage = (1 << 40).to_bytes(8, "big")
     assert isinstance(chain.refusal(chain.leaf, chain.read(chain.leaf, index=index)), InvalidArgument)
-
-
-def test_before_all_hosts_are_upgraded_only_the_leader_answers_bounded_reads() -> None:
-    chain = Chain(raised=0)
-    assert "upgraded" in str(chain.refusal(chain.follower, chain.read(chain.follower, 0)))
-    chain.answer(chain.leader, chain.read(chain.leader, 0))
-    assert not chain.asks
 
 
 # A request for a proof as an acknowledgement.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-import attrs
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -20,7 +19,9 @@ from shardraft.sim.store import SimStore
 
 
 def machine_with(keys: Iterable[bytes], end: bytes = b"") -> ShardStateMachine:
+    """Return a machine whose key index is still incomplete, so that scans go from slot to slot."""
     store = SimStore(bytes(16), 1, ShardMap.bootstrap(bytes(16), (HostAddress(1, "h:1"),), 1))
+    store.states[1].is_indexed = False
     machine, written = ShardStateMachine(MachineState(1, KeyRange(b"", end), 1), store, Limits()), list(keys)
     machine.apply_batch(
         1, 1, 0, 0, Batch(bytes(16), 1, 1, True, False, 1, bytes([PUT]) * len(written), written, written)
@@ -74,30 +75,3 @@ def test_a_scan_beyond_the_end_of_the_shard_reports_that_there_is_more() -> None
         assert page is not None
         assert page.next_start == b"\1\0"
         assert scan_page(machine, request(b"\1\0", within), 100, 1 << 20) is None
-
-
-@pytest.mark.heavy
-@settings(max_examples=150, deadline=None, derandomize=True)
-@given(
-    keys=st.sets(st.tuples(slots, st.sampled_from(WORDS)).map(b"".join), min_size=1),
-    within=st.builds(KeyRange, words, words),
-    limit=st.integers(1, 5),
-    bytes_max=st.sampled_from([1, 10_000, 1 << 20]),
-)
-def test_each_page_has_the_lowest_keys_of_the_range_that_it_covers(keys, within, limit, bytes_max):
-    machine, start = machine_with(keys), b""
-    while start is not None:
-        page = scan_page(machine, attrs.evolve(request(start, within, limit), lowest=True, goes_on=True), 4, bytes_max)
-        covered = KeyRange(start, page.next_start or b"")
-        candidates = sorted(key[2:] for key in keys if covered.holds(key) and within.holds(key[2:]))
-        assert sorted(key[2:] for key, _ in page.rows) == candidates[:limit]
-        assert page.next_start is None or page.next_start > start
-        start = page.next_start
-
-
-def test_the_search_for_the_lowest_keys_does_bounded_work():
-    # In descending order every key is a new candidate.
-    machine = machine_with(slot.to_bytes(2, "big") + b"%03d" % (999 - slot) for slot in range(1000))
-    page = scan_page(machine, attrs.evolve(request(b"", None, 10), lowest=True, goes_on=True), 100, 200_000)
-    assert len(page.rows) == 10
-    assert page.next_start < (400).to_bytes(2, "big")

@@ -176,7 +176,7 @@ def test_a_child_just_before_the_first_index_needs_no_snapshot() -> None:
 
 
 def test_children_that_need_an_unavailable_snapshot_get_unknown_shard() -> None:
-    parent = Parent(log=ListLog(entries(1, 9)))
+    parent = Parent(Limits(snapshot_referrals_max=0), log=ListLog(entries(1, 9)))
     parent.log.compact_to(6)
     parent.attach(8, 6)
     assert parent.attach(9, 3) is AttachOutcome.COPYING

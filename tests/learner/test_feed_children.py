@@ -23,10 +23,10 @@ from tests.learner.parent import ENTRY_BYTES, HELLO, Parent
 # Admission and descendants.
 
 
-def test_one_child_more_than_the_limit_is_refused_as_overloaded() -> None:
-    parent = Parent(Limits(children_max=2))
-    parent.child(1)
-    parent.child(2)
+def test_a_learner_beyond_the_children_and_guests_is_refused_as_overloaded() -> None:
+    parent = Parent(Limits(children_max=2, guests_max=1))
+    for connection in (1, 2, 4):
+        parent.child(connection)
     with pytest.raises(ProtocolError) as refused:
         parent.child(3)
     assert refused.value.code is ErrorCode.OVERLOADED
@@ -36,8 +36,9 @@ def test_one_child_more_than_the_limit_is_refused_as_overloaded() -> None:
 
 
 def test_a_full_feed_has_capacity_only_for_its_existing_children() -> None:
-    parent = Parent(Limits(children_max=1))
+    parent = Parent(Limits(children_max=1, guests_max=1))
     parent.child(1, host=50)
+    parent.child(2, host=52)
     parent.feed.check_capacity(50)
     with pytest.raises(ProtocolError, match="host 1 has no capacity for learner 51: it already feeds 1"):
         parent.feed.check_capacity(51)

@@ -27,22 +27,24 @@ def test_split_fields_of_recovery_messages_round_trip():
     recover = ForceRecoverRequest(1, 2, 3, 4, 5, 6, (), 7, 8, staged_shard=9)
     for request in (HoldSplitsRequest(1), HoldSplitsRequest(1, is_held=True), ReplayRequest(1, 2, 3), recover):
         assert decode_request(encode_request(request)) == request
-    for end in (None, b"", b"m" * 500):
+    for end in (b"", b"m" * 500):
         reply = RecoveryReply(
-            1, (ReplicaInfo(*range(1, 9), end=end, awaits_split_state=True, split_index=9),) * 1024, end=end
+            1,
+            (ReplicaInfo(*range(1, 9), has_caught_up=True, end=end, awaits_split_state=True, split_index=9),) * 1024,
+            end=end,
         )
         assert decode_reply(encode_reply(reply)) == reply
 
 
 def test_transaction_fields_of_replies_round_trip():
-    holding = ReplicaInfo(*range(1, 9), applied_index=9, transaction_index=10, open_transactions=11)
+    holding = ReplicaInfo(*range(1, 9), has_caught_up=True, applied_index=9, transaction_index=10, open_transactions=11)
     shard = attrs.evolve(REPLIES["status"].shards[0], stuck_transactions=(StuckTransactions(1, 2, 3),) * 500)
     for reply in (RecoveryReply(1, (holding,), transaction_index=12), attrs.evolve(REPLIES["status"], shards=(shard,))):
         assert decode_reply(encode_reply(reply)) == reply
 
 
-def test_whether_a_replica_has_caught_up_round_trips_and_may_be_unknown():
-    reply = RecoveryReply(1, tuple(ReplicaInfo(*range(1, 9), has_caught_up=each) for each in (None, False, True)))
+def test_whether_a_replica_has_caught_up_round_trips():
+    reply = RecoveryReply(1, tuple(ReplicaInfo(*range(1, 9), has_caught_up=each) for each in (False, True)))
     assert decode_reply(encode_reply(reply)) == reply
 
 

@@ -1,4 +1,4 @@
-"""The wire and disk formats match the golden files, and the messages of earlier versions can still be decoded."""
+"""The wire and disk formats match the golden files, and the stored formats and hellos of every release are decoded."""
 
 from __future__ import annotations
 
@@ -13,11 +13,14 @@ import pytest
 from shardraft.errors import ShardraftError
 from shardraft.host.messages import Ask, LinkMessage, PeerMessage
 from shardraft.raft.messages import ShardMessage
-from shardraft.requests import DiskStatus, ErrorReply, LevelStatus, StatusReply
-from shardraft.wire.client import decode_reply, encode_reply
+from shardraft.requests import ErrorReply
+from shardraft.requests.recovery import FetchRequest, RecoveryReply, ReplicaInfo
+from shardraft.wire.client import decode_reply, encode_reply, encode_request
 from shardraft.wire.framing import FrameDecoder
+from shardraft.wire.hello import Hello, Role, encode_hello
 from shardraft.wire.links import LINK_KINDS
 from shardraft.wire.records import ASK_TERM_MAX, PEER_KINDS
+from shardraft.wire.schema import load, open_message
 from shardraft.wire.stored import decode_machine_state, decode_namespace, encode_machine_state
 from tests.wire import samples
 from tests.wire.samples import FORMATS
@@ -46,115 +49,35 @@ def test_the_golden_file_decodes_to_its_sample(name: str) -> None:
     assert decoded == FORMATS[name].sample
 
 
-def test_a_status_from_before_memberships_were_reported_is_decoded() -> None:
-    """A struct that has only gained fields at its end stays readable, and the new fields have their defaults."""
-    decoded = decode_reply((GOLDEN / "older" / "reply_status.bin").read_bytes())
-    sample = samples.REPLIES["status"]
-    assert isinstance(sample, StatusReply)
-    assert decoded == attrs.evolve(sample, shards=sample.shards[:1], level=LevelStatus(), room=DiskStatus())
+@pytest.mark.parametrize("path", sorted(GOLDEN.glob("older/shard_map*.bin")), ids=lambda path: path.stem)
+def test_the_stored_shard_map_of_each_release_is_decoded(path: Path) -> None:
+    assert FORMATS["shard_map"].decode(path.read_bytes()) == FORMATS["shard_map"].sample
 
 
-@pytest.mark.parametrize("path", sorted(GOLDEN.glob("older/*_0_6_0.bin")), ids=lambda path: path.stem)
-def test_messages_of_version_0_6_0_are_understood(path: Path) -> None:
-    form = FORMATS[path.stem.removesuffix("_0_6_0")]
+@pytest.mark.parametrize("release", ["0_1_0", "0_2_0"])
+def test_the_stored_machine_state_of_each_release_is_decoded(release: str) -> None:
+    form = FORMATS["machine_state"]
+    assert form.decode((GOLDEN / "older" / f"machine_state_{release}.bin").read_bytes()) == form.sample
+
+
+@pytest.mark.parametrize("path", sorted(GOLDEN.glob("older/hello*_0_?_0.bin")), ids=lambda path: path.stem)
+def test_the_hello_of_each_release_is_decoded_so_that_it_can_be_refused(path: Path) -> None:
+    form = FORMATS[path.stem[: -len("_0_1_0")]]
     assert form.decode(path.read_bytes()) == form.sample
 
 
-def test_a_backup_request_from_before_resuming_is_understood() -> None:
-    form = FORMATS["request_backup_completed"]
-    assert form.decode((GOLDEN / "older" / "request_backup_completed_0_8_0.bin").read_bytes()) == form.sample
-
-
-def test_a_reservation_from_before_ranges_has_none() -> None:
-    form = FORMATS["request_reserve"]
-    older = (GOLDEN / "older" / "request_reserve_0_2_0.bin").read_bytes()
-    assert form.decode(older) == attrs.evolve(form.sample, bounds=(), session_prefix=b"")
-
-
-def test_a_reservation_of_version_0_3_0_has_no_session_prefix() -> None:
-    form = FORMATS["request_reserve"]
-    older = (GOLDEN / "older" / "request_reserve_0_3_0.bin").read_bytes()
-    assert form.decode(older) == attrs.evolve(form.sample, session_prefix=b"")
-
-
-def test_the_changes_of_version_0_3_0_have_no_ages() -> None:
-    decoded = decode_reply((GOLDEN / "older" / "reply_changes_0_3_0.bin").read_bytes())
-    assert list(decoded.shards) == [attrs.evolve(each, age_us=None) for each in samples.REPLIES["changes"].shards]
-
-
-def test_the_snapshots_of_version_0_8_0_are_unknown() -> None:
-    assert decode_reply((GOLDEN / "older" / "reply_status_0_8_0.bin").read_bytes()).snapshots is None
-
-
-def test_the_links_of_version_0_2_0_are_unknown() -> None:
-    decoded = decode_reply((GOLDEN / "older" / "reply_status_0_2_0.bin").read_bytes())
-    assert decoded == samples.REPLIES["status"]
-    assert (decoded.peers, decoded.certificate_warning) == ((), "")
-
-
-def test_a_status_from_before_events_were_reported_has_none() -> None:
-    decoded = decode_reply((GOLDEN / "older" / "reply_status_level_3.bin").read_bytes())
-    assert decoded == samples.REPLIES["status"]
-    assert decoded.events == ()
-
-
-def test_build_and_readiness_of_version_0_1_0_are_unknown() -> None:
-    decoded = decode_reply((GOLDEN / "older" / "reply_status_0_1_0.bin").read_bytes())
-    assert decoded == samples.REPLIES["status"]
-    assert (decoded.build, decoded.readiness.ready) == ("", None)
-
-
-@pytest.mark.parametrize("name", ["hello", "hello_reply", "hello_reply_refused", "machine_state", "reply_survey"])
-def test_messages_from_before_founding_ids_are_understood(name: str) -> None:
-    assert FORMATS[name].decode((GOLDEN / "older" / f"{name}_0_1_0.bin").read_bytes()) == FORMATS[name].sample
-
-
-@pytest.mark.parametrize("kind", ["", "_orders", "_proofs", "_levels", "_keep"])
-def test_peer_frames_from_before_transactions_are_understood(kind: str) -> None:
-    form = FORMATS[f"peer_frame{kind}"]
-    assert form.decode((GOLDEN / "older" / f"peer_frame{kind}_0_1_0.bin").read_bytes()) == form.sample
-
-
-@pytest.mark.parametrize("name", ["link_frame", "reply_map", "request_tell_map", "shard_map"])
-def test_maps_from_before_splits_are_understood(name: str) -> None:
-    assert FORMATS[name].decode((GOLDEN / "older" / f"{name}_0_1_0.bin").read_bytes()) == FORMATS[name].sample
-
-
-@pytest.mark.parametrize("name", ["link_frame", "reply_map", "reply_survey", "request_tell_map", "shard_map"])
-def test_maps_from_before_host_labels_are_understood(name: str) -> None:
-    assert FORMATS[name].decode((GOLDEN / "older" / f"{name}_0_3_0.bin").read_bytes()) == FORMATS[name].sample
-
-
-def test_maps_from_before_marks_are_understood() -> None:
-    for name in ("shard_map", "reply_map"):
-        assert FORMATS[name].decode((GOLDEN / "older" / f"{name}.bin").read_bytes()) == FORMATS[name].sample
-
-
-def test_a_frame_from_before_snapshot_delegation_is_understood() -> None:
-    assert FORMATS["peer_frame"].decode((GOLDEN / "older" / "peer_frame.bin").read_bytes()) == samples.PEER_MESSAGES
-
-
-def test_scans_from_before_pages_could_be_empty_are_understood() -> None:
-    for name, missing in (("request_scan", {"goes_on": False}), ("reply_scan", {"next_start": b""})):
-        decoded = FORMATS[name].decode((GOLDEN / "older" / f"{name}.bin").read_bytes())
-        assert decoded == attrs.evolve(FORMATS[name].sample, **missing)
-
-
-@pytest.mark.parametrize("name", ["request_read", "reply_write"])
-def test_reads_and_writes_from_before_proofs_are_understood(name: str) -> None:
-    assert FORMATS[name].decode((GOLDEN / "older" / f"{name}.bin").read_bytes()) == FORMATS[name].sample
-
-
-def test_a_map_reply_from_before_value_bytes_max_reports_0() -> None:
-    assert decode_reply((GOLDEN / "older" / "reply_map.bin").read_bytes()).value_bytes_max == 0
-
-
-def test_a_frame_from_before_feature_levels_is_understood() -> None:
-    for name, messages in (
-        ("peer_frame_orders", samples.DELEGATION_MESSAGES),
-        ("link_frame", samples.LINK_MESSAGES[:-1]),
-    ):
-        assert FORMATS[name].decode((GOLDEN / "older" / f"{name}.bin").read_bytes()) == messages
+def test_the_capability_flags_that_the_previous_release_reads_are_sent_as_true() -> None:
+    hello, client = load("common").Hello, load("client")
+    assert open_message(hello, encode_hello(Hello(role=Role.CLIENT))).acceptsNotice
+    assert open_message(hello, encode_hello(Hello(role=Role.PEER))).acceptsDirectory
+    assert open_message(client.Request, encode_request(FetchRequest(0, 1, 0))).rescue.knowsTransactions
+    report = open_message(client.Reply, GOLDEN_BYTES["reply_survey"]).survey
+    assert (report.storesRemovals, report.storesExpectations) == (True, True)
+    status = open_message(client.Reply, GOLDEN_BYTES["reply_status"]).status
+    assert all((status.hasSnapshots, status.children[0].hasShards))
+    assert all((status.readiness.isKnown, status.readiness.isStrictKnown))
+    inventory = open_message(client.Reply, encode_reply(RecoveryReply(0, (ReplicaInfo(*range(8)),)))).rescue
+    assert all((inventory.knowsEnd, inventory.holdings[0].knowsEnd, inventory.holdings[0].knowsCaughtUp))
 
 
 def test_a_machine_state_from_before_namespaces_uses_its_shard_id_as_namespace() -> None:
@@ -217,11 +140,6 @@ def test_message_kinds_have_unique_numbers() -> None:
     assert len({kind.number for kind in kinds.values()}) == len(kinds)
 
 
-@pytest.mark.parametrize("name", ["link_frame", "link_frame_healing", "reply_status"])
-def test_messages_from_before_learners_could_pause_are_decoded(name: str) -> None:
-    assert FORMATS[name].decode((GOLDEN / "older" / f"{name}_without_pauses.bin").read_bytes()) == FORMATS[name].sample
-
-
 def test_entries_are_sent_without_reencoding() -> None:
     frame = GOLDEN_BYTES["peer_frame"]
     assert all(entry.encoded in frame for entry in samples.ENTRIES)
@@ -229,22 +147,3 @@ def test_entries_are_sent_without_reencoding() -> None:
 
 def test_the_payload_of_a_write_is_the_batch_itself() -> None:
     assert samples.CODEC.encode_batch(samples.BATCH) in GOLDEN_BYTES["request_write"]
-
-
-@pytest.mark.parametrize("name", ["machine_state", "reply_survey"])
-def test_messages_from_before_feature_level_3_are_understood(name: str) -> None:
-    assert FORMATS[name].decode((GOLDEN / "older" / f"{name}_0_2_0.bin").read_bytes()) == FORMATS[name].sample
-
-
-@pytest.mark.parametrize(
-    "name", ["link_frame", "reply_map", "reply_map_with_digest", "reply_survey", "request_tell_map", "shard_map"]
-)
-def test_a_map_from_before_removal_records_has_none(name: str) -> None:
-    older = (GOLDEN / "older" / f"{name}_without_removals.bin").read_bytes()
-    assert FORMATS[name].decode(older) == FORMATS[name].sample
-
-
-def test_strict_readiness_of_version_0_7_0_is_unknown() -> None:
-    decoded = decode_reply((GOLDEN / "older" / "reply_status_0_7_0.bin").read_bytes())
-    assert decoded == samples.REPLIES["status"]
-    assert (decoded.readiness.strict_reason, decoded.level.unstarted_founders) == (None, ())

@@ -1,7 +1,6 @@
 """The hand-written codec of progress reports agrees with the Cap'n Proto library."""
 
 import struct
-from pathlib import Path
 
 import attrs
 import pytest
@@ -19,7 +18,7 @@ from shardraft.requests import (
 from shardraft.wire.client import decode_reply, decode_request, encode_reply, encode_request
 from shardraft.wire.progress import decode_progress
 from shardraft.wire.schema import load, pack_numbers
-from tests.wire.samples import FORMATS, SHARD_MAP
+from tests.wire.samples import SHARD_MAP
 
 REPORTS = [PollProgress(7, -9_000_000), PollProgress(1 << 40, 250, (3, 9), (40, 1 << 62), (41, 1 << 61))]
 
@@ -77,11 +76,6 @@ def test_both_codecs_agree_on_a_streamed_page():
 def test_a_malformed_streamed_page_is_refused(changes):
     with pytest.raises(ProtocolError):
         decode_reply(page_by_library(**changes))
-
-
-def test_a_poll_of_version_0_6_0_awaits_no_proof():
-    older = Path(__file__).with_name("golden") / "older" / "request_changes_0_6_0.bin"
-    assert decode_request(older.read_bytes()) == FORMATS["request_changes"].sample
 
 
 def test_the_offer_and_the_requests_survive_the_wire():

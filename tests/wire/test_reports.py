@@ -23,7 +23,7 @@ def test_a_report_with_the_longest_boundaries_round_trips(load):
         operations_per_second=load, load_boundary=key + b"2", together_ms=2, retry_ms=3, split_obstacle="why",
     )  # fmt: skip
     config = PlannerConfig(split_bytes=4, split_cooldown_ms=0, load_window_ms=6, busy_operations_per_second=7)
-    reply = attrs.evolve(host_report, replicas=(report,) * 100, config=config, level=2)
+    reply = attrs.evolve(host_report, replicas=(report,) * 100, config=config, level=6)
     assert decode_reply(encode_reply(reply)) == reply
 
 
@@ -32,7 +32,7 @@ def test_a_report_with_labels_and_a_busy_share_round_trips(value):
     labels = tuple(HostLabel(host, 7, "\N{EARTH GLOBE AMERICAS}" * 100, LEADER_PRIORITY_MAX) for host in range(1, 50))
     reply = attrs.evolve(
         samples.REPLIES["survey"], shard_map=attrs.evolve(samples.SHARD_MAP, labels=labels),
-        config=PlannerConfig(busy_percent=101), leader_priority=value, busy_percent=value, sustained_percent=61,
+        config=PlannerConfig(busy_percent=101), leader_priority=value or 0, busy_percent=value, sustained_percent=61,
         is_throttled=bool(value), has_slow_disk=not value,
     )  # fmt: skip
     assert decode_reply(encode_reply(reply)) == reply
