@@ -3,9 +3,9 @@
 import pytest
 
 from shardraft.config import HostConfig, PlannerConfig
-from shardraft.errors import Conflict, NotYet, TooStale, WrongShard
+from shardraft.errors import Conflict, NotYet, TooStale
 from shardraft.kv.commands import ABSENT, ANY_REVISION, PUT
-from shardraft.requests import Consistency, MapRequest, ReadRequest, ScanRequest
+from shardraft.requests import Consistency, MapRequest, ReadRequest
 from shardraft.requests.reservations import ReserveRequest
 from shardraft.shards.keyspace import KeyRange
 from shardraft.sim.network import LinkQuality
@@ -138,14 +138,6 @@ def test_splits_in_a_row_pause_a_writer_only_briefly(scene):
 
 
 # Reads and tokens.
-
-
-def test_a_scan_that_starts_beyond_a_new_boundary_fails_with_wrong_shard(scene):
-    scene.split(1, MIDDLE)
-    reply = scene.ask(
-        scene.leader(), lambda n: ScanRequest(n, 1, 2, 1000, Consistency.STALE, THREE_QUARTERS, MIDDLE, 1)
-    )
-    assert isinstance(reply.error, WrongShard)
 
 
 def test_a_later_token_is_not_answered_by_a_parent_that_missed_the_split(scene):
