@@ -41,7 +41,7 @@ class CutPoint:
     transaction_index: Index
     pinned_on: HostId
     fetch_id: int = 0
-    """The id of that host's pinned snapshots, or 0 if its version cannot resume a download."""
+    """The id of that host's pinned snapshots."""
 
 
 def pin_cut(found: Inventory, pause_ms: int, failures: Counter[HostId]) -> Procedure[dict[ShardId, CutPoint]]:

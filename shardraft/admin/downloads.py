@@ -40,7 +40,7 @@ class Downloads:
         self._unsaved = {shard: point.pinned_on for shard, point in cut.items()}
         """The host of each pinned snapshot that is still needed."""
         self.fetch_ids = dict(self._pinned)
-        """The id of each source's snapshots, or 0 if it has none or its version cannot resume a download."""
+        """The id of each source's snapshots, or 0 if it has none."""
         self._errors: dict[HostId, str] = {}
         """Why each source has failed, if it has sent nothing since. No download waits for such a source again."""
         self.broken_us = 0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final
@@ -20,8 +19,6 @@ from shardraft.shards.machines import Machine, losses_survived, machine_count, m
 from shardraft.shards.marks import MarkKind
 from shardraft.types import NO_HOST, HostId, ShardId
 
-_MACHINES_VERSION: Final = (0, 6)
-"""The first version whose planner knows machines."""
 _NEEDED: Final = {1: "a third machine is needed", 2: "a second and a third machine are needed"}
 
 
@@ -121,15 +118,7 @@ def machine_majorities(view: ClusterView) -> Iterator[tuple[Machine, list[ShardI
 def _majority_cause(view: ClusterView, shards: Sequence[ShardView]) -> Cause:
     if machine_shortage(view):
         return Cause.FEW_MACHINES
-    if outdated_planners(view):
-        return Cause.OLD_PLANNER
     return Cause.EVEN_VOTERS if any(len(shard.voters) % 2 == 0 for shard in shards) else Cause.MOVE_PENDING
-
-
-def outdated_planners(view: ClusterView) -> list[HostId]:
-    """Return the hosts that would ignore machines if they became the placement coordinator."""
-    versions = {reply.host: tuple(map(int, re.findall(r"[0-9]{1,9}", reply.version)[:2])) for reply in view.hosts}
-    return [host for host, version in versions.items() if version and version < _MACHINES_VERSION]
 
 
 def removal_warnings(
@@ -144,11 +133,6 @@ def removal_warnings(
     advice = "use shardraft member replace, or add a host afterwards"
     if needed and view.shard_map is not None and machines_max(view.shard_map, view.machines) >= MACHINES_MIN:
         advice = f"{needed}: start hosts there"
-        if outdated := outdated_planners(view):
-            advice += (
-                f"; until then, the older planner of {named('host', outdated)} may put a majority on one machine, "
-                "which shardraft plan --off prevents"
-            )
     held = [each for each in view.shards if host in each.voters and shard in (None, each.shard)]
     if reduced := [each.shard for each in held if len(each.voters) == max(FOUNDING_VOTERS)]:
         yield (

@@ -19,7 +19,7 @@ CONFLICT_US: Final = 15_000_000
 NOTICE_US: Final = 60_000_000
 """The shortest interval between two notices of a conflict to one process.
 
-A notice is a refused hello, so that learners of any version log the reason.
+A notice is a refused hello, so that the learner logs the reason.
 """
 PROCESSES_MAX: Final = 1024
 """The number of processes that are remembered. The one that has not connected for the longest is forgotten first."""

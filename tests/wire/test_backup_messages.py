@@ -28,11 +28,8 @@ def test_split_fields_of_recovery_messages_round_trip():
     for request in (HoldSplitsRequest(1), HoldSplitsRequest(1, is_held=True), ReplayRequest(1, 2, 3), recover):
         assert decode_request(encode_request(request)) == request
     for end in (b"", b"m" * 500):
-        reply = RecoveryReply(
-            1,
-            (ReplicaInfo(*range(1, 9), has_caught_up=True, end=end, awaits_split_state=True, split_index=9),) * 1024,
-            end=end,
-        )
+        holding = ReplicaInfo(*range(1, 9), has_caught_up=True, end=end, awaits_split_state=True, split_index=9)
+        reply = RecoveryReply(1, (holding,) * 1024, end=end)
         assert decode_reply(encode_reply(reply)) == reply
 
 
