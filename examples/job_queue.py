@@ -18,6 +18,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import heapq
+import itertools
 import random
 import sys
 
@@ -67,33 +69,57 @@ async def run_job(router: Router, job: Change, seconds: float) -> None:
     print("finished", int(name), flush=True)
 
 
-def choose_job(free: list[bytes], window: int) -> bytes:
-    oldest = sorted(free)[:window]
-    end = int(oldest[0].removeprefix(JOBS)) + WINDOW_JOBS_MAX
-    return random.choice([key for key in oldest if int(key.removeprefix(JOBS)) < end])
+class Backlog:
+    """The open jobs and their claims, by job number. No method's cost depends much on how many there are."""
+
+    def __init__(self) -> None:
+        self.jobs: dict[int, Change] = {}
+        self._claimed: set[int] = set()
+        self._oldest: list[int] = []
+        """A heap with the number of every free job. Other numbers are dropped when they reach its top."""
+
+    def apply(self, change: Change) -> None:
+        number, is_claim = int(change.key.rpartition(b"/")[2]), change.key.startswith(CLAIMS)
+        if is_claim and change.value is None:
+            self._claimed.discard(number)
+        elif is_claim:
+            self._claimed.add(number)
+        elif change.value is None:
+            self.jobs.pop(number, None)
+        else:
+            self.jobs[number] = change
+        if self._is_free(number):
+            heapq.heappush(self._oldest, number)
+
+    def choose(self, window: int) -> int | None:
+        """Return one of the ``window`` oldest free jobs, or None if no job is free."""
+        while self._oldest and not self._is_free(self._oldest[0]):
+            heapq.heappop(self._oldest)
+        if not self._oldest:
+            return None
+        free = filter(self._is_free, range(self._oldest[0], self._oldest[0] + WINDOW_JOBS_MAX))
+        return random.choice(list(itertools.islice(free, window)))
+
+    def _is_free(self, number: int) -> bool:
+        return number in self.jobs and number not in self._claimed
 
 
 async def work(router: Router, seconds: float) -> None:
-    known: dict[bytes, Change] = {}
-    window = 1.0
+    backlog, window = Backlog(), 1.0
     async with router.follow(prefix=OPEN, outage_seconds_max=None) as changes:
         # Whether an attempt succeeds or conflicts, some key changes, and that change triggers the next attempt.
         async for first in changes:
             for change in [first, *changes.take()]:
-                known[change.key] = change
-                if change.value is None:
-                    del known[change.key]
-            free = [key for key in known if key.startswith(JOBS) and key.replace(JOBS, CLAIMS) not in known]
-            if not free:
+                backlog.apply(change)
+            if (number := backlog.choose(int(window))) is None:
                 continue
-            key = choose_job(free, int(window))
             try:
-                await run_job(router, known[key], seconds)
+                await run_job(router, backlog.jobs[number], seconds)
             except Conflict:
                 window = min(WINDOW_JOBS_MAX, window * 4)
             else:
                 window = max(1, window * 0.9)
-                del known[key]  # The job must not look free until the watch reports its deletion.
+                del backlog.jobs[number]  # The job must not look free until the watch reports its deletion.
 
 
 async def main(arguments: list[str]) -> None:

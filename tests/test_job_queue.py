@@ -1,6 +1,7 @@
 """How the workers of ``examples/job_queue.py`` choose jobs, on an imitated store."""
 
 import runpy
+import sys
 from contextlib import asynccontextmanager
 from random import Random
 from types import SimpleNamespace, coroutine
@@ -80,3 +81,28 @@ def test_many_workers_rarely_conflict_and_do_not_starve_old_jobs():
     assert sorted(queue.started) == list(range(400))
     assert queue.claims < 1.5 * 400
     assert max(position - number for position, number in enumerate(queue.started)) < EXAMPLE["WINDOW_JOBS_MAX"]
+
+
+def test_a_job_takes_no_more_steps_with_a_longer_backlog():
+    def steps_per_job(jobs):
+        steps, tracer = [], sys.gettrace()
+
+        def count(frame, *_):
+            steps.append(None)
+            return count if frame.f_globals is EXAMPLE else None
+
+        sys.settrace(count)
+        try:
+            drain(Queue(jobs, backlog=jobs), workers=1)
+        finally:
+            sys.settrace(tracer)
+        return len(steps) / jobs
+
+    assert steps_per_job(500) < 1.2 * steps_per_job(20)
+
+
+def test_a_job_whose_claim_has_expired_is_chosen_again():
+    backlog = EXAMPLE["Backlog"]()
+    for key, value, expected in (JOBS, b"", 7), (CLAIMS, b"", None), (CLAIMS, None, 7), (JOBS, None, None):
+        backlog.apply(SimpleNamespace(key=key + b"00000007", value=value))
+        assert backlog.choose(1) == expected
