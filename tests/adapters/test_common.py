@@ -35,6 +35,22 @@ def test_settings_left_over_from_redis_are_refused_without_showing_a_password(ur
     assert "secret" not in str(caught.value)
 
 
+@pytest.mark.parametrize("url", ["shardraft://a/cache,b/cache", "a:1/cache;b:1/cache", "shardraft://a/,b:secret"])
+def test_hosts_after_the_namespace_are_refused(url):
+    with pytest.raises(InvalidArgument, match="list all hosts first, as in shardraft://HOST:PORT,HOST") as caught:
+        parse_url(url, "x")
+    assert "secret" not in str(caught.value)
+    assert parse_url("shardraft://a,b/cache", "x")[1] == parse_url("shardraft://b,a/cache", "x")[1] == "x/cache/"
+
+
+def test_every_option_of_a_router_is_accepted_and_equal_options_share_one():
+    def router(name):
+        return shared_router("127.0.0.1:1", {"client_name": name, "tunnel_headers": {"Authorization": "secret"}})
+
+    assert router("shop") is router("shop") is not router("blog")
+    assert "secret" not in repr(router("shop")) + repr(router("shop").bucket("x/"))
+
+
 def test_an_unknown_option_is_named():
     with pytest.raises(InvalidArgument, match="pool_class"):
         shared_router(None, {"pool_class": []})
