@@ -18,7 +18,12 @@ CLAIM_KEYS: Final = {
     Partitioning.RANGE: re.compile(_LOCK_NAME + re.escape(LOCKS) + _CLAIM_ID, re.DOTALL),
 }
 """The pattern of a claim's whole key. Its group is the lock's name, with its tag."""
-_MACHINE_PREFIX: Final = re.compile(rb"([^{}]+)/\.machine\{\1\}/")
+MACHINE_NAME_BYTES_MAX: Final = 200
+"""The longest name of a machine. Each key contains the name twice, and must fit in the key size limit."""
+MACHINE_FOLDER: Final = b"/.machine"
+MACHINE_MANIFEST: Final = b"manifest"
+MACHINE_HEAD: Final = b"head"
+_MACHINE_PREFIX: Final = re.compile(rb"([^{}]{1,%d})/\.machine\{\1\}/" % MACHINE_NAME_BYTES_MAX)
 
 
 def lock_of(key: bytes) -> bytes | None:
@@ -32,6 +37,11 @@ def lock_of(key: bytes) -> bytes | None:
             if match is not None:
                 return match[1]
     return None
+
+
+def machine_prefix(name: bytes) -> bytes:
+    """Return the prefix of all keys of the state machine ``name``."""
+    return name + MACHINE_FOLDER + b"{" + name + b"}/"
 
 
 def machine_of(key: bytes) -> bytes | None:

@@ -31,11 +31,11 @@ class Table:
 
 
 class Copy:
-    def __init__(self, cluster, cls=Table, *, repair=False, state_bytes_max=STATE_BYTES_MAX, mark=CHECKED):
+    def __init__(self, cluster, cls=Table, *, repair=False, state_bytes_max=STATE_BYTES_MAX):
         self.cluster, self.definition = cluster, Definition(cls)
         self.client = cluster.world.add_client(RouterLimits())
         self.local = LocalCopy(
-            self.client.core, KEYS, self.definition, f"w{self.client.node}{mark}", TIMEOUT_US, repair
+            self.client.core, KEYS, self.definition, f"w{self.client.node}{CHECKED}", TIMEOUT_US, repair
         )
         self.warnings = []
         self.local.on_warning = self.warnings.append
@@ -49,8 +49,7 @@ class Copy:
 
     def submit(self, method, *arguments, call_id=None, timeout_us=TIMEOUT_US, **keywords):
         text = self.definition.encode_command(method, arguments, call_id, keywords)
-        shape = None if keywords else self.definition.shape_of(method, arguments)
-        return self.writer.submit(text, self.client.clock.now_us() + timeout_us, shape)
+        return self.writer.submit(text, self.client.clock.now_us() + timeout_us)
 
     def do(self, method, *arguments, **options):
         pending = self.submit(method, *arguments, **options)

@@ -8,6 +8,7 @@ import anyio
 import pytest
 
 from shardraft import testing
+from shardraft.shards.internal_keys import MACHINE_NAME_BYTES_MAX
 from shardraft_router import (
     AtLeast,
     Bounded,
@@ -20,7 +21,6 @@ from shardraft_router import (
     command,
     open_router,
 )
-from shardraft_router.core.machines.format import NAME_BYTES_MAX
 from tests.blocking.conftest import paused
 from tests.blocking.test_router import TimeLimit, handling, raise_time_limit
 from tests.eventually import eventually
@@ -78,7 +78,7 @@ def test_tasks_share_a_machine(cluster, backend):
 
 
 def test_threads_share_a_machine_and_an_idle_copy_follows(cluster, router):
-    name = "n" * NAME_BYTES_MAX
+    name = "n" * MACHINE_NAME_BYTES_MAX
     with (
         blocking.open_router(cluster.endpoints, timeout_seconds=60) as other,
         other.machine(name, Table) as idle,

@@ -41,11 +41,11 @@ def cluster():
 def test_snapshots_bound_the_stored_keys_and_keep_types_and_call_ids(cluster):
     first = Copy(cluster)
     first.do(Table.set, 1, EVERY_TYPE, call_id="first")
-    cluster.write(KEYS.chunk(1, 0), b"abandoned")
+    cluster.write(KEYS.chunks_at(1) + b"0", b"abandoned")
     for _ in range(8):
         first.write_until_snapshot()
     assert len(stored(cluster, KEYS.log)) < 10
-    assert len(stored(cluster, KEYS.chunks)) == 2
+    assert len(stored(cluster, KEYS.chunks)) == 4, "two snapshots, each with its names"
     second = Copy(cluster)
     assert second.do(Table.set, 1, "ignored", call_id="first") == 1
     assert repr(second.state().rows[1]) == repr(EVERY_TYPE)

@@ -5,9 +5,10 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from shardraft.shards.internal_keys import MACHINE_NAME_BYTES_MAX
 from shardraft_router import Diverged, InvalidArgument, command
 from shardraft_router.core.machines.definition import CALL_ID_CHARACTERS_MAX, Definition
-from shardraft_router.core.machines.format import NAME_BYTES_MAX, LogEntry, MachineKeys, Manifest, decode_entry
+from shardraft_router.core.machines.format import LogEntry, MachineKeys, Manifest, decode_entry
 from shardraft_router.core.machines.state import CALL_IDS_MAX, WRITERS_MAX, MachineState
 from shardraft_router.core.machines.values import (
     NESTING_MAX,
@@ -68,7 +69,7 @@ def test_limits_of_values_names_and_call_ids():
     assert unpack(pack(value)) == value
     with pytest.raises(TypeError, match="nested"):
         pack([value])
-    for name in (b"", b"{a}", b"n" * (NAME_BYTES_MAX + 1)):
+    for name in (b"", b"{a}", b"n" * (MACHINE_NAME_BYTES_MAX + 1)):
         with pytest.raises(InvalidArgument, match="name"):
             MachineKeys(name)
     for call_id in ("", "c" * (CALL_ID_CHARACTERS_MAX + 1)):

@@ -100,7 +100,7 @@ def test_releases_wait_for_unqueued_writes_and_waiters_stop(expect, missing):
     run_until_none_is_missing(missing, "small windows", locks=True, shards=1)
 
 
-def test_machines_confirm_repair_and_store_requested_snapshots(expect, missing):
-    for name in ("_confirm", "_repair", "_serve_snapshot_requests"):
+def test_machines_repair_and_store_requested_snapshots(expect, missing):
+    for name in ("_repair", "_serve_snapshot_requests"):
         expect(name, LogWriter, name)
     run_until_none_is_missing(missing, "small windows", machines=True, shards=1)

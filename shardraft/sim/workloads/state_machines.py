@@ -43,9 +43,8 @@ class Tally:
         self.count = self.digest = 0
 
     @command
-    def add(self, serial: int, count: int = 1) -> int:
-        """The optional parameter makes a writer confirm its calls; see ``Definition.shape_of``."""
-        self.count += count
+    def add(self, serial: int) -> int:
+        self.count += 1
         self.digest = crc32(b"%d" % serial, self.digest)
         if serial % 5 == 0:
             raise ValueError(self.count)
@@ -147,7 +146,7 @@ class MachineWorkload:
         if client in self._users:
             self._users[client].local.close()
         self._serial += 1
-        writer = f"w{self._serial}" + (CHECKED if self._world.modes else "")
+        writer = f"w{self._serial}{CHECKED}"
         timeout_us, repair = max(2_000_000, self._timeout_us()), self._is_rare(0.2)
         user = self._users[client] = MachineUser(client, writer, timeout_us, repair)
         try:
@@ -189,8 +188,7 @@ class MachineWorkload:
             self._with_call_id.append(serial)
             serial = self._random.choice(self._with_call_id[-8:])
         text = _DEFINITION.encode_command(Tally.add, (serial,), str(serial) if draw < 0.2 else None)
-        shape = _DEFINITION.shape_of(Tally.add, (serial,)) if self._is_rare(0.3) else None
-        pending = user.writer.submit(text, user.client.clock.now_us() + self._timeout_us(), shape)
+        pending = user.writer.submit(text, user.client.clock.now_us() + self._timeout_us())
         yield pending.call
         try:
             outcome = user.writer.result_of(pending), False

@@ -2,36 +2,33 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any, Final
 
 import attrs
 
 from shardraft.errors import InvalidArgument
+from shardraft.shards.internal_keys import MACHINE_HEAD, MACHINE_MANIFEST, MACHINE_NAME_BYTES_MAX, machine_prefix
 from shardraft.shards.keyspace import KeyRange
 from shardraft_router.core.machines.errors import Diverged, Outdated
 from shardraft_router.core.machines.values import from_json, to_json
 
 FORMAT: Final = 1
-NAME_BYTES_MAX: Final = 200
-"""The longest name of a machine. Each key contains the name twice, and must fit in the key size limit."""
 ENTRY_HEADER_BYTES_MAX: Final = 128
 WRITER_ID_BYTES: Final = 12
 CHECKED: Final = "+"
 """Ends the id of a writer that checks each call against the signature of its command.
 
-Version 0.2.0 accepts any writer id, so it can read these entries.
+Stored entries of version 0.2.0 lack it.
 """
 KEYWORDS: Final = "(**keywords)"
-"""Ends the name of a command whose last argument is a dictionary of keyword arguments.
-
-Version 0.2.0 knows no command of such a name, so it raises ``Outdated`` instead of misreading the call.
-"""
+"""Ends the name of a command whose last argument is a dictionary of keyword arguments."""
 CONFIRMATION: Final = 0
-"""The number of an entry that only makes other copies compare checksums. Every version skips it otherwise."""
+"""The number of an entry that is no checkpoint, although it has no commands. Only its checksum and stamp count."""
 STAMP: Final = "."
 """Precedes the *stamp* that ends the key of a checkpoint: a hash of the writer's class and of its size limit.
 
-Version 0.7.0 writes no stamps. It accepts any key, so it can read these entries.
+Stored entries of version 0.7.0 and earlier have none.
 """
 REFUSED: Final = "-refused"
 """Ends the stamp of a confirmation whose writer refuses commands, because it cannot save the state."""
@@ -46,23 +43,32 @@ class MachineKeys:
     """
 
     def __init__(self, name: bytes) -> None:
-        if not 0 < len(name) <= NAME_BYTES_MAX or b"{" in name or b"}" in name:
+        if not 0 < len(name) <= MACHINE_NAME_BYTES_MAX or b"{" in name or b"}" in name:
             raise InvalidArgument(
-                f"a machine's name must have 1 to {NAME_BYTES_MAX} bytes and no braces: {name[:40]!r}"
+                f"a machine's name must have 1 to {MACHINE_NAME_BYTES_MAX} bytes and no braces: {name[:40]!r}"
             )
         self.label = f"machine {name.decode(errors='replace')!r}"
-        self.prefix = b"%s/.machine{%s}/" % (name, name)
+        self.prefix = machine_prefix(name)
         self.chunks = self.prefix + b"chunk/"
-        self.head = self.prefix + b"head"
+        self.head = self.prefix + MACHINE_HEAD
         self.log = self.prefix + b"log/"
-        self.manifest = self.prefix + b"manifest"
+        self.manifest = self.prefix + MACHINE_MANIFEST
         self.watched = KeyRange(self.log, self.manifest + b"\0")
 
-    def chunks_at(self, position: int) -> bytes:
-        return b"%s%020d-" % (self.chunks, position)
+    def snapshot_at(self, position: int) -> bytes:
+        """Return the prefix of all keys of a snapshot."""
+        return b"%s%020d" % (self.chunks, position)
 
-    def chunk(self, position: int, number: int) -> bytes:
-        return b"%s%06d" % (self.chunks_at(position), number)
+    def chunks_at(self, position: int) -> bytes:
+        return self.snapshot_at(position) + b"-"
+
+    def names_at(self, position: int) -> bytes:
+        """Return the prefix of the chunks with the result of ``encode_names``.
+
+        The names are not in the snapshot's header, because version 0.10.0 refuses further fields there. It ignores
+        these keys, and deletes them once they precede the chunks of its own snapshot.
+        """
+        return self.snapshot_at(position) + b".names-"
 
 
 @attrs.frozen(slots=True)
@@ -92,7 +98,8 @@ class Manifest:
     """The record that marks a key prefix as a machine, and describes the machine's latest snapshot.
 
     ``position`` is the revision of the last log entry that the snapshot includes; 0 if there is no snapshot. Entries up
-    to revision ``trimmed`` may have been deleted. ``hashes`` has a hash of each attribute of the saved state.
+    to revision ``trimmed`` may have been deleted. ``hashes`` has a hash of each attribute of the saved state, and
+    the marks that ``snapshots.ABSENT`` describes.
     """
 
     creator: str
@@ -133,6 +140,24 @@ def has_no_commands(entry: bytes) -> bool:
 
 def decode_manifest(key: bytes, value: bytes) -> Manifest:
     return Manifest(*_decode(key, value, [str, int, int, int, int, int, int, dict]))
+
+
+def encode_names(names: list[str]) -> bytes:
+    """Encode the command's name for each call id of a snapshot, in their order. An empty name is unknown."""
+    numbers = {name: number for number, name in enumerate(dict.fromkeys(names))}
+    return to_json([list(numbers), [numbers[name] for name in names]]).encode() if any(numbers) else b""
+
+
+def decode_names(value: bytes, count: int) -> list[str]:
+    """Return the ``count`` names of ``encode_names``.
+
+    All are unknown if a copy of version 0.10.0 or earlier has stored the snapshot, or has begun to delete it.
+    """
+    with suppress(ValueError, TypeError, LookupError):
+        names, numbers = from_json(value.decode())
+        if len(numbers) == count:
+            return [names[number] for number in numbers]
+    return [""] * count
 
 
 def _decode(key: bytes, value: bytes, types: list[type]) -> list[Any]:

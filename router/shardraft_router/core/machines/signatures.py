@@ -23,10 +23,6 @@ class CommandSignature:
         self._method = method
         self._outer = inspect.signature(method, follow_wrapped=False)
         self._inner = inspect.signature(method)
-        self.has_optional_parameters = any(
-            each.default is not each.empty or each.kind is each.VAR_POSITIONAL
-            for each in self._outer.parameters.values()
-        )
         self._mismatches = lru_cache(_CACHED_SHAPES_MAX)(self._bind)
 
     def mismatch(self, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from contextlib import suppress
 from typing import Final, TypeVar
 from zlib import crc32
@@ -10,7 +10,7 @@ from zlib import crc32
 import attrs
 
 from shardraft.errors import Conflict, InvalidArgument, Overloaded
-from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, PUT
+from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, KEEP, PUT
 from shardraft.requests import Consistency
 from shardraft.shards.keyspace import prefix_range
 from shardraft_router.core.calls import AtomicCall, Call, Group, detached
@@ -25,14 +25,17 @@ AnyCall = TypeVar("AnyCall", bound=Call)
 
 _CHUNK_BYTES: Final = 512 << 10
 _LOAD_ATTEMPTS: Final = 10
+_DELETION_POLL_US: Final = 100_000
 
 
 @attrs.frozen(slots=True)
 class StoredMachine:
-    """A snapshot and all entries after it, in order."""
+    """A snapshot and all entries after it, in order. It includes every change up to the manifest's ``revision``."""
 
     manifest: Manifest
+    revision: int
     snapshot: bytes
+    names: bytes
     entries: list[Row]
 
 
@@ -44,64 +47,79 @@ def finished(call: AnyCall) -> Generator[Call, None, AnyCall]:
 
 
 class MachineStorage:
-    """Reads and writes the keys of one machine. ``timeout_us`` applies to each request."""
+    """Reads and writes the keys of one machine. ``timeout_us`` applies to each request.
+
+    Every put is conditional on the manifest, which ``delete_prefix`` deletes first. So no put leaves a key behind after
+    the machine is deleted, or reaches a later machine of the same name.
+    """
 
     def __init__(self, core: RouterCore, keys: MachineKeys, timeout_us: int) -> None:
         self._core = core
         self._keys = keys
         self._timeout_us = timeout_us
         self._creator = ""
+        self.manifest_revision = ABSENT
+        """The revision of this machine's manifest, when it was last seen."""
 
     def deadline_us(self) -> int:
         return self._core.tasks.now_us + self._timeout_us
 
-    def append(self, name: bytes, entry: bytes, deadline_us: int) -> AtomicCall:
+    def append(self, name: bytes, entry: bytes, deadline_us: int) -> Generator[Call, None, int]:
         """Write a log entry and then the head key, which names the last entry, in one atomic batch.
 
-        The head key's revision is therefore always the last entry's revision plus one.
+        Returns the entry's revision. The head key's revision is always that of the last entry plus one.
         """
-        writes = [(PUT, self._keys.log + name, entry, ANY_REVISION), (PUT, self._keys.head, name, ANY_REVISION)]
-        return self._core.write_atomic(writes, deadline_us)
+        items = [(self._keys.log + name, entry), (self._keys.head, name)]
+        while True:
+            try:
+                return (yield from finished(self._put_if(items, self.manifest_revision, deadline_us))).revisions[0]
+            except Conflict as conflict:  # Another copy has stored a snapshot, or the machine was deleted.
+                if conflict.applied != "no":  # Writing the entry twice would move it within the log.
+                    raise
+            yield from self.read_manifest(deadline_us)
 
     def create_if_absent(self, creator: str) -> Steps:
-        keys = self._keys
-        if self._creator:
-            return
-        if not (yield from self._scan(keys.prefix, keys_only=True, limit=1)):
-            with suppress(Conflict):
-                yield from self._put(keys.manifest, Manifest(creator).encode(), ABSENT)
-        value, _ = yield from self._get(keys.manifest)
-        if value is None:
-            raise InvalidArgument(f"{keys.prefix!r} contains keys but no manifest: delete them or use another name")
-        self._creator = decode_manifest(keys.manifest, value).creator
+        keys, deadline_us = self._keys, self.deadline_us()
+        while not self._creator:
+            value, _ = yield from self._get(keys.manifest)
+            if value is not None:
+                self._creator = decode_manifest(keys.manifest, value).creator
+            elif not (yield from self._scan(keys.prefix, keys_only=True, limit=1)):
+                # A deletion removes the head key last, so its absence shows that no log has appeared since the scan.
+                writes = [(PUT, keys.manifest, Manifest(creator).encode(), ABSENT), (KEEP, keys.head, b"", ABSENT)]
+                with suppress(Conflict):
+                    yield from finished(self._core.write_atomic(writes, self.deadline_us()))
+            elif self._core.tasks.now_us < deadline_us:  # Another process may be deleting the machine.
+                yield self._core.tasks.sleep(_DELETION_POLL_US)
+            elif (yield from self._get(keys.manifest))[0] is None:
+                raise InvalidArgument(
+                    f"it has keys but no manifest, as after an interrupted deletion: delete the prefix {keys.prefix!r}"
+                )
 
-    def check_manifest(self, value: bytes | None) -> Manifest:
+    def check_manifest(self, value: bytes | None, revision: int) -> Manifest:
         manifest = None if value is None else decode_manifest(self._keys.manifest, value)
         if manifest is None or manifest.creator != self._creator:
             raise InvalidArgument("its keys were deleted while it was open: open it again")
+        self.manifest_revision = revision
         return manifest
 
-    def read_manifest(self) -> Generator[Call, None, Manifest]:
-        value, _ = yield from self._get(self._keys.manifest)
-        return self.check_manifest(value)
-
-    def read_snapshot(self, manifest: Manifest) -> Generator[Call, None, bytes | None]:
-        """Return the snapshot of ``manifest``, or None if it has been deleted since."""
-        snapshot = b"".join(row[1] for row in (yield from self._scan(self._keys.chunks_at(manifest.position))))
-        return snapshot if (len(snapshot), crc32(snapshot)) == (manifest.size, manifest.crc) else None
+    def read_manifest(self, deadline_us: int = 0) -> Generator[Call, None, Manifest]:
+        return self.check_manifest(*(yield from self._get(self._keys.manifest, deadline_us)))
 
     def load(self, is_repairing: bool) -> Generator[Call, None, StoredMachine]:
         keys = self._keys
         for _ in range(_LOAD_ATTEMPTS):
             manifest = yield from self.read_manifest()
-            snapshot = yield from self.read_snapshot(manifest)
+            revision = self.manifest_revision
+            chunks = yield from self._scan(keys.snapshot_at(manifest.position))
             last_name, head = yield from self._get(keys.head)
             rows = yield from self._scan(keys.log)
             if (yield from self.read_manifest()).trimmed <= manifest.position:
                 break
         else:
             raise Overloaded("snapshots are replaced faster than this process can load them: try again")
-        if snapshot is None:
+        snapshot = _joined(chunks, keys.chunks_at(manifest.position))
+        if (len(snapshot), crc32(snapshot)) != (manifest.size, manifest.crc):
             raise Diverged(f"the snapshot under {keys.chunks!r} was changed or deleted: restore a backup")
         last = next((row[2] for row in rows if row[0] == keys.log + (last_name or b"")), None)
         if last not in (None, head - 1) or head < manifest.position:
@@ -111,20 +129,23 @@ class MachineStorage:
         # Ignore entries that were written after the head key was read. A scan is not atomic, so it may have missed some
         # of them. The watch delivers them all.
         entries = sorted((row for row in rows if manifest.position < row[2] < head), key=lambda row: row[2])
-        return StoredMachine(manifest, snapshot, entries)
+        return StoredMachine(manifest, revision, snapshot, _joined(chunks, keys.names_at(manifest.position)), entries)
 
-    def store_snapshot(self, manifest: Manifest, snapshot: bytes) -> Steps:
+    def store_snapshot(self, manifest: Manifest, snapshot: bytes, names: bytes) -> Steps:
         """Write a snapshot and its manifest.
 
         Raises ``Conflict`` if the snapshot that it replaces is no longer the latest.
         """
-        value, revision = yield from self._get(self._keys.manifest)
-        if self.check_manifest(value).position != manifest.trimmed:
+        keys = self._keys
+        if (yield from self.read_manifest()).position != manifest.trimmed:
             raise Conflict("another copy stored a snapshot first")
-        size = min(_CHUNK_BYTES, self._core.limits.value_bytes_max)
-        for number, start in enumerate(range(0, len(snapshot), size)):
-            yield from self._put(self._keys.chunk(manifest.position, number), snapshot[start : start + size])
-        yield from self._put(self._keys.manifest, manifest.encode(), revision)
+        revision, size = self.manifest_revision, min(_CHUNK_BYTES, self._core.limits.value_bytes_max)
+        for prefix, data in (keys.chunks_at(manifest.position), snapshot), (keys.names_at(manifest.position), names):
+            for number, start in enumerate(range(0, len(data), size)):
+                chunk = b"%s%06d" % (prefix, number), data[start : start + size]
+                yield from finished(self._put_if([chunk], revision, self.deadline_us()))
+        write = self._core.write(PUT, keys.manifest, manifest.encode(), revision, self.deadline_us())
+        self.manifest_revision = (yield from finished(write)).revision
 
     def trim(self, manifest: Manifest) -> Steps:
         """Delete old snapshots and log entries.
@@ -132,7 +153,7 @@ class MachineStorage:
         The previous snapshot and the entries after it are kept, so that a load in progress can finish.
         """
         keys = self._keys
-        current, previous = keys.chunks_at(manifest.position), keys.chunks_at(manifest.trimmed)
+        current, previous = keys.snapshot_at(manifest.position), keys.snapshot_at(manifest.trimmed)
         old = []
         for key, _, revision, _ in (yield from self._scan(keys.prefix, keys_only=True)):
             is_old_chunk = keys.chunks <= key < current and not key.startswith(previous)
@@ -150,12 +171,13 @@ class MachineStorage:
             part.group = group
         return group
 
-    def _get(self, key: bytes) -> Generator[Call, None, tuple[bytes | None, int]]:
-        call = yield from finished(self._core.read(key, Consistency.LINEARIZABLE, self.deadline_us()))
+    def _get(self, key: bytes, deadline_us: int = 0) -> Generator[Call, None, tuple[bytes | None, int]]:
+        call = yield from finished(self._core.read(key, Consistency.LINEARIZABLE, deadline_us or self.deadline_us()))
         return call.values[0], call.revisions[0]
 
-    def _put(self, key: bytes, value: bytes, condition: int = ANY_REVISION) -> Steps:
-        yield from finished(self._core.write(PUT, key, value, condition, self.deadline_us()))
+    def _put_if(self, items: Sequence[tuple[bytes, bytes]], manifest_revision: int, deadline_us: int) -> AtomicCall:
+        puts = [(PUT, key, value, ANY_REVISION) for key, value in items]
+        return self._core.write_atomic([*puts, (KEEP, self._keys.manifest, b"", manifest_revision)], deadline_us)
 
     def _scan(
         self, prefix: bytes, keys_only: bool = False, limit: int | None = None
@@ -170,3 +192,7 @@ class MachineStorage:
                 yield page
             rows += scan.take_rows()
         return rows
+
+
+def _joined(chunks: list[Row], prefix: bytes) -> bytes:
+    return b"".join(row[1] for row in chunks if row[0].startswith(prefix))
