@@ -220,7 +220,7 @@ test-install: $(VENV)/developing
 	$(BIN)/python -m pytest tests/stages/install
 
 ROUNDS ?= 10
-## rolling upgrades from each earlier version and back, under load; from the last two also under watches; ROUNDS=N for the last
+## the data of each earlier version, and rolling upgrades and rollbacks under load; ROUNDS=N for the last release
 upgrade: $(VENV)/developing
 	UPGRADE_ROUNDS=$(ROUNDS) $(BIN)/python -m pytest -s tests/upgrade
 

@@ -9,11 +9,9 @@ import tomllib
 from pathlib import Path
 
 from tests.containers.lab import CACHE, IMAGES, ROOT, image_config
-from tests.upgrade.released import unpack
+from tests.upgrade.released import COMMITS, unpack
 
 DOCKERFILE = ROOT / "examples/deploy/Dockerfile"
-RELEASE_0_7 = "6ad524526301ad6c9e4f032d2d869e40d174b393"
-RELEASE_0_8 = "a020388778f5944d4f5a63e6a5ef61026bd37f4d"
 BASE, WHEELS = CACHE / "base", CACHE / "wheels"
 
 
@@ -78,9 +76,7 @@ def tag(tree):
     config = _with_tree("local", tree) if tree else image_config("shardraft:built")
     _save("local", config)
     _save("next", config)
-    with tempfile.TemporaryDirectory() as folder:
-        assert not (reason := unpack(Path(folder), RELEASE_0_7)), reason
-        _save("0.7.0", _with_tree("0.7.0", Path(folder)) | {"Entrypoint": ["/opt/shardraft/bin/shardraft"]})
-    with tempfile.TemporaryDirectory() as folder:
-        assert not (reason := unpack(Path(folder), RELEASE_0_8)), reason
-        _save("0.8.0", _with_tree("0.8.0", Path(folder)))
+    for version in ("0.8.0", "0.10.0"):
+        with tempfile.TemporaryDirectory() as folder:
+            assert not (reason := unpack(Path(folder), COMMITS[version])), reason
+            _save(version, _with_tree(version, Path(folder)))

@@ -222,7 +222,7 @@ class Cluster:
         environment = {name: value for name, value in os.environ.items() if not name.startswith("SHARDRAFT_")}
         environment["TMPDIR"] = str(self.directory / "files")
         if self.world.wants_compression(node):
-            environment["SHARDRAFT_LEARNER_COMPRESS"] = "true"  # An earlier version's tree would refuse the flag.
+            environment["SHARDRAFT_LEARNER_COMPRESS"] = "true"
         if tree := self.trees.get(node):
             environment |= {"PYTHONSAFEPATH": "1", "PYTHONPATH": f"{tree}:{tree}/router:{ROOT}"}
         return environment

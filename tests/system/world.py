@@ -51,7 +51,7 @@ class World:
     def wants_compression(self, node):
         """Return whether the node is a learner with compression. Every other one is, so that a tree has both kinds."""
         learners = [*self.learners, *ADDED_LEARNERS]
-        return node in learners[self.seed % 2 :: 2] and node not in self.released
+        return node in learners[self.seed % 2 :: 2]
 
     def hidden_from(self, program):
         """Return the servers that a firewall hides from the program."""

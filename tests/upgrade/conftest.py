@@ -1,28 +1,61 @@
-"""Fixtures that provide the source tree of each earlier version."""
+"""Fixtures that provide the source tree of an earlier version. A test chooses its versions with ``versions``."""
 
+import subprocess
 from pathlib import Path
 
 import pytest
 
-from tests.upgrade.released import LEVELS, unpack
+from shardraft.levels import LEVEL_MIN
+from tests.eventually import eventually
+from tests.process.server_process import environment_of, python_of
+from tests.upgrade.released import COMMITS, RELEASES, unpack
+
+ROLLING = [version for version, (_, level) in RELEASES.items() if level >= LEVEL_MIN]
+"""The versions whose processes can run beside those of this version."""
 
 
-def in_tiers(commits):
-    """Return parameters with which every change tests the first and the last commit, and the night tests the others."""
-    first, *between, last = commits
-    return [first, *(pytest.param(commit, marks=pytest.mark.nightly) for commit in between), last]
+def since(first):
+    """Return the version ``first`` and all later ones."""
+    return list(RELEASES)[list(RELEASES).index(first) :]
 
 
-@pytest.fixture(params=in_tiers(LEVELS), ids=lambda commit: commit[:7])
-def commit(request: pytest.FixtureRequest) -> str:
-    return request.param
+def versions(*names):
+    """Run a test with these versions: with the last for every change, and with the others at night."""
+    *others, last = names
+    return pytest.mark.parametrize(
+        "version", [*(pytest.param(name, marks=pytest.mark.nightly) for name in others), last]
+    )
+
+
+def run_python(source_tree, *arguments, expected=0):
+    """Run Python with the shardraft in ``source_tree`` (None for this version), and return all its output."""
+    command = [*python_of(source_tree), *map(str, arguments)]
+    pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    done = subprocess.run(command, env=environment_of(source_tree), **pipes, timeout=180, check=False)
+    assert done.returncode == expected, done.stdout
+    return done.stdout
+
+
+def run_command(source_tree, *arguments, expected=0):
+    return run_python(source_tree, "-m", "shardraft", *arguments, expected=expected)
+
+
+def await_earlier_cluster(cluster, version):
+    """Wait until all processes of ``version`` have its level and serve. The oldest ones do not report readiness."""
+
+    def is_serving(status):
+        has_shards = status is not None and len(status.shards) >= cluster.shards
+        has_level = has_shards and status.level.in_use == RELEASES[version][1]
+        return has_level and all(shard.applied_index for shard in status.shards)
+
+    eventually(lambda: all(is_serving(cluster.status(host)) for host in cluster.processes), within_seconds=60)
 
 
 @pytest.fixture
-def released(tmp_path_factory: pytest.TempPathFactory, commit: str) -> Path:
+def released(tmp_path_factory: pytest.TempPathFactory, version: str) -> Path:
     """The source tree of an earlier version."""
-    directory = tmp_path_factory.getbasetemp() / commit  # Shared, so that its bytecode is compiled once.
-    reason = "" if directory.exists() else unpack(directory, commit)
+    directory = tmp_path_factory.getbasetemp() / version  # Shared, so that its bytecode is compiled once.
+    reason = "" if directory.exists() else unpack(directory, COMMITS[version])
     if reason:
         pytest.skip(reason)
     return directory

@@ -81,7 +81,7 @@ def main(target, cls):
     opening = shardraft.open_local if os.path.isabs(target) else open_router
     with opening(target, timeout_seconds=60) as router:
         machine = router.machine("orders", cls)
-        names = {"machine": machine, "cls": cls, "place_until_snapshot": place_until_snapshot}
+        names = {"router": router, "machine": machine, "cls": cls, "place_until_snapshot": place_until_snapshot}
         names |= {"state": lambda: machine.query(cls.snapshot), "source": shardraft.__file__}
         for line in sys.stdin:
             try:

@@ -10,10 +10,10 @@ from tests.eventually import eventually
 from tests.process.cluster import ProcessCluster, free_endpoint
 from tests.process.server_process import environment_of, python_of
 from tests.process.wire_client import ask
-from tests.upgrade.released import OLDEST
+from tests.upgrade.conftest import run_command, versions
 
 # Only the oldest version stored addresses without validating them.
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("commit", [OLDEST], ids=[OLDEST[:7]])]
+pytestmark = [pytest.mark.slow, versions("before-0.1.0")]
 
 
 @pytest.fixture
@@ -25,7 +25,7 @@ def cluster(tmp_path, released):
     try:
         cluster.start()
         cluster.wait_until_ready()
-        assert run(cluster, "put", "before", "kept") == 0
+        run_command(released, "put", "before", "kept", "--endpoint", cluster.voter_endpoints[0])
         yield cluster
     finally:
         cluster.destroy()
@@ -85,8 +85,8 @@ def test_a_url_that_an_old_version_stored_as_an_address_can_be_removed_online(cl
     for process in cluster.processes.values():
         assert process.stop() == 0
         process.source_tree = None
-        process.start()
-        eventually(lambda: all(map(cluster.status, cluster.hosts)))
+    cluster.start()
+    eventually(lambda: all(map(cluster.status, cluster.hosts)))
     assert any("http" in address for address in addresses(cluster))
 
     assert run(cluster, "member", "remove", "--host", "4") == 0

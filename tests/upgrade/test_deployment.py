@@ -1,19 +1,13 @@
-"""Version 0.6.0 installs and updates a deployment that has a history, and its own deployments get one."""
-
-import subprocess
+"""The deployment of an earlier version needs no change, and keeps its revocations through later ones."""
 
 import pytest
 
-from shardraft.deploy.changes import Changes
-from shardraft.deploy.description import Client
-from shardraft.deploy.directory import init_deployment, update_deployment
+from shardraft.deploy.directory import update_deployment
 from shardraft.errors import Conflict
-from tests.deploy.installing_credentials import HOST, copy_of, edit_tokens, install, is_revoked, token_names
-from tests.process.server_process import environment_of, python_of
-from tests.upgrade.released import LEVELS
+from tests.deploy.installing_credentials import HOST, contents, copy_of, edit_tokens, install, token_names
+from tests.upgrade.conftest import run_command, run_python, since, versions
 
-EARLIER = [commit for commit in LEVELS if commit.startswith("374e0b9")]
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("commit", EARLIER, ids=lambda commit: commit[:7])]
+pytestmark = pytest.mark.slow
 
 INSTALL = """
 import contextlib, os, pathlib, sys
@@ -37,58 +31,23 @@ Installation(directory, InstallOptions(program=("/bin/shardraft",), force=True),
 """
 
 
-@pytest.fixture
-def earlier(released):
-    def run(*arguments):
-        command = [*python_of(released), *map(str, arguments)]
-        result = subprocess.run(command, cwd=released, env=environment_of(released), capture_output=True, text=True)
-        assert result.returncode == 0, result.stderr
-        return result.stdout
-
-    return run
-
-
-def test_the_earlier_version_installs_reads_and_updates_the_files(tmp_path, earlier):
+@versions(*since("0.6.0"))
+def test_a_deployment_is_unchanged_by_an_update_and_recognizes_a_second_copy(tmp_path, released):
     prod, etc = tmp_path / "prod", tmp_path / "etc"
-    init_deployment(prod, Changes(hosts=[HOST], clients=[Client("former")], access_tokens=True))
+    run_command(released, "deploy", "init", prod, f"--host={HOST}", "--tokens")
     edit_tokens(prod, "create", "first", 1)
-    edit_tokens(prod, "create", "second", 1)
-    update_deployment(prod)
-    copy = copy_of(prod)
-    earlier("-c", INSTALL, prod / HOST, tmp_path)
-    edit_tokens(prod, "revoke", "first", 2)
-    update_deployment(prod, forget=["former"])
-    assert "restart" not in earlier("-c", INSTALL, prod / HOST, tmp_path)
-    forced = copy_of(etc, "forced")
-    assert "first stays revoked" in install(copy / HOST, forced, force=True)
-    assert "Nothing has changed" in earlier("-m", "shardraft", "deploy", "update", prod)
-    earlier("-m", "shardraft", "deploy", "update", prod, "--renew=all")
-    install(prod / HOST, etc)
-    assert earlier("-m", "shardraft", "tokens", "list", "--file", etc / "tokens.json").startswith("second ")
-    earlier("-m", "shardraft", "tokens", "revoke", "second", "--file", etc / "tokens.json")
-    assert "restart" not in earlier("-c", INSTALL, prod / HOST, tmp_path)
-    edit_tokens(copy, "create", "third", 3)
-    update_deployment(copy)
-    with pytest.raises(Conflict, match="does not descend"):
-        install(copy / HOST, etc)
-    install(copy / HOST, etc, force=True)
-    assert is_revoked(copy / "former", at=etc / "host-1")
-    assert "first" not in token_names(etc)
-
-
-def test_a_deployment_of_the_earlier_version_gets_its_history_with_the_first_change(tmp_path, earlier):
-    prod, etc = tmp_path / "prod", tmp_path / "etc"
-    earlier("-m", "shardraft", "deploy", "init", prod, f"--host={HOST}", "--tokens")
-    edit_tokens(prod, "create", "first", 1)
-    earlier("-m", "shardraft", "deploy", "update", prod)
-    earlier("-c", INSTALL, prod / HOST, tmp_path)
+    run_command(released, "deploy", "update", prod)
+    run_python(released, "-c", INSTALL, prod / HOST, tmp_path)
     copy = copy_of(prod)
     assert update_deployment(prod).machines == ()
+    assert contents(prod / HOST) == contents(copy / HOST)
+    install(prod / HOST, etc)
+    assert token_names(etc) == {"first"}
     edit_tokens(prod, "revoke", "first", 2)
     update_deployment(prod)
     install(prod / HOST, etc)
     edit_tokens(copy, "create", "second", 3)
-    earlier("-m", "shardraft", "deploy", "update", copy)
+    run_command(released, "deploy", "update", copy)
     with pytest.raises(Conflict, match="does not descend"):
         install(copy / HOST, etc)
     assert "add the access token second" in install(copy / HOST, etc, force=True)

@@ -10,8 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.upgrade.conftest import in_tiers
-from tests.upgrade.released import LEVELS
+from tests.upgrade.conftest import ROLLING, versions
 
 HOSTS = """
 import sys
@@ -46,9 +45,7 @@ with open_router(sys.argv[1], timeout_seconds=60) as router, ThreadPoolExecutor(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hosts_are_old", [False, True])
-@pytest.mark.parametrize(
-    "commit", in_tiers(each for each, level in LEVELS.items() if level not in (0, 3)), ids=lambda commit: commit[:7]
-)
+@versions(*ROLLING)
 def test_no_update_under_the_lock_is_lost(released: Path, hosts_are_old: bool) -> None:
     def start(is_old, *arguments):
         old = {"cwd": released, "env": os.environ | {"PYTHONPATH": f"{released}:{released / 'router'}"}}

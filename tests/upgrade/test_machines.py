@@ -1,4 +1,4 @@
-"""Releases of an application, on this version and on 0.2.0, share a state machine in separate processes."""
+"""Releases of an application, on this version and on earlier ones, share a state machine in separate processes."""
 
 from __future__ import annotations
 
@@ -12,14 +12,12 @@ from contextlib import ExitStack
 import pytest
 
 from shardraft import testing
-from shardraft_router.blocking import Diverged, TooLarge, open_router
+from shardraft_router.blocking import TooLarge, open_router
 from tests.upgrade import machine_program
-from tests.upgrade.conftest import in_tiers
-from tests.upgrade.machine_program import First, Second
-from tests.upgrade.released import LEVELS
+from tests.upgrade.conftest import ROLLING, since, versions
+from tests.upgrade.machine_program import First
 
 pytestmark = pytest.mark.slow
-WITH_0_2_0 = pytest.mark.parametrize("commit", [each for each, level in LEVELS.items() if level == 2], ids=["0.2.0"])
 
 
 class Program:
@@ -68,12 +66,6 @@ def router():
         yield opened
 
 
-def place_until_snapshot(router, machine, cls):
-    before = router.get("orders/.machine{orders}/manifest")
-    while router.get("orders/.machine{orders}/manifest") == before:
-        machine.do(cls.place, "x" * 200)
-
-
 def test_three_releases_and_a_rollback_over_a_live_local_store_lose_no_command(tmp_path, stack, capfd):
     placed, urgent = [], ["by position", "by keyword"]
 
@@ -117,54 +109,26 @@ def test_three_releases_and_a_rollback_over_a_live_local_store_lose_no_command(t
     assert "RuntimeWarning" not in capfd.readouterr().err
 
 
-@WITH_0_2_0
-def test_a_class_gains_an_attribute_beside_a_copy_of_0_2_0(released, router, stack, caplog):
-    old = Program(stack, router.endpoint, "First", released).open()
-    with router.machine("orders", Second) as new:
-        for name in ("a", "b"):
-            place_until_snapshot(router, new, Second)
-            old.run(f"place_until_snapshot({name!r})")
-        assert old.run("state()")["orders"] == new.query(Second.snapshot)["orders"]
-        assert "machine 'orders'" not in caplog.text
+@versions(*since("0.2.0"))
+def test_a_closed_local_store_opens_with_its_keys_and_its_machine(tmp_path, released, stack, capfd):
+    old = Program(stack, tmp_path / "store", "First", released).open()
+    placed = [*old.run("place_until_snapshot('saved')"), "only in the log"]
+    old.run("machine.do(cls.place, 'only in the log')")
+    old.run("router.put(b'kept', b'1'), router.put(b'expiring', b'2', ttl_seconds=3600)")
+    old.stop()
+    capfd.readouterr()
 
-        old.run("machine.query(lambda state: state.orders.append('modified by a query'))")
-        old.run("place_until_snapshot('c')")
-        with pytest.raises(Diverged, match="differs between copies"):
-            new.do(Second.place, "refused")
-
-
-@WITH_0_2_0
-def test_calls_that_fit_are_shared_with_0_2_0_in_both_directions(released, router, stack):
-    old = Program(stack, router.endpoint, "Second", released).open()
-    with router.machine("orders", Second) as new:
-        new.do(Second.place, "new", True)
-        old.run("machine.do(cls.place, 'old', True)")
-        assert old.attempt("machine.do(cls.place)")["error"] == "TypeError"
-        new.do(Second.place, "last")
-        expected = {"orders": ["new", "old", "last"], "urgent": ["new", "old"]}
-        assert old.run("state()") == new.query(Second.snapshot) == expected
+    for _ in range(2):
+        new = Program(stack, tmp_path / "store", "First").open()
+        assert new.run("state()") == {"orders": placed}
+        assert new.run("[int(router.get(key)) for key in ('kept', 'expiring')]") == [1, 2]
+        assert 0 < new.run("router.read('expiring').ttl_seconds") <= 3600
+        placed += new.run("place_until_snapshot('new')")
+        new.stop()
+    assert "Warning" not in capfd.readouterr().err
 
 
-@WITH_0_2_0
-@pytest.mark.parametrize(
-    ("release", "arguments", "keywords", "error"),
-    [("First", (True,), {}, "Diverged"), ("Second", (), {"urgent": True}, "Outdated")],
-)
-def test_0_2_0_stops_at_a_call_that_it_cannot_run(released, router, stack, release, arguments, keywords, error):
-    live, late = (Program(stack, router.endpoint, release, released) for _ in range(2))
-    live.open()
-    with router.machine("orders", Second) as new:
-        new.do(Second.place, "paid", *arguments, **keywords)
-    assert live.attempt("state()")["error"] == error
-    assert live.attempt("place_until_snapshot('erasing')")["error"] == error
-    assert late.attempt("machine.open()")["error"] == error
-    with router.machine("orders", Second) as new:
-        assert new.query(Second.snapshot) == {"orders": ["paid"], "urgent": ["paid"]}
-
-
-@pytest.mark.parametrize(
-    "commit", in_tiers([each for each, level in LEVELS.items() if level >= 2]), ids=lambda each: each[:7]
-)
+@versions(*ROLLING)
 def test_a_machine_of_an_earlier_version_opens_and_its_copies_run_beside_new_ones(released, router, stack, caplog):
     old = Program(stack, router.endpoint, "First", released).open()
     placed = old.run("place_until_snapshot('before')")

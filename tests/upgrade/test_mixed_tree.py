@@ -9,12 +9,13 @@ import trio
 
 from shardraft_router import open_router
 from tests.process.cluster import ProcessCluster
+from tests.upgrade.conftest import ROLLING, versions
 
 pytestmark = pytest.mark.slow
 
 
+@versions(*ROLLING)
 def test_snapshots_and_entries_pass_through_both_versions(tmp_path: Path, released: Path, monkeypatch) -> None:
-    # Earlier parents must send plain data, and earlier children must receive it.
     monkeypatch.setenv("SHARDRAFT_LEARNER_COMPRESS", "true")
     limits = "[limits]\nlog_bytes_max = 4000\nflush_age_ms_max = 50\n"
     learners = {101: (1,), 102: (101, 1), 103: (102,)}

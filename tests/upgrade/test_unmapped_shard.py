@@ -7,17 +7,22 @@ from pathlib import Path
 import pytest
 import trio
 
-from shardraft.admin.procedure import request_one
-from shardraft.requests import AddressReply
 from shardraft.requests.placement import PushMapRequest
 from shardraft.shards.lineage import SMALL_GAP
 from shardraft_router import Bounded, open_router
 from tests.drills.drill import cleared, drill, printed_findings, reported
 from tests.process.cluster import ProcessCluster
-from tests.upgrade.released import LEVELS
+from tests.process.wire_client import ask
+from tests.upgrade.conftest import await_earlier_cluster, run_command, run_python, versions
 
 ITEMS = {b"key/%d" % number: b"kept" for number in range(40)}
 LEARNER = 101
+WRITE = """
+import sys
+from shardraft_router.blocking import open_router
+with open_router(sys.argv[1], timeout_seconds=60) as router:
+    router.put_many({key.encode(): b"kept" for key in sys.argv[2:]})
+"""
 
 
 def shardraft(cluster: ProcessCluster, *arguments: str) -> str:
@@ -26,22 +31,10 @@ def shardraft(cluster: ProcessCluster, *arguments: str) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", [commit for commit, level in LEVELS.items() if level == 2])
+@versions("0.2.0")
 @drill("range-unreachable")
 def test_the_hosts_start_and_a_repair_brings_the_keys_back(tmp_path: Path, released: Path) -> None:
     cluster = ProcessCluster(tmp_path, hosts=3, shards=1, learners={LEARNER: (1,)})
-
-    async def split() -> None:
-        async with open_router(cluster.voter_endpoints, timeout_seconds=60) as router:
-            await router.put_many(ITEMS)
-            await router.admin.split(1)
-
-    async def drop_the_split() -> None:
-        # The request that the ``recover`` of 0.2.0 sends if the split happens after its inventory.
-        request = PushMapRequest(0, cluster.shard_map().with_splits((), 1 + SMALL_GAP))
-        async with open_router(cluster.voter_endpoints, timeout_seconds=60) as router:
-            for endpoint in cluster.voter_endpoints:
-                await router.admin._run(request_one(endpoint, request, AddressReply), None)
 
     async def check_keys() -> None:
         async with open_router(cluster.voter_endpoints, timeout_seconds=60) as router:
@@ -59,10 +52,16 @@ def test_the_hosts_start_and_a_repair_brings_the_keys_back(tmp_path: Path, relea
         for process in cluster.processes.values():
             process.source_tree = released
         cluster.start()
-        cluster.wait_until_ready()
-        trio.run(split)
-        cluster.wait_until_ready()
-        trio.run(drop_the_split)
+        await_earlier_cluster(cluster, "0.2.0")
+        run_python(released, "-c", WRITE, cluster.endpoints[1], *(key.decode() for key in ITEMS))
+        run_command(released, "split", "1", "--endpoint", cluster.endpoints[1], "--timeout=60")
+        cluster.shards = 2
+        await_earlier_cluster(cluster, "0.2.0")
+        cluster.shards = 1
+        # The request that the ``recover`` of 0.2.0 sends if the split happens after its inventory.
+        request = PushMapRequest(1, cluster.shard_map().with_splits((), 1 + SMALL_GAP))
+        for host in cluster.hosts:
+            ask(cluster.endpoints[host], request)
         restart(*cluster.processes)
         cluster.leader_of(2)
         findings = printed_findings(cluster.endpoints[1])

@@ -1,4 +1,4 @@
-"""A rolling upgrade under load, from each earlier version to the current one, loses no data."""
+"""A rolling upgrade under load, from the versions that can run beside this one, loses no data."""
 
 from __future__ import annotations
 
@@ -13,19 +13,17 @@ from pathlib import Path
 import pytest
 
 from shardraft.cli.main import run as command
-from shardraft.levels import EXPIRY_LEVEL, FEATURE_LEVEL, TRANSACTIONS_LEVEL
-from shardraft.shards.founding import is_complete
-from shardraft.storage.identity_record import read_record
+from shardraft.levels import FEATURE_LEVEL, LEVEL_MIN
 from shardraft.types import HostId
 from tests.eventually import eventually
 from tests.process.cluster import BEHIND_UNDER_LOAD_MAX, ProcessCluster
 from tests.process.server_process import environment_of, python_of
-from tests.upgrade.released import LEVELS
+from tests.upgrade.conftest import ROLLING, versions
 
 pytestmark = pytest.mark.slow
 
 ROUNDS = int(os.environ.get("UPGRADE_ROUNDS", "1"))
-"""How many times the hosts are upgraded from the last release and one is rolled back. ``make upgrade`` raises it."""
+"""How many times the cluster is upgraded from the last release and rolled back. ``make upgrade`` raises it."""
 WRITES_BETWEEN = 30
 SECONDS_MAX = 60.0
 LEARNER = 101
@@ -34,8 +32,8 @@ SHORT_LOGS = f"""
 log_bytes_max = 20000
 log_held_bytes_max = 20000
 flush_age_ms_max = 100
-copy_chunk_bytes = {16384 * ROUNDS}
-copy_keep_ms = 500
+snapshot_chunk_bytes = {16384 * ROUNDS}
+snapshot_keep_ms = 500
 log_hold_ms_max = 2000
 """
 """Limits under which a host that was down briefly needs a snapshot transfer.
@@ -92,29 +90,39 @@ class Client:
 
 
 class Upgrade:
-    """Three hosts and a learner that start on an earlier version, with one client of each version."""
+    """Three hosts and a learner that start on an earlier version, with one client of each version.
 
-    def __init__(self, directory: Path, released: Path, level: int, limits: str = SHORT_LOGS) -> None:
+    The hosts start with a hold at ``level``, unless that is ``LEVEL_MIN``.
+    """
+
+    def __init__(self, directory: Path, released: Path, level: int = LEVEL_MIN, limits: str = "") -> None:
         self.cluster = ProcessCluster(directory, shards=2, learners={LEARNER: (1, 2)}, limits=limits)
         self._initial_level = level
         wanted = {
-            "lock": level >= EXPIRY_LEVEL,
-            "watch": level >= EXPIRY_LEVEL and limits != SHORT_LOGS,  # Short logs drop the history that a watch needs.
-            "bank": level >= TRANSACTIONS_LEVEL,
+            "lock": level >= 1,
+            "watch": level >= 1 and limits != SHORT_LOGS,  # Short logs drop the history that a watch needs.
+            "bank": level >= 2,
         }
         self._workloads = [name for name, is_wanted in wanted.items() if is_wanted]
         self.released = released
         for process in self.cluster.processes.values():
             process.source_tree = released
+        for host in self.cluster.hosts if level < LEVEL_MIN else ():
+            self.cluster.processes[host].more_arguments = (f"--hold-feature-level={level}",)
         self.clients: list[Client] = []
 
     def begin(self) -> None:
         self.cluster.start()
         self.cluster.wait_until_ready()
         eventually(lambda: all(self.level(host) == self._initial_level for host in self.cluster.hosts))
-        for name, source_tree in (("released", self.released), ("today", None)):
-            self.clients.append(Client(name, source_tree, self._workloads, self.cluster.voter_endpoints))
+        self.start_clients()
         self.wait_for_progress()
+
+    def start_clients(self) -> None:
+        # The client of this version relies on the features of ``LEVEL_MIN`` for everything but plain writes.
+        current = self._workloads if self._initial_level >= LEVEL_MIN else []
+        for name, source_tree, workloads in (("released", self.released, self._workloads), ("today", None, current)):
+            self.clients.append(Client(name, source_tree, workloads, self.cluster.voter_endpoints))
 
     def wait_for_progress(self) -> None:
         """Wait until all clients have made progress and no replica lags."""
@@ -128,14 +136,14 @@ class Upgrade:
             for host in cluster.hosts:
                 eventually(lambda: cluster.shard_status(host, shard).applied_index > index)  # noqa: B023
 
-    def restart_with(self, host: HostId, source_tree: Path | None, *arguments: str, kill: bool = False) -> None:
+    def restart_with(self, host: HostId, source_tree: Path | None, *, kill: bool = False) -> None:
         """Restart a host or learner from the source tree ``source_tree`` (None for the current version)."""
         process = self.cluster.processes[host]
         if kill:
             process.kill()
         else:
             assert process.stop() == 0
-        process.source_tree, process.more_arguments = source_tree, arguments
+        process.source_tree = source_tree
         process.start()
         self.wait_for_progress()
 
@@ -144,6 +152,13 @@ class Upgrade:
         status = self.cluster.status(host)
         return 0 if status is None else status.level.in_use
 
+    def await_level(self, level: int) -> None:
+        """Wait until all hosts and the learner use ``level``."""
+        eventually(lambda: set(map(self.level, self.cluster.processes)) == {level}, within_seconds=SECONDS_MAX)
+
+    def command(self, *words: str) -> int:
+        return command([*words, "--endpoint", ",".join(self.cluster.voter_endpoints), "--timeout=60"])
+
     def finish(self) -> None:
         """Stop the clients, and check that every acknowledged write can be read."""
         clients, self.clients = self.clients, []
@@ -151,14 +166,13 @@ class Upgrade:
             result = client.result()
             print(f"{result['writes']} writes, {result['rounds']}, the longest gap {result['longest_gap_ms']} ms")
             assert result["wrong"] == []
-            assert all(result["rounds"][workload] for workload in self._workloads)
+            assert all(result["rounds"].values())
         self.cluster.wait_until_ready()
 
-
-@pytest.fixture
-def upgrade(tmp_path: Path, released: Path, commit: str) -> Iterator[Upgrade]:
-    with running(Upgrade(tmp_path, released, LEVELS[commit])) as upgrade:
-        yield upgrade
+    def destroy(self) -> None:
+        for client in self.clients:
+            client.kill()
+        self.cluster.destroy()
 
 
 @contextmanager
@@ -167,59 +181,91 @@ def running(upgrade: Upgrade) -> Iterator[Upgrade]:
         upgrade.begin()
         yield upgrade
     finally:
-        for client in upgrade.clients:
-            client.kill()
-        upgrade.cluster.destroy()
+        upgrade.destroy()
 
 
 @pytest.mark.timeout(600 * ROUNDS)
-def test_hosts_are_upgraded_one_by_one_and_back_and_then_the_level_rises(upgrade: Upgrade, commit: str) -> None:
-    cluster, released = upgrade.cluster, upgrade.released
-    old_level = LEVELS[commit]
-    held = ("--hold-feature-level", str(old_level))
-    for _ in range(ROUNDS if commit == list(LEVELS)[-1] else 1):
+@versions(*ROLLING)
+def test_a_cluster_rolls_forward_and_back_while_it_holds_its_level_and_then_the_level_rises(
+    tmp_path, released, version
+):
+    with running(Upgrade(tmp_path, released, limits=SHORT_LOGS)) as upgrade:
+        cluster = upgrade.cluster
+        assert upgrade.command("level", f"--hold={LEVEL_MIN}") == 0
+        for _ in range(ROUNDS if version == ROLLING[-1] else 1):
+            for host in (LEARNER, *cluster.hosts):
+                upgrade.restart_with(host, None, kill=host == 2)
+            upgrade.await_level(LEVEL_MIN)
+            roll_back(upgrade, 3)
+            for host in (2, 1, LEARNER):
+                upgrade.restart_with(host, released, kill=host == 1)
         for host in cluster.hosts:
-            upgrade.restart_with(host, None, *held, kill=host == 2)
-        assert [upgrade.level(host) for host in cluster.hosts] == [old_level] * 3
-        roll_back(upgrade, 3)
-        upgrade.restart_with(3, None, *held)
+            upgrade.restart_with(host, None)
+        upgrade.await_level(LEVEL_MIN)
 
-    endpoints = ",".join(cluster.voter_endpoints)
-    assert command(["level", "--release", "--endpoint", endpoints]) == 0
-    eventually(lambda: [upgrade.level(host) for host in cluster.hosts] == [FEATURE_LEVEL] * 3)
-
-    if old_level < FEATURE_LEVEL:  # The learner was not upgraded first, so its parents refuse it.
+        assert upgrade.command("level", "--release") == 0
+        # The learner was not upgraded first, so its parents refuse it.
         cluster.processes[LEARNER].wait_for_event("connection-refused", text=f"uses feature level {FEATURE_LEVEL}")
-    upgrade.restart_with(LEARNER, None)
-
-    def founding_ids():
-        return {read_record(process.data_dir).founding_id for process in cluster.processes.values()}
-
-    eventually(lambda: all(map(is_complete, founding_ids())))
-    assert len(founding_ids()) == 1
-
-    if old_level == FEATURE_LEVEL:  # No format has changed, so a host can still return to the release.
-        upgrade.restart_with(3, released)
+        upgrade.restart_with(LEARNER, None)
+        upgrade.await_level(FEATURE_LEVEL)
         upgrade.finish()
-        return
 
-    upgrade.finish()
-    host = cluster.processes[3]
-    assert host.stop() == 0
-    host.source_tree, host.more_arguments = released, ()
-    host.start()
-    assert host.exit_code() == 1
-    assert "start the newer " in host.wait_for_event("failed")["reason"]
+        host = cluster.processes[3]
+        assert host.stop() == 0
+        host.source_tree = released
+        host.start()
+        assert host.exit_code() == 1
+        assert "start the newer " in host.wait_for_event("failed")["reason"]
 
 
-@pytest.mark.parametrize("commit", list(LEVELS)[-2:], ids=lambda commit: commit[:7])
-def test_the_documented_upgrade_keeps_transactions_locks_and_watches(tmp_path, released, commit) -> None:
-    with running(Upgrade(tmp_path, released, LEVELS[commit], limits="")) as upgrade:
+@versions(*ROLLING)
+def test_an_upgrade_without_a_hold_keeps_transactions_locks_and_watches(tmp_path, released):
+    with running(Upgrade(tmp_path, released)) as upgrade:
         for host in (LEARNER, *upgrade.cluster.hosts):
             upgrade.restart_with(host, None)
-        eventually(lambda: {upgrade.level(host) for host in upgrade.cluster.processes} == {FEATURE_LEVEL})
+        upgrade.await_level(FEATURE_LEVEL)
         upgrade.wait_for_progress()
         upgrade.finish()
+
+
+@pytest.mark.parametrize("hold", [0, *(pytest.param(each, marks=pytest.mark.nightly) for each in (1, 5))])
+@versions(ROLLING[-1])
+def test_the_first_upgraded_host_overrides_a_hold_below_the_lowest_level(tmp_path, released, hold):
+    with running(Upgrade(tmp_path, released, hold)) as upgrade:
+        upgrade.restart_with(LEARNER, None)
+        assert [upgrade.level(host) for host in upgrade.cluster.hosts] == [hold] * 3
+        for host in upgrade.cluster.hosts:
+            upgrade.restart_with(host, None)
+            upgrade.await_level(LEVEL_MIN)
+        upgrade.restart_with(1, released)
+        upgrade.finish()
+
+
+@versions(ROLLING[-1])
+def test_a_cluster_whose_third_founder_never_started_is_upgraded_and_then_accepts_it(tmp_path, released):
+    upgrade = Upgrade(tmp_path, released, level=0)
+    cluster = upgrade.cluster
+    for process in cluster.processes.values():
+        process.more_arguments = ()  # The missing founder keeps the level at 0.
+    try:
+        cluster.start(1, 2)
+        upgrade.start_clients()
+        for host in (1, 2):
+            for client in upgrade.clients:
+                client.wait_for_more()
+            assert upgrade.level(host) == (0 if host == 1 else LEVEL_MIN)
+            assert cluster.processes[host].stop() == 0
+            cluster.processes[host].source_tree = None
+            cluster.start(host)
+            eventually(lambda: [upgrade.level(1), upgrade.level(2)] == [LEVEL_MIN] * 2, within_seconds=SECONDS_MAX)
+        for host in (3, LEARNER):
+            cluster.processes[host].source_tree = None
+            cluster.start(host)
+        upgrade.await_level(FEATURE_LEVEL)
+        upgrade.wait_for_progress()
+        upgrade.finish()
+    finally:
+        upgrade.destroy()
 
 
 def roll_back(upgrade: Upgrade, host: HostId) -> None:
@@ -230,7 +276,7 @@ def roll_back(upgrade: Upgrade, host: HostId) -> None:
     process.kill()
     others = [other for other in cluster.hosts if other != host]
     eventually(lambda: all(cluster.shard_status(other, 1).first_index > last_index + 1 for other in others))
-    process.source_tree, process.more_arguments = upgrade.released, ()
+    process.source_tree = upgrade.released
     process.start()
     process.wait_for_event("copy", what="installed a copy at index", shard=1)
     upgrade.wait_for_progress()

@@ -1,4 +1,4 @@
-"""Watches deliver each change in any mix of routers, gateways, hosts and learners with and without streamed pages."""
+"""Watches deliver each change in any mix of routers, gateways, hosts and learners of two versions."""
 
 from __future__ import annotations
 
@@ -15,9 +15,8 @@ from shardraft_router.blocking import open_router
 from tests.eventually import eventually
 from tests.process.cluster import ProcessCluster, free_endpoint
 from tests.process.server_process import environment_of, python_of
+from tests.upgrade.conftest import ROLLING, versions
 
-WITHOUT_PAGES = "374e0b9f48b87d61c14b64af6ecfbc98f97ffb0e"
-"""The last release whose standing polls end at each change. ``test_upgrade`` has watches of the earlier ones."""
 WATCHER = """
 import sys
 from contextlib import ExitStack
@@ -62,7 +61,7 @@ def next_key(stream):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", [WITHOUT_PAGES], ids=lambda commit: commit[:7])
+@versions(ROLLING[-1])
 def test_each_watcher_gets_each_change_from_each_replica(tmp_path: Path, released: Path) -> None:
     cluster = ProcessCluster(tmp_path, shards=3, learners={101: (2,), 102: (1,)})
     for host in (1, 101):

@@ -11,9 +11,9 @@ import pytest
 import yaml
 
 from tests.containers import lab, network
-from tests.containers.images import RELEASE_0_7, RELEASE_0_8
 from tests.containers.lab import HOME, ROOT, RUN, awaiting_health, refusal, shell, until
 from tests.deploy.manual import blocks
+from tests.upgrade.released import COMMITS
 
 UPGRADE = "helm upgrade shardraft examples/deploy/chart --reset-then-reuse-values --wait"
 HEALTH = "kubectl exec shardraft-1 -- shardraft health"
@@ -125,7 +125,6 @@ class TestRelease:
         assert domains == [node_of(f"shardraft-{number}") for number in (1, 2, 3)]
         assert len(set(domains)) == 3
         notes = shell("helm get notes shardraft")
-        assert "0.8.0" in notes
         *_, forward, use = map(textwrap.dedent, re.findall(r"(?m)(?:^  .*\n)+", notes))
         forwarded(forward, use + "shardraft backup laptop.backup")
 
@@ -433,35 +432,55 @@ def test_certificates_come_from_cert_manager():
 SHARED_ISSUER = "--set tls.mode=certManager,tls.issuerRef.name=company,tls.issuerRef.kind=ClusterIssuer"
 
 
-@pytest.mark.usefixtures("empty_lab")
-def test_a_release_of_0_8_0_keeps_its_data_names_selectors_and_clients():
-    (upgrade,) = blocks("operate/kubernetes-operations.md", "Upgrading")
-    (uninstall,) = blocks("deploy/kubernetes.md", "Uninstalling")
+def identities():
+    kinds = ("services", "statefulsets", "deployments", "pdb", "pvc", "certificates")
+    items = [each for kind in kinds for each in listed(kind).values()]
+    return {each["metadata"]["uid"]: (each["spec"].get("selector"), each["spec"].get("uris")) for each in items}
 
-    def identities():
-        kinds = ("services", "statefulsets", "deployments", "pdb", "pvc", "certificates")
-        items = [each for kind in kinds for each in listed(kind).values()]
-        return {each["metadata"]["uid"]: (each["spec"].get("selector"), each["spec"].get("uris")) for each in items}
 
-    archive = ["git", "archive", "--prefix=chart/", f"--output={HOME}/0.8.0.tgz"]
-    subprocess.run([*archive, f"{RELEASE_0_8}:examples/deploy/chart"], cwd=ROOT, check=True)
+def install_release(version):
+    """Install the chart and the image of an earlier version, with an application of that version."""
+    archive = ["git", "archive", "--prefix=chart/", f"--output={HOME}/{version}.tgz"]
+    subprocess.run([*archive, f"{COMMITS[version]}:examples/deploy/chart"], cwd=ROOT, check=True)
     imitate_cert_manager()
-    shell(f"helm install shardraft 0.8.0.tgz {SHARED_ISSUER} --set image=shardraft:0.8.0,learners.replicas=1")
+    shell(f"helm install shardraft {version}.tgz {SHARED_ISSUER} --set image=shardraft:{version},learners.replicas=1")
     issue_missing_secrets()
     await_ready(3)
-    start_application("0.8.0")
+    start_application(version)
     until(HEALTH)
+
+
+@pytest.mark.usefixtures("empty_lab")
+def test_a_release_of_0_10_0_keeps_its_data_names_selectors_and_clients():
+    (upgrade,) = blocks("operate/kubernetes-operations.md", "Upgrading")
+    install_release("0.10.0")
     before, pods = identities(), uids()
-    output = refusal(f"{UPGRADE} --set fullnameOverride=store")
-    assert 'would found an empty store. If "store" is a second store, upgrade without it first' in output
-    assert 'Set it to "shardraft"' in refusal(f"{UPGRADE} --set tls.clusterName=other")
-    assert "shardraft-pre-upgrade" in shell(UPGRADE.replace("reset-then-", "") + " --dry-run=server")
     with checked_load("shardraft-http"):
         shell(f"{upgrade.strip()} --set commonLabels.team=shop")
         until(HEALTH)
     assert identities() == before
     assert not pods & uids()
     assert shell(f"{APPLICATION} get color").strip() == "blue"
+
+
+@pytest.mark.usefixtures("empty_lab")
+def test_a_release_of_0_8_0_keeps_its_data_and_names_if_all_its_hosts_stop():
+    (upgrade,) = blocks("operate/kubernetes-operations.md", "Upgrading")
+    stop, _, _, start = blocks("operate/kubernetes-operations.md", "Restoring")
+    (uninstall,) = blocks("deploy/kubernetes.md", "Uninstalling")
+    read = "kubectl exec shardraft-1 -- shardraft get color"
+    install_release("0.8.0")
+    before, pods = identities(), uids()
+    output = refusal(f"{UPGRADE} --set fullnameOverride=store")
+    assert 'would found an empty store. If "store" is a second store, upgrade without it first' in output
+    assert 'Set it to "shardraft"' in refusal(f"{UPGRADE} --set tls.clusterName=other")
+    assert "shardraft-pre-upgrade" in shell(UPGRADE.replace("reset-then-", "") + " --dry-run=server")
+    assert "runs shardraft 0.8.0 or earlier" in refusal(upgrade)
+    assert pods <= uids()
+    shell(stop.replace("restoring=true", "restoring=true --set image=shardraft:next"))
+    shell(start)
+    assert identities() == before
+    assert until(read).strip() == "blue"
 
     # The cluster name lasts as long as the Secrets, and the data outlasts both.
     install = f"helm install shardraft examples/deploy/chart {SHARED_ISSUER}"
@@ -470,7 +489,7 @@ def test_a_release_of_0_8_0_keeps_its_data_names_selectors_and_clients():
     assert cluster_name() == "shardraft.default"
     issue_missing_secrets()
     await_ready(3)
-    assert until(f"{APPLICATION} get color").strip() == "blue"
+    assert until(read).strip() == "blue"
 
 
 def sync(options):
@@ -541,7 +560,7 @@ def test_an_application_gains_two_stores_as_dependencies_and_cannot_rename_them(
 
 @pytest.mark.usefixtures("empty_lab")
 @pytest.mark.parametrize("processes", [1, 2])
-def test_the_manifest_replaces_that_of_0_7_0(processes):
+def test_the_manifest_replaces_that_of_0_10_0(processes):
     certify, apply, check = blocks("deploy/kubernetes.md", "Without Helm")
     (evict,) = blocks("deploy/kubernetes.md", "Applying a changed manifest")
     path = "examples/deploy/statefulset.yaml"
@@ -550,13 +569,13 @@ def test_the_manifest_replaces_that_of_0_7_0(processes):
         shell(apply.replace(path, "-"), text.replace('PROCESSES, value: "1"', f'PROCESSES, value: "{processes}"'))
 
     shell(certify.replace("--processes 1", f"--processes {processes}"))
-    former = subprocess.check_output(["git", "show", f"{RELEASE_0_7}:{path}"], cwd=ROOT, text=True)
-    apply_edited(former.replace("shardraft:local", "shardraft:0.7.0"))
+    former = subprocess.check_output(["git", "show", f"{COMMITS['0.10.0']}:{path}"], cwd=ROOT, text=True)
+    apply_edited(former.replace("shardraft:local", "shardraft:0.10.0"))
     await_ready(3)
-    start_application("0.7.0")
+    start_application("0.10.0")
     until(f"{APPLICATION} health")
     pods = uids()
-    with checked_load():  # Without HTTP, because the former pods stop without draining it.
+    with checked_load():
         apply_edited((ROOT / path).read_text())
         assert uids() == pods
         shell(evict)

@@ -13,13 +13,8 @@ from tests.deploy.manual import blocks, fenced_lines
 from tests.deploy.ssh_site import AS_OPERATOR, HOSTS, LOGIN, MACHINES, PYTHON
 from tests.drills.drill import cleared, drill, findings_in, reported
 from tests.eventually import eventually
-from tests.upgrade.released import unpack
+from tests.upgrade.released import COMMITS, unpack
 
-RELEASES = {
-    "0.6.0": "374e0b9f48b87d61c14b64af6ecfbc98f97ffb0e",
-    "0.7.0": "6ad524526301ad6c9e4f032d2d869e40d174b393",
-    "0.8.0": "a020388778f5944d4f5a63e6a5ef61026bd37f4d",
-}
 (INIT,) = fenced_lines("reference/cluster-description.md", "shardraft deploy init prod")
 FOUNDING, DECLARING = blocks("reference/cluster-description.md", "An example")
 QUICK_PLANNER = "[planner]\nsettle_ms = 1000\nmanual_ms = 1000\n"
@@ -82,7 +77,7 @@ def test_a_cluster_is_rolled_out_a_founder_moves_and_the_machines_are_uninstalle
 def released_environment(built, folder, version):
     """Return an environment for /opt/shardraft with an earlier version."""
     venv = shutil.copytree(built / "venv", folder / "venv", symlinks=True)
-    assert unpack(folder / "source", RELEASES[version]) == ""
+    assert unpack(folder / "source", COMMITS[version]) == ""
     (packages,) = venv.glob("lib/*/site-packages")
     for path in packages.glob("shardraft*"):
         if path.is_dir():  # A compiled wheel also has a library here, which the earlier version does not load.
@@ -94,8 +89,8 @@ def released_environment(built, folder, version):
     return venv
 
 
-@pytest.mark.parametrize("version", RELEASES)
-def test_a_deployment_of_an_earlier_version_is_upgraded_under_load(site, built, tmp_path, version):
+def found_with_release(site, built, tmp_path, version):
+    """Install all machines with an earlier version, and return that version's Python on the operator's computer."""
     released = released_environment(built, tmp_path, version)
     shutil.copytree(released, site.operator.root / "opt/released", symlinks=True)
     old = "/opt/released/bin/python3"
@@ -108,12 +103,34 @@ def test_a_deployment_of_an_earlier_version_is_upgraded_under_load(site, built, 
         site.network.copy(f"prod/10.0.0.{number}", number)
         machine.run("ln -s /opt/shardraft/bin/shardraft /usr/local/bin/")
         machine.run(f"/usr/local/bin/shardraft deploy install 10.0.0.{number} {'--found' * (number in HOSTS)}")
+    site.await_success(f"{old} -m shardraft health")
+    return old
+
+
+def test_a_deployment_of_0_8_0_is_refused_until_all_its_hosts_have_stopped(site, built, tmp_path):
+    old = found_with_release(site, built, tmp_path, "0.8.0")
+    site.await_success(f"{old} -m shardraft put color blue")
+    update, rollout = blocks("operate/upgrading.md", "Rolling upgrades")[2].splitlines()
+    site.operator.run(update)
+    before = site.invocations()
+    refusal = site.with_ssh(rollout, expected=1)
+    assert site.invocations() == before
+    (stop,) = re.findall(r"systemctl stop '.*?'", refusal)
+    for number in MACHINES:
+        site.network[number].run(stop)
+    site.with_ssh(rollout)
     site.await_health()
-    look, hold, building, steps, check, release = blocks("operate/upgrading.md", "Rolling upgrades")
+    assert "blue" in site.await_success("shardraft get color")
+
+
+def test_a_deployment_of_the_last_release_is_upgraded_under_load(site, built, tmp_path):
+    *_, version = COMMITS
+    old = found_with_release(site, built, tmp_path, version)
+    hold, building, steps, check, release = blocks("operate/upgrading.md", "Rolling upgrades")
     update, rollout = steps.splitlines()
     assert building.splitlines() == ["pip install .", "make wheel"]  # The fixture has done both.
-    assert version in site.await_success(look)
-    assert "held at 5" in site.await_success(hold)
+    assert "held at 6" in site.await_success(hold)
+    assert version in site.await_success(check)
     with site.checked_load(python=old):
         before = site.invocations()
         site.operator.run(update)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import subprocess
 from contextlib import ExitStack, suppress
 from random import Random
 
@@ -19,14 +20,28 @@ from tests.drills.drill import cleared, drill, printed_findings, reported
 from tests.eventually import eventually
 from tests.ports import reserve_ports
 from tests.process.cluster import ProcessCluster
-from tests.process.server_process import ServerProcess
+from tests.process.server_process import ServerProcess, environment_of, python_of
 from tests.stages.mounts.disks import small_disk
-from tests.upgrade.released import unpack
+from tests.upgrade.released import COMMITS, unpack
 
 DISK_MIB = 1024
 SECONDS_MAX = 60
 DAY_SECONDS = 86_400
-WITHOUT_MERGE_RESERVE = "374e0b9f48b87d61c14b64af6ecfbc98f97ffb0e"  # 0.6.0
+WITHOUT_MERGE_RESERVE = COMMITS["0.6.0"]
+EARLIER_RUNAWAY = """
+import itertools, os, sys
+from shardraft_router.blocking import ShardraftError, open_router
+with open_router(sys.argv[1], timeout_seconds=15) as router:
+    for number in itertools.count():
+        junk = dict.fromkeys((b"junk/" + os.urandom(16).hex().encode() for _ in range(4000)), os.urandom(1000))
+        try:
+            router.put_many(junk, ttl_seconds=None if number % 3 else 86_400)
+            router.put(b"kept/%d" % number, b"kept/%d" % number)
+            print(f"kept/{number}", flush=True)
+        except ShardraftError:
+            pass
+"""
+"""Like ``Runaway``, for a version whose hosts the router of this version refuses. It prints the keys to keep."""
 MIXED = (30, 1000, 1400, 2100, 5000, 100_000, 1 << 20)
 """Sizes of values. Those just above a third, a half and the whole of a page waste the most space."""
 
@@ -229,7 +244,13 @@ def test_a_directory_that_an_earlier_release_has_filled_recovers_with_the_space_
     unpack(tmp_path / "old", WITHOUT_MERGE_RESERVE)
     cluster, disks, router = start_cluster(stack, tmp_path, {1: DISK_MIB}, tmp_path / "old")
     host, runaway = cluster.processes[1], Runaway(router, (1000,))
-    runaway.write_until(lambda: (status := cluster.status(1)) is None or status.room.refused)
+    command = [*python_of(host.source_tree), "-c", EARLIER_RUNAWAY, str(host.endpoint)]
+    with subprocess.Popen(command, env=environment_of(host.source_tree), stdout=subprocess.PIPE) as writer:
+        try:
+            eventually(lambda: (status := cluster.status(1)) is None or status.room.refused, within_seconds=600)
+        finally:
+            writer.kill()
+        runaway.kept = {key: key for key in writer.stdout.read().split(b"\n")[:-1]}
     host.destroy()
     with suppress(OSError):  # That release may have filled the disk by itself.
         disks[1].fill()

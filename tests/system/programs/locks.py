@@ -173,8 +173,7 @@ async def register(caller):
     async def block(**options):
         began, possible = now(), {b"0"}
         async with caller.router.register(key, b"0", ttl_seconds=TTL_SECONDS, **options) as registration:
-            # Releases before 0.7.0 cannot update a registration.
-            for value in [b"1", b"2"][: caller.random.randrange(3) * hasattr(registration, "update")]:
+            for value in [b"1", b"2"][: caller.random.randrange(3)]:
                 update = await caller.call("update", partial(registration.update, value), key=key)
                 if update.may_have_applied:
                     possible = {value} if update.is_ok else possible | {value}

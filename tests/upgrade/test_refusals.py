@@ -1,0 +1,118 @@
+"""This version and 0.8.0 refuse each other before any harm, and name the remedy."""
+
+import os
+import runpy
+import sys
+from pathlib import Path
+
+import pytest
+
+from shardraft.deploy.changes import Changes
+from shardraft.deploy.directory import init_deployment
+from shardraft.deploy.manifest import read_manifest
+from shardraft.deploy.observer import Observer
+from shardraft_router.blocking import open_router
+from tests.eventually import eventually
+from tests.process.cluster import ProcessCluster, free_endpoint, process_cluster
+from tests.process.server_process import ServerProcess
+from tests.upgrade.conftest import run_command, versions
+
+pytestmark = pytest.mark.slow
+
+LEARNER = 101
+HOOK = Path(__file__).parents[2] / "examples/deploy/chart/files/hook.py"
+
+
+@pytest.fixture
+def cluster(tmp_path, released):
+    """An earlier version's cluster that has grown from host 1 to three hosts and a learner, and stores one key.
+
+    Host 1 has only its own address in its command line, so it knows the others only from its data directory.
+    """
+    cluster = ProcessCluster(tmp_path, shards=1, learners={LEARNER: (2,)})
+    first = cluster.endpoints[1]
+    for host in cluster.hosts:
+        arguments = (f"--peer=1={first}", "--shards=1") if host == 1 else (f"--join={first}",)
+        cluster.processes[host] = ServerProcess("host", host, cluster.endpoints[host], tmp_path / str(host), *arguments)
+    try:
+        for process in cluster.processes.values():
+            process.source_tree = released
+        cluster.start()
+        eventually(lambda: [len(each.voters) for each in cluster.view().shards] == [3], within_seconds=90)
+        run_command(released, "put", "key", "kept", "--endpoint", first, "--timeout=60")
+        cluster.wait_until_ready()
+        yield cluster
+    finally:
+        cluster.destroy()
+
+
+def contents(directory):
+    """Return the files of a data directory, except the lock files, which every process rewrites."""
+    files = [path for path in directory.rglob("*") if path.is_file() and path.stem != "lock"]
+    return {path.relative_to(directory): path.read_bytes() for path in files}
+
+
+@versions("0.8.0")
+def test_a_founder_a_host_and_a_learner_exit_unchanged_until_all_hosts_have_stopped(cluster, released):
+    for process in (cluster.processes[host] for host in (1, 3, LEARNER)):
+        assert process.stop() == 0
+        before, process.source_tree = contents(process.data_dir), None
+        process.start()
+        assert process.exit_code() == 1, process.host
+        reason = process.wait_for_event("failed")["reason"]
+        assert "0.10.0" in reason
+        assert "stop all" in reason
+        after = contents(process.data_dir)
+        assert [name for name in before | after if before.get(name) != after.get(name)] == []
+        process.source_tree = released
+        process.start()
+        cluster.wait_until_ready()
+
+    for process in cluster.processes.values():
+        assert process.stop() == 0
+        process.source_tree = None
+    cluster.start()
+    cluster.wait_until_ready()
+    with open_router(cluster.voter_endpoints, timeout_seconds=60) as router:
+        assert router.get("key") == b"kept"
+
+
+@versions("0.8.0")
+def test_a_command_and_the_check_of_the_chart_refuse_the_hosts(cluster, monkeypatch):
+    monkeypatch.setenv("SHARDRAFT_ENDPOINT", ",".join(cluster.voter_endpoints))
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    output = run_command(None, "status", expected=3)
+    assert "too old" in output
+    assert "upgrade" in output
+    with pytest.raises(SystemExit, match=r"Refused: .* 0\.8\.0 or earlier.* stop all hosts"):
+        runpy.run_path(str(HOOK))["check_versions"]()
+
+
+@versions("0.8.0")
+def test_an_installation_finds_the_hosts_that_are_too_old(tmp_path, released):
+    endpoint = free_endpoint()
+    init_deployment(tmp_path / "prod", Changes(hosts=[str(endpoint)]))
+    (directory,) = (path.parent for path in (tmp_path / "prod").glob("*/machine.json"))
+    arguments = f"--peer=1={endpoint}", "--shards=1", f"--certificates={directory / 'host-1'}"
+    host = ServerProcess("host", 1, endpoint, tmp_path / "data", *arguments)
+    observer = Observer(read_manifest(directory), {}, directory, host.data_dir)
+    try:
+        for host.source_tree, expected in ((released, [str(endpoint)]), (None, [])):
+            host.start()
+            host.wait_for_event("started")
+            assert observer.too_old_hosts() == expected
+            assert host.stop() == 0
+            assert observer.too_old_hosts() == []
+    finally:
+        host.destroy()
+
+
+@versions("0.1.0", "0.4.0", "0.8.0")
+def test_the_hosts_refuse_earlier_commands_with_the_remedy(tmp_path, released):
+    with process_cluster(tmp_path, hosts=1, shards=1) as cluster:
+        target = ("--endpoint", cluster.voter_endpoints[0], "--timeout=3")
+        for words in (("put", "key", "value"), ("backup", tmp_path / "backup")):
+            assert "upgrade shardraft" in run_command(released, *words, *target, expected=3)
+        assert not list(tmp_path.glob("backup*"))
+        with open_router(cluster.voter_endpoints, timeout_seconds=60) as router:
+            assert router.get("key") is None
