@@ -122,9 +122,7 @@ class Attachment:
                 stored = StoredOptions.read(directory)
                 stored.confirm(directory)
                 self._is_lost, self._has_seen_host = False, True
-            difference = describe_difference(
-                directory, status, stored.current.get("config"), self._options.get("config")
-            )
+            difference = describe_difference(directory, stored.current.get("config"), self._options.get("config"))
         if difference:
             warn(
                 "the host in %s keeps the configuration with which it started, but %s: to apply a new configuration, "

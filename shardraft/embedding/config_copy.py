@@ -9,9 +9,8 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from shardraft import __version__
 from shardraft.embedding.deferred_log import warn
-from shardraft.embedding.directory import Directory, Status
+from shardraft.embedding.directory import Directory
 from shardraft.errors import InvalidArgument
 from shardraft.platform.durable import replace_file
 
@@ -40,12 +39,12 @@ def path_for_restart(directory: Directory, path: str | None) -> str | None:
     return copy if reason or not os.path.exists(path) else path
 
 
-def describe_difference(directory: Directory, status: Status, first_path: str | None, path: str | None) -> str:
+def describe_difference(directory: Directory, first_path: str | None, path: str | None) -> str:
     """Return how the file at ``path`` differs from the running host's configuration, or "" if it does not.
 
-    A host of an earlier version saves no copy, so the file of the first user, at ``first_path``, stands in for it.
+    If the copy could not be saved, the file of the first user, at ``first_path``, stands in for it.
     """
-    has_copy = status.version == __version__ and directory.config_copy.exists()
+    has_copy = directory.config_copy.exists()
     if (contents := _contents(path)) is None:
         return f"config={path!r} cannot be read"
     if contents != _contents(directory.config_copy if has_copy else first_path):

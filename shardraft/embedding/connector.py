@@ -17,8 +17,8 @@ from shardraft.tls.credentials import Credentials
 class Connector:
     """Implements the router's ``LocalHost``.
 
-    The choice between the socket and the port is made at each attempt, because a program of another version may have
-    restarted the host.
+    The choice between the socket and the port is made at each attempt, because a restarted host may have failed to
+    create its socket.
     """
 
     def __init__(self, attachment: Attachment) -> None:

@@ -48,7 +48,7 @@ class Status(NamedTuple):
     version: str = ""
     reason: str = ""
     has_socket: bool = False
-    """Whether the host has a Unix socket. Version 0.2.0 has neither the socket nor this field."""
+    """Whether the host has a Unix socket. Some shared file systems allow none."""
 
 
 class Directory:
@@ -140,7 +140,7 @@ class Directory:
 
     def read_status(self) -> Status:
         try:
-            fields = {"has_socket": False, **json.loads(self.status.read_bytes())}
+            fields = json.loads(self.status.read_bytes())
             return Status(*(fields[name] for name in Status._fields))
         except (OSError, ValueError, KeyError, TypeError):
             return Status("stopped")

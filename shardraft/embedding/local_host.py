@@ -49,7 +49,7 @@ def serve(directory: Directory, arguments: list[str]) -> int:
         print(f"error: {CANNOT_LISTEN} on {endpoint}, and cannot create {directory.socket}", file=sys.stderr)
         return EXIT_REFUSED
     if sockets.port is None:
-        announce("warning", f'port-unavailable endpoint={endpoint} reason="commands and programs of 0.2.0 need it"')
+        announce("warning", f'port-unavailable endpoint={endpoint} reason="commands need it"')
     options = ServerOptions(
         data_dir=directory.data,
         host=1,

@@ -14,6 +14,8 @@ Startup and shutdown:
 - ``processes``: the supervisor, which runs the processes of ``--processes`` and the HTTP gateway.
 - ``config_file``: the TOML configuration file.
 - ``boot``: creates or opens the data directory.
+- ``old_versions``: refuses hosts and clients whose version is too old.
+- ``former_cluster``: keeps an emptied only founder from serving a new cluster beside its former one.
 - ``permits``: the file that allows a process to use an empty data directory once.
 - ``running``: assembles a host, serves, and shuts down gracefully.
 - ``collector``: when garbage is collected.

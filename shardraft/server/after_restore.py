@@ -32,7 +32,7 @@ class AfterRestore:
         self._host = host
         self._identity = identity
         self.clients: dict[Connection, bool] = {}
-        """The clients that accept a notice, each with whether it has had one since this learner became stranded."""
+        """The clients, each with whether it has had a notice since this learner became stranded."""
         self._was_stranded = False
 
     @property
@@ -66,7 +66,7 @@ class AfterRestore:
             raise ProtocolError(ErrorCode.PERMISSION_DENIED, STRANDED_ENDPOINT)
 
     def _check_empty_learner(self) -> None:
-        """Keep an empty learner from adopting the former cluster's id. Every version retries after this refusal."""
+        """Keep an empty learner from adopting the former cluster's id. It retries after this refusal."""
         learner, name = self._host.tree.learner, f"learner {self._identity.host}"
         if learner is not None and learner.upstream.was_stranded:
             text = (

@@ -75,10 +75,7 @@ class PeerBook:
         self._unstored: dict[HostId, _Write] = {}
         """The writes of the peers' incarnations that were not durable when they were last checked."""
         self.peer_list: dict[HostId, str] | None = None
-        """The --peer list of the last start, or None if none is stored.
-
-        Earlier versions do not store the list, and drop it when they rewrite the file.
-        """
+        """The --peer list of the last start, or None if none is stored."""
         self.fallbacks: dict[HostId, str] = {}
         """The restored addresses that --peer has replaced, until each host has answered (``restored_addresses``)."""
         self.incarnations = KnownIncarnations(self._read())

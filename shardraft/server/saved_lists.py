@@ -51,5 +51,5 @@ class SavedLists:
 
 
 def _bare_base64(pem: bytes) -> bytes:
-    """Encode a partial list so that 0.4.0 skips it. In PEM, it would replace the complete list after a rollback."""
+    """Encode a partial list as the saved file has it: without the PEM lines, which only complete lists have."""
     return b"".join(pem.splitlines(keepends=True)[1:-1])

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from shardraft import HostFailed, open_host, open_local
+from shardraft import HostFailed, __version__, open_host, open_local
 from shardraft.embedding import attachment, ports
 from shardraft.embedding.directory import Directory, Status
 from shardraft.errors import ShardraftError
@@ -172,15 +172,15 @@ def test_a_release_that_only_sys_path_finds_starts_the_host_and_may_be_removed(t
         wait_for_new_host(path, pid)
 
 
-def test_programs_of_0_2_0_and_of_this_version_share_a_host_of_either(tmp_path):
-    (commit,) = (commit for commit, level in LEVELS.items() if level == 2)
-    if reason := unpack(tmp_path, commit):
+def test_programs_of_the_last_release_and_of_this_version_share_its_host(tmp_path):
+    if reason := unpack(tmp_path, list(LEVELS)[-1]):
         pytest.skip(reason)
     path, pythonpath = tmp_path / "store", os.pathsep.join([str(tmp_path), str(tmp_path / "router")])
     with other_user(sys.executable, path, pythonpath=pythonpath) as add, open_local(path, timeout_seconds=60) as store:
-        assert (store.add("count"), status(path).version) == (2, "0.2.0")
+        assert (store.add("count"), status(path).has_socket) == (2, True)
+        assert status(path).version != __version__
         kill_host_and_supervisor(path)
-        eventually(lambda: store.host.check() or status(path).has_socket)
+        eventually(lambda: store.host.check() or status(path).version == __version__)
         assert (store.add("count"), add()) == (3, 4)
 
 

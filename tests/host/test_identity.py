@@ -22,7 +22,7 @@ def probe(guard, *running):
     for peer in peers:
         guard.probe_failed(peer)
     for other in running:
-        guard.probe_answered(other.host, other.probe_start, other.present_to(guard.host))
+        guard.probe_answered(other.host, Start(1, 1), other.present_to(guard.host))
     guard.decide(peers, 0)
 
 
@@ -61,13 +61,11 @@ def test_crashes_and_late_answers_never_leave_two_founding_ids(count):
 
 
 @pytest.mark.parametrize("may_found", [True, False])
-def test_a_majority_founds_a_cluster_unless_founding_is_forbidden(may_found):
-    one, two = member(1, b""), member(2, b"", may_found=may_found)
-    for _ in range(4):
-        probe(one, two)
-        probe(two, one)
-    assert one.record.founding_id == two.record.founding_id
-    assert is_complete(one.record.founding_id) == may_found
+def test_a_founding_needs_a_majority_that_may_found(may_found):
+    guards = member(1, b""), member(2, b"", may_found=may_found), member(3, b"", may_found=False)
+    probe_each_other(*guards)
+    (founding_id,) = {each.record.founding_id for each in guards}
+    assert is_complete(founding_id) == may_found
 
 
 def test_a_host_that_may_not_found_joins_a_running_cluster_or_exits_if_it_is_alone():
@@ -119,16 +117,6 @@ def test_an_upgraded_directory_adopts_the_founding_id_of_its_own_cluster(foundin
     upgraded = member(3, UPGRADED)
     link(member(1, founding_id, known_starts=met), upgraded)
     assert upgraded.record.founding_id == founding_id
-
-
-def test_a_new_cluster_admits_an_older_version_only_after_it_has_accepted_a_probe():
-    fresh = member(1)
-    fresh.probe_failed(3, ErrorCode.STALE_DISK)
-    with pytest.raises(ProtocolError, match="not verified"):
-        fresh.admit_peer(3, Start(9, 1), None)
-    fresh.probe_answered(2, Start(1, 1), None)
-    fresh.admit_peer(2, Start(1, 1), None)
-    assert list(fresh.conflicts) == [3]
 
 
 def test_a_directory_that_was_replaced_by_rejoining_is_stale():
@@ -193,7 +181,7 @@ def test_a_late_founder_with_default_options_joins_through_one_host():
 def test_an_empty_host_that_a_restored_cluster_has_never_seen_exits_or_rejoins(is_unwelcome, may_rejoin, failure):
     restored, empty = member(1, RESTORED + b"r" * 15), member(3, b"", may_rejoin=may_rejoin)
     answer = attrs.evolve(restored.present_to(3), is_unwelcome=is_unwelcome)
-    empty.probe_answered(1, restored.probe_start, answer, is_restored=True)
+    empty.probe_answered(1, Start(1, 1), answer, is_restored=True)
     empty.decide((1,), 0)
     assert empty.is_pending
     assert failure in empty.failure
@@ -204,7 +192,7 @@ def test_an_empty_host_that_a_restored_cluster_has_never_seen_exits_or_rejoins(i
 def test_a_host_that_may_rejoin_doubts_its_cluster_id_until_a_member_confirms_it(is_restored):
     peer, empty = member(1), member(3, b"", may_rejoin=True)
     assert empty.doubts_cluster_id((1, 2))
-    empty.probe_answered(1, peer.probe_start, peer.present_to(3), is_restored=is_restored)
+    empty.probe_answered(1, Start(1, 1), peer.present_to(3), is_restored=is_restored)
     assert empty.doubts_cluster_id((1, 2)) == is_restored
 
 
@@ -245,42 +233,83 @@ def probe_each_other(*guards):
             probe(guard, *(other for other in guards if other is not guard))
 
 
-@pytest.mark.parametrize("may_both_rejoin", [True, False])
-def test_a_host_that_may_rejoin_founds_only_once_every_founder_has_answered(may_both_rejoin):
-    one, two, three = member(1, b"", may_rejoin=True), member(2, b"", may_rejoin=may_both_rejoin), member(3, b"")
+@pytest.mark.parametrize("may_rejoin", [True, False])
+def test_a_cluster_is_founded_only_once_every_founder_has_answered(may_rejoin):
+    one, two, three = (member(host, b"", may_rejoin=may_rejoin) for host in (1, 2, 3))
     probe_each_other(one, two)
     assert (one.is_pending, two.is_pending) == (True, True)
     assert "every --peer host" in one.why_pending()
     assert one.why_pending().endswith("these hosts: 3")
+    assert one.missing_founders == (3,)
     probe_each_other(one, two, three)
     (founding_id,) = {each.record.founding_id for each in (one, two, three)}
     assert is_complete(founding_id)
 
 
-@pytest.mark.parametrize("has_same_options", [True, False])
-def test_a_peer_in_another_cluster_prevents_the_founding_until_it_answers_as_an_empty_host(has_same_options):
-    two, three = member(2, b""), member(3, b"")
-    two.other_cluster_answered(1, is_founded=True)
-    probe_each_other(two, three)  # Host 1 is silent, as during a restart.
-    assert (two.is_pending, three.is_pending) == (True, True)
-    assert "address of host 1. To add this host to that cluster, start it with --join" in two.why_pending()
-    if has_same_options:
-        probe(two, member(1, b""))
-    else:
-        two.other_cluster_answered(1, is_founded=False)
+def test_a_founder_that_may_not_vote_yet_founds_nothing():
+    guards = [member(host, b"") for host in (1, 2, 3)]
+    for _ in range(6):
+        for guard in guards:
+            for other in guards:
+                guard.probe_answered(other.host, Start(1, 1), other.present_to(guard.host))
+            guard.decide({1, 2, 3} - {guard.host}, 0, may_vote=False)
+    assert all(guard.is_founding and guard.is_pending for guard in guards)
+
+
+def test_a_founder_with_other_options_prevents_the_founding_until_they_are_corrected():
+    one, two, three = (member(host, b"") for host in (1, 2, 3))
     probe_each_other(two, three)
+    two.probe_failed(1, has_other_options=True)
+    assert "address of host 1. If a cluster runs there, start this host with --join" in two.why_pending()
+    probe_each_other(one, two, three)
     assert (two.is_pending, three.is_pending) == (False, False)
 
 
 def test_a_peer_in_another_cluster_does_not_keep_a_late_founder_from_joining():
-    late = member(3, b"")
-    late.other_cluster_answered(2, is_founded=True)
-    probe(late, member(1))
+    late, one = member(3, b""), member(1)
+    late.probe_failed(2, has_other_options=True)
+    late.probe_answered(1, Start(1, 1), one.present_to(3))
+    late.decide((1, 2), 0)
     assert late.record.founding_id == OURS
 
 
-def test_only_a_new_cluster_has_unmet_founders():
-    one = member(1)
-    link(one, member(2))
-    assert (one.unmet_founders([2, 3, 4]), one.unmet_founders([2])) == ((3,), ())
-    assert member(1, UPGRADED).unmet_founders([2, 3]) == member(1, b"").unmet_founders([2, 3]) == ()
+def grown(founding_id=OURS, generation=0):
+    """Return host 2 of a cluster that host 1 has founded alone, and that hosts 2 and 3 have joined."""
+    two = member(2, founding_id, founders=())
+    link(member(1, founding_id, founders=(1,)), two)
+    link(member(3, founding_id, founders=()), two)
+    if generation:
+        link(member(1, founding_id, founders=(), generation=generation), two)
+    return two
+
+
+def is_stopped(lone, caller, *, expected=1, has_same_cluster_id=True):
+    theirs = caller.present_to(expected)
+    return lone.is_called_by_former_cluster(caller.host, theirs, has_same_cluster_id=has_same_cluster_id)
+
+
+@pytest.mark.parametrize("generation", [0, 100])
+@pytest.mark.parametrize("former", [OURS, UPGRADED, COMMITTED])
+def test_a_host_of_its_former_cluster_stops_an_emptied_only_founder(former, generation):
+    assert is_stopped(member(1, OTHER, founders=(1,)), grown(former, generation))
+
+
+def test_another_cluster_id_stops_an_only_founder_only_if_a_restore_explains_it():
+    lone, restored = member(1, OTHER, founders=(1,)), grown(RESTORED + b"r" * 15)
+    assert is_stopped(lone, restored, has_same_cluster_id=False)
+    assert not is_stopped(lone, restored, expected=3, has_same_cluster_id=False)
+    assert not is_stopped(lone, grown(), has_same_cluster_id=False)
+
+
+def test_a_restored_founder_and_one_that_has_had_a_second_host_keep_serving():
+    with_second = member(1, OTHER, founders=(1,))
+    link(member(4, OTHER, founders=()), with_second)
+    for guard in (with_second, member(1, RESTORED + b"r" * 15, founders=(1,)), member(1, OTHER)):
+        assert not is_stopped(guard, grown())
+
+
+def test_callers_that_do_not_mean_an_earlier_directory_of_an_only_founder_do_not_stop_it():
+    lone = member(1, OTHER, founders=(1,))
+    assert not is_stopped(lone, grown(), expected=3), "the address was that of another host"
+    for caller in (member(2, b"", founders=()), member(2, OTHER, founders=()), member(2, founders=()), member(1)):
+        assert not is_stopped(lone, caller)

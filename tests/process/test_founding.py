@@ -8,15 +8,17 @@ import shutil
 import ssl
 import subprocess
 import sys
-from contextlib import ExitStack, closing, redirect_stdout, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, redirect_stdout, suppress
 from http.client import HTTPConnection, HTTPSConnection
 
 import pytest
 
 from shardraft.cli.main import run
 from shardraft.errors import ShardraftError
+from shardraft.levels import FEATURE_LEVEL, LEVEL_MIN
 from shardraft.shards.parts import is_drawn_id
-from shardraft_router.blocking import command, open_router
+from shardraft_router.blocking import Stale, command, open_router
 from tests.drills.drill import cleared, drill, printed_findings, reported
 from tests.eventually import eventually
 from tests.process.cluster import ProcessCluster, ServerProcess, free_endpoint
@@ -33,11 +35,19 @@ class Counter:
         self.count += 1
 
 
+@contextmanager
+def closing_cluster(directory, hosts=3):
+    cluster = ProcessCluster(directory, hosts=hosts, shards=1)
+    try:
+        yield cluster
+    finally:
+        cluster.destroy()
+
+
 @pytest.fixture
 def cluster(tmp_path):
-    cluster = ProcessCluster(tmp_path, shards=1)
-    yield cluster
-    cluster.destroy()
+    with closing_cluster(tmp_path) as cluster:
+        yield cluster
 
 
 def restart_with(cluster, host, *arguments, kind="host"):
@@ -49,9 +59,10 @@ def restart_with(cluster, host, *arguments, kind="host"):
     return process
 
 
-def test_two_emptied_hosts_wait_for_the_third_instead_of_founding(cluster):
+@pytest.mark.parametrize("arguments", [(), ("--rejoin-if-empty",)])
+def test_two_emptied_hosts_wait_for_the_third_instead_of_founding(cluster, arguments):
     for process in cluster.processes.values():
-        process.more_arguments = ("--rejoin-if-empty",)
+        process.more_arguments = arguments
     cluster.start()
     cluster.wait_until_ready()
     cluster.destroy()
@@ -62,7 +73,10 @@ def test_two_emptied_hosts_wait_for_the_third_instead_of_founding(cluster):
         cluster.processes[host].wait_for_event("founding-waits", reason="these hosts: 3")
         assert "every --peer host" in eventually(lambda host=host: cluster.status(host)).readiness.strict_reason
     cluster.start(3)
-    cluster.processes[1].wait_for_event("rejoin-waits", reason="was emptied")
+    if arguments:
+        cluster.processes[1].wait_for_event("rejoin-waits", reason="was emptied")
+    else:
+        cluster.processes[1].wait_for_event("failed", reason="knew it with another one")
 
 
 def test_a_backup_and_a_recovery_find_the_survivor_through_an_emptied_host(cluster, tmp_path, capsys):
@@ -245,38 +259,84 @@ def test_a_host_waits_with_advice_while_the_cluster_advertises_only_unreachable_
     second.wait_for_event("founding-id-stored")
 
 
-def test_an_empty_founder_with_other_options_does_not_stop_the_majority(cluster):
-    cluster.processes[3].more_arguments = ("--shards=2",)
-    cluster.start(3)
-    cluster.processes[3].wait_for_event("started")
-    cluster.start(1, 2)
-    cluster.processes[1].wait_for_event("founding-id-stored")
+def test_an_empty_founder_with_other_options_delays_the_founding_until_they_are_corrected(cluster):
+    third = cluster.processes[3]
+    third.more_arguments = ("--shards=2",)
+    cluster.start()
+    cluster.processes[1].wait_for_event("founding-waits", reason="give every founder the same --peer ids, --shards")
+    third.kill()
+    third.more_arguments = ()
+    third.start()
+    third.wait_for_event("failed", reason="you can also empty it")
+    third.exit_code()
+    shutil.rmtree(third.data_dir)
+    third.start()
+    cluster.wait_until_ready()
 
 
-def test_errors_name_the_founder_that_has_not_started(cluster):
+CALLS = (
+    lambda router: router.get("key"),
+    lambda router: router.read("key", Stale()),
+    lambda router: router.put("key", b"value", ttl_seconds=60),
+    lambda router: router.add("count"),
+    lambda router: router.delete_prefix("key"),
+    lambda router: list(router.scan(prefix="key")),
+    lambda router: router.transact(lambda transaction: transaction.get("key")),
+    lambda router: router.lock("job", ttl_seconds=60).acquire(),
+    lambda router: next(iter(router.watch(prefix="key", outage_seconds_max=1).__enter__())),
+    lambda router: router.machine("counter", Counter).__enter__(),
+)
+
+
+def test_every_call_names_the_founder_that_has_not_started(cluster):
     def names_founder(call):
-        with pytest.raises(ShardraftError) as refused:
-            call()
-        return "every founder has run: start host 3" in str(refused.value)
-
-    def watch():
-        with one.watch(prefix="key", outage_seconds_max=0.1) as changes:
-            next(iter(changes))
+        with open_router(cluster.voter_endpoints, timeout_seconds=1) as router, pytest.raises(ShardraftError) as raised:
+            call(router)
+        return "start or check these hosts: 3" in str(raised.value)
 
     cluster.start(1, 2)
-    with ExitStack() as stack:
-        one, two = (stack.enter_context(open_router(each, timeout_seconds=30)) for each in cluster.voter_endpoints[:2])
-        one.put("key", b"value")
-        counter = stack.enter_context(two.machine("counter", Counter))
-        assert cluster.status(1).level.unstarted_founders == (3,)
-        eventually(lambda: names_founder(watch))
-        assert names_founder(lambda: one.put("key", b"value", ttl_seconds=60))
-        assert names_founder(lambda: one.lock("job", ttl_seconds=60).acquire())
-        eventually(lambda: names_founder(lambda: counter.do(Counter.add, timeout_seconds=1)))
+    with ThreadPoolExecutor(len(CALLS)) as threads:
+        list(threads.map(lambda call: eventually(lambda: names_founder(call)), CALLS))
+
+
+@pytest.mark.parametrize("is_gone", [False, True])
+@drill("host-unreachable")
+def test_health_names_the_founder_that_has_not_started(cluster, is_gone):
+    cluster.start(1, 2)
+    for host in (1, 2):
+        eventually(lambda host=host: cluster.status(host) and cluster.status(host).level.unstarted_founders == (3,))
+    findings = printed_findings(cluster.endpoints[1])
+    finding = reported(findings, "host-unreachable", remedy="start host 3 with the same peers")
+    assert "founder 3 has not started" in finding.reason
+    assert not any("shardraft recover" in each.remedy for each in findings())
+    if is_gone:
+        cluster.destroy()
+        for host in (1, 2):
+            shutil.rmtree(cluster.processes[host].data_dir)
+        peers = [f"--peer={host}={cluster.endpoints.setdefault(host, free_endpoint())}" for host in (1, 2, 4)]
+        for host in (1, 2, 4):
+            restart_with(cluster, host, *peers, "--shards=1")
+    else:
         cluster.start(3)
-        eventually(lambda: all(cluster.status(host).level.in_use for host in (1, 2)))
-        one.lock("job", ttl_seconds=60).acquire().release()
-        assert cluster.status(1).level.unstarted_founders == ()
+    cleared(findings, "host-unreachable")
+    with open_router(cluster.voter_endpoints[0], timeout_seconds=30) as router:
+        router.lock("job", ttl_seconds=60).acquire().release()
+
+
+@pytest.mark.parametrize("is_held", [False, True])
+@pytest.mark.parametrize("founders", [1, 3])
+def test_a_new_cluster_has_the_current_level_from_its_founding_unless_a_founder_is_held(tmp_path, founders, is_held):
+    with closing_cluster(tmp_path, founders) as cluster:
+        cluster.processes[founders].more_arguments = (f"--hold-feature-level={LEVEL_MIN}",) * is_held
+        cluster.start()
+        with open_router(cluster.voter_endpoints, timeout_seconds=30) as router:
+            router.put("seat", b"ann")
+        levels = [eventually(lambda host=host: cluster.status(host)).level for host in cluster.hosts]
+        assert max(level.in_use for level in levels) == (LEVEL_MIN if is_held else FEATURE_LEVEL)
+        if founders > 1 and not is_held:
+            logs = [[each["event"] for each in process.events] for process in cluster.processes.values()]
+            founded = [log[: log.index("founding-id-stored")] for log in logs if "founding-id-stored" in log]
+            assert any("level-changed" in log for log in founded), "the level rose only after the founding"
 
 
 def test_pods_with_one_command_line_and_one_secret_serve_before_and_after_a_renewal(cluster, tmp_path, capsys):

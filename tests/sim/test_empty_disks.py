@@ -17,16 +17,16 @@ def test_an_intact_disk_keeps_its_entries():
 
 
 @pytest.mark.heavy
-def test_a_host_rejoins_at_feature_level_0():
-    """Any new message changes which disks a seed empties, so the test tries several seeds that stay at level 0."""
+@pytest.mark.parametrize("kept", ["former", "new"])
+def test_an_emptied_only_founder_stops_and_either_cluster_can_be_kept(kept):
+    """Any new message changes what a seed does, so the test searches for one."""
 
-    def rejoins(seed):
+    def keeps(seed):
         lines = []
         counts = checked(seed, listener=lines.append)
-        assert any("the first cluster is at level 0" in line for line in lines)
-        return counts["hosts_rejoined"] > 0
+        return counts["founders_stopped"] == 1 and any(f"keep the {kept} cluster" in line for line in lines)
 
-    assert any(map(rejoins, (5, 10, 19, 20, 21)))
+    assert any(map(keeps, range(60)))
 
 
 @pytest.mark.seeds

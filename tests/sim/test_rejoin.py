@@ -5,9 +5,11 @@ from random import Random
 import attrs
 import pytest
 
+from shardraft.host.identity.record import IdentityRecord
 from shardraft.requests.placement import MoveRequest
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.sim.scenarios.enrollment import EnrollingHosts
+from tests.host.guards import OURS
 
 
 def hosts_of(count, shards):
@@ -67,6 +69,8 @@ def test_a_host_waits_for_a_majority_of_its_own_shard():
 
 def test_a_host_learns_of_a_late_founder_from_a_peer_that_is_already_linked():
     hosts = hosts_of(3, 1)
+    for host in (1, 2):  # Host 3 has answered the probes of the founding, and has crashed before it joined.
+        hosts.volumes[host].record = IdentityRecord(founding_id=OURS)
     run(hosts, 1, 2)
     hosts.links.process_started = lambda process: None  # The link between hosts 1 and 2 sees no further hello.
     hosts.network.cut.update([(1, 3), (3, 1)])

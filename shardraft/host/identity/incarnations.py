@@ -26,10 +26,7 @@ class Start:
 
 
 FENCED: Final = Start(TERM_MAX, 0)
-"""The start that is stored for a fenced host.
-
-It is later than any real start, so even versions without fencing reject every disk of that host as stale.
-"""
+"""The start that is stored for a fenced host. It is later than any real start."""
 
 
 class KnownIncarnations:

@@ -61,11 +61,10 @@ def record_at_start(stored: IdentityRecord | None, recovered: Recovered, *, has_
     """Return the record with which a process starts. The caller must persist it before making any connection."""
     record = stored or IdentityRecord()
     if not record.directory.id:
-        # Use the boot nonce as the directory id. It is random, and versions without directory ids already identify a
-        # directory's first start by that nonce.
+        # Use the boot nonce as the directory id. It is random already.
         directory = Directory(recovered.identity.boot_nonce, record.directory.generation)
         record = attrs.evolve(record, directory=directory)
     has_entries = any(shard.log != LogSummary() or shard.state.last_applied for shard in recovered.shards)
     if not record.founding_id and (has_met_peers or (stored is None and has_entries)):
-        return attrs.evolve(record, founding_id=UPGRADED)  # An older version has used the directory.
+        return attrs.evolve(record, founding_id=UPGRADED)  # The data predates founding ids.
     return record

@@ -50,7 +50,7 @@ def plan_rejoin(guard: IdentityGuard, address: HostAddress, replies: Sequence[Ho
     if any(answer.is_connected for answer in witnesses):
         raise Unavailable(f"another process is connected as host {address.host}: stop it, or correct --id")
     if not witnesses or not replies:
-        raise Unavailable("no host reports its shards: check that the other hosts are running version 0.2.0 or later")
+        raise Unavailable("no host reports its shards: check that the other hosts are running")
     known, reports = map_of(replies), _by_shard(replies)
     shards: list[Shard] = []
     lost: list[LostReplica] = []
@@ -107,7 +107,7 @@ def _confirmed_leader(shard: ShardId, reports: dict[HostId, ReplicaReport]) -> R
     """Return the report of the shard's leader, if a majority of the voters is in its term.
 
     Without that check, the leader could be a deposed one that does not know the highest replica id. Raises
-    ``Unavailable`` if there is no such leader, if it runs an older version, or if the shard is being split.
+    ``Unavailable`` if there is no such leader, or if the shard is being split.
     """
     led = reports.get(_leader(reports))
     if led is not None and led.is_splitting:
@@ -115,8 +115,6 @@ def _confirmed_leader(shard: ShardId, reports: dict[HostId, ReplicaReport]) -> R
     if led is not None:
         voters = led.membership.voters
         current = [each for each in reports.values() if each.term == led.term and not each.is_stopped]
-        if not led.last_replica:
-            raise Unavailable(f"the leader of shard {shard} runs an older version: upgrade all hosts")
         if 2 * len([each for each in current if each.replica in voters]) > len(voters):
             return led
     raise Unavailable(
