@@ -7,6 +7,7 @@ hosts are never compared.
 
 from __future__ import annotations
 
+import re
 from enum import IntEnum
 from ipaddress import AddressValueError, IPv6Address, ip_address
 from typing import Final, TypeAlias
@@ -56,6 +57,12 @@ NAME_CHARS_MAX: Final = 253
 LABEL_CHARS_MAX: Final = 63
 """The maximum length of one dot-separated label of a host name (RFC 1035)."""
 _ENDPOINT_CHARS_SHOWN: Final = 80
+_HARMLESS_START: Final = (
+    r"\[?[a-z]{2,12}://(?:[\w.\[\]-]+:[0-9]+\b)?"  # A URL. A name without a port may be a token before a cut-off @.
+    r"|\[?[0-9A-Fa-f]*:[0-9A-Fa-f]*:[0-9A-Fa-f.:\]]*(?!\w)"  # An IPv6 address.
+    r"|[^:/?#;,&=\n]*(?::(?:[0-9]+\b)?)?"  # A name, and its port if that is a number.
+)
+"""Matches the scheme, host and port of a malformed address. What follows them may be a credential."""
 _JOINERS: Final = "\u200c\u200d"
 """The zero-width non-joiner and joiner. They are not printable, but host names in some scripts need them."""
 
@@ -64,7 +71,7 @@ class Upstream(IntEnum):
     """Whether a learner has a path to a voter host. The numbers are part of the wire format."""
 
     UNKNOWN = 0
-    """The process is a voter host, has just started, or runs a version that does not report this."""
+    """The process is a voter host, or has just started."""
     CONNECTED = 1
     CUT_OFF = 2
     """The learner has no parent, or only parents that are cut off."""
@@ -164,15 +171,18 @@ class Endpoint:
         """
         host, separator, port = text.strip().rpartition(":")
         host = host[1:-1] if host.startswith("[") and host.endswith("]") else host
+        if "@" in text:
+            raise ValueError("an address with @ is not of the form HOST:PORT: remove the user name and the password")
         if not separator or not _is_port(port):
             fault = "it names no port from 1 to 65535"
         elif not host:
             fault = "it names no host"
         elif not (_is_ipv6(host) if ":" in host else _is_name(host)):
-            fault = f"{_shown(host)} is not a host name or an address"
+            fault = "the part before the port is not a host name or an address"
         else:
             return cls(host, int(port.lstrip("0")))
-        raise ValueError(f"{_shown(text)} is not of the form HOST:PORT, like 10.0.0.1:7400 or [::1]:7400: {fault}")
+        shown = shown_address(text)
+        raise ValueError(f"{shown} is not of the form HOST:PORT, like 10.0.0.1:7400 or [::1]:7400: {fault}")
 
     @property
     def is_wildcard(self) -> bool:
@@ -250,10 +260,12 @@ def _is_label(label: str) -> bool:
     return 0 < len(sent) <= LABEL_CHARS_MAX
 
 
-def _shown(text: str) -> str:
-    """Return ``text`` shortened, and escaped if necessary, for a one-line error message."""
-    short = text if len(text) <= _ENDPOINT_CHARS_SHOWN else text[:_ENDPOINT_CHARS_SHOWN] + "..."
-    return short if short and short.isprintable() else repr(short)
+def shown_address(text: str) -> str:
+    """Return a malformed address for a one-line error message, without any part that may be a credential."""
+    found = None if "@" in text else re.match(_HARMLESS_START, text)
+    start = re.sub(r"[\w-]{64,}.*", "", found[0])[:_ENDPOINT_CHARS_SHOWN] if found else ""  # No label is that long.
+    short = text if start == text else start + "..."
+    return short if start and short.isprintable() else repr(short)
 
 
 class Fitness(IntEnum):

@@ -11,7 +11,7 @@ from pathlib import Path
 import attrs
 
 ROOT = Path(__file__).resolve().parent.parent
-BASE = frozenset({"types", "levels", "errors", "config", "octets", "reporting"})
+BASE = frozenset({"types", "levels", "errors", "config", "octets", "reporting", "text_files"})
 KEYS = BASE | {"shards", "kv"}
 CORE = KEYS | {"requests", "raft", "learner", "placement", "admin", "host", "archive"}
 SERVER = CORE | {"wire", "tls", "tunnel", "storage", "transport", "server", "platform"}
@@ -27,13 +27,13 @@ ALLOWED_IMPORTS: dict[str, frozenset[str]] = {
     "platform": frozenset(),
     "freezing": frozenset(),
     "reporting": frozenset({"types", "errors"}),
+    "text_files": frozenset({"errors"}),
     "raft": BASE,
     "shards": BASE,
     "kv": BASE | {"shards"},
     "requests": KEYS,
     "learner": KEYS | {"raft"},
     "placement": KEYS | {"requests"},
-    "meta": frozenset({"placement"}),
     "admin": KEYS | {"requests", "placement"},
     "host": CORE - {"admin", "archive"},
     "archive": CORE,

@@ -66,7 +66,6 @@ def test_an_endpoint_without_a_host_is_refused(host: str) -> None:
     [
         "http://10.0.0.1",
         "[http://10.0.0.1]",
-        "me@a",
         "a/b",
         "a,b",
         "*",

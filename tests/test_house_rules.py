@@ -125,7 +125,7 @@ def test_the_router_reaches_only_the_packages_that_a_client_needs() -> None:
     reached = rules.reachable(starts, MODULES)
     assert "shardraft_router.core.core" in reached
     packages = {rules.package_of(name) for name in reached if name in MODULES}
-    base = {"", "types", "levels", "errors", "config", "octets", "reporting", "platform", "tunnel"}
+    base = {"", "types", "levels", "errors", "config", "octets", "reporting", "text_files", "platform", "tunnel"}
     assert packages <= base | {"shards", "kv", "requests", "placement", "admin", "wire", "tls", "router", "router.core"}
     assert "lmdb" not in reached
     assert "shardraft.tls.authority" not in reached

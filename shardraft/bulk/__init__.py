@@ -4,7 +4,7 @@ Input must never be misread silently: ambiguous input is rejected or imported wi
 skipped is counted and reported. Start with ``formats.records_of_file``.
 
 - ``records``: the record types, warnings, size limits and the JSON line format.
-- ``decoding``: detects compression and character encoding, and produces text.
+- ``decoding``: unpacks a file, and decodes it as UTF-8 or in the given encoding.
 - ``formats``: detects the format of the text, and selects its parser.
 - ``documents``: records in JSON and JSON lines.
 - ``json_values``: a streaming JSON scanner with limits on size and depth.

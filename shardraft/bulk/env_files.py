@@ -8,7 +8,15 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from shardraft.bulk import records
-from shardraft.bulk.records import BadRecord, FileReading, Record, UnreadableSource, record_of
+from shardraft.bulk.records import (
+    ENCODING_ADVICE,
+    UNDECODABLE,
+    BadRecord,
+    FileReading,
+    Record,
+    UnreadableSource,
+    record_of,
+)
 
 ASSIGNMENT: Final = re.compile(r"[ \t\ufeff]*+(?:(?:export|declare -x)[ \t]+)?([\w./-]++)[ \t]*=")
 _UP_TO_QUOTE: Final = {'"': re.compile(r'((?:[^"\\]++|\\.)*+)"', re.DOTALL), "'": re.compile(r"([^']*+)'")}
@@ -50,6 +58,8 @@ def records_of_env(lines: Iterable[str | None], reading: FileReading) -> Iterato
 
 
 def _why_no_assignment(line: str) -> str:
+    if UNDECODABLE in line:
+        return f"it cannot be decoded: {ENCODING_ADVICE}"
     name, equals, _ = line.partition("=")
     found = re.search(r"[^\w./-]", re.sub(r"^(export|declare -x)[ \t]+", "", name.strip(" \t\ufeff")))
     if not equals or found is None:

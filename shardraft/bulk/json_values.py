@@ -9,13 +9,14 @@ from itertools import accumulate
 from typing import Any, Final, TextIO
 
 from shardraft.bulk import records
-from shardraft.bulk.records import BadRecord, ImportWarnings, UnreadableSource
+from shardraft.bulk.records import ENCODING_ADVICE, UNDECODABLE, BadRecord, ImportWarnings, UnreadableSource
 
 PIECE_CHARACTERS: Final = 64 << 10
 JSON_DEPTH_MAX: Final = 256
 _LOOKAHEAD_CHARACTERS: Final = 1024
 _STRING: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"?')
-_TOKEN: Final = re.compile(r'"(?:[^"\\\n]++|\\.)*+"|["\[\]{},]')
+_TOKEN: Final = re.compile(r'"(?:[^"\\\n]++|\\.)*+"|["\[\]{},]|//(?<![^\s,\[{]//)[^\r\n]*|/\*(?:[^*]++|\*(?!/))*+')
+"""Matches a string, a quote that is not closed, punctuation, or a comment, whose quotes and brackets do not count."""
 _COMMENT: Final = re.compile(r"#|//")
 _REST_OF_LINE: Final = re.compile(r"[^\r\n]*")
 _NOT_SPACE: Final = re.compile(r"[^\s\ufeff\x1a]")
@@ -126,7 +127,15 @@ def parse_json(text: str, line: int) -> Any:
     try:
         return _DECODER.decode(text)
     except json.JSONDecodeError as error:
-        return BadRecord(line + error.lineno - 1, f"not JSON ({error.msg.removesuffix(' at').lower()})")
+        return BadRecord(line + error.lineno - 1, _why_not_json(error))
+
+
+def _why_not_json(error: json.JSONDecodeError) -> str:
+    if error.doc.startswith(("//", "/*", "#"), error.pos):
+        return "not JSON, which allows no comments: remove them"
+    if UNDECODABLE in error.doc:  # In some encodings, the second byte of a character looks like a backslash.
+        return f"it cannot be decoded: {ENCODING_ADVICE}"
+    return f"not JSON ({error.msg.removesuffix(' at').lower()})"
 
 
 def _exceeded_limit(text: str) -> str | None:

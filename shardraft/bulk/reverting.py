@@ -33,6 +33,9 @@ The saved expiry time is inexact, because it depends on the clock of the machine
 RENEWAL_SECONDS_MIN: Final = 1.0
 """A key counts as renewed since the preview if its expiry time has moved later by more than this."""
 _OVERDUE: Final = "left out: keys whose TTL in the backup has run out"
+EXISTING_NAMED_MAX: Final = 1000
+"""The most keys that an undeletion names because they exist again. Any of them may be a counter that started anew."""
+_EXISTING: Final = "warning: deleted keys that exist again keep their present values; check each with shardraft history"
 
 _TABLES: Final = """
     CREATE TABLE saved (key PRIMARY KEY, value, expires_at);
@@ -78,6 +81,7 @@ class Revert:
         keys: KeyRange,
         *,
         only_missing: bool = False,
+        is_undeletion: bool = False,
         clock: Callable[[], float] = time.time,
     ) -> None:
         self.planned: Counter[str] = Counter()
@@ -91,6 +95,7 @@ class Revert:
         self._database = database
         self._keys = keys
         self._only_missing = only_missing
+        self._is_undeletion = is_undeletion
         self._clock = clock
         database.executescript(_TABLES)
 
@@ -128,6 +133,8 @@ class Revert:
 
     def _action(self, saved: _Saved | None, live: ScanItem | None) -> str | None:
         if live is not None and self._only_missing:
+            if saved is not None and self._is_undeletion:
+                self.warnings.add(_EXISTING, saved.key, EXISTING_NAMED_MAX)
             return None
         if saved is None:
             return DELETE

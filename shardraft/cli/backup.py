@@ -29,6 +29,7 @@ from shardraft.cli.common import (
 from shardraft.cli.failures import discard_output
 from shardraft.cli.interrupts import clean_up_on_signals
 from shardraft.cli.output_files import follow_links
+from shardraft.cli.own_input import refuse_redirection_into
 from shardraft.cli.paths import UserPath
 from shardraft.cli.replaying import at_option, before_option, chosen_time, replayed_backup
 from shardraft.cli.selecting import single_option
@@ -157,6 +158,7 @@ def backup_command(path: Path, check: bool, stale: bool, archive: Path | None, a
     if archive is None and time_text is not None:
         raise click.UsageError(f"--{'before' if is_before else 'at'} needs an archive: name its directory with --from")
     if check:
+        refuse_redirection_into(path)
         backup = checked_backup(path)
     else:
         write = (

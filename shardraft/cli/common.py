@@ -19,7 +19,7 @@ from shardraft.cli.failures import discard_output, most_severe
 from shardraft.cli.paths import UserPath
 from shardraft.errors import InvalidArgument
 from shardraft.local.sizes import check_host_count
-from shardraft.types import Endpoint, HostId
+from shardraft.types import Endpoint, HostId, shown_address
 from shardraft_router.endpoints import CERTIFICATES_VARIABLE, default_endpoints, local_endpoints, parse_endpoints
 
 if TYPE_CHECKING:
@@ -67,7 +67,8 @@ def peer(text: str) -> tuple[HostId, Endpoint]:
     """Parse ID=HOST:PORT into the id and address of a voter host."""
     number, separator, address = text.partition("=")
     if not separator or not number.isdecimal() or not 0 < int(number) < 2**32:
-        raise click.BadParameter(f"{text} is not of the form ID=HOST:PORT, with an ID from 1 to {2**32 - 1}")
+        shown = f"{number}={shown_address(address)}" if number.isdecimal() and separator else shown_address(text)
+        raise click.BadParameter(f"{shown} is not of the form ID=HOST:PORT, with an ID from 1 to {2**32 - 1}")
     return int(number), endpoint(address)
 
 
@@ -256,7 +257,7 @@ def bytes_of(text: str, *, is_base64: bool) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
     except (binascii.Error, ValueError):
-        raise click.UsageError(f"not base64: {text}") from None
+        raise click.UsageError("an argument is not base64, which --base64 requires of every key and value") from None
 
 
 def standard_output() -> BinaryIO:

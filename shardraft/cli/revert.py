@@ -82,8 +82,8 @@ def revert_command(source: Path | None, only_missing: bool, dry_run: bool, as_js
     The command previews what it would create, change and delete, and asks. Without --only-missing it also undoes
     later writes, but never one made after the preview: it names those keys, and the exit code is 1.
 
-    --undelete only creates keys, and leaves expired ones alone. If the archive has a gap since that time, it uses the
-    shards that are complete, names the others, and the exit code is 1.
+    --undelete only creates keys. It leaves expired ones alone, and names those that exist again. If the archive has a
+    gap since that time, it uses the shards that are complete, names the others, and the exit code is 1.
 
     Up to 4,096 writes and 4 MiB are atomic. A larger revert can be run again after an interruption. Keys get new
     revisions, and their earlier TTLs less the elapsed time. Overdue keys, locks and state machines are skipped.
@@ -103,7 +103,8 @@ def revert_command(source: Path | None, only_missing: bool, dry_run: bool, as_js
             past = _open_past(source, keys, options, stack, overwrites=not only_missing)
             if past.cluster_id != shard_map.cluster_id or not may_match(past.founding_id, founding_id):
                 _say("warning: the backup is of another cluster, or of this one before it was restored")
-            revert = Revert(router, stack.enter_context(scratch_database()), keys, only_missing=only_missing)
+            database = stack.enter_context(scratch_database())
+            revert = Revert(router, database, keys, only_missing=only_missing, is_undeletion=options["undelete"])
             _preview(revert, past)
             if dry_run:
                 _print_plan(revert, past, as_json=as_json)

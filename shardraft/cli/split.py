@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import sys
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -18,12 +18,6 @@ from shardraft.types import ShardId
 
 if TYPE_CHECKING:
     from shardraft_router import Router
-
-_OLD_ROUTERS_WARNING: Final = (
-    "warning: after a split, routers of version 0.1.0 refuse a batch whose keys lie on both sides of the new boundary. "
-    "Upgrade such programs, or begin the keys of each batch with the same {tag}. A split cannot be undone; "
-    "shardraft reshape --off prevents further ones."
-)
 
 
 @click.command("split")
@@ -80,14 +74,11 @@ def reshape_command(on: bool | None, as_json: bool, **target: Any) -> int:
     shardraft reshape
     shardraft reshape --on
 
-    Reshaping is on in new clusters with hash partitioning, and off in all others, because routers of version 0.1.0
-    refuse a batch of untagged keys that crosses a new boundary.
+    Reshaping is on in new clusters with hash partitioning, and off in all others. A split cannot be undone.
     """
 
     async def reshape(router: Router) -> int:
         state = await router.admin.reshape(on)
-        if on:
-            print(_OLD_ROUTERS_WARNING, file=sys.stderr)
         if state.silent_learners:
             print(
                 f"warning: no contact with {named('learner', state.silent_learners)}. A learner that misses a split "

@@ -142,7 +142,7 @@ def _host_rows(view: ClusterView) -> list[tuple[str, ...]]:
 
 
 def _host_cells(host: StatusReply) -> tuple[str, ...]:
-    ready = {True: "yes", False: "no", None: "unknown"}[host.readiness.ready]
+    ready = "yes" if host.readiness.ready else "no"
     return host.version, host.build or "unknown", ready, duration_in_words(host.uptime_ms), _free(host)
 
 
@@ -229,7 +229,7 @@ def _print_tls(hosts: Sequence[dict[str, int]], replies: Sequence[StatusReply]) 
 
     rows = [(str(host["id"]), date_of(host["certificate_ends"]), str(host["plain_connections"])) for host in hosts]
     print_table(SafeConsole(), ("host", "certificate ends", "plain connections"), rows)
-    reasons = {reply.host: reply.certificate_warning or "its log says why" for reply in replies}
+    reasons = {reply.host: reply.certificate_warning for reply in replies}
     for host in hosts:
         if host["warning"]:
             print(f"warning: renew the certificate of host {host['id']}; {reasons[host['id']]}", file=sys.stderr)

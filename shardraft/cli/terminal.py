@@ -13,6 +13,7 @@ from rich.console import Console, ConsoleOptions, RenderableType
 from rich.measure import Measurement
 from rich.segment import Segment
 from rich.table import Table
+from rich.text import Text
 
 from shardraft.cli.escaping import EscapingStream, escape_controls
 from shardraft.reporting import size_in_words
@@ -77,6 +78,15 @@ def print_table(console: Console, columns: Sequence[str], rows: Sequence[Sequenc
             shown = []
         shown.append(number)
     _print_untruncated(console, _table(columns, rows, [0, *shown]))
+
+
+def table_lines(rows: Sequence[Sequence[str]]) -> list[str]:
+    """Return a table without a header as one line for each row. Its cells are aligned left, and have no line breaks."""
+    table = Table.grid(padding=(0, 2))
+    for row in rows:
+        table.add_row(*map(Text, row))
+    lines = Console(width=WIDTH_MAX).render_lines(table, pad=False)
+    return ["".join(segment.text for segment in line).rstrip() for line in lines][: len(rows)]
 
 
 def _table(columns: Sequence[str], rows: Sequence[Sequence[str]], shown: Sequence[int]) -> Table:

@@ -13,8 +13,10 @@ import click
 
 from shardraft.cli.common import json_flag, json_of, print_done, print_json, standard_output
 from shardraft.cli.output_files import replace_on_success
+from shardraft.cli.own_input import refuse_redirection_into
 from shardraft.cli.paths import UserPath
 from shardraft.cli.selecting import single_option
+from shardraft.cli.terminal import table_lines
 from shardraft.gateway.access_tokens import (
     AccessToken,
     decode_tokens,
@@ -85,14 +87,17 @@ def create_command(name: str, path: Path, grants: tuple[str, ...], days: int, as
 @json_flag("Print the access tokens as JSON.")
 def list_command(path: Path, as_json: bool) -> None:
     """List the access tokens, with expiry and grants."""
+    refuse_redirection_into(path)
     tokens = decode_tokens(read_token_file(path), path)
     if as_json:
         print_json({"tokens": [token.as_value() | {"expired": token.has_expired} for token in tokens]})
         return
-    width = max((len(token.name) for token in tokens), default=0)
+    rows = []
     for token in tokens:
         expiry = f"{'expired' if token.has_expired else 'expires'} {date_of(token.expires)}"
-        print(f"{token.name:{width}}  {expiry}  {' '.join(map(grant_text, token.grants))}")
+        rows.append((token.name, expiry, " ".join(map(grant_text, token.grants))))
+    for line in table_lines(rows):
+        print(line)
 
 
 @tokens_command.command("revoke")
@@ -112,6 +117,7 @@ def revoke_command(names: tuple[str, ...], path: Path) -> None:
 @contextmanager
 def _editing(path: Path, *, may_create: bool) -> Iterator[list[AccessToken]]:
     """Yield the file's access tokens, and then save the changed list atomically and durably."""
+    refuse_redirection_into(path)
     directory = os.open(path.resolve().parent, os.O_RDONLY)
     try:
         # Without a lock, a concurrent command could undo a revocation. The file is replaced, so lock its directory.

@@ -28,6 +28,7 @@ from shardraft.admin.learner_parts import (
 from shardraft.admin.view import ClusterView, Edge
 from shardraft.cli.colour import BAD, COMMAND, WARNING, coloured, print_coloured
 from shardraft.cli.common import json_flag, print_json, target_of, target_options, with_router
+from shardraft.cli.terminal import SafeConsole, table_lines
 from shardraft.reporting import EXIT_UNAVAILABLE
 from shardraft.requests.admin import named
 from shardraft.types import HostId
@@ -82,8 +83,8 @@ def draw(view: ClusterView) -> list[str]:
         parent = next(iter(below))
         rows.append(("no parent" if parent is None else f"{parent} (not heard)",))
         descend(parent, "")
-    widths = [max(map(len, column)) for column in zip(*[row for row in rows if len(row) > 1], strict=True)]
-    return ["  ".join(map(str.ljust, row, widths or [0])).rstrip() for row in rows]
+    edges = iter(table_lines([row for row in rows if len(row) > 1]))
+    return [next(edges) if len(row) > 1 else row[0] for row in rows]  # A heading must not widen the first column.
 
 
 def _cells(edge: Edge, parts: Sequence[Part]) -> tuple[str, ...]:
@@ -196,8 +197,6 @@ def _screen(*, as_json: bool) -> Iterator[Callable[[ClusterView], None]]:
         yield lambda view: print(f"{time.strftime('%X')}\n{_as_text(view)}\n", flush=True)
     else:
         from rich.live import Live
-
-        from shardraft.cli.terminal import SafeConsole
 
         with Live(console=SafeConsole(), redirect_stderr=False, auto_refresh=False, redirect_stdout=False) as live:
             yield lambda view: live.update(coloured(f"{time.strftime('%X')}\n{_as_text(view)}", _STYLES), refresh=True)

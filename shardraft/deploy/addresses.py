@@ -7,7 +7,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final
 
 from shardraft.errors import InvalidArgument
-from shardraft.types import NAME_CHARS_MAX, Endpoint
+from shardraft.types import NAME_CHARS_MAX, Endpoint, shown_address
 
 PORT_DEFAULT: Final = 7400
 _DNS_NAME: Final = re.compile(r"(?:[a-z0-9][a-z0-9_-]*\.)*[a-z0-9][a-z0-9_-]*")
@@ -49,7 +49,7 @@ def _canonical_name(host: str) -> str:
         name = ""
     # A resolver would read a name that ends in a number, such as 10.0.1 or 010.0.0.1, as another IPv4 address.
     if len(name) > NAME_CHARS_MAX or not _DNS_NAME.fullmatch(name) or _NUMBER.fullmatch(name.rpartition(".")[2]):
-        raise InvalidArgument(f"{host[:80]!r} is neither a DNS name nor an IP address")
+        raise InvalidArgument(f"{shown_address(host)} is neither a DNS name nor an IP address")
     return name
 
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import codecs
 import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
 from shardraft.errors import InvalidArgument
+from shardraft.text_files import decode_text
 
 _ASSIGNMENT: Final = re.compile(r"\s*([A-Za-z_]\w*)\s*=(.*)", re.ASCII)
 _LITERAL: Final = re.compile(r"[\w.,:=/\[\]-]*", re.ASCII)
@@ -22,14 +22,10 @@ def read_environment(path: Path) -> dict[str, str]:
 
 def read_lines(path: Path) -> list[str]:
     """Return the lines of a file, without the byte order mark and the line ends that editors on Windows add."""
-    data = path.read_bytes()
-    is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
-        text = data.decode("utf-16" if is_wide else "utf-8-sig")
-    except UnicodeDecodeError:
-        text = "\0"
-    if "\0" in text:
-        raise InvalidArgument(f"{path} is not UTF-8 text, which systemd requires: save it as UTF-8")
+        text = decode_text(path.read_bytes())
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{path}: {error}") from None
     return re.split(r"\r\n?|\n", text.rstrip("\r\n"))
 
 

@@ -7,21 +7,22 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
 import attrs
 
-from shardraft.deploy.environment_file import read_lines
+from shardraft.deploy.environment_file import read_environment, read_lines
 from shardraft.deploy.files import TEMPORARY_PREFIX, write_file
 from shardraft.deploy.install_record import RECORD
-from shardraft.deploy.manifest import ARCHIVER, ARCHIVER_ENVIRONMENT, GATEWAY, MANIFEST, TOKENS, Manifest
+from shardraft.deploy.manifest import ARCHIVER, ARCHIVER_ENVIRONMENT, CONFIG_DIR, GATEWAY, MANIFEST, TOKENS, Manifest
 from shardraft.deploy.system import USER
 from shardraft.errors import InvalidArgument
 from shardraft.gateway.access_tokens import decode_tokens
 from shardraft.storage.siblings import process_ids
 from shardraft.tls.credentials import CERTIFICATE, Credentials, sibling_certificate
+from shardraft_router.endpoints import ENDPOINTS_FILE
 
 FILE_MODE: Final = 0o640
 DIRECTORY_MODE: Final = 0o750 | stat.S_ISGID
@@ -58,6 +59,7 @@ def read_files(directory: Path, manifest: Manifest) -> dict[Path, bytes]:
             raise InvalidArgument(f"{directory} has no {name}: copy the whole directory to this machine")
     if Path(TOKENS) in files:
         decode_tokens(files[Path(TOKENS)], directory / TOKENS)
+    _check_encodings(directory, files, [name for name in required if name.endswith(".env")])
     _check_certificates(directory, manifest)
     return dict(sorted(files.items()))
 
@@ -73,6 +75,19 @@ def directory_files(directory: Path) -> Iterator[Path]:
 
 def _raise(error: OSError) -> None:
     raise error
+
+
+def _check_encodings(directory: Path, files: Iterable[Path], environment_files: Iterable[str]) -> None:
+    """Raise ``InvalidArgument`` for a file that a service could not decode, before a rollout stops any machine."""
+    named = {
+        Path(value)
+        for file_name in environment_files
+        for name, value in read_environment(directory / file_name).items()
+        if name.endswith(("_CONFIG", "_HEADERS_FILE"))
+    }
+    for relative in files:
+        if relative.name == ENDPOINTS_FILE or CONFIG_DIR / relative in named:
+            read_lines(directory / relative)
 
 
 def _check_certificates(directory: Path, manifest: Manifest) -> None:

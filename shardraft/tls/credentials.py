@@ -114,6 +114,8 @@ class Credentials:
         saved_lists: Path | None = None,
         certificate_name: str = CERTIFICATE,
     ) -> None:
+        if "-----BEGIN" in str(folder):  # Any other error would quote the path, and so a private key.
+            raise InvalidArgument(f"certificates are a directory with {TRUSTED}, {CERTIFICATE} and {KEY}, not PEM text")
         self.certificate_name = certificate_name
         self.folder = folder.absolute()
         self.fault = ""

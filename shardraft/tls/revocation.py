@@ -24,7 +24,7 @@ LIST_FILE_BYTES_MAX: Final = 4 << 20
 
 
 def issuers_path(saved_lists: Path) -> Path:
-    """Return the file for the CAs of the saved lists. It is separate because 0.4.0 refuses certificates among lists."""
+    """Return the file for the CAs of the saved lists. The file of the lists holds nothing else."""
     return saved_lists.with_name(f"{saved_lists.stem}-issuers.pem")
 
 
@@ -39,7 +39,7 @@ class Revocations:
         present a chain to a trusted CA that this process has never seen, and a list affects only its own CA.
         """
         self.unverified: Sequence[UnverifiedList] = ()
-        """The lists that were saved without their CAs, as 0.4.0 did, and whose CAs have left the directory."""
+        """The lists that are stored without their CAs, and whose CAs have left the directory."""
         self.fault = ""
         """Why the file, or a list in it, cannot be used; or ""."""
         self.save_fault = ""

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 
 from shardraft.errors import InvalidArgument
-from shardraft.types import Endpoint
+from shardraft.types import Endpoint, shown_address
 
 
 class AllowList:
@@ -28,7 +28,7 @@ class AllowList:
                     self._endpoints.add(Endpoint.of(entry))
             except ValueError:
                 raise InvalidArgument(
-                    f"{entry!r} is neither HOST:PORT nor a network with a port, such as 10.0.0.0/24:7400"
+                    f"{shown_address(entry)} is neither HOST:PORT nor a network with a port, such as 10.0.0.0/24:7400"
                 ) from None
 
     def __contains__(self, endpoint: Endpoint) -> bool:

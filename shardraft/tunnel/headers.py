@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import os
 import re
 from collections.abc import Iterable, Mapping
@@ -10,6 +9,7 @@ from pathlib import Path
 from typing import Final, TypeAlias
 
 from shardraft.errors import InvalidArgument
+from shardraft.text_files import decode_text
 
 HEADERS_VARIABLE: Final = "SHARDRAFT_TUNNEL_HEADERS"
 HEADERS_FILE_VARIABLE: Final = "SHARDRAFT_TUNNEL_HEADERS_FILE"
@@ -43,13 +43,17 @@ class TunnelHeaders:
             return self._source
         try:
             with self._source.open("rb") as file:
-                data = file.read(2 * HEADERS_BYTES_MAX + 4)  # Enough to exceed the limit in UTF-16 too.
+                data = file.read(HEADERS_BYTES_MAX + 1)
         except (OSError, ValueError) as error:
             # The path is left out, because it may be a header that was given in place of a path.
             reason = error.strerror if isinstance(error, OSError) else "invalid path"
             raise InvalidArgument(f"cannot read the file of tunnel headers: {reason}") from None
-        is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-        return _parse(data.decode("utf-16" if is_wide else "utf-8-sig", "replace"), str(self._source))
+        _check_size(len(data), str(self._source))
+        try:
+            text = decode_text(data)
+        except InvalidArgument as error:
+            raise InvalidArgument(f"{self._source}: {error}") from None
+        return _parse(text, str(self._source))
 
 
 def find_headers(given: GivenHeaders = None) -> TunnelHeaders | None:

@@ -10,7 +10,7 @@ from urllib.parse import quote
 import attrs
 
 from shardraft.errors import InvalidArgument
-from shardraft.types import Endpoint, is_loopback
+from shardraft.types import Endpoint, is_loopback, shown_address
 
 if TYPE_CHECKING:
     from shardraft.tls.credentials import Credentials
@@ -45,7 +45,7 @@ class TunnelUrl:
                 f"unsupported URL scheme {url.scheme}://: an endpoint is HOST:PORT, shardraft://HOST:PORT, or the "
                 "http:// or https:// URL of a gateway started with --http-tunnel"
             )
-        if set(text) & set("@?#"):
+        if re.search(r"[@?#]|[;&].*=", text):
             raise InvalidArgument(
                 "a tunnel URL cannot contain a user name, password, query or fragment: to authenticate, set "
                 "SHARDRAFT_TUNNEL_HEADERS"
@@ -53,7 +53,7 @@ class TunnelUrl:
         try:
             url.proxy_for(Endpoint("localhost", 1))
         except OSError:
-            raise InvalidArgument(f"the URL {str(url)!r} has an invalid host name or port") from None
+            raise InvalidArgument(f"the URL {shown_address(text)} has an invalid host name or port") from None
         return url
 
     def __str__(self) -> str:

@@ -54,22 +54,30 @@ def read(data: bytes, reading: FileReading | None = None) -> list[Any]:
 
 @pytest.mark.parametrize(("kind", "text"), SAMPLES, ids=[kind for kind, _ in SAMPLES])
 def test_each_format_is_read_in_any_encoding_line_ending_and_compression(kind: str, text: str) -> None:
-    for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"):
+    options = {"utf-8": None, "utf-8-sig": None, "utf-16": "utf-16", "utf-16-be": "utf-16-be", "cp1252": "cp1252"}
+    for encoding, option in [*options.items(), ("utf-8-sig", "utf-8"), ("utf-16", "utf-16-le")]:
         for saved in (text, text.replace("\n", "\r\n"), text.replace("\n", "\r"), f"\n{text}"[:-1]):
             for data in (saved.encode(encoding), gzip.compress(saved.encode(encoding))):
-                reading = FileReading()
+                reading = FileReading(encoding=option)
                 assert {key.decode(): value.decode() for key, value, _ in read(data, reading)} == PAIRS
                 assert reading.detected_format == kind
 
 
-@pytest.mark.parametrize("text", ["crème brûlée", "São Paulo", "España", "£5", "“Zürich”"])
-def test_western_text_from_windows_is_recognized(text: str) -> None:
-    assert read(f"key,value\nk,{text}".encode("cp1252")) == [Record(b"k", text.encode())]
+@pytest.mark.parametrize("text", [text for _, text in SAMPLES] + ["A=1\n"], ids=len)
+@pytest.mark.parametrize("name", ["", "a.properties"])
+def test_utf_16_is_refused_until_the_encoding_is_given(text: str, name: str) -> None:
+    for encoding in ("utf-16", "utf-16-le", "utf-16-be", "utf-32"):
+        with pytest.raises(UnreadableSource, match=r"line 1: .*--encoding.*Excel.*utf-16 for .*PowerShell"):
+            next(records_of_file(io.BytesIO(text.encode(encoding)), FileReading(), name))
+    with pytest.raises(UnreadableSource, match="pass --encoding utf-16-le"):
+        read(text.encode("utf-16-le"), FileReading(encoding="utf-16"))
 
 
 @pytest.mark.parametrize(
     ("text", "encoding"),
     [
+        ("crème brûlée", "cp1252"),
+        ("Rīga", "cp1257"),
         ("Москва", "cp1251"),
         ("он", "cp1251"),
         ("Łódź", "cp1250"),
@@ -80,7 +88,7 @@ def test_western_text_from_windows_is_recognized(text: str) -> None:
         ("Köln", "mac_roman"),
     ],
 )
-def test_an_uncertain_encoding_requires_the_encoding_option(text: str, encoding: str) -> None:
+def test_every_other_encoding_requires_the_encoding_option(text: str, encoding: str) -> None:
     data = f"key,value\nk,{text}".encode(encoding)
     (bad,) = read(data)
     assert (bad.line, "--encoding" in bad.reason) == (2, True)
@@ -96,7 +104,7 @@ def test_an_uncertain_encoding_requires_the_encoding_option(text: str, encoding:
         (b'key,value\na,"b \\"c\\""\nk,v', 2, "--quoting"),
         (b"key,value\n'a','b'\nk,v", 2, "--quoting"),
         (b'key\tvalue\na\t"b"\nk\tv', 2, "--quoting"),
-        (b"key;value;ttl_seconds\na;b;1,500\nk;v;", 2, "1,500"),
+        (b"key;value;ttl_seconds\na;b;1,500\nk;v;", 2, "without separators"),
         (b"key;value;ttl_seconds\na;b;3.600\nk;v;", 2, "thousands"),
         (b'{"key": "a", "val\n{"key": "k", "value": "v"}', 1, "not JSON"),
         (b'[\n{"key": "a",\n"value": b},\n{"key": "k", "value": "v"}]', 3, "not JSON"),
@@ -115,6 +123,10 @@ def test_a_bad_record_is_reported_by_line_and_reading_continues(data: bytes, lin
         (b"key,value,Value\n", "line 1: .*two columns"),
         (b'key,value\na,"b\nc,d\n', "line 2: a quote is not closed"),
         (b'[{"key": "a", "value": "b"},\n', "line 1: the file ends inside its array"),
+        (b"key,value\na,b\nc,\0\n", "line 3: .*NUL"),
+        (b'[\n{"key": "a",\n"value": "\0"}]', "line 3: .*NUL"),
+        (b"Schl\xfcssel,Wert\n", "line 1: .*--encoding"),
+        (b"SQLite format 3\0", "SQLite"),
         (b"PK\x03\x04", "save the sheet as CSV"),
         (gzip.compress(b"key,value\na,b\n", mtime=0)[:-9], "cut short"),
     ],
@@ -170,6 +182,37 @@ def test_ttls_are_imported_and_exported(cluster: DevCluster, tmp_path: Path) -> 
     assert left == {b"short": 1000, b"plain": None, b"all/short": 1000, b"all/plain": 9000}
 
 
+def test_an_export_refuses_a_name_that_would_not_come_back(cluster: DevCluster, tmp_path: Path, capsys) -> None:
+    target = ["--endpoint", cluster.endpoints[0]]
+    assert run(["put", "named/a", "b=c", *target]) == 0
+    for name in ("app.properties", "APP.Properties.gz"):
+        assert run(["export", str(tmp_path / name), *target]) == 2
+        assert "end the name in .jsonl" in capsys.readouterr().err
+    assert list(tmp_path.iterdir()) == []
+    for name in ("app.jsonl", "app.json", "app.csv", "app.tsv", ".env", "app.yaml", "app.ini", "app.xml"):
+        assert run(["export", str(tmp_path / name), "--prefix", "named/", *target]) == 0
+        with (tmp_path / name).open("rb") as file:
+            assert list(records_of_file(file, FileReading(), name)) == [Record(b"named/a", b"b=c")]
+
+
+def test_only_the_owner_can_read_a_new_file_or_directory(cluster: DevCluster, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("SHARDRAFT_ENDPOINT", cluster.endpoints[0])
+    former = os.umask(0o022)
+    try:
+        Path("existing").mkdir()
+        assert run(["put", "private/a/b", "secret"]) == 0
+        for name in ("all.jsonl", "new/", "existing"):
+            assert run(["export", name, "--prefix", "private/"]) == 0
+        assert run(["get", "private/a/b", "--file", "value"]) == 0
+        assert run(["import", "all.jsonl", "--failed", "failed"]) == 0
+    finally:
+        os.umask(former)
+    expected = dict.fromkeys(["all.jsonl", "value", "failed"], 0o600) | {"new": 0o700, "existing": 0o755}
+    expected |= {"new/a": 0o755, "new/a/b": 0o644, "existing/a": 0o755, "existing/a/b": 0o644}
+    assert {str(path): path.stat().st_mode & 0o777 for path in Path().rglob("*")} == expected
+
+
 def test_an_export_leaves_locks_out(cluster: DevCluster, capsys: pytest.CaptureFixture[str]) -> None:
     call = Caller(int(cluster.ready_info["http"].rpartition(":")[2]))
     fencing = call("POST", "/v1/locks/exported?ttl=600").json["fencing"]
@@ -211,6 +254,22 @@ def test_a_comment_does_not_decide_the_format(comment: str, text: str) -> None:
 def test_comments_around_a_json_object_do_not_change_its_format() -> None:
     file = io.BytesIO(b'//mode=json\n{"k": "v"}\n// the end\n')
     assert list(records_of_file(file, FileReading(), "a.json")) == [Record(b"k", b"v")]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '{\n  // the pool\n  "a": 1\n}',
+        '{ // the pool\n  "a": 1\n}',
+        '{\n  "a": 1, // a 19" rack [\n  "b": 2\n}',
+        '{\n  /* "a": {\n */ "b": 2\n}',
+        '{\n  "a": 1  # the pool\n}',
+        '[\n  /* the pool */\n  {"key": "a", "value": "1"}\n]',
+    ],
+)
+def test_the_error_for_a_comment_inside_json_names_comments(text: str) -> None:
+    (bad,) = records_of_file(io.BytesIO(text.encode()), FileReading(), "a.json")
+    assert "allows no comments" in bad.reason
 
 
 def test_a_long_comment_in_a_json_array_is_left_out_entirely() -> None:

@@ -177,8 +177,22 @@ async def test_a_file_is_stored_under_its_path_in_the_directory(tmp_path: Path) 
     (tmp_path / "deep").mkdir()
     (tmp_path / "deep" / "a.bin").write_bytes(b"\xff\x00")
     (tmp_path / "b").write_bytes(b"")
-    paths = [tmp_path / "b", tmp_path / "deep" / "a.bin"]
-    assert list(records_of_directory(tmp_path, paths)) == [Record(b"b", b""), Record(b"deep/a.bin", b"\xff\x00")]
+    files = sorted(files_below(tmp_path, (), ImportWarnings()))
+    assert list(records_of_directory(files)) == [Record(b"b", b""), Record(b"deep/a.bin", b"\xff\x00")]
+
+
+@pytest.mark.parametrize("parent", ["", "mounts/app/"])
+async def test_a_kubernetes_volume_is_read_as_its_users_see_it(tmp_path: Path, parent: str) -> None:
+    volume, warnings = tmp_path / parent, ImportWarnings()
+    for name in ("..old/pool", "..new/pool", "..new/tls/ca.crt", "other mount"):
+        (volume / name).parent.mkdir(parents=True, exist_ok=True)
+        (volume / name).write_text(name)
+    for name, target in (("..data", "..new"), ("pool", "..data/pool"), ("tls", "..data/tls")):
+        (volume / name).symlink_to(target)
+    found = {key.decode(): value for key, value, _ in records_of_directory(files_below(tmp_path, (), warnings))}
+    expected = {"pool": b"..new/pool", "tls/ca.crt": b"..new/tls/ca.crt", "other mount": b"other mount"}
+    assert found == {parent + name: value for name, value in expected.items()}
+    assert list(warnings.lines()) == []
 
 
 async def test_a_missing_or_oversized_file_is_one_failed_record(
@@ -187,9 +201,9 @@ async def test_a_missing_or_oversized_file_is_one_failed_record(
     monkeypatch.setattr(directories, "FILE_BYTES_MAX", 3)
     (tmp_path / "large").write_bytes(b"1234")
     (tmp_path / "small").write_bytes(b"123")
-    paths = [tmp_path / "gone", tmp_path / "large", tmp_path / "small"]
+    files = [(name, tmp_path / name) for name in ("gone", "large", "small")]
     router = Keys()
-    task = await import_into(router, records_of_directory(tmp_path, paths))
+    task = await import_into(router, records_of_directory(files))
     assert router.values == {b"small": b"123"}
     assert task.failures == {
         b"gone": (NOT_WRITTEN, "the file cannot be read: No such file or directory"),
@@ -204,7 +218,7 @@ async def test_a_directory_that_cannot_be_listed_is_an_error_and_not_left_out(
     (tmp_path / "open").mkdir()
     (tmp_path / "open" / "file").write_bytes(b"1")
     (tmp_path / "link").symlink_to("open/file")
-    assert list(files_below(tmp_path, (), ImportWarnings())) == [tmp_path / "open" / "file"]
+    assert list(files_below(tmp_path, (), ImportWarnings())) == [("open/file", tmp_path / "open" / "file")]
     # Mock the error, because tests may run as root, which ignores permissions.
     scandir = os.scandir
 

@@ -30,20 +30,11 @@ def load(data, name="", **options):
 
 
 @pytest.mark.parametrize(
-    ("word", "encoding"), [("García", "mac_roman"), ("España", "mac_roman"), ("León", "mac_roman"), ("Straße", "cp850")]
+    ("text", "encoding"), [("GRÖSSE=1", "cp1252"), ("A=1\nGRÖSSE=1", "cp1252"), ('{"key":"k","value":"表"}', "cp932")]
 )
-def test_mac_and_dos_text_is_refused_with_candidates(word, encoding):
-    pairs, said = load(f"key,value\nk,{word}".encode(encoding))
-    assert pairs == {}
-    assert f'{encoding} "{word}"' in said
-
-
-@pytest.mark.parametrize("word", ["Rîga", "Zürich", "Goiás", "don\u2019t", "l\u2019eau", "north\u2013south"])
-def test_a_guessed_encoding_comes_with_a_sample(word):
-    data = ("key,value\n" + "a,Köln\n" * 50 + f"k,{word}").encode("cp1252")
-    pairs, said = load(data)
-    assert (pairs["k"], word in said, "--encoding" in said) == (word, True, True)
-    assert load(data, encoding="cp1252") == (pairs, "")
+def test_a_syntax_error_that_the_encoding_causes_names_the_option(text, encoding):
+    assert "--encoding" in load(text.encode(encoding))[1]
+    assert load(text.encode(encoding), encoding=encoding) == load(text)
 
 
 @pytest.mark.parametrize("members", ['"tags":[{"Key":"k","Value":"v"}]', '"key":"k","value":"v"'])
@@ -77,7 +68,7 @@ def test_unmarked_values_are_decoded_only_on_request():
 
 
 @pytest.mark.parametrize("layout", [{}, {"indent": 2, "sort_keys": True}])
-def test_an_etcd_dump_is_streamed_and_leased_keys_are_named(layout, monkeypatch):
+def test_an_etcd_dump_is_streamed(layout, monkeypatch):
     monkeypatch.setattr(records, "RECORD_CHARACTERS_MAX", 2000)
     keys = [f"/{number}" for number in range(1000)]
     common = {"create_revision": 2, "mod_revision": 2, "lease": 7}
@@ -85,12 +76,37 @@ def test_an_etcd_dump_is_streamed_and_leased_keys_are_named(layout, monkeypatch)
     rows[0] |= {"value": "c2hvcA==", "lease": 0}
     header = {"header": {"revision": 5, "raft_term": 2}}
     text = json.dumps({**header, "kvs": rows, "more": True, "count": 1001}, **layout)
-    pairs, said = load(text)
+    pairs, said = load(text, lease_seconds=60)
     assert pairs == dict.fromkeys(keys, "") | {"/0": "shop"}
-    assert f"(999): {', '.join(keys[1:])}" in said
     assert "--limit" in said
-    assert "truncated" in load(text[:-1])[1]
+    assert "truncated" in load(text[:-1], lease_seconds=60)[1]
     assert load(json.dumps(header, **layout)) == ({}, "")
+
+
+@pytest.mark.parametrize("is_decoded", [False, True])
+@pytest.mark.parametrize(
+    ("options", "code", "stored"),
+    [
+        ([], 2, ["a/b\t1"]),
+        (["--lease-ttl", "1m"], 0, ["a/b\t1", "c/d\t1\tfor 60 s"]),
+        (["--exclude", "c"], 0, ["a/b\t1"]),
+        (["--ttl", "5"], 0, ["a/b\t1\tfor 5 s", "c/d\t1\tfor 5 s"]),
+    ],
+)
+def test_a_key_with_a_lease_in_etcd_never_becomes_permanent(options, code, stored, is_decoded, tmp_path, capsys):
+    encode = str if is_decoded else lambda text: base64.b64encode(text.encode()).decode()
+    common = {"value": encode("1"), "create_revision": 2, "mod_revision": 2}
+    rows = [{"key": encode("a/b"), "lease": 0, **common}, {"key": encode("c/d"), "lease": 7, **common}]
+    (dump := tmp_path / "dump.json").write_text(json.dumps(rows))
+    assert run(["import", str(dump), "--dry-run", *options]) == code
+    output = capsys.readouterr()
+    assert output.out.splitlines()[:-2] == stored
+    assert ("c/d: it had a lease in etcd, and would never expire: pass --lease-ttl" in output.err) == bool(code)
+
+
+def test_a_key_with_a_session_in_consul_is_imported_and_named():
+    pairs, said = load('[{"LockIndex":1,"Key":"a","Flags":0,"Value":"c2hvcA==","Session":"adf4238a"}]')
+    assert (pairs, said.endswith("--exclude skips them (1): a")) == ({"a": "shop"}, True)
 
 
 @pytest.mark.parametrize("name", ["", ".env.local"])
@@ -140,12 +156,6 @@ def test_oversized_toml_names_the_limit(text, tmp_path):
 def test_put_stops_reading_an_endless_file(cluster, capsys):
     assert run(["put", "k", "--file", "/dev/zero", "--endpoint", cluster.endpoints[0]]) == 2
     assert "value_bytes_max" in capsys.readouterr().err
-
-
-def test_the_failure_list_does_not_overwrite_the_source(tmp_path):
-    (source := tmp_path / ".env").write_text("A=1")
-    assert run(["import", str(source), "--dry-run", "--failed", str(source)]) == 2
-    assert source.read_text() == "A=1"
 
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])

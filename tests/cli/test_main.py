@@ -43,7 +43,7 @@ def test_every_command_has_help(name: str, capsys: Captured) -> None:
     assert f"Usage: shardraft {name}" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("name", main.LISTED)
+@pytest.mark.parametrize("name", main.COMMANDS)
 def test_every_command_is_listed_with_a_summary(name: str, capsys: Captured) -> None:
     main.run(["--help"])
     line = next(line for line in capsys.readouterr().out.splitlines() if line.strip().startswith(f"{name} "))
@@ -74,7 +74,8 @@ def test_the_version_is_the_package_version(capsys: Captured) -> None:
         (["member", "add", "--host", "4", "--at", "http://a:1"], "http://a:1 is not of the form HOST:PORT"),
         (["host", "--peer", "1=http://a:1"], "http://a:1 is not of the form HOST:PORT"),
         (["host", "--advertise", "http://a:1"], "http://a:1 is not of the form HOST:PORT"),
-        (["get", "!", "--base64", "--endpoint", "a:1"], "not base64: !"),
+        (["get", "!", "--base64", "--endpoint", "a:1"], "is not base64"),
+        (["get", "k", "--json", "--file", "value", "--endpoint", "a:1"], "give one of them"),
         (["put", "k", "--endpoint", "a:1"], "give either a VALUE or --file"),
         (["put", "k", "v", "--if-absent", "--if-revision", "3", "--endpoint", "a:1"], "exclude each other"),
         (["host", "--id", "1"], "Missing option"),

@@ -41,7 +41,7 @@ def test_data_that_is_not_utf8_is_encoded_as_base64() -> None:
 @pytest.mark.parametrize(
     ("line", "said"),
     [
-        (b"\xff", "not JSON"),
+        (b"\xff", "--encoding"),
         pytest.param(b"[" * 100_000, "limit of 256 nesting levels", id="deep"),
         (b"7", "not a JSON object"),
         (b"{}", "either key or key_base64"),

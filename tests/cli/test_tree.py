@@ -30,9 +30,9 @@ def test_a_learner_is_drawn_below_each_parent_and_its_children_below_the_first()
     ]
 
 
-def test_an_unreachable_learner_and_an_older_version_are_drawn_without_an_age() -> None:
+def test_an_unreachable_learner_and_its_child_are_drawn_without_an_age() -> None:
     host = attrs.evolve(HOSTS[1], children=(ChildStatus(101, "a:1", 1, 1_200, True),))
-    assert draw(view_of([host, process(201, shard(3, "learner"), tier=2, parent=101)]))[1:] == [
+    assert draw(view_of([host, process(201, fed(3, 101, None), tier=2, parent=101)]))[1:] == [
         "└─ 101     a:1  shards ?  lag 1,200  age ?  unreachable",
         "   └─ 201       shards 3  lag 0      age ?",
     ]

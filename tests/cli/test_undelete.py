@@ -75,6 +75,7 @@ def test_dates_select_the_deletions_and_never_the_values(archive, router, undele
     notes = undelete(10, f"--until={time_of(20)}", "--yes").err
     expected = dict.fromkeys([b"written in the period", b"deleted twice", b"deleted after the end"], b"2")
     assert dict(router.scan()) == expected | {b"exists again": b"new", b"\xff empty": b""}
+    assert "keep their present values; check each with shardraft history (1): exists again\n" in notes
     assert f"the archive ends at {time_of(30)}" in notes
     assert f"give --since {time_of(10)} --until {time_of(20)}" in notes
 

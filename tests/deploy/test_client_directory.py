@@ -32,7 +32,7 @@ def test_the_file_comes_after_the_argument_and_the_variable(tmp_path, monkeypatc
     assert (find_endpoints(None), find_endpoints("given:1")) == (("variable:1",), ("given:1",))
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_the_file_may_have_comments_and_come_from_windows(tmp_path, encoding):
     (tmp_path / "endpoints").write_bytes("# Zürich\r\n a:1, [::1]:2 # old\r\n\r\nhttps://kv/x".encode(encoding))
     assert find_endpoints(None, tmp_path) == ("a:1", "[::1]:2", "https://kv/x")
@@ -40,8 +40,13 @@ def test_the_file_may_have_comments_and_come_from_windows(tmp_path, encoding):
 
 @pytest.mark.parametrize(
     ("text", "cause"),
-    [("", "no endpoint"), ("a", "no port"), ("a:1" + " " * ENDPOINTS_FILE_BYTES_MAX, "more than")],
-    ids=["empty", "invalid", "large"],
+    [
+        ("", "no endpoint"),
+        ("a", "no port"),
+        ("a:1" + " " * ENDPOINTS_FILE_BYTES_MAX, "more than"),
+        ("a\0:\0001\0", "save the file as UTF-8"),
+    ],
+    ids=["empty", "invalid", "large", "UTF-16"],
 )
 def test_an_unusable_file_is_named_and_no_other_cluster_is_used(tmp_path, text, cause, capsys):
     (tmp_path / "endpoints").write_text(text)

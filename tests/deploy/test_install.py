@@ -301,7 +301,7 @@ def test_invalid_options_are_refused_before_any_step(prod, machine, monkeypatch,
 def test_an_environment_file_from_windows_is_installed_as_plain_text(prod, machine):
     path = prod / HOST / "host-1.env"
     clean = path.read_text()
-    path.write_bytes(clean.replace("\n", "\r\n").encode("utf-16"))
+    path.write_bytes(clean.replace("\n", "\r\n").encode("utf-8-sig"))
     machine.install(prod / HOST)
     assert (machine.config_dir / "host-1.env").read_bytes() == clean.encode()
 

@@ -181,3 +181,19 @@ def test_an_unhealthy_cluster_does_not_fail_the_rollout(tmp_path, monkeypatch, c
     monkeypatch.setattr(sys, "executable", str(tmp_path / "unhealthy"))
     assert roll_out("b", expected=0) == ["b"]
     assert "does not see a healthy cluster" in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize("name", ["host-4.env", "settings.toml", "headers", "gateway/endpoints"])
+def test_a_file_in_utf_16_is_refused_before_any_machine_is_touched(prod, name, capsys):
+    directory = prod / "d"
+    with (directory / "host-4.env").open("a") as file:
+        file.write("SHARDRAFT_HOST_CONFIG=/etc/shardraft/settings.toml\n")
+        file.write("SHARDRAFT_HOST_VIA_HEADERS_FILE=/etc/shardraft/headers\n")
+    path = directory / name
+    text = path.read_text() if path.exists() else "# A comment.\n"
+    path.write_text(text, "utf-16")
+    assert run(["deploy", "rollout", str(prod)]) == 2
+    assert f"{path}: line 1 is not UTF-8 text" in capsys.readouterr().err
+    assert not Path("calls").exists()
+    path.write_text(text, "utf-8-sig")
+    assert run(["deploy", "rollout", str(prod), "d"]) == 0

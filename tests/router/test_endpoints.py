@@ -59,7 +59,7 @@ def test_an_endpoint_must_be_text() -> None:
 
 
 @pytest.mark.parametrize(
-    ("rest", "named"), [("/app", "the path '/app'"), ("?x=secret", "a query"), ("/?x=secret", "a query")]
+    ("rest", "named"), [("/secret", "a path"), ("?x=secret", "a query"), ("/?x=secret", "a query")]
 )
 def test_a_path_or_query_after_an_address_is_named(rest: str, named: str) -> None:
     with pytest.raises(InvalidArgument, match=f"'h1:7400' is followed by {named}") as raised:

@@ -68,7 +68,7 @@ def test_an_invalid_file_is_rejected_with_an_explanation(path: Path, text: str, 
 
 def test_a_file_with_an_invalid_encoding_is_rejected(path: Path) -> None:
     path.write_bytes(b"\xff\xfe")
-    with pytest.raises(InvalidArgument, match="utf-8"):
+    with pytest.raises(InvalidArgument, match="UTF-8"):
         read_config(path)
 
 
@@ -92,9 +92,13 @@ def test_the_error_for_a_wrong_unit_suggests_the_converted_value(path: Path, lin
     assert str(told.value).endswith(f"the unit is {hint}")
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_file_from_windows_reads_like_any_other(path: Path, encoding: str) -> None:
-    path.write_bytes("# größer\r\n[limits]\r\nlog_bytes_max = 1_000_000\r\n".encode(encoding))
+@pytest.mark.parametrize(("encoding", "line"), [("utf-16", 1), ("utf-16-le", 1), ("cp1252", 2)])
+def test_another_encoding_is_refused_until_the_file_is_saved_as_utf_8(path: Path, encoding: str, line: int) -> None:
+    text = "[limits]\r\n# größer\r\nlog_bytes_max = 1_000_000\r\n"
+    path.write_bytes(text.encode(encoding))
+    with pytest.raises(InvalidArgument, match=f"{path.name}: line {line} is not UTF-8 text: save the file as UTF-8"):
+        read_config(path)
+    path.write_bytes(text.encode("utf-8-sig"))  # As Windows PowerShell's Set-Content -Encoding utf8 does.
     assert read_config(path) == HostConfig(limits=Limits(log_bytes_max=1_000_000))
 
 

@@ -26,7 +26,7 @@ def error_for(client, status, body=""):
     return str(error.value)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_a_file_is_read_for_each_connection(tmp_path, monkeypatch, encoding):
     path = tmp_path / "headers"
     path.write_bytes("# staging\r\nA: 1\r\n\r\nAuthorization : old \r\n".encode(encoding))
@@ -38,6 +38,14 @@ def test_a_file_is_read_for_each_connection(tmp_path, monkeypatch, encoding):
     path.unlink()
     with pytest.raises(OSError, match="cannot read the file of tunnel headers"):
         url.websocket_to(None, None)
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le"])
+def test_a_file_in_utf_16_is_refused_by_name(tmp_path, encoding):
+    (tmp_path / "headers").write_text(f"Authorization: {SECRET}", encoding)
+    with pytest.raises(InvalidArgument, match="headers: line 1 is not UTF-8 text") as error:
+        find_headers(tmp_path / "headers")
+    assert "s3cret" not in str(error.value)
 
 
 def test_an_argument_overrides_the_variable_and_no_repr_has_the_value(monkeypatch):

@@ -239,7 +239,7 @@ def decode_token(token: str, is_causal: bool = False) -> Demand:
         body = _body_of(token)
         numbers = _varints(body[5:])
     except ValueError:
-        raise InvalidArgument(f"invalid or truncated causal token: {token[:40]!r}") from None
+        raise InvalidArgument("invalid or truncated causal token") from None
     indexes = {numbers[position]: numbers[position + 1] for position in range(0, len(numbers), 2)}
     has_epoch = len(numbers) >= 4 and numbers[0] == numbers[2] == META_SHARD
     return Demand(None, indexes, body[1:5], is_causal, numbers[1] if has_epoch else 0, has_token=True)
