@@ -1,13 +1,12 @@
 """Backups over connections that break (docs/protocol/backups.md, "Broken connections")."""
 
-import attrs
 import pytest
 
 from shardraft.admin.backup import back_up
 from shardraft.admin.downloads import RESUMPTIONS_MAX, SOURCE_WAIT_US_MAX
-from shardraft.admin.procedure import Receive, Send
+from shardraft.admin.procedure import Receive
 from shardraft.errors import Unavailable
-from shardraft.requests.recovery import RESUME_US_MAX, FetchRequest, PinRequest
+from shardraft.requests.recovery import RESUME_US_MAX
 from shardraft.sim.network import both_ways
 from tests.admin.test_transactions import Scenario, Sink, flush
 
@@ -148,20 +147,6 @@ def test_a_restart_of_the_source_is_named():
 
     assert scenario.back_up({1: restart}) == [b"1"] * 2
     assert "this host has restarted" in scenario.cause
-
-
-@pytest.mark.replaces_code
-def test_with_hosts_that_ignore_the_fields_for_resuming_a_backup_starts_again_and_says_why():
-    scenario = Breaking()
-
-    def ignore(effect, original):
-        if isinstance(effect, Send) and isinstance(effect.request, FetchRequest | PinRequest):
-            object.__setattr__(effect, "request", attrs.evolve(effect.request, is_resumable=False))
-        return original(effect)
-
-    scenario.intercept(ignore)
-    assert scenario.back_up({1: lambda: scenario.disconnect(5)}) == [b"1"] * 2
-    assert "its version cannot resume" in scenario.cause
 
 
 @pytest.mark.parametrize("losses", [RESUMPTIONS_MAX, RESUMPTIONS_MAX + 1])

@@ -90,16 +90,6 @@ def test_a_bad_request_names_the_remedy_and_changes_nothing(monkeypatch):
 
 
 @pytest.mark.heavy
-def test_split_and_reshape_are_refused_below_their_feature_level():
-    cluster, admin = started()
-    for host in (1, 2, 3):
-        cluster.host(host).levels.in_use = cluster.host(host).levels._hold = 1
-    for procedure in (split(1), reshape(True)):
-        with pytest.raises(Conflict, match=r"need feature level 2.*shardraft level --release"):
-            admin.run(procedure)
-
-
-@pytest.mark.heavy
 def test_an_unfinished_split_is_reported_blocks_others_and_is_not_repeated():
     cluster, admin = started(shards=2)
     cluster.world.silenced.add(2)

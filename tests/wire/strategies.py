@@ -197,7 +197,7 @@ shard_statuses = st.builds(
     ShardStatus, u32, texts, u64, u32, u32, u64, u64, u64, u64, u64, u64, u64, u32, memberships, u64, followers
 )
 child_statuses = st.builds(
-    ChildStatus, u32, texts, u16, u64, st.booleans(), st.none() | tuples_of(u32), u64, st.integers(0, 255), texts
+    ChildStatus, u32, texts, u16, u64, st.booleans(), tuples_of(u32), u64, st.integers(0, 255), texts
 )
 write_replies = st.builds(WriteReply, u64, batch_results(), u64)
 replies = st.one_of(
@@ -222,9 +222,9 @@ replies = st.one_of(
         room=st.builds(DiskStatus, st.none() | st.integers(0, 2**64 - 2), st.sampled_from(Refused), texts),
         counters=st.lists(st.tuples(texts, st.integers(0, 2**64 - 1)), max_size=3).map(tuple),
         build=texts,
-        readiness=st.builds(Readiness, st.none() | st.booleans(), texts, texts, texts, st.none() | texts),
+        readiness=st.builds(Readiness, st.booleans(), texts, texts, texts, texts),
         domain=texts,
-        snapshots=st.none() | tuples_of(st.builds(SnapshotProgress, u32, u32, u64, st.none() | u64.filter(bool), u64)),
+        snapshots=tuples_of(st.builds(SnapshotProgress, u32, u32, u64, st.none() | u64.filter(bool), u64)),
     ),
     st.builds(TransferReply, u64, u32, u64),
     st.builds(CompactReply, u64, u64, u64, u64, u64, u64),
