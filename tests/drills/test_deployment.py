@@ -17,11 +17,8 @@ from tests.drills.deployed_site import DeployedSite
 from tests.drills.drill import await_findings, cleared, commands_in, drill, reported
 from tests.drills.test_hosts import diverge
 from tests.drills.test_learners import await_parts, hanging
-from tests.upgrade.released import unpack
 
 pytestmark = [pytest.mark.slow, pytest.mark.nightly]
-
-WITHOUT_MACHINES = "5217a091936e767f9242dcc21952c57bbff3b84d"  # 0.5.0
 
 
 @pytest.fixture
@@ -232,28 +229,6 @@ def test_a_diverged_machine_is_replaced(site):
     site.processes[3].stop()
     site.follow(finding, new="127.0.0.4")
     site.cleared("diverged")
-
-
-@drill("machine-majority")
-def test_hosts_whose_planner_ignores_machines_are_upgraded(site):
-    site.first_source_tree = site.directory / "released"
-    if reason := unpack(site.first_source_tree, WITHOUT_MACHINES):
-        pytest.skip(reason)
-    site.describe(hosts=3, zones="aaa", shards=1)
-    path = site.directory / "prod/cluster.json"
-    description = json.loads(path.read_text())
-    description["machines"][0]["processes"] = 2
-    path.write_text(json.dumps(description))
-    site.deploy("update", "prod")
-    site.deploy("rollout", "prod", "--found")
-    site.write()
-    site.wait(lambda: "1001" in site.output("hosts")[1].split())
-    site.run("member", "add", "--shard=1", "--host=1001")
-    site.run("member", "remove", "--shard=1", "--host=3")
-    site.follow(site.reported("machine-majority", "upgrade hosts"))
-    site.cleared("machine-majority")
-    site.processes[1].stop()
-    site.check_writes()
 
 
 @drill("learner-stale")

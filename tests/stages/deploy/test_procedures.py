@@ -5,8 +5,6 @@ import re
 import shutil
 import subprocess
 
-import pytest
-
 from shardraft.admin.health.causes import IN_A_DEPLOYMENT
 from tests.deploy import ssh_site
 from tests.deploy.manual import blocks, fenced_lines
