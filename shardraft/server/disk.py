@@ -63,6 +63,10 @@ class DiskThread:
     def has_queued_jobs(self) -> bool:
         return not self._queue.empty()
 
+    def end_maintenance(self) -> None:
+        """Call ``maintain`` no more."""
+        self._maintain = None
+
     async def stop(self) -> bool:
         """Finish the submitted jobs and stop the thread. Returns whether it exited within ``STOP_SECONDS_MAX``."""
         self._queue.put(None)
@@ -82,10 +86,10 @@ class DiskThread:
                 pass  # The process is already exiting.
 
     def _next_job(self) -> Job | None:
-        while self._maintain is not None:
+        while (maintain := self._maintain) is not None:
             wait_seconds = self._maintain_at - self._clock()
             if wait_seconds <= 0:
-                wait_seconds = self._maintain()
+                wait_seconds = maintain()
                 self._maintain_at = self._clock() + wait_seconds
             if wait_seconds > 0:
                 with suppress(Empty):

@@ -1,7 +1,11 @@
-"""Work on the disk threads: a snapshot failure does not stop the process, and reads can request a merge."""
+"""Work on the disk threads: a snapshot failure does not stop the process, reads can request a merge,
+and stopping cancels background work.
+"""
 
 from __future__ import annotations
 
+import threading
+import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -10,20 +14,22 @@ from types import SimpleNamespace
 
 import attrs
 import pytest
+import trio
 
 from shardraft.host.events import MergeAdvanced, StateFlushed
 from shardraft.host.host import Host
 from shardraft.host.snapshots.transfer import SnapshotTarget
-from shardraft.host.turn import HostLogEvent, SnapshotImpossible, StageChunk
+from shardraft.host.turn import HostLogEvent, InstallSnapshot, SnapshotImpossible, SpoolSnapshot, StageChunk
 from shardraft.kv.dead_rows import DEAD_ROWS_MIN
 from shardraft.kv.time_slice import TIME_SLICE_US
 from shardraft.learner.messages import Attach, ChildHello
 from shardraft.server.boot import open_voter_store
-from shardraft.server.driver import MERGE_SLICE_US, MERGE_TIME_RATIO, Driver
+from shardraft.server.driver import MERGE_SLICE_US, MERGE_TIME_RATIO, STOP_MERGE_US_MAX, Driver
 from shardraft.server.inbox import Inbox
 from shardraft.server.options import ServerOptions
 from shardraft.server.turns import Network
 from shardraft.storage.log.clock import now_us
+from shardraft.storage.log.commits import nothing
 from shardraft.types import Endpoint
 from shardraft.wire.client import CapnpBatchCodec
 from tests.learner.logs import ListLog, entries
@@ -178,3 +184,48 @@ async def test_staging_a_snapshot_pauses_the_state_thread_only_without_a_merge(s
     driver._submit(StageChunk(1, 0, b"a chunk"))
     run()
     assert len(paused) == pauses
+
+
+async def test_closing_cancels_a_running_snapshot_and_reports_no_failure(tmp_path, monkeypatch):
+    driver, _, store, failures, _ = start_driver(tmp_path)
+    has_begun, callbacks = threading.Event(), []
+
+    def pause_until_cancelled():
+        has_begun.set()
+        while not store._outgoing.is_cancelled:
+            time.sleep(0.001)
+
+    monkeypatch.setattr(store._outgoing._pace, "yield_to_loop", pause_until_cancelled)
+    monkeypatch.setattr(driver._snapshots, "_call_soon", callbacks.append)
+    driver._submit(SpoolSnapshot(1, 1))
+    await trio.to_thread.run_sync(has_begun.wait)
+    assert await driver.close()
+    assert (failures, callbacks, list(tmp_path.rglob("outgoing-*"))) == ([], [nothing], [])
+    store.close()
+
+
+async def test_stopping_skips_queued_transfers_and_sweeps_but_no_other_job(state_jobs, monkeypatch):
+    (driver, run), called = state_jobs, []
+    for name in ("stage_chunk", "install_snapshot", "sweep", "save_shard_map"):
+        monkeypatch.setattr(driver._store, name, lambda *_, name=name: called.append(name))
+    for job in (StageChunk(1, 0, b"a chunk"), InstallSnapshot(1, 1, 1, 1), driver._host.addresses.shard_map):
+        driver._submit(job)
+    driver._cancel_background_work()
+    run()
+    assert called == ["save_shard_map"]
+
+
+async def test_stopping_abandons_a_long_merge_and_lets_the_host_flush_again(state_jobs, monkeypatch):
+    driver, run = state_jobs
+    steps = merge_steps(monkeypatch, STOP_MERGE_US_MAX // 2)
+    driver._cancel_background_work()
+    driver._run_flush(7, steps)()
+    assert run() == [(StateFlushed, 7, True), (MergeAdvanced, 80), (MergeAdvanced, 60), (MergeAdvanced, 0)]
+    assert list(steps) == [40, 20]
+
+
+async def test_closing_ends_a_scrub_that_never_pauses(tmp_path, monkeypatch):
+    monkeypatch.setattr("shardraft.storage.store.DiskStore.maintain", lambda _: 0.0)
+    driver, _, store, _, _ = start_driver(tmp_path)
+    assert await driver.close()
+    store.close()

@@ -18,7 +18,9 @@ pytestmark = pytest.mark.trio
 async def test_a_limited_number_of_long_replies_is_sent_after_the_short_ones():
     few, many = Cluster(hosts=1, shards=LISTED_SHARDS_MAX), Cluster(hosts=1, shards=LISTED_SHARDS_MAX + 1)
     network, inbox, frames, failures = Network(), Inbox(100), [], []
-    store = SimpleNamespace(maintain=lambda: 60, on_merge_request=lambda callback: None)
+    store = SimpleNamespace(
+        cancel_background_work=lambda: None, maintain=lambda: 60, on_merge_request=lambda callback: None
+    )
     driver = Driver(few.processes[1].host, store, network, inbox, Limits(), print, failures.append, print)
     network.connections[1] = SimpleNamespace(send=lambda frame: not frames.append(frame))
     long_ids = list(range(1, ENCODING_REPLIES_MAX + 1))
