@@ -1,4 +1,4 @@
-"""``compact`` and its former name say that they discard history, and an undo then reports the loss."""
+"""``compact`` says that it discards history, and an undo then reports the loss."""
 
 import pytest
 
@@ -10,12 +10,8 @@ from tests.cli.test_revert import hosts, router, shardraft  # noqa: F401
 pytestmark = pytest.mark.slow
 
 
-def test_snapshot_is_hidden_and_refuses_to_save_a_file(shardraft, capsys):
-    run(["--help"])
-    run(["snapshots"])
-    output, errors = capsys.readouterr()
-    assert "snapshot" not in output + errors.replace("snapshots", "")
-    assert "shardraft backup" in shardraft("snapshot", "save", "file", code=2).err
+def test_snapshot_save_of_other_stores_leads_to_backup(shardraft):
+    assert "did you mean backup?" in shardraft("snapshot", "save", "file", code=2).err
 
 
 def test_the_help_of_compact_says_what_it_costs(capsys):
@@ -28,8 +24,7 @@ def test_an_undo_fails_if_every_log_was_compacted_and_its_advice_restores_the_ba
     shardraft("backup", "night")
     router.put_many({b"p/%d" % number: b"" for number in range(50)})
     router.delete_prefix(b"p/")
-    warnings = shardraft("snapshot").err
-    assert "saves nothing" in warnings
+    warnings = shardraft("compact").err
     assert "history that an undo needs" in warnings
     shardraft("archive", "rescue", "--once", "--base=night", code=1)
     undelete = "revert", "--prefix=p/", "--from=rescue", "--undelete", "--since=1h"

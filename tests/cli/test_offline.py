@@ -22,7 +22,7 @@ from shardraft.shards.keyspace import Partitioning
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.storage.backup_file import Backup, BackupFile, read_backup
 from shardraft.storage.ownership import inherit_owner
-from shardraft.storage.snapshots.files import Manifest, add_to_digest, encode_manifest, encode_records
+from shardraft.storage.snapshots.files import Manifest, add_to_digest, encode_manifest, encode_records, encode_state
 from shardraft.wire.stored import encode_machine_state
 
 FORMATS = Path(__file__).parents[1] / "formats"
@@ -38,7 +38,7 @@ def write_backup(
     held: bytes = b"",
     stale: bool = False,
 ) -> Backup:
-    """Write a backup of one shard in format 1, at the log's time 10 s. A transaction is about to write ``held``."""
+    """Write a backup of one shard, at the log's time 10 s. A transaction is about to write ``held``."""
     shard_map = ShardMap.bootstrap(b"c" * 16, (HostAddress(1, "127.0.0.1:1"),), 1, partitioning)
     table = TransactionTable()
     if held:
@@ -46,17 +46,17 @@ def write_backup(
     state = attrs.evolve(empty_state(shard_map, 1), last_applied=1, last_applied_term=1, time_us=10_000_000)
     encoded = encode_machine_state(attrs.evolve(state, transactions=table.encode()))
     routed = sorted((shard_map.routing_key(key), stored) for key, stored in items.items())
-    chunks = [chunk for chunk, _ in encode_records(((key, encode_record(key, each)) for key, each in routed), 50_000)]
+    chunks = list(encode_state(encoded, 50_000))
+    records = ((key, encode_record(key, each)) for key, each in routed)
+    chunks += [chunk for chunk, _ in encode_records(records, 50_000, 1 + len(chunks))]
     digest = 0
     for chunk in chunks:
         digest = add_to_digest(digest, chunk)
     with closing(BackupFile(path)) as file:
         file.record_stale(stale)
         file.begin(shard_map, 1)
-        for chunk in (
-            encode_manifest(Manifest(1, 1 + len(chunks), len(items), digest, len(encoded), encoded)),
-            *chunks,
-        ):
+        manifest = Manifest(1, 1 + len(chunks), len(items), digest, len(encoded), following_bytes=sum(map(len, chunks)))
+        for chunk in (encode_manifest(manifest), *chunks):
             file.write(chunk)
         return file.finish()
 

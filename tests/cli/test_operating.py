@@ -55,19 +55,19 @@ def test_transfer_requires_either_shard_or_all(cluster: DevCluster) -> None:
     refused(cluster.shardraft("transfer", "--to", "1", "--all", "--shard", "1"), 2)
 
 
-def test_the_snapshot_command_flushes_every_replica_and_compacts_its_log(cluster: DevCluster) -> None:
+def test_compact_flushes_every_replica_and_compacts_its_log(cluster: DevCluster) -> None:
     out(cluster.shardraft("put", "snapshot/a", "x" * 10_000))
 
     def logs_are_short() -> bool:
         # The leader retains its log a little longer if a follower still lacks the last entry, so retry.
-        result = json.loads(out(cluster.shardraft("snapshot", "--json")))
+        result = json.loads(out(cluster.shardraft("compact", "--json")))
         assert {(each["shard"], each["host"]) for each in result["done"]} == {
             (shard, host) for shard in range(1, 5) for host in range(1, 4)
         }
         return all(each["log_bytes"] == 0 and each["first_index"] == each["index"] + 1 for each in result["done"])
 
     eventually(logs_are_short)
-    lines = out(cluster.shardraft("snapshot", "--shard", "2")).splitlines()
+    lines = out(cluster.shardraft("compact", "--shard", "2")).splitlines()
     assert sorted(line.partition(":")[0] for line in lines) == [f"shard 2 on host {host}" for host in (1, 2, 3)]
     assert all("flushed through index" in line for line in lines)
     assert "no host holds shard 99" in refused(cluster.shardraft("compact", "--shard", "99"), 2)
