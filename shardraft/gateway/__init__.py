@@ -16,6 +16,7 @@ Start with ``routes``, then read ``app``.
 - ``parameters``: parsing of query parameters and headers.
 - ``unsupported``: rejection of headers and bodies that a route would ignore.
 - ``limits``: the limits, and the usage that counts against them.
+- ``timeouts``: ends a request of several steps at its ``timeout``.
 - ``listings``: the queue of list requests.
 - ``keys``, ``batches``, ``locks``, ``watches``, ``monitoring``: the route handlers.
 - ``following``: the listings of a watch with ``follow=true``.

@@ -83,6 +83,12 @@ def new_token(name: str, grants: Iterable[str], days: float) -> tuple[AccessToke
     return AccessToken(name, hash_of(secret.encode()), expires, tuple(map(parse_grant, grants))), secret
 
 
+def check_no_secret(text: str, expected: str) -> None:
+    """Raise ``InvalidArgument`` if ``text`` contains a secret, so that no later error quotes it."""
+    if re.search(f"{_SECRET_PREFIX}[0-9a-f]{{{2 * _SECRET_BYTES}}}", text):
+        raise InvalidArgument(f"expected {expected}, but got the secret of an access token")
+
+
 def expiry_warning(tokens: Iterable[AccessToken], *, names_tokens: bool = True) -> str:
     """Return a warning that names or counts the access tokens that have expired or expire soon, or else ""."""
     now = time.time()
@@ -109,6 +115,7 @@ def hash_of(secret: bytes) -> str:
 
 def parse_grant(text: str) -> Principal:
     """Parse ``ROLE`` or ``ROLE:PREFIX``. A grant names no cluster: it applies to that of the gateway."""
+    check_no_secret(text, "a grant")
     role, colon, rest = text.partition(":")
     prefix = rest.encode(errors="surrogateescape")
     if role not in ROLES:
@@ -134,6 +141,7 @@ def encode_tokens(tokens: Sequence[AccessToken]) -> bytes:
 
 def read_token_file(path: Path) -> bytes:
     """Return the input for ``decode_tokens``. Raises ``InvalidArgument``."""
+    check_no_secret(str(path), "the path of a token file")
     try:
         if path.exists() and not path.is_file():  # Opening a pipe would block the gateway.
             raise InvalidArgument(f"the token file {path} is not a regular file")

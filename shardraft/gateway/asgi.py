@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from urllib.parse import quote
 
 import anyio
@@ -21,6 +22,7 @@ def path_of(scope: Scope) -> bytes:
 
 class AsgiRequest(HttpRequest):
     def __init__(self, backend: Backend, scope: Scope, receive: Receive, send: Send) -> None:
+        self.arrived_at = time.monotonic()
         self.backend = backend
         self.router = backend.router
         self.scope = scope

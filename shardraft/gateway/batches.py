@@ -110,7 +110,7 @@ def _unique_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     fields = {}
     for name, value in pairs:
         if name in fields:
-            raise InvalidArgument(f"the field {name[:60]!r} is given twice")
+            raise InvalidArgument(f"the field {_shown(name)} is given twice")
         fields[name] = value
     return fields
 
@@ -118,7 +118,11 @@ def _unique_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 def _check_fields(fields: dict[str, Any], known: list[str]) -> None:
     for name in fields:
         if name not in known:
-            raise InvalidArgument(f"unknown field {name[:60]!r}; expected {', '.join(known)}")
+            raise InvalidArgument(f"unknown field {_shown(name)}; expected {', '.join(known)}")
+
+
+def _shown(name: str) -> str:
+    return p.shown(name.encode(errors="replace"))
 
 
 def _parse_operation(fields: object) -> Put | Delete | Keep:

@@ -49,7 +49,9 @@ class _PipelineFull(Exception):
 def _problem_of(error: httptools.HttpParserError) -> Problem:
     cause = error.__context__ or error
     cause.__traceback__ = None  # The parser keeps a callback's error, whose frames refer to the parser.
-    reason = f"this is not valid HTTP/1.1 ({str(cause)[:100]}); percent-encode keys, and use http, not https"
+    # That error quotes the URL, which may contain a password.
+    fault = "invalid URL" if isinstance(cause, httptools.HttpParserInvalidURLError) else str(cause)[:100]
+    reason = f"this is not valid HTTP/1.1 ({fault}); percent-encode keys, and use http, not https"
     return cause if isinstance(cause, Problem) else Problem(400, "malformed", reason)
 
 

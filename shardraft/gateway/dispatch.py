@@ -134,7 +134,7 @@ class _PlainGet:
         self._began = time.monotonic()
         gateway.usage.enter(is_stream=False)
         try:
-            self._read = router.start_read(request.key, policy, request.arguments.get("timeout"), self._respond)
+            self._read = router.start_read(request.key, policy, request.timeout_seconds, self._respond)
         except Exception:
             gateway.usage.requests -= 1  # ``Gateway._serve`` counts the request instead.
             raise

@@ -24,7 +24,7 @@ exceeds three quarters of the limit on headers.
 async def send_listing(request: HttpRequest, key: bytes | None, prefix: bytes, *, is_first: bool) -> str | None:
     """Send ``reset`` and the current keys. Returns the token that resumes after them, or None for a HEAD request."""
     policy = Stale() if is_first and request.arguments.get("policy") == "stale" else Bounded(0)
-    listing = PagedListing(request.router, key, prefix, policy, request.timeout_seconds)
+    listing = PagedListing(request.router, key, prefix, policy, request.arguments.get("timeout"))
     # During an outage the request waits here, and not in a slot, which a stale listing could use.
     await listing.start()
     if request.method == "HEAD":

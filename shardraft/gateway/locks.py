@@ -13,6 +13,7 @@ from typing import Final
 
 from shardraft.errors import Conflict, InvalidArgument, LeaseLost, LockHeld
 from shardraft.gateway.exchange import HttpRequest, HttpResponse, Problem, json_response
+from shardraft.gateway.timeouts import within_timeout
 from shardraft.reporting import text_field
 from shardraft.requests.locks import renewal_marker_of
 from shardraft_router import Delete, Keep, Put
@@ -28,6 +29,11 @@ _NOT_HELD: Final = "the lock is not held under this fencing number: it has expir
 
 async def acquire_lock(request: HttpRequest) -> HttpResponse:
     """Acquire a lock. A caller that disconnects while it waits leaves the queue; with an id, after five seconds."""
+    with within_timeout(request):
+        return await _acquire(request)
+
+
+async def _acquire(request: HttpRequest) -> HttpResponse:
     arguments, router, timeout = request.arguments, request.router, request.timeout_seconds
     ttl, wait = arguments.get("ttl", 10), arguments.get("wait", 0)
     lease = router.lock(

@@ -113,7 +113,7 @@ async def _await_ready_process(backend: Backend) -> None:
 def _is_on_former_cluster(view: ClusterView) -> bool:
     """Returns whether there is evidence of a restore, and none of a path to a host of the gateway's own cluster.
 
-    The learners' readiness is not enough: one may run an earlier version, or be unable to reach the restored hosts.
+    The learners' readiness is not enough: one may be unable to reach the restored hosts.
     """
     states = {reply.upstream for reply in view.processes}
     if view.hosts or Upstream.CONNECTED in states:

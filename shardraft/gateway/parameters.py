@@ -17,7 +17,9 @@ from shardraft.kv.commands import TTL_MS_MAX
 INTEGER_MAX: Final = 2**63 - 1
 ACQUISITION_ID_BYTES_MAX: Final = 128
 _STRAY_PERCENT: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
-_SHOWN_BYTES_MAX: Final = 60
+_SHOWN_BYTES_MAX: Final = 64
+"""Less than the length of an access token's secret."""
+_SHOWN: Final = re.compile(rb"[\w./-]{0,%d}" % _SHOWN_BYTES_MAX)
 
 
 @attrs.frozen(slots=True)
@@ -51,7 +53,7 @@ class Parameter:
             value = syntax.convert(text)
             if "minimum" not in syntax.schema or syntax.schema["minimum"] <= value <= syntax.schema["maximum"]:
                 return value
-        raise InvalidArgument(f"{self.name} must be {syntax.expected}, not {shown(text)}")
+        raise InvalidArgument(f"{self.name} must be {syntax.expected}")
 
 
 def _integer(least: int, most: int) -> Syntax:
@@ -96,7 +98,10 @@ START: Final = Parameter("start", _BYTES, "Only keys from this one on.")
 END: Final = Parameter("end", _BYTES, "Only keys below this one.")
 SEPARATOR: Final = Parameter("separator", _NAME, "What separates the levels of a key, `/` by default.")
 TIMEOUT: Final = Parameter(
-    "timeout", _seconds(0.1, CLIENT_TIMEOUT_MS_MAX // 1000), "Seconds to keep trying, 10 by default."
+    "timeout",
+    _seconds(0.1, CLIENT_TIMEOUT_MS_MAX // 1000),
+    "Seconds for the whole request, besides a lock's `wait`; for a watch, until it begins. "
+    "By default, each step gets 10 seconds.",
 )
 POLICY: Final = Parameter(
     "policy", _one_of("linearizable", "stale"), "`stale` takes whatever a replica has, and needs no majority."
@@ -181,16 +186,16 @@ RANGE: Final = Parameter("Range", _BYTE_RANGE, "Return only this part of the val
 IF_RANGE: Final = Parameter("If-Range", _BYTES, "Return the whole value unless its ETag is this.", is_header=True)
 
 
-def shown(text: bytes) -> str:
-    """Quote and truncate a caller's input for use in an error message."""
-    return repr(text[:_SHOWN_BYTES_MAX])[1:] + ("..." if len(text) > _SHOWN_BYTES_MAX else "")
+def shown(name: bytes) -> str:
+    """Quote a name or a path for an error message, unless its form suggests a misplaced value or credential."""
+    return repr(name.decode()) if _SHOWN.fullmatch(name) else "(not shown)"
 
 
 def unquote(text: bytes) -> bytes:
     if b"%" not in text:
         return text
     if _STRAY_PERCENT.search(text):
-        raise InvalidArgument(f"{shown(text)} has a % without two hexadecimal digits; write a percent sign as %25")
+        raise InvalidArgument("the URL has a % without two hexadecimal digits; write a percent sign as %25")
     return unquote_to_bytes(text)
 
 
@@ -207,6 +212,8 @@ def read_query(query: bytes, known: Mapping[str, Parameter]) -> dict[str, Any]:
         if parameter is None:
             close = difflib.get_close_matches(name[:_SHOWN_BYTES_MAX], known, n=1)
             hint = f"did you mean {close[0]}?" if close else f"this takes {', '.join(known) or 'none'}"
+            if not (text or close):  # Such as the end of a value whose "&" was not encoded.
+                raise InvalidArgument(f"the query has a part that is not a known parameter; {hint}")
             raise InvalidArgument(f"there is no parameter {shown(raw_name)}; {hint}")
         if name in values:
             raise InvalidArgument(f"{name} is given twice")

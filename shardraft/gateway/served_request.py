@@ -53,6 +53,7 @@ class ServedRequest(HttpRequest):
     def __init__(
         self, connection: Connection, method: str, path: bytes, query: bytes, headers: dict[bytes, bytes]
     ) -> None:
+        self.arrived_at = time.monotonic()
         self.connection = connection
         self.scope = connection.scope
         self.method = method

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
 import anyio
@@ -14,7 +15,9 @@ _CAPACITY_POLL_SECONDS: Final = 0.25
 
 
 async def begin_events(request: HttpRequest) -> None:
-    """Send the status and headers, unless they have been sent."""
+    """Send the status and headers, unless they have been sent. The request's ``timeout`` does not end the stream."""
+    if request.timer is not None:
+        request.timer.deadline = math.inf
     if not request.response_started:
         await request.begin(200, EVENTS, _UNBUFFERED)
 

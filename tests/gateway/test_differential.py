@@ -144,7 +144,10 @@ def servers(request, cluster, tmp_path_factory):
         secrets += [add_token(file, "reader", f"read:{PREFIX}b"), add_token(file, "stranger", "write:other/"), "wrong"]
         credentials = [*([f"Authorization: Bearer {secret}"] for secret in secrets), []]
     own, mounted = (
-        Gateway(cluster.endpoints, limits=PATIENT, timeout_seconds=TIMEOUT_SECONDS, tokens=file) for _ in range(2)
+        Gateway(
+            cluster.endpoints, limits=PATIENT, timeout_seconds=TIMEOUT_SECONDS, tokens=file, takes_plain=file is None
+        )
+        for _ in range(2)
     )
     with served(own) as call, under_uvicorn(mounted) as reference:
         yield [Side(own, call, is_own=True), Side(mounted, reference, is_own=False)], credentials

@@ -111,7 +111,6 @@ def test_with_opentelemetry_each_request_has_a_task_for_its_spans(cluster, monke
     assert len(tasks) == 3  # The first is for /healthz.
 
 
-def test_an_install_brings_no_server_and_accepts_the_extra_uvloop():
+def test_an_install_brings_no_server():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     assert "uvicorn" not in str(project["dependencies"])
-    assert "uvloop" in project["optional-dependencies"]

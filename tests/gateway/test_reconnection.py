@@ -23,6 +23,7 @@ def test_a_temporary_error_is_an_event(cluster, call, tmp_path, cause):
         f"127.0.0.1:{reserve_port()}" if cause == "outage" else cluster.endpoints,
         limits=GatewayLimits(connections_max=1) if cause == "connections" else GatewayLimits(streams_max=1),
         tokens=tmp_path / "missing" if cause == "token file" else None,
+        takes_plain=True,
     )
     with served(gateway) as failing, ExitStack() as stack:
         if cause in ("streams", "connections"):
