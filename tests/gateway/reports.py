@@ -32,8 +32,6 @@ class ReportedCluster:
         self.hosts, self.shards, self.learners = hosts, shards, learners
         self.seconds = 1000
         self.down, self.lagging = set(), set()
-        self.older = set()
-        """The hosts whose version reports no latency, CPU time, memory or events."""
         self.started, self.events = {}, {}
         """By host: the value of ``seconds`` at its start, and its events as (text, value of ``seconds``)."""
         self.survey_error = None
@@ -101,23 +99,21 @@ class ReportedCluster:
     def _reply(self, host, tier, parent, shards):
         rates = {"read_requests_total": 100, "log_sync_us_sum": 60_000, "log_sync_us_count": 50}
         rates |= {"requests_overloaded_total": 0, "requests_timed_out_total": 0}
-        is_current = host not in self.older
-        if is_current:
-            rates |= {"process_cpu_us": 250_000, "process_busy_us": 200_000, "process_measured_us": 1_000_000}
-            rates |= {f"write_latency_us_{end}": rate for end, rate in WRITE_LATENCY.items()}
-            rates |= {f"read_latency_us_{end}": 0 for end in WRITE_LATENCY}
+        rates |= {"process_cpu_us": 250_000, "process_busy_us": 200_000, "process_measured_us": 1_000_000}
+        rates |= {f"write_latency_us_{end}": rate for end, rate in WRITE_LATENCY.items()}
+        rates |= {f"read_latency_us_{end}": 0 for end in WRITE_LATENCY}
         counters = tuple((name, rate * self.seconds) for name, rate in rates.items())
-        counters += (("process_resident_bytes", 64 << 20),) * is_current
+        counters += (("process_resident_bytes", 64 << 20),)
         uptime_ms = 1000 * (self.seconds - self.started.get(host, 0))
         events = [RecentEvent("start", f"host {host} started", uptime_ms)]
         events += [RecentEvent("election", text, 1000 * (self.seconds - at)) for text, at in self.events.get(host, ())]
         fields = {
-            "events": tuple(events) * is_current,
+            "events": tuple(events),
             "counters": counters,
             "readiness": Readiness(True),
             "room": DiskStatus(10**12),
         }
-        return StatusReply(0, host, "0.2.0", tier, parent, uptime_ms, tuple(shards), (), **fields)
+        return StatusReply(0, host, "0.11.0", tier, parent, uptime_ms, tuple(shards), (), **fields)
 
 
 def writes_per_second(shard):

@@ -49,7 +49,7 @@ class EventList:
             elif started_at[entry.host] > self._seen_at[entry.host]:
                 entries.append(attrs.evolve(entry, is_reported=False))
         for reply in replies:
-            events = reversed(reply.events or [_start_of(reply)])
+            events = reversed(reply.events)
             entries += [_Entry(now - each.age_ms / 1000, reply.host, each.kind, _text(each, reply)) for each in events]
         self._entries = _without_duplicates(sorted(entries, key=lambda entry: -entry.at))[:EVENTS_MAX]
         self._seen_at = {
@@ -67,11 +67,6 @@ def _text(event: RecentEvent, reply: StatusReply) -> str:
         return event.text
     name = f"part {reply.host} of learner {learner_id(reply.host, reply.parts)}"
     return event.text.replace(f"learner {reply.host} ", f"{name} ", 1)
-
-
-def _start_of(reply: StatusReply) -> RecentEvent:
-    """Return the only event that is known of a process whose version reports none."""
-    return RecentEvent("start", f"{'learner' if reply.tier else 'host'} {reply.host} started", reply.uptime_ms)
 
 
 def _without_duplicates(entries: list[_Entry]) -> list[_Entry]:

@@ -15,7 +15,7 @@ from shardraft.placement.planner import Action, describe, plan
 from shardraft.placement.reshaping import reasons_to_split, reshape_advice
 from shardraft.placement.state import ClusterState
 from shardraft.requests.admin import StatusReply, named
-from shardraft.types import NO_HOST, HostId, ShardId
+from shardraft.types import NO_HOST, Endpoint, HostId, ShardId, is_loopback
 
 
 def overview_of(view: ClusterView, rates: Rates, state: ClusterState | None = None) -> dict[str, Any]:
@@ -27,6 +27,8 @@ def overview_of(view: ClusterView, rates: Rates, state: ClusterState | None = No
     parents = {split.child: split.parent for split in view.shard_map.splits} if view.shard_map else {}
     return {
         "health": health_of(view, None, state if needs_planner_state(view) else None).as_value(),
+        "is_local": all(is_loopback(Endpoint.of(each).host) for each in view.endpoints.values())
+        and bool(view.endpoints),
         "hosts": _hosts(view, rates),
         "shards": [_shard(shard, rates, unjudged) | {"parent": parents.get(shard.shard)} for shard in view.shards],
         "copies": _copies(view),
@@ -91,7 +93,6 @@ def _hosts(view: ClusterView, rates: Rates) -> list[dict[str, Any]]:
             "uptime_seconds": reply.uptime_ms // 1000,
             "free_bytes": reply.room.free_bytes,
             "slowness": slowness_codes(reply),
-            "reports_events": bool(reply.events),
             **_usage(reply, rates),
         }
         for reply in view.hosts

@@ -115,7 +115,7 @@ def buckets_of(histogram: str, counters: Mapping[str, int]) -> dict[int, int]:
 
 
 def _latency(histogram: str, growths: Collection[dict[str, int]]) -> Latency:
-    """Compute the latency from the growth of each process's counters. Older versions lack the histogram."""
+    """Compute the latency from the growth of each process's counters."""
     buckets: Counter[int] = Counter()
     processes = total = 0
     for growth in growths:

@@ -1,4 +1,20 @@
-"""The fixtures that this stage shares with ``tests/gateway``."""
+"""The browser, and the fixtures that this stage shares with ``tests/gateway``."""
+
+import os
+import shutil
+
+import pytest
+from playwright.sync_api import sync_playwright
 
 from tests.gateway.conftest import call as call
 from tests.gateway.conftest import cluster as cluster
+
+FLAGS = ["--disable-gpu", "--disable-quic", "--disable-background-networking", "--disable-component-update"]
+
+
+@pytest.fixture(scope="module")
+def browser():
+    path = os.environ.get("CHROMIUM") or shutil.which("chromium")
+    assert path, "Chromium was not found: install it, or set CHROMIUM to its path"
+    with sync_playwright() as playwright:
+        yield playwright.chromium.launch(executable_path=path, args=FLAGS)

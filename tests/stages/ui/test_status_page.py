@@ -1,8 +1,7 @@
-"""The status page in headless Chromium: ``make test-ui``. Screenshots are saved in build/screenshots."""
+"""The status page in headless Chromium: ``make test-ui``."""
 
 import os
 import re
-import shutil
 import signal
 import socket
 import subprocess
@@ -14,9 +13,8 @@ from contextlib import asynccontextmanager, contextmanager
 import pytest
 import trio
 import uvicorn
-from axe_playwright_python.sync_playwright import Axe
 from fastapi import FastAPI
-from playwright.sync_api import expect, sync_playwright
+from playwright.sync_api import expect
 
 from shardraft import testing
 from shardraft.gateway import Gateway
@@ -29,10 +27,8 @@ from tests.gateway.access import add_token, outside_certificate, with_https
 from tests.gateway.calling import served
 from tests.gateway.reports import ReportedCluster
 from tests.ports import reserve_port
-from tests.rules import ROOT
+from tests.stages.ui.browsing import NAMES, VIEWPORT, audit, close_value, page_of, tab_to
 
-FLAGS = ["--disable-gpu", "--disable-quic", "--disable-background-networking", "--disable-component-update"]
-VIEWPORT = {"width": 1360, "height": 900}
 MARKUP = "<img src=x onerror=alert(1)>\"'&amp;<script>alert(2)</script>"
 ODD_FOLDERS = {
     **{name.encode(): name for name in ("", "..", "<img src=x onerror=alert(1)>", "a+b &prefix=%41#?", "Zürich")},
@@ -40,7 +36,6 @@ ODD_FOLDERS = {
     b"\xff\0": r"\xff\x00",
 }
 """Names of folders, each with the text that the page shows."""
-NAMES = "#key-list td:first-child"
 RECORD_STREAMS = """
 window.streams = [];
 window.EventSource = class extends EventSource {
@@ -55,55 +50,6 @@ window.EventSource = class extends EventSource {
   }
 };
 """
-expect.set_options(timeout=60_000)
-
-
-@pytest.fixture(scope="module")
-def browser():
-    path = os.environ.get("CHROMIUM") or shutil.which("chromium")
-    assert path, "Chromium was not found: install it, or set CHROMIUM to its path"
-    with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=path, args=FLAGS)
-
-
-def is_below(base, url):
-    return re.sub(r"//[^/]*@", "//", url, count=1).startswith(base)
-
-
-@contextmanager
-def page_of(browser, base, **options):
-    """Open a tab that fails the test on a script error, a policy violation or a request outside ``base``."""
-    problems = []
-    with browser.new_context(base_url=base, viewport=VIEWPORT, **options) as context:
-        page = context.new_page()
-        page.on("pageerror", lambda error: problems.append(error.stack))
-        page.on("dialog", lambda dialog: problems.append(dialog.message))
-        page.on("console", lambda line: "Failed to load resource" in line.text or problems.append(line.text))
-        page.on("request", lambda request: is_below(base, request.url) or problems.append(request.url))
-        try:
-            yield page
-        finally:
-            assert not problems
-
-
-def audit(page, name):
-    """Run the axe accessibility check and take a screenshot, in both themes."""
-    for theme in ("dark", "light"):
-        page.emulate_media(color_scheme=theme)
-        expect(page.locator("html")).to_have_attribute("data-theme", theme)
-        page.screenshot(path=ROOT / f"build/screenshots/{name}-{theme}.png", full_page=True, caret="initial")
-        results = Axe().run(page, options={"resultTypes": ["violations"], "preload": False})
-        assert not results.violations_count, results.generate_report()
-    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
-
-
-def tab_to(page, target):
-    expect(target).to_be_visible()
-    for _ in range(100):
-        page.keyboard.press("Tab")
-        if target.evaluate("element => element === document.activeElement"):
-            return
-    pytest.fail(f"the keyboard does not reach {target}")
 
 
 def test_the_page_shows_host_and_learner_failures(browser, tmp_path):
@@ -188,7 +134,7 @@ def check_indented_json(page, router):
     page.get_by_role("button", name="a&b/a.json").press("Enter")
     indented = '{\n  "id": 12345678901234567890,\n  "a, \\"b": [\n    {}\n  ]\n}'
     assert page.locator("dialog pre").text_content() == indented
-    page.keyboard.press("Escape")
+    close_value(page)
 
 
 def check_that_a_burst_pauses_the_feed(page, router):
@@ -239,9 +185,10 @@ def test_keys_and_locks_work_by_keyboard_under_a_sub_path(browser, cluster):
         expect(page.locator("dialog pre")).to_have_text(MARKUP)
         audit(page, "value")
         with page.expect_download() as download:
-            page.get_by_role("link", name="Download").press("Enter")
+            page.get_by_role("button", name="Download").press("Enter")
         assert download.value.path().read_text() == MARKUP
-        page.keyboard.press("Escape")
+        close_value(page)
+        expect(key).to_be_focused()
         check_that_a_burst_pauses_the_feed(page, router)
 
         with router.lock(MARKUP, name=b"<b>worker</b>") as lease:
@@ -310,7 +257,7 @@ def test_folders_have_breadcrumbs_pages_and_urls(folder_page):
         page.locator(f"#keys-{button}").click()
     page.get_by_role("button", name="007").click()
     expect(page.locator("#value-title")).to_have_text("users/77/007")
-    page.keyboard.press("Escape")
+    close_value(page)
     page.get_by_label("Key prefix").fill("users/77/99")
     page.keyboard.press("Enter")
     expect(names).to_have_text([f"users/77/{order}" for order in range(990, 1000)])
@@ -370,8 +317,8 @@ def test_a_folder_lists_all_keys_but_loads_only_some_large_values(folder_page):
     expect(page.locator(NAMES)).to_have_text([*(f"{n:02}" for n in range(12)), "y/", "z"])
     expect(page.locator("#key-list tr").last).to_contain_text("not loaded")
     audit(page, "large-values")
-    page.get_by_role("link", name="z", exact=True).click()
-    expect(page.locator("#key-list td.data")).to_have_text(["large/z", "1"])
+    page.get_by_role("button", name="z", exact=True).click()
+    expect(page.locator("dialog pre")).to_have_text("1")
 
 
 @pytest.mark.parametrize(("prefix", "folder", "links"), [("{config}/", "db/", ["{config}/"]), ("users/7", "77/", [])])
@@ -549,12 +496,11 @@ def test_the_page_handles_1000_shards_and_200_learners(browser, call):
         expect(page.locator("#edges tbody tr")).to_have_count(200)
 
         cluster = ReportedCluster(shards=16, learners=2)
-        cluster.older = {3}
+        cluster.down = {3}
         documents.append(document_of(cluster))
         expect(page.locator("#grid .leader")).to_have_count(16)
         expect(page.locator(".chart.write_latency")).to_contain_text("where measured2 ms median4 ms p99")
         expect(page.locator('#hosts [data-label="Memory"]')).to_have_text(["64 MiB", "64 MiB", "unknown"])
-        expect(page.locator("#events")).to_contain_text("older version")
         page.set_viewport_size({"width": 390, "height": 800})
         expect(page.locator("#tree .outline")).to_be_visible()
         assert page.locator(".scroll:visible").evaluate_all("all => all.every(e => e.scrollWidth <= e.clientWidth)")

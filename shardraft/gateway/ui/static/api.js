@@ -14,19 +14,21 @@ export const parse = (text) =>
 /** Resolves a relative URL without the user name and password of the page's URL, which `fetch` refuses. */
 export const resolve = (url) => new URL(url, location.origin + location.pathname);
 
-export async function getJson(url) {
-  let response, text;
+export async function getBlob(url) {
+  let response, body;
   try {
     response = await fetch(resolve(url), { signal: AbortSignal.timeout(REQUEST_SECONDS_MAX * 1000) });
-    text = await response.text();
+    body = await response.blob();
   } catch {
     throw new Error("the gateway is unreachable");
   }
-  if (response.ok) return parse(text);
-  const isProblem = response.headers.get("content-type") === "application/problem+json";
-  const message = isProblem ? parse(text).detail : `the request failed with HTTP status ${response.status}`;
-  throw Object.assign(new Error(message), { status: response.status });
+  if (response.ok) return body;
+  const problem = response.headers.get("content-type") === "application/problem+json" ? parse(await body.text()) : {};
+  const message = problem.detail ?? `the request failed with HTTP status ${response.status}`;
+  throw Object.assign(new Error(message), { status: response.status, code: problem.code });
 }
+
+export const getJson = async (url) => parse(await (await getBlob(url)).text());
 
 /** Calls `load` repeatedly, one call at a time. It keeps the last good result, and knows how old that is. */
 export class Poller {

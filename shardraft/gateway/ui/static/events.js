@@ -16,12 +16,8 @@ const TONES = {
   recovery: "degraded",
 };
 
-export function renderEvents({ events, hosts }) {
-  const older = hosts.filter((host) => host.is_reachable && !host.reports_events).map((host) => host.id);
-  render("events",
-    older.length > 0 && html("p", { class: "note padded" },
-      `Hosts of an older version report only their start: ${older.join(", ")}.`),
-    events.length ? html("ul", { class: "feed" }, events.map(event)) : empty("Unknown until a host answers."));
+export function renderEvents({ events }) {
+  render("events", events.length ? html("ul", { class: "feed" }, events.map(event)) : empty("Unknown until a host answers."));
 }
 
 const event = ({ kind, text, age_seconds }) =>

@@ -1,9 +1,9 @@
 // Folders of keys. A folder is a prefix that ends in "/". All keys and prefixes here are byte strings.
 
-import { getJson } from "./api.js";
 import { bytesOf, keyItem, percentEncode } from "./bytes.js";
 import { html } from "./dom.js";
 import { byteLength, bytesAsText } from "./format.js";
+import { getKeys } from "./reads.js";
 
 // A page is reloaded every few seconds, so it requests no further values once it has this many bytes.
 const PAGE_VALUE_BYTES_MAX = 4 << 20;
@@ -37,7 +37,7 @@ export function breadcrumbs(prefix, viewerPrefix, isSearch) {
 export async function loadFolder(folder, limit, cursor, options) {
   const query = `prefix=${percentEncode(folder)}&${options}`;
   const startedAt = Date.now();
-  const page = await getJson(`../v1/children?${query}&limit=${limit}${cursor ? `&cursor=${cursor}` : ""}`);
+  const page = await getKeys(`../v1/children?${query}&limit=${limit}${cursor ? `&cursor=${cursor}` : ""}`);
   const listSeconds = (Date.now() - startedAt) / 1000;
   const children = page.items.map((item) => bytesOf(item, "key"));
   // A key may equal its folder, but /v1/children never lists that key.
@@ -48,7 +48,7 @@ export async function loadFolder(folder, limit, cursor, options) {
   for (const keys of adjacentKeys(children, isFolder)) {
     if (valueBytes >= PAGE_VALUE_BYTES_MAX) break;
     const range = `start=${percentEncode(keys[0])}&end=${percentEncode(keys.at(-1))}%00`;
-    const values = await getJson(`../v1/kv?${query}&${range}&limit=${keys.length + 1}`);
+    const values = await getKeys(`../v1/kv?${query}&${range}&limit=${keys.length + 1}`);
     const found = new Map(values.items.map((item) => [bytesOf(item, "key"), item]));
     const lastRead = values.cursor ? [...found.keys()].at(-1) : keys.at(-1);
     for (const key of keys) {

@@ -24,8 +24,12 @@ export const duration = orUnknown((seconds) => {
   if (seconds < 1) return `${Math.ceil(seconds * 1000)} ms`;
   if (seconds < 120) return `${Math.ceil(seconds)} s`;
   if (seconds < 7200) return `${Math.ceil(seconds / 60)} min`;
-  return seconds < 172800 ? `${Math.ceil(seconds / 3600)} h` : `${Math.ceil(seconds / 86400)} days`;
+  if (seconds < 172800) return inTwoUnits(Math.ceil(seconds / 60), "min", 60, "h");
+  return inTwoUnits(Math.ceil(seconds / 3600), "h", 24, "days");
 });
+
+const inTwoUnits = (number, unit, factor, largerUnit) =>
+  `${Math.floor(number / factor)} ${largerUnit}${number % factor ? ` ${number % factor} ${unit}` : ""}`;
 
 export const sum = (values) => (values.some((value) => value == null) ? null : values.reduce((a, b) => a + b, 0));
 export const worst = (values) => (values.some((value) => value == null) ? null : Math.max(...values));

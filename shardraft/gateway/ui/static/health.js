@@ -1,7 +1,7 @@
 // The verdict with its reasons and remedies, and the cluster's totals.
 
 import { badge, html, onActivate, render, svg } from "./dom.js";
-import { capitalize, count, sentence, size, sum } from "./format.js";
+import { capitalize, count, plural, sentence, size, sum } from "./format.js";
 
 const FINDINGS_SHOWN = 4;
 const BEFORE_DEPLOYMENT_STEPS = /\. (?=In a deployment: )/;
@@ -11,25 +11,33 @@ const VERDICTS = {
   unavailable: { icon: "M8 8l8 8M16 8l-8 8", text: "Some or all keys cannot be written through this gateway." },
   unknown: { icon: "M7 12h10" },
 };
-let showsAll = false;
+// Other findings, such as a lack of disk space, can make writes fail although every shard has a quorum.
+const HARMLESS_TO_WRITES = /^(host-unreachable|replicas-(missing|behind)|catching-up|joining|learner-.*|archive-behind)$/;
+const WRITES_WORK = "Every shard has a quorum, so writes still work. The cluster needs attention.";
+const expanded = { findings: false, deployment: false };
 let latest;
 
 export function renderHealth(data, verdict) {
   latest = [data, verdict];
   const { icon, text = `The last known verdict was "${data.health.verdict}".` } = VERDICTS[verdict];
   const { findings } = data.health;
-  const shown = showsAll ? findings : findings.slice(0, FINDINGS_SHOWN);
+  const departed = data.departed_learners.length;
+  const writesWork = verdict === "degraded" &&
+    findings.every(({ severity, code }) => severity === "warning" || HARMLESS_TO_WRITES.test(code));
+  const shown = expanded.findings ? findings : findings.slice(0, FINDINGS_SHOWN);
+  const groups = [...Map.groupBy(shown, ({ severity, remedy }) => `${severity} ${remedy}`).values()];
   render("health",
     html("div", { class: `verdict ${verdict}` },
       svg("svg", { viewBox: "0 0 24 24", "aria-hidden": true }, svg("path", { d: icon })),
-      html("div", {}, html("h2", {}, capitalize(verdict)), html("p", {}, text)),
+      html("div", {}, html("h2", {}, capitalize(verdict)), html("p", {}, writesWork ? WRITES_WORK : text),
+        departed > 0 && html("p", {}, `${plural(departed, "undeclared learner")} left the tree.`)),
       totals(data)),
-    shown.length > 0 && html("ul", { class: "findings" }, shown.map(finding)),
+    shown.length > 0 && html("ul", { class: "findings" }, groups.map((group) => findingsWithRemedy(group, data.is_local))),
     findings.length > FINDINGS_SHOWN && html("button", { class: "link more", "data-item": "findings" },
-      showsAll ? "Show fewer findings" : `Show all ${findings.length} findings`));
+      expanded.findings ? "Show fewer findings" : `Show all ${findings.length} findings`));
 }
 
-function totals({ hosts, shards, learners, placement }) {
+function totals({ hosts, shards, learners, missing_learners, placement }) {
   const total = (name, ...value) => html("div", {}, html("dt", {}, name), html("dd", {}, value));
   const share = (items, isGood) => [count(items.filter(isGood).length), html("small", {}, ` / ${count(items.length)}`)];
   const isReachable = (each) => each.is_reachable;
@@ -37,19 +45,28 @@ function totals({ hosts, shards, learners, placement }) {
   return html("dl", { class: "totals" },
     total("Hosts reachable", hosts.length ? share(hosts, isReachable) : "unknown"),
     total("Shards with a leader", isKnown ? share(shards, (shard) => shard.leader) : "unknown"),
-    total("Learners reachable", isKnown || learners.length ? share(learners, isReachable) : "unknown"),
+    total("Learners reachable", isKnown || learners.length ? share([...learners, ...missing_learners], isReachable) : "unknown"),
     total("Estimated size", size(isKnown ? sum(shards.map((shard) => placement.sizes?.[shard.id])) : null)));
 }
 
-const finding = ({ severity, reason, remedy, page }) =>
-  html("li", {},
+/** A cluster on loopback is not a deployment. Of any other, the gateway cannot tell, so the reader chooses. */
+function findingsWithRemedy(findings, isLocal) {
+  const [{ severity, remedy, page }] = findings;
+  const [steps, deploymentSteps] = remedy.split(BEFORE_DEPLOYMENT_STEPS);
+  const hasChoice = deploymentSteps && !isLocal;
+  return html("li", {},
     badge(severity, capitalize(severity)),
-    html("p", { class: "reason" }, sentence(reason)),
+    html("div", {}, findings.map(({ reason }) => html("p", { class: "reason" }, sentence(reason)))),
     html("div", {},
-      remedy.split(BEFORE_DEPLOYMENT_STEPS).map((steps) => html("p", { class: "remedy" }, sentence(steps))),
+      html("p", { class: "remedy" }, sentence(steps)),
+      hasChoice && html("button", { class: "link", "data-item": `deployment ${findings[0].reason}` },
+        `${expanded.deployment ? "Hide" : "Show"} the steps for shardraft deploy`),
+      hasChoice && expanded.deployment && html("p", { class: "remedy" }, sentence(deploymentSteps)),
       page && html("p", {}, "Procedure: ", html("code", {}, page))));
+}
 
-onActivate("health", () => {
-  showsAll = !showsAll;
+onActivate("health", (item) => {
+  const [name] = item.split(" ");
+  expanded[name] = !expanded[name];
   renderHealth(...latest);
 });

@@ -75,7 +75,7 @@ const busy = (value) => [
 
 function stateOf(host, placement) {
   if (!host.is_reachable) return badge("unavailable", "Unreachable");
-  if (host.is_ready === false) return badge("degraded", "Not ready");
+  if (!host.is_ready) return badge("degraded", "Not ready");
   if (placement.draining?.includes(host.id)) return badge("moving", "Draining");
   if (placement.in_maintenance?.includes(host.id)) return badge("moving", "Maintenance");
   if (host.slowness?.length) return host.slowness.map((code) => badge("warning", SLOWNESS[code]));

@@ -1,16 +1,17 @@
 // The read-only key browser. It uses the public API, so roles and prefixes apply as they do there.
 
-import { Poller, getJson } from "./api.js";
+import { Poller } from "./api.js";
 import { bytesOf, percentEncode } from "./bytes.js";
 import { ChangeFeed } from "./changes.js";
-import { byId, empty, html, notice, onActivate, render, table } from "./dom.js";
+import { byId, empty, html, onActivate, render, table } from "./dom.js";
 import { breadcrumbs, folderLink, loadFolder, nameInFolder } from "./folders.js";
-import { byteLength, bytesAsText, duration, indentedJson, size } from "./format.js";
+import { byteLength, bytesAsText, duration, size } from "./format.js";
+import { getKeys, loadCurrentOrStale, staleNotice } from "./reads.js";
+import { openValue } from "./value.js";
 
 const PAGE_KEYS = 50;
 const PREVIEW_LENGTH_MAX = 120;
 const BINARY_PREVIEW_BYTES_MAX = 8;
-const VALUE_LENGTH_MAX = 65536;
 // A folder can take many scans to list. So a page is reloaded only after a pause of this many times its load time.
 const RELOAD_PAUSE_FACTOR = 10;
 const POLL_SECONDS_MIN = 5;
@@ -42,19 +43,22 @@ export function openKeys(selection) {
 }
 
 function openPage() {
-  history.replaceState({ cursors }, ""); // The browser's Back and Forward then return to this page of the list.
+  // The browser's Back and Forward then return to this page of the list.
+  history.replaceState({ ...history.state, cursors }, "");
   const loadPage = (isSearch ? loadSearch : loadFolder).bind(null, prefix, PAGE_KEYS, cursors.at(-1));
   let lastPage;
   list?.stop();
   // It polls as well, because a watch does not report a renewed TTL.
   list = new Poller({
-    load: async () => (lastPage = withPollPause(await load(loadPage), lastPage)),
+    load: async () => (lastPage = withPollPause(await loadCurrentOrStale(loadPage), lastPage)),
     pauseSeconds: (page) => page.pauseSeconds,
     staleSeconds: (page) => Math.max(STALE_SECONDS_MIN, 2 * page.pauseSeconds),
-    onUpdate: renderList,
+    onUpdate: () => (isPastLastKey(list.data) && cursors.pop() ? openPage() : renderList()),
   });
   renderList();
 }
+
+const isPastLastKey = (page) => page?.items.length === 0 && !page.cursor;
 
 /** Only two slow listings in a row lengthen the pause, because a single one may have waited for an election. */
 function withPollPause(page, lastPage) {
@@ -63,27 +67,14 @@ function withPollPause(page, lastPage) {
 }
 
 const loadSearch = (searched, limit, cursor, options) =>
-  getJson(`../v1/kv?prefix=${percentEncode(searched)}&limit=${limit}&${options}${cursor ? `&cursor=${cursor}` : ""}`);
-
-async function load(loadPage) {
-  const startedAt = Date.now();
-  let page;
-  try {
-    page = await loadPage("timeout=3");
-  } catch (error) {
-    if (error.status !== 503) throw error;
-    page = { ...(await loadPage("timeout=3&policy=stale")), staleReason: error.message };
-  }
-  return { ...page, loadSeconds: (Date.now() - startedAt) / 1000 };
-}
+  getKeys(`../v1/kv?prefix=${percentEncode(searched)}&limit=${limit}&${options}${cursor ? `&cursor=${cursor}` : ""}`);
 
 function renderList() {
   const { data } = list;
   byId("keys-previous").ariaDisabled = !cursors.length;
   byId("keys-next").ariaDisabled = !data?.cursor;
   render("key-page", `Page ${cursors.length + 1}`);
-  render("key-notice", list.warning, data?.staleReason &&
-    notice(html("strong", {}, "These values are of unknown age. "), `A current read failed: ${data.staleReason}.`));
+  render("key-notice", list.warning, staleNotice(data, "These values are of unknown age."));
   if (!data) return render("key-list", !list.error && empty("Loading…"));
   if (!data.items.length) return render("key-list", empty(prefix ? "No keys have this prefix." : "There are no keys."));
   const columns = { Key: "data", Value: "data", Size: "number", Revision: "number", TTL: "number" };
@@ -95,12 +86,10 @@ function cellsOf(item) {
   const name = isSearch ? bytesAsText(item, "key") : nameInFolder(key, prefix);
   const withoutValue = (link, note) => [link, html("em", { class: "note" }, note), "", "", ""];
   if (item.isFolder) return withoutValue(folderLink(key, html("strong", {}, name)), "folder");
-  if (!("revision" in item)) {
-    const search = html("a", { href: `#/keys?prefix=${percentEncode(key)}`, "data-item": percentEncode(key) }, name);
-    return withoutValue(search, "not loaded: select the key");
-  }
+  const button = html("button", { class: "link", "data-item": percentEncode(key) }, name);
+  if (!("revision" in item)) return withoutValue(button, "not loaded: select the key");
   return [
-    html("button", { class: "link", "data-item": percentEncode(key) }, name),
+    button,
     bytesAsText(item, "value", isBinary(item) ? BINARY_PREVIEW_BYTES_MAX : PREVIEW_LENGTH_MAX) ||
       html("em", { class: "note" }, "empty"),
     size(byteLength(item, "value")),
@@ -111,18 +100,7 @@ function cellsOf(item) {
 
 const isBinary = (item) => !("value" in item) || item.value.slice(0, PREVIEW_LENGTH_MAX).includes("\0");
 
-onActivate("key-list", (key) => {
-  const item = list.data.items.find((each) => percentEncode(bytesOf(each, "key")) === key);
-  const indented = item.value?.length <= VALUE_LENGTH_MAX && indentedJson(item.value);
-  const shown = indented ? { value: indented } : item;
-  render("value-title", bytesAsText(item, "key"));
-  render("value",
-    html("p", { class: "note padded" }, `Revision ${item.revision} · ${size(byteLength(item, "value"))} · `,
-      indented && "JSON, indented for reading · ",
-      html("a", { href: `../v1/kv/?key=${key}`, download: "value" }, "Download the current value")),
-    html("pre", { class: "data padded" }, bytesAsText(shown, "value", indented ? Infinity : VALUE_LENGTH_MAX, { multiline: true })));
-  byId("value-dialog").showModal();
-});
+onActivate("key-list", openValue);
 byId("keys-previous").addEventListener("click", () => {
   if (cursors.pop()) openPage();
 });

@@ -15,6 +15,7 @@ import { openKeys } from "./keys.js";
 import { openLocks } from "./locks.js";
 import { renderPlanner } from "./planner.js";
 import { renderTree } from "./tree.js";
+import { hashWithoutKey, showValueOfUrl } from "./value.js";
 import "./theme.js";
 
 const BACKGROUND_PAUSE_SECONDS = 15;
@@ -22,6 +23,7 @@ const OVERVIEW = [renderCharts, renderCopies, renderHosts, renderEvents, renderG
 const LISTS = new Map([["keys", openKeys], ["locks", openLocks]]);
 let view = null;
 let closeList = null;
+let shownHash = null;
 
 const cluster = new Poller({
   load: () => getJson("api/cluster").then(withMergedHistory),
@@ -53,7 +55,8 @@ function renderStatus() {
 
 function navigate() {
   if (!cluster.data) return renderStatus();
-  const [, name, query] = location.hash.match(/^#\/(\w+)(.*)/) ?? [];
+  shownHash = hashWithoutKey();
+  const [, name, query] = shownHash.match(/^#\/(\w+)(.*)/) ?? [];
   view = LISTS.has(name) ? name : "overview";
   for (const each of document.querySelectorAll(".view")) each.hidden = each.id !== view;
   for (const link of document.querySelectorAll("nav a")) link.ariaCurrent = link.hash === `#/${view}` ? "page" : null;
@@ -68,6 +71,7 @@ function navigate() {
     closeList = LISTS.get(view)({ prefix, viewerPrefix, isSearch: searched !== undefined });
   }
   renderCluster();
+  showValueOfUrl();
 }
 
 for (const name of LISTS.keys()) {
@@ -77,7 +81,8 @@ for (const name of LISTS.keys()) {
     navigate();
   });
 }
-addEventListener("hashchange", navigate);
+// The list stays as it is while the dialog of a value opens or closes, and so keeps its focus.
+addEventListener("hashchange", () => (hashWithoutKey() === shownHash ? showValueOfUrl() : navigate()));
 addEventListener("resize", renderCluster);
 document.addEventListener("visibilitychange", () => {
   cluster.refresh();
