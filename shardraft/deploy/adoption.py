@@ -237,7 +237,7 @@ def _warnings(directory: Path, description: Description, services: Sequence[_Ser
     for path in sorted({service.value("HTTP_TOKENS") for service in services} - {""}):
         yield (
             f"the access tokens in {path} are only on the machines: copy that file to {directory / TOKENS} before you "
-            "run shardraft deploy update --tokens, or an empty file will replace it"
+            "run shardraft deploy update --tokens"
         ) + ("" if Path(path) == CONFIG_DIR / TOKENS else f". Then also change that path to {CONFIG_DIR / TOKENS}")
     for host in description.retired_ids:
         yield (

@@ -11,32 +11,35 @@ from typing import Final
 
 from shardraft.errors import StorageError
 from shardraft.platform.durable import replace_file
-from shardraft.types import HostId
-from shardraft.wire.hello import Hello
 
 MARKER_NAME: Final = "former-cluster"
+"""The file in the data directory. It contains the address of the host that has called."""
 
 
-def mark_stopped(data_dir: Path, host: HostId, hello: Hello) -> StorageError:
-    """Record that the sender of ``hello`` belongs to the former cluster. Returns the error with which to exit."""
-    reason = (
-        f"host {host} founded a new cluster on an empty data directory, but host {hello.host} of its former cluster "
-        "still runs, so it serves no longer. No data was changed. To keep the former cluster, start this host on its "
-        f"former directory, or on an empty one with --rejoin-if-empty and --join {hello.endpoint} instead of --peer. "
-        f"To keep the new cluster, stop all hosts of the former one, delete the file {MARKER_NAME} in the data "
-        "directory, and start this host again. To keep the data of both, see docs/reference/founding.md"
-    )
+def mark_stopped(data_dir: Path, caller: str) -> StorageError:
+    """Record the address of a host of the former cluster. Returns the error with which to exit."""
+    path = data_dir / MARKER_NAME
     try:
-        replace_file(data_dir / MARKER_NAME, reason.encode())
+        replace_file(path, caller.encode())
     except OSError as error:
-        return StorageError(f"{reason} ({data_dir / MARKER_NAME} cannot be written: {error.strerror})")
-    return StorageError(reason)
+        return StorageError(f"{path} cannot be written ({error.strerror}), and {_error(data_dir, caller)}")
+    return _error(data_dir, caller)
 
 
 def check_not_stopped(data_dir: Path) -> None:
-    """Raise ``StorageError``, with the recorded advice, if ``mark_stopped`` has marked the directory."""
+    """Raise ``StorageError`` if ``mark_stopped`` has marked the directory."""
     try:
-        reason = (data_dir / MARKER_NAME).read_text(encoding="utf-8", errors="replace")
+        caller = (data_dir / MARKER_NAME).read_text(encoding="utf-8", errors="replace")
     except OSError:
         return  # If the directory is unreadable, opening it reports that.
-    raise StorageError(f"{data_dir}: {reason}")
+    raise _error(data_dir, caller)
+
+
+def _error(data_dir: Path, caller: str) -> StorageError:
+    return StorageError(
+        f"this host founded a new cluster because its data directory was empty, and has stopped because the host at "
+        f"{caller} of its former cluster has called it. No data was changed. To keep the former cluster, "
+        f"start this host on its former directory, or on an empty one with --rejoin-if-empty and --join {caller} "
+        f"instead of --peer. To keep the new cluster, stop all hosts of the former one, delete {data_dir}/{MARKER_NAME}"
+        ", and start this host again. To keep the data of both, see docs/reference/founding.md"
+    )

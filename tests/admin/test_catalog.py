@@ -10,7 +10,7 @@ from docs.tools.finding_reference import EXAMPLE_VALUES
 from shardraft.admin.health.causes import Cause
 from shardraft.admin.health.codes import CODES
 from shardraft.admin.health.verdict import health_of
-from shardraft.admin.view import Unreachable, level_in_words, view_of
+from shardraft.admin.view import Unreachable, view_of
 from shardraft.cli.main import group
 from shardraft.requests import Readiness
 from shardraft.requests.admin import LevelStatus
@@ -99,15 +99,19 @@ def test_a_host_that_answers_for_another_cluster_is_never_to_be_replaced(machine
         assert not re.search("replace|remove|drain|recover", finding.remedy)
 
 
-def test_a_founder_that_has_not_started_is_named_and_rolled_out_alone():
-    view, level = view_on("abc", down=(3,)), LevelStatus(known=5, awaited=(3,), unstarted_founders=(3,))
-    view = view_of([attrs.evolve(each, level=level) for each in view.hosts], view.shard_map, view.unreachable)
-    unreachable, missing = health_of(view).findings
+def test_a_founder_that_has_not_started_is_named_only_while_the_others_have_no_data():
+    view, level = view_on("abc", down=(3,)), LevelStatus(unstarted_founders=(3,))
+    with_data = [attrs.evolve(each, level=level) for each in view.hosts]
+    assert "founder" not in str(health_of(view_of(with_data, view.shard_map, view.unreachable)))
+    blank = {"term": 0, "leader": 0, "commit_index": 0, "applied_index": 0}
+    empty = [
+        attrs.evolve(host, shards=tuple(attrs.evolve(each, **blank) for each in host.shards)) for host in with_data
+    ]
+    findings = {each.code: each for each in health_of(view_of(empty, view.shard_map, view.unreachable)).findings}
+    unreachable = findings["host-unreachable"]
     assert "founder 3 has not started" in unreachable.reason
-    assert unreachable.remedy == missing.remedy
-    assert missing.remedy.startswith("start host 3 with the same peers")
-    assert "`shardraft deploy rollout prod c --wheel WHEEL`" in missing.remedy
-    assert "host 3 is a founder that has not started" in level_in_words(view.level)
+    assert unreachable.remedy.startswith("start host 3 with the same peers")
+    assert "`shardraft deploy rollout prod c --wheel WHEEL`" in unreachable.remedy
 
 
 def test_founding_is_mentioned_only_if_every_process_answers_and_is_empty():

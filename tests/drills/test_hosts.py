@@ -144,10 +144,15 @@ def test_one_of_two_clusters_is_kept(site, kept):
     site.found()
     site.run("transfer", "--shard=1", "--to=3")
     site.kill(3)
+    volume = site.processes[3].data_dir
+    unmounted = volume.rename(site.directory / "unmounted")
     site.erase(1, 2)
     old_writes, site.acknowledged = site.acknowledged, {}
-    site.start(1, 2)
+    site.start(1, 2, 3)
     site.write(prefix=b"new/")
+    site.await_healthy()
+    site.erase(3)
+    unmounted.rename(volume)
     site.start(3)
     site.endpoints = site.endpoints[2:] if kept == "old" else site.endpoints[:2]
     site.reported("founding-conflict", "decide which cluster to keep; see docs/troubleshooting/disks.md")
@@ -159,6 +164,7 @@ def test_one_of_two_clusters_is_kept(site, kept):
         site.run("recover", "--lost=1,2")
     else:
         site.erase(3)
+        site.processes[3].more_arguments = ("--rejoin-if-empty",)
         site.start(3)
     site.cleared("founding-conflict")
 
@@ -183,7 +189,7 @@ def test_the_network_of_the_client_is_repaired(site, monkeypatch):
 
 @pytest.mark.nightly
 @drill("host-unreachable")
-def test_the_cluster_that_a_longer_list_of_peers_has_founded_is_discarded(site):
+def test_hosts_with_a_longer_list_of_peers_found_nothing_and_join_instead(site):
     site.found(machines=(1,))
     first = site.endpoints[0]
     site.kill(1)
@@ -204,7 +210,7 @@ def test_the_cluster_that_a_longer_list_of_peers_has_founded_is_discarded(site):
 @pytest.mark.nightly
 @drill("strict-probe-failed")
 def test_two_empty_founders_name_the_host_that_they_wait_for(site):
-    site.prepare("--rejoin-if-empty")
+    site.prepare()
     site.start(1, 2)
     site.reported("strict-probe-failed", "start or reconnect the hosts that it waits for")
     waits = re.compile("is empty: .*start or check these hosts: 3")

@@ -19,9 +19,10 @@ from shardraft.requests import (
     WriteReply,
     WriteRequest,
 )
+from shardraft.shards.founding import Directory, PeerIdentity
 from shardraft.types import HostId, ShardId
 from shardraft.wire.client import CapnpBatchCodec
-from shardraft.wire.hello import decode_hello_reply
+from shardraft.wire.hello import Hello, Role, decode_hello_reply
 from tests.eventually import eventually
 from tests.process.cluster import READY_SECONDS_MAX, ProcessCluster, process_cluster
 from tests.process.wire_client import WireClient
@@ -85,6 +86,13 @@ def refused(reply: ClientReply, request_id: int) -> ShardraftError:
     assert isinstance(reply, ErrorReply), reply
     assert reply.request_id == request_id
     return reply.error
+
+
+def identity_of(cluster: ProcessCluster, host: HostId) -> PeerIdentity:
+    """Return the identity that ``host`` presents, which it reveals in its answer to an empty host's probe."""
+    probe = Hello(role=Role.PEER, host=99, is_probe=True, identity=PeerIdentity(directory=Directory(1)))
+    with WireClient(cluster.endpoints[host]) as client:
+        return client.send_hello(probe).identity
 
 
 def hello_refusal(client: WireClient) -> tuple[ErrorCode, str]:

@@ -11,21 +11,14 @@ from shardraft_router.runtime.dialing import Destinations
 from tests.eventually import eventually
 from tests.process.cluster import ProcessCluster, process_cluster
 from tests.process.test_growing import QUICK, SECONDS_MAX, Operator
-from tests.upgrade import released
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("commit", [None, *[commit for commit, level in released.LEVELS.items() if level == 2]])
-def test_a_quorum_is_reported_lost_only_once_the_reachable_host_has_lost_it(commit, tmp_path, capsys, monkeypatch):
-    if commit is not None:  # Hosts of version 0.2.0 do not report their links.
-        if reason := released.unpack(tmp_path / "old", commit):
-            pytest.skip(reason)
-        monkeypatch.setenv("PYTHONPATH", f"{tmp_path}/old:{tmp_path}/old/router")
-        monkeypatch.setenv("PYTHONSAFEPATH", "1")
+def test_a_quorum_is_reported_lost_only_once_the_reachable_host_has_lost_it(tmp_path, capsys, monkeypatch):
     with process_cluster(tmp_path, shards=3) as cluster:
-        eventually(lambda: bool(cluster.status(3).peers) == (commit is None))
+        eventually(lambda: cluster.status(3).peers)
         reachable, destination_of = str(cluster.endpoints[3]), Destinations.of
 
         def only_host_3(self, endpoint):
@@ -53,7 +46,7 @@ def test_a_quorum_is_reported_lost_only_once_the_reachable_host_has_lost_it(comm
         assert "--lost 1,2" in output("recover")[1]
 
 
-def test_a_founder_that_has_never_started_is_not_said_to_be_in_contact(tmp_path, capsys):
+def test_a_host_that_has_not_connected_since_the_start_is_not_said_to_be_in_contact(tmp_path, capsys):
     cluster = ProcessCluster(tmp_path, hosts=3, shards=1, learners=None, limits="", data_dirs=None)
 
     def links_to_host_3():
@@ -61,6 +54,9 @@ def test_a_founder_that_has_never_started_is_not_said_to_be_in_contact(tmp_path,
         return [peer.is_running for reply in replies if reply for peer in reply.peers if peer.host == 3]
 
     try:
+        cluster.start()
+        cluster.wait_until_ready()
+        cluster.destroy()
         cluster.start(1, 2)
         eventually(lambda: links_to_host_3() == [False, False], within_seconds=SECONDS_MAX)
         assert run(["health", "--endpoint", str(cluster.endpoints[1])]) != 0

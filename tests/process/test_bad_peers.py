@@ -18,7 +18,7 @@ from shardraft.wire.client import encode_request
 from shardraft.wire.hello import Hello, Role
 from shardraft.wire.peer import decode_link_frame, encode_link_frame, encode_peer_frame
 from tests.eventually import eventually
-from tests.process.attack import KEY, SHARD, batch, cluster_to_attack, others_unharmed, write
+from tests.process.attack import KEY, SHARD, batch, cluster_to_attack, identity_of, others_unharmed, write
 from tests.process.cluster import ProcessCluster
 from tests.process.wire_client import WireClient
 
@@ -68,6 +68,7 @@ def impostor(attacked: ProcessCluster) -> Iterator[Impostor]:
     with others_unharmed(attacked, target), WireClient(attacked.endpoints[target]) as client:
         hello = Hello(role=Role.PEER, host=host, incarnation=shown.incarnation, boot_nonce=shown.boot_nonce)
         hello, term = attrs.evolve(hello, cluster_id=shown.cluster_id), attacked.shard_status(leader, SHARD).term
+        hello = attrs.evolve(hello, identity=identity_of(attacked, host))
         assert client.send_hello(hello).error is None
         yield Impostor(client, target, host, term, hello)
 
@@ -129,7 +130,7 @@ def test_a_peer_that_sends_an_undecodable_frame_is_disconnected(impostor: Impost
 def child(attacked: ProcessCluster) -> Iterator[WireClient]:
     """A connection to host 2 that was admitted as a new learner."""
     with others_unharmed(attacked, 2), WireClient(attacked.endpoints[2]) as client:
-        assert client.send_hello(Hello(role=Role.LEARNER, host=999)).error is None
+        assert client.send_hello(Hello(role=Role.LEARNER, host=999, identity=identity_of(attacked, 1))).error is None
         assert isinstance(decode_link_frame(client.frame())[0], LevelNotice), "a parent says first how far it is"
         yield client
 

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+import attrs
 import pytest
 
 from shardraft.errors import ErrorCode
-from shardraft.levels import FEATURE_LEVEL
+from shardraft.levels import CLIENT_LEVEL_MIN, FEATURE_LEVEL
 from shardraft.types import HostId
 from shardraft.wire.hello import Hello, Role, encode_hello
 from tests.eventually import eventually
-from tests.process.attack import hello_refusal, others_unharmed
+from tests.process.attack import hello_refusal, identity_of, others_unharmed
 from tests.process.cluster import ProcessCluster
 from tests.process.wire_client import WireClient
 
@@ -100,9 +101,9 @@ def test_a_truncated_hello_closes_the_connection(stranger: WireClient) -> None:
     ],
 )
 def test_a_hello_with_a_wrong_version_cluster_identity_or_address_is_rejected(
-    stranger: WireClient, hello: Hello, code: ErrorCode, text: str
+    attacked: ProcessCluster, stranger: WireClient, hello: Hello, code: ErrorCode, text: str
 ) -> None:
-    stranger.send(encode_hello(hello))
+    stranger.send(encode_hello(attrs.evolve(hello, identity=identity_of(attacked, 2))))
     refused_as, because = hello_refusal(stranger)
     assert refused_as is code
     assert text in because
@@ -122,9 +123,12 @@ def test_a_peer_or_learner_below_the_feature_level_in_use_is_rejected(
         )
 
 
-def test_a_client_is_admitted_regardless_of_its_feature_level(attacked: ProcessCluster) -> None:
+def test_a_client_needs_only_the_lowest_level_of_clients(attacked: ProcessCluster) -> None:
     with WireClient(attacked.endpoints[HOST]) as client:
-        assert client.send_hello(Hello(role=Role.CLIENT, feature_level=0)).error is None
+        assert client.send_hello(Hello(role=Role.CLIENT, feature_level=CLIENT_LEVEL_MIN)).error is None
+    with WireClient(attacked.endpoints[HOST]) as client:
+        error = client.send_hello(Hello(role=Role.CLIENT, feature_level=CLIENT_LEVEL_MIN - 1)).error
+        assert "too old for this cluster: upgrade shardraft" in error.text
 
 
 def test_connections_above_the_limit_are_rejected(attacked: ProcessCluster) -> None:

@@ -78,6 +78,7 @@ def test_the_founder_rejoins_the_former_cluster_and_the_writes_of_both_are_kept(
 
 def test_the_founder_returns_to_its_former_directory(cluster, tmp_path):
     assert "on its former directory" in advice_of(cluster)
+    assert f"delete {cluster.processes[1].data_dir}/" in advice_of(cluster)
     shutil.rmtree(cluster.processes[1].data_dir)
     (tmp_path / "former").rename(cluster.processes[1].data_dir)
     start_founder(cluster)
@@ -88,7 +89,8 @@ def test_the_founder_returns_to_its_former_directory(cluster, tmp_path):
 def test_the_new_cluster_is_kept_with_what_it_has_acknowledged(cluster):
     cluster.destroy()
     assert start_founder(cluster).exit_code() == 1, "the former hosts may be down only for a moment"
-    assert f"delete the file {MARKER_NAME} in the data directory" in advice_of(cluster)
-    (cluster.processes[1].data_dir / MARKER_NAME).unlink()
+    marker = cluster.processes[1].data_dir / MARKER_NAME
+    assert f"delete {marker}," in advice_of(cluster)
+    marker.unlink()
     start_founder(cluster)
     assert (get(cluster.voter_endpoints[0], "new"), get(cluster.voter_endpoints[0], "former")) == (b"paid", None)

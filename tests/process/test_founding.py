@@ -308,7 +308,7 @@ def test_health_names_the_founder_that_has_not_started(cluster, is_gone):
     findings = printed_findings(cluster.endpoints[1])
     finding = reported(findings, "host-unreachable", remedy="start host 3 with the same peers")
     assert "founder 3 has not started" in finding.reason
-    assert not any("shardraft recover" in each.remedy for each in findings())
+    assert [each for each in findings() if "shardraft recover" in each.remedy] == []
     if is_gone:
         cluster.destroy()
         for host in (1, 2):

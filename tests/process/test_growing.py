@@ -21,7 +21,7 @@ from shardraft.levels import FEATURE_LEVEL
 from shardraft.types import HostId
 from tests.eventually import eventually
 from tests.process.cluster import ProcessCluster, free_endpoint, process_cluster
-from tests.process.server_process import ServerProcess
+from tests.process.server_process import ServerProcess, environment_of, python_of
 from tests.upgrade import load, released
 
 pytestmark = pytest.mark.slow
@@ -45,6 +45,11 @@ class Operator:
         output = self._capsys.readouterr()
         assert found == code, output
         return output.err if code else output.out
+
+    def put_with_release(self, source_tree: Path, key: str, value: str) -> None:
+        """Write with the command of an earlier version, whose hosts this version's client refuses."""
+        command = [*python_of(source_tree), "-m", "shardraft", "put", key, value, *self.target]
+        subprocess.run(command, env=environment_of(source_tree), check=True, capture_output=True)
 
     def add_host(self, host: HostId) -> None:
         cluster = self._cluster
@@ -167,7 +172,7 @@ def _restore_sigint() -> None:
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
-def test_five_hosts_of_the_last_release_keep_five_voters(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_five_hosts_of_the_oldest_release_keep_five_voters(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     if why_not := released.unpack(tmp_path / "released"):
         pytest.skip(why_not)
     cluster = ProcessCluster(tmp_path, hosts=5, shards=5)
@@ -176,12 +181,10 @@ def test_five_hosts_of_the_last_release_keep_five_voters(tmp_path: Path, capsys:
         for process in cluster.processes.values():
             process.source_tree = tmp_path / "released"
         cluster.start()
-        cluster.wait_until_ready()
-        operator.run_command("put colour blue")
-        assert "upgrade" in operator.run_command("plan", code=1)
+        operator.put_with_release(tmp_path / "released", "colour", "blue")
+        cluster.destroy()
         (tmp_path / "limits.toml").write_text(QUICK)
         for process in cluster.processes.values():
-            process.kill()
             process.source_tree = None
             process.start()
         operator.wait_for_level()

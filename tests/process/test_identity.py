@@ -72,10 +72,16 @@ def test_one_emptied_host_rejoins_and_two_do_not_erase_the_third(tmp_path, capsy
             assert [shard.membership.replica_on(3) for shard in cluster.shard_map().shards] == [4, 4]
 
             cluster.processes[3].kill()
+            # A second cluster needs all founders empty. The volume of host 3 is only unmounted meanwhile.
+            volume = cluster.processes[3].data_dir
+            unmounted = volume.rename(tmp_path / "unmounted")
             empty(cluster, 1, 2)
-            cluster.start(1, 2)
+            cluster.start(1, 2, 3)
             with open_router(first, timeout_seconds=30) as new:
                 new.put(b"new", b"1")
+                eventually(lambda: all(not readiness(cluster, host).strict_reason for host in (1, 2)))
+                empty(cluster, 3)
+                unmounted.rename(volume)
                 foreign = new.admin.backup(BackupFile(tmp_path / "backup"))
                 with pytest.raises(InvalidArgument, match="another cluster"):
                     new.read(b"old", AtLeast(token))

@@ -101,8 +101,7 @@ def test_a_late_founder_does_not_switch_reshaping_on_in_an_upgraded_cluster(tmp_
         for host in (1, 2):
             cluster.processes[host].source_tree = tmp_path / "released"
         cluster.start(1, 2)
-        operator.run_command("put colour blue")
-        assert "need feature level 2" in operator.run_command("reshape --on", code=1)
+        operator.put_with_release(tmp_path / "released", "colour", "blue")
         cluster_id = cluster.shard_map().cluster_id
         for host in (1, 2):
             cluster.processes[host].kill()

@@ -90,13 +90,12 @@ class Linked:
     network: Network
     inbox: Inbox
     listener: trio.SocketListener
-    feature_level: int = 1
 
     async def accepted(self) -> trio.SocketStream:
         """Accept the next connection, complete its handshake, and return the peer's side."""
         theirs = await self.listener.accept()
         await theirs.receive_some()
-        await theirs.send_all(encode_hello_reply(HelloReply(host=PEER, feature_level=self.feature_level)))
+        await theirs.send_all(encode_hello_reply(HelloReply(host=PEER)))
         while PEER not in self.network.peers:
             await trio.lowlevel.checkpoint()
         return theirs
@@ -197,16 +196,6 @@ async def test_a_link_stays_open_while_the_peer_sends_keepalives(linked: Linked)
     await theirs.aclose()
 
 
-async def test_a_peer_at_feature_level_0_need_not_send_keepalives(linked: Linked) -> None:
-    linked.feature_level = 0
-    theirs = await linked.accepted()
-    connection = linked.network.peers[PEER]
-    linked.send_and_poll(10 * POLLS)
-    await trio.testing.wait_all_tasks_blocked()
-    assert linked.network.peers[PEER] is connection
-    await theirs.aclose()
-
-
 @pytest.mark.linux
 async def test_a_keepalive_does_not_wake_the_loop_but_a_close_does(linked: Linked) -> None:
     theirs = await linked.accepted()
@@ -270,6 +259,7 @@ class StubHost:
 
     config = HostConfig()
     fencing = SimpleNamespace()
+    tier = 0
 
     class addresses:
         @staticmethod
@@ -277,24 +267,24 @@ class StubHost:
             return False
 
 
-async def test_keepalives_need_level_1_and_a_new_peer_connection_closes_the_previous_one() -> None:
+async def test_a_new_peer_connection_closes_the_previous_one() -> None:
     inbox = Inbox(100)
     identity = Identity(b"c" * 16, 1, 1, 1)
     book = cast(PeerBook, SimpleNamespace(incarnations=SimpleNamespace(is_fenced=lambda host: False)))
     connections = Connections(cast(Host, StubHost()), identity, book, inbox, Network(), NO_CHECKS, member(1))
     async with trio.open_nursery() as nursery:
 
-        async def speak_as(feature_level: int) -> trio.abc.HalfCloseableStream:
+        async def speak() -> trio.abc.HalfCloseableStream:
             ours, theirs = trio.testing.memory_stream_pair()
-            hello = Hello(role=Role.PEER, host=PEER, feature_level=feature_level)
+            hello = Hello(role=Role.PEER, host=PEER)
             nursery.start_soon(connection_over(ours).run, partial(connections.serve, hello=hello))
             await theirs.send_all(encode_peer_frame(MESSAGES))
             await trio.testing.wait_all_tasks_blocked()
             return theirs
 
-        old, new = await speak_as(0), await speak_as(1)
+        old, new = await speak(), await speak()
         assert bytes(await new.receive_some()) == KEEPALIVE_FRAME
-        assert await read_to_end(old) == b""
+        assert await read_to_end(old) == KEEPALIVE_FRAME
         await old.aclose()
         await new.aclose()
     events = [type(event) for event in inbox.arrivals.take(100)]
@@ -316,8 +306,9 @@ async def test_the_close_of_a_client_does_not_overtake_its_requests(tmp_path: Pa
 
 
 async def test_a_learner_is_rejected_in_the_handshake_if_the_parent_has_no_capacity(tmp_path: Path) -> None:
-    inbox, feed = Inbox(100), Feed(1, Limits(children_max=1), heartbeat_ms=50)
-    feed.handle_hello(1, ChildHello(50, "fifty:1", ()))
+    inbox, feed = Inbox(100), Feed(1, Limits(children_max=1, guests_max=1), heartbeat_ms=50)
+    for number, child in enumerate((50, 52), 1):
+        feed.handle_hello(number, ChildHello(child, f"learner-{child}:1", ()))
 
     class Full:
         class addresses:
@@ -338,9 +329,12 @@ async def test_a_learner_is_rejected_in_the_handshake_if_the_parent_has_no_capac
 
     identity = Identity(b"c" * 16, 1, 1, 1)
     connections = Connections(cast(Host, Full()), identity, PeerBook(tmp_path), inbox, Network(), NO_CHECKS, member(1))
-    assert connections.admit(Hello(role=Role.LEARNER, host=50)).host == 1
+    hello = Hello(role=Role.LEARNER, host=50, identity=member(50).present_to(1))
+    assert connections.admit(hello).host == 1
     with pytest.raises(ProtocolError, match="no capacity for learner 51"):
-        connections.admit(Hello(role=Role.LEARNER, host=51, feature_level=0))
+        connections.admit(attrs.evolve(hello, host=51))
+    with pytest.raises(ProtocolError, match="host 50 has presented no identity"):
+        connections.admit(attrs.evolve(hello, identity=None))
     inbox.close()
 
 
