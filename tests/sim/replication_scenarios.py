@@ -9,7 +9,7 @@ from tests.sim.cluster import Cluster
 
 
 def a_probe_ends_before_a_divergent_tail(seed):
-    """Current leaders probe where the logs may diverge, but leaders of 0.1.0 also probe at the start of the log."""
+    """A follower must not rely on where the leader probes, so this leader probes at the start of the log."""
     cluster = Cluster(seed=seed, config=HostConfig(raft=RaftConfig(append_entries_max=2)))
     for number in range(4):
         cluster.write(b"key", b"%d" % number)

@@ -16,7 +16,7 @@ def test_no_read_misses_what_was_committed_before_its_replica_existed(name):
     SCENARIOS[name](1)
 
 
-@pytest.mark.parametrize("has_marks", [True, False], ids=["this version", "earlier version"])
+@pytest.mark.parametrize("has_marks", [True, False], ids=["with marks", "old directory"])
 def test_a_learner_that_was_ready_serves_after_a_restart_without_a_parent(has_marks):
     cluster = cluster_before_its_learners()
     learner = cluster.learners()[0]

@@ -55,6 +55,4 @@ def test_faults_of_the_read_tree_combine_with_other_flags(flags):
 
 @pytest.mark.seeds
 def test_leader_placement_is_checked_after_a_late_transfer_to_the_preferred_replica():
-    assert (
-        "lose host" in simulate(SimulationOptions(seed=30, planner=True, upgrades=True, upgrade_from=0)).faults_by_kind
-    )
+    assert "lose host" in simulate(SimulationOptions(seed=30, planner=True, upgrades=True)).faults_by_kind

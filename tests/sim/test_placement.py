@@ -183,11 +183,10 @@ def test_a_changed_label_replaces_the_stored_one():
     assert (label.domain, label.leader_priority) == ("", 1)
 
 
-def test_labels_are_not_pushed_again_and_again_to_a_version_that_drops_them():
+def test_a_host_whose_map_lacks_the_labels_is_behind():
     world = grown(spares=0, shards=1)
     first, second, third = (host_report(world, host) for host in (1, 2, 3))
-    bare = attrs.evolve(first.shard_map, labels=())
-    reports = [first, attrs.evolve(second, shard_map=bare), attrs.evolve(third, shard_map=bare, leader_priority=None)]
+    reports = [first, attrs.evolve(second, shard_map=attrs.evolve(first.shard_map, labels=())), third]
     assert Coordinator(1, first.config).decide(reports, 0).behind == (2,)
 
 

@@ -176,7 +176,7 @@ def test_leaders_with_leases_answer_every_list():
 def test_voters_are_tried_ever_more_rarely_while_all_are_slower():
     cluster = cluster_with_keys(config=HostConfig(raft=RaftConfig(lease_ms=400)))
     lister = Lister(cluster)
-    for link in lister.core._links.voter_links():  # Hosts of 0.8.0 do not announce their leases.
+    for link in lister.core._links.voter_links():  # Otherwise the router would not try the voters at all.
         link.map_reply = attrs.evolve(link.map_reply, uses_leases=False)
     for host in LEADERS:
         delay(cluster, host % 3 + 1, host, 10_000)

@@ -151,7 +151,7 @@ def test_a_later_token_is_not_answered_by_a_parent_that_missed_the_split(scene):
     token = scene.client().core.token(CAUSAL, [scene.high])
     assert reader.core.shard_map.epoch == 1
     assert scene.read_with(reader, scene.high, decode_token(token)).values == [b"new"]
-    # Send the request that a router of 0.1.0 would send.
+    # The replica also refuses a request that has only the former epoch and no index.
     keys = [scene.world.shard_map.routing_key(scene.high)]
     reply = scene.ask(scene.far, lambda n: ReadRequest(n, 1, 1, 1000, Consistency.AT_LEAST, keys))
     assert isinstance(reply.error, TooStale | NotYet)
@@ -168,7 +168,7 @@ def test_a_token_for_a_child_covers_what_was_written_to_its_parent(scene):
     assert scene.read_with(reader, scene.high, decode_token(writer.core.token(CAUSAL, [scene.high]))).values == [b"new"]
 
 
-def test_the_empty_token_of_an_old_router_covers_what_was_written_to_the_parent(scene):
+def test_the_empty_token_without_an_epoch_covers_what_was_written_to_the_parent(scene):
     scene.write(scene.high, b"old")
     reader = scene.router()
     reader.core.prefer(scene.process(scene.far).endpoint)
@@ -176,7 +176,7 @@ def test_the_empty_token_of_an_old_router_covers_what_was_written_to_the_parent(
     scene.isolate(scene.far)
     scene.write(scene.high, b"new")
     scene.split(1, MIDDLE)
-    # A router of 0.1.0 has no index for a child that it has not used, and its tokens have no epoch.
+    # A stored token of 0.1.0 has no epoch, and no index for a child that its router had not used.
     assert scene.read_with(reader, scene.high, decode_token(encode_token(b"", {}))).values == [b"new"]
 
 

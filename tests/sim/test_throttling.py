@@ -116,7 +116,7 @@ def test_a_requested_transfer_to_a_throttled_host_is_refused_unless_no_other_vot
 
 def test_a_voter_that_reports_no_timer_delay_gets_no_leadership(monkeypatch):
     cluster = started()
-    monkeypatch.setattr(cluster.process(2), "_detects_throttling", True)  # So it never starts, as in earlier versions.
+    monkeypatch.setattr(cluster.process(2), "_detects_throttling", True)  # So its detection never starts.
     hand_over(cluster, 1)
     assert [len(cluster.host(host).leads()) for host in (1, 2, 3)] == [0, 2, 4]
 

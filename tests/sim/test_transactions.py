@@ -49,7 +49,7 @@ def test_no_anomaly_among_faults(flags):
 @pytest.mark.seeds
 @pytest.mark.parametrize(
     "flags",
-    [{}, {"splits": True}, {"upgrades": True, "upgrade_from": 5}, {"disaster": True}],
+    [{}, {"splits": True}, {"upgrades": True}, {"disaster": True}],
     ids=["alone", "splits", "upgrades", "disaster"],
 )
 def test_new_leaders_inherit_records_in_every_state(flags):
