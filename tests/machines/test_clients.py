@@ -190,6 +190,42 @@ def test_a_warning_is_logged_and_is_also_issued_if_logging_is_not_configured(rou
             write("warned")
 
 
+def test_a_keyword_that_both_do_and_the_command_take_is_refused(router):
+    class Holds:
+        @command
+        def hold(self, call_id="none", timeout_seconds=600):
+            return call_id, timeout_seconds
+
+    with router.machine("holds", Holds) as holds:
+        for arguments, keywords in ((), {"call_id": "a"}), (("a",), {"timeout_seconds": 30}):
+            with pytest.raises(TypeError, match=r"both do\(\) and Holds.hold.*by position"):
+                holds.do(Holds.hold, *arguments, **keywords)
+        assert holds.do(Holds.hold, "a", 30, call_id="b", timeout_seconds=60) == ("a", 30)
+        assert holds.do(Holds.hold) == ("none", 600)
+
+
+def test_emptying_a_bucket_keeps_the_machine_of_that_name(router):
+    photos = router.bucket("stock/")
+    with router.machine("stock", Table) as stock:
+        stock.do(Table.set, 1, 1)
+        photos.put("tea", "tea.jpg")
+        with pytest.raises(InvalidArgument, match="a state machine") as raised:
+            photos.delete_prefix("")
+        assert (photos.get("tea"), stock.do(Table.set, 2, 2)) == (None, 2)
+        router.delete_prefix(str(raised.value).split("'")[1])
+        with pytest.raises(InvalidArgument, match="open it again"):
+            stock.do(Table.set, 3, 3)
+    with router.machine("stock", Table) as stock:
+        assert stock.do(Table.set, 4, 4) == 1
+
+
+def test_a_command_inside_a_transaction_needs_a_call_id(router):
+    with router.machine("beside", Table) as table:
+        with pytest.raises(RuntimeError, match="transact"):
+            router.transact(lambda _: table.do(Table.set, 1, 1))
+        assert router.transact(lambda _: table.do(Table.set, 1, 1, call_id="once")) == 1
+
+
 def test_a_machine_opens_without_a_with_statement(router):
     table = router.machine("global", Table).open()
     with pytest.raises(RuntimeError, match="only once"):

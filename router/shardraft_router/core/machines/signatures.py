@@ -30,6 +30,13 @@ class CommandSignature:
         outer, inner = self._mismatches(len(arguments), tuple(keywords))
         return outer or (inner if inner and not self._decorator_adapts(arguments, keywords) else "")
 
+    def is_omitted(self, name: str, count: int) -> bool:
+        """Returns whether the command has a parameter ``name`` that ``count`` positional arguments do not fill."""
+        parameter = self._inner.parameters.get(name)
+        if parameter is None:
+            return False
+        return parameter.kind is parameter.KEYWORD_ONLY or list(self._inner.parameters).index(name) > count
+
     def _bind(self, count: int, names: tuple[str, ...]) -> tuple[str, str]:
         return _mismatch(self._outer, count, names), _mismatch(self._inner, count, names)
 
