@@ -27,6 +27,13 @@ def router(cluster: testing.BlockingCluster) -> Iterator[Router]:
         yield opened
 
 
+@pytest.fixture
+def rival(cluster: testing.BlockingCluster) -> Iterator[Router]:
+    """A second router, through which the function of a transaction can cause a conflict."""
+    with open_router(cluster.endpoints, timeout_seconds=60) as opened:
+        yield opened
+
+
 @contextmanager
 def paused(cluster: testing.BlockingCluster) -> Iterator[None]:
     """Suspend the cluster's only host with SIGSTOP for the duration of the block."""

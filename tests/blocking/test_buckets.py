@@ -224,7 +224,7 @@ def test_a_bucket_refuses_wrong_arguments(router):
 
 def test_every_error_is_importable_from_both_clients():
     for name, error in vars(errors).items():
-        if isinstance(error, type) and issubclass(error, Exception) and not name.startswith("_"):
+        if isinstance(error, type) and issubclass(error, Exception) and name == error.__name__.lstrip("_"):
             assert getattr(shardraft_router, name) is getattr(blocking, name) is error
 
 

@@ -12,6 +12,7 @@ from contextlib import ExitStack
 import pytest
 
 from shardraft_router.blocking import InvalidArgument, LeaseLost, LockHeld, Unavailable, open_router
+from shardraft_router.lock import _ROUTERS_OF_HELD_LOCKS
 from tests.blocking.test_router import driver_of, run_program
 from tests.eventually import eventually
 
@@ -33,19 +34,19 @@ def test_a_lock_is_acquired_in_one_thread_and_released_in_another(router):
 
 
 @pytest.mark.parametrize("writes", [True, False])
-def test_a_transaction_under_a_lease_retries_conflicts_but_never_outlives_the_lock(router, writes, caplog):
+def test_a_transaction_under_a_lease_retries_conflicts_but_never_outlives_the_lock(router, rival, writes, caplog):
     lease = router.lock("guard", ttl_seconds=LONG).acquire()
     router.put("{guard}/n", b"0")
 
     def append(transaction):
         value = transaction.get("{guard}/n")
         if value == b"0":
-            router.put("{guard}/n", b"1")
+            rival.put("{guard}/n", b"1")
         transaction.put("{guard}/n", value + b"+")
         return value
 
     def late(transaction):
-        router.delete(lease.key)
+        rival.delete(lease.key)
         if writes:
             transaction.put("{guard}/n", b"late")
 
@@ -78,12 +79,48 @@ def test_a_generator_that_is_collected_inside_a_call_cleans_up(router, monkeypat
     assert driver_of(router) is driver
 
 
-def test_a_dropped_lease_is_no_longer_renewed(router, caplog):
-    router.lock("dropped", ttl_seconds=LONG).__enter__()
+@pytest.mark.parametrize("enter", ["acquire", "__enter__"])
+def test_a_dropped_lease_is_renewed_until_it_is_lost(router, caplog, enter):
+    key = getattr(router.lock("dropped", ttl_seconds=LONG), enter)().key
     gc.collect()
-    eventually(lambda: "garbage-collected" in caplog.text)
-    assert not driver_of(router).core.locks.claims
-    assert len(router.contenders("dropped")) == 1, "it is left to expire"
+    eventually(lambda: "dropped without release" in caplog.text)
+    driver = driver_of(router)
+    (claim,) = driver.core.locks.claims
+    assert not claim.is_ended
+    router.delete(key)
+    driver.call(claim.key_is_gone)
+    eventually(lambda: not driver.core.locks.claims)
+    assert "is lost" in caplog.text
+    assert claim not in _ROUTERS_OF_HELD_LOCKS
+
+
+@pytest.mark.slow
+def test_a_lock_outlasts_its_ttl_although_its_lease_and_router_are_dropped(cluster, router):
+    key = open_router(cluster.endpoints).lock("single", ttl_seconds=5).acquire().key
+    gc.collect()
+    with pytest.raises(LockHeld):
+        router.lock("single", wait_seconds=7).acquire()
+    router.delete(key)
+    eventually(lambda: all(claim.key != key for claim in list(_ROUTERS_OF_HELD_LOCKS)))
+
+
+def test_a_thread_cannot_wait_for_a_lock_inside_its_block_but_can_hand_it_over(router):
+    with router.lock("own", ttl_seconds=LONG):
+        for _ in range(2):
+            with pytest.raises(RuntimeError, match=r"wait for itself.*acquire"):
+                router.lock("own").acquire()
+        with pytest.raises(LockHeld):
+            router.lock("own", wait_seconds=0).acquire()
+    handed = router.lock("own", ttl_seconds=LONG).acquire()
+
+    def release_to_waiter():
+        eventually(lambda: len(router.contenders("own")) == 2)
+        handed.release()
+
+    worker = threading.Thread(target=release_to_waiter)
+    worker.start()
+    with router.lock("own", ttl_seconds=LONG):
+        worker.join()
 
 
 @pytest.mark.slow

@@ -165,7 +165,6 @@ OPENERS = {
     "replica": lambda router: router.bucket("flags/").open_replica(Stale()).open(),
     "watch": lambda router: router.bucket("flags/").watch().__enter__(),
     "machine": lambda router: router.machine("dropped", Counter).open(),
-    "lease": lambda router: router.lock(os.urandom(8).hex(), ttl_seconds=LONG).acquire(),
 }
 
 

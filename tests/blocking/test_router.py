@@ -88,7 +88,7 @@ def test_calls_work_without_await_and_without_a_thread(router: Router) -> None:
     assert router.delete(b"{a}2")
     assert list(router.scan(prefix=b"{a}")) == [(b"{a}1", b"one"), (b"{a}3", b"")]
     assert router.get_many(key for key, _ in router.scan(prefix=b"{a}")) == {b"{a}1": b"one", b"{a}3": b""}
-    assert list(router.admin.places()) == [1]
+    assert list(router.admin.addresses()) == [1]
     assert set(threading.enumerate()) <= threads
 
 

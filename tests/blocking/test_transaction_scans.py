@@ -79,7 +79,7 @@ CHANGES = {
 }
 
 
-def attempts_with(router, prefix, change, writes, **options):
+def attempts_with(router, rival, prefix, change, writes, **options):
     """Return the number of attempts of a transaction that scans ``prefix``, if ``change`` follows its first scan."""
     router.put_many({prefix + name: b"" for name in "246"})
     seen = []
@@ -87,7 +87,7 @@ def attempts_with(router, prefix, change, writes, **options):
     def function(transaction):
         seen.append(transaction.scan(prefix=prefix, **options))
         if len(seen) == 1:
-            change(router, prefix)
+            change(rival, prefix)
         if writes:
             transaction.put(prefix[:-1], b"")
 
@@ -99,27 +99,27 @@ def attempts_with(router, prefix, change, writes, **options):
 @pytest.mark.sweep
 @pytest.mark.parametrize("writes", [False, True])
 @pytest.mark.parametrize("form", ["%s/", "{%s}/"])
-def test_a_transaction_runs_again_only_if_the_range_up_to_its_limit_changes(router, form, writes):
+def test_a_transaction_runs_again_only_if_the_range_up_to_its_limit_changes(router, rival, form, writes):
     for name, change in CHANGES.items():
         prefixes = [form % f"{name} {writes} {number}" for number in range(6)]
-        assert attempts_with(router, prefixes[5], change, writes, keys_only=True) == 2
-        assert attempts_with(router, prefixes[0], change, writes) == 2
-        assert attempts_with(router, prefixes[1], change, writes, limit=2) == 2
-        assert attempts_with(router, prefixes[2], change, writes, limit=1) == 1
-        assert attempts_with(router, prefixes[3], change, writes, limit=3, reverse=True) == 2
-        assert attempts_with(router, prefixes[4], change, writes, limit=1, reverse=True) == 1
+        assert attempts_with(router, rival, prefixes[5], change, writes, keys_only=True) == 2
+        assert attempts_with(router, rival, prefixes[0], change, writes) == 2
+        assert attempts_with(router, rival, prefixes[1], change, writes, limit=2) == 2
+        assert attempts_with(router, rival, prefixes[2], change, writes, limit=1) == 1
+        assert attempts_with(router, rival, prefixes[3], change, writes, limit=3, reverse=True) == 2
+        assert attempts_with(router, rival, prefixes[4], change, writes, limit=1, reverse=True) == 1
 
 
-def test_an_attempt_that_saw_two_versions_of_a_key_runs_again(router):
+def test_an_attempt_that_saw_two_versions_of_a_key_runs_again(router, rival):
     seen = []
 
     def function(transaction):
         value = transaction.get("twice/key")
         if not seen:
-            router.put("twice/key", b"briefly")
+            rival.put("twice/key", b"briefly")
         seen.append((value, transaction.scan(prefix="twice/")))
         if len(seen) == 1:
-            router.delete("twice/key")
+            rival.delete("twice/key")
 
     router.transact(function)
     assert seen[1:] == [(None, [])]
@@ -273,7 +273,7 @@ def test_a_key_outside_the_snapshot_is_accepted_only_if_it_is_older_than_the_sna
     assert seen == [b"changed after the scan"] * 4 + [b"logged"]
 
 
-def test_a_key_that_a_scan_has_returned_can_be_a_guard(router):
+def test_a_key_that_a_scan_has_returned_can_be_a_guard(router, rival):
     router.put_many({"guarded/guard": b"0", "elsewhere": b"0"})
     seen = []
 
@@ -281,7 +281,7 @@ def test_a_key_that_a_scan_has_returned_can_be_a_guard(router):
         transaction.scan(prefix="guarded/")
         guard = transaction.get("guarded/guard")
         if len(seen) < 2:
-            router.put_many(dict.fromkeys(["guarded/guard", "elsewhere"], b"%d" % (len(seen) + 1)))
+            rival.put_many(dict.fromkeys(["guarded/guard", "elsewhere"], b"%d" % (len(seen) + 1)))
         seen.append((guard, router.get("elsewhere")))
 
     router.transact(function)
@@ -317,7 +317,7 @@ def test_the_ranges_of_a_transaction_are_limited_in_number_and_size():
 
 
 @pytest.mark.parametrize(("writes", "reverse"), [(False, False), (True, False), (True, True)])
-def test_a_caught_refusal_of_a_scan_is_validated(router, writes, reverse):
+def test_a_caught_refusal_of_a_scan_is_validated(router, rival, writes, reverse):
     router.put_many({b"overfull/%04d" % number: b"" for number in range(4100)})
     seen = []
 
@@ -331,9 +331,9 @@ def test_a_caught_refusal_of_a_scan_is_validated(router, writes, reverse):
             transaction.put("paused", b"%d" % seen[-1])
         meanwhile()
 
-    router.transact(lambda transaction: is_full(transaction, lambda: router.put("overfull/2000", b"changed")))
+    router.transact(lambda transaction: is_full(transaction, lambda: rival.put("overfull/2000", b"changed")))
     assert seen == [True]
-    router.transact(lambda transaction: is_full(transaction, lambda: router.delete_prefix("overfull/200")))
+    router.transact(lambda transaction: is_full(transaction, lambda: rival.delete_prefix("overfull/200")))
     assert seen == [True, True, False]
 
 
@@ -355,13 +355,13 @@ def test_repeated_and_overlapping_scans_count_once(router, writes):
 
 
 @pytest.mark.parametrize("writes", [False, True])
-def test_overlapping_scans_that_disagree_do_not_commit(router, writes):
+def test_overlapping_scans_that_disagree_do_not_commit(router, rival, writes):
     prefix, seen = f"disagree/{writes}/", []
 
     def function(transaction):
         before = transaction.scan(prefix=prefix, end=prefix + "6")
         if not seen:
-            router.put(prefix + "5", b"")
+            rival.put(prefix + "5", b"")
         seen.append((len(before), len(transaction.scan(prefix=prefix, start=prefix + "4"))))
         if writes:
             transaction.put("disagree", b"")
@@ -423,14 +423,14 @@ def test_overlapping_scans_that_were_too_large_count_once(router, writes):
 
 @pytest.mark.parametrize("read", ["get", "scan"])
 @pytest.mark.parametrize("changes", [1, 2])
-def test_a_value_is_fetched_at_the_revision_that_was_listed(router, read, changes):
+def test_a_value_is_fetched_at_the_revision_that_was_listed(router, rival, read, changes):
     prefix, seen = f"listed/{read}{changes}/", []
     router.put(prefix + "size", b"1")
 
     def function(transaction):
         seen.append(transaction.count(prefix=prefix))
         if len(seen) <= changes:
-            router.put_many({f"{prefix}{len(seen)}": b"", prefix + "size": b"%d" % (len(seen) + 1)})
+            rival.put_many({f"{prefix}{len(seen)}": b"", prefix + "size": b"%d" % (len(seen) + 1)})
         if len(seen) == 1:
             return None  # So the snapshot for the next attempt has no values.
         return transaction.get(prefix + "size") if read == "get" else transaction.scan(prefix=prefix)[-1][1]
@@ -438,28 +438,28 @@ def test_a_value_is_fetched_at_the_revision_that_was_listed(router, read, change
     assert int(router.transact(function)) == seen[-1] == changes + 1
 
 
-def test_a_count_of_a_busy_range_transfers_no_values(router):
+def test_a_count_of_a_busy_range_transfers_no_values(router, rival):
     router.put_many({f"bulky/{number}": b"value" for number in range(3)})
     workspaces = []
 
     def function(transaction):
         workspaces.append(transaction._find()[1]._workspace)
         count = transaction.count(prefix="bulky/")
-        router.put(f"bulky/{count}", b"value")
+        rival.put(f"bulky/{count}", b"value")
         return count
 
     assert router.transact(function) == 4
     assert {value for workspace in workspaces for value, _ in workspace.reads.values()} == {b""}
 
 
-def test_an_addition_follows_the_rules_of_a_counter(router):
+def test_an_addition_follows_the_rules_of_a_counter(router, rival):
     counters, totals = router.bucket("counters/"), []
     counters.put_many({"old": 5, "text": "five"})
 
     def function(transaction):
         totals.append([transaction.add(key, 2, ttl_seconds=600) for key in ("old", "new", "new")])
         if len(totals) == 1:
-            counters.add("old")
+            rival.add("counters/old")
         with pytest.raises(Conflict, match="does not exist"):
             transaction.add("absent", if_present=True)
         with pytest.raises(InvalidArgument, match="not a whole number"):
@@ -476,14 +476,14 @@ def test_an_addition_follows_the_rules_of_a_counter(router):
 
 
 @pytest.mark.parametrize("read", ["get", "scan"])
-def test_a_retry_does_not_fetch_large_values_that_were_only_counted(router, read):
+def test_a_retry_does_not_fetch_large_values_that_were_only_counted(router, rival, read):
     prefix, large, workspaces = f"blobs/{read}/", bytes(500_000), []
     router.put_many({f"{prefix}{number}": large for number in range(10)} | {prefix + "version": b"0"})
 
     def function(transaction):
         workspaces.append(transaction._find()[1]._workspace)
         count = transaction.count(prefix=prefix)
-        router.put(f"{prefix}{count}", b"")
+        rival.put(f"{prefix}{count}", b"")
         if read == "get":
             return count, transaction.get(prefix + "version")
         return count, transaction.scan(prefix=prefix + "v")[0][1]
@@ -492,7 +492,7 @@ def test_a_retry_does_not_fetch_large_values_that_were_only_counted(router, read
     assert sum(len(value) for value, _ in workspaces[-1].snapshot.values()) < len(large)
 
 
-def test_values_that_a_snapshot_left_out_are_fetched_when_they_are_read(router):
+def test_values_that_a_snapshot_left_out_are_fetched_when_they_are_read(router, rival):
     values, counts = {b"left out/%d" % number: bytes([number]) * 500_000 for number in range(10)}, []
     router.put_many(values | {b"left out/extra": b""})
 
@@ -501,7 +501,7 @@ def test_values_that_a_snapshot_left_out_are_fetched_when_they_are_read(router):
         key = b"left out/%d" % len(counts)
         assert transaction.get(key) == values[key]
         if len(counts) == 1:
-            router.delete("left out/extra")
+            rival.delete("left out/extra")
         else:
             assert transaction.scan(prefix=key) == [(key, values[key])]
             assert dict(transaction.scan(prefix="left out/")) == values

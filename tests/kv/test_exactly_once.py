@@ -14,7 +14,20 @@ from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, invaria
 
 from shardraft.config import Limits
 from shardraft.kv.batches import select
-from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, PUT, Batch, BatchResult, Outcome, Refusal, check_batch
+from shardraft.kv.commands import (
+    ABSENT,
+    ANY_REVISION,
+    DELETE,
+    IF_PERMANENT,
+    PUT,
+    PUT_EXPIRING,
+    Batch,
+    BatchResult,
+    Outcome,
+    Refusal,
+    check_batch,
+    with_ttl,
+)
 from shardraft.kv.sessions import split_result
 from shardraft.shards.keyspace import KeyRange
 from tests.kv.reference import Reference, Result
@@ -23,10 +36,12 @@ from tests.kv.replica import SHARD, Op, Replica, batch_of
 WINDOW = 6
 SESSIONS = (b"session-0-------", b"session-1-------")
 RANGES = (KeyRange(), KeyRange(b"b", b"d"), KeyRange(b"", b"c"), KeyRange(b"c", b""))
+TTLS = (with_ttl(0), with_ttl(10**9), IF_PERMANENT)
+"""Each of these stands for a ``PUT_EXPIRING`` whose value begins with it."""
 
 operations = st.lists(
     st.tuples(
-        st.sampled_from((PUT, PUT, DELETE)),
+        st.sampled_from((PUT, PUT, DELETE, *TTLS)),
         st.sampled_from((b"a", b"b", b"c", b"d")),
         st.sampled_from((ANY_REVISION, ANY_REVISION, ABSENT, 1, 2, 5)),
     ),
@@ -57,13 +72,16 @@ class ExactlyOnce(RuleBasedStateMachine):
         self.values_made = 0
 
     @rule(target=sent, session=st.sampled_from(SESSIONS), wanted=operations, atomic=st.booleans())
-    def freeze(self, session: bytes, wanted: list[tuple[int, bytes, int]], atomic: bool) -> Batch:
+    def freeze(self, session: bytes, wanted: list[tuple[int | bytes, bytes, int]], atomic: bool) -> Batch:
         """Create a client's next batch. Every value is unique, so that a duplicate write would be detected."""
         client = self.clients[session]
         listed = []
         for kind, key, condition in wanted:
             self.values_made += 1
-            listed.append(Op(kind, key, b"%d" % self.values_made if kind == PUT else b"", condition))
+            value = b"" if kind == DELETE else b"%d" % self.values_made
+            listed.append(
+                Op(PUT_EXPIRING, key, kind + value, condition) if kind in TTLS else Op(kind, key, value, condition)
+            )
         batch = batch_of(
             *listed,
             sequence=client.next_sequence,

@@ -199,7 +199,7 @@ async def test_set_address_retries_until_the_host_listens_at_the_new_address(
         ("remove_host", ("3",), "host must be an int from 1 to 4294967295, not '3'"),
         ("transfer", (SHARD, "2"), "host must be an int"),
         ("transfer", ("1", 2), "shard must be an int"),
-        ("place", (-1, ""), "host must be an int"),
+        ("set_address", (-1, ""), "host must be an int"),
         ("hold_level", (70_000,), "level must be an int from 0 to 65535"),
         ("away", (2, -1), "seconds must be 0 or more"),
         ("recover", ("2,3",), "each host in lost must be an int"),

@@ -33,7 +33,7 @@ def test_a_blocked_write_that_may_have_been_applied_keeps_its_identity():
 @pytest.mark.parametrize(
     ("error", "text"),
     [
-        (InvalidArgument("the batch has a flag that this program does not know"), "needs feature level 2"),
+        (InvalidArgument("the batch has a flag that this program does not know"), "a flag"),
         (Unavailable(OUTCOME_LOST, applied="unknown"), OUTCOME_LOST),
     ],
 )

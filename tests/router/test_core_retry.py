@@ -75,7 +75,6 @@ CALLS_TO_THE_LEADER = {
 
 def without_its_leader() -> World:
     cluster = FakeCluster(shards=1)
-    cluster.feature_level = 5
     cluster.lead(3)
     seen = World(cluster).ready()
     seen.kill(at(3))

@@ -118,7 +118,8 @@ async def test_a_blocking_transaction_that_is_closed_between_two_attempts_was_no
     def run():
         def function(transaction):
             transaction.put("key", transaction.get("key", default=b""))
-            router.put("key", b"conflict")
+            with blocking.open_router(server.endpoints) as other:
+                other.put("key", b"conflict")
             monkeypatch.setattr(BlockingDriver, "wait_until", close_and_wait)
 
         async def close_and_wait(driver, signal, deadline_us):
@@ -135,7 +136,6 @@ async def test_a_blocking_transaction_that_is_closed_between_two_attempts_was_no
 
     monkeypatch.setattr(Driver, "limits", RouterLimits(close_ms_max=1))
     async with serving(hosts=1, shards=1) as server:
-        server.cluster.feature_level = 2  # Without reservations, a conflict is followed by a pause.
         await anyio.to_thread.run_sync(run)
 
 

@@ -5,9 +5,9 @@ from contextlib import asynccontextmanager
 import anyio
 import pytest
 
-from shardraft.kv.commands import DELETE, KEEP, PUT_EXPIRING
+from shardraft.kv.commands import DELETE, KEEP, PUT_EXPIRING, Expiring
 from shardraft.requests import WriteRequest
-from shardraft_router import Conflict, TooLarge, blocking, open_router
+from shardraft_router import Conflict, Put, TooLarge, blocking, open_router
 from tests.router.server import serving
 
 pytestmark = pytest.mark.anyio
@@ -60,9 +60,32 @@ async def test_a_deleted_key_returns_with_the_updated_value():
         assert await router.get("service") == b"ready"
 
 
+async def test_the_same_router_cannot_overwrite_a_registered_key_until_the_registration_is_closed():
+    async def put_in(transaction):
+        transaction.put("service", b"ready", keep_ttl=True)
+
+    async with registered() as (server, router, registration), router.lock("job") as lease:
+        for write in (
+            lambda: router.put("service", b"ready"),
+            lambda: router.put_many({"service": b"ready"}),
+            lambda: router.batch([Put("service", b"ready")]),
+            lambda: router.add("service"),
+            lambda: lease.put("service", b"ready"),
+            lambda: router.transact(put_in),
+        ):
+            with pytest.raises(RuntimeError, match=r"call update.*close the registration"):
+                await write()
+        await registration.update(b"ready")
+        assert isinstance(server.cluster.stored(b"service"), Expiring)
+        await registration.aclose()
+        await router.put("service", b"retired")
+        assert not router._dispatcher.registered
+
+
 async def test_an_update_leaves_the_value_of_another_client_alone():
     async with registered() as (server, router, registration):
-        revision = await router.put("service", b"ready")
+        async with open_router(server.endpoints) as other:
+            revision = await other.put("service", b"ready")
         for _ in range(2):
             with pytest.raises(Conflict, match="overwritten"):
                 await registration.update(b"ready")

@@ -29,6 +29,11 @@ async def write_in(transaction):
     transaction.put("key", b"1")
 
 
+async def cause_conflict(server):
+    async with open_router(server.endpoints) as other:
+        await other.put("key", b"conflict")
+
+
 WRITES = {
     "put": lambda router: router.put("key", b"1"),
     "delete": lambda router: router.delete("key"),
@@ -91,7 +96,7 @@ async def test_the_end_of_a_block_waits_only_for_the_retries_of_its_own_transact
     async def function(transaction):
         await is_held.wait()
         if await transaction.get("key") is None:
-            await router.put("key", b"conflict")
+            await cause_conflict(server)
         else:
             is_retrying.set()
             for _ in range(3):
@@ -116,7 +121,8 @@ async def test_the_end_of_a_blocking_block_does_not_wait_for_another_threads_ret
         def function(transaction):
             is_held.wait()
             if transaction.get("key") is None:
-                router.put("key", b"conflict")
+                with blocking.open_router(server.endpoints) as other:
+                    other.put("key", b"conflict")
             else:
                 is_retrying.set()
                 has_left.wait()
@@ -139,7 +145,7 @@ async def test_the_end_of_a_blocking_block_does_not_wait_for_another_threads_ret
 async def test_a_transaction_that_runs_again_can_take_and_release_a_lock():
     async def function(transaction):
         if await transaction.get("key") is None:
-            await router.put("key", b"conflict")
+            await cause_conflict(server)
         async with router.lock("job") as lease:
             transaction.put("key", b"done")
         assert server.cluster.stored(lease.key) is None
@@ -160,7 +166,7 @@ async def test_only_the_lock_that_a_retrying_transaction_waits_for_is_released_b
 
     async def function(transaction):
         if await transaction.get("key") is None:
-            await router.put("key", b"conflict")
+            await cause_conflict(server)
         else:
             tasks.start_soon(lease.release)
             await anyio.wait_all_tasks_blocked()

@@ -139,7 +139,7 @@ async def count(transaction: Transaction) -> int:
     assert_type(await transaction.get("key", default=b""), bytes)
     assert_type(await transaction.get("key", default=0.5), bytes | float)
     assert_type(await transaction.get_many(["key"]), dict[bytes, bytes])
-    assert_type(transaction.put("key", b"value"), None)
+    assert_type(transaction.put("key", b"value", keep_ttl=True), None)
     assert_type(transaction.delete("key"), None)
     return 1
 
@@ -267,7 +267,7 @@ async def rename(transaction: BucketTransaction[str]) -> int:
     assert_type(await transaction.get("key", default=""), str)
     assert_type(await transaction.get("key", default=0.5), str | float)
     assert_type(await transaction.get_many(["key"]), dict[str, str])
-    assert_type(transaction.put("key", "value"), None)
+    assert_type(transaction.put("key", "value", keep_ttl=False), None)
     assert_type(transaction.delete("key"), None)
     return 1
 
@@ -295,10 +295,9 @@ async def administering(admin: Admin, file: BackupFile) -> None:
     assert_type(await admin.survey(), tuple[HostReport, ...])
     assert_type(await admin.shard_of("key"), int)
     assert_type(await admin.transfer(1, 2), TransferReply)
-    assert_type((await admin.compact(1, 2), await admin.snapshot(1, 2)), tuple[CompactReply, CompactReply])
-    assert_type((await admin.addresses(), await admin.places()), tuple[dict[int, str], dict[int, str]])
+    assert_type(await admin.compact(1, 2), CompactReply)
+    assert_type(await admin.addresses(), dict[int, str])
     assert_type(await admin.set_address(1, "localhost:7400"), tuple[HostUnreachable, ...])
-    assert_type(await admin.place(1, "localhost:7400"), tuple[HostUnreachable, ...])
     assert_type(await admin.hold_level(None), tuple[HostUnreachable, ...])
     assert_type(await admin.change_members(1, add=4), ChangeMembersReply)
     assert_type(await admin.add_host(4), tuple[ShardChange, ...])

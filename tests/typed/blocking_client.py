@@ -140,7 +140,7 @@ def count(transaction: Transaction) -> int:
     assert_type(transaction.get("key", default=b""), bytes)
     assert_type(transaction.get("key", default=0.5), bytes | float)
     assert_type(transaction.get_many(["key"]), dict[bytes, bytes])
-    assert_type(transaction.put("key", b"value"), None)
+    assert_type(transaction.put("key", b"value", keep_ttl=True), None)
     assert_type(transaction.delete("key"), None)
     return 1
 
@@ -266,7 +266,7 @@ def rename(transaction: BucketTransaction[str]) -> int:
     assert_type(transaction.get("key", default=""), str)
     assert_type(transaction.get("key", default=0.5), str | float)
     assert_type(transaction.get_many(["key"]), dict[str, str])
-    assert_type(transaction.put("key", "value"), None)
+    assert_type(transaction.put("key", "value", keep_ttl=False), None)
     assert_type(transaction.delete("key"), None)
     return 1
 
@@ -294,10 +294,9 @@ def administering(admin: Admin, file: BackupFile) -> None:
     assert_type(admin.survey(), tuple[HostReport, ...])
     assert_type(admin.shard_of("key"), int)
     assert_type(admin.transfer(1, 2), TransferReply)
-    assert_type((admin.compact(1, 2), admin.snapshot(1, 2)), tuple[CompactReply, CompactReply])
-    assert_type((admin.addresses(), admin.places()), tuple[dict[int, str], dict[int, str]])
+    assert_type(admin.compact(1, 2), CompactReply)
+    assert_type(admin.addresses(), dict[int, str])
     assert_type(admin.set_address(1, "localhost:7400"), tuple[HostUnreachable, ...])
-    assert_type(admin.place(1, "localhost:7400"), tuple[HostUnreachable, ...])
     assert_type(admin.hold_level(None), tuple[HostUnreachable, ...])
     assert_type(admin.change_members(1, add=4), ChangeMembersReply)
     assert_type(admin.add_host(4), tuple[ShardChange, ...])

@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from functools import partial
 from itertools import compress
+from traceback import walk_tb
 from types import FrameType
 from typing import Any, Final
 
@@ -100,6 +102,18 @@ class HeldSignals:
         self.pending[number] = frame
         if self.wake is not None:
             self.wake()
+
+
+def is_from_signal_handler(error: BaseException) -> bool:
+    """Returns whether an installed signal handler has raised ``error``. Call this outside of the router."""
+    codes = [_code_of(handler) for handler in map(get_handler, STANDARD_SIGNALS) if callable(handler)]
+    return any(frame.f_code in codes for frame, _ in walk_tb(error.__traceback__))
+
+
+def _code_of(handler: Any) -> object:
+    while isinstance(handler, partial):
+        handler = handler.func
+    return getattr(handler, "__code__", None) or getattr(handler.__call__, "__code__", None)
 
 
 SIGNALS: Final = HeldSignals()

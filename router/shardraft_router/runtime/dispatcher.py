@@ -21,6 +21,7 @@ from shardraft_router.core.call_slots import CallSlots
 from shardraft_router.core.calls import Call, ReadCall, ReadGroup
 from shardraft_router.core.core import RouterCore
 from shardraft_router.core.exchange import Output
+from shardraft_router.core.locks.renewals import KeyRenewal
 from shardraft_router.runtime.waiting import Waiting
 
 _NOW_US: Final = clock.now_us
@@ -93,6 +94,8 @@ class Dispatcher:
         """The unexpected exception that stopped the router, if any."""
         self.check_leases: Callable[[], None] | None = None
         """Raises ``LeaseLost`` if the caller is in the body of a lost lock. None until a lock's body is entered."""
+        self.registered: dict[bytes, KeyRenewal] = {}
+        """The latest registration of each key, until it has finished."""
         self.held: list[Call] = []
         """Completed calls whose callers are woken only after the next flush; see ``wake_done``."""
         self.wall_clock: Callable[[], float] = _WALL_CLOCK
@@ -130,7 +133,20 @@ class Dispatcher:
         deadline_us = self.deadline_us(timeout_seconds)
         return deadline_us if self.call_slots.free > 0 or self.core.lacks_space(now_us()) else 0
 
+    def refuse_registered(self, key: bytes) -> None:
+        """Refuse a put of a key that this router keeps registered, which would then outlive the program."""
+        renewal = self.registered.get(key) if self.registered else None
+        if renewal is not None and not renewal.is_stopped:
+            raise RuntimeError(
+                f"this router keeps the key {key!r} registered, and would stop renewing it after this write. To change "
+                "its value, call update() of the registration. To make it an ordinary key, close the registration first"
+            )
+
     def begin_batch(self, operations: Sequence[tuple[int, Given, Given, Given]], timeout_seconds: Given) -> int:
+        if self.registered:
+            for operation in operations:
+                if operation[0] not in (DELETE, KEEP):
+                    self.refuse_registered(operation[1])
         if self.call_slots.free <= 0 and all(operation[0] in (DELETE, KEEP) for operation in operations):
             return self.begin_without_puts(timeout_seconds)
         return self.begin(timeout_seconds)

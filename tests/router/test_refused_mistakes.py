@@ -1,0 +1,155 @@
+"""Mistakes in async code that would otherwise lose a write, hang, or end a task silently."""
+
+import asyncio
+from contextlib import suppress
+
+import anyio
+import pytest
+
+from shardraft.kv.commands import Expiring, has_ttl_checks
+from shardraft.levels import LEVEL_TTL_CHECKS
+from shardraft_router import LeaseLost, open_router
+from tests.router.server import serving
+
+pytestmark = pytest.mark.anyio
+
+
+@pytest.fixture
+async def server():
+    async with serving(hosts=1, shards=1) as started:
+        yield started
+
+
+@pytest.fixture
+async def router(server):
+    async with open_router(server.endpoints, timeout_seconds=60) as opened:
+        yield opened
+
+
+@pytest.mark.parametrize("in_bucket", [False, True])
+@pytest.mark.parametrize(("name", "arguments"), [("add", ["n"]), ("get", ["n"]), ("get_many", [["n"]]), ("count", [])])
+async def test_a_coroutine_that_was_not_awaited_stops_the_commit(router, name, arguments, in_bucket):
+    async def order(transaction):
+        transaction.put("order", b"stored")
+        started = getattr(transaction.bucket(router.bucket("b/")) if in_bucket else transaction, name)(*arguments)
+        if awaits:
+            await started
+
+    awaits = False
+    with pytest.raises(TypeError, match=f"await transaction.{name}"):
+        await router.transact(order)
+    assert await router.get("order") is None
+    awaits = True
+    await router.transact(order)
+    assert await router.get("order") == b"stored"
+
+
+async def test_an_addition_that_is_the_only_write_must_be_awaited(router):
+    async def debit(transaction):
+        return transaction.add("balance", -1)
+
+    with pytest.raises(TypeError, match=r"await transaction\.add"):
+        await router.transact(debit)
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_an_addition_in_another_task_must_finish(router):
+    async def order(transaction):
+        transaction.put("order", b"stored")
+        tasks.append(asyncio.create_task(transaction.add("balance", -1)))
+        await asyncio.sleep(0)
+
+    tasks = []
+    with pytest.raises(TypeError, match=r"await transaction\.add"):
+        await router.transact(order)
+    await asyncio.gather(*tasks, return_exceptions=True)
+    assert await router.get_many(["order", "balance"]) == {}
+
+
+async def test_an_unused_read_does_not_stop_a_transaction_that_only_reads(router):
+    async def look(transaction):
+        return transaction.get("key")
+
+    (await router.transact(look)).close()
+
+
+async def test_only_writes_during_the_function_are_refused_in_its_tasks(router):
+    async def write():
+        with pytest.raises(RuntimeError, match="inside the function"):
+            await router.put("key", b"during")
+        has_tried.set()
+        await has_committed.wait()
+        await router.put("key", b"after")
+
+    async def function(_):
+        tasks.start_soon(write)
+        await has_tried.wait()
+
+    has_tried, has_committed = anyio.Event(), anyio.Event()
+    async with anyio.create_task_group() as tasks:
+        await router.transact(function)
+        has_committed.set()
+    assert await router.get("key") == b"after"
+
+
+async def sell(transaction):
+    transaction.put("seat", b"sold")
+
+
+async def test_below_the_level_of_ttl_checks_a_put_keeps_the_ttl(server):
+    server.cluster.feature_level = LEVEL_TTL_CHECKS - 1
+    async with open_router(server.endpoints, timeout_seconds=60) as router:
+        await router.put("seat", b"held", ttl_seconds=600)
+        await router.transact(sell)
+        assert isinstance(server.cluster.stored(b"seat"), Expiring)
+        assert await router.get("seat") == b"sold"
+    assert not any(map(has_ttl_checks, server.cluster.batches))
+
+
+@pytest.mark.replaces_code
+async def test_a_router_that_connected_before_the_level_rose_checks_its_first_commit(server, monkeypatch):
+    monkeypatch.setattr("shardraft_router.core.transactions.ttl_checks.ANSWER_US_MAX", 9_000_000)
+    server.cluster.feature_level = LEVEL_TTL_CHECKS - 1
+    async with open_router(server.endpoints, timeout_seconds=60) as router:
+        await router.put("seat", b"held", ttl_seconds=600)
+        server.cluster.feature_level = LEVEL_TTL_CHECKS
+        with pytest.raises(TypeError, match="keep_ttl"):
+            await router.transact(sell)
+
+
+async def test_a_task_cannot_wait_for_its_own_lock_but_its_child_can(router):
+    async def take():
+        async with router.lock("job", ttl_seconds=600):
+            taken.append(None)
+
+    taken = []
+    async with anyio.create_task_group() as tasks, router.lock("job", ttl_seconds=600):
+        with pytest.raises(RuntimeError, match="wait for itself"):
+            await take()
+        tasks.start_soon(take)
+        while len(await router.contenders("job", client_names=False)) < 2:
+            pass
+    assert len(taken) == 1
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+@pytest.mark.parametrize("events", ["loss", "cancel", "cancel loss", "loss cancel"])
+async def test_a_leader_that_has_handled_the_error_of_a_task_group_tells_a_loss_from_a_cancellation(router, events):
+    async def fail():
+        raise OSError
+
+    async def lead():
+        async with router.lock("job", ttl_seconds=600) as lease:
+            with suppress(ExceptionGroup):
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(fail())
+            leading.set_result(lease)
+            await asyncio.Future()
+
+    leading = asyncio.Future()
+    leader = asyncio.create_task(lead())
+    lease = await leading
+    for event in events.split():
+        leader.cancel() if event == "cancel" else lease._claim.key_is_gone()
+    with pytest.raises(LeaseLost if events == "loss" else asyncio.CancelledError):
+        await leader
