@@ -11,13 +11,14 @@ from typing import Final
 
 from shardraft.cli.common import Target, json_of, print_done, print_json, with_router
 from shardraft.cli.terminal import PROGRESS_LINE_SECONDS, spinner
-from shardraft.errors import ShardraftError
+from shardraft.errors import InvalidArgument, ShardraftError
 from shardraft.reporting import EXIT_INTERRUPTED, counted, exit_code_of
 from shardraft_router import Router
 from shardraft_router.scan import delete_prefix
 
 _OUTCOME: Final = re.compile(r"; (it was not applied|its outcome is unknown)")
 """An error's statement about a single delete, which would be misread as one about the whole command."""
+_RUN_AGAIN: Final = ", and the others may remain: run the command again"
 
 
 class Progress:
@@ -46,26 +47,29 @@ class Progress:
 def delete_with_progress(prefix: bytes, target: Target, *, as_json: bool) -> int:
     """Delete the keys with ``prefix``, print the outcome, and return the exit code."""
 
-    async def delete(router: Router) -> tuple[int, str]:
+    async def delete(router: Router) -> tuple[int, str, str]:
         try:
             await delete_prefix(router._driver, prefix, None, progress.update)
         except ShardraftError as error:
             if error.applied == "no":
                 raise  # No delete was sent, so the error's own statement holds for all keys.
-            return exit_code_of(error), _OUTCOME.sub("", " ".join(str(error).split()))
-        return 0, ""
+            cause = _OUTCOME.sub("", " ".join(str(error).split()))
+            if isinstance(error, InvalidArgument):  # A state machine was kept, and another run would keep it too.
+                return error.exit_code, cause, ""
+            return exit_code_of(error), cause, _RUN_AGAIN
+        return 0, "", ""
 
     with spinner("keys deleted") as show:
         progress = Progress(show)
         try:
-            code, cause = with_router(target, delete, is_administrative=False)
+            code, cause, advice = with_router(target, delete, is_administrative=False)
         except KeyboardInterrupt:
-            code, cause = EXIT_INTERRUPTED, "interrupted"
+            code, cause, advice = EXIT_INTERRUPTED, "interrupted", _RUN_AGAIN
     deleted = f"deleted {progress.count} key{'' if progress.count == 1 else 's'}"
     if not code:
         print_done(json_of({"deleted": progress.count}) if as_json else deleted)
         return 0
-    print(f"error: {cause}; {deleted}, and the others may remain: run the command again", file=sys.stderr)
+    print(f"error: {cause}; {deleted}{advice}", file=sys.stderr)
     if as_json:
         print_json({"deleted": progress.count, "complete": False})
     return code

@@ -132,7 +132,7 @@ def status_with(*shards, tier=0, **gauges):
 def test_the_warning_compares_the_share_of_each_process_with_its_quota_and_disk():
     statuses = {
         1: status_with(1, state_used_bytes=100, state_limit_bytes=700, disk_data_bytes=100, disk_limit_bytes=700),
-        2: status_with(1, 2, state_used_bytes=100, state_quota_bytes=700),
+        2: status_with(1, 2, state_used_bytes=100, state_limit_bytes=700),
         3: status_with(2, disk_data_bytes=100, disk_limit_bytes=400),
         4: status_with(1, 2),
         101: status_with(1, 2, tier=1, state_used_bytes=900, state_limit_bytes=800, state_quota_bytes=9000),

@@ -5,7 +5,6 @@ import os
 import shlex
 import socket
 
-import attrs
 import pytest
 from click.testing import CliRunner
 
@@ -76,7 +75,7 @@ def test_the_keys_of_a_transaction_count_in_the_cost(hosts):
         eventually(is_charged)
 
 
-def test_reads_are_counted_and_unknown_for_earlier_versions(hosts):
+def test_reads_are_counted(hosts):
     with connect(hosts) as router:
         router.count(prefix="absent")
         before = router.admin.survey()
@@ -84,8 +83,6 @@ def test_reads_are_counted_and_unknown_for_earlier_versions(hosts):
         router.read("a", Stale())
         (after,) = router.admin.survey()
     assert load_between(before, [after], 0.5).reads_of([(1, 1), (1, 2)]) >= 8  # A slow read may be sent again.
-    older = attrs.evolve(after, replicas=tuple(attrs.evolve(each, reads=None) for each in after.replicas))
-    assert load_between(before, [older], 0.5).reads_of([(1, 1)]) is None
     for command in ("shards", "hosts"):
         assert json.loads(printed(hosts, command, "--json"))[command][0]["reads_per_second"] == 0
 

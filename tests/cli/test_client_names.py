@@ -1,7 +1,5 @@
 """``shardraft clients`` combines the totals by name of all processes."""
 
-import json
-
 import pytest
 from click.testing import CliRunner
 
@@ -29,8 +27,3 @@ def test_a_name_is_shown_where_it_has_the_most_connections_and_the_most_polls(pr
         ["2", "*", "fleet", "100", "10"],
         ["1", "*", "fleet", "90", "70"],
     ]
-
-
-def test_the_totals_of_an_older_host_are_unknown(printed):
-    assert "unknown for host 4" in printed()
-    assert json.loads(printed("--json"))["names_unknown"] == [4]

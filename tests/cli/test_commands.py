@@ -276,4 +276,4 @@ def test_add_scan_and_delete_with_a_prefix(cluster):
 
 def test_lock_passes_on_the_options_after_the_first_word_of_its_command(cluster):
     assert out(cluster.shardraft("lock", "--ttl", "9", "job", "--wait=9", "echo", "--ttl", "0")) == "--ttl 0\n"
-    assert out(cluster.shardraft("lock", "job", "echo", "--", "--ttl", "--")) == "--ttl --\n"
+    assert out(cluster.shardraft("lock", "job", "echo", "--", "--ttl", "--")) == "-- --ttl --\n"

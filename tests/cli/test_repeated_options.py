@@ -14,7 +14,7 @@ LAST_WINS = """
     --log-format --log-level --max-age --only-faults --outage --partitioning --port --quoting --readers --ready-file
     --regions --saved-lists --seconds --seed --seeds --shards --socket --spares --ticket --timeout --tls --token --ttl
     --ttl-field --value-field --values --via --via-headers-file --voters --wait --watchers --within --modes
-    --keep --child --http-processes --https-certificate --https-key --parts --process-index --processes --upgrade-from
+    --keep --child --http-processes --https-certificate --https-key --parts --process-index --processes --lease-ttl
     --http-drain --cluster-domain --namespace --duration --in-flight --keys --rate --value-bytes
 """
 """Settings, which a script may override by appending another value."""

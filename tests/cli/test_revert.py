@@ -373,8 +373,15 @@ def check_locks_and_machines(router, shardraft, tmp_path):
             assert ": p/stock\n" in warnings
         shardraft(*REVERT, "--yes")
         assert (dict(router.scan()), (tmp_path / "out").read_text()) == (before, "")
-        *listed, summary = records(shardraft("delete", "--prefix", "p/", "--dry-run", "--json"))
-        assert len(listed) == summary["deleted"] == router.delete_prefix("p/") == len(before) - 1
+        router.put("p/other", b"")
+        preview = shardraft("delete", "--prefix", "p/", "--dry-run")
+        refusal = shardraft("delete", "--prefix", "p/", "--yes", code=2).err
+        assert (preview.out, dict(router.scan())) == ("p/other\nwould delete 1 key\n", before)
+        assert refusal.endswith("; deleted 1 key\n")
+        (advised,) = {text.split("'")[1] for text in (preview.err, refusal)}
+        *listed, summary = records(shardraft("delete", "--prefix", advised, "--dry-run", "--json"))
+        (deletion,) = records(shardraft("delete", "--prefix", advised, "--yes", "--json"))
+        assert len(listed) == summary["deleted"] == deletion["deleted"] == len(before) - 1
 
 
 def test_locks_and_machines_are_skipped_and_named(router, shardraft, tmp_path):
