@@ -182,7 +182,7 @@ def test_a_restarted_learner_that_has_sent_no_snapshot_does_not_take_its_shards_
     cluster.process(101).disk.store.size_bytes = 1 << 40  # An unlimited simulated disk reports no usage.
     cluster.run(seconds=3)
     parent = cluster.host(101)
-    assert parent.compaction._size_of(parent.replicas[2]) >= len(keys_by_shard(cluster)[2]) * VALUE_BYTES
+    assert parent.compaction._snapshot_bytes(2) >= len(keys_by_shard(cluster)[2]) * VALUE_BYTES
 
 
 def with_a_backlog_that_all_voters_have():
