@@ -32,6 +32,7 @@ To install a machine's directory, start with ``install``:
 - ``service_files``: writes a service's unit and options, and puts the former ones back.
 - ``interruptions``: replaces files that belong together.
 - ``start_check``: runs the start checks of a host or learner on the new files.
+- ``shared_settings``: refuses different values of the settings on which all replicas must agree.
 - ``forwarding``: the options of a machine whose address is on no interface.
 - ``machine_directories``: chooses and prepares the directories of the data and the archive.
 - ``services``: restarts the services, and waits for them.

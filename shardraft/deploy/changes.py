@@ -97,6 +97,20 @@ def with_changes(description: Description, changes: Changes, used_ids: Collectio
     )
 
 
+def with_gateway_limits(after: Description, before: Description) -> Description:
+    """Limit each added machine's gateway like those of the machines that it may replace, so that it opens no access."""
+
+    def limit(machine: Machine) -> Machine:
+        limited = [each for each in before.machines if each.role == machine.role and each.has_limited_gateway]
+        if not limited or any(each.id == machine.id for each in before.machines):
+            return machine
+        role = "read" if any(each.gateway_role == "read" for each in limited) else machine.gateway_role
+        prefix = max((each.gateway_prefix for each in limited), key=len)
+        return attrs.evolve(machine, gateway_role=role, gateway_prefix=prefix)
+
+    return attrs.evolve(after, machines=tuple(map(limit, after.machines)))
+
+
 def without(description: Description, names: Sequence[str]) -> Description:
     """Forget the machines and clients with these names. A learner that loses all its parents attaches to hosts."""
     gone = {find_directory(description, name) for name in names}

@@ -88,6 +88,10 @@ class Machine:
             )
         Principal.named([str(Principal("any", self.gateway_role, prefix=self.gateway_prefix_bytes))])
 
+    @property
+    def has_limited_gateway(self) -> bool:
+        return self.gateway_role == "read" or bool(self.gateway_prefix)
+
     def with_gateway_rights(self, principal: Principal) -> Machine:
         prefix = principal.prefix.decode(errors="surrogateescape")
         return attrs.evolve(self, gateway_role=principal.role, gateway_prefix=prefix)

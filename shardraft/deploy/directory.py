@@ -13,7 +13,14 @@ from typing import Final
 import attrs
 
 from shardraft.deploy import issuing
-from shardraft.deploy.changes import Changes, find_directory, new_description, with_changes, without
+from shardraft.deploy.changes import (
+    Changes,
+    find_directory,
+    new_description,
+    with_changes,
+    with_gateway_limits,
+    without,
+)
 from shardraft.deploy.description import (
     AUTHORITY,
     DESCRIPTION,
@@ -153,6 +160,7 @@ def update_deployment(
         authority = _authority_of(directory, before)
         kept = without(before, forget)
         after = with_changes(kept, changes or Changes(), issuing.certified_ids(authority))
+        after = with_gateway_limits(after, before)
         renewing = _directories_of(after) if renew_all else {find_directory(after, name) for name in renew}
         removed = [host for host in before.hosts if host.id in kept.retired_ids]
         if removed and not force:
@@ -205,15 +213,15 @@ def _write(directory: Path, description: Description, renew: set[str] | None = N
 
 
 def _gateway_warnings(directory: Path, before: Description, after: Description) -> Iterator[str]:
-    """Warn of added machines whose gateways have more rights than one that they may replace."""
-    limited = [each.address for each in before.machines if each.gateway_role == "read" or each.gateway_prefix]
+    """Report the added machines whose gateways have taken over the limits of others."""
     former_ids = {machine.id for machine in before.machines}
     for machine in after.machines:
-        if limited and machine.id not in former_ids:
+        if machine.has_limited_gateway and machine.id not in former_ids:
+            keys = f"the prefix {machine.gateway_prefix!r}" if machine.gateway_prefix else "all keys"
             yield (
-                f"the gateway of {machine.address} may write all keys, unlike that of {limited[0]}: to limit it, set "
-                f"its gateway_role and gateway_prefix in {directory / DESCRIPTION}, and run "
-                f"shardraft deploy update {quote(str(directory))} before the rollout"
+                f"the gateway of {machine.address} has the role {machine.gateway_role} for {keys}, because another "
+                f"{machine.role}'s is limited. To change that, edit its gateway_role and gateway_prefix in "
+                f"{directory / DESCRIPTION}, and run shardraft deploy update {quote(str(directory))}"
             )
 
 

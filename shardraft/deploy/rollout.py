@@ -22,6 +22,7 @@ from shardraft.deploy.issuing import revoked_serials
 from shardraft.deploy.manifest import MANIFEST, Manifest, read_manifest
 from shardraft.deploy.program import ENVIRONMENTS
 from shardraft.deploy.rollout_order import clear_marks, mark_unfinished, rollout_order
+from shardraft.deploy.shared_settings import check_same_in_deployment
 from shardraft.deploy.ssh import Upload
 from shardraft.errors import Conflict, InvalidArgument, Unavailable
 
@@ -159,4 +160,5 @@ def _read_target(directory: Path) -> Target:
             f"{directory} lacks the CA's latest revocations: "
             f"first run shardraft deploy update {shlex.quote(str(deployment))}"
         )
+    check_same_in_deployment(directory, manifest)
     return Target(directory, manifest, files)

@@ -330,17 +330,19 @@ def test_the_holder_of_an_expired_certificate_does_not_become_the_operator(clust
 
 
 @pytest.mark.slow
-def test_an_added_machine_gets_a_limited_gateway_by_following_the_warning(cluster):
+def test_an_added_host_gets_a_limited_gateway_until_the_operator_lifts_the_limit(cluster):
     add_gateway(cluster)
     cluster.adopt()
-    adding, path = Changes(hosts=["10.0.0.6"]), cluster.prod / "cluster.json"
-    assert "10.0.0.6 may write all keys" in update_deployment(cluster.prod, adding).warnings[-1]
+    adding, path = Changes(hosts=["10.0.0.6"], learners=["10.0.0.7"]), cluster.prod / "cluster.json"
+    assert "10.0.0.6 has the role read for the prefix 'public/'" in update_deployment(cluster.prod, adding).warnings[-1]
+    assert rights_in(cluster.prod / "10.0.0.6/gateway") == ("read", b"public/")
+    assert rights_in(cluster.prod / "10.0.0.7/gateway") == ("write", b"")
     description = json.loads(path.read_text())
     (added,) = (each for each in description["machines"] if each["address"] == "10.0.0.6")
-    added |= {"gateway_role": "read", "gateway_prefix": "public/"}
+    added |= {"gateway_role": "write", "gateway_prefix": ""}
     path.write_text(json.dumps(description))
-    assert "may write all keys" not in str(update_deployment(cluster.prod, adding).warnings)
-    assert rights_in(cluster.prod / "10.0.0.6/gateway") == ("read", b"public/")
+    assert "gateway of" not in str(update_deployment(cluster.prod, adding).warnings)
+    assert rights_in(cluster.prod / "10.0.0.6/gateway") == ("write", b"")
 
 
 @pytest.mark.slow

@@ -26,9 +26,10 @@ class DeployedSite(Site):
     def __init__(self, directory):
         super().__init__(directory)
         self.certificates = directory / "prod/ops"
+        self.first_source_tree = None
         """An earlier release that the hosts run until a rollout brings a wheel: without permits, as if adopted."""
-        self._wheel = directory / "shardraft-1.0-py3-none-any.whl"
-        self._wheel.touch()
+        self.wheel = directory / "shardraft-1.0-py3-none-any.whl"
+        self.wheel.touch()
 
     def describe(self, hosts, zones="", shards=2):
         """Write the deployment. ``zones`` has one letter for each host, or none."""
@@ -51,7 +52,7 @@ class DeployedSite(Site):
         steps = re.sub("(--host|--learner) NEW", rf"\g<0>:{_port()}", steps)
         for word, value in {"new": new, **words}.items():
             steps = steps.replace(word.upper(), value)
-        commands = commands_in(steps.replace("WHEEL", self._wheel.name))
+        commands = commands_in(steps.replace("WHEEL", self.wheel.name))
         assert commands, finding
         for name, *arguments in commands:
             if name == "deploy":
@@ -89,6 +90,7 @@ class DeployedSite(Site):
         listen, is_new = options.pop("listen"), host not in self.processes
         if is_new:
             self.processes[host] = ServerProcess(role, host, Endpoint.of(listen), self.directory / f"data-{host}")
+            self.processes[host].source_tree = self.first_source_tree
             self._all_processes.append(self.processes[host])
         process = self.processes[host]
         source_tree = None if "--wheel" in flags else process.source_tree

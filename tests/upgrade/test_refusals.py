@@ -61,7 +61,7 @@ def test_a_founder_a_host_and_a_learner_exit_unchanged_until_all_hosts_have_stop
         assert process.exit_code() == 1, process.host
         reason = process.wait_for_event("failed")["reason"]
         assert "0.10.0" in reason
-        assert "stop all" in reason
+        assert "stop them all" in reason
         after = contents(process.data_dir)
         assert [name for name in before | after if before.get(name) != after.get(name)] == []
         process.source_tree = released
