@@ -52,7 +52,7 @@ def _first_difference(one: dict[str, int], other: dict[str, int]) -> str:
 
 
 def _shared_settings(directory: Path, manifest: Manifest) -> dict[str, int]:
-    """Return the values in a machine's directory, or none if they are unknown. The start check reports invalid files."""
+    """Return the values in a machine's directory, if they are known. The start check reports invalid files."""
     try:
         variables = read_environment(directory / manifest.environment_file)
         path = variables.get(f"SHARDRAFT_{manifest.role.upper()}_CONFIG")

@@ -80,13 +80,20 @@ def test_the_description_follows_the_files_and_later_updates_keep_the_variables(
 
 
 @pytest.mark.heavy
-def test_access_tokens_are_kept_by_following_the_warning(cluster):
+@pytest.mark.parametrize("is_kept", [True, False])
+def test_an_empty_file_never_replaces_the_access_tokens_of_adopted_machines(cluster, is_kept):
     cluster.append("host-9.env", "SHARDRAFT_HOST_HTTP_TOKENS=/etc/shardraft/tokens.json")
     installed = cluster.folder / "tokens.json"
     assert run(["tokens", "create", "shop", "--file", str(installed), "--grant", "read"]) == 0
     (warning,) = cluster.adopt().warnings
     assert f"copy that file to {cluster.prod}/tokens.json before" in warning
-    shutil.copy(installed, cluster.prod)
+    with pytest.raises(InvalidArgument, match=r"host 9 has access tokens.*copy that file.*shardraft tokens create"):
+        update_deployment(cluster.prod, Changes(access_tokens=True))
+    if is_kept:
+        shutil.copy(installed, cluster.prod)
+    else:
+        installed = cluster.prod / "tokens.json"
+        assert run(["tokens", "create", "new", "--file", str(installed), "--grant", "read"]) == 0
     update_deployment(cluster.prod, Changes(access_tokens=True))
     assert (cluster.prod / "10.0.0.9/tokens.json").read_bytes() == installed.read_bytes()
 
@@ -333,10 +340,10 @@ def test_the_holder_of_an_expired_certificate_does_not_become_the_operator(clust
 def test_an_added_host_gets_a_limited_gateway_until_the_operator_lifts_the_limit(cluster):
     add_gateway(cluster)
     cluster.adopt()
-    adding, path = Changes(hosts=["10.0.0.6"], learners=["10.0.0.7"]), cluster.prod / "cluster.json"
+    adding, path = Changes(hosts=["10.0.0.6"], learners=["10.0.0.77"]), cluster.prod / "cluster.json"
     assert "10.0.0.6 has the role read for the prefix 'public/'" in update_deployment(cluster.prod, adding).warnings[-1]
     assert rights_in(cluster.prod / "10.0.0.6/gateway") == ("read", b"public/")
-    assert rights_in(cluster.prod / "10.0.0.7/gateway") == ("write", b"")
+    assert rights_in(cluster.prod / "10.0.0.77/gateway") == ("write", b"")
     description = json.loads(path.read_text())
     (added,) = (each for each in description["machines"] if each["address"] == "10.0.0.6")
     added |= {"gateway_role": "write", "gateway_prefix": ""}

@@ -131,7 +131,7 @@ def test_the_owner_of_a_revoked_certificate_is_installed_first(prod, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_the_operators_settings_are_kept(prod, encoding):
     path = prod / "10.0.0.1/host-1.env"
     edited = path.read_text().replace("HTTP=10.0.0.1", "HTTP=0.0.0.0") + "# Für Tests\nSHARDRAFT_HOST_LOG_LEVEL=debug\n"

@@ -26,10 +26,8 @@ class DeployedSite(Site):
     def __init__(self, directory):
         super().__init__(directory)
         self.certificates = directory / "prod/ops"
-        self.first_source_tree = None
-        """An earlier release that the hosts run until a rollout brings a wheel: without permits, as if adopted."""
-        self.wheel = directory / "shardraft-1.0-py3-none-any.whl"
-        self.wheel.touch()
+        self._wheel = directory / "shardraft-1.0-py3-none-any.whl"
+        self._wheel.touch()
 
     def describe(self, hosts, zones="", shards=2):
         """Write the deployment. ``zones`` has one letter for each host, or none."""
@@ -52,7 +50,7 @@ class DeployedSite(Site):
         steps = re.sub("(--host|--learner) NEW", rf"\g<0>:{_port()}", steps)
         for word, value in {"new": new, **words}.items():
             steps = steps.replace(word.upper(), value)
-        commands = commands_in(steps.replace("WHEEL", self.wheel.name))
+        commands = commands_in(steps.replace("WHEEL", self._wheel.name))
         assert commands, finding
         for name, *arguments in commands:
             if name == "deploy":
@@ -90,17 +88,12 @@ class DeployedSite(Site):
         listen, is_new = options.pop("listen"), host not in self.processes
         if is_new:
             self.processes[host] = ServerProcess(role, host, Endpoint.of(listen), self.directory / f"data-{host}")
-            self.processes[host].source_tree = self.first_source_tree
             self._all_processes.append(self.processes[host])
         process = self.processes[host]
-        source_tree = None if "--wheel" in flags else process.source_tree
         permit = REJOIN if "--rejoin" in flags else FOUND if "--found" in flags else JOIN if is_new else ""
-        if source_tree:
-            permit = ""
-            del options["require-permit"], options["no-bootstrap"]
         arguments = tuple(_arguments_of(options))
         is_stranded = permit == REJOIN and process.runs and any(each["event"] == "stranded" for each in process.events)
-        if process.runs and (permit or (arguments, source_tree) != (process.more_arguments, process.source_tree)):
+        if process.runs and (permit or arguments != process.more_arguments):
             assert process.stop() == 0
         if is_stranded:
             process.data_dir.rename(f"{process.data_dir}.stranded")
@@ -108,7 +101,7 @@ class DeployedSite(Site):
             process.data_dir.mkdir(exist_ok=True)
             endpoints = manifest.endpoints if permit == REJOIN else ()
             (process.data_dir / PERMIT_NAME).write_bytes(encode_permit(permit, endpoints))
-        process.more_arguments, process.source_tree = arguments, source_tree
+        process.more_arguments = arguments
         if not process.runs:
             process.start()
         if self.acknowledged and role == "host":  # Before the first write, the cluster may not exist.

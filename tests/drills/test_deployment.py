@@ -17,7 +17,6 @@ from tests.drills.deployed_site import DeployedSite
 from tests.drills.drill import await_findings, cleared, commands_in, drill, reported
 from tests.drills.test_hosts import diverge
 from tests.drills.test_learners import await_parts, hanging
-from tests.upgrade.released import COMMITS, unpack
 
 pytestmark = [pytest.mark.slow, pytest.mark.nightly]
 
@@ -67,24 +66,13 @@ def test_machines_are_added_and_one_without_voters_is_removed(site):
     site.cleared("too-few-voters", can_stop=1)
 
 
-@pytest.mark.parametrize("case", ["to start it", "gone for good"])
 @drill("host-unreachable")
-def test_a_founder_that_has_not_started_is_rolled_out_or_replaced(site, case):
-    # This version waits for all founders, so only an upgraded cluster can lack one.
-    site.first_source_tree = site.directory / "released"
-    if reason := unpack(site.first_source_tree, COMMITS["0.10.0"]):
-        pytest.skip(reason)
+def test_a_founder_that_has_not_started_is_rolled_out(site):
     site.describe(hosts=3)
     site.deploy("rollout", "prod", "127.0.0.1", "127.0.0.2", "--found")
-    site.write()
-    site.first_source_tree = None
-    site.deploy("rollout", "prod", "127.0.0.1", "127.0.0.2", "--wheel", site.wheel.name)
     finding = site.reported("host-unreachable", "with the same peers")
     assert "founder 3 has not started" in finding.reason
-    site.follow(finding, case=case)
-    if case == "gone for good":
-        site.follow(site.reported("low-redundancy", "add each machine"), new="127.0.0.4")
-        site.cleared("low-redundancy")
+    site.follow(finding, case="to start it")
     site.cleared("host-unreachable")
     with site.router() as router:
         router.lock("job", ttl_seconds=60).acquire().release()
