@@ -1,0 +1,19 @@
+"""The stored forms of feature level 7, in the sample v13 (see the README)."""
+
+from shardraft.kv.commands import has_ttl_checks, ttl_in, written_value
+from shardraft.levels import LEVEL_TTL_CHECKS
+from shardraft.raft.entry import decode_entry
+from shardraft.wire.batch import CapnpBatchCodec
+from tests.formats.test_key_index import by_user_key, opened
+
+
+def test_a_logged_ttl_check_is_read_as_a_put_without_a_ttl(tmp_path):
+    with opened(tmp_path, "v12") as before, opened(tmp_path, "v13") as store:
+        before.recover()
+        log = store.recover().shards[0].log
+        assert store.level == LEVEL_TTL_CHECKS
+        assert by_user_key(store, [1, 2]) == by_user_key(before, [1, 2]) != []
+        (encoded,) = store.read_entries(1, log.first_index, log.first_index + len(log.terms), 1 << 20)
+    batch = CapnpBatchCodec().decode_batch(decode_entry(encoded, 1).payload)
+    assert has_ttl_checks(batch)
+    assert (ttl_in(batch.values[0]), written_value(batch.kinds[0], batch.values[0])) == (0, b"checked")
