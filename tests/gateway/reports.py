@@ -93,7 +93,10 @@ class ReportedCluster:
         host, tier, parent = (101 + n, 1, 1 + n % 3) if n < 8 else (201 + n, 2, 101 + n % 8)
         applied, age_us = (INDEX - 48, 95_000_000) if host in self.lagging else (INDEX, 3000 * tier + n * 90)
         fields = ("learner", 1, 0, 0, applied, applied, applied, 1, applied, 0, 0, 0)
-        shards = [ShardStatus(shard + 1, *fields, age_us=age_us) for shard in range(self.shards)]
+        shards = [
+            ShardStatus(shard + 1, *fields, age_us=age_us, parent=parent, following="streaming")
+            for shard in range(self.shards)
+        ]
         return self._reply(host, tier, parent, shards)
 
     def _reply(self, host, tier, parent, shards):
