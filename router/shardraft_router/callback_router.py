@@ -57,6 +57,7 @@ class _TasklessDispatcher:
         self._dispatcher = dispatcher
         # A wait for a call slot needs a task, so these calls never wait for one. Their caller limits their number.
         self.begin = self.begin_without_puts = dispatcher.deadline_us
+        self.registered, self.refuse_registered = dispatcher.registered, dispatcher.refuse_registered
 
     def begin_batch(self, operations: object, timeout_seconds: Duration | None) -> int:
         return self.begin(timeout_seconds)
