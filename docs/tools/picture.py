@@ -20,7 +20,7 @@ from shardraft.local.layout import free_ports
 from shardraft_router import blocking
 from tests.dev_cluster import dev_cluster
 from tests.rules import ROOT
-from tests.stages.ui.test_status_page import FLAGS, VIEWPORT
+from tests.stages.ui.browsing import FLAGS, VIEWPORT
 
 KEYS = [b"user/%06d" % number for number in range(50_000)]
 BATCH_KEYS = 200

@@ -9,6 +9,7 @@ from playwright.sync_api import expect
 
 from tests.rules import ROOT
 
+FLAGS = ["--disable-gpu", "--disable-quic", "--disable-background-networking", "--disable-component-update"]
 VIEWPORT = {"width": 1360, "height": 900}
 NAMES = "#key-list td:first-child"
 expect.set_options(timeout=60_000)

@@ -8,8 +8,7 @@ from playwright.sync_api import sync_playwright
 
 from tests.gateway.conftest import call as call
 from tests.gateway.conftest import cluster as cluster
-
-FLAGS = ["--disable-gpu", "--disable-quic", "--disable-background-networking", "--disable-component-update"]
+from tests.stages.ui.browsing import FLAGS
 
 
 @pytest.fixture(scope="module")

@@ -17,7 +17,8 @@ const TONES = {
 };
 
 export function renderEvents({ events }) {
-  render("events", events.length ? html("ul", { class: "feed" }, events.map(event)) : empty("Unknown until a host answers."));
+  render("events",
+    events.length ? html("ul", { class: "feed" }, events.map(event)) : empty("Unknown until a host answers."));
 }
 
 const event = ({ kind, text, age_seconds }) =>

@@ -17,7 +17,8 @@ export const hashWithoutKey = () => location.hash.replace(/([?&])key=[^&]*(&?)/g
 
 export function openValue(encodedKey) {
   const hash = hashWithoutKey();
-  history.pushState({ ...history.state, isAfterList: true }, "", `${hash}${hash.includes("?") ? "&" : "?"}key=${encodedKey}`);
+  const url = `${hash}${hash.includes("?") ? "&" : "?"}key=${encodedKey}`;
+  history.pushState({ ...history.state, isAfterList: true }, "", url);
   showValueOfUrl();
 }
 
@@ -50,7 +51,8 @@ function renderValue() {
   const [item] = data.items;
   if (!item) return render("value", empty("This key does not exist. It may have been deleted, or have expired."));
   const indented = item.value?.length <= VALUE_LENGTH_MAX && indentedJson(item.value);
-  const text = bytesAsText(indented ? { value: indented } : item, "value", indented ? Infinity : VALUE_LENGTH_MAX, { multiline: true });
+  const shown = indented ? { value: indented } : item;
+  const text = bytesAsText(shown, "value", indented ? Infinity : VALUE_LENGTH_MAX, { multiline: true });
   render("value",
     html("p", { class: "note padded" }, `Revision ${item.revision} · ${size(byteLength(item, "value"))} · `,
       indented && "JSON, indented for reading · ",
