@@ -9,8 +9,6 @@ from shardraft_router.blocking import Router
 BATCH_BYTES = 1_000_000
 KEY_BYTES = 20
 SMALL, MEDIUM, LARGE, HUGE = 230, 4_000, 50_000, 499_000
-DELETED_KEYS_MAX = 500
-"""A delete reads its key from the disk while the shard waits, so the manual advises small batches beyond memory."""
 
 
 class StoryError(Exception):
@@ -43,9 +41,7 @@ class Data:
     def write(self, router: Router, batch: int, version: int | None) -> None:
         self.versions[batch] = version
         if version is None:
-            keys = self.keys(batch)
-            for first in range(0, len(keys), DELETED_KEYS_MAX):
-                router.delete_many(keys[first : first + DELETED_KEYS_MAX])
+            router.delete_many(self.keys(batch))
         else:
             router.put_many(self.pairs(batch))
 

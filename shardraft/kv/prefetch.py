@@ -17,6 +17,7 @@ from shardraft.kv.counters import parse_counter
 from shardraft.kv.ranges import decode_query
 from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX
 from shardraft.kv.walk import KeyCount
+from shardraft.octets.functions import is_all
 from shardraft.shards.keyspace import SLOT_BYTES
 
 if TYPE_CHECKING:
@@ -26,7 +27,7 @@ PREFETCH_OPERATIONS_MIN: Final = 2
 """The fewest operations for which a batch is always prefetched. A single one is applied at once if time remains."""
 PREFETCH_TURN_BYTES_MAX: Final = 8 << 20
 """Bytes of values that a shard prefetches in one turn."""
-_READ_BYTES_MAX: Final = 512 << 10
+READ_BYTES_MAX: Final = 512 << 10
 """Bytes of values that are read from the store at a time, and so are in memory together."""
 _UNLIMITED_BYTES: Final = 1 << 60
 COUNT_TURN_BYTES_MAX: Final = 1 << 20
@@ -40,6 +41,8 @@ _RANGE_BYTES: Final = 4 << 10
 def keys_read_by(batch: Batch) -> Sequence[bytes]:
     """Return the keys that applying ``batch`` looks up: all except those of unconditional plain puts."""
     kinds, conditions = batch.kinds, batch.conditions
+    if not conditions and is_all(kinds, PUT):
+        return ()
     if PUT not in kinds:
         return batch.keys
     return [
@@ -69,7 +72,7 @@ class Prefetch:
         """Read one turn's worth of keys. Returns whether reading has ended."""
         bytes_left_min = self._bytes_left - PREFETCH_TURN_BYTES_MAX
         while self._unread and self._bytes_left > bytes_left_min and not machine.time_slice.is_over:
-            self._add(machine.get_flushed(self._unread, min(self._bytes_left, _READ_BYTES_MAX) - 1))
+            self._add(machine.get_flushed(self._unread, min(self._bytes_left, READ_BYTES_MAX) - 1))
         return not self._unread
 
     def _add(self, values: list[Stored | None]) -> None:
@@ -98,7 +101,7 @@ def probe_due_keys(machine: ShardStateMachine, until_ms: int, rows_max: int, byt
         keys = expiries.prefetched_keys(until_ms, rows, high)
         if not keys:
             break
-        found = machine.get_many(keys, min(bytes_max, _READ_BYTES_MAX))
+        found = machine.get_many(keys, min(bytes_max, READ_BYTES_MAX))
         rows += len(found)
         bytes_max -= sum([len(stored.value) for stored in found if stored is not None])
     return rows if machine.time_slice.is_over else rows_max

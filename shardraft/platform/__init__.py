@@ -12,7 +12,7 @@ For durability, start with ``durable``.
 - ``files``: preallocation, the page cache, and the limit on open files. Needs a POSIX system.
 - ``init_process``: forwards signals and reaps orphans as process 1 of a container.
 - ``pinned_directory``: a path that follows an open directory when it is renamed. Needs a POSIX system.
-- ``memory_maps``: the limit on address space, and the readahead of a mapped file. Needs a POSIX system.
+- ``memory_maps``: the limit on address space, page faults, and the readahead of a file. Needs a POSIX system.
 - ``names``: name lookups that outlive an attempt to connect.
 - ``polling``: eventfd, poll and epoll, or portable substitutes.
 - ``process_groups``: runs a command so that it can be stopped together with its descendants.

@@ -56,8 +56,9 @@ def machine_memory_bytes(root: Path = Path("/")) -> int | None:
     with suppress(OSError, ValueError):
         limits.append(os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE)
     for group, is_v1 in _control_groups(root):
-        with suppress(OSError, ValueError):  # The group has no such file, or no limit.
-            limits.append(int((group / ("memory.limit_in_bytes" if is_v1 else "memory.max")).read_text()))
+        for name in ("memory.limit_in_bytes",) if is_v1 else ("memory.max", "memory.high"):
+            with suppress(OSError, ValueError):  # The group has no such file, or no limit.
+                limits.append(int((group / name).read_text()))
     return min(limits, default=None)
 
 

@@ -141,7 +141,12 @@ def test_default_budgets_cover_the_machine_and_settings_apply_to_each_process(tm
 
 
 @pytest.mark.parametrize(
-    ("group", "file"), [("0::/slice/unit", "slice/memory.max"), ("4:memory:/unit", "memory/memory.limit_in_bytes")]
+    ("group", "file"),
+    [
+        ("0::/slice/unit", "slice/memory.max"),
+        ("0::/slice/unit", "slice/unit/memory.high"),
+        ("4:memory:/unit", "memory/memory.limit_in_bytes"),
+    ],
 )
 def test_the_limit_of_an_enclosing_control_group_bounds_the_memory(tmp_path, group, file):
     files = {"proc/self/cgroup": group, f"sys/fs/cgroup/{file}": "4096", "sys/fs/cgroup/memory.max": "max"}

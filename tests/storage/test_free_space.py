@@ -153,7 +153,7 @@ def test_puts_continue_in_the_free_pages_after_a_restart(accepts_puts):
 def test_a_process_counts_the_unmerged_runs_and_the_free_pages_of_its_siblings(disk, disk_world):
     sibling = disk_world.make_store()
     for store in (disk.store, sibling):
-        store.share_disk(disk.store.directory, 2)
+        store.share_machine(disk.store.directory, 2)
     assert sibling.disk_usage().siblings_bytes == 0
     disk.add_runs(1, records=1200)
     assert sibling.disk_usage().siblings_bytes < -2 * MIB

@@ -99,3 +99,19 @@ def test_snapshot_work_pauses_in_proportion_to_the_load_of_the_main_loop(
     slept: list[float] = []
     LoopPace(lambda: work, lambda: loop, slept.append).yield_to_loop()
     assert slept == pytest.approx(pauses)
+
+
+def test_the_work_of_the_main_loop_during_a_pause_does_not_lengthen_the_next():
+    own = loop = 0.0
+    slept = []
+
+    def sleep(seconds):
+        nonlocal loop
+        loop += seconds / 4
+        slept.append(seconds)
+
+    pace = LoopPace(lambda: own, lambda: loop, sleep)
+    for _ in range(5):
+        own, loop = own + 0.004, loop + 0.001
+        pace.yield_to_loop()
+    assert slept == pytest.approx([0.006] * 5)

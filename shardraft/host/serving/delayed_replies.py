@@ -22,7 +22,7 @@ LARGE_WRITE_BYTES: Final = 8 << 10
 LARGE_WRITES_PER_BUFFER: Final = 32
 """With a tiny ``write_buffer_bytes_max``, a write is also large if this many of its size fill a buffer."""
 DELAY_US_MAX: Final = 1_250_000
-"""Counted from the request's arrival. A router before 0.6.0 resends its requests after 1.5 s without any reply."""
+"""Counted from the request's arrival. It is short, so that a delay does not look like a failed host."""
 DELAYED_TTL_MS_MIN: Final = 30_000
 """A put with a shorter TTL may be a claim or a heartbeat, whose writer needs the reply to renew it in time."""
 DELAYED_OPERATIONS_MAX: Final = 1 << 19

@@ -1,0 +1,75 @@
+"""A write whose keys are not cached waits outside the log, so that it delays no other call."""
+
+import pytest
+
+from shardraft.errors import NotLeader, Overloaded, SessionExpired
+from shardraft.host.serving import cold_writes
+from shardraft.kv.commands import Outcome
+from tests.host.test_slow_reads import KEYS, ColdCluster, deletes
+from tests.host.transacting import batch_of, put
+
+
+class DeletingCluster(ColdCluster):
+    """The leader of shard 1 has begun to read the keys of a batch that deletes all of its rows."""
+
+    def __init__(self):
+        super().__init__()
+        self.leader = self.leader_of(1)
+        self.voter = self.leader.host.voters[1]
+        self.batch = batch_of(next(self.ids), deletes(self.rows[1]), cross_shard=False)
+        self.deleted = self.send(self.batch, settle=False)
+        self.step(2)
+
+    def step(self, turns):
+        for process in list(self.processes.values()) * turns:
+            self.turn(process)
+
+
+def test_gets_and_puts_overtake_a_batch_that_reads_the_disk():
+    cluster = DeletingCluster()
+    written = cluster.write(put(cluster.key(1, b"other")), settle=False)
+    read = cluster.read(cluster.rows[1][0], settle=False)
+    cluster.step(8)
+    assert written().result.outcomes == bytes([Outcome.WRITTEN])
+    assert list(read().values) == cluster.rows[1][:1]
+    assert cluster.deleted() is None
+    cluster.run(0)
+    assert cluster.deleted().result.outcomes == bytes([Outcome.DELETED]) * KEYS
+
+
+def test_a_retry_that_also_waits_is_applied_once():
+    cluster = DeletingCluster()
+    revision = cluster.machine(1).revision
+    again = cluster.send(cluster.batch)
+    assert again().result == cluster.deleted().result
+    assert cluster.machine(1).revision == revision + KEYS
+
+
+def test_a_waiting_batch_is_certainly_not_applied_after_a_change_of_leader():
+    cluster = DeletingCluster()
+    cluster.voter._stop(cluster.now_us)
+    cluster.step(1)
+    assert (type(cluster.deleted().error), cluster.deleted().error.applied) == (NotLeader, "no")
+    assert not cluster.voter.cold_writes.waiting
+
+
+def test_a_waiting_batch_does_not_reopen_a_session_that_has_ended():
+    cluster = DeletingCluster()
+    cluster.leader.host.pending.end_session(1, cluster.batch.session)
+    cluster.run(0)
+    assert isinstance(cluster.deleted().error, SessionExpired)
+    assert cluster.value(cluster.rows[1][0]) is not None
+
+
+def test_the_size_of_the_waiting_batches_is_limited():
+    cluster = DeletingCluster()
+    cluster.voter.cold_writes._bytes_left = 0
+    refused = cluster.write(*deletes(cluster.rows[1]))
+    assert (type(refused().error), refused().error.applied) == (Overloaded, "no")
+    assert cluster.write(*deletes(cluster.rows[1]))().result.outcomes
+
+
+@pytest.mark.replaces_code
+def test_a_batch_of_large_values_is_appended_before_all_of_them_are_read(monkeypatch):
+    monkeypatch.setattr(cold_writes, "WARMED_BYTES_MAX", 1)
+    assert not DeletingCluster().voter.cold_writes.waiting

@@ -1,0 +1,41 @@
+"""A sample of a batch's keys shows whether they are cached."""
+
+import pytest
+
+from shardraft.kv.commands import Stored
+from shardraft.storage.state import residency
+from shardraft.storage.state.residency import KEYS_PER_SAMPLE, SAMPLED_BYTES_MAX, Residency
+
+KEYS = [b"%d" % number for number in range(10 * KEYS_PER_SAMPLE)]
+
+
+class Cache:
+    def __init__(self, monkeypatch, cached=(), value=b""):
+        self.cached, self.value, self.reads = set(cached), value, 0
+        monkeypatch.setattr(residency, "major_faults", lambda: len(self.cached))
+        self.is_cached = Residency(self.get).is_cached
+
+    def get(self, shard, key):
+        self.reads += 1
+        self.cached.add(key)
+        return Stored(1, self.value)
+
+
+def test_cached_keys_cost_only_their_sample(monkeypatch):
+    cache = Cache(monkeypatch, KEYS)
+    assert (cache.is_cached(1, KEYS), cache.reads) == (True, 10)
+
+
+def test_each_retry_notices_uncached_keys_with_one_read(monkeypatch):
+    cache = Cache(monkeypatch)
+    assert ([cache.is_cached(1, KEYS) for _ in range(5)], cache.reads) == ([False] * 5, 5)
+
+
+@pytest.mark.parametrize(("count", "is_cached"), [(KEYS_PER_SAMPLE - 1, True), (KEYS_PER_SAMPLE, False)])
+def test_a_few_keys_are_not_sampled(monkeypatch, count, is_cached):
+    assert Cache(monkeypatch).is_cached(1, KEYS[:count]) is is_cached
+
+
+def test_large_values_end_the_sample(monkeypatch):
+    cache = Cache(monkeypatch, KEYS, bytes(SAMPLED_BYTES_MAX // 2))
+    assert (cache.is_cached(1, KEYS), cache.reads) == (True, 2)
