@@ -79,9 +79,8 @@ class ExactlyOnce(RuleBasedStateMachine):
         for kind, key, condition in wanted:
             self.values_made += 1
             value = b"" if kind == DELETE else b"%d" % self.values_made
-            listed.append(
-                Op(PUT_EXPIRING, key, kind + value, condition) if kind in TTLS else Op(kind, key, value, condition)
-            )
+            ttl = kind if kind in TTLS else b""
+            listed.append(Op(PUT_EXPIRING if ttl else kind, key, ttl + value, condition))
         batch = batch_of(
             *listed,
             sequence=client.next_sequence,
