@@ -15,7 +15,6 @@ from shardraft.errors import (
     PartialWrite,
     TooLarge,
     Unavailable,
-    Unimplemented,
 )
 from shardraft.requests import ClientRequest, ErrorReply, ReadRequest, StatusReply, WriteRequest
 from shardraft_router import (
@@ -375,12 +374,3 @@ async def test_learners_are_those_that_any_voter_knows(router: Router, server: F
     learners = server.cluster.learners
     server.cluster.reporters = dict(zip(server.endpoints, [learners[:1], learners[1:], ()], strict=True))
     assert await router.learners() == learners
-
-
-async def test_a_ttl_that_the_host_does_not_report_is_unknown_rather_than_none(router: Router) -> None:
-    """The fake server ignores ``wants_ttls``, as a 0.1.0 host does."""
-    assert (await router.read(b"key")).ttl_seconds is None
-    await router.put(b"key", b"value")
-    reading = await router.read(b"key")
-    with pytest.raises(Unimplemented, match="TTL is unknown"):
-        _ = reading.ttl_seconds

@@ -186,7 +186,7 @@ class Reservation:
             yield from self._await_reply(attempt, renewed)
             reply = attempt.reply
             if reply is None:
-                self.release()  # Refused or lost: a read-only certificate, an older host, or a change of leader.
+                self.release()  # Refused or lost: a read-only certificate, or a change of leader.
                 return
             if reply.granted or not reply.contended:
                 self.is_granted = self.is_granted or reply.granted
