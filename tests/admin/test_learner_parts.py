@@ -11,6 +11,7 @@ from shardraft.gateway.ui.events import EventList
 from shardraft.gateway.ui.overview import overview_of
 from shardraft.gateway.ui.rates import Rates
 from shardraft.requests import ChildStatus, LearnerAddress
+from shardraft.requests.admin import RecentEvent
 from tests.admin.test_view import process, shard
 from tests.cli.test_tree import fed
 
@@ -77,7 +78,7 @@ def test_a_part_that_an_ancestor_lists_is_not_missing():
 
 def test_the_events_of_a_part_name_its_learner():
     events = EventList()
-    events.update([part(1101)], 0)
+    events.update([attrs.evolve(part(1101), events=(RecentEvent("start", "learner 1101 started", 0),))], 0)
     assert [each["text"] for each in events.as_value(0)] == ["part 1101 of learner 101 started"]
 
 

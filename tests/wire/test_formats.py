@@ -110,7 +110,7 @@ def test_an_error_round_trips_with_its_class_message_and_attributes(error: Shard
 
 
 def test_every_error_class_has_a_sample() -> None:
-    raised_by_clients = ("PartialWrite", "LeaseLost", "Diverged", "Outdated")
+    raised_by_clients = ("PartialWrite", "LeaseLost", "Diverged", "Outdated", "CallIdReused")
     on_the_wire = {cls for cls in ShardraftError.__subclasses__() if cls.__name__ not in raised_by_clients}
     assert {type(error) for error in samples.ERRORS} == on_the_wire
 
