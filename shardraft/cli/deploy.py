@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from shlex import quote
 from typing import Any
@@ -410,8 +410,7 @@ def _directory_lines(directory: Path, outcome: Outcome, *, is_founding: bool) ->
     description = outcome.description
     if outcome.machines:
         yield "\nThese machines are new or have changed. Their TCP ports must be open to other machines and to clients:"
-        rows = [_machine_row(directory, description, machine) for machine in outcome.machines]
-        yield _table(("directory", "process", "ports", "notes"), rows)
+        yield from _table([_machine_row(directory, description, machine) for machine in outcome.machines])
         is_mixed = len({machine.name in outcome.renewed for machine in outcome.machines}) > 1
         order = ", in this order, so that a replaced certificate arrives before its revocation" if is_mixed else ""
         yield "\nInstall them over SSH:"
@@ -422,8 +421,11 @@ def _directory_lines(directory: Path, outcome: Outcome, *, is_founding: bool) ->
         yield "Do not add --found, unless the cluster has never run. In that case, add it where deploy init did."
     if outcome.clients:
         yield "\nGive each client its directory, as SHARDRAFT_CERTIFICATES:"
-        rows = [[str(directory / each.name), each.role, each.prefix and repr(each.prefix)] for each in outcome.clients]
-        yield _table(("directory", "role", "prefix"), rows)
+        rows = [
+            [str(directory / client.name), f"role {client.role}", client.prefix and f"prefix {client.prefix!r}"]
+            for client in outcome.clients
+        ]
+        yield from _table(rows)
 
 
 def _rollout_lines(directory: Path, outcome: Outcome, is_founding: bool) -> Iterator[str]:
@@ -447,7 +449,7 @@ def _machine_row(directory: Path, description: Description, machine: Machine) ->
     if description.archiver == machine.address:
         notes.append("archiver")
     path = str(directory / machine.directory)
-    return [path, f"{machine.role} {machine.id}", f"{ports}, {description.http_port}", ", ".join(notes)]
+    return [path, f"{machine.role} {machine.id}", f"ports {ports}, {description.http_port}", ", ".join(notes)]
 
 
 def _install_line(description: Description, machine: Machine, is_founding: bool) -> str:
@@ -455,11 +457,7 @@ def _install_line(description: Description, machine: Machine, is_founding: bool)
     return f"sudo shardraft deploy install {quote(machine.directory)}{found}"
 
 
-def _table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    from shardraft.cli.terminal import SafeConsole, print_table  # Importing rich slows the start of every command.
+def _table(rows: list[list[str]]) -> list[str]:
+    from shardraft.cli.terminal import table_lines  # Importing rich slows the start of every command.
 
-    # Paths and prefixes are the user's text, and the caller prints the result as plain text.
-    console = SafeConsole(color_system=None, markup=False, emoji=False)
-    with console.capture() as capture:
-        print_table(console, columns, rows)
-    return "\n".join(line.rstrip() for line in capture.get().splitlines()).rstrip()
+    return [f"  {line}" for line in table_lines(rows)]
