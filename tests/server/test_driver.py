@@ -5,7 +5,6 @@ and stopping cancels background work.
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -188,13 +187,14 @@ async def test_staging_a_snapshot_pauses_the_state_thread_only_without_a_merge(s
 
 async def test_closing_cancels_a_running_snapshot_and_reports_no_failure(tmp_path, monkeypatch):
     driver, _, store, failures, _ = start_driver(tmp_path)
-    has_begun, callbacks = threading.Event(), []
+    has_begun, is_cancelled, callbacks = threading.Event(), threading.Event(), []
+    cancel = store.cancel_background_work
 
     def pause_until_cancelled():
         has_begun.set()
-        while not store._outgoing.is_cancelled:
-            time.sleep(0.001)
+        is_cancelled.wait()
 
+    monkeypatch.setattr(store, "cancel_background_work", lambda: (cancel(), is_cancelled.set()))
     monkeypatch.setattr(store._outgoing._pace, "yield_to_loop", pause_until_cancelled)
     monkeypatch.setattr(driver._snapshots, "_call_soon", callbacks.append)
     driver._submit(SpoolSnapshot(1, 1))
