@@ -18,6 +18,7 @@ import trio
 
 from shardraft import why_plain
 from shardraft.cli.common import endpoint, host_count, log_format_option, log_level_option
+from shardraft.cli.own_input import is_same_file
 from shardraft.cli.paths import UserPath
 from shardraft.cli.serve import config_of
 from shardraft.errors import InvalidArgument, ShardraftError
@@ -155,6 +156,8 @@ def dev_command(
         raise click.UsageError("give either --http-tunnel or --no-http")
     if options.config is not None:
         config_of(options.config)
+        if options.ready_file is not None and is_same_file(options.ready_file, options.config):
+            raise click.UsageError("--ready-file would overwrite the file of --config: name another file")
     return trio.run(_dev, options)
 
 

@@ -19,6 +19,7 @@ from shardraft.cli.selecting import single_option
 from shardraft.cli.terminal import table_lines
 from shardraft.gateway.access_tokens import (
     AccessToken,
+    check_no_secret,
     decode_tokens,
     encode_tokens,
     grant_text,
@@ -105,6 +106,7 @@ def list_command(path: Path, as_json: bool) -> None:
 @_file_option
 def revoke_command(names: tuple[str, ...], path: Path) -> None:
     """Remove access tokens from the file."""
+    check_no_secret(" ".join(names), "a name that shardraft tokens list shows")
     with _editing(path, may_create=False) as tokens:
         if unknown := sorted(set(names) - {token.name for token in tokens}):
             raise click.ClickException(

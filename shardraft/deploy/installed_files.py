@@ -39,7 +39,8 @@ class Step:
     """A line for the operator, and the action that it announces, if any."""
 
     text: str
-    action: Callable[[], object] = lambda: None
+    action: Callable[[], object] = attrs.field(default=lambda: None, repr=False)
+    """Its ``repr`` may have the content of a file, such as a private key."""
 
 
 def read_files(directory: Path, manifest: Manifest) -> dict[Path, bytes]:

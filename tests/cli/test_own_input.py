@@ -75,6 +75,11 @@ def test_a_backup_and_a_token_file_stay():
     assert shell("cat saved | shardraft export other --from -").returncode == 0
 
 
+def test_the_settings_of_a_local_cluster_stay():
+    Path("settings").write_text("[limits]\n")
+    assert_refused("shardraft dev --data-dir data --port 0 --config settings --ready-file settings", "settings")
+
+
 def test_a_dash_is_stored_only_if_nothing_is_piped():
     for line in ("echo new | shardraft put dash -", "shardraft put dash - < hard"):
         refused = shell(line)

@@ -1,11 +1,17 @@
 """No error quotes a value or a credential."""
 
+import socket
 import traceback
+from contextlib import suppress
+from functools import partial
 
 import pytest
 
+from shardraft import testing
 from shardraft.cli.main import run
+from shardraft.deploy.installed_files import Step, copy_file
 from shardraft.errors import InvalidArgument
+from shardraft.types import Endpoint
 from shardraft_router.blocking import open_router
 
 SECRET = "hunter2x"
@@ -123,3 +129,23 @@ def test_an_access_token_in_place_of_its_name_or_file(refusal):
 def test_the_import_names_lines_and_keys_only(text, refusal, tmp_path):
     (tmp_path / "input").write_text(text)
     refusal("import", "input", "--dry-run")
+
+
+def test_the_step_that_installs_a_key_does_not_show_it():
+    assert SECRET not in repr(Step("write tls.key", partial(copy_file, "tls.key", PEM.encode(), 0)))
+
+
+@pytest.mark.slow
+def test_the_log_of_a_host_has_no_value_and_no_stray_credential():
+    with testing.cluster(hosts=1, shards=1) as cluster:
+        target, address = ["--endpoint", cluster.endpoint], Endpoint.of(cluster.endpoint)
+        assert run(["put", "k", SECRET, *target]) == 0
+        assert run(["put", "k", SECRET, "--if-absent", *target]) == 1
+        assert run(["add", "k", *target]) == 2
+        for request in (f"AUTH {SECRET}\r\n", f"GET /?token={SECRET} HTTP/1.1\r\nAuthorization: {SECRET}\r\n\r\n"):
+            with socket.create_connection((address.host, address.port), 60) as stray, suppress(ConnectionError):
+                stray.sendall(request.encode())
+                stray.shutdown(socket.SHUT_WR)
+                while stray.recv(4096):
+                    pass
+        assert SECRET not in cluster.log_of(1)
