@@ -199,7 +199,9 @@ def test_hosts_with_a_longer_list_of_peers_found_nothing_and_join_instead(site):
     assert "founder 1 has not started" in site.reported("host-unreachable", "start host 1 with the same peers").reason
     site.start(1)
     site.reported("host-unreachable", "another cluster answers for host 1")
-    assert not any(re.search("replace|remove|drain", each.remedy) for each in site.findings())
+    assert [
+        each for each in site.findings() if re.search(r"(replace|remove|drain|shardraft recover)\b", each.remedy)
+    ] == []
     site.erase(2, 3)
     site.endpoints = [first]
     for host in (2, 3):
