@@ -64,7 +64,7 @@ class _Service:
     path: Path
     role: str
     id: int
-    lines: list[str]
+    lines: list[str] = attrs.field(repr=False)  # The file may hold credentials.
 
     def variable(self, option: str) -> str:
         return f"SHARDRAFT_{self.role.upper()}_{option}"

@@ -1,19 +1,27 @@
 """The id of a removed host can be used again, although the removal is stored."""
 
+import attrs
 import pytest
 
+from shardraft.storage.identity_record import read_record, write_record
 from shardraft_router.blocking import open_router
 from tests.eventually import eventually
+from tests.host.guards import OURS
 from tests.process.cluster import ProcessCluster
 
 pytestmark = pytest.mark.slow
 
 
-def test_a_host_that_was_removed_before_its_first_start_can_join(tmp_path):
+def test_a_host_that_was_removed_before_it_joined_can_join(tmp_path):
     cluster = ProcessCluster(tmp_path, shards=1)
     try:
-        for host in (1, 2):
-            cluster.processes[host].start()
+        # Hosts 1 and 2 get the records of a founding that host 3 has answered, but not lived to join.
+        for process in (cluster.processes[1], cluster.processes[2]):
+            process.start()
+            process.wait_for_event("founding-waits")
+            process.kill()
+            write_record(process.data_dir, attrs.evolve(read_record(process.data_dir), founding_id=OURS))
+        cluster.start(1, 2)
         with open_router(str(cluster.endpoints[1]), timeout_seconds=60) as router:
             router.put("key", b"value")
             router.admin.remove_host(3)
