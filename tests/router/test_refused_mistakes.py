@@ -57,7 +57,7 @@ async def test_an_addition_in_another_task_must_finish(router):
     async def order(transaction):
         transaction.put("order", b"stored")
         tasks.append(asyncio.create_task(transaction.add("balance", -1)))
-        await asyncio.sleep(0)
+        await anyio.lowlevel.checkpoint()
 
     tasks = []
     with pytest.raises(TypeError, match=r"await transaction\.add"):
