@@ -148,8 +148,8 @@ def test_opening_waits_for_a_deletion_in_progress(cluster):
     cluster.wait(cluster.delete(KEYS.manifest))
 
     def delete_later():
-        yield former.local.core.tasks.sleep(1_000_000)
         core = former.local.core
+        yield core.tasks.timer(former.client.clock.now_us() + 1_000_000)
         yield from PrefixDeletion(core, KEYS.prefix).run(lambda: core.tasks.now_us + TIMEOUT_US)
 
     former.local.core.tasks.spawn(delete_later())
