@@ -1,7 +1,8 @@
 """An explicit ``timeout`` covers the whole request. Without one, each step has the router's timeout."""
 
+import math
+import threading
 import time
-from functools import partial
 
 import anyio
 import pytest
@@ -38,16 +39,13 @@ def test_a_request_of_many_steps_ends_at_its_timeout(call, monkeypatch, method, 
     assert problem["applied"] == "no"
 
 
-@pytest.mark.slow
-def test_without_a_timeout_a_count_may_take_longer_than_that_of_the_router(cluster, monkeypatch):
+def test_without_a_timeout_only_the_steps_of_a_count_have_one(call, monkeypatch):
     async def count(_, *, timeout_seconds, **__):
-        assert timeout_seconds is None
-        await anyio.sleep(0.4)
+        assert (timeout_seconds, anyio.current_effective_deadline()) == (None, math.inf)
         return 7
 
     monkeypatch.setattr(Router, "count", count)
-    with served(Gateway(cluster.endpoints, timeout_seconds=0.1, takes_plain=True)) as call:
-        assert call("GET", "/v1/count").json == {"count": 7}
+    assert call("GET", "/v1/count").json == {"count": 7}
 
 
 @pytest.mark.parametrize(
@@ -74,22 +72,25 @@ def test_a_request_that_has_spent_its_timeout_in_a_queue_is_not_started(call, mo
     call("GET", "/v1/locks/late").problem(404)
 
 
-@pytest.mark.slow
 def test_the_wait_for_a_listing_slot_counts(cluster, monkeypatch):
-    timeouts = []
+    timeouts, may_finish = [], threading.Event()
 
     async def children(*_, timeout_seconds, **__):
         timeouts.append(timeout_seconds)
-        await anyio.to_thread.run_sync(partial(eventually, lambda: len(timeouts) > 1 or gateway.usage.streams == 2))
-        await anyio.sleep(0.3)
+        await anyio.to_thread.run_sync(may_finish.wait, 60)
         return []
 
     monkeypatch.setattr(Router, "children", children)
     gateway = Gateway(cluster.endpoints, limits=GatewayLimits(listings_max=1), takes_plain=True)
     request = head("GET", "/v1/children?timeout=50")
     with served(gateway) as call, call.connect(request) as first, call.connect(request) as second:
+        eventually(lambda: gateway.usage.streams == 2)
+        queued_at = time.monotonic()
+        call("PUT", "/v1/kv/meanwhile", b"")
+        waited_seconds = time.monotonic() - queued_at
+        may_finish.set()
         assert read_response(first).status == read_response(second).status == 200
-    assert timeouts[1] <= 49.7
+    assert timeouts[1] <= 50 - waited_seconds
 
 
 def test_the_timeout_covers_the_body(cluster):
@@ -107,7 +108,8 @@ def test_a_watch_and_the_wait_for_a_lock_outlast_the_timeout(call):
         call.connect(head("POST", "/v1/locks/awaited?wait=60&timeout=3")) as waiter,
     ):
         assert next_event(stream)["event"] == "ready"
-        time.sleep(3.3)
+        call("PUT", "/v1/kv/hourglass?ttl=3.3", b"")
+        eventually(lambda: call("GET", "/v1/kv/hourglass").status == 404)
         call("PUT", "/v1/kv/outlasting", b"")
         call("DELETE", f"/v1/locks/awaited?fencing={fencing}")
         assert next_event(stream)["event"] == "put"
