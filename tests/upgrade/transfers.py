@@ -33,7 +33,6 @@ async def work(router, kind, worker):
         else:
             await router.put(receipt, b"{}")
         print(receipt.decode(), flush=True)
-        await trio.sleep(0.005)  # This leaves CPU time for the commands that run meanwhile.
 
 
 async def main(kind, *endpoints):
