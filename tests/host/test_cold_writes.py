@@ -4,6 +4,7 @@ import pytest
 
 from shardraft.errors import NotLeader, Overloaded, SessionExpired
 from shardraft.host.serving import cold_writes
+from shardraft.host.serving.overload import LONG_TURN_US_MIN, PATIENCE_US_MAX
 from shardraft.kv.commands import Outcome
 from tests.host.test_slow_reads import KEYS, ColdCluster, deletes
 from tests.host.transacting import batch_of, put
@@ -40,9 +41,22 @@ def test_gets_and_puts_overtake_a_batch_that_reads_the_disk():
 def test_a_retry_that_also_waits_is_applied_once():
     cluster = DeletingCluster()
     revision = cluster.machine(1).revision
-    again = cluster.send(cluster.batch)
+    again = cluster.send(cluster.batch, settle=False)
+    assert [len(write.attempts) for write in cluster.voter.cold_writes.waiting.values()] == [2]
+    cluster.run(0)
     assert again().result == cluster.deleted().result
     assert cluster.machine(1).revision == revision + KEYS
+
+
+def test_a_late_batch_begins_no_overload_and_does_not_count_as_queued():
+    cluster = DeletingCluster()
+    pending = cluster.leader.host.pending
+    assert (pending.count, pending.cold_count) == (1, 1)
+    next(iter(pending._waiting.values())).arrived_us -= PATIENCE_US_MAX
+    pending.overload.long_turn_us = LONG_TURN_US_MIN
+    cluster.run(0)
+    assert cluster.deleted().result.outcomes
+    assert (pending.overload.is_overloaded, pending.cold_count) == (False, 0)
 
 
 def test_a_waiting_batch_is_certainly_not_applied_after_a_change_of_leader():
