@@ -5,7 +5,7 @@ import pytest
 from shardraft.errors import NotLeader, Overloaded, SessionExpired
 from shardraft.host.serving import cold_writes
 from shardraft.host.serving.overload import LONG_TURN_US_MIN, PATIENCE_US_MAX
-from shardraft.kv.commands import Outcome
+from shardraft.kv.commands import ANY_REVISION, KEEP, PUT_EXPIRING, Outcome, with_ttl
 from tests.host.test_slow_reads import KEYS, ColdCluster, deletes
 from tests.host.transacting import batch_of, put
 
@@ -36,6 +36,14 @@ def test_gets_and_puts_overtake_a_batch_that_reads_the_disk():
     assert cluster.deleted() is None
     cluster.run(0)
     assert cluster.deleted().result.outcomes == bytes([Outcome.DELETED]) * KEYS
+
+
+@pytest.mark.parametrize("kind", [KEEP, PUT_EXPIRING])
+def test_renewals_enter_the_log_at_once_so_that_no_expiry_overtakes_them(kind):
+    cluster = DeletingCluster()
+    last_index = cluster.voter.log.last_index
+    cluster.write(*[(kind, key, with_ttl(60_000), ANY_REVISION) for key in cluster.rows[1]], settle=False)
+    assert cluster.voter.log.last_index > last_index
 
 
 def test_a_retry_that_also_waits_is_applied_once():

@@ -153,3 +153,29 @@ async def test_a_leader_that_has_handled_the_error_of_a_task_group_tells_a_loss_
         leader.cancel() if event == "cancel" else lease._claim.key_is_gone()
     with pytest.raises(LeaseLost if events == "loss" else asyncio.CancelledError):
         await leader
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+async def test_a_lock_in_an_abandoned_generator_can_be_taken_again(router):
+    async def fencing_numbers():
+        async with router.lock("jobs") as lease:
+            yield lease.fencing
+
+    numbers = []
+    for _ in range(2):
+        async for number in fencing_numbers():
+            numbers.append(number)
+            break
+    async with router.lock("jobs") as lease:
+        assert numbers[0] < numbers[1] < lease.fencing
+
+
+async def test_a_refused_write_stops_the_commit_although_its_error_was_dropped(router):
+    async def order(transaction):
+        transaction.put("order", b"1")
+        with suppress(RuntimeError):  # As in a task that nobody awaits.
+            await router.put("audit", b"1")
+
+    with pytest.raises(RuntimeError, match="would commit on its own"):
+        await router.transact(order)
+    assert await router.get_many(["order", "audit"]) == {}

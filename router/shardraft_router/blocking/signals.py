@@ -69,6 +69,13 @@ class HeldSignals:
                 if self.pending:
                     self._deliver()
 
+    def handler_codes(self) -> list[object]:
+        """Return the code objects of the program's handlers, whether or not they are deferred."""
+        handlers = [get_handler(number) for number in STANDARD_SIGNALS]
+        if self._stand_in in handlers:
+            handlers += self._handlers.values()
+        return [_code_of(handler) for handler in handlers if callable(handler)]
+
     def after_fork(self) -> None:
         self.pending.clear()
         self.wake = None
@@ -105,8 +112,8 @@ class HeldSignals:
 
 
 def is_from_signal_handler(error: BaseException) -> bool:
-    """Returns whether an installed signal handler has raised ``error``. Call this outside of the router."""
-    codes = [_code_of(handler) for handler in map(get_handler, STANDARD_SIGNALS) if callable(handler)]
+    """Returns whether an installed signal handler has raised ``error``."""
+    codes = SIGNALS.handler_codes()
     return any(frame.f_code in codes for frame, _ in walk_tb(error.__traceback__))
 
 
