@@ -210,3 +210,14 @@ def test_the_exception_of_a_signal_handler_ends_a_transaction_whose_reads_are_st
     with handling(raise_time_limit), pytest.raises(TimeLimit):
         router.transact(function)
     assert len(runs) == 1
+
+
+def test_a_signal_handler_may_write_while_it_interrupts_a_transaction(router):
+    def function(transaction):
+        transaction.get("interrupted")
+        signal.raise_signal(signal.SIGUSR1)
+        transaction.put("interrupted", b"1")
+
+    with handling(lambda *_: router.put("worker", b"draining")):
+        router.transact(function)
+    assert router.get_many(["interrupted", "worker"]) == {b"interrupted": b"1", b"worker": b"draining"}
