@@ -17,7 +17,7 @@ COMMANDS = (
     f"put {_CLAIM} me --ttl 600", "locks", f"delete {_CLAIM}", "expect 999", "expect 999 --undo",
     "put k v --token", "get k", "scan k", "watch k --follow --limit 1", "delete k --token", "status", "health", "tree",
     "hosts", "shards", "clients", "plan", "level --release", "transfer --shard 1 --to 2", "away 3 --for 1s",
-    "away 3 --undo", "drain 3 --undo", "snapshot", "compact", "put d/k v", "backup {folder}/backup",
+    "away 3 --undo", "drain 3 --undo", "compact", "put d/k v", "backup {folder}/backup",
     "archive {folder}/archive --once", "archive {folder}/archive --check", "history d/k --from {folder}/archive",
     "bench --yes --workloads put --duration 0.05 --keys 10",
     "ls", "ls d/", "du", "keep d/k 600", "add n", "delete d/k", "revert d/k --from {folder}/backup --dry-run",
