@@ -14,6 +14,7 @@ _SECRET_ARGUMENT: Final = re.compile(r"\n|-----BEGIN|://.*[@?#]|:(?![0-9]+@)[^:]
 
 The ``HOST:PORT@ZONE`` of a deployment has no password.
 """
+_QUOTED_ARGUMENT: Final = re.compile(r"""^(Invalid value for '[^']*': )(['"]).*\2(?=: | is )""", re.DOTALL)
 _ACCESS_TOKEN: Final = re.compile(r"\bshardraft_[0-9a-f]{32,}")
 
 
@@ -23,6 +24,8 @@ def usage_message(error: click.ClickException, command: click.Command | None) ->
     takes_value = command is not None and any(each.name == "value" for each in command.params)
     if takes_value and message.startswith("Got unexpected extra argument"):
         return "too many arguments: put quotes around a value that contains spaces"
+    if takes_value and isinstance(error, click.BadParameter):  # An option without its argument takes the value.
+        return _QUOTED_ARGUMENT.sub(r"\1the argument", message)
     if not isinstance(error, click.NoSuchOption) or command is None:
         return message
     if takes_value or not re.fullmatch(r"--?\w[\w-]*", error.option_name):

@@ -43,7 +43,7 @@ from shardraft.deploy.rebuilding import (
 from shardraft.deploy.rendering import holder_names, manifest_of
 from shardraft.deploy.rollout_order import mark_urgent_machines
 from shardraft.deploy.rotation import START, STEPS, SWITCH, Rotation
-from shardraft.deploy.writing import Writer, delete_directory
+from shardraft.deploy.writing import Writer, check_no_adopted_tokens, delete_directory
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable
 from shardraft.shards.parts import ID_STEP
 from shardraft.tls.authority import CA_KEY, Authority
@@ -165,6 +165,7 @@ def update_deployment(
         removed = [host for host in before.hosts if host.id in kept.retired_ids]
         if removed and not force:
             _check_removed(directory, kept, removed, timeout_seconds)
+        check_no_adopted_tokens(directory, after)
         rotation = Rotation(authority.folder)
         if rotate_ca == START and (renewing or after != before):
             raise InvalidArgument("no machine trusts the new CA yet, so start its rotation without other changes")

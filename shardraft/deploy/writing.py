@@ -33,6 +33,21 @@ GENERATED: Final = ".generated"
 _HEADER: Final = "# You may add and change variables here; shardraft deploy update keeps your changes."
 
 
+def check_no_adopted_tokens(root: Path, description: Description) -> None:
+    """Refuse to begin with an empty token file, which a rollout would install over an adopted machine's tokens."""
+    if not description.access_tokens or (root / TOKENS).exists():
+        return
+    for machine in description.machines:
+        original = root / machine.directory / ORIGINAL
+        variables = read_environment(original) if original.exists() else {}
+        if path := variables.get(f"SHARDRAFT_{machine.role.upper()}_HTTP_TOKENS"):
+            raise InvalidArgument(
+                f"{machine.role} {machine.id} has access tokens in {path}, which the deployment lacks. To keep "
+                f"them, copy that file to {root / TOKENS}. To replace them, run shardraft tokens create "
+                f"with --file {root / TOKENS}. Then repeat this command"
+            )
+
+
 class Writer:
     """One pass over the directories below ``root``. Each step can be repeated, so the next pass completes this one."""
 
@@ -50,24 +65,11 @@ class Writer:
     def write(self) -> Description:
         """Write all directories, and return the description with their new digests and revisions."""
         if self._description.access_tokens and not (self._root / TOKENS).exists():
-            self._check_no_adopted_tokens()
             write_file(self._root / TOKENS, encode_tokens([]), PRIVATE)
         self._revoked_tokens = self._find_revoked_tokens()
         machines = tuple(map(self._write_machine, self._description.machines))
         clients = tuple(map(self._write_client, self._description.clients))
         return attrs.evolve(self._description, machines=machines, clients=clients)
-
-    def _check_no_adopted_tokens(self) -> None:
-        """Refuse to begin with an empty token file, which a rollout would install over an adopted machine's tokens."""
-        for machine in self._description.machines:
-            original = self._root / machine.directory / ORIGINAL
-            variables = read_environment(original) if original.exists() else {}
-            if path := variables.get(f"SHARDRAFT_{machine.role.upper()}_HTTP_TOKENS"):
-                raise InvalidArgument(
-                    f"{machine.role} {machine.id} has access tokens in {path}, which the deployment lacks. To keep "
-                    f"them, copy that file to {self._root / TOKENS}. To replace them, run shardraft tokens create "
-                    f"with --file {self._root / TOKENS}. Then repeat this command"
-                )
 
     def _write_machine(self, machine: Machine) -> Machine:
         directory, manifest = self._root / machine.directory, rendering.manifest_of(self._description, machine)

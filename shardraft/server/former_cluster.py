@@ -37,9 +37,9 @@ def check_not_stopped(data_dir: Path) -> None:
 
 def _error(data_dir: Path, caller: str) -> StorageError:
     return StorageError(
-        f"this host founded a new cluster because its data directory was empty, and has stopped because the host at "
-        f"{caller} of its former cluster has called it. No data was changed. To keep the former cluster, "
-        f"start this host on its former directory, or on an empty one with --rejoin-if-empty and --join {caller} "
+        f"this host founded its cluster alone, on an empty directory, and has stopped because the host at {caller} "
+        f"expects it to be a member of a former cluster. No data was changed. To keep the former cluster, start this "
+        f"host on its former directory, or on an empty one with its --id, --rejoin-if-empty, and --join {caller} "
         f"instead of --peer. To keep the new cluster, stop all hosts of the former one, delete {data_dir}/{MARKER_NAME}"
-        ", and start this host again. To keep the data of both, see docs/reference/founding.md"
+        ", and start this host again. For the data of both, or an unrelated caller, see docs/reference/founding.md"
     )

@@ -8,6 +8,7 @@ import socket
 from shardraft.errors import InvalidArgument
 from shardraft.reporting import CANNOT_LISTEN
 from shardraft.server.certificates import check_certificates
+from shardraft.server.former_cluster import check_not_stopped
 from shardraft.server.options import ServerOptions
 from shardraft.server.processes.gateway import check_gateway_options
 from shardraft.server.processes.options import check_collisions, process_options
@@ -35,7 +36,8 @@ def checked_processes(machine: ServerOptions) -> list[ServerOptions]:
 
 
 def check_without_start(machine: ServerOptions) -> None:
-    """Raise ``InvalidArgument`` if the command would not start. The running service may hold its data and its ports."""
+    """Raise an error if the command would not start. The running service may hold its data and its ports."""
+    check_not_stopped(machine.data_dir)
     if machine.processes == 1:
         check_process(machine)
     else:

@@ -37,6 +37,12 @@ def test_a_syntax_error_that_the_encoding_causes_names_the_option(text, encoding
     assert load(text.encode(encoding), encoding=encoding) == load(text)
 
 
+def test_an_encoding_that_contradicts_the_byte_order_mark_of_utf_8_is_refused():
+    data = "id,key,value\n1,city,Rīga\n".encode("utf-8-sig")
+    assert load(data, encoding="cp1252") == ({}, "its byte order mark says that this is UTF-8: leave out --encoding")
+    assert load(data)[0] == load(data, encoding="UTF8")[0] == {"city": "Rīga"}
+
+
 @pytest.mark.parametrize("members", ['"tags":[{"Key":"k","Value":"v"}]', '"key":"k","value":"v"'])
 def test_an_ambiguous_object_needs_a_format(members):
     text = f'{{"name":"shop",{members}}}'

@@ -56,6 +56,14 @@ def test_a_list_of_failures_can_be_written_again():
     assert "written 1 key" in shell("shardraft import site --prefix own-input/ --failed site/new").stdout
 
 
+def test_a_log_inside_the_imported_directory_is_left_out():
+    line = "shardraft import site --prefix own-log/ >> site/import.log"
+    assert shell(line).returncode == 0
+    assert "--exclude it" in shell(line).stderr
+    assert shell(f"{line} --exclude import.log").returncode == 0
+    assert shell("shardraft scan own-log/ --keys-only").stdout == "own-log/a.env\n"
+
+
 def test_a_file_that_the_shell_has_emptied_does_not_empty_the_key():
     result = shell("shardraft put emptied old; shardraft put emptied --file hard > hard; shardraft get emptied")
     assert result.stdout.endswith("\nold\n")

@@ -95,6 +95,8 @@ def test_a_value_that_begins_with_a_dash_needs_two_dashes_before_it(value, refus
 def test_a_misplaced_value_or_key(refusal, monkeypatch):
     assert "put quotes around" in refusal("put", "k", "my", SECRET)
     assert "did you mean --ttl?" in refusal("put", "k", "v", "--tttl", "5")
+    for option in ("--ttl", "--file", "--if-revision"):
+        assert f"'{option}': the argument" in refusal("put", "k", option, SECRET)
     refusal("put", "--base64", "aw==", f"{SECRET}!")
     refusal("put", "k", "--file", f"user=me\npassword={SECRET}")
     refusal("get", "k", PEM)

@@ -89,6 +89,7 @@ def test_an_empty_file_never_replaces_the_access_tokens_of_adopted_machines(clus
     assert f"copy that file to {cluster.prod}/tokens.json before" in warning
     with pytest.raises(InvalidArgument, match=r"host 9 has access tokens.*copy that file.*shardraft tokens create"):
         update_deployment(cluster.prod, Changes(access_tokens=True))
+    assert not update_deployment(cluster.prod).description.access_tokens, "the refused update has written nothing"
     if is_kept:
         shutil.copy(installed, cluster.prod)
     else:

@@ -52,7 +52,7 @@ def cluster(tmp_path):
 
 
 def advice_of(cluster):
-    return cluster.processes[1].wait_for_event("failed", reason="of its former cluster")["reason"]
+    return cluster.processes[1].wait_for_event("failed", reason="of a former cluster")["reason"]
 
 
 def test_the_founder_rejoins_the_former_cluster_and_the_writes_of_both_are_kept(cluster, tmp_path):
@@ -62,6 +62,8 @@ def test_the_founder_rejoins_the_former_cluster_and_the_writes_of_both_are_kept(
     assert get(cluster.voter_endpoints, "former") == b"paid"
     (join,) = [each for each in cluster.voter_endpoints if f"--join {each} " in advice_of(cluster)]
     assert restart_with(cluster, 1, f"--join={join}", "--rejoin-if-empty").exit_code() == 1, "it is not empty yet"
+
+    assert run(["host", f"--listen={first}", f"--data-dir={cluster.processes[1].data_dir}", "--check-start"]) == 1
 
     # The manual's steps, which run the new cluster where the former one does not call it.
     saved, elsewhere, dump = tmp_path / "saved", free_endpoint(), str(tmp_path / "new.jsonl")
