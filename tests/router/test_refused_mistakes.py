@@ -44,6 +44,15 @@ async def test_a_coroutine_that_was_not_awaited_stops_the_commit(router, name, a
     assert await router.get("order") == b"stored"
 
 
+async def test_a_scan_that_was_not_awaited_is_no_condition(router):
+    async def ship(transaction):
+        if transaction.scan(prefix="payments/"):
+            transaction.put("shipped", b"1")
+
+    with pytest.raises(TypeError, match=r"await transaction\.scan"):
+        await router.transact(ship)
+
+
 async def test_an_addition_that_is_the_only_write_must_be_awaited(router):
     async def debit(transaction):
         return transaction.add("balance", -1)
@@ -78,17 +87,18 @@ async def test_only_writes_during_the_function_are_refused_in_its_tasks(router):
         with pytest.raises(RuntimeError, match="inside the function"):
             await router.put("key", b"during")
         has_tried.set()
-        await has_committed.wait()
+        await has_ended.wait()
         await router.put("key", b"after")
 
     async def function(_):
         tasks.start_soon(write)
         await has_tried.wait()
 
-    has_tried, has_committed = anyio.Event(), anyio.Event()
+    has_tried, has_ended = anyio.Event(), anyio.Event()
     async with anyio.create_task_group() as tasks:
-        await router.transact(function)
-        has_committed.set()
+        with pytest.raises(RuntimeError, match="a task that it started"):
+            await router.transact(function)
+        has_ended.set()
     assert await router.get("key") == b"after"
 
 
