@@ -29,7 +29,7 @@ from shardraft.cli.common import (
 from shardraft.cli.failures import discard_output
 from shardraft.cli.interrupts import clean_up_on_signals
 from shardraft.cli.output_files import follow_links
-from shardraft.cli.own_input import refuse_redirection_into
+from shardraft.cli.own_input import refuse_overwriting_certificates, refuse_redirection_into
 from shardraft.cli.paths import UserPath
 from shardraft.cli.replaying import at_option, before_option, chosen_time, replayed_backup
 from shardraft.cli.selecting import single_option
@@ -161,6 +161,7 @@ def backup_command(path: Path, check: bool, stale: bool, archive: Path | None, a
         refuse_redirection_into(path)
         backup = checked_backup(path)
     else:
+        refuse_overwriting_certificates(path)
         write = (
             partial(_back_up, target_of(options["endpoints"], options["timeout_seconds"]), stale)
             if archive is None

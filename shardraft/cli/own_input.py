@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import os
 import stat
+from pathlib import Path
 from typing import Final, TypeAlias
 
 import click
+
+from shardraft_router.endpoints import CERTIFICATES_VARIABLE
 
 File: TypeAlias = str | os.PathLike[str] | int
 """A path, or an open descriptor."""
@@ -41,3 +44,13 @@ def refuse_redirection_into(name: str | os.PathLike[str]) -> None:
     if is_same_file(STANDARD_OUTPUT, input_file(name)):
         what = "standard input" if os.fspath(name) == "-" else os.fspath(name)
         raise click.UsageError(f"standard output goes to {what}, which this command reads: redirect it to another file")
+
+
+def refuse_overwriting_certificates(output: str | os.PathLike[str]) -> None:
+    """Raise ``click.UsageError`` if ``output`` is a file with which this command authenticates."""
+    if (folder := os.environ.get(CERTIFICATES_VARIABLE)) and file_id(output) is not None:
+        from shardraft.tls.credentials import CERTIFICATE, KEY, TRUSTED  # Slow to import, and rarely needed.
+
+        for name in (KEY, CERTIFICATE, TRUSTED):
+            if is_same_file(output, Path(folder, name).expanduser()):
+                raise click.UsageError(f"this command needs {name} of its certificates: write to another file")

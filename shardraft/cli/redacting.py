@@ -21,10 +21,12 @@ _ACCESS_TOKEN: Final = re.compile(r"\bshardraft_[0-9a-f]{32,}")
 def usage_message(error: click.ClickException, command: click.Command | None) -> str:
     """Return the message of ``error``. An argument that click did not expect may be a value, or a word of one."""
     message = error.format_message().rstrip(".")
-    takes_value = command is not None and any(each.name == "value" for each in command.params)
-    if takes_value and message.startswith("Got unexpected extra argument"):
-        return "too many arguments: put quotes around a value that contains spaces"
-    if takes_value and isinstance(error, click.BadParameter):  # An option without its argument takes the value.
+    names = {each.name for each in command.params} if command is not None else set()
+    takes_value = "value" in names
+    # A command with a key may have been typed in place of put.
+    if "key" in names and message.startswith("Got unexpected extra argument"):
+        return "too many arguments" + (": put quotes around a value that contains spaces" if takes_value else "")
+    if "key" in names and isinstance(error, click.BadParameter):  # An option without its argument takes the value.
         return _QUOTED_ARGUMENT.sub(r"\1the argument", message)
     if not isinstance(error, click.NoSuchOption) or command is None:
         return message

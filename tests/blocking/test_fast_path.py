@@ -107,7 +107,7 @@ OPERATIONS: dict[str, Operation] = {
     "delete that conflicts": lambda router, key: router.delete(key, if_revision=1 << 40),
     "add": lambda router, key: router.add(key, -7),
     "add if present": lambda router, key: router.add(key, 2, if_present=True, ttl_seconds=600),
-    "add through a bucket": lambda router, key: router.bucket(key[:-1]).add(key[-1]),
+    "add through a bucket": lambda router, key: router.bucket(key[:-1].encode()).add(key[-1]),
     "transaction": lambda router, key: router.transact(lambda each: _increment(each, key)),
     "transaction of one read": lambda router, key: router.transact(lambda each: each.get(key)),
     "transaction that reads across shards": lambda router, key: router.transact(lambda t: _read_across_shards(t, key)),

@@ -53,7 +53,8 @@ def test_a_list_of_failures_can_be_written_again():
     for _ in range(2):
         assert "line 2" in shell("printf 'own-input=1\\nstray' | shardraft import - --failed failed").stderr
         assert Path("failed").read_text().startswith('{"line": 2')
-    assert "written 1 key" in shell("shardraft import site --prefix own-input/ --failed site/new").stdout
+    for _ in range(2):
+        assert "written 1 key" in shell("shardraft import site --prefix own-input/ --failed site/new").stdout
 
 
 def test_a_log_inside_the_imported_directory_is_left_out():
@@ -81,6 +82,15 @@ def test_a_backup_and_a_token_file_stay():
         assert_refused(line, "saved")
     assert_refused("shardraft tokens create b --file tokens --grant read >> tokens", "tokens")
     assert shell("cat saved | shardraft export other --from -").returncode == 0
+
+
+@pytest.mark.parametrize("words", ["get k --file", "export", "backup", "import site --failed"])
+def test_the_private_key_stays(words):
+    Path("ops").mkdir()
+    Path("ops/tls.key").write_text("key")
+    line = f"shardraft {words} ops/tls.key --certificates ops"
+    assert_refused(line, "ops/tls.key")
+    assert "needs tls.key" in shell(line).stderr
 
 
 def test_the_settings_of_a_local_cluster_stay():

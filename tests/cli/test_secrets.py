@@ -99,6 +99,8 @@ def test_a_misplaced_value_or_key(refusal, monkeypatch):
         assert f"'{option}': the argument" in refusal("put", "k", option, SECRET)
     refusal("put", "--base64", "aw==", f"{SECRET}!")
     refusal("put", "k", "--file", f"user=me\npassword={SECRET}")
+    for command in ("get", "delete", "add", "keep"):
+        refusal(command, "k", SECRET)
     refusal("get", "k", PEM)
     refusal("add", PEM)
     assert "not PEM text" in refusal("put", "k", "--file", PEM)

@@ -58,7 +58,7 @@ def test_a_host_that_starts_late_is_dialed_without_waiting_for_the_backoff(tmp_p
     try:
         cluster.start(1)
         cluster.processes[1].wait_for_event("connect-failed")
-        cluster.start(2)
+        cluster.start(2, 3)
         cluster.processes[1].wait_for_event("peer-connected", peer=2)
     finally:
         cluster.destroy()

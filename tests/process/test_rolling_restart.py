@@ -64,7 +64,7 @@ def test_no_write_fails_although_one_host_needs_a_snapshot(cluster):
     with open_router(cluster.voter_endpoints) as router, ThreadPoolExecutor() as pool:
         cluster.processes[3].stop()
         router.put_many({b"%d" % number: random.Random(number).randbytes(100_000) for number in range(60)})
-        eventually(lambda: all(router.admin.snapshot(1, host).log_bytes == 0 for host in (1, 2)))
+        eventually(lambda: all(router.admin.compact(1, host).log_bytes == 0 for host in (1, 2)))
         eventually(lambda: health(cluster) == (1, "degraded"))
         assert health(cluster, "--can-stop", "2") == (1, "not safe to stop host 2")
         done = threading.Event()

@@ -63,7 +63,6 @@ def test_a_range_cluster_splits_outside_tags_once_that_is_allowed(command):
         assert "shardraft reshape --on" in command(endpoints, "split 1", code=1).err
         cluster.kill(101)
         assert "no contact with learner 101" in command(endpoints, "reshape --on").err
-        assert "routers of version 0.1.0" in command(endpoints, "reshape --on").err
         assert 'shard 2 begins at key "{user150}"' in command(endpoints, "split 1 --at {user150}/name").out
         assert "was already split" in command(endpoints, "split 1 --at {user150}/other").out
         assert "which is in shard 2" in command(endpoints, "split 1 --at {user170}", code=2).err

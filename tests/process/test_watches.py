@@ -53,6 +53,12 @@ async def router(hosts: BlockingCluster) -> AsyncIterator[Router]:
         yield opened
 
 
+@pytest.fixture
+async def rival(hosts: BlockingCluster) -> AsyncIterator[Router]:
+    async with open_router(hosts.endpoints, timeout_seconds=60) as opened:
+        yield opened
+
+
 async def take(changes: Watch, count: int) -> list[tuple[bytes, bytes | None]]:
     with anyio.fail_after(60):
         return [(change.key, change.value) for change in [await anext(changes) for _ in range(count)]]
@@ -204,15 +210,15 @@ async def test_delete_prefix_removes_its_keys_only(router: Router) -> None:
         await router.delete_prefix(b"")
 
 
-async def test_a_transaction_runs_again_when_a_key_that_it_only_read_changes(router: Router) -> None:
+async def test_a_transaction_runs_again_when_a_key_that_it_only_read_changes(router: Router, rival: Router) -> None:
     await router.put(b"{x}out", b"", ttl_seconds=1000)
     seen = []
 
     async def copy(transaction: Transaction) -> bytes | None:
         seen.append(await transaction.get(b"{x}in"))
         if seen == [None]:
-            await router.put(b"{x}in", b"new")
-        transaction.put(b"{x}out", seen[-1] or b"")
+            await rival.put(b"{x}in", b"new")
+        transaction.put(b"{x}out", seen[-1] or b"", keep_ttl=True)
         return await transaction.get(b"{x}out")
 
     assert await router.transact(copy) == b"new"
@@ -221,11 +227,11 @@ async def test_a_transaction_runs_again_when_a_key_that_it_only_read_changes(rou
     assert (item.value, bool(item.ttl_seconds)) == (b"new", True)
 
 
-async def test_a_transaction_raises_its_error_only_if_its_reads_were_consistent(router: Router) -> None:
+async def test_a_transaction_raises_its_error_only_if_its_reads_were_consistent(router: Router, rival: Router) -> None:
     async def compare(transaction: Transaction) -> None:
         first = await transaction.get(b"{y}a")
         if first is None:
-            await router.batch([Put(b"{y}a", b"1"), Put(b"{y}b", b"1")])
+            await rival.batch([Put(b"{y}a", b"1"), Put(b"{y}b", b"1")])
         transaction.delete(b"{y}a")
         raise LookupError("equal" if first == await transaction.get(b"{y}b") else "torn")
 
@@ -234,10 +240,10 @@ async def test_a_transaction_raises_its_error_only_if_its_reads_were_consistent(
     assert await router.get(b"{y}a") == b"1"
 
 
-async def test_a_transaction_times_out_if_it_always_conflicts(router: Router) -> None:
+async def test_a_transaction_times_out_if_it_always_conflicts(router: Router, rival: Router) -> None:
     async def lose(transaction: Transaction) -> None:
         transaction.put(b"lost", await transaction.get(b"lost") or b"")
-        await router.put(b"lost", b"rival")
+        await rival.put(b"lost", b"rival")
 
     with pytest.raises(DeadlineExceeded):
         await router.transact(lose, timeout_seconds=0.1)
@@ -278,11 +284,11 @@ async def test_the_first_keys_of_a_large_prefix_take_one_request_per_host(router
     assert [key async for key, _ in router.scan(prefix=b"large/", reverse=True, keys_only=True)] == keys[::-1]
 
 
-async def test_a_single_guard_key_is_validated(router):
+async def test_a_single_guard_key_is_validated(router, rival):
     async def audit(transaction):
         guard = await transaction.get(b"guard")
         if guard is None:
-            await router.put(b"guard", b"changed")
+            await rival.put(b"guard", b"changed")
         return guard
 
     assert await router.transact(audit) == b"changed"
@@ -310,22 +316,18 @@ async def test_queued_transactions_take_no_call_slots_and_may_be_cancelled(hosts
         assert not router._core.transactions.queues.by_key
 
 
-async def test_a_nested_transaction_does_not_wait_for_the_enclosing_one(router):
-    calls = []
-
-    async def inner(transaction):
-        calls.append("inner")
-        transaction.put(b"nested", (await transaction.get(b"nested") or b"") + b"i")
+async def test_a_nested_read_does_not_wait_for_the_enclosing_transaction(router, rival):
+    seen = []
 
     async def outer(transaction):
-        calls.append("outer")
         transaction.put(b"nested", (await transaction.get(b"nested") or b"") + b"o")
-        if calls.count("outer") < 3:  # The second attempt is at the head of the key's queue.
-            await router.transact(inner)
+        # The second attempt is at the head of the key's queue.
+        seen.append(await router.transact(lambda inner: inner.get(b"nested")))
+        if len(seen) == 1:
+            await rival.put(b"nested", b"r")
 
     await router.transact(outer)
-    assert calls == ["outer", "inner", "outer", "inner", "outer"]
-    assert await router.get(b"nested") == b"iio"
+    assert (seen, await router.get(b"nested")) == ([None, b"r"], b"ro")
 
 
 async def test_a_transaction_that_reads_one_key_and_nothing_else_cannot_conflict(router):

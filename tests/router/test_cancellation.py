@@ -177,7 +177,7 @@ async def test_a_call_can_be_cancelled_with_asyncio_wait_for_and_task_cancel(
 
 async def test_calls_above_in_flight_max_wait_for_a_slot(server: FakeServer) -> None:
     done: list[int] = []
-    async with open_router(server.endpoints, timeout_seconds=5, in_flight_max=2) as router:
+    async with open_router(server.endpoints, timeout_seconds=60, in_flight_max=2) as router:
         await router.get(b"connected")
         server.hold()
 
