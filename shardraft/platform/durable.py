@@ -7,19 +7,20 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from importlib import import_module
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import Any, BinaryIO, Final
 
-if sys.platform == "win32":
-    _FULL_SYNC: Final[int | None] = None
-else:
-    import fcntl
+try:
+    _fcntl: Any = import_module("fcntl")
+except ImportError:  # Windows.
+    _fcntl = None
 
-    _FULL_SYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
-    """The macOS ``fcntl`` command that flushes the drive's cache, or None on other systems.
+_FULL_SYNC: Final[int | None] = getattr(_fcntl, "F_FULLFSYNC", None)
+"""The macOS ``fcntl`` command that flushes the drive's cache, or None on other systems.
 
-    On macOS, ``fsync`` and ``O_DSYNC`` leave the data in that cache.
-    """
+On macOS, ``fsync`` and ``O_DSYNC`` leave the data in that cache.
+"""
 
 
 def sync(descriptor: int) -> None:
@@ -33,9 +34,9 @@ def flush_drive_cache(descriptor: int) -> None:
 
     Does nothing on Linux, where ``fsync`` and ``O_DSYNC`` already flush that cache.
     """
-    if sys.platform != "win32" and _FULL_SYNC is not None:
+    if _FULL_SYNC is not None:
         try:
-            fcntl.fcntl(descriptor, _FULL_SYNC)
+            _fcntl.fcntl(descriptor, _FULL_SYNC)
         except OSError as error:
             # Network file systems do not support F_FULLFSYNC.
             if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
@@ -54,7 +55,7 @@ def flush_drive_cache_at(path: Path) -> None:
 
 def sync_directory(path: Path) -> None:
     """Make the creation, renaming and deletion of a directory's files durable. Windows has no such call."""
-    if sys.platform != "win32":
+    if sys.platform != "win32" and hasattr(os, "O_DIRECTORY"):
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
             sync(descriptor)

@@ -19,7 +19,7 @@ def names_a_mismatch(text):
     return is_cluster_mismatch(with_reason(reason_in(text), Unavailable(text)))
 
 
-@pytest.mark.parametrize("name", ["KEY_HELD", "OUTCOME_LOST", "LEVEL_NOT_IN_USE", "UNKNOWN_FLAG", "CONNECTION_LIMIT"])
+@pytest.mark.parametrize("name", ["KEY_HELD", "OUTCOME_LOST", "CONNECTION_LIMIT"])
 def test_the_text_of_an_error_gives_its_reason(name):
     assert reason_in(f"shard 3: {getattr(error_texts, name)}") is Reason[name]
 

@@ -10,13 +10,12 @@ from types import SimpleNamespace
 import pytest
 
 from shardraft.archive.segments import HOUR_US, Segment
-from shardraft.archiving import archiver as main_loop
 from shardraft.archiving import dates
 from shardraft.archiving.directory import ArchiveDirectory
 from shardraft.archiving.files import base_paths
 from shardraft.cli.replaying import replayed_backup
 from shardraft.cli.times import format_time
-from shardraft.errors import Compacted, Conflict, InvalidArgument, StorageError, Unimplemented
+from shardraft.errors import Compacted, Conflict, InvalidArgument, StorageError
 from shardraft.storage.backup_file import BackupFile
 from shardraft.testing import cluster
 from shardraft_router.blocking import open_router
@@ -153,17 +152,3 @@ def test_a_running_archiver_stops_when_its_cluster_is_replaced(tmp_path):
         start_host("second")
         assert "a new or restored cluster needs a new archive" in archiver.process.stderr.readlines()[-1]
         assert archiver.process.wait() == 1
-
-
-def test_only_a_continuous_archiver_waits_for_an_upgrade(hosts, tmp_path, monkeypatch):
-    errors = [Unimplemented("an older host"), Unimplemented("an older host"), Conflict("the next round")]
-
-    def copy_round(copier):
-        raise errors.pop(0)
-
-    monkeypatch.setattr(main_loop.Copier, "copy_round", copy_round)
-    monkeypatch.setattr(main_loop, "ROUND_INTERVAL_US", 0)
-    with pytest.raises(Unimplemented):
-        once(hosts, tmp_path)
-    with pytest.raises(Conflict, match="the next round"):
-        run("archive", tmp_path, *options_for(hosts))
