@@ -41,7 +41,7 @@ class Data:
     def write(self, router: Router, batch: int, version: int | None) -> None:
         self.versions[batch] = version
         if version is None:
-            router.delete_many(self.keys(batch))
+            router.delete_many(self.keys(batch), timeout_seconds=60)  # Each uncached key needs several disk reads.
         else:
             router.put_many(self.pairs(batch))
 
