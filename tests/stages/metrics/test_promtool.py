@@ -48,7 +48,6 @@ ALERTS = {
     "LearnerCutOff": ("shardraft_tree_has_substitute_parent{}", "0x40", "1x40"),
     "LearnerStale": ("shardraft_replica_age_seconds{}", "1x40", "60x40"),
     "TransactionsStuck": ("shardraft_transactions_waiting_seconds{}", "6 stale", "6+60x40"),
-    "OutdatedBackup": ("shardraft_outdated_backup{}", "0x40", "1x40"),
     "ConnectionsNearLimit": ("shardraft_connections{}", "79x40", "80x40"),
     "NoRoomForFailover": ("shardraft_hosts_short_after_failover{}", "0x40", "1x40"),
     "SessionsNearLimit": ("shardraft_state_sessions_used_percent{}", "79x40", "80x40"),
