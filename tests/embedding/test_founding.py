@@ -49,7 +49,7 @@ def test_an_emptied_only_founder_fails_with_advice_that_names_arguments(tmp_path
         stack.callback(emptied.close)
         # The former cluster may call before opening has returned.
         error = error_of(emptied.start, HostFailed) or eventually(lambda: error_of(emptied.check, HostFailed))
-    assert f"with rejoin_if_empty and join {second} instead of peers" in error
+    assert f"with its id, rejoin_if_empty, and join {second} instead of peers" in error
     marker = tmp_path.resolve() / "1" / "host" / "former-cluster"
     assert f"delete {marker}," in error
     emptied.close()
