@@ -28,11 +28,21 @@ EXPIRY_BUDGET: Final = struct.Struct("<QQ")
 
 Applying the entry stops as soon as either limit is reached.
 """
+EXPIRY_CUTOFF: Final = struct.Struct("<Q")
+"""It may follow the budget: a time of the log in milliseconds. The entry spares the keys that were not due by then."""
 SKIPPED_ROWS_MAX: Final = 1024
 """A search of the expiry index pauses after skipping about this many rows of other shards, which takes 1 to 2 ms."""
 _PAGE_ROWS_MIN: Final = 8
 """The rows in the first page after a flush. Most shards need only their earliest row, and all read it in one turn."""
 _PAGE_ROWS_MAX: Final = 256
+
+
+def decode_key_expiry(payload: bytes, time_us: int) -> tuple[int, int, int]:
+    """Return the time in milliseconds by which keys must be due for an entry at ``time_us``, and its two limits."""
+    rows_max, bytes_max = EXPIRY_BUDGET.unpack_from(payload)
+    if len(payload) == EXPIRY_BUDGET.size:
+        return time_us // 1000, rows_max, bytes_max
+    return min(time_us // 1000, EXPIRY_CUTOFF.unpack_from(payload, EXPIRY_BUDGET.size)[0]), rows_max, bytes_max
 
 
 class ExpiryReader(Protocol):

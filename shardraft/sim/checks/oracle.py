@@ -31,7 +31,7 @@ from shardraft.kv.commands import (
     written_value,
 )
 from shardraft.kv.counters import ADD_VALUE, parse_counter
-from shardraft.kv.expiries import EXPIRY_BUDGET
+from shardraft.kv.expiries import decode_key_expiry
 from shardraft.kv.ranges import decode_query
 from shardraft.kv.splits import CANCEL, DIVIDE, decode_split_step
 from shardraft.kv.transactions.steps import TransactionId
@@ -169,10 +169,10 @@ class ShardOracle:
         return next((before for split_index, before in self._former_ranges if index < split_index), self.key_range)
 
     def _expire_keys(self, budget: bytes) -> None:
-        rows_max, bytes_left = EXPIRY_BUDGET.unpack(budget)
+        until_ms, rows_max, bytes_left = decode_key_expiry(budget, self.time_us)
         sizes = {key: len(value) for key, (_, value) in self.items.items()}
         for expires_ms, key in sorted(self._rows)[:rows_max]:
-            if 1000 * expires_ms > self.time_us or bytes_left <= 0:
+            if expires_ms > until_ms or bytes_left <= 0:
                 return
             self._rows.remove((expires_ms, key))
             bytes_left -= sizes.get(key, 0)
