@@ -1,4 +1,7 @@
-"""Options from environment variables, for service managers and containers."""
+"""Options from environment variables, for service managers and containers.
+
+An empty variable counts as unset, and an unknown one causes a warning. Only clients read SHARDRAFT_CERTIFICATES.
+"""
 
 from __future__ import annotations
 

@@ -41,6 +41,9 @@ def level_command(
     The feature level rises once all voter hosts run a new version. That enables the new features, and hosts can no
     longer be downgraded. A hold postpones this, so that you can still roll back. It persists across restarts. A level
     that has risen cannot be lowered.
+
+    A new cluster starts at the highest feature level that all its founders support, or at the lowest
+    --hold-feature-level among them.
     """
     if hold is not None and release:
         raise click.UsageError("give either --hold N or --release")

@@ -41,5 +41,6 @@ def _error(data_dir: Path, caller: str) -> StorageError:
         f"expects it to be a member of a former cluster. No data was changed. To keep the former cluster, start this "
         f"host on its former directory, or on an empty one with its --id, --rejoin-if-empty, and --join {caller} "
         f"instead of --peer. To keep the new cluster, stop all hosts of the former one, delete {data_dir}/{MARKER_NAME}"
-        ", and start this host again. For the data of both, or an unrelated caller, see docs/reference/founding.md"
+        ", and start this host again. For the data of both, or an unrelated caller, "
+        "see docs/deploy/deployment.md#the-only-founder-has-lost-its-volume"
     )

@@ -10,7 +10,6 @@ from tests.rules import ROOT
 _LISTED = (ROOT / "docs" / "index.md").read_text().split("## Deploy")[1].split("## Reference")[0]
 _LISTED_ELSEWHERE = {
     "reference/cluster-description.md",
-    "reference/founding.md",
     "start/install.md",
     "reference/limits.md",
     "reference/machine-installation.md",
@@ -24,6 +23,10 @@ SECTIONS = {
     if found
 }
 NOT_RUN = {
+    (
+        "deploy/deployment.md",
+        "Learners after a restore",
+    ): "one command; the drill of a stranded learner takes that backup",
     ("operate/addresses.md", "First prepare the clients"): "a list of addresses",
     ("deploy/docker.md", "Building the image"): "needs Docker; tests/containers builds the image with buildah",
     (

@@ -33,7 +33,7 @@ from shardraft.archiving.dates import wall_us
 from shardraft.archiving.directory import LOCK_NAME, ArchiveDirectory
 from shardraft.local.layout import port_is_free
 from shardraft_router.blocking import open_router
-from tests.deploy.manual import blocks
+from tests.deploy.manual import blocks, fenced_lines
 from tests.eventually import eventually
 from tests.ports import reserve_ports
 from tests.process.archiving import contents_at
@@ -42,7 +42,6 @@ from tests.rules import ROOT
 
 EXAMPLES = ROOT / "examples" / "deploy"
 MANUAL = (ROOT / "docs/deploy/deployment.md").read_text().replace("\\\n", "")
-MANY_CORES = (ROOT / "docs/deploy/many-cores.md").read_text()
 UNIT = (EXAMPLES / "shardraft-host@.service").read_text()
 DOCKERFILE = (EXAMPLES / "Dockerfile").read_text()
 MANIFESTS = list(yaml.safe_load_all((EXAMPLES / "statefulset.yaml").read_text()))
@@ -123,7 +122,7 @@ def site(installation):
     with tempfile.TemporaryDirectory() as folder, ExitStack() as cleanup:
         if UNPRIVILEGED:
             os.chown(folder, NOBODY.pw_uid, NOBODY.pw_gid)
-        for line in re.findall(r"^shardraft certificates .*", MANUAL, re.M):
+        for line in fenced_lines("deploy/deployment.md", "shardraft certificates", "Certificates"):
             subprocess.run(f"{installation}/bin/{line}".split(), cwd=folder, env={}, check=True, **UNPRIVILEGED)
         yield Site(installation, Path(folder), cleanup)
         for log in sorted(Path(folder).glob("*.log")):
@@ -373,8 +372,8 @@ def findings_of(router):
 
 def steps_with_processes(count):
     """Return the manual's command that issues certificates, and the commands that set the number of processes."""
-    (certify,) = blocks("deploy/many-cores.md", "By hand")
-    (variable,) = re.findall(r"`(SHARDRAFT_HOST_PROCESSES=12)`", MANY_CORES)
+    (certify,) = blocks("deploy/deployment.md", "More processes")
+    (variable,) = re.findall(r"`(SHARDRAFT_HOST_PROCESSES=12)`", MANUAL)
     return certify.replace("12", str(count)), appending(variable.replace("12", str(count)))
 
 
@@ -382,8 +381,8 @@ def test_machines_are_founded_enlarged_repaired_restarted_and_restored(site, mon
     monkeypatch.setattr("tests.eventually.POLL_SECONDS", 0.5)  # Each poll queries up to twelve hosts.
     (certify, two_processes), (recertify, enlarge) = steps_with_processes(2), steps_with_processes(3)
     restart = re.sub(r"(?<=[:@])2\b", "$id", "".join(blocks("operate/maintenance.md", "Rolling restarts")))
-    (rejoin,) = blocks("troubleshooting/disks.md", "Rejoining")
-    (fewer,) = blocks("deploy/many-cores.md", "Fewer processes")
+    (rejoin,) = blocks("deploy/deployment.md", "Rejoining")
+    (fewer,) = blocks("deploy/deployment.md", "Fewer processes")
     _, _, _, restore, _, _ = blocks("operate/restore.md", "Steps")
     restore = restore[restore.index("shardraft restore") :]  # This test replaces the volumes itself.
     _, recover, _, _, _, _ = blocks("troubleshooting/recovery.md", "A majority is lost")

@@ -157,7 +157,7 @@ def prepare_by_hand(site, built, number):
 
 def set_up_hosts_by_hand(site, built):
     _, host, check = blocks("deploy/deployment.md", "systemd")
-    site.operator.run("\n".join(fenced_lines("deploy/deployment.md", "shardraft certificates")))
+    site.operator.run("\n".join(fenced_lines("deploy/deployment.md", "shardraft certificates", "Certificates")))
     for number in HOSTS:
         machine = prepare_by_hand(site, built, number)
         examples = machine.root / "root/examples/deploy"
@@ -180,8 +180,8 @@ def set_up_by_hand(site, built):
 
 def test_a_gateway_daily_backups_and_an_archiver_are_set_up_by_hand(site, built):
     gateway, gateway_check = blocks("deploy/deployment.md", "A separate gateway")
-    timer, first_backup = blocks("operate/backup.md", "Daily backups")
-    _, _, archiver = blocks("troubleshooting/undo.md", "Running an archiver")
+    timer, first_backup = blocks("deploy/deployment.md", "Daily backups")
+    (archiver,) = blocks("deploy/deployment.md", "An archiver")
     set_up_hosts_by_hand(site, built)
     machine = prepare_by_hand(site, built, 4)
     machine.run(f"editor() {{ :; }}\n{gateway}")
@@ -193,7 +193,7 @@ def test_a_gateway_daily_backups_and_an_archiver_are_set_up_by_hand(site, built)
 
 def test_a_cluster_that_was_set_up_by_hand_is_adopted_under_load(site, built):
     set_up_by_hand(site, built)
-    collect, adopt, rollout, check = blocks("deploy/adoption.md", "Steps")
+    collect, adopt, rollout, check = blocks("deploy/deployment.md", "Adopting a cluster")
     rollout = rollout.strip()
     with site.checked_load(certificates="deploy-pki/ops"):
         site.with_ssh(collect)
@@ -238,7 +238,7 @@ def found_with_two_learners(site):
 
 
 def add_archiver(site):
-    adding, check, _ = blocks("troubleshooting/undo.md", "Running an archiver")
+    adding, check = blocks("troubleshooting/undo.md", "Running an archiver")
     site.follow(adding, check)
 
 
