@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from shardraft.tunnel.headers import GivenHeaders
 from shardraft_router import environment
 from shardraft_router.core.arguments import Duration, plain
-from shardraft_router.endpoints import Certificates, parse_endpoints
+from shardraft_router.endpoints import Certificates, parse_endpoints, shown_endpoints
 from shardraft_router.router import Router
 from shardraft_router.runtime.async_driver import AsyncDriver
 from shardraft_router.runtime.dispatcher import now_us
@@ -166,12 +166,12 @@ class SharedRouter(Router):
         self._drivers = drivers
 
     def __repr__(self) -> str:
-        return f"<Router for {','.join(self._drivers.settings.endpoints) or 'no cluster yet'}>"
+        return f"<Router for {shown_endpoints(*self._drivers.settings.endpoints) or 'no cluster yet'}>"
 
     def prefer(self, endpoint: str | None) -> None:
         """As ``Router.prefer``, for all event loops."""
         drivers = self._drivers
-        drivers.preferred = None if endpoint is None else parse_endpoints([plain(endpoint)])[0]
+        drivers.preferred = None if endpoint is None else shown_endpoints(parse_endpoints([plain(endpoint)])[0])
         for driver in drivers.by_loop.copy().values():
             if driver.can_call():
                 driver.core.prefer(drivers.preferred)

@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
+from zlib import crc32
 
 import attrs
 
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
 HOST_PLACEHOLDER: Final = "{host}"
 TUNNEL_PATH: Final = re.compile(rb"/raft(?:/([^/ ]*))?")
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
+_LONG_SEGMENT: Final = r"[^/]{12,}"
 
 
 @attrs.frozen(slots=True)
@@ -28,7 +30,7 @@ class TunnelUrl:
 
     scheme: str
     authority: str
-    path: str
+    path: str = attrs.field(repr=False)
     headers: TunnelHeaders | None = attrs.field(default=None, eq=False)
     trusted_names: frozenset[str] = attrs.field(default=frozenset(), eq=False)
     """The only host names that get ``headers`` in place of ``{host}``. A member can advertise any other name."""
@@ -56,8 +58,15 @@ class TunnelUrl:
             raise InvalidArgument(f"the URL {shown_address(text)} has an invalid host name or port") from None
         return url
 
-    def __str__(self) -> str:
+    @property
+    def text(self) -> str:
+        """The whole URL, which must not appear in an error or a log record."""
         return f"{self.scheme}://{self.authority}{self.path}"
+
+    def __str__(self) -> str:
+        # A proxy may use a long path as a password. The digest only tells a router's URLs apart.
+        path = re.sub(_LONG_SEGMENT, lambda found: f"...{crc32(found[0].encode()) & 0xFFFF:04x}", self.path)
+        return f"{self.scheme}://{self.authority}{path}"
 
     def with_headers(self, headers: TunnelHeaders | None, configured: Iterable[Endpoint]) -> TunnelUrl:
         """Return this URL with ``headers`` for its proxy. ``configured`` are the members that the user has named."""

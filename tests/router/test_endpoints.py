@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import re
+import socket
+
 import pytest
 
-from shardraft.errors import InvalidArgument
+from shardraft.errors import InvalidArgument, ShardraftError
+from shardraft_router.blocking import open_router
 from shardraft_router.endpoints import default_data_dir, parse_endpoints
 
 
@@ -75,3 +79,14 @@ def test_a_tilde_in_xdg_data_home_is_expanded_unless_the_directory_exists_as_wri
     earlier = tmp_path / "~/data/shardraft/dev"
     earlier.mkdir(parents=True)
     assert default_data_dir().samefile(earlier)
+
+
+def test_no_error_or_log_record_quotes_a_secret_in_the_path_of_a_url(caplog):
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        urls = [f"http://127.0.0.1:{unused.getsockname()[1]}/store/{secret}" for secret in ("s3cr3t" * 2, "s3cr3t" * 3)]
+        assert parse_endpoints(urls) == tuple(urls)
+        with open_router(urls, timeout_seconds=0.3) as router, pytest.raises(ShardraftError) as raised:
+            router.get("a")
+    assert len(set(re.findall(r"/store/\.\.\.\w{4}", str(raised.value)))) == 2
+    assert "s3cr3t" not in str(raised.value) + caplog.text

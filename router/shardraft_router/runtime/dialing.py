@@ -15,6 +15,7 @@ from shardraft.tls.session import TlsSession
 from shardraft.tunnel.headers import TunnelHeaders
 from shardraft.tunnel.urls import HOST_PLACEHOLDER, TunnelUrl
 from shardraft.types import Endpoint, HostId, is_loopback, is_url
+from shardraft_router.endpoints import shown_endpoints
 from shardraft_router.runtime.dispatcher import now_us
 
 if TYPE_CHECKING:
@@ -146,10 +147,11 @@ class Destinations:
         """The host or learner that last answered at each seed that is not a URL, unless the seed has failed since."""
         self._spares: dict[str, SpareBudget] = {}
         self.local = local
-        self.seeds = tuple(each for each in endpoints if HOST_PLACEHOLDER not in each)
+        self.seeds = tuple(shown_endpoints(each) for each in endpoints if HOST_PLACEHOLDER not in each)
         self._credentials = credentials
         named = [] if headers is None else list(map(address_of, self.seeds))
-        self._urls = {each: TunnelUrl.parse(each).with_headers(headers, named) for each in endpoints if is_url(each)}
+        urls = [TunnelUrl.parse(each).with_headers(headers, named) for each in endpoints if is_url(each)]
+        self._urls = {str(url): url for url in urls}
         self._current = next(iter(self._urls.values()), None)
         self._template = next((url for text, url in self._urls.items() if HOST_PLACEHOLDER in text), None)
 

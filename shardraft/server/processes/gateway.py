@@ -77,7 +77,7 @@ def gateway_arguments(options: ServerOptions) -> list[str]:
     arguments = ["--http", str(options.http), "--near", str(near), "--log-format", options.log_format]
     own_endpoints = process_endpoints(near, options.processes)
     # Only a running part can name the other parts, and the parents may be cut off while the first part is down.
-    seeds = [*(own_endpoints if options.parents else [near]), *(others if options.via is None else [options.via])]
+    seeds = [*(own_endpoints if options.parents else [near]), *(others if options.via is None else [options.via.text])]
     arguments += ["--endpoint", ",".join(map(str, seeds))]
     arguments += [f"--processes={options.http_processes}", f"--http-drain={options.http_drain_seconds}"]
     arguments += [f"--sibling={each}" for each in own_endpoints[1:]]
