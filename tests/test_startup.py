@@ -61,15 +61,24 @@ def test_policies_operations_and_codecs_are_exported_by_both_packages() -> None:
 
 
 @pytest.mark.slow
-def test_the_data_commands() -> None:
-    with testing.cluster(hosts=1, shards=1) as cluster:
+def test_the_data_commands(tmp_path: Path) -> None:
+    def imported_by(*commands):
         program = f"""
+import os
 from shardraft.cli import explaining, main
 explaining.EXPLAIN_AFTER_SECONDS = 600  # A command that waits imports the diagnosis.
-for command in ("put key 1", "add key", "get key", "delete key"):
+os.chdir({str(tmp_path)!r})
+errors, sys.stderr = sys.stderr, sys.stdout
+for command in {commands!r}:
     assert main.run([*command.split(), "--endpoint", {cluster.endpoints[0]!r}]) == 0
+sys.stderr = errors
 """
-        assert unexpected_imports(program, THIRD_PARTY | {"click"}) == []
+        return unexpected_imports(program, THIRD_PARTY | {"click"})
+
+    with testing.cluster(hosts=1, shards=1) as cluster:
+        listings = "scan", "scan --count", "watch --follow --limit 1", "export keys.jsonl"
+        assert imported_by("put key 1", "add key", "get key", *listings, "delete key", "delete --prefix k --yes") == []
+        assert not {"trio", "rich"} & set(imported_by("import keys.jsonl"))
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-import trio
+import anyio
 
 from shardraft.bulk.directories import EXCLUDED, is_excluded, path_of_key
 from shardraft.bulk.records import BadRecord, ImportWarnings, Record, UnreadableSource, fields_of, skip_internal_key
@@ -47,7 +47,7 @@ _PIPE_POLL_SECONDS: Final = 0.1
 
 
 class Pipe(io.RawIOBase):
-    """A source that may pause for any time. A read that waits in a thread of trio ends when its task is cancelled."""
+    """A source that may pause for any time. A read that waits in a worker thread ends when its task is cancelled."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -58,7 +58,7 @@ class Pipe(io.RawIOBase):
     def readinto(self, buffer: Any) -> int:
         # Windows can poll only sockets, so there a cancellation waits for the next input.
         while sys.platform != "win32" and not select.select([self._descriptor], [], [], _PIPE_POLL_SECONDS)[0]:
-            trio.from_thread.check_cancelled()
+            anyio.from_thread.check_cancelled()
         data = os.read(self._descriptor, len(buffer))
         buffer[: len(data)] = data
         return len(data)
@@ -84,11 +84,11 @@ class Import:
         self._records = records
         self._may_pause = may_pause
         self.advance: Callable[[int], None] = lambda _bytes: None
-        self._source_lock = trio.Lock()
+        self._source_lock = anyio.Lock(fast_acquire=True)
         self._in_flight: set[bytes] = set()
         """The keys being written. Two chunks in flight never share a key, so the last value in the source wins."""
         self._bytes_in_flight = 0
-        self._chunk_done = trio.lowlevel.ParkingLot()
+        self._chunk_done = anyio.Event()
 
     def count(self, outcome: str) -> int:
         """Return the number of failures with ``outcome``, which is ``NOT_WRITTEN`` or ``UNKNOWN``."""
@@ -103,19 +103,20 @@ class Import:
 
     async def run(self, router: Router) -> None:
         """Read and write all records. Returns once every record that was read has an outcome."""
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as tasks:
             for _ in range(CHUNKS_IN_FLIGHT_MAX):
-                nursery.start_soon(self._work, router)
+                tasks.start_soon(self._work, router)
 
     async def _work(self, router: Router) -> None:
         while True:
             # The lock ensures that chunks are sent in source order, so that the last value of a duplicate key is
             # written last.
             async with self._source_lock:
-                chunk = await trio.to_thread.run_sync(self._take_chunk) if self._may_pause else self._take_chunk()
+                chunk = await anyio.to_thread.run_sync(self._take_chunk) if self._may_pause else self._take_chunk()
                 size = sum(len(key) + len(value) for key, (value, _) in chunk.items())
                 while not self._has_capacity(size) or not self._in_flight.isdisjoint(chunk):
-                    await self._chunk_done.park()
+                    self._chunk_done = anyio.Event()
+                    await self._chunk_done.wait()
                 self._in_flight.update(chunk)
                 self._bytes_in_flight += size
             if not chunk:
@@ -123,7 +124,7 @@ class Import:
             await self._write_chunk(router, chunk)
             self._in_flight.difference_update(chunk)
             self._bytes_in_flight -= size
-            self._chunk_done.unpark_all()
+            self._chunk_done.set()
 
     def _has_capacity(self, size: int) -> bool:
         return not self._in_flight or self._bytes_in_flight + size <= BYTES_IN_FLIGHT_MAX
@@ -169,9 +170,9 @@ class Import:
         by_ttl: dict[float | None, dict[bytes, bytes]] = {}
         for key, (value, ttl_seconds) in chunk.items():
             by_ttl.setdefault(ttl_seconds, {})[key] = value
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as tasks:
             for ttl_seconds, items in by_ttl.items():
-                nursery.start_soon(self._write, router, items, ttl_seconds)
+                tasks.start_soon(self._write, router, items, ttl_seconds)
 
     async def _write(self, router: Router, chunk: dict[bytes, bytes], ttl_seconds: float | None) -> None:
         failed: dict[bytes, tuple[str, ShardraftError]] = {}

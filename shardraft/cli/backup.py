@@ -31,9 +31,9 @@ from shardraft.cli.interrupts import clean_up_on_signals
 from shardraft.cli.output_files import follow_links
 from shardraft.cli.own_input import refuse_overwriting_certificates, refuse_redirection_into
 from shardraft.cli.paths import UserPath
+from shardraft.cli.progress import logged_progress
 from shardraft.cli.replaying import at_option, before_option, chosen_time, replayed_backup
 from shardraft.cli.selecting import single_option
-from shardraft.cli.terminal import logged_progress
 from shardraft.errors import ShardraftError, StorageError
 from shardraft.reporting import counted, size_in_words
 from shardraft.storage.backup_file import Backup, BackupFile, read_backup

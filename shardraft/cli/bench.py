@@ -31,8 +31,8 @@ from shardraft.cli.common import (
 from shardraft.cli.deleting import Progress
 from shardraft.cli.durations import seconds_within
 from shardraft.cli.interrupts import clean_up_on_signals
+from shardraft.cli.progress import fraction_progress, spinner
 from shardraft.cli.selecting import single_option
-from shardraft.cli.terminal import fraction_progress, spinner
 from shardraft.errors import PermissionDenied, ShardraftError
 from shardraft.platform.processes import usable_cores
 from shardraft.reporting import EXIT_REFUSED, counted, line_of, shown, size_in_words

@@ -188,13 +188,15 @@ def with_router(
     *,
     awaits: Literal["quorum", "host", "nothing"] = "quorum",
     is_administrative: bool = True,
+    backend: Literal["trio", "asyncio"] = "trio",
 ) -> Result:
     """Open a router to ``target``, run ``body`` with it, and return the result of ``body``.
 
     ``awaits`` is what ``body`` keeps retrying for. While that is missing, the cause is printed on standard error.
-    An administrative command may use the connections that hosts reserve.
+    An administrative command may use the connections that hosts reserve. A ``body`` that does not need trio starts
+    sooner on asyncio, which pycapnp imports anyway.
     """
-    import trio
+    import anyio
 
     from shardraft.cli.explaining import explain_waiting
     from shardraft.wire.hello import Purpose
@@ -204,15 +206,15 @@ def with_router(
         async with open_router(list(target.endpoints), timeout_seconds=target.timeout_seconds) as router:
             if is_administrative:
                 router._driver.purpose = Purpose.COMMAND
-            async with trio.open_nursery() as nursery:
+            async with anyio.create_task_group() as tasks:
                 if awaits != "nothing":
-                    nursery.start_soon(explain_waiting, router, target.timeout_seconds, awaits == "quorum")
+                    tasks.start_soon(explain_waiting, router, target.timeout_seconds, awaits == "quorum")
                 result = await body(router)
-                nursery.cancel_scope.cancel()
+                tasks.cancel_scope.cancel()
             return result
 
     try:
-        return trio.run(run)
+        return anyio.run(run, backend=backend)
     except BaseExceptionGroup as errors:
         # Unwrap the group, so that callers can distinguish a closed pipe from a disk error by the exception's type.
         raise most_severe(errors) from errors

@@ -9,11 +9,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from shardraft.cli.common import Target, json_of, print_done, print_json, with_router
-from shardraft.cli.terminal import PROGRESS_LINE_SECONDS, spinner
+from shardraft.cli.common import Target, blocking_router, json_of, print_done, print_json
+from shardraft.cli.progress import PROGRESS_LINE_SECONDS, spinner
 from shardraft.errors import InvalidArgument, ShardraftError
 from shardraft.reporting import EXIT_INTERRUPTED, counted, exit_code_of
-from shardraft_router import Router
+from shardraft_router.blocking import Router
 from shardraft_router.scan import delete_prefix
 
 _OUTCOME: Final = re.compile(r"; (it was not applied|its outcome is unknown)")
@@ -47,9 +47,10 @@ class Progress:
 def delete_with_progress(prefix: bytes, target: Target, *, as_json: bool) -> int:
     """Delete the keys with ``prefix``, print the outcome, and return the exit code."""
 
-    async def delete(router: Router) -> tuple[int, str, str]:
+    def delete(router: Router) -> tuple[int, str, str]:
+        driver, _ = router._find()
         try:
-            await delete_prefix(router._driver, prefix, None, progress.update)
+            driver.run(delete_prefix, driver, prefix, None, progress.update)
         except ShardraftError as error:
             if error.applied == "no":
                 raise  # No delete was sent, so the error's own statement holds for all keys.
@@ -62,7 +63,8 @@ def delete_with_progress(prefix: bytes, target: Target, *, as_json: bool) -> int
     with spinner("keys deleted") as show:
         progress = Progress(show)
         try:
-            code, cause, advice = with_router(target, delete, is_administrative=False)
+            with blocking_router(target) as router:
+                code, cause, advice = delete(router)
         except KeyboardInterrupt:
             code, cause, advice = EXIT_INTERRUPTED, "interrupted", _RUN_AGAIN
     deleted = f"deleted {progress.count} key{'' if progress.count == 1 else 's'}"

@@ -14,9 +14,9 @@ from shardraft.bulk.usage import usage_by_child
 from shardraft.cli.common import bytes_of, json_flag, print_json, target_options
 from shardraft.cli.data import base64_option, stale_option
 from shardraft.cli.interrupts import clean_up_on_signals
+from shardraft.cli.progress import logged_progress
 from shardraft.cli.selecting import single_option
 from shardraft.cli.sources import backup_option, open_items, optional_backup, with_progress
-from shardraft.cli.terminal import logged_progress
 from shardraft.reporting import counted, shown, size_in_words
 
 

@@ -1,6 +1,6 @@
 """Explains on standard error why a command is still waiting.
 
-Every data command imports this module, and few wait. So trio and ``outages`` are imported only when they are needed.
+Every data command imports this module, and few wait. So anyio and ``outages`` are imported only when they are needed.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ async def explain_waiting(router: Router, timeout_seconds: float, needs_quorum: 
 
     This runs concurrently with the command, which keeps retrying. Without ``needs_quorum``, one host is enough for it.
     """
-    import trio
+    import anyio
 
     if timeout_seconds <= TIMEOUT_SECONDS_MIN:
         return
-    await trio.sleep(EXPLAIN_AFTER_SECONDS)
+    await anyio.sleep(EXPLAIN_AFTER_SECONDS)
     try:
         answers = await router.status(timeout_seconds=POLL_SECONDS_MAX)
         if _has_timeout(answers):

@@ -24,9 +24,9 @@ from shardraft.cli.common import (
     print_done,
 )
 from shardraft.cli.paths import UserPath
+from shardraft.cli.progress import logged_progress
 from shardraft.cli.selecting import single_option
 from shardraft.cli.sources import warn_if_stale
-from shardraft.cli.terminal import logged_progress
 from shardraft.config import Limits
 from shardraft.errors import StorageError
 from shardraft.local.layout import LOOPBACK, LayoutOptions, ensure_layout

@@ -30,10 +30,10 @@ from shardraft.cli.common import (
 from shardraft.cli.data import base64_option
 from shardraft.cli.interrupts import clean_up_on_signals
 from shardraft.cli.paths import UserPath
+from shardraft.cli.progress import logged_progress
 from shardraft.cli.replaying import at_option, before_option, chosen_time
 from shardraft.cli.selecting import single_option
 from shardraft.cli.sources import print_warnings, source_backup, warn_if_stale, with_progress
-from shardraft.cli.terminal import logged_progress
 from shardraft.cli.times import format_time
 from shardraft.cli.undeleting import Undeletion
 from shardraft.config import CLIENT_BATCH_BYTES_MAX, CLIENT_OPERATIONS_MAX

@@ -30,6 +30,17 @@ backup_option = single_option(
     metavar="BACKUP",
     help="Read the keys from this backup file, or - for standard input; needs no cluster.",
 )
+exclude_option = click.option(
+    "--exclude",
+    "excluded",
+    multiple=True,
+    metavar="PATTERN",
+    help="Leave out the paths or keys that match, such as .git or '*.pyc'; may be repeated.",
+)
+
+
+def keys_in_words(count: int) -> str:
+    return "1 key" if count == 1 else f"{count} keys"
 
 
 def optional_backup(source: Path | None, *, stale: bool) -> Backup | None:

@@ -6,26 +6,21 @@ import base64
 import json
 import signal
 import sys
+from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
 import click
 
 from shardraft.bulk.records import fields_of
-from shardraft.cli.common import (
-    bytes_of,
-    json_flag,
-    standard_output,
-    target_of,
-    target_options,
-    with_router,
-)
+from shardraft.cli.common import blocking_router, bytes_of, json_flag, standard_output, target_of, target_options
 from shardraft.cli.data import at_least_option, base64_option, max_age_option, policy_of, stale_option
 from shardraft.cli.selecting import single_option
 from shardraft.errors import Unavailable
 from shardraft.reporting import shown
 
 if TYPE_CHECKING:
-    from shardraft_router import Change, Router, Watch
+    from shardraft_router import Change
+    from shardraft_router.blocking import Watch
 
 
 @click.command("watch")
@@ -79,45 +74,33 @@ def watch_command(
         outage = 0 if stale else 60
     head = bytes_of(prefix, is_base64=is_base64)
     only = None if key is None else bytes_of(key, is_base64=is_base64)
-
-    async def watch(router: Router) -> None:
+    with blocking_router(target_of(endpoints, timeout_seconds)) as router:
         if follow:
             changes = router.follow(prefix=head, key=only, policy=policy, outage_seconds_max=outage or None)
         else:
             changes = router.watch(prefix=head, key=only, token=token, outage_seconds_max=outage or None)
-        async with changes:
-            await _print_until_stopped(changes, limit, as_json=as_json, is_base64=is_base64)
-
-    with_router(target_of(endpoints, timeout_seconds), watch, is_administrative=False)
+        with changes:
+            _print_until_stopped(changes, limit, as_json=as_json, is_base64=is_base64)
     return 0
 
 
-async def _print_until_stopped(changes: Watch, limit: int | None, *, as_json: bool, is_base64: bool) -> None:
-    import trio
-
-    output, count = standard_output(), 0
-
-    async def close_on_signal(task_status: trio.TaskStatus[None]) -> None:
-        with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
-            task_status.started()
-            await anext(signals)
-        await changes.aclose()
-
-    async with trio.open_nursery() as nursery:
-        await nursery.start(close_on_signal)
+def _print_until_stopped(changes: Watch, limit: int | None, *, as_json: bool, is_base64: bool) -> None:
+    output = standard_output()
+    with ExitStack() as stack:
+        # A handler that raised could lose a change that the token already covers, so a signal only ends the loop.
+        for number in (signal.SIGINT, signal.SIGTERM):
+            stack.callback(signal.signal, number, signal.signal(number, lambda _number, _frame: changes.close()))
         print("watching; Ctrl-C stops", file=sys.stderr, flush=True)
         try:
-            async for change in changes:
+            for count, change in enumerate(changes, 1):
                 output.write(_line(change, as_json=as_json, is_base64=is_base64))
                 output.flush()
-                count += 1
                 if count == limit:
                     break
         except Unavailable:
             _print_token(changes)
             raise
         _print_token(changes)
-        nursery.cancel_scope.cancel()
 
 
 def _print_token(changes: Watch) -> None:

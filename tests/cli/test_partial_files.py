@@ -21,12 +21,12 @@ from tests.cli.test_offline import write_backup
 SIGNALLED_COMMAND = """
 import signal, sys
 from shardraft.bulk.directories import DirectoryWriter
-from shardraft.cli import import_export, main
+from shardraft.cli import export, main
 from shardraft.storage.backup_file import BackupFile
 
 number, handler = int(sys.argv.pop(1)), getattr(signal, sys.argv.pop(1))
 signal.signal(number, handler)
-for owner, name in ((BackupFile, "write"), (import_export, "record_line"), (DirectoryWriter, "write_file")):
+for owner, name in ((BackupFile, "write"), (export, "record_line"), (DirectoryWriter, "write_file")):
     setattr(owner, name, lambda *given, write=getattr(owner, name): (write(*given), signal.raise_signal(number))[0])
 main.main()
 """

@@ -1,6 +1,6 @@
 """Long commands show their progress without a terminal too."""
 
-from shardraft.cli.terminal import PROGRESS_LINE_SECONDS, logged_progress
+from shardraft.cli.progress import PROGRESS_LINE_SECONDS, logged_progress
 
 
 def test_progress_is_printed_at_intervals(capsys):
