@@ -68,6 +68,20 @@ def test_displayed_bytes_are_one_printable_line(data: bytes) -> None:
     assert set(filterfalse(str.isprintable, shown(data))) <= set("\u200c\u200d\u3000")
 
 
+PIECES = [*"\\'\"\n\t\0\x7f\x85aé👩\u200c\u200d\u3000\U000e0001", "udc80", "u3000", "n"]
+
+
+@given(st.lists(st.sampled_from([b"\xff", b"\xc3", *map(str.encode, PIECES)])).map(b"".join))
+def test_each_character_is_displayed_as_itself_or_as_its_escape(data):
+    text, expected = data.decode("utf-8", "backslashreplace"), ""
+    for at, each in enumerate(text):
+        neighbors = text[at - 1] + text[at + 1] if 0 < at < len(text) - 1 else ""
+        is_in_word = each in "\u200c\u200d" and neighbors.isprintable() and not neighbors.isascii()
+        is_kept = each.isprintable() or each == "\u3000" or is_in_word
+        expected += each if is_kept else each.encode("unicode_escape").decode()
+    assert shown(data) == expected
+
+
 def test_joiners_are_escaped_only_outside_words_and_emoji() -> None:
     for text in ("\u0645\u06cc\u200c\u0631\u0648\u0645", "👩\u200d💻", "山田\u3000太郎"):
         assert shown(text.encode()) == text
