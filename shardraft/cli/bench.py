@@ -39,7 +39,7 @@ from shardraft.reporting import EXIT_REFUSED, counted, line_of, shown, size_in_w
 from shardraft.requests import StatusReply
 from shardraft.shards.shard_map import ShardMap
 from shardraft_router import blocking
-from shardraft_router.endpoints import CERTIFICATES_VARIABLE
+from shardraft_router.endpoints import CERTIFICATES_VARIABLE, shown_endpoints
 from shardraft_router.scan import delete_prefix
 
 STORED_BYTES_MAX: Final = 1 << 30
@@ -191,7 +191,7 @@ def _default_processes() -> int:
 def _announce(settings: Settings, cluster: str, *, is_dev: bool) -> None:
     pace = f"{counted(settings.rate, 'call')} per second" if settings.rate else "at full speed"
     say(
-        f"Cluster  {','.join(settings.endpoints)}{' (shardraft dev)' if is_dev else ''}\n"
+        f"Cluster  {shown_endpoints(*settings.endpoints)}{' (shardraft dev)' if is_dev else ''}\n"
         f"         {cluster}\n"
         f"Load     {counted(len(settings.in_flight), 'workload')} of {settings.seconds:g} s, {pace}, "
         f"from {counted(settings.processes, 'process', 'processes')}\n"

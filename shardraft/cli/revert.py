@@ -42,6 +42,7 @@ from shardraft.shards.founding import may_match
 from shardraft.shards.keyspace import KeyRange, prefix_range
 from shardraft.storage.backup_file import Backup
 from shardraft_router.core.limits import RouterLimits, check_key
+from shardraft_router.endpoints import shown_endpoints
 
 _PAST_TENSE: Final = {CREATE: "created", CHANGE: "changed", DELETE: "deleted"}
 _NOT_ATOMIC: Final = (
@@ -111,7 +112,9 @@ def revert_command(source: Path | None, only_missing: bool, dry_run: bool, as_js
                 return EXIT_REFUSED if past.has_gaps else 0
             if revert.planned:
                 _print_abridged_plan(revert, past)
-                if not options["yes"] and not click.confirm(f"Revert at {','.join(target.endpoints)}?", err=True):
+                if not options["yes"] and not click.confirm(
+                    f"Revert at {shown_endpoints(*target.endpoints)}?", err=True
+                ):
                     raise click.ClickException("nothing was reverted")
                 if source.is_dir():  # A duration or "latest" would mean another time in the next run.
                     _say(f"to repeat this revert, give {past.exact_options}")
