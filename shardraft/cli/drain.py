@@ -69,6 +69,8 @@ def drain_command(
     of one of its hosts. A drain that would leave fewer than three live hosts is refused. One that puts a majority of a
     shard's voters in one failure domain or on one machine proceeds with a warning. After Ctrl-C the drain continues;
     run the same command to resume waiting.
+
+    The replicas of a host that is down are rebuilt at once, without the usual wait of ten minutes.
     """
 
     async def drain(router: Router) -> int:

@@ -55,6 +55,8 @@ def member_command() -> None:
 
     The planner makes such changes automatically: see shardraft drain and shardraft plan. It does not rebalance for two
     minutes after a manual change.
+
+    After Ctrl-C or a timeout, repeat the command to finish the change.
     """
 
 
@@ -114,6 +116,8 @@ def remove_command(host: HostId | str, **options: Any) -> int:
     subdirectories host-* of its data directory: they belong to the other hosts of --processes.
     A warning comes first if a shard will have too few voters to survive the failure of a host. If only two of three
     machines remain, the shards keep two voters until hosts on a third machine join.
+
+    The warning also comes if a shard will have four voters.
     """
     return _change(Admin.remove_host, host=host, **options)
 
@@ -155,6 +159,13 @@ def set_address_command(
 
     Start the host at its new address first: each host stores the address only if that host answers there. Hosts that
     are unreachable now find it later by themselves.
+
+    The command is safe to repeat. Repeat it when a host that was down is back, because that host uses the old address
+    for as long as it works. A host that was started with --join applies its --listen or --advertise at every start, so
+    change that option too.
+
+    An address that you set for a founder survives restarts, because a host applies only those entries of --peer that
+    have changed since its previous start. If that address stops working, run the command again with one that works.
     """
 
     async def set_address(router: Router) -> int:

@@ -85,7 +85,7 @@ def test_a_new_machine_gets_its_zone_and_settings_before_its_rollout_and_nothing
 
 def test_a_dead_host_has_one_remedy_with_its_id_and_address():
     unreachable, missing = health_of(view_on("abc", down=(3,))).findings
-    assert (unreachable.remedy, unreachable.page) == (missing.remedy, "docs/operate/replace-machine.md")
+    assert (unreachable.remedy, unreachable.page) == (missing.remedy, "docs/operate/maintenance.md#replacing-a-machine")
     assert all(each in missing.remedy for each in ("drain 3`", "prod c --rejoin`", "drain machine:3`", "--forget c`"))
 
 

@@ -26,8 +26,7 @@ NOT_RUN = {
     (
         "deploy/deployment.md",
         "Learners after a restore",
-    ): "one command; the drill of a stranded learner takes that backup",
-    ("operate/addresses.md", "First prepare the clients"): "a list of addresses",
+    ): "only the option --stale of backup, which has its own tests",
     ("deploy/docker.md", "Building the image"): "needs Docker; tests/containers builds the image with buildah",
     (
         "deploy/docker.md",

@@ -1,4 +1,4 @@
-"""Real hosts and learners restart at new addresses (docs/operate/addresses.md)."""
+"""Real hosts and learners restart at new addresses (docs/operate/maintenance.md)."""
 
 import json
 import shutil

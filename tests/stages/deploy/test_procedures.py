@@ -42,8 +42,8 @@ def found(site):
 
 
 def move(site):
-    check, change, rollout, result = blocks("operate/addresses.md", "In a deployment")
-    (set_address,) = blocks("operate/addresses.md", "Setting an address by hand")
+    check, change, rollout, result = blocks("operate/maintenance.md", "Changing an address")
+    (set_address,) = blocks("operate/maintenance.md", "Setting an address by hand")
     site.await_success(check)
     site.network[3].run("ip address del 10.0.0.3/24 dev eth0; ip address add 10.0.0.13/24 dev eth0")
     site.follow(change, rollout)
@@ -312,8 +312,8 @@ def test_machines_are_restarted_repaired_and_given_more_processes_under_load(sit
 
 
 def test_a_host_is_replaced_and_a_learner_is_removed_under_load(site):
-    adding, copying_settings, installing, updating, added = blocks("operate/add-machine.md", "Steps")
-    draining, removing, forgetting, removed = blocks("operate/maintenance.md", "Replacing and removing hosts")
+    adding, copying_settings, installing, updating, added = blocks("operate/maintenance.md", "Adding a machine")
+    draining, removing, forgetting, removed = blocks("operate/maintenance.md", "Removing a machine")
     undeclaring, removing_learner = blocks("operate/maintenance.md", "Removing a learner")
     found_with_two_learners(site)
     site.boot_with_wheel(6)

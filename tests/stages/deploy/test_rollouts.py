@@ -40,8 +40,9 @@ def run_with_password(site, command):
     return output
 
 
-def check_shown_output(page, output):
-    shown = [line for line in fenced_lines(page, "") if not line.startswith(("```", "..."))]
+def check_shown_output(page, heading, output):
+    shown = [line for line in fenced_lines(page, "", heading) if not line.startswith(("```", "..."))]
+    assert shown
     assert [line for line in shown if line not in output] == []
 
 
@@ -58,7 +59,7 @@ def set_up(site):
     assert (output.count("password for"), "PRODUCTION" in output, PASSWORD in output) == (1, True, False)
     first.run(f"cp sudoers /etc; test -e ~{LOGIN}/own")
     assert "blue" in site.follow(CHECK, BACK_UP)
-    check_shown_output("deploy/three-machines.md", output)
+    check_shown_output("deploy/three-machines.md", "Steps", output)
 
 
 def change_nothing(site):
@@ -80,21 +81,21 @@ def change_setting(site):
     assert site.invocations(HOSTS) == before
     # First follow the error's advice, and then the page's. The values differ, so that each causes a rollout.
     site.operator.run("sed -i 's/bites.*/bytes_max = 1_500_000/' prod/*/settings.toml")
-    check_shown_output("operate/change-setting.md", site.with_ssh(ROLLOUT))
-    check_shown_output("operate/change-setting.md", site.with_ssh(writing + copying + installing))
+    check_shown_output("operate/change-setting.md", "Steps", site.with_ssh(ROLLOUT))
+    check_shown_output("operate/change-setting.md", "Steps", site.with_ssh(writing + copying + installing))
     program = "from shardraft_router.blocking import open_router; open_router().put('large', bytes(2_000_000))"
     site.follow(result, f'python3 -c "{program}"\nshardraft delete large')
 
 
 def replace_dead_machine(site):
-    finding, adding, installing, removing, forgetting, check = blocks("operate/replace-machine.md", "Steps")
+    finding, adding, installing, removing, forgetting, check = blocks("operate/maintenance.md", "Replacing a machine")
     site.boot_with_wheel(6)
     site.network[3].run("ip link set eth0 down; systemctl stop --no-block shardraft-host@3")
     _, _, copying_settings, _, _ = blocks("operate/change-setting.md", "Steps")
     advice = re.search(r"copy that machine's settings file, and add (\S+) to (\S+)", site.follow(finding, adding))
     site.operator.run(copying_settings)
     site.operator.run(f"grep -qx {advice[1]} {advice[2]}")  # The page does what the warning asks for.
-    check_shown_output("operate/replace-machine.md", site.follow(installing, removing, forgetting))
+    check_shown_output("operate/maintenance.md", "Replacing a machine", site.follow(installing, removing, forgetting))
     site.network[6].run("grep -q 4_000_000 /etc/shardraft/settings.toml")
     hosts = site.follow(check)
     assert ("10.0.0.6:" in hosts, "10.0.0.3:" in hosts) == (True, False)
