@@ -57,6 +57,25 @@ def install_command(directory: Path, as_json: bool, **options: Any) -> None:
     Creates the user shardraft, copies the files to /etc/shardraft, and by default keeps the data in
     /var/lib/shardraft. Run it again after each update: it reloads new certificates, and restarts the service only when
     the cluster can spare this machine. It never deletes data.
+
+    The exit code is 0 if the service is up and has caught up, or only awaits its peers. It is 1 if the service has
+    stopped or a wait has timed out, and 2 if the new options are invalid. In these cases the service keeps or gets
+    back its former options, but new revocations are installed.
+
+    The command refuses a shardraft or a Python that the service could not execute, such as one in a home directory or
+    in /tmp. It also refuses the directory of another cluster or machine, certificates that would not work, and a
+    machine that was set up by hand and not adopted.
+
+    A cloud machine's public address is usually on none of its interfaces. For such an address, add --force the first
+    time. The service then listens on all interfaces, and advertises the address. With several processes or the
+    archiver, the machine must be able to reach that address itself.
+
+    After deploy update --data-dir, a machine that has data keeps using the old directory, with a warning. Stop the
+    service, move the directory, and install again.
+
+    Without systemd, the command changes nothing, exits with 1, and prints the commands for Docker or another
+    supervisor. Write a permit with the word found only for the cluster's first start, because a second one could start
+    a second cluster.
     """
     from shardraft.deploy.install import Installation, InstallOptions
     from shardraft.deploy.program import running_program

@@ -65,6 +65,33 @@ def rollout_command(directory: Path, names: tuple[str, ...], **options: Any) -> 
     before the next, and stops at the first failure. Named machines are installed in the order given; otherwise the
     command chooses the order. It is safe to interrupt and to repeat. The health that it prints at the end does not
     affect the exit code.
+
+    Name a machine by its address, or by a path such as prod/10.0.0.3. --force and --rejoin apply to every named
+    machine, so --force with several hosts can stop the cluster.
+
+    Unless you name them, the machines are installed in this order:
+
+    \b
+    1. Machines that the others may need for a quorum: one that has moved,
+       one whose certificate was revoked, and an added host.
+    2. A host whose last rollout failed or was interrupted.
+    3. The other hosts, and then the learners, parents first.
+
+    With --wheel, the learners come before the hosts of item 3, or else before the last host, because upgraded hosts
+    may refuse older learners. With --found, the founders come first.
+
+    The login must be root, or may run any command with sudo. Without a terminal, sudo must need no password. Without
+    ConnectTimeout in ~/.ssh/config, ssh may wait for minutes for a machine that is down. Each machine needs systemd,
+    tar and flock. For --wheel, it also needs python3 with venv, and a package index, which /etc/pip.conf may name. A
+    compiled wheel fits one version of Python, one architecture, and a C library at least as new as its builder's. Each
+    wheel gets its own environment in /opt/shardraft, and you can delete the others after a complete rollout.
+
+    \b
+    Exit codes:
+      1    an installation has failed
+      2    an argument, or an option of a service, is invalid
+      3    ssh could not connect, or has lost its connection
+      130  the rollout was interrupted
     """
     rollout = Rollout(directory, names, RolloutOptions(**options))
     machines = counted(len(rollout.remaining), "machine")

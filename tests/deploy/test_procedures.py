@@ -8,12 +8,7 @@ from tests.deploy.manual import sections
 from tests.rules import ROOT
 
 _LISTED = (ROOT / "docs" / "index.md").read_text().split("## Deploy")[1].split("## Reference")[0]
-_LISTED_ELSEWHERE = {
-    "reference/cluster-description.md",
-    "start/install.md",
-    "reference/limits.md",
-    "reference/machine-installation.md",
-}
+_LISTED_ELSEWHERE = {"start/install.md", "reference/limits.md"}
 _FEATURES = {"deploy/learners.md", "operate/logs.md", "operate/metrics.md", "operate/status-page.md"}
 """These pages show the options and the output of a feature, instead of procedures."""
 SECTIONS = {
@@ -23,6 +18,7 @@ SECTIONS = {
     if found
 }
 NOT_RUN = {
+    ("operate/change-cluster.md", "Turning leases on"): "a setting; tests/drills/test_lease_procedure.py applies it",
     (
         "deploy/deployment.md",
         "Learners after a restore",

@@ -73,7 +73,7 @@ class DeployedSite(Site):
         return self.processes[learner]
 
     def change_settings(self, address, text):
-        """Follow docs/operate/change-setting.md, up to its update and rollout."""
+        """Follow docs/operate/change-cluster.md, up to its update and rollout."""
         machine = self.directory / "prod" / address
         manifest = read_manifest(machine)
         (machine / "settings.toml").write_text(text)

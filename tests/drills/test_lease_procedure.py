@@ -30,7 +30,7 @@ def answers_without_followers(site, router):
 
 @pytest.mark.slow
 def test_after_the_steps_a_leader_answers_from_its_lease(site, tmp_path):
-    steps = (ROOT / "docs/python/reads.md").read_text().split("### Turning leases on")[1]
+    steps = (ROOT / "docs/operate/change-cluster.md").read_text().split("### Turning leases on")[1]
     setting = textwrap.dedent(re.search(r"^ +\[raft\]\n.*\n", steps, re.MULTILINE)[0])
     site.found()
     with site.router() as router:

@@ -13,8 +13,8 @@ from tests.drills.drill import cleared, drill, findings_in, reported
 from tests.eventually import eventually
 from tests.upgrade.released import COMMITS, unpack
 
-(INIT,) = fenced_lines("reference/cluster-description.md", "shardraft deploy init prod")
-FOUNDING, DECLARING = blocks("reference/cluster-description.md", "An example")
+(INIT,) = fenced_lines("operate/change-cluster.md", "shardraft deploy init prod")
+FOUNDING, DECLARING = blocks("operate/change-cluster.md", "A new cluster with learners")
 QUICK_PLANNER = "[planner]\nsettle_ms = 1000\nmanual_ms = 1000\n"
 
 built, site = ssh_site.built, ssh_site.site
@@ -219,7 +219,7 @@ def test_a_cluster_that_was_set_up_by_hand_is_adopted_under_load(site, built):
 
 
 def test_a_machine_is_installed_without_the_rollout(site):
-    (steps,) = blocks("reference/machine-installation.md", "Installing a machine")
+    (steps,) = blocks("operate/change-cluster.md", "Installing a machine")
     site.operator.run(INIT)
     machine = site.boot(1)
     site.network.copy("prod/10.0.0.1", 1)

@@ -63,7 +63,7 @@ def set_up(site):
 
 
 def change_nothing(site):
-    (repeating,) = blocks("reference/machine-installation.md", "Rolling out")
+    (repeating,) = blocks("operate/change-cluster.md", "Rolling out")
     before = site.invocations(HOSTS)
     site.follow(repeating)
     site.with_ssh("sh examples/deploy/rollout.sh dist/shardraft-*.whl prod/10.0.0.2/")
@@ -73,7 +73,7 @@ def change_nothing(site):
 
 
 def change_setting(site):
-    check, writing, copying, installing, result = blocks("operate/change-setting.md", "Steps")
+    check, writing, copying, installing, result = blocks("operate/change-cluster.md", "Changing a setting")
     site.follow(check)
     before = site.invocations(HOSTS)
     error = site.with_ssh(writing.replace("bytes", "bites") + copying + installing, expected=2)
@@ -81,8 +81,8 @@ def change_setting(site):
     assert site.invocations(HOSTS) == before
     # First follow the error's advice, and then the page's. The values differ, so that each causes a rollout.
     site.operator.run("sed -i 's/bites.*/bytes_max = 1_500_000/' prod/*/settings.toml")
-    check_shown_output("operate/change-setting.md", "Steps", site.with_ssh(ROLLOUT))
-    check_shown_output("operate/change-setting.md", "Steps", site.with_ssh(writing + copying + installing))
+    check_shown_output("operate/change-cluster.md", "Changing a setting", site.with_ssh(ROLLOUT))
+    check_shown_output("operate/change-cluster.md", "Changing a setting", site.with_ssh(writing + copying + installing))
     program = "from shardraft_router.blocking import open_router; open_router().put('large', bytes(2_000_000))"
     site.follow(result, f'python3 -c "{program}"\nshardraft delete large')
 
@@ -91,7 +91,7 @@ def replace_dead_machine(site):
     finding, adding, installing, removing, forgetting, check = blocks("operate/maintenance.md", "Replacing a machine")
     site.boot_with_wheel(6)
     site.network[3].run("ip link set eth0 down; systemctl stop --no-block shardraft-host@3")
-    _, _, copying_settings, _, _ = blocks("operate/change-setting.md", "Steps")
+    _, _, copying_settings, _, _ = blocks("operate/change-cluster.md", "Changing a setting")
     advice = re.search(r"copy that machine's settings file, and add (\S+) to (\S+)", site.follow(finding, adding))
     site.operator.run(copying_settings)
     site.operator.run(f"grep -qx {advice[1]} {advice[2]}")  # The page does what the warning asks for.

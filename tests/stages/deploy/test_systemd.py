@@ -1,6 +1,11 @@
 """Part of ``make test-deploy``: runs ``deploy install`` and its failures on machines with real systemd. Needs root.
 
 INSTALLATION may name a virtual environment of /usr/bin/python3 with shardraft, which saves building one.
+
+``make test-deploy`` runs the procedures of this manual under Debian 12's systemd 252, with the units' sandbox
+settings. Each machine is a container of namespaces, with its own address. Rollouts use OpenSSH and sudo, with a
+login that is not root. Not run: a real kill for lack of memory (a process is killed with SIGKILL instead), a
+reboot of a real machine, other distributions, SELinux, and Docker.
 """
 
 import json
@@ -118,7 +123,7 @@ def site(installation, monkeypatch):
 
 
 def found(site):
-    (init,) = fenced_lines("reference/cluster-description.md", "shardraft deploy init prod")
+    (init,) = fenced_lines("operate/change-cluster.md", "shardraft deploy init prod")
     site.operator.run(f"{init} --archiver 10.0.0.2 --tokens")
     for number in (1, 2, 3):
         site.add_settings(number, QUICK_PLANNER)
