@@ -12,13 +12,23 @@ import click
 
 from shardraft.cli.common import Decorated, json_flag, json_of, print_done
 from shardraft.cli.deploy_install import install_command
-from shardraft.cli.deploy_procedures import adopt_command, move_command
+from shardraft.cli.deploy_procedures import adopt_command, client_value, move_command
 from shardraft.cli.deploy_rollout import rollout_command
 from shardraft.cli.paths import UserPath
-from shardraft.cli.selecting import single_option
+from shardraft.cli.selecting import confirm_prefix_option, single_option
 from shardraft.cli.voters import voters_option
 from shardraft.deploy.changes import Changes
-from shardraft.deploy.description import AUTHORITY, DAYS_MAX, OPERATOR, SHARDS_MAX, Client, Description, Machine
+from shardraft.deploy.description import (
+    AUTHORITY,
+    DAYS_MAX,
+    OPERATOR,
+    SHARDS_MAX,
+    Client,
+    Description,
+    Machine,
+    client_with,
+    grants_of,
+)
 from shardraft.deploy.directory import Outcome, init_deployment, rebuild_deployment, update_deployment
 from shardraft.deploy.manifest import TOKENS
 from shardraft.deploy.rendering import parents_of
@@ -27,6 +37,7 @@ from shardraft.local.sizes import PROCESSES_MAX
 from shardraft.reporting import counted
 from shardraft.shards.founding import FOUNDING_VOTERS
 from shardraft.storage.siblings import PORT_MAX
+from shardraft.tls.grants import Grant
 
 _MACHINES = "ADDRESS[:PORT][@ZONE],..."
 _PROCESSES = click.IntRange(1, PROCESSES_MAX)
@@ -52,14 +63,13 @@ def _parents(context: click.Context, option: click.Parameter, values: tuple[str,
 
 
 def _clients(context: click.Context, option: click.Parameter, values: tuple[str, ...]) -> list[Client]:
-    clients = []
+    grants: dict[str, list[Grant]] = {}
     for value in values:
-        name, has_role, grant = value.partition("=")
-        role, has_prefix, prefix = grant.partition(":")
-        if has_prefix and not prefix:
-            raise click.BadParameter(f"the prefix of {name} is empty; leave out the colon to allow all keys")
-        clients.append(Client(name, role if has_role else "read", prefix))
-    return clients
+        name, has_grant, text = value.partition("=")
+        if has_grant and name in values:
+            raise click.BadParameter(f"{name} is given with and without a grant; to read all keys, write {name}=read")
+        grants.setdefault(name, []).append(Grant.parse(text if has_grant else "read"))
+    return [client_with(name, each) for name, each in grants.items()]
 
 
 _CHANGE_OPTIONS = (
@@ -114,8 +124,10 @@ _CHANGE_OPTIONS = (
         multiple=True,
         callback=_clients,
         metavar="NAME[=ROLE[:PREFIX]]",
-        help="Write a directory for a program or person. ROLE is read (the default), write or admin; may be repeated.",
+        help="Write a directory for a program or person. ROLE is read (the default), write or admin. "
+        "For several grants, repeat the option with the same NAME; one command lists them all.",
     ),
+    confirm_prefix_option,
     click.option(
         "--tokens",
         "access_tokens",
@@ -340,10 +352,7 @@ def _outcome_value(directory: Path, outcome: Outcome, is_founding: bool) -> dict
         }
         for machine in outcome.machines
     ]
-    clients = [
-        {"name": client.name, "role": client.role, "directory": str(directory / client.name)}
-        for client in outcome.clients
-    ]
+    clients = [client_value(directory, client) for client in outcome.clients]
     notes = {"renewed": outcome.renewed, "revoked": outcome.revoked, "warnings": outcome.warnings}
     steps = {"expect_commands": _expect_commands(directory, outcome), "rotation_step": outcome.rotation_step or None}
     losses = {"machine_losses_survived": description.machine_losses_survived()} if is_founding else {}
@@ -421,11 +430,9 @@ def _directory_lines(directory: Path, outcome: Outcome, *, is_founding: bool) ->
         yield "Do not add --found, unless the cluster has never run. In that case, add it where deploy init did."
     if outcome.clients:
         yield "\nGive each client its directory, as SHARDRAFT_CERTIFICATES:"
-        rows = [
-            [str(directory / client.name), f"role {client.role}", client.prefix and f"prefix {client.prefix!r}"]
-            for client in outcome.clients
-        ]
-        yield from _table(rows)
+        yield from _table(
+            [[str(directory / each.name), " ".join(map(str, grants_of(each)))] for each in outcome.clients]
+        )
 
 
 def _rollout_lines(directory: Path, outcome: Outcome, is_founding: bool) -> Iterator[str]:

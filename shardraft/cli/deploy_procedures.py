@@ -11,9 +11,10 @@ import click
 from shardraft.cli.common import json_flag, json_of, print_done
 from shardraft.cli.paths import UserPath
 from shardraft.deploy.adoption import adopt_deployment
-from shardraft.deploy.description import AUTHORITY
+from shardraft.deploy.description import AUTHORITY, Client, grants_of
 from shardraft.deploy.directory import Outcome
 from shardraft.deploy.moving import move_machine
+from shardraft.tls.grants import highest_role
 
 _directory_argument = click.argument("directory", type=UserPath(file_okay=False, path_type=Path), metavar="DIR")
 _json_flag = json_flag("Print the changed machines and clients as JSON.")
@@ -63,14 +64,18 @@ def move_command(directory: Path, old: str, new: str, as_json: bool) -> None:
     _report(directory, outcome, f"The machine has the address {new} in {directory}.", as_json=as_json)
 
 
+def client_value(directory: Path, client: Client) -> dict[str, object]:
+    grants = grants_of(client)
+    fields = {"name": client.name, "role": highest_role(grants), "grants": list(map(str, grants))}
+    return {**fields, "directory": str(directory / client.name)}
+
+
 def _report(directory: Path, outcome: Outcome, summary: str, *, as_json: bool, rollout_options: str = "") -> None:
     machines = [
         {"address": each.address, "role": each.role, "id": each.id, "directory": str(directory / each.directory)}
         for each in outcome.machines
     ]
-    clients = [
-        {"name": each.name, "role": each.role, "directory": str(directory / each.name)} for each in outcome.clients
-    ]
+    clients = [client_value(directory, each) for each in outcome.clients]
     if as_json:
         name = outcome.description.name
         print_done(json_of({"cluster": name, "machines": machines, "clients": clients, "warnings": outcome.warnings}))

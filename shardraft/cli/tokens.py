@@ -15,18 +15,18 @@ from shardraft.cli.common import json_flag, json_of, print_done, print_json, sta
 from shardraft.cli.output_files import replace_on_success
 from shardraft.cli.own_input import refuse_redirection_into
 from shardraft.cli.paths import UserPath
-from shardraft.cli.selecting import single_option
+from shardraft.cli.selecting import confirm_prefix_option, grant_option, single_option
 from shardraft.cli.terminal import table_lines
 from shardraft.gateway.access_tokens import (
     AccessToken,
     check_no_secret,
     decode_tokens,
     encode_tokens,
-    grant_text,
     new_token,
     read_token_file,
 )
 from shardraft.tls.chain import date_of
+from shardraft.tls.grants import check_new_grants
 
 _file_option = single_option(
     "--file",
@@ -54,28 +54,32 @@ def tokens_command() -> None:
 @tokens_command.command("create")
 @click.argument("name")
 @_file_option
-@click.option(
-    "--grant",
-    "grants",
-    multiple=True,
-    required=True,
-    metavar="ROLE[:PREFIX]",
-    help="Allow read, write or admin on the keys and locks with this prefix, or on all; may be repeated.",
-)
+@grant_option
+@confirm_prefix_option
 @click.option(
     "--days", type=click.IntRange(1, 36_500), default=365, show_default=True, help="How many days the token is valid."
 )
 @json_flag("Print the name, expiry, grants and secret as JSON.")
-def create_command(name: str, path: Path, grants: tuple[str, ...], days: int, as_json: bool) -> None:
+def create_command(
+    name: str, path: Path, grants: list[str], confirmed_prefixes: list[str], days: int, as_json: bool
+) -> None:
     """Create an access token, and print its secret.
 
-    The file stores only a hash, so the secret cannot be shown again.
+    Give at least one --grant. A prefix that ends in a letter or digit needs --confirm-prefix, unless a token in the
+    file already has that grant. The file stores only a hash, so the secret cannot be shown again. It has at most 1 MiB,
+    which is about 4,000 access tokens, and NAME has at most 64 characters.
+
+    Gateways warn from 30 days before a token expires, so one with fewer --days causes the warning from its first day.
+    If you use such tokens, alert on the metric gateway_token_end_timestamp_seconds instead.
     """
-    token, secret = new_token(name, [os.fsencode(each).decode(errors="surrogateescape") for each in grants], days)
+    if not grants:
+        raise click.UsageError("Missing option '--grant', as in --grant write:shop/")
+    token, secret = new_token(name, grants, days)
     output = standard_output()
     with _editing(path, may_create=True) as tokens:
         if any(each.name == name for each in tokens):
             raise click.ClickException(f"{path} already has the access token {name}: revoke it, or use another name")
+        check_new_grants(token.grants, {grant for each in tokens for grant in each.grants}, confirmed_prefixes)
         tokens.append(token)
     output.write(f"{json_of(token.as_value() | {'secret': secret}) if as_json else secret}\n".encode())
     output.flush()
@@ -96,7 +100,7 @@ def list_command(path: Path, as_json: bool) -> None:
     rows = []
     for token in tokens:
         expiry = f"{'expired' if token.has_expired else 'expires'} {date_of(token.expires)}"
-        rows.append((token.name, expiry, " ".join(map(grant_text, token.grants))))
+        rows.append((token.name, expiry, " ".join(map(str, token.grants))))
     for line in table_lines(rows):
         print(line)
 

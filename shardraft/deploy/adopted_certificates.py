@@ -13,12 +13,13 @@ import attrs
 from cryptography import x509
 
 from shardraft.deploy import issuing
-from shardraft.deploy.description import CLIENT_ROLES, OPERATOR, Client, Description, Machine
+from shardraft.deploy.description import OPERATOR, Client, Description, Machine, client_with
 from shardraft.deploy.manifest import GATEWAY
 from shardraft.errors import InvalidArgument
 from shardraft.shards.parts import ID_STEP
 from shardraft.tls.authority import Authority
 from shardraft.tls.credentials import CERTIFICATE
+from shardraft.tls.grants import CLIENT_ROLES
 from shardraft.tls.roles import ANY_ID
 
 
@@ -46,22 +47,21 @@ class IssuedCertificates:
         raise InvalidArgument(
             f"the rights of the gateway of machine {machine_id} are unknown, because {self._folder} has no valid "
             f"certificate named {named} or {own}: copy that machine's {installed} to {self._folder / own}, "
-            "or issue a certificate with that name and the gateway's role and prefix"
+            "or issue a certificate with that name and the gateway's grants"
         )
 
     def with_gateway(self, machine: Machine, original: Path | None) -> Machine:
         if original is None:
             # Without a gateway, only ``deploy install`` uses this certificate, to read statuses.
             return attrs.evolve(machine, gateway_role="read")
-        return machine.with_gateway_rights(self._principals[original.name])
+        return machine.with_gateway_grants(self._principals[original.name].grants)
 
     def with_clients(self, description: Description) -> Description:
         """Describe each client with its present rights, and add an operator unless ``OPERATOR`` is one."""
         clients: list[Client] = []
         for name, principal in self._principals.items():
             with suppress(InvalidArgument):  # The role or the name is not a client's; see ``check_all_included``.
-                client = Client(name, principal.role, principal.prefix.decode(errors="surrogateescape"))
-                clients += attrs.evolve(description, clients=(client,)).clients
+                clients += attrs.evolve(description, clients=(client_with(name, principal.grants),)).clients
         operator = Client(OPERATOR, "admin")
         # The present holder of that name will be given its directory again, and must not become an administrator.
         while operator not in clients and operator.name in self._names:

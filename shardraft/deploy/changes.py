@@ -17,11 +17,13 @@ from shardraft.deploy.description import (
     Client,
     Description,
     Machine,
+    grants_of,
 )
 from shardraft.errors import InvalidArgument
 from shardraft.local.sizes import VOTERS
 from shardraft.reporting import counted
 from shardraft.shards.parts import ID_STEP
+from shardraft.tls.grants import Grant, highest_role
 
 _FIRST_IDS: Final = {"host": 1, "learner": 101}
 _SHARDS_DEFAULT_MIN: Final = 8
@@ -40,6 +42,8 @@ class Changes:
     compress: Sequence[str] = ()
     """The addresses of further learners that ask for compression."""
     clients: Sequence[Client] = ()
+    confirmed_prefixes: Sequence[str] = ()
+    """The prefixes that a new grant may have although they end in a letter or digit."""
     processes: int | None = None
     """The number of processes of every host machine."""
     learner_processes: int | None = None
@@ -104,9 +108,12 @@ def with_gateway_limits(after: Description, before: Description) -> Description:
         limited = [each for each in before.machines if each.role == machine.role and each.has_limited_gateway]
         if not limited or any(each.id == machine.id for each in before.machines):
             return machine
-        role = "read" if any(each.gateway_role == "read" for each in limited) else machine.gateway_role
-        prefix = max((each.gateway_prefix for each in limited), key=len)
-        return attrs.evolve(machine, gateway_role=role, gateway_prefix=prefix)
+        choices = [each.all_gateway_grants() for each in limited]
+        may_write = all(highest_role(grants) != "read" for grants in choices)
+        narrowest = max(choices, key=lambda grants: (min(len(grant.prefix) for grant in grants), -len(grants)))
+        return machine.with_gateway_grants(
+            [Grant("write" if may_write and each.role != "read" else "read", each.prefix) for each in narrowest]
+        )
 
     return attrs.evolve(after, machines=tuple(map(limit, after.machines)))
 
@@ -217,8 +224,9 @@ def _with_parents(machines: Sequence[Machine], pairs: Sequence[tuple[str, str]])
 def _with_clients(clients: Sequence[Client], added: Sequence[Client]) -> tuple[Client, ...]:
     by_name = {client.name: client for client in clients}
     for client in added:
-        if by_name.setdefault(client.name, client) != client:
+        if set(grants_of(by_name.setdefault(client.name, client))) != set(grants_of(client)):
             raise InvalidArgument(
-                f"the client {client.name} already has another role or prefix: forget it first, or choose another name"
+                f"the client {client.name} already has another role or prefix, and grants are never merged: "
+                f"add --forget {client.name} and list all its grants, or choose another name"
             )
     return tuple(by_name.values())

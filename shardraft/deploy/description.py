@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable, Iterable, Sequence
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -23,7 +23,8 @@ from shardraft.shards.founding import FOUNDING_VOTERS
 from shardraft.shards.machines import losses_survived
 from shardraft.shards.parts import ID_STEP
 from shardraft.storage.siblings import PORT_MAX
-from shardraft.tls.roles import CLUSTER_NAME, Principal
+from shardraft.tls.grants import CLIENT_ROLES, Grant, check_grant_count
+from shardraft.tls.roles import CLUSTER_NAME
 from shardraft.types import Endpoint, is_loopback
 
 FORMAT: Final = 1
@@ -31,7 +32,6 @@ DESCRIPTION: Final = "cluster.json"
 AUTHORITY: Final = "ca"
 """The directory of the CA, as ``shardraft certificates --dir`` takes it."""
 OPERATOR: Final = "ops"
-CLIENT_ROLES: Final = ("read", "write", "admin")
 HTTP_PORT_DEFAULT: Final = 7480
 VOTERS_DEFAULT: Final = FOUNDING_VOTERS[0]
 SHARDS_MAX: Final = 1024
@@ -58,9 +58,11 @@ class Machine:
     """The addresses of a learner's parents, in order of preference. If there are none, hosts are its parents."""
     compress: bool = attrs.field(default=False, metadata=OPTIONAL)
     """Whether a learner asks its parents for compression."""
-    gateway_role: str = attrs.field(default="write", metadata=OPTIONAL)
+    gateway_role: str | None = attrs.field(default=None, metadata=OPTIONAL)
     gateway_prefix: str = attrs.field(default="", metadata=OPTIONAL)
-    """The role and the prefix of the gateway's certificate limit the rights of all its callers."""
+    """The only grant of the gateway's certificate, which limits all its callers. The default role is "write"."""
+    gateway_grants: tuple[str, ...] | None = attrs.field(default=None, metadata=OPTIONAL)
+    """Instead of ``gateway_role`` and ``gateway_prefix``: all grants, each as ``ROLE[:PREFIX]``."""
     revision: int = 0
     digest: str = ""
     """The digest of the machine's directory at ``revision``. A different digest means that it needs an install."""
@@ -82,23 +84,21 @@ class Machine:
             raise InvalidArgument(f"{self.address} is a host, and only a learner has parents")
         if self.compress and self.role == "host":
             raise InvalidArgument(f"{self.address} is a host, and only a learner can ask for compression")
-        if self.gateway_role not in CLIENT_ROLES:
-            raise InvalidArgument(
-                f"the role of the gateway of {self.address} must be read, write or admin, not {self.gateway_role!r}"
-            )
-        Principal.named([str(Principal("any", self.gateway_role, prefix=self.gateway_prefix_bytes))])
+        self.all_gateway_grants()
+
+    def all_gateway_grants(self) -> tuple[Grant, ...]:
+        """Return the grants of the gateway's certificate, whichever fields describe them."""
+        holder = f"the gateway of {self.address}"
+        return _grants_of(holder, self.gateway_role, self.gateway_prefix, self.gateway_grants, "write")
 
     @property
     def has_limited_gateway(self) -> bool:
-        return self.gateway_role == "read" or bool(self.gateway_prefix)
+        return all(grant.role == "read" or grant.prefix for grant in self.all_gateway_grants())
 
-    def with_gateway_rights(self, principal: Principal) -> Machine:
-        prefix = principal.prefix.decode(errors="surrogateescape")
-        return attrs.evolve(self, gateway_role=principal.role, gateway_prefix=prefix)
-
-    @property
-    def gateway_prefix_bytes(self) -> bytes:
-        return self.gateway_prefix.encode(errors="surrogateescape")
+    def with_gateway_grants(self, grants: Sequence[Grant]) -> Machine:
+        role, prefix, texts = _fields_of(grants)
+        role = None if role == "write" else role
+        return attrs.evolve(self, gateway_role=role, gateway_prefix=prefix, gateway_grants=texts)
 
     @property
     def name(self) -> str:
@@ -128,11 +128,16 @@ class Machine:
 
 @attrs.frozen(slots=True)
 class Client:
-    """A person or a program with a certificate. ``role`` is "read", "write" or "admin"."""
+    """A person or a program with a certificate.
+
+    Give either ``role``, which is "read" (the default), "write" or "admin", with an optional ``prefix``; or ``grants``,
+    such as ``("read:config/", "write:services/edge/")``. With ``grants``, ``role`` is None.
+    """
 
     name: str
-    role: str = "read"
+    role: str | None = attrs.field(default=None, metadata=OPTIONAL)
     prefix: str = ""
+    grants: tuple[str, ...] | None = attrs.field(default=None, metadata=OPTIONAL, kw_only=True)
     digest: str = attrs.field(default="", eq=False, kw_only=True)
     """The digest of the client's directory when it was last written."""
 
@@ -142,13 +147,9 @@ class Client:
                 f"the client name {self.name[:80]!r} is invalid: use up to 64 letters, digits, dots and dashes, "
                 "but not the name of a machine's certificate, such as host-1"
             )
-        if self.role not in CLIENT_ROLES:
-            raise InvalidArgument(f"the role of the client {self.name} must be read, write or admin, not {self.role!r}")
-        Principal.named([str(Principal("any", self.role, prefix=self.prefix_bytes))])
-
-    @property
-    def prefix_bytes(self) -> bytes:
-        return self.prefix.encode(errors="surrogateescape")
+        if self.role is None and self.grants is None:
+            object.__setattr__(self, "role", "read")
+        grants_of(self)
 
 
 @attrs.frozen(slots=True, kw_only=True)
@@ -211,7 +212,7 @@ class Description:
     @property
     def operator(self) -> Client | None:
         """The first client that has all rights."""
-        return next((client for client in self.clients if client.role == "admin" and not client.prefix), None)
+        return next((client for client in self.clients if Grant("admin") in grants_of(client)), None)
 
     def is_founder(self, machine: Machine) -> bool:
         return machine.peer in self.peers
@@ -315,6 +316,36 @@ def read_description(directory: Path) -> Description:
         raise InvalidArgument(
             f"{directory} has no {DESCRIPTION}: give the directory that shardraft deploy init created"
         ) from None
+
+
+def client_with(name: str, grants: Sequence[Grant]) -> Client:
+    role, prefix, texts = _fields_of(grants)
+    return Client(name, role, prefix, grants=texts)
+
+
+def grants_of(client: Client) -> tuple[Grant, ...]:
+    """Return the grants of a client's certificate, whichever fields describe them."""
+    return _grants_of(f"the client {client.name}", client.role, client.prefix, client.grants, "read")
+
+
+def _grants_of(
+    holder: str, role: str | None, prefix: str, texts: Sequence[str] | None, default_role: str
+) -> tuple[Grant, ...]:
+    if texts is None:
+        if role is not None and role not in CLIENT_ROLES:
+            raise InvalidArgument(f"the role of {holder} must be read, write or admin, not {role!r}")
+        return (Grant(role or default_role, prefix.encode(errors="surrogateescape")),)
+    if role is not None or prefix:
+        raise InvalidArgument(f"{holder} has grants, and also a role or prefix: list all its rights as grants")
+    grants = tuple(dict.fromkeys(map(Grant.parse, texts)))
+    check_grant_count(holder, grants)
+    return grants
+
+
+def _fields_of(grants: Sequence[Grant]) -> tuple[str | None, str, tuple[str, ...] | None]:
+    """Return a role, a prefix and a list of grants. One grant needs no list, so that 0.10.0 can read it."""
+    first, *others = dict.fromkeys(grants)
+    return (None, "", tuple(map(str, (first, *others)))) if others else (first.role, first.prefix_text, None)
 
 
 def _check_range(subject: str, value: int, highest: int) -> None:

@@ -28,6 +28,7 @@ from shardraft.deploy.description import (
     Client,
     Description,
     Machine,
+    grants_of,
     read_description,
 )
 from shardraft.deploy.environment_file import read_environment
@@ -40,7 +41,7 @@ from shardraft.deploy.rebuilding import (
     rebuilding_warnings,
     restore_files,
 )
-from shardraft.deploy.rendering import holder_names, manifest_of
+from shardraft.deploy.rendering import client_holder, holder_names, machine_holders, manifest_of
 from shardraft.deploy.rollout_order import mark_urgent_machines
 from shardraft.deploy.rotation import START, STEPS, SWITCH, Rotation
 from shardraft.deploy.writing import Writer, check_no_adopted_tokens, delete_directory
@@ -48,6 +49,7 @@ from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavaila
 from shardraft.shards.parts import ID_STEP
 from shardraft.tls.authority import CA_KEY, Authority
 from shardraft.tls.credentials import CERTIFICATE
+from shardraft.tls.grants import check_new_grants
 from shardraft.tls.key_directories import GITIGNORE
 from shardraft.tls.roles import CLUSTER_NAME
 from shardraft_router.blocking import open_router
@@ -96,6 +98,7 @@ def init_deployment(
         if not re.fullmatch(CLUSTER_NAME, name):
             raise InvalidArgument(f"the directory's name {name!r} is not valid for a cluster: give one with --cluster")
     description = new_description(name, changes, shards, http_port, voters)
+    _check_added_clients(changes, ())
     with _new_directory(directory, description):
         outcome = _write(directory, description)
     return attrs.evolve(outcome, expect_arguments=_expect_arguments(None, description))
@@ -154,13 +157,16 @@ def update_deployment(
     """
     if rotate_ca and rotate_ca not in STEPS:
         raise InvalidArgument(f"the step of a rotation must be start, switch or finish, not {rotate_ca!r}")
+    changes = changes or Changes()
     read_description(directory)  # This names the cause if there is no directory to lock.
     with locked_directory(directory):
         before = read_description(directory)
         authority = _authority_of(directory, before)
         kept = without(before, forget)
-        after = with_changes(kept, changes or Changes(), issuing.certified_ids(authority))
+        after = with_changes(kept, changes, issuing.certified_ids(authority))
         after = with_gateway_limits(after, before)
+        _check_added_clients(changes, before.clients)
+        _check_edited_grants(authority, kept, changes.confirmed_prefixes)
         renewing = _directories_of(after) if renew_all else {find_directory(after, name) for name in renew}
         removed = [host for host in before.hosts if host.id in kept.retired_ids]
         if removed and not force:
@@ -213,15 +219,30 @@ def _write(directory: Path, description: Description, renew: set[str] | None = N
     )
 
 
+def _check_added_clients(changes: Changes, clients: Sequence[Client]) -> None:
+    existing = {client.name: grants_of(client) for client in clients}
+    for client in changes.clients:
+        check_new_grants(grants_of(client), existing.get(client.name, ()), changes.confirmed_prefixes)
+
+
+def _check_edited_grants(authority: Authority, description: Description, confirmed: Sequence[str]) -> None:
+    """Check the grants that the operator has written into the description, which no certificate has yet."""
+    holders = [(machine_holders(description, each)[GATEWAY], each.digest) for each in description.machines]
+    for holder, digest in holders + [(client_holder(each), each.digest) for each in description.clients]:
+        issued = issuing.grants_in(authority.folder / holder.name)
+        if issued or not digest:  # Otherwise the certificate was lost, and its replacement is a renewal.
+            check_new_grants(holder.grants, issued, confirmed)
+
+
 def _gateway_warnings(directory: Path, before: Description, after: Description) -> Iterator[str]:
     """Report the added machines whose gateways have taken over the limits of others."""
     former_ids = {machine.id for machine in before.machines}
     for machine in after.machines:
         if machine.has_limited_gateway and machine.id not in former_ids:
-            keys = f"the prefix {machine.gateway_prefix!r}" if machine.gateway_prefix else "all keys"
+            fields = "gateway_grants" if machine.gateway_grants else "gateway_role and gateway_prefix"
             yield (
-                f"the gateway of {machine.address} has the role {machine.gateway_role} for {keys}, because another "
-                f"{machine.role}'s is limited. To change that, edit its gateway_role and gateway_prefix in "
+                f"the gateway of {machine.address} has only {', '.join(map(str, machine.all_gateway_grants()))}, "
+                f"because another {machine.role}'s is limited. To change that, edit its {fields} in "
                 f"{directory / DESCRIPTION}, and run shardraft deploy update {quote(str(directory))}"
             )
 

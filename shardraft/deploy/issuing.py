@@ -17,6 +17,7 @@ from shardraft.errors import InvalidArgument
 from shardraft.tls.authority import Authority
 from shardraft.tls.chain import authorities_in
 from shardraft.tls.credentials import CERTIFICATE, KEY, TRUSTED, Credentials, sibling_certificate, sibling_certificates
+from shardraft.tls.grants import Grant
 from shardraft.tls.revocation import REVOKED
 from shardraft.tls.roles import Principal
 
@@ -40,7 +41,7 @@ def is_current(authority: Authority, holder: Holder, *, keeps_former: bool = Fal
         except InvalidArgument:
             return False
         certificate = credentials.certificate
-        if certificate.principal != Principal(authority.cluster, holder.role, host, holder.prefix):
+        if certificate.principal != Principal(authority.cluster, holder.grants, host):
             return False
         # Only the certificate's own dates count, because a renewal does not extend the CA.
         is_due = certificate.chain[0].date_warning() if is_own else certificate.ends < time.time()
@@ -71,6 +72,14 @@ def principal_in(folder: Path) -> Principal:
         ) from None
 
 
+def grants_in(folder: Path) -> tuple[Grant, ...]:
+    """Return the grants of the certificate in ``folder``. A missing or damaged one has none."""
+    try:
+        return principal_in(folder).grants
+    except (InvalidArgument, OSError):
+        return ()
+
+
 def revoked_serials(folder: Path) -> set[int]:
     """Return the serial numbers in the revocation lists in ``folder``."""
     path = folder / REVOKED
@@ -82,10 +91,9 @@ def issue(authority: Authority, holder: Holder, days: int, *, dropped: Collectio
     added = served_names(authority.folder / holder.name).difference(holder.serves, dropped)
     authority.issue(
         holder.name,
-        holder.role,
+        holder.grants,
         host=holder.host,
         siblings=holder.siblings,
-        prefix=holder.prefix,
         serves=[*holder.serves, *sorted(added)],
         days=days,
     )

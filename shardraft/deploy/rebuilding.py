@@ -64,7 +64,7 @@ class InstalledCopy:
             processes=manifest.processes,
             zone="" if domain.startswith("machine-") else domain,
             revision=manifest.revision,
-        ).with_gateway_rights(issuing.principal_in(self.path / GATEWAY))
+        ).with_gateway_grants(issuing.principal_in(self.path / GATEWAY).grants)
 
     def _certificates(self, name: Path) -> list[x509.Certificate]:
         path = self.path / name

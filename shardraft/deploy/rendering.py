@@ -7,9 +7,10 @@ from collections.abc import Iterable
 import attrs
 
 from shardraft.deploy.addresses import ip_address_of
-from shardraft.deploy.description import VOTERS_DEFAULT, Client, Description, Machine
+from shardraft.deploy.description import VOTERS_DEFAULT, Client, Description, Machine, grants_of
 from shardraft.deploy.manifest import ARCHIVER, CONFIG_DIR, GATEWAY, TOKENS, Manifest
 from shardraft.storage.siblings import process_ids
+from shardraft.tls.grants import Grant
 from shardraft.types import NO_HOST, Endpoint, HostId, is_loopback
 
 
@@ -18,10 +19,9 @@ class Holder:
     """A key and its certificates. ``name`` is their name in the CA's directory and in its record."""
 
     name: str
-    role: str
+    grants: tuple[Grant, ...]
     host: HostId = NO_HOST
     siblings: tuple[HostId, ...] = ()
-    prefix: bytes = b""
     serves: tuple[str, ...] = ()
 
 
@@ -29,21 +29,16 @@ def machine_holders(description: Description, machine: Machine) -> dict[str, Hol
     """Return the certificates of a machine, by their subdirectory."""
     siblings = tuple(process_ids(machine.id, machine.processes)[1:])
     holders = {
-        machine.name: Holder(machine.name, machine.role, machine.id, siblings),
-        GATEWAY: Holder(
-            f"{GATEWAY}-{machine.id}",
-            machine.gateway_role,
-            prefix=machine.gateway_prefix_bytes,
-            serves=(machine.address,),
-        ),
+        machine.name: Holder(machine.name, (Grant(machine.role),), machine.id, siblings),
+        GATEWAY: Holder(f"{GATEWAY}-{machine.id}", machine.all_gateway_grants(), serves=(machine.address,)),
     }
     if description.archiver == machine.address:
-        holders[ARCHIVER] = Holder(f"{ARCHIVER}-{machine.id}", "admin")
+        holders[ARCHIVER] = Holder(f"{ARCHIVER}-{machine.id}", (Grant("admin"),))
     return holders
 
 
 def client_holder(client: Client) -> Holder:
-    return Holder(client.name, client.role, prefix=client.prefix_bytes)
+    return Holder(client.name, grants_of(client))
 
 
 def holder_names(description: Description) -> set[str]:

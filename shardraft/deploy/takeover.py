@@ -94,12 +94,14 @@ def _options_in(texts: list[str], manifest: Manifest) -> list[str]:
 
 def _check_gateway(held: Path, offered: Path, manifest: Manifest) -> None:
     present, planned = issuing.principal_in(held), issuing.principal_in(offered)
-    if present != planned:
-        fields = {"gateway_role": present.role, "gateway_prefix": present.prefix.decode(errors="surrogateescape")}
+    if (present.cluster, set(present.grants)) != (planned.cluster, set(planned.grants)):
+        first, *others = present.grants
+        single = {"gateway_role": first.role, "gateway_prefix": first.prefix_text}
+        fields = {"gateway_grants": list(map(str, present.grants))} if others else single
         raise Conflict(
             f"the gateway's certificate in {held} is {present}, and would become {planned}: set "
-            f"{json.dumps(fields)[1:-1]} for {manifest.address} in cluster.json, and run shardraft deploy update. "
-            f"If no process uses {held}, move it away instead"
+            f"{json.dumps(fields)[1:-1]} for {manifest.address} in cluster.json, in place of its gateway's other "
+            f"fields, and run shardraft deploy update. If no process uses {held}, move it away instead"
         )
     _check_trust(held, offered)
 

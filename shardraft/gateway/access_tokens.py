@@ -1,9 +1,10 @@
-"""Access tokens, their grants, and the format of the file that lists them (docs/http/access-tokens.md)."""
+"""Access tokens, and the format of the file that lists them (docs/http/access-tokens.md)."""
 
 from __future__ import annotations
 
 import hashlib
 import json
+import os
 import re
 import secrets
 import time
@@ -14,36 +15,30 @@ from typing import Any, Final
 
 import attrs
 
-from shardraft.errors import InvalidArgument, PermissionDenied
+from shardraft.errors import InvalidArgument
 from shardraft.reporting import counted
-from shardraft.requests.kinds import Right
-from shardraft.shards.keyspace import LOCKS, KeyRange
 from shardraft.tls.chain import WARNING_SECONDS, date_of
-from shardraft.tls.roles import RIGHTS, Principal
+from shardraft.tls.grants import Grant, Grantee, check_grant_count
 
 FORMAT: Final = 1
 FILE_BYTES_MAX: Final = 1 << 20
 """The size limit of a token file, which each gateway process reads once a second."""
-GRANTS_MAX: Final = 32
-"""The most grants of one access token. Each key of a batch may be compared with all of them."""
 NAME_CHARS_MAX: Final = 64
 NAMED_IN_WARNING_MAX: Final = 5
 """The most access tokens that a warning names. It counts the others."""
-ROLES: Final = ("read", "write", "admin")
-"""The roles that a grant can have. Each includes the rights of those before it."""
 _SECRET_PREFIX: Final = "shardraft_"
 """Lets people and secret scanners recognize a leaked secret."""
 _SECRET_BYTES: Final = 32
 
 
-@attrs.frozen(slots=True)
-class AccessToken:
+@attrs.frozen(slots=False)
+class AccessToken(Grantee):
     """One entry of a token file. ``expires`` is a Unix time."""
 
     name: str
     sha256: str = attrs.field(repr=False)
     expires: int
-    grants: tuple[Principal, ...]
+    grants: tuple[Grant, ...]
 
     def __attrs_post_init__(self) -> None:
         if not re.fullmatch(r"\w[\w.@+-]*", self.name) or len(self.name) > NAME_CHARS_MAX:
@@ -53,34 +48,27 @@ class AccessToken:
             )
         if not re.fullmatch(r"[0-9a-f]{64}", self.sha256):
             raise InvalidArgument("sha256 must be 64 hexadecimal digits in lower case")
-        if not 1 <= len(self.grants) <= GRANTS_MAX:
-            raise InvalidArgument(f"an access token must have 1 to {GRANTS_MAX} grants, not {len(self.grants)}")
+        check_grant_count("an access token", self.grants)
 
     @property
     def has_expired(self) -> bool:
         return time.time() >= self.expires
 
-    def check(self, right: Right, keys: Iterable[KeyRange] = ()) -> None:
-        """Raise ``PermissionDenied`` unless each range lies within a single grant that has ``right``."""
-        grants = [grant for grant in self.grants if right in RIGHTS[grant.role]]
-        if not grants:
-            raise PermissionDenied(f"the access token {self.name} may not {right.value}")
-        for each in keys:
-            if not any(grant.covers(each) for grant in grants):
-                listed = ", ".join(map(grant_text, grants))
-                raise PermissionDenied(f"the access token {self.name} may not {right.value} outside {listed}")
+    @property
+    def label(self) -> str:
+        return f"the access token {self.name}"
 
     def as_value(self) -> dict[str, Any]:
         """Return the JSON fields of this token, without its hash."""
         expires = datetime.fromtimestamp(self.expires, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-        return {"name": self.name, "expires": expires, "grants": [grant_text(grant) for grant in self.grants]}
+        return {"name": self.name, "expires": expires, "grants": [str(grant) for grant in self.grants]}
 
 
 def new_token(name: str, grants: Iterable[str], days: float) -> tuple[AccessToken, str]:
     """Return a new access token and its secret."""
     secret = _SECRET_PREFIX + secrets.token_hex(_SECRET_BYTES)
     expires = int(time.time() + days * 86_400)
-    return AccessToken(name, hash_of(secret.encode()), expires, tuple(map(parse_grant, grants))), secret
+    return AccessToken(name, hash_of(secret.encode()), expires, tuple(map(_parse_grant, grants))), secret
 
 
 def check_no_secret(text: str, expected: str) -> None:
@@ -113,22 +101,11 @@ def hash_of(secret: bytes) -> str:
     return hashlib.sha256(secret).hexdigest()
 
 
-def parse_grant(text: str) -> Principal:
-    """Parse ``ROLE`` or ``ROLE:PREFIX``. A grant names no cluster: it applies to that of the gateway."""
+def _parse_grant(text: str) -> Grant:
     check_no_secret(text, "a grant")
-    role, colon, rest = text.partition(":")
-    prefix = rest.encode(errors="surrogateescape")
-    if role not in ROLES:
-        raise InvalidArgument("a grant must be read, write or admin, with an optional prefix, as in write:shop/")
-    if colon and not prefix:  # An unset shell variable must not grant all keys.
-        raise InvalidArgument(f"the grant {text} has an empty prefix; leave out the colon to allow all keys")
-    if prefix == b"{" or (prefix and (LOCKS + b"{").startswith(prefix)):  # A lock's name is stored in braces.
-        raise InvalidArgument(f"the grant {text} would include the locks of all clients; use another prefix")
-    return Principal("", role, prefix=prefix)
-
-
-def grant_text(grant: Principal) -> str:
-    return f"{grant.role}:{grant.prefix.decode(errors='surrogateescape')}" if grant.prefix else grant.role
+    grant = Grant.parse(text)
+    grant.check_excludes_other_locks()
+    return grant
 
 
 def encode_tokens(tokens: Sequence[AccessToken]) -> bytes:
@@ -148,7 +125,11 @@ def read_token_file(path: Path) -> bytes:
         with path.open("rb") as file:
             return file.read(FILE_BYTES_MAX + 1)
     except OSError as error:
-        raise InvalidArgument(f"the token file {path} cannot be read: {error.strerror}") from None
+        if path.suffix == ".json" or os.path.lexists(path):
+            raise InvalidArgument(f"the token file {path} cannot be read: {error.strerror}") from None
+        raise InvalidArgument(
+            f"the token file cannot be read: {error.strerror}; its path is not shown, in case it is a password"
+        ) from None
 
 
 def decode_tokens(data: bytes, path: Path) -> list[AccessToken]:
@@ -191,7 +172,7 @@ def _decode_entry(entry: Any) -> AccessToken:
         expires = datetime.strptime(entry["expires"], "%Y-%m-%dT%H:%M:%S%z").astimezone(UTC)
     except (ValueError, OverflowError):
         raise InvalidArgument("expires must be a time such as 2030-01-31T12:00:00Z") from None
-    grants = tuple(parse_grant(str(text)) for text in entry["grants"])
+    grants = tuple(_parse_grant(str(text)) for text in entry["grants"])
     return AccessToken(entry["name"], entry["sha256"], int(expires.timestamp()), grants)
 
 

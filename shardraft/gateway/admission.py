@@ -20,8 +20,8 @@ from shardraft.gateway.routes import PUBLIC_PATHS, Access, HttpRoute, Touches, f
 from shardraft.requests.kinds import Right
 from shardraft.shards.keyspace import prefix_range
 from shardraft.tls.credentials import Credentials
+from shardraft.tls.grants import Keys
 from shardraft.tls.https_certificate import HttpsCertificate
-from shardraft.tls.roles import only
 from shardraft.tls.session import TlsSession
 from shardraft.types import is_loopback
 
@@ -196,11 +196,11 @@ def _authorize(request: HttpRequest, route: HttpRoute) -> None:
     """
     if request.caller is None:
         return
-    keys = [only(request.arguments["lock"])] if "lock" in request.arguments else []
+    keys: list[Keys] = [request.arguments["lock"]] if "lock" in request.arguments else []
     if route.touches in (Touches.PREFIX, Touches.LOCK_PREFIX):
         keys.append(prefix_range(request.key))
     elif route.touches in (Touches.KEY, Touches.LOCK):
-        keys.append(only(request.key))
+        keys.append(request.key)
     request.caller.check(_RIGHTS[route.access], keys)
 
 
@@ -217,7 +217,7 @@ async def authorize_locks(request: HttpRequest, route: HttpRoute) -> None:
 
 async def _authorize_body(request: HttpRequest, written: Sequence[bytes], checked: Sequence[bytes]) -> None:
     if request.caller is not None:
-        request.caller.check(Right.WRITE, map(only, written))
-        request.caller.check(Right.READ, map(only, checked))
+        request.caller.check(Right.WRITE, written)
+        request.caller.check(Right.READ, checked)
         await check_keys(request, Right.WRITE, written, may_access)
         await check_keys(request, Right.READ, checked, may_access)

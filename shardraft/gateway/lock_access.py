@@ -13,16 +13,14 @@ from collections.abc import Callable, Iterable
 from typing import Final, TypeAlias
 
 from shardraft.errors import PermissionDenied
-from shardraft.gateway.access_tokens import AccessToken
 from shardraft.gateway.exchange import HttpRequest
 from shardraft.requests.kinds import Right
 from shardraft.requests.locks import CLAIM_ID_BYTES
 from shardraft.shards.internal_keys import CLAIM_KEYS
 from shardraft.shards.keyspace import LOCKS, Partitioning
-from shardraft.tls.roles import RIGHTS
+from shardraft.tls.grants import Prefixes
 from shardraft_router.admin import partitioning_of
 
-Prefixes: TypeAlias = tuple[bytes, ...]
 Rule: TypeAlias = Callable[[Prefixes, bytes, Partitioning], bool]
 
 _ANY_CLAIM_ID: Final = b"0" * CLAIM_ID_BYTES
@@ -88,13 +86,9 @@ def _may_use(prefixes: Prefixes, lock: bytes) -> bool:
 
 
 def _prefixes_of(request: HttpRequest, right: Right) -> Prefixes:
-    caller = request.caller
-    if caller is None:
-        return (b"",)
-    grants = caller.grants if isinstance(caller, AccessToken) else (caller,)
-    return tuple([grant.prefix for grant in grants if right in RIGHTS[grant.role]])
+    return (b"",) if request.caller is None else request.caller.prefixes[right]
 
 
 def _caller_name(request: HttpRequest) -> str:
-    caller = request.caller
-    return f"the access token {caller.name}" if isinstance(caller, AccessToken) else f"the certificate {caller}"
+    assert request.caller is not None, "nothing is denied to an anonymous caller"
+    return request.caller.label

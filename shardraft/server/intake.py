@@ -131,7 +131,8 @@ class ClientIntake:
 
     - ``refuse`` sends an error reply for a request that is not passed to the host.
     - ``check`` receives each ``AddressRequest`` with an endpoint, and passes it on only once the address is verified.
-    - ``permits``, if given, authorizes each request first, and itself replies to those that it rejects.
+    - ``permits``, if given, authorizes each request first, and returns the part of it to process. It returns None
+      for a request that it has rejected and answered.
     - ``permitted`` are the classes of the requests that need no call of ``permits``.
     """
 
@@ -142,7 +143,7 @@ class ClientIntake:
         gate: Gate,
         refuse: Callable[[int, ShardraftError], None],
         check: Callable[[AddressRequest], None],
-        permits: Callable[[ClientRequest], bool] | None,
+        permits: Callable[[ClientRequest], ClientRequest | None] | None,
         permitted: frozenset[type] = frozenset(),
     ) -> None:
         self._put = put
@@ -163,8 +164,11 @@ class ClientIntake:
             except UnknownRequest as unknown:
                 self._refuse(unknown.request_id, refusal_of(unknown))
                 continue
-            if self._permits is not None and type(request) not in self._permitted and not self._permits(request):
-                continue
+            if self._permits is not None and type(request) not in self._permitted:
+                permitted = self._permits(request)
+                if permitted is None:
+                    continue
+                request = permitted
             if self._gate.is_closed:
                 self._refuse(request.request_id, Unavailable("this host is stopping"))
             elif type(request) is AddressRequest and request.endpoint:

@@ -23,6 +23,7 @@ from shardraft.errors import Conflict, InvalidArgument
 from shardraft.platform.durable import replacing, sync
 from shardraft.tls.credentials import CERTIFICATE, KEY, TRUSTED, sibling_certificate, sibling_certificates
 from shardraft.tls.crl_format import decode_lists
+from shardraft.tls.grants import Grant
 from shardraft.tls.key_directories import create_key_directory
 from shardraft.tls.revocation import REVOKED
 from shardraft.tls.roles import CLUSTER_NAME, Principal
@@ -87,7 +88,7 @@ class Authority:
     def issue(
         self,
         name: str,
-        role: str,
+        role: str | Sequence[Grant],
         *,
         host: HostId = NO_HOST,
         prefix: bytes = b"",
@@ -98,16 +99,19 @@ class Authority:
     ) -> Path:
         """Issue or renew a certificate in the subdirectory ``name``, and return its path.
 
-        ``serves`` lists the DNS names and IP addresses of an HTTP gateway. Each of ``siblings`` gets its own
-        certificate for the same key, because routers require a certificate to name exactly one host.
+        ``role`` is either one role, which ``prefix`` may limit, or all grants. ``serves`` lists the DNS names and IP
+        addresses of an HTTP gateway. Each of ``siblings`` gets its own certificate for the same key, because routers
+        require a certificate to name exactly one host.
         """
         if not re.fullmatch(r"\w[\w.@-]{0,63}", name, re.ASCII):
             raise InvalidArgument(f"a name is 1 to 64 letters, digits, dots and dashes, not {name!r}")
-        principal = Principal.named([str(Principal(self.cluster, role, host, prefix))])
+        assert isinstance(role, str) or not prefix, "each grant has its own prefix"
+        grants = (Grant(role, prefix),) if isinstance(role, str) else tuple(role)
+        principal = Principal.named(Principal(self.cluster, grants, host).uris())
         key = ec.generate_private_key(ec.SECP256R1())
         certificates = {CERTIFICATE: self._sign(name, principal, key, serves, days, begins)}
         for sibling in siblings:
-            principal = Principal(self.cluster, role, sibling, prefix)
+            principal = Principal(self.cluster, grants, sibling)
             certificates[sibling_certificate(sibling)] = self._sign(name, principal, key, serves, days, begins)
         folder = self.folder / name
         self._record(name, [each.serial_number for each in certificates.values()])
@@ -132,7 +136,7 @@ class Authority:
         days: float,
         begins: datetime | None,
     ) -> x509.Certificate:
-        names = [x509.UniformResourceIdentifier(str(principal)), *map(_server_name, serves)]
+        names = [*map(x509.UniformResourceIdentifier, principal.uris()), *map(_server_name, serves)]
         is_server = principal.host or serves
         usages = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if is_server else [])]
         return (

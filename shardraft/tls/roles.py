@@ -1,9 +1,10 @@
-"""The identity that a certificate names, and its rights. Anything that these tables do not allow is denied."""
+"""The identity that a certificate names, and the right that each request needs. Anything else is denied."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
 from typing import Final
 from urllib.parse import quote, unquote_to_bytes
 
@@ -11,13 +12,14 @@ import attrs
 
 from shardraft import requests
 from shardraft.errors import ErrorCode, InvalidArgument, PermissionDenied, ProtocolError, Unavailable
-from shardraft.kv.commands import CHECK_RANGE, Batch
+from shardraft.kv.commands import CHECK_RANGE, KEEP, Batch
 from shardraft.kv.ranges import decode_query
 from shardraft.requests.kinds import Right
 from shardraft.requests.locks import ClaimClientsRequest
 from shardraft.requests.snapshot_reads import batch_of_read
 from shardraft.requests.table import REQUEST_KINDS
-from shardraft.shards.keyspace import LOCKS, KeyRange, prefix_range
+from shardraft.shards.keyspace import KeyRange, prefix_range
+from shardraft.tls.grants import Grant, Grantee, Keys, Prefixes, check_grant_count, is_covered
 from shardraft.types import NO_HOST, HostId
 from shardraft.wire.batch import CapnpBatchCodec
 from shardraft.wire.hello import Hello, HelloReply, Role
@@ -30,102 +32,109 @@ _URI: Final = re.compile(
 ANY_ID: Final = -1
 """The ``host`` of a *shared certificate*, which serves all hosts or all learners of a cluster."""
 _CODEC: Final = CapnpBatchCodec()
-
-
-RIGHTS: Final = {
-    "host": (Right.MAP, Right.PLAN, Right.VOTE),
-    "learner": (Right.MAP, Right.FOLLOW),
-    "read": (Right.MAP, Right.READ),
-    "write": (Right.MAP, Right.READ, Right.WRITE),
-    "admin": (Right.MAP, Right.READ, Right.WRITE, Right.PLAN, Right.ADMINISTER, Right.COPY),
-}
 NEEDED: Final = {request: kind.right for request, kind in REQUEST_KINDS.items()}
 _TO_CONNECT: Final = {Role.CLIENT: Right.MAP, Role.PEER: Right.VOTE, Role.LEARNER: Right.FOLLOW}
+_KEYED_RIGHTS: Final = (Right.READ, Right.WRITE)
 
 
-@attrs.frozen(slots=True)
-class Principal:
-    """The holder of a certificate.
-
-    ``role`` is a key of ``RIGHTS``. Only hosts and learners have a ``host``, and only clients may have a ``prefix``.
-    """
+@attrs.frozen(slots=False)
+class Principal(Grantee):
+    """The holder of a certificate. Only hosts and learners have a ``host``, and their role is their only grant."""
 
     cluster: str
-    role: str
+    grants: tuple[Grant, ...]
     host: HostId = NO_HOST
-    prefix: bytes = b""
 
     @classmethod
     def named(cls, uris: Iterable[str]) -> Principal:
-        """Parse a certificate's URI names. Raises ``InvalidArgument`` unless exactly one is a valid shardraft URI."""
+        """Parse a certificate's URI names, of which each of ours is one grant. Raises ``InvalidArgument``."""
         ours = [uri for uri in uris if uri.startswith(SCHEME)]
-        found = _URI.fullmatch(ours[0]) if len(ours) == 1 else None
-        if found is None:
+        found = [match for match in map(_URI.fullmatch, ours) if match]
+        if not found or len(found) < len(ours):
             raise InvalidArgument(
-                f"the certificate names no role: it needs exactly one URI name such as {SCHEME}CLUSTER/host/1 or "
-                f"{SCHEME}CLUSTER/write, and has {ours or 'none'}"
+                f"the certificate names no role: it needs a URI name such as {SCHEME}CLUSTER/host/1, or one such as "
+                f"{SCHEME}CLUSTER/write?prefix=shop/ for each grant, and has {ours or 'none'}"
             )
-        prefix = unquote_to_bytes(found[5] or "")
-        if prefix and LOCKS.startswith(prefix):
-            raise InvalidArgument(f"the prefix {prefix!r} would include the locks of all clients")
-        host = ANY_ID if found[3] == "any" else int(found[3] or NO_HOST)
-        return cls(found[1], found[2] or found[4], host, prefix)
+        if len({each[1] for each in found}) > 1:
+            raise InvalidArgument(f"the certificate names several clusters, in {ours}: issue one for each cluster")
+        if len(found) > 1 and any(each[2] for each in found):
+            raise InvalidArgument(f"the certificate of a host or learner must have no further role, and has {ours}")
+        grants = tuple(dict.fromkeys(Grant(each[2] or each[4], unquote_to_bytes(each[5] or "")) for each in found))
+        check_grant_count("a certificate", grants)
+        return cls(found[0][1], grants, ANY_ID if found[0][3] == "any" else int(found[0][3] or NO_HOST))
+
+    def uris(self) -> list[str]:
+        """Return one URI name for each grant. A process of 0.10.0 refuses a certificate that has several."""
+        host = "" if not self.host else "/any" if self.host == ANY_ID else f"/{self.host}"
+        return [
+            f"{SCHEME}{self.cluster}/{grant.role}{host}{f'?prefix={quote(grant.prefix)}' if grant.prefix else ''}"
+            for grant in self.grants
+        ]
 
     def __str__(self) -> str:
-        host = "any" if self.host == ANY_ID else str(self.host)
-        tail = f"/{host}" if self.host else f"?prefix={quote(self.prefix)}" if self.prefix else ""
-        return f"{SCHEME}{self.cluster}/{self.role}{tail}"
+        return " + ".join(self.uris())
+
+    @property
+    def label(self) -> str:
+        return f"the certificate {self}"
 
     def serves(self, role: str, host: HostId) -> bool:
         """Returns whether the certificate is valid for this host or learner."""
-        return role == self.role and self.host in (host, ANY_ID)
+        return role == self.grants[0].role and self.host in (host, ANY_ID)
 
-    def check(self, right: Right, keys: Iterable[KeyRange] = ()) -> None:
-        """Raise ``PermissionDenied`` unless this principal has ``right`` on these ranges of user keys.
-
-        Hosts and gateways both authorize through this method.
-        """
-        if right not in RIGHTS[self.role] or (self.prefix and right is Right.COPY):
-            raise PermissionDenied(f"the role of the certificate {self} may not {right.value}")
-        if self.prefix and not all(map(self.covers, keys)):
-            raise PermissionDenied(f"the certificate {self} may not {right.value} outside its prefix")
-
-    def covers(self, keys: KeyRange) -> bool:
-        """Returns whether all of ``keys`` have this principal's prefix, or belong to locks whose names or tags have it.
-
-        A router scans a lock's queue as a key range, which includes the locks with longer names. So this must allow
-        more than the locks' names do (SECURITY.md). Gateways add an exact check (``gateway.lock_access``).
-        """
-        prefix, first = self.prefix, keys.start
-        heads = [prefix, LOCKS + prefix, LOCKS + b"{" + prefix]
-        name = first.partition(b"}")[0]
-        if name.startswith(b"{" + prefix):  # With range partitioning a lock's name comes first.
-            heads.append(name + b"}" + LOCKS)
-        return any(first.startswith(head) and keys.overlap(prefix_range(head)) == keys for head in heads)
-
-    def check_request(self, request: requests.ClientRequest, slot_bytes: int | None) -> None:
-        """Raise a ``ShardraftError`` unless this principal may send ``request``.
+    def check_request(self, request: requests.ClientRequest, slot_bytes: int | None) -> requests.ClientRequest:
+        """Return the part of ``request`` to process. Raises a ``ShardraftError`` if this principal may not send it.
 
         ``slot_bytes`` is the length of the slot prefix in the cluster's routing keys, or None if it is not known yet.
         """
         right = NEEDED.get(type(request))
         if right is None:
             raise PermissionDenied(f"no role may send a {type(request).__name__}")
-        if (
-            isinstance(request, requests.AddressRequest)
-            and self.host
-            and self.serves(self.role, request.host)
-            and request.endpoint
-        ):
+        if self.host and self._speaks_for_itself(request):
             right = Right.VOTE
-        if isinstance(request, requests.StatusRequest) and self.role == "host":
-            right = Right.VOTE  # For its readiness check, a host that has found no leader asks its peers.
-        self.check(right, _keys_of(request, slot_bytes) if self.prefix else ())
+        prefixes = self.prefixes[right]
+        if b"" in prefixes:
+            return request
+        if not prefixes or right not in _KEYED_RIGHTS or isinstance(request, requests.StatusRequest):
+            self.check(right)
+        elif slot_bytes is None:
+            raise Unavailable("this learner has not received the shard map yet")
+        elif isinstance(request, requests.WriteRequest):
+            written, checked = _operated_on(_CODEC.decode_batch(request.payload), slot_bytes)
+            self.check(Right.WRITE, written)
+            if checked:
+                self.check(Right.READ, checked)
+        elif isinstance(request, requests.ReserveRequest):
+            return self._writable_part(request, slot_bytes)
+        else:
+            self.check(right, _keys_of(request, slot_bytes, prefixes))
+        return request
+
+    def _speaks_for_itself(self, request: requests.ClientRequest) -> bool:
+        if isinstance(request, requests.AddressRequest):
+            return self.host in (request.host, ANY_ID) and bool(request.endpoint)
+        # For its readiness check, a host that has found no leader asks its peers.
+        return isinstance(request, requests.StatusRequest) and self.role == "host"
+
+    def _writable_part(self, request: requests.ReserveRequest, slot_bytes: int) -> requests.ReserveRequest:
+        """Omit what this principal may only read, because a reservation delays the writers of its keys and ranges."""
+        writable, ranges = self.prefixes[Right.WRITE], _ranges_in(request.bounds)
+        keys: list[Keys] = [key[slot_bytes:] for key in (*request.read_keys, *request.written_keys)]
+        omitted = {each for each in (*keys, *ranges) if not is_covered(each, writable)}
+        if not omitted:
+            return request
+        self.check(Right.READ, omitted)
+        return attrs.evolve(
+            request,
+            read_keys=tuple([key for key in request.read_keys if key[slot_bytes:] not in omitted]),
+            written_keys=tuple([key for key in request.written_keys if key[slot_bytes:] not in omitted]),
+            bounds=tuple([bound for each in ranges if each not in omitted for bound in (each.start, each.end)]),
+        )
 
     def always_permitted(self) -> frozenset[type]:
         """Return the classes of the reads and writes that ``check_request`` accepts whatever their keys."""
-        kinds = () if self.prefix else (requests.ReadRequest, requests.WriteRequest)
-        return frozenset(kind for kind in kinds if NEEDED[kind] in RIGHTS[self.role])
+        kinds = (requests.ReadRequest, requests.WriteRequest)
+        return frozenset(kind for kind in kinds if b"" in self.prefixes[NEEDED[kind]])
 
     def check_hello(self, hello: Hello) -> None:
         """Raise ``ProtocolError`` unless this principal may connect with the role and host id in ``hello``."""
@@ -162,42 +171,47 @@ class Principal:
             raise ProtocolError(ErrorCode.PERMISSION_DENIED, f"the certificate {self} is not that of {role} {host}")
 
 
-def only(key: bytes) -> KeyRange:
-    return KeyRange(key, key + b"\0")
-
-
-def _keys_of(request: requests.ClientRequest, slot_bytes: int | None) -> Iterator[KeyRange]:
-    """Yield the ranges of user keys that a request can touch, or the entire key space if they are unknown."""
-    if NEEDED[type(request)] not in (Right.READ, Right.WRITE) or isinstance(request, requests.StatusRequest):
-        return
-    if slot_bytes is None:
-        raise Unavailable("this learner has not received the shard map yet")
-    if isinstance(request, requests.WriteRequest):
-        yield from _operated_on(_CODEC.decode_batch(request.payload), slot_bytes)
-    elif isinstance(request, requests.ReadRequest) and request.consistency is requests.Consistency.RANGE_SNAPSHOT:
-        yield from _operated_on(batch_of_read(request), slot_bytes)
-    elif isinstance(request, requests.ReadRequest | ClaimClientsRequest):
-        yield from (only(key[slot_bytes:]) for key in request.keys)
-    elif isinstance(request, requests.ScanRequest):
-        if request.within != requests.NO_KEYS:
-            yield _scanned(request, slot_bytes)
-    elif isinstance(request, requests.OrderedScanRequest):
-        yield KeyRange(request.start, request.end)
-    elif isinstance(request, requests.ReserveRequest):
-        yield from (only(key[slot_bytes:]) for key in (*request.read_keys, *request.written_keys))
-        yield from (KeyRange(*request.bounds[start : start + 2]) for start in range(0, len(request.bounds), 2))
-    elif isinstance(request, requests.LockRequest):
-        yield prefix_range(request.prefix[slot_bytes:])
-    elif isinstance(request, requests.ChangesRequest) and request.slot_bytes == slot_bytes:
+def _keys_of(request: requests.ClientRequest, slot_bytes: int, prefixes: Prefixes) -> Iterable[Keys]:
+    """Return the user keys that a request can read, or the entire key space if they are unknown."""
+    if isinstance(request, requests.ReadRequest) and request.consistency is requests.Consistency.RANGE_SNAPSHOT:
+        written, checked = _operated_on(batch_of_read(request), slot_bytes)
+        return written + checked
+    if isinstance(request, (requests.ReadRequest, ClaimClientsRequest)):
+        return [key[slot_bytes:] for key in request.keys]
+    if isinstance(request, requests.ScanRequest):
+        return [] if request.within == requests.NO_KEYS else [_scanned(request, slot_bytes)]
+    if isinstance(request, requests.OrderedScanRequest):
+        return [KeyRange(request.start, request.end)]
+    if isinstance(request, requests.LockRequest):
+        return [prefix_range(request.prefix[slot_bytes:])]
+    if isinstance(request, requests.ChangesRequest) and request.slot_bytes == slot_bytes:
         # A watch's long poll without key ranges reuses the ranges that were authorized earlier on the same connection.
-        yield from (KeyRange(*request.bounds[start : start + 2]) for start in range(0, len(request.bounds), 2))
-    else:
-        yield KeyRange()
+        ranges = _ranges_in(request.bounds)
+        return ranges if len(prefixes) == 1 else _divided(ranges, sorted(prefixes))
+    return [KeyRange()]
 
 
-def _operated_on(batch: Batch, slot_bytes: int) -> Iterator[KeyRange]:
+def _operated_on(batch: Batch, slot_bytes: int) -> tuple[list[Keys], list[Keys]]:
+    """Return the keys that ``batch`` may change or renew, and the keys and ranges that it only checks."""
+    written: list[Keys] = []
+    checked: list[Keys] = []
     for kind, key, value in zip(batch.kinds, batch.keys, batch.values, strict=True):
-        yield decode_query(key, value).user_keys(slot_bytes) if kind == CHECK_RANGE else only(key[slot_bytes:])
+        if kind == CHECK_RANGE:
+            checked.append(decode_query(key, value).user_keys(slot_bytes))
+        else:
+            (checked if kind == KEEP and not value else written).append(key[slot_bytes:])
+    return written, checked
+
+
+def _ranges_in(bounds: Sequence[bytes]) -> list[KeyRange]:
+    return [KeyRange(*bounds[start : start + 2]) for start in range(0, len(bounds), 2)]
+
+
+def _divided(ranges: list[KeyRange], starts: list[bytes]) -> Iterator[KeyRange]:
+    """Divide ranges where grants start, because a poll joins the ranges of watches that touch, such as id1 and id2."""
+    for keys in ranges:
+        inner = [start for start in starts if start != keys.start and keys.holds(start)]
+        yield from (KeyRange(start, end) for start, end in pairwise([keys.start, *inner, keys.end]))
 
 
 def _scanned(request: requests.ScanRequest, slot_bytes: int) -> KeyRange:

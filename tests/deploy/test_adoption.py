@@ -194,7 +194,8 @@ def add_gateway(cluster):
 
 
 def rights_in(folder):
-    return principal_in(folder).role, principal_in(folder).prefix
+    (grant,) = principal_in(folder).grants
+    return grant.role, grant.prefix
 
 
 @pytest.mark.slow
@@ -342,7 +343,7 @@ def test_an_added_host_gets_a_limited_gateway_until_the_operator_lifts_the_limit
     add_gateway(cluster)
     cluster.adopt()
     adding, path = Changes(hosts=["10.0.0.6"], learners=["10.0.0.77"]), cluster.prod / "cluster.json"
-    assert "10.0.0.6 has the role read for the prefix 'public/'" in update_deployment(cluster.prod, adding).warnings[-2]
+    assert "10.0.0.6 has only read:public/," in update_deployment(cluster.prod, adding).warnings[-2]
     assert rights_in(cluster.prod / "10.0.0.6/gateway") == ("read", b"public/")
     assert rights_in(cluster.prod / "10.0.0.77/gateway") == ("read", b"")  # Like the other learner's.
     description = json.loads(path.read_text())

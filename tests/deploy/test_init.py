@@ -125,7 +125,7 @@ def test_it_warns_of_too_few_zones(capsys):
         ("--client=../shop", "client name"),
         ("--client=OPS", "name ops is taken"),
         ("--client=shop=root", "read, write or admin"),
-        ("--client=shop=write:", "prefix of shop is empty"),
+        ("--client=shop=write:", "has an empty prefix"),
         ("--client=shop=write:.lo", "locks of all clients"),
         ("--processes=65", "65"),
     ],

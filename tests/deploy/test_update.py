@@ -68,7 +68,7 @@ def test_an_added_host_joins_and_no_other_machine_needs_an_install(prod, capsys)
     assert (prod / "ops/endpoints").read_text().split() == [
         f"{each}:7400" for each in [*HOSTS, "10.0.0.6", *MACHINES[3:]]
     ]
-    assert Credentials(prod / "shop").certificate.principal.prefix == b"a,b=c:/"
+    assert Credentials(prod / "shop").certificate.principal.grants[0].prefix == b"a,b=c:/"
 
 
 @pytest.mark.slow

@@ -79,3 +79,10 @@ def test_a_secret_in_place_of_the_token_file_or_a_grant_is_not_quoted(cluster, c
     with pytest.raises(InvalidArgument, match="expected a grant") as raised:
         new_token("ada", [f"read:{secret}"], 1)
     assert secret not in caplog.text + finding.reason + str(raised.value)
+
+
+def test_a_password_in_place_of_the_token_file_is_not_quoted(cluster, caplog):
+    (finding,) = Gateway(cluster.endpoints, tokens=PASSWORD).policy.findings(names_tokens=True)
+    assert "the token file cannot be read" in finding.reason
+    assert "refusing all access tokens" in caplog.text
+    assert PASSWORD not in caplog.text + finding.reason

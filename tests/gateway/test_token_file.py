@@ -9,12 +9,12 @@ from shardraft.cli.main import run
 from shardraft.errors import InvalidArgument
 from shardraft.gateway.access_tokens import (
     FILE_BYTES_MAX,
-    GRANTS_MAX,
     NAME_CHARS_MAX,
     decode_tokens,
     encode_tokens,
     hash_of,
 )
+from shardraft.tls.grants import GRANTS_MAX
 from tests.gateway.access import add_token, tokens_in
 from tests.rules import ROOT
 

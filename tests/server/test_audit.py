@@ -20,6 +20,7 @@ from shardraft.server.audit import ACTIONS, ConnectionAudit
 from shardraft.server.telemetry import RATE_LIMIT_LINES_MAX, Telemetry, _TextFormatter
 from shardraft.shards.marks import Mark, MarkKind
 from shardraft.shards.shard_map import HostAddress, ShardMap
+from shardraft.tls.grants import Grant
 from shardraft.tls.roles import Principal
 from shardraft.transport.log_events import AdminRequested, ConnectionRefused
 from shardraft.types import LEVEL_NOT_HELD
@@ -83,7 +84,7 @@ def test_each_transfer_is_logged_because_the_same_request_can_succeed_twice():
 
 def test_the_changes_that_a_host_requests_are_logged():
     requests = MoveRequest(0, 1, 0, 5, (2,), (3,)), SplitRequest(0, 1, 0, b"")
-    logged = actions(*requests, principal=Principal("c", "host", 2))
+    logged = actions(*requests, principal=Principal("c", (Grant("host"),), 2))
     assert logged == ["move shard 1, add 2, remove 3, lead 0", "split shard 1"]
 
 

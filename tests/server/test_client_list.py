@@ -12,6 +12,7 @@ from shardraft.requests.clients import (
     printable_name,
 )
 from shardraft.server.client_list import SAMPLE_US, ClientList
+from shardraft.tls.grants import Grant
 from shardraft.tls.roles import Principal
 from shardraft.wire.client import decode_reply, encode_reply
 
@@ -22,7 +23,9 @@ class Client:
     remote, requests, bytes_received, bytes_sent = "10.0.0.1:1", 0, 0, 0
 
     def __init__(self, clients, name):
-        self.tls = SimpleNamespace(peer=SimpleNamespace(common_name=name, serial="1", principal=Principal("c", "read")))
+        self.tls = SimpleNamespace(
+            peer=SimpleNamespace(common_name=name, serial="1", principal=Principal("c", (Grant("read"),)))
+        )
         self.account = ClientAccount(printable_name(name), self.remote)
         clients.add(self, self, self.account, 0)
 

@@ -19,7 +19,8 @@ from shardraft.requests.clients import ClientsRequest
 from shardraft.requests.locks import ClaimClientsRequest
 from shardraft.shards.keyspace import KeyRange, prefix_range
 from shardraft.tls.authority import Authority
-from shardraft.tls.roles import NEEDED, Principal, Right, only
+from shardraft.tls.grants import Grant
+from shardraft.tls.roles import NEEDED, Principal, Right
 from shardraft.types import LEVEL_NOT_HELD
 from shardraft.wire.hello import Hello, HelloReply, Role
 from shardraft_router.blocking import open_router
@@ -66,7 +67,7 @@ TABLE: list[tuple[Any, str]] = [
     (recovery.StageRequest(1, NOWHERE, 0, b"x"), "admin"),
     (recovery.ForceRecoverRequest(1, NOWHERE, 0, 1, 1, 1), "admin"),
 ]
-SHOP = Principal("c", "admin", prefix=b"shop/")
+SHOP = Principal("c", (Grant("admin", b"shop/"),))
 
 
 def passes(check: Callable[..., object], *arguments: object) -> bool:
@@ -79,7 +80,7 @@ def passes(check: Callable[..., object], *arguments: object) -> bool:
 
 def test_no_request_is_missing_and_an_unknown_one_is_refused() -> None:
     assert {kind.__name__ for kind in NEEDED} == {type(request).__name__ for request, _ in TABLE}
-    assert not passes(Principal("c", "admin").check_request, recovery.RecoveryRequest(1), 2)
+    assert not passes(Principal("c", (Grant("admin"),)).check_request, recovery.RecoveryRequest(1), 2)
 
 
 def test_a_host_answers_each_request_of_each_role_as_the_table_says(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -112,7 +113,7 @@ def test_a_host_answers_each_request_of_each_role_as_the_table_says(monkeypatch:
 @pytest.mark.parametrize("role", ROLES)
 def test_only_a_matching_certificate_may_act_as_a_host_or_learner(role: str) -> None:
     """Checking the hello is enough for voters, because their messages use only connections with a peer's hello."""
-    principal = Principal("c", role, ROLES[role])
+    principal = Principal("c", (Grant(role),), ROLES[role])
     assert passes(principal.check_hello, Hello(role=Role.CLIENT))
     for host in (0, 7, 8):
         for claim, tier, needed in ((Role.PEER, 0, "host"), (Role.LEARNER, 1, "learner")):
@@ -132,7 +133,7 @@ def test_only_a_matching_certificate_may_act_as_a_host_or_learner(role: str) -> 
 def test_a_prefix_covers_its_keys_and_those_of_its_locks() -> None:
     inside = [b"shop/", b"shop/\xff", b".locks/{shop/a}/1", b".locks/shop/{a}/1", b"{shop/a}.locks/1"]
     outside = [b"", b"shop", b"shop0", b".locks/", b".locks/{bank}/1", b"{shop/a}", b"{shop/a}x", b"{b}.locks/shop/"]
-    for keys in (only, prefix_range):
+    for keys in (bytes, prefix_range):
         assert [key for key in inside + outside if passes(SHOP.check, Right.READ, [keys(key)])] == inside
     assert not passes(SHOP.check, Right.COPY)
 
@@ -163,7 +164,7 @@ def test_no_scan_or_poll_reaches_beyond_a_prefix() -> None:
 
 @pytest.mark.parametrize(
     "tails",
-    ["", "root", "host", "host/0", "host/1?prefix=a", "read?prefix=", "read?prefx=a", "read?prefix=.", "read admin"],
+    ["", "root", "host", "host/0", "host/1?prefix=a", "read?prefix=", "read?prefx=a", "read?prefix=.", "read host/1"],
 )
 def test_a_malformed_role_uri_grants_nothing(tails: str) -> None:
     with pytest.raises(InvalidArgument):
@@ -171,12 +172,15 @@ def test_a_malformed_role_uri_grants_nothing(tails: str) -> None:
 
 
 def test_any_prefix_round_trips_through_the_uri() -> None:
-    principal = Principal("c", "read", prefix=bytes(range(256)))
-    assert Principal.named([str(principal)]) == principal
+    principal = Principal("c", (Grant("read", bytes(range(256))),))
+    assert Principal.named(principal.uris()) == principal
 
 
 def test_only_the_reads_and_writes_of_a_role_without_a_prefix_skip_the_check() -> None:
     reads, both = {r.ReadRequest}, {r.ReadRequest, r.WriteRequest}
-    found = {role: Principal("prod", role).always_permitted() for role in ("host", "learner", "read", "write", "admin")}
+    found = {
+        role: Principal("prod", (Grant(role),)).always_permitted()
+        for role in ("host", "learner", "read", "write", "admin")
+    }
     assert found == {"host": set(), "learner": set(), "read": reads, "write": both, "admin": both}
-    assert Principal("prod", "admin", prefix=b"shop/").always_permitted() == set()
+    assert Principal("prod", (Grant("admin", b"shop/"),)).always_permitted() == set()

@@ -8,6 +8,7 @@ from trio.testing import wait_all_tasks_blocked
 
 from shardraft.config import Limits, TransportConfig
 from shardraft.errors import ProtocolError
+from shardraft.tls.grants import Grant
 from shardraft.tls.roles import Principal
 from shardraft.transport.pools import GATEWAY_CONNECTIONS_MAX, ConnectionPools
 from shardraft.wire.hello import Hello, Purpose, Role, encode_hello
@@ -19,7 +20,7 @@ COMMAND = Hello(role=Role.CLIENT, purpose=Purpose.COMMAND)
 
 class StubConnection:
     def __init__(self, role=None, bytes_sent=0):
-        self.tls = role and SimpleNamespace(principal=Principal("c", role))
+        self.tls = role and SimpleNamespace(principal=Principal("c", (Grant(role),)))
         self.holder = role, "07"
         self.bytes_sent, self.is_closing = bytes_sent, False
 

@@ -25,6 +25,12 @@ tls:
   # For certManager: the cluster name in the certificates, which is fixed at installation. By default, an installed store
   # keeps its cluster name. A new one gets NAME with an Issuer, and NAME.NAMESPACE with any other kind of issuer.
   clusterName: ""
+  # For certManager: all grants of the gateways' and of the applications' certificate, such as
+  # ["read:config/", "write:shop/"]. Without any, the certificate may write all keys. Version 0.10.0 refuses several.
+  gatewayGrants: []
+  clientGrants: []
+  # The prefixes of those grants that may end in a letter or digit. The prefix "shop" also allows "shopping".
+  confirmedPrefixes: []
 
 hosts:
   # Each pod needs a node of its own.

@@ -8,13 +8,13 @@ from typing import Final
 from urllib.parse import unquote
 
 from shardraft.errors import Unavailable
-from shardraft.gateway.access_tokens import ROLES, AccessToken
+from shardraft.gateway.access_tokens import AccessToken
 from shardraft.gateway.exchange import TEXT, HttpRequest, HttpResponse, Problem, json_response
 from shardraft.gateway.keys import listing_slot
 from shardraft.gateway.ui.lock_list import list_locks
 from shardraft.reporting import text_field
 from shardraft.requests.kinds import Right
-from shardraft.tls.roles import RIGHTS, Principal
+from shardraft.tls.roles import Principal
 
 _MEDIA_TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 # The Content-Security-Policy of the status page. It requires Trusted Types but allows no Trusted Types policy, so the
@@ -56,20 +56,19 @@ async def static_file(request: HttpRequest) -> HttpResponse:
 
 
 async def cluster(request: HttpRequest) -> HttpResponse:
-    caller = _viewer_of(request.caller) if isinstance(request.caller, AccessToken) else request.caller
-    with_placement = not caller or Right.PLAN in RIGHTS[caller.role]
+    caller = request.caller
+    with_placement = not caller or bool(caller.prefixes[Right.PLAN])
     document = await request.backend.survey.document(with_placement=with_placement)
-    if not with_placement and isinstance(request.caller, AccessToken):
+    if not with_placement and isinstance(caller, AccessToken):
         document["placement"] = {"error": "your access token needs the admin role"}
-    viewer = caller and {"cluster": caller.cluster, "role": caller.role, **text_field("prefix", caller.prefix)}
-    return json_response(document | {"viewer": viewer})
+    return json_response(document | {"viewer": caller and _viewer_of(caller)})
 
 
-def _viewer_of(token: AccessToken) -> Principal:
-    """Summarize ``token`` for display: its name, its highest role, and the prefix at which the page starts."""
-    role = max((grant.role for grant in token.grants), key=ROLES.index)
-    prefixes = [grant.prefix for grant in token.grants]
-    return Principal(token.name, role, prefix=prefixes[0] if all(prefixes) else b"")
+def _viewer_of(caller: Principal | AccessToken) -> dict[str, object]:
+    """Summarize ``caller`` for display: its name, its highest role, and the prefix at which the page starts."""
+    name = caller.name if isinstance(caller, AccessToken) else caller.cluster
+    prefixes = caller.prefixes[Right.READ]
+    return {"cluster": name, "role": caller.role, **text_field("prefix", prefixes[0] if all(prefixes) else b"")}
 
 
 async def locks(request: HttpRequest) -> HttpResponse:

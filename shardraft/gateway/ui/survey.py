@@ -21,7 +21,6 @@ from shardraft.gateway.ui.rates import Rates, rates_between
 from shardraft.placement.state import ClusterState, state_of
 from shardraft.requests.kinds import Right
 from shardraft.tls.credentials import Credentials
-from shardraft.tls.roles import RIGHTS
 from shardraft_router import Router
 
 INTERVAL_SECONDS_MIN: Final = 2.0
@@ -108,7 +107,7 @@ class SharedSurvey:
         self._state = None
         # Check the gateway's role before sending the request, because every host would log a warning for each denied
         # request.
-        if self._credentials and Right.PLAN not in RIGHTS[self._credentials.certificate.principal.role]:
+        if self._credentials and not self._credentials.certificate.principal.prefixes[Right.PLAN]:
             self._placement = {"error": "the gateway's certificate needs the admin role"}
             return
         try:

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from shardraft.tls.roles import CLUSTER_NAME
+from shardraft.tls.roles import CLUSTER_NAME, Principal
 from tests.containers.lab import ENVIRONMENT, ROOT
 
 EXAMPLES = ROOT / "examples/deploy"
@@ -75,6 +75,11 @@ def test_valid_values_pass_the_linter(values):
         ("store --set hosts.podTemplate.priorityClassName=high", "priorityClassName"),
         ("store --set hosts.podTemplate.spec.affinity=none", "affinity in a podTemplate must be a map"),
         (f"store --set tls.clusterName={'s' * 41}", "clusterName"),
+        ("store --set tls.gatewayGrants={read}", "need tls.mode=certManager"),
+        (f"store {CERT_MANAGER},tls.clientGrants={{write:}}", "clientGrants"),
+        (f"store {CERT_MANAGER},tls.clientGrants={{host/any}}", "clientGrants"),
+        (f"store {CERT_MANAGER},tls.clientGrants={{write:.locks/}}", "locks of all clients"),
+        (f"store {CERT_MANAGER},tls.clientGrants={{write:shop}}", "use shop/ instead"),
         ("my.store", "DNS names"),
         ("s" * 41, "at most 40"),
     ],
@@ -83,6 +88,16 @@ def test_invalid_values_are_refused(arguments, cause):
     result = run(f"helm template {arguments} chart")
     assert result.returncode == 1
     assert cause in result.stderr
+
+
+def test_cert_manager_is_asked_for_each_grant(tmp_path):
+    grants = ["read:config/", "write:a b+c&d=é:%/", "admin:id7"]
+    values = {"tls": {"clientGrants": grants, "gatewayGrants": ["read"], "confirmedPrefixes": ["id7"]}}
+    (tmp_path / "values.json").write_text(json.dumps(values))
+    objects = rendered(f"store {CERT_MANAGER} --values {tmp_path / 'values.json'}")
+    uris = {name: objects[f"Certificate/store-{name}"]["spec"]["uris"] for name in ("client", "gateway", "hosts")}
+    assert [str(grant) for grant in Principal.named(uris["client"]).grants] == grants
+    assert (uris["gateway"], uris["hosts"]) == (["shardraft://store/read"], ["shardraft://store/host/any"])
 
 
 def test_a_variable_replaces_a_default_and_adds_an_allowed_name():

@@ -19,7 +19,10 @@
 {{- if gt (len $cluster) 40 }}{{ $cluster = print (trunc 23 $cluster) "_" (sha256sum $cluster | trunc 16) }}{{ end }}
 {{- end }}
 {{- $cluster = .Values.tls.clusterName | default $cluster }}
-{{- range $suffix, $role := dict "hosts" "host/any" "learners" "learner/any" "gateway" "write" "admin" "admin" "client" "write" }}
+{{- $grantsOf := dict "hosts" (list "host/any") "learners" (list "learner/any") "admin" (list "admin") }}
+{{- $_ = set $grantsOf "gateway" (.Values.tls.gatewayGrants | default (list "write")) }}
+{{- $_ = set $grantsOf "client" (.Values.tls.clientGrants | default (list "write")) }}
+{{- range $suffix, $grants := $grantsOf }}
 ---
 apiVersion: cert-manager.io/v1
 kind: Certificate
@@ -32,7 +35,18 @@ spec:
   issuerRef: {{ toJson $.Values.tls.issuerRef }}
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
   usages: [digital signature, client auth{{ if has $suffix (list "hosts" "learners" "gateway") }}, server auth{{ end }}]
-  uris: ["shardraft://{{ $cluster }}/{{ $role }}"]
+  uris:
+    {{- range $grant := uniq $grants }}
+    {{- $role := splitList ":" $grant | first }}
+    {{- $prefix := trimPrefix $role $grant | trimPrefix ":" }}
+    {{- if and $prefix (or (eq $prefix "{") (hasPrefix $prefix ".locks/{")) }}
+    {{- fail (printf "the grant %s would include the locks of all clients; use another prefix" $grant) }}
+    {{- end }}
+    {{- if and (regexMatch `[\pL\pM\pN]$` $prefix) (not (has $prefix ($.Values.tls.confirmedPrefixes | default list))) }}
+    {{- fail (printf "the prefix %[1]s ends in a letter or digit, so it also allows keys such as %[1]s2/x: use %[1]s/ instead. For a single key or ids of a fixed width, add it to tls.confirmedPrefixes" $prefix) }}
+    {{- end }}
+    - "shardraft://{{ $cluster }}/{{ $role }}{{ with $prefix }}?prefix={{ urlquery . | replace "+" "%20" | replace "%2F" "/" }}{{ end }}"
+    {{- end }}
   {{- if eq $suffix "gateway" }}
   ipAddresses: [127.0.0.1]
   dnsNames:
@@ -48,4 +62,6 @@ spec:
     {{- end }}
   {{- end }}
 {{- end }}
+{{- else if or .Values.tls.gatewayGrants .Values.tls.clientGrants }}
+{{- fail "tls.gatewayGrants and tls.clientGrants need tls.mode=certManager. Otherwise, issue such a certificate with shardraft certificates client --grant" }}
 {{- end }}
