@@ -190,7 +190,7 @@ class TestRelease:
         assert not re.search(r"shardraft-\d killed", (RUN / "events.log").read_text())
 
     def test_a_pod_template_adds_access_tokens(self):
-        create, upgrade, request = blocks("deploy/kubernetes-customizing.md", "Adding to the pods")
+        create, upgrade, request = blocks("deploy/kubernetes.md", "Adding to the pods")
         forward, _ = blocks("deploy/kubernetes.md", "Connecting from your computer")
         request = request.replace("SECRET", shell(create).split()[0])
         with checked_load("shardraft-http"):
@@ -512,7 +512,7 @@ def sync(options):
 
 @pytest.mark.usefixtures("empty_lab")
 def test_syncs_in_the_order_of_argo_cd_under_a_quota_on_limits():
-    (values,) = blocks("deploy/kubernetes-customizing.md", "Labels and resources")
+    (values,) = blocks("deploy/kubernetes.md", "Labels and resources")
     imitate_cert_manager()
     shell(f"{values}kubectl create quota limits --hard=limits.cpu=16,limits.memory=32Gi")
     until("kubectl get quota limits -o jsonpath={.status.used} | grep limits")
