@@ -18,6 +18,7 @@ _FIXED_WORDS: Final = 32
 _CURSOR: Final = struct.Struct("<QI")
 _SHARD: Final = struct.Struct("<QQIB?")
 _UNKNOWN_AGE: Final = 2**63 - 1
+_UNKNOWN_COUNT: Final = 2**32 - 1
 
 
 def encode_changes_request(request: ChangesRequest) -> bytes:
@@ -84,6 +85,9 @@ def encode_changes_reply(reply: ChangesReply) -> bytes:
     if any(shard.age_us is not None for shard in shards):
         ages = [_UNKNOWN_AGE if shard.age_us is None else shard.age_us for shard in shards]
         changes.ages = struct.pack(f"<{len(ages)}q", *ages)
+    if any(shard.unfinished is not None for shard in shards):
+        counts = [_UNKNOWN_COUNT if shard.unfinished is None else shard.unfinished for shard in shards]
+        changes.unfinished = struct.pack(f"<{len(counts)}I", *counts)
     if keys:
         changes.keys = keys
         changes.values = values
@@ -104,13 +108,19 @@ def decode_changes_reply(request_id: int, changes: Any) -> ChangesReply:
     end = 0
     packed_ages: bytes = changes.ages
     ages = struct.unpack(f"<{len(records)}q", packed_ages) if packed_ages else (_UNKNOWN_AGE,) * len(records)
+    packed_counts: bytes = changes.unfinished
+    counts = struct.unpack(f"<{len(records)}I", packed_counts) if packed_counts else (_UNKNOWN_COUNT,) * len(records)
     for position, (index, revision, count, status, is_proved) in enumerate(records):
         age_us = None if ages[position] == _UNKNOWN_AGE else ages[position]
+        unfinished = None if counts[position] == _UNKNOWN_COUNT else counts[position]
+        if unfinished is not None and unfinished > count:
+            raise ValueError("more unfinished changes than changes")
         own = slice(end, end + count)
         end += count
         shards.append(
             ShardChanges(
-                ChangesStatus(status), is_proved, index, revision, keys[own], values[own], revisions[own], age_us
+                ChangesStatus(status), is_proved, index, revision, keys[own], values[own], revisions[own], age_us,
+                unfinished,
             )
-        )
+        )  # fmt: skip
     return ChangesReply(request_id, tuple(shards))

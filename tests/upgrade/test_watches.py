@@ -11,7 +11,7 @@ from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
-from shardraft_router.blocking import open_router
+from shardraft_router.blocking import Put, open_router
 from tests.eventually import eventually
 from tests.process.cluster import ProcessCluster, free_endpoint
 from tests.process.server_process import environment_of, python_of
@@ -85,3 +85,9 @@ def test_each_watcher_gets_each_change_from_each_replica(tmp_path: Path, release
             router.put(key, b"")
             assert [program.stdout.readline().split() for program in programs] == [[key] * len(endpoints)] * 2
             assert [next_key(stream) for stream in streams] == [key] * len(streams)
+        # A released host does not say where in its pages a batch ends.
+        for endpoint in endpoints.values():
+            router.prefer(endpoint)
+            with router.watch(prefix="{whole}/") as changes:
+                router.batch([Put(f"{{whole}}/{number}", bytes(500)) for number in range(4000)])
+                assert len(eventually(changes.take, within_seconds=60)) == 4000

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 import attrs
 
 from shardraft.errors import Compacted, PermissionDenied
+from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import Consistency
 from shardraft.shards.keyspace import KeyRange, prefix_range, user_key
 from shardraft.sim.client import SimClient
@@ -30,6 +31,8 @@ if TYPE_CHECKING:
     from shardraft.sim.world import World
 
 _COUNTER: Final = b"watched-count"
+_BATCH: Final = tuple([b"watched-{batch}%d" % number for number in range(7)])
+"""Keys that are only written together, with equal values."""
 _WATCHED: Final = (
     KeyRange(),
     prefix_range(b"hot-"),
@@ -124,6 +127,7 @@ class Consumer:
         self._is_woken = False
         self._committed.refresh()
         watcher = self._watcher
+        has_batch = any(change.key in _BATCH for change in watcher.backlog)
         while watcher.backlog:
             change = watcher.pop()
             self._check(change)
@@ -132,6 +136,8 @@ class Consumer:
                 watcher.close()
                 self._watcher = self._open(self._random.choice((change.token, watcher.token)))
                 return
+        if has_batch:
+            self._check_batch()
         if self._policy is not None and watcher.is_started and watcher.error is None and self._restarts():
             self._check_position()
             watcher.close()
@@ -165,6 +171,15 @@ class Consumer:
             raise SimulationFailure(f"a watcher missed {key!r} at revision {committed.last_at(key, revision - 1)}")
         self._seen[key] = (revision, change.value)
         self._workload.counts["changes_watched"] += 1
+
+    def _check_batch(self) -> None:
+        """Check that the backlog, which has just been consumed, did not end inside a batch's changes in one shard."""
+        values: dict[ShardId, bytes | None] = {}
+        for key in _BATCH:
+            value = self._seen[key][1] if key in self._seen else None
+            if values.setdefault(self._world.shard_map.locate(key)[0].shard, value) != value:
+                raise SimulationFailure(f"a watcher received a part of a batch, which ends before {key!r}")
+        self._workload.counts["batches_watched"] += 1
 
     def _known(self, key: bytes) -> Revision:
         if key in self._seen:
@@ -275,7 +290,11 @@ class WatchWorkload:
             consumer.check_age()
         client = random.choice(self.clients)
         deadline_us = client.clock.now_us() + random.choice((30_000, 3_000_000))
-        if random.random() < 0.5:
+        choice = random.random()
+        if choice < 0.2:
+            writes = [(PUT, key, b"at %d" % world.agenda.now_us, ANY_REVISION) for key in _BATCH]
+            client.track(client.core.write_atomic(writes, deadline_us))
+        elif choice < 0.6:
             self._additions += [client.track(client.core.additions.add(_COUNTER, 1, 0, deadline_us)) for _ in range(2)]
         else:
             keys = [b"watched-%d" % number for number in random.sample(range(20), 7)]

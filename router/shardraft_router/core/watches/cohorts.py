@@ -10,10 +10,10 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeAlias
 
 from shardraft.errors import ShardraftError
-from shardraft.requests import ShardChanges
+from shardraft.requests import ChangesStatus, ShardChanges
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.types import Revision
@@ -22,6 +22,8 @@ from shardraft_router.core.watches.positions import UNWATCHED, WatchPosition, en
 
 CHANGE_BYTES: Final = 256
 """The approximate memory that a queued change takes in addition to its key and value."""
+_RoutedChange: TypeAlias = tuple[bytes, bytes | None, Revision]
+"""A routing key, its new value and the revision."""
 
 
 class ChangeOrigin:
@@ -117,6 +119,8 @@ class Watcher:
         self.is_paused = False
         """Whether polling is suspended because the backlog is too large."""
         self.is_ended = False
+        self.is_urgent = False
+        """Whether a listing waits for this watcher's position, so that ``on_ready`` is also called without changes."""
         self.backlog: deque[Change] = deque()
         self.backlog_bytes = 0
         self._owner = owner
@@ -126,8 +130,11 @@ class Watcher:
         """A token that resumes after the last change that was taken. It also advances while only other keys change."""
         if self.backlog:
             return self.backlog[0]._origin.token_before(self.backlog[0].revision)
-        position = self.floor if self.cohort is None else self.floor.joined(self.cohort.position())
-        return encode_token(self.cluster_id, self.keys, position)
+        return encode_token(self.cluster_id, self.keys, self.position())
+
+    def position(self) -> WatchPosition:
+        """Return the position up to which the watcher has received its changes, including those in ``backlog``."""
+        return self.floor if self.cohort is None else self.floor.joined(self.cohort.position())
 
     @property
     def as_of_us(self) -> int:
@@ -139,7 +146,7 @@ class Watcher:
 
     def push(self, change: Change) -> None:
         self.backlog.append(change)
-        self.backlog_bytes += _size_of(change)
+        self.backlog_bytes += _size_of(change.key, change.value)
         if self.known is None:
             return
         if change.value is None:
@@ -153,7 +160,7 @@ class Watcher:
         Flush the core after the last one, so that a paused watcher resumes polling.
         """
         change = self.backlog.popleft()
-        self.backlog_bytes -= _size_of(change)
+        self.backlog_bytes -= _size_of(change.key, change.value)
         if self.is_paused and not self.backlog:
             self.is_paused = False
             self._owner.join(self)
@@ -171,8 +178,8 @@ class Watcher:
         self._owner.forget(self)
 
 
-def _size_of(change: Change) -> int:
-    return CHANGE_BYTES + len(change.key) + len(change.value or b"")
+def _size_of(key: bytes, value: bytes | None) -> int:
+    return CHANGE_BYTES + len(key) + len(value or b"")
 
 
 class CohortCursor:
@@ -182,7 +189,12 @@ class CohortCursor:
         self.shard = shard.shard
         self.key_range = shard.key_range
         self.after = after
-        """The revision up to which the cohort has received the shard's changes."""
+        """The revision up to which the cohort has delivered the shard's changes to its members."""
+        self.held: list[_RoutedChange] = []
+        """The received changes that follow ``after``. They wait for the rest of their log entry."""
+        self._held_bytes = 0
+        self.is_behind = True
+        """Whether no replica has reported the end of its history since the last ``BEHIND`` or refusal."""
         self.as_of_us = UNPROVED_US
         """The changes up to ``after`` include all that were acknowledged before this time."""
         self.request_id = 0
@@ -206,6 +218,33 @@ class CohortCursor:
         """
         self.cause = "no replica is connected"
 
+    @property
+    def received(self) -> Revision:
+        """The revision after which the next poll continues."""
+        return self.held[-1][2] if self.held else self.after
+
+    def take_whole(self, page: ShardChanges, held_bytes_max: int) -> tuple[list[_RoutedChange], Revision]:
+        """Add ``page`` to the held changes. Remove those of complete entries, and return them with their end revision.
+
+        If the host does not say where its entries end, the changes are held until the cohort has caught up, or until
+        they exceed ``held_bytes_max``.
+        """
+        if page.revision <= self.received:
+            return [], self.after  # A replica that has not applied the unfinished entry also answers ``CURRENT``.
+        unfinished, count = page.unfinished, len(page.keys)
+        if page.status is ChangesStatus.CURRENT or not count or page.revisions[-1] < page.revision:
+            unfinished = 0
+        changes = self.held
+        changes += zip(page.keys, page.values, page.revisions, strict=True)
+        if unfinished is None:
+            self._held_bytes += sum([_size_of(key, value) for key, value, _ in changes[-count:]])
+            unfinished = count if self._held_bytes <= held_bytes_max else 0
+        if unfinished and unfinished == count:
+            return [], self.after
+        whole = len(changes) - unfinished
+        self.held, self._held_bytes = changes[whole:], 0
+        return changes[:whole], self.held[0][2] - 1 if unfinished else page.revision
+
 
 class Cohort:
     """Watchers that share a long poll.
@@ -220,6 +259,7 @@ class Cohort:
         self.polls: dict[str, int] = {}
         """For each endpoint that has received this cohort's key ranges, the request id of the last poll sent there."""
         self._members: dict[KeyRange, dict[Watcher, None]] = {}
+        self.urgent = [watcher for watcher in watchers if watcher.is_urgent]
         floors: dict[WatchPosition, WatchPosition] = {}
         for watcher in watchers:
             watcher.cohort = self
@@ -282,6 +322,7 @@ class Cohort:
             watcher.cohort = None
             del self._members[watcher.keys][watcher]
         self.size -= len(watchers)
+        self.urgent = [watcher for watcher in self.urgent if watcher.cohort is self]
 
     def _advance_floors(self, watchers: Sequence[Watcher]) -> None:
         """Advance each watcher's ``floor`` to the cohort's position. Equal results are the same object."""
@@ -292,14 +333,15 @@ class Cohort:
                 floors[watcher.floor] = floors.setdefault(advanced, advanced)
             watcher.floor = floors[watcher.floor]
 
-    def deliver(self, cursor: CohortCursor, page: ShardChanges) -> list[Watcher]:
-        """Queue each change for the members that watch its key, and advance ``cursor``.
+    def deliver(self, cursor: CohortCursor, page: ShardChanges, held_bytes_max: int = 0) -> list[Watcher]:
+        """Queue each change of a complete entry for the members that watch its key, and advance ``cursor``.
 
-        Returns the members that got any.
+        Returns the members that got any, and the urgent ones.
         """
+        changes, reached = cursor.take_whole(page, held_bytes_max)
         origins: dict[Watcher, ChangeOrigin] = {}
         shared: dict[tuple[bytes, bytes, bytes, int], ChangeOrigin] = {}
-        for routing_key, value, revision in zip(page.keys, page.values, page.revisions, strict=True):
+        for routing_key, value, revision in changes:
             key = routing_key[self.slot_bytes :]
             for members in self._segments[bisect_right(self._starts, key) - 1]:
                 for watcher in members:
@@ -308,15 +350,15 @@ class Cohort:
                     if watcher not in origins:
                         origins[watcher] = self._origin_of(watcher, cursor, shared)
                     watcher.push(Change(key, value, revision, origins[watcher]))
-        if page.revision > cursor.after:
-            cursor.after, self._position = page.revision, None
-            self._step_revisions[bisect_left(self._step_starts, cursor.key_range.start)] = page.revision
-            if page.revision >= self._highest_floors.get(cursor, UNWATCHED):
+        if reached > cursor.after:
+            cursor.after, self._position = reached, None
+            self._step_revisions[bisect_left(self._step_starts, cursor.key_range.start)] = reached
+            if reached >= self._highest_floors.get(cursor, UNWATCHED):
                 del self._highest_floors[cursor]
                 if not self._highest_floors:
                     # Members that began at different positions are now at the same one, and can share origins.
                     self._advance_floors(self.watchers())
-        return list(origins)
+        return list(origins) + [watcher for watcher in self.urgent if watcher not in origins]
 
     def _origin_of(
         self, watcher: Watcher, cursor: CohortCursor, shared: dict[tuple[bytes, bytes, bytes, int], ChangeOrigin]

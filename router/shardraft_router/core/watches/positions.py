@@ -43,9 +43,12 @@ class WatchPosition:
         return self.revisions[bisect_right(self.starts, key) - 1]
 
     def lowest(self, keys: KeyRange) -> Revision:
+        return min(self.within(keys))
+
+    def within(self, keys: KeyRange) -> tuple[Revision, ...]:
         last = bisect_left(self.starts, keys.end) if keys.end else len(self.starts)
         first = bisect_right(self.starts, keys.start) - 1
-        return min(self.revisions[first:last])
+        return self.revisions[first:last]
 
     def joined(self, other: WatchPosition) -> WatchPosition:
         """Return the position that has, for each key, the higher revision of this position and ``other``."""
