@@ -86,7 +86,7 @@ class BucketReplica(Generic[Value]):
         """The value of ``key`` with its revision."""
         raw_key = self._encoding.raw_key(key)
         raw = await self._raw.read(raw_key, policy, timeout_seconds=timeout_seconds)
-        return BucketReading(self._encoding.decode_optional(raw_key, raw.value), raw.revision, raw)
+        return self._encoding.reading(raw_key, raw)
 
     async def get_many(
         self, keys: Iterable[str], policy: ReadPolicy | None = None, *, timeout_seconds: Duration | None = None
@@ -100,3 +100,21 @@ class BucketReplica(Generic[Value]):
     ) -> dict[str, Value]:
         """All keys of the replica with their values, in no particular order."""
         return self._encoding.decode_many(await self._raw.get_all(policy, timeout_seconds=timeout_seconds))
+
+    async def scan(
+        self,
+        *,
+        prefix: str = "",
+        start: str | None = None,
+        end: str | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        policy: ReadPolicy | None = None,
+        timeout_seconds: Duration | None = None,
+    ) -> list[tuple[str, Value]]:
+        """Return ``(key, value)`` pairs in order. ``prefix`` defaults to that of the replica. See ``Replica.scan``."""
+        keys = self._encoding.replica_selection(prefix, start, end)
+        found = await self._raw.scan(
+            **keys, limit=limit, reverse=reverse, policy=policy, timeout_seconds=timeout_seconds
+        )
+        return list(map(self._encoding.pair, found))

@@ -42,7 +42,7 @@ class Reading:
     served_by: str
     tier: int
     ttl_ms: int | None = None
-    """The remaining TTL as the replica reported it: 0 if the key does not expire, None from an in-memory replica."""
+    """The remaining TTL as the replica reported it: 0 if the key does not expire, None if it is not known."""
     key: bytes | None = attrs.field(default=None, eq=False, repr=False)
     """The key that was read, so that ``if_unchanged`` can refuse the reading of another key."""
 
@@ -50,10 +50,10 @@ class Reading:
     def ttl_seconds(self) -> float | None:
         """The key's remaining TTL; None if it does not expire or is absent.
 
-        Raises ``Unimplemented`` for a reading of an in-memory replica, which does not track TTLs.
+        Raises ``Unimplemented`` for a reading of an in-memory replica or of a transaction, which do not track TTLs.
         """
         if self.ttl_ms is None and self.value is not None:
-            raise Unimplemented("an in-memory replica does not track TTLs: use router.read")
+            raise Unimplemented("a transaction or an in-memory replica does not track TTLs: use router.read")
         return self.ttl_ms / 1000 if self.ttl_ms else None
 
     def __repr__(self) -> str:

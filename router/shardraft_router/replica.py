@@ -16,8 +16,11 @@ from shardraft.requests import Consistency
 from shardraft_router.arguments import path_of
 from shardraft_router.core.arguments import Default, Duration, plain
 from shardraft_router.core.freshness import Demand, Freshness
-from shardraft_router.core.keys import Key, encode_key, encode_keys
+from shardraft_router.core.keys import Key, encode_key, encode_keys, encode_range
+from shardraft_router.core.limits import check_scan
+from shardraft_router.core.scans.cursors import wanted_range
 from shardraft_router.core.watches.local_replica import REPLICA_AGE_US_MIN, LocalReplica, ReplicaOptions
+from shardraft_router.core.watches.replica_store import ReplicaStore
 from shardraft_router.readings import SERVED_LOCALLY, Reading, age_since, direct_reading, direct_value, read_locally
 from shardraft_router.runtime.broadcast import Broadcast, wait_deadline_us
 from shardraft_router.runtime.dispatcher import now_us
@@ -297,16 +300,52 @@ class Replica:
         self, policy: ReadPolicy | None = None, *, timeout_seconds: Duration | None = None
     ) -> dict[bytes, bytes]:
         """All keys under the prefix with their values, as a new dictionary in no particular order."""
-        local, freshness = await self._begin(policy, timeout_seconds)
-        if (cached := self._cached_for(local, freshness, [])) is not None:
-            return dict(cached.values)
-        now = now_us()
-        if local.is_loaded and all(local.satisfies(shard, freshness, now) for shard in local.shards.values()):
-            return dict(local.store.values)
+        if (state := await self._state_for(policy, timeout_seconds)) is not None:
+            return dict(state.values)
         async with self._router.scan(
             prefix=self._prefix, ordered=False, policy=policy or self._policy, timeout_seconds=timeout_seconds
         ) as scan:
             return {key: value async for key, value in scan}
+
+    async def scan(
+        self,
+        *,
+        prefix: Key = b"",
+        start: Key | None = None,
+        end: Key | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        policy: ReadPolicy | None = None,
+        timeout_seconds: Duration | None = None,
+    ) -> list[tuple[bytes, bytes]]:
+        """Return up to ``limit`` keys that begin with ``prefix`` and are in [``start``, ``end``), with their values.
+
+        The list is sorted by key. ``prefix`` defaults to that of the replica; for one outside it, the cluster is asked.
+        The first scan sorts the replica's keys. Later scans cost only as much as their results, unless more than 4,096
+        keys have appeared or disappeared since the previous one.
+        """
+        prefix, start, end = encode_range(prefix, start, end)
+        prefix, limit = prefix or self._prefix, check_scan(prefix, start, end, limit)
+        state = await self._state_for(policy, timeout_seconds)
+        if state is not None and prefix.startswith(self._prefix):
+            keys = state.order.select(state.values, wanted_range(prefix, start, end), limit, bool(reverse))
+            return [(key, state.values[key]) for key in keys]
+        async with self._router.scan(
+            prefix=prefix, start=start, end=end, limit=limit, reverse=reverse, policy=policy or self._policy,
+            timeout_seconds=timeout_seconds,
+        ) as scan:  # fmt: skip
+            return [pair async for pair in scan]
+
+    async def _state_for(
+        self, policy: ReadPolicy | None, timeout_seconds: Duration | None
+    ) -> ReplicaStore | CachedState | None:
+        """Return the state in memory if all of its keys satisfy ``policy``."""
+        local, freshness = await self._begin(policy, timeout_seconds)
+        if (cached := self._cached_for(local, freshness, [])) is not None:
+            return cached
+        now = now_us()
+        is_usable = local.is_loaded and all(local.satisfies(shard, freshness, now) for shard in local.shards.values())
+        return local.store if is_usable else None
 
     async def _begin(
         self, policy: ReadPolicy | None, timeout_seconds: Duration | None

@@ -6,10 +6,11 @@ import inspect
 from collections.abc import Callable
 from functools import wraps
 from types import CoroutineType
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, Final, TypeAlias, TypeVar, cast
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 Coroutines: TypeAlias = "list[CoroutineType[Any, Any, Any]]"
+_WRITES: Final = ("add", "delete_prefix")
 
 
 def must_be_awaited(method: Method) -> Method:
@@ -25,12 +26,12 @@ def must_be_awaited(method: Method) -> Method:
 
 
 def refuse_unawaited(coroutines: Coroutines, has_writes: bool) -> None:
-    """Raise ``TypeError`` if the commit would lack an addition, or would write after a read that never ran."""
+    """Raise ``TypeError`` if the commit would lack a write, or would write after a read that never ran."""
     unfinished = [each for each in coroutines if each.cr_frame is not None]
     if not unfinished:
         return
     unstarted = [each for each in unfinished if inspect.getcoroutinestate(each) == inspect.CORO_CREATED]
-    mistakes = [each for each in unfinished if each.__name__ == "add"] or (unstarted if has_writes else [])
+    mistakes = [each for each in unfinished if each.__name__ in _WRITES] or (unstarted if has_writes else [])
     if mistakes:
         for coroutine in unstarted:
             coroutine.close()  # The error replaces Python's warning.

@@ -139,6 +139,8 @@ async def count(transaction: Transaction) -> int:
     assert_type(await transaction.get("key", default=b""), bytes)
     assert_type(await transaction.get("key", default=0.5), bytes | float)
     assert_type(await transaction.get_many(["key"]), dict[bytes, bytes])
+    assert_type(await transaction.read("key"), Reading)
+    assert_type(await transaction.delete_prefix("prefix/"), int)
     assert_type(transaction.put("key", b"value", keep_ttl=True), None)
     assert_type(transaction.delete("key"), None)
     return 1
@@ -208,6 +210,7 @@ async def replicas(replica: Replica, names: BucketReplica[str]) -> None:
     assert_type(await replica.read("key"), Reading)
     assert_type(await replica.get_many(["key"]), dict[bytes, bytes])
     assert_type(await replica.get_all(), dict[bytes, bytes])
+    assert_type(await replica.scan(prefix="prefix/", limit=1, reverse=True), list[tuple[bytes, bytes]])
     assert_type(await replica.wait_for_change(replica.version), bool)
     assert_type((replica.age_seconds, replica.size_bytes), tuple[float | None, int])
     assert_type(await replica.aclose(), None)
@@ -218,6 +221,7 @@ async def replicas(replica: Replica, names: BucketReplica[str]) -> None:
     assert_type(await names.read("key"), BucketReading[str])
     assert_type(await names.get_many(["key"]), dict[str, str])
     assert_type(await names.get_all(), dict[str, str])
+    assert_type(await names.scan(start="a"), list[tuple[str, str]])
     assert_type(await names.wait_for_change(names.version), bool)
     assert_type((names.age_seconds, names.size_bytes), tuple[float | None, int])
     assert_type(await names.aclose(), None)
@@ -267,6 +271,8 @@ async def rename(transaction: BucketTransaction[str]) -> int:
     assert_type(await transaction.get("key", default=""), str)
     assert_type(await transaction.get("key", default=0.5), str | float)
     assert_type(await transaction.get_many(["key"]), dict[str, str])
+    assert_type(await transaction.read("key"), BucketReading[str])
+    assert_type(await transaction.delete_prefix("prefix/"), int)
     assert_type(transaction.put("key", "value", keep_ttl=False), None)
     assert_type(transaction.delete("key"), None)
     return 1

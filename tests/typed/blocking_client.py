@@ -140,6 +140,8 @@ def count(transaction: Transaction) -> int:
     assert_type(transaction.get("key", default=b""), bytes)
     assert_type(transaction.get("key", default=0.5), bytes | float)
     assert_type(transaction.get_many(["key"]), dict[bytes, bytes])
+    assert_type(transaction.read("key"), Reading)
+    assert_type(transaction.delete_prefix("prefix/"), int)
     assert_type(transaction.put("key", b"value", keep_ttl=True), None)
     assert_type(transaction.delete("key"), None)
     return 1
@@ -207,6 +209,7 @@ def replicas(replica: Replica, names: BucketReplica[str]) -> None:
     assert_type(replica.read("key"), Reading)
     assert_type(replica.get_many(["key"]), dict[bytes, bytes])
     assert_type(replica.get_all(), dict[bytes, bytes])
+    assert_type(replica.scan(prefix="prefix/", limit=1, reverse=True), list[tuple[bytes, bytes]])
     assert_type(replica.wait_for_change(replica.version), bool)
     assert_type((replica.age_seconds, replica.size_bytes), tuple[float | None, int])
     assert_type(replica.close(), None)
@@ -217,6 +220,7 @@ def replicas(replica: Replica, names: BucketReplica[str]) -> None:
     assert_type(names.read("key"), BucketReading[str])
     assert_type(names.get_many(["key"]), dict[str, str])
     assert_type(names.get_all(), dict[str, str])
+    assert_type(names.scan(start="a"), list[tuple[str, str]])
     assert_type(names.wait_for_change(names.version), bool)
     assert_type((names.age_seconds, names.size_bytes), tuple[float | None, int])
     assert_type(names.close(), None)
@@ -266,6 +270,8 @@ def rename(transaction: BucketTransaction[str]) -> int:
     assert_type(transaction.get("key", default=""), str)
     assert_type(transaction.get("key", default=0.5), str | float)
     assert_type(transaction.get_many(["key"]), dict[str, str])
+    assert_type(transaction.read("key"), BucketReading[str])
+    assert_type(transaction.delete_prefix("prefix/"), int)
     assert_type(transaction.put("key", "value", keep_ttl=False), None)
     assert_type(transaction.delete("key"), None)
     return 1

@@ -151,6 +151,23 @@ class Replica:
         """All keys under the prefix with their values, as a new dictionary in no particular order."""
         return self._driver(policy).run(self._inner.get_all, policy, timeout_seconds=timeout_seconds)
 
+    def scan(
+        self,
+        *,
+        prefix: Key = b"",
+        start: Key | None = None,
+        end: Key | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        policy: ReadPolicy | None = None,
+        timeout_seconds: Duration | None = None,
+    ) -> list[tuple[bytes, bytes]]:
+        """Return the keys and values of a prefix or range, in order. See ``shardraft_router.Replica.scan``."""
+        return self._driver(policy).run(
+            self._inner.scan, prefix=prefix, start=start, end=end, limit=limit, reverse=reverse, policy=policy,
+            timeout_seconds=timeout_seconds,
+        )  # fmt: skip
+
     @property
     def version(self) -> int:
         """A number that grows whenever the keys in memory change. Pass it to ``wait_for_change``."""
@@ -238,7 +255,7 @@ class BucketReplica(Generic[Value]):
         """The value of ``key`` with its revision."""
         raw_key = self._encoding.raw_key(key)
         raw = self._raw.read(raw_key, policy, timeout_seconds=timeout_seconds)
-        return BucketReading(self._encoding.decode_optional(raw_key, raw.value), raw.revision, raw)
+        return self._encoding.reading(raw_key, raw)
 
     def get_many(
         self, keys: Iterable[str], policy: ReadPolicy | None = None, *, timeout_seconds: Duration | None = None
@@ -250,3 +267,19 @@ class BucketReplica(Generic[Value]):
     def get_all(self, policy: ReadPolicy | None = None, *, timeout_seconds: Duration | None = None) -> dict[str, Value]:
         """All keys of the replica with their values, in no particular order."""
         return self._encoding.decode_many(self._raw.get_all(policy, timeout_seconds=timeout_seconds))
+
+    def scan(
+        self,
+        *,
+        prefix: str = "",
+        start: str | None = None,
+        end: str | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        policy: ReadPolicy | None = None,
+        timeout_seconds: Duration | None = None,
+    ) -> list[tuple[str, Value]]:
+        """Return ``(key, value)`` pairs in order. ``prefix`` defaults to that of the replica. See ``Replica.scan``."""
+        keys = self._encoding.replica_selection(prefix, start, end)
+        found = self._raw.scan(**keys, limit=limit, reverse=reverse, policy=policy, timeout_seconds=timeout_seconds)
+        return list(map(self._encoding.pair, found))

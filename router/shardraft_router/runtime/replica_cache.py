@@ -24,6 +24,7 @@ from shardraft.platform.durable import replace_file
 from shardraft.shards.founding import may_match
 from shardraft_router.core import RouterCore
 from shardraft_router.core.watches.replica_store import KEY_OVERHEAD_BYTES, ReplicaShard
+from shardraft_router.core.watches.sorted_keys import SortedKeys
 
 _MAGIC: Final = b"shardraft replica cache "
 _FORMAT: Final = _MAGIC + b"1"
@@ -44,6 +45,7 @@ class CachedState:
     values: dict[bytes, bytes]
     revisions: dict[bytes, int]
     size_bytes: int
+    order: SortedKeys = attrs.field(factory=SortedKeys, eq=False, repr=False)
 
     @classmethod
     def copy_of(

@@ -10,4 +10,5 @@ never skip a change silently: if no replica has the next changes, it fails or li
 - ``sources``: choosing the replica to poll, failing over, and waiting through an outage.
 - ``local_replica``: loading an in-memory replica, and keeping it up to date.
 - ``replica_store``: the published and staged data of an in-memory replica.
+- ``sorted_keys``: the order of an in-memory replica's keys, for its scans.
 """

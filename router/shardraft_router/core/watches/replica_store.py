@@ -9,6 +9,7 @@ from shardraft.shards.lineage import NUMBERS_GAP
 from shardraft.shards.shard_map import Shard
 from shardraft.types import NEVER_US, Index, Revision
 from shardraft_router.core.calls import UNPROVED_US
+from shardraft_router.core.watches.sorted_keys import SortedKeys
 
 KEY_OVERHEAD_BYTES: Final = 200
 """The approximate memory that a key takes in addition to its own bytes and its value's."""
@@ -72,6 +73,7 @@ class ReplicaStore:
 
     def __init__(self) -> None:
         self.values: dict[bytes, bytes] = {}
+        self.order = SortedKeys()
         self.size_bytes = 0
         self.staged_bytes = 0
 
@@ -93,8 +95,11 @@ class ReplicaStore:
         """Make the staged changes visible. Returns whether any key changed, which a reload need not cause."""
         values, has_changed = self.values, False
         for key, (value, revision) in shard.staged.items():
-            has_changed = has_changed or shard.revisions.get(key) != revision or values.get(key) != value
-            self.size_bytes += _size_of(key, value) - _size_of(key, values.get(key))
+            former = values.get(key)
+            has_changed = has_changed or shard.revisions.get(key) != revision or former != value
+            self.size_bytes += _size_of(key, value) - _size_of(key, former)
+            if value is None or former is None:
+                self.order.record(key, former is None)
             if value is None:
                 del values[key], shard.revisions[key]
             else:
