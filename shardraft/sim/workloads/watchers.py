@@ -290,8 +290,8 @@ class WatchWorkload:
             consumer.check_age()
         client = random.choice(self.clients)
         deadline_us = client.clock.now_us() + random.choice((30_000, 3_000_000))
-        choice = random.random()
-        if choice < 0.2:
+        choice, operations_max = random.random(), world.config.limits.batch_operations_max
+        if choice < 0.3 and len(_BATCH) <= min(client.core.limits.batch_operations_max, operations_max):
             writes = [(PUT, key, b"at %d" % world.agenda.now_us, ANY_REVISION) for key in _BATCH]
             client.track(client.core.write_atomic(writes, deadline_us))
         elif choice < 0.6:
