@@ -371,7 +371,7 @@ class Dev:
         if self.gateway is not None and self.admin:
             print_line(
                 f"Status page: https://{self.gateway.endpoint}/ui/ "
-                "(needs a client certificate: docs/operate/status-page.md)"
+                "(needs a client certificate: docs/operate/monitoring.md)"
             )
         elif self.gateway is not None:
             print_line(f"Status page: http://{self.gateway.endpoint}/ui/")

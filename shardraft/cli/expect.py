@@ -53,6 +53,18 @@ def expect_command(
 
     `shardraft health` is degraded while an expected learner is missing, or the archive is further behind than allowed.
     Leave autoscaled learners undeclared. With TLS, a change needs the role admin.
+
+    The command needs no quorum, and a restore keeps the declarations. health --can-stop and /readyz ignore them. In a
+    program, call Admin.expect_learners and Admin.expect_archive.
+
+    A learner counts as present if it answers, or if a reachable process reports that it replicates from there, as from
+    behind a firewall. While a host with voters is unreachable, a missing learner is only a warning. Of a learner with
+    several processes, declare only its --id.
+
+    An archive's lag is the age of the latest moment that it can restore. Allow from 2 minutes, because the archive of
+    an idle cluster advances only once a minute, up to 366 days. If you run archive --once on a schedule, allow more
+    than its interval. With several archivers, nothing is reported while any one of them is up to date. When you retire
+    an archiver, run expect archive --undo, which also ends the warning about an undeclared one.
     """
     if within is not None and (undo or _ARCHIVE not in subjects):
         raise click.UsageError("--within needs the argument archive, and excludes --undo")

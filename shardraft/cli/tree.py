@@ -162,6 +162,8 @@ def tree_command(
 
     The parts of a learner with --processes are drawn as one learner, with any part that is down. The JSON lists each
     part under its own id, as status and the metrics do.
+
+    An undeclared learner that has left is shown as departed, until the processes that were above it restart.
     """
     target = target_of(endpoints, timeout_seconds)
     if watch:

@@ -9,7 +9,7 @@ from tests.rules import ROOT
 
 _LISTED = (ROOT / "docs" / "index.md").read_text().split("## Deploy")[1].split("## Reference")[0]
 _LISTED_ELSEWHERE = {"start/install.md", "reference/limits.md"}
-_FEATURES = {"deploy/learners.md", "operate/logs.md", "operate/metrics.md", "operate/status-page.md"}
+_FEATURES = {"deploy/learners.md"}
 """These pages show the options and the output of a feature, instead of procedures."""
 SECTIONS = {
     (page, heading): found
@@ -18,6 +18,10 @@ SECTIONS = {
     if found
 }
 NOT_RUN = {
+    ("operate/monitoring.md", "Metrics and alerts"): "needs Prometheus",
+    ("operate/monitoring.md", "Latency"): "a query for Prometheus",
+    ("operate/monitoring.md", "Viewing a TLS cluster"): "for a browser",
+    ("operate/monitoring.md", "The audit trail"): "output",
     ("operate/change-cluster.md", "Turning leases on"): "a setting; tests/drills/test_lease_procedure.py applies it",
     (
         "deploy/deployment.md",

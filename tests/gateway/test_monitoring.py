@@ -108,7 +108,7 @@ def test_without_a_majority_a_gateway_stays_ready_and_reports_the_shards() -> No
 
 
 def test_the_dashboard_and_the_manual_name_only_metrics_that_exist(call: Caller) -> None:
-    files = ("examples/grafana-dashboard.json", "examples/deploy/alerts.yml", "docs/operate/metrics.md")
+    files = ("examples/grafana-dashboard.json", "examples/deploy/alerts.yml", "docs/operate/monitoring.md")
     text = "".join((ROOT / name).read_text() for name in files)
     named = {re.sub("_(bucket|count)$", "", name) for name in re.findall(r"shardraft_\w+", text)}
     assert len(named) > 20
