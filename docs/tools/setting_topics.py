@@ -17,7 +17,7 @@ COMMON: Final = {
     "raft.election_timeout_ms": "avoid elections on slow links or busy machines",
     "raft.lease_ms": "answer linearizable reads without a heartbeat round",
     "planner.dead_after_ms": "[replace an unreachable host](../operate/shards.md) sooner or later",
-    "planner.split_bytes": "[split shards](../operate/splits.md) at another size",
+    "planner.split_bytes": "[split shards](../operate/shards.md#splits) at another size",
 }
 """The settings that operators change, and what for."""
 

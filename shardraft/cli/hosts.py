@@ -32,6 +32,13 @@ def hosts_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: fl
     Sizes are estimates. Load is measured for half a second: the writes that its replicas apply, and the keys and pages
     of scans that clients read from it. Busy is the share of the last minute (load_window_ms) for which its main loop
     was working; at 100% the host can serve no more. Leader priorities are shown if they differ.
+
+    Two hosts count as one machine if they have the same address, and either have the same domain or were started by
+    one command with --processes. So hosts behind one proxy address count as different machines if you give them
+    different domains. shardraft hosts --json lists the machines.
+
+    Wherever a command takes a domain, you can name a machine instead. Write its address, or machine:2 for the machine
+    that runs host 2. If a domain has the same name, the command uses the domain.
     """
     state, load = with_router(target_of(endpoints, timeout_seconds), measure_load, awaits="host")
     machines = state.machines

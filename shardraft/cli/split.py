@@ -38,6 +38,13 @@ def split_command(shard: ShardId, key: str | None, is_base64: bool, as_json: boo
 
     With --at the command is safe to repeat. Without it, a repeated command splits the shard again, unless the first
     split is still unfinished. Splits must be allowed: see shardraft reshape.
+
+    The old shard keeps its id and the lower part of its range. Without --at, the leader first reads all keys of the
+    shard to find the middle, at a limited pace.
+
+    A split waits while the shard's replicas are being moved, while a backup runs, and possibly while the leader's disk
+    is nearly full. It is refused if the cluster has 1,024 shards. A change of the shard's voters waits until the split
+    has finished.
     """
     at = None if key is None else bytes_of(key, is_base64=is_base64)
 
@@ -75,6 +82,14 @@ def reshape_command(on: bool | None, as_json: bool, **target: Any) -> int:
     shardraft reshape --on
 
     Reshaping is on in new clusters with hash partitioning, and off in all others. A split cannot be undone.
+
+    A split that has started still finishes, and backups save the choice. While reshaping is off, plan and health
+    suggest switching it on if one shard holds two thirds of the data.
+
+    The planner splits by size only if each half gets a quarter of split_bytes, so it does not split a shard whose data
+    is nearly all in one key, tag or slot. If your load moves slowly through the keys, raise load_window_ms, so that
+    the planner observes it for longer. To see a split coming, watch the metrics shard_size_bytes and
+    shard_operations_total.
     """
 
     async def reshape(router: Router) -> int:

@@ -1,4 +1,4 @@
-"""Which shard to split next, and when to suggest switching splits on (docs/operate/splits.md).
+"""Which shard to split next, and when to suggest switching splits on (docs/operate/shards.md).
 
 A host's busy time causes a split only of a shard that has two thirds of the host's operations, and was not split within
 ``split_cooldown_ms``. A snapshot transfer ends the busy period. Busy time is measured as the main thread's CPU
