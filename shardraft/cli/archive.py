@@ -70,6 +70,12 @@ def archive_command(
     where it ended, as far as the hosts' logs still reach. A certificate needs the role admin.
 
     The commands history, revert and backup read an archive with --from DIR. An archive keeps deleted secrets.
+
+    If you end a command that reads an archive with SIGKILL, delete the directories $TMPDIR/shardraft-*, in which it
+    leaves values.
+
+    While no key changes, the archiver writes one segment a minute. It verifies only the newest base and the later
+    segments; --check verifies the older files too.
     """
     check, obsolete = options.pop("check"), options.pop("obsolete")
     if check and (once or base is not None):

@@ -228,7 +228,7 @@ def test_the_archive_service_runs_and_rclone_copies_its_archive(site):
     command = Template(service["ExecStart"]).substitute(settings(service["Environment"]))
     archiver = site.start(1, command.split(), settings((EXAMPLES / "backup.env").read_text()))
     eventually(lambda: list(folder.glob("*.base")))
-    uploading, download = blocks("troubleshooting/undo.md", "Object storage")
+    uploading, download = blocks("operate/backup.md", "Object storage")
     upload, prune = uploading.replace("\\\n", "").splitlines()
     remote = {"RCLONE_CONFIG": os.devnull, "RCLONE_CONFIG_REMOTE_TYPE": "local"}
 
@@ -383,7 +383,7 @@ def test_machines_are_founded_enlarged_repaired_restarted_and_restored(site, mon
     restart = re.sub(r"(?<=[:@])2\b", "$id", "".join(blocks("operate/maintenance.md", "Rolling restarts")))
     (rejoin,) = blocks("deploy/deployment.md", "Rejoining")
     (fewer,) = blocks("deploy/deployment.md", "Fewer processes")
-    _, _, _, restore, _, _ = blocks("operate/restore.md", "Steps")
+    _, _, _, restore, _, _ = blocks("operate/backup.md", "Restoring a cluster")
     restore = restore[restore.index("shardraft restore") :]  # This test replaces the volumes itself.
     _, recover, _, _, _, _ = blocks("troubleshooting/recovery.md", "A majority is lost")
     start = "systemctl enable --now --no-block shardraft-host@$id\n"

@@ -238,7 +238,7 @@ def found_with_two_learners(site):
 
 
 def add_archiver(site):
-    adding, check = blocks("troubleshooting/undo.md", "Running an archiver")
+    adding, check = blocks("operate/backup.md", "Running an archiver")
     site.follow(adding, check)
 
 
@@ -377,13 +377,13 @@ def reinstall_without_a_cluster(site, number):
     for each in HOSTS:
         site.network[each].run(f"systemctl stop shardraft-host@{each}")
     uninstall(site.network[number], str(number))
-    _, _, rollout, _, _, _ = blocks("operate/restore.md", "Steps")
+    _, _, rollout, _, _, _ = blocks("operate/backup.md", "Restoring a cluster")
     assert "for a new cluster" in site.with_ssh(rollout.replace("10.0.0.3", f"10.0.0.{number}"))
 
 
 def restore(site, machines):
     """Restore the hosts in ``machines``, which maps the id of each current host to the number of its machine."""
-    copying, stopping, _, restoring, emptying, check = blocks("operate/restore.md", "Steps")
+    copying, stopping, _, restoring, emptying, check = blocks("operate/backup.md", "Restoring a cluster")
     ticket = peers = ""
     if set(machines) != set(HOSTS):
         peers = " ".join(f"--peer {host}=10.0.0.{number}:7400" for host, number in machines.items())
