@@ -7,7 +7,8 @@ from typing import Final
 
 from shardraft.config import Limits
 from shardraft.errors import Overloaded
-from shardraft.kv.expiries import EXPIRY_BUDGET, NEVER_MS
+from shardraft.host.serving.cold_writes import ColdWrites
+from shardraft.kv.expiries import EXPIRY_BUDGET, EXPIRY_CUTOFF, NEVER_MS
 from shardraft.kv.prefetch import probe_due_keys
 from shardraft.kv.state_machine import ShardStateMachine
 from shardraft.kv.transactions.table import EXPIRY_DELAY_MS
@@ -50,13 +51,14 @@ class ExpiryTimer:
         self,
         raft: Raft,
         machine: ShardStateMachine,
+        cold_writes: ColdWrites,
         limits: Limits,
         is_reserved: Callable[[ShardId, int], bool],
         now_us: int,
     ) -> None:
         self._raft = raft
         self._machine = machine
-        self._budget = EXPIRY_BUDGET.pack(limits.expiry_rows_max, limits.page_bytes_max)
+        self._cold_writes = cold_writes
         self._rows_max = limits.expiry_rows_max
         self._bytes_max = limits.page_bytes_max
         self._owed_rows = 0
@@ -94,7 +96,7 @@ class ExpiryTimer:
             due_us = now_us + 1000 * expiries.earliest_ms - leading.time_us
             # Align the deadline to the host's clock, so that one wake-up serves all shards.
             keys_us = _next_multiple(now_us, _TICK_US)
-            if due_us < keys_us and self._may_propose(now_us):
+            if due_us < keys_us and self._may_propose(now_us) and expiries.earliest_ms <= self._until_ms(NEVER_US):
                 if self._is_delayed(now_us):
                     due_us = max(due_us, now_us)
                 keys_us = min(keys_us, _next_multiple(due_us, _GATHER_US))
@@ -122,7 +124,7 @@ class ExpiryTimer:
         errors as ``Raft.propose``.
         """
         earliest_ms, leading = self._machine.expiries.earliest_ms, self._raft.leading
-        if not 0 < earliest_ms < NEVER_MS or leading is None or 1000 * earliest_ms > leading.time_us:
+        if not 0 < earliest_ms < NEVER_MS or leading is None or earliest_ms > self._until_ms(leading.time_us):
             return
         rows = EXPIRY_SHARE * max(operations, size_bytes * self._rows_max // self._bytes_max)
         self._owed_rows += rows
@@ -132,14 +134,14 @@ class ExpiryTimer:
         entries = min(self._owed_rows // self._rows_max, 2 * rows // self._rows_max + 1)
         self._owed_rows -= entries * self._rows_max
         for _ in range(entries):
-            self._raft.propose(EntryKind.KEY_EXPIRY, self._budget, now_us)
+            self._raft.propose(EntryKind.KEY_EXPIRY, self._payload(self._rows_max), now_us)
 
     def _expire_keys(self, time_us: int, now_us: int) -> None:
         expiries = self._machine.expiries
         row = expiries.first(self._machine.key_range)
         if expiries.earliest_ms == NEVER_MS:
             return
-        if row is not None and 1000 * row[0] <= time_us:
+        if row is not None and row[0] <= self._until_ms(time_us):
             self._propose_round(CATCH_UP_ENTRIES if 1000 * row[0] <= self._round_time_us else 1, time_us, now_us)
             self._round_time_us = time_us
         elif self._raft.clock.passed_us >= self._unlogged_us_max:
@@ -154,11 +156,19 @@ class ExpiryTimer:
         all replicas expire the same keys.
         """
         rows_max = entries * self._rows_max
-        rows = probe_due_keys(self._machine, time_us // 1000, rows_max, entries * self._bytes_max)
+        rows = probe_due_keys(self._machine, self._until_ms(time_us), rows_max, entries * self._bytes_max)
         rows = min(rows_max, max(rows, ROUND_ROWS_MIN))
         while rows > 0:
-            self._propose(EntryKind.KEY_EXPIRY, EXPIRY_BUDGET.pack(min(rows, self._rows_max), self._bytes_max), now_us)
+            self._propose(EntryKind.KEY_EXPIRY, self._payload(min(rows, self._rows_max)), now_us)
             rows -= self._rows_max
+
+    def _until_ms(self, time_us: int) -> int:
+        """Return the time by which a key must be due, for it to expire at the log's time ``time_us``."""
+        return min(time_us // 1000, self._cold_writes.expiry_cutoff_ms())
+
+    def _payload(self, rows: int) -> bytes:
+        budget, cutoff_ms = EXPIRY_BUDGET.pack(rows, self._bytes_max), self._cold_writes.expiry_cutoff_ms()
+        return budget if cutoff_ms == NEVER_MS else budget + EXPIRY_CUTOFF.pack(cutoff_ms)
 
     def record_overdue(self, now_us: int) -> None:
         """Record that a hold has postponed an expiry."""

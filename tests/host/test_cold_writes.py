@@ -1,11 +1,15 @@
 """A write whose keys are not cached waits outside the log, so that it delays no other call."""
 
+from contextlib import contextmanager
+from types import SimpleNamespace
+
 import pytest
 
 from shardraft.errors import NotLeader, Overloaded, SessionExpired
 from shardraft.host.serving import cold_writes
 from shardraft.host.serving.overload import LONG_TURN_US_MIN, PATIENCE_US_MAX
 from shardraft.kv.commands import ANY_REVISION, KEEP, PUT_EXPIRING, Outcome, with_ttl
+from shardraft.levels import LEVEL_EXPIRY_CUTOFF
 from tests.host.test_slow_reads import KEYS, ColdCluster, deletes
 from tests.host.transacting import batch_of, put
 
@@ -38,12 +42,68 @@ def test_gets_and_puts_overtake_a_batch_that_reads_the_disk():
     assert cluster.deleted().result.outcomes == bytes([Outcome.DELETED]) * KEYS
 
 
+@contextmanager
+def nothing_is_read(voter):
+    """Keep the voter's cold writes waiting while time passes."""
+    machine = voter.cold_writes._machine
+    voter.cold_writes._machine = SimpleNamespace(
+        shard=machine.shard, key_range=machine.key_range, time_slice=SimpleNamespace(is_over=True)
+    )
+    yield
+    voter.cold_writes._machine = machine
+
+
+def pass_time(cluster, seconds):
+    for _ in range(int(seconds * 100)):
+        cluster.now_us += 10_000
+        for process in list(cluster.processes.values()) * 3:
+            cluster.turn(process)
+
+
+@pytest.mark.replaces_code
 @pytest.mark.parametrize("kind", [KEEP, PUT_EXPIRING])
-def test_renewals_enter_the_log_at_once_so_that_no_expiry_overtakes_them(kind):
+def test_keys_expire_beside_a_waiting_renewal_only_if_they_were_due_before_it_arrived(kind):
+    cluster = ColdCluster(ttl_ms=2000)
+    voter, keys = cluster.leader_of(1).host.voters[1], cluster.rows[1]
+    overdue, revision = cluster.key(1, b"overdue"), cluster.machine(1).revision
+    cluster.write((PUT_EXPIRING, overdue, with_ttl(1, b""), ANY_REVISION))
+    cluster.now_us += 2000
+    voter.raft.advance(cluster.now_us)
+    with nothing_is_read(voter):
+        renewed = cluster.write(*[(kind, key, with_ttl(60_000), ANY_REVISION) for key in keys[1:]], settle=False)
+        pass_time(cluster, 3)
+        assert renewed() is None
+        assert cluster.machine(1).get(overdue) is None
+        assert cluster.machine(1).revision == revision + 2
+    cluster.run(1)
+    assert renewed().result.outcomes
+    assert cluster.machine(1).revision == revision + 2 + KEYS
+    assert [key for key in keys if cluster.value(key) is None] == keys[:1]
+
+
+def test_renewals_enter_the_log_at_once_while_expiry_entries_have_no_cutoff():
     cluster = DeletingCluster()
-    last_index = cluster.voter.log.last_index
-    cluster.write(*[(kind, key, with_ttl(60_000), ANY_REVISION) for key in cluster.rows[1]], settle=False)
-    assert cluster.voter.log.last_index > last_index
+    batch = batch_of(0, [(KEEP, key, with_ttl(9), ANY_REVISION) for key in cluster.rows[1]], cross_shard=False)
+    assert not cluster.voter.cold_writes.delays(None, batch, b"", 0, LEVEL_EXPIRY_CUTOFF - 1)
+
+
+@pytest.mark.replaces_code
+@pytest.mark.parametrize("shard", [1, 2, 3])
+def test_each_shard_serves_other_calls_while_it_reads_its_part_of_a_transaction(shard):
+    cluster = ColdCluster()
+    voter = cluster.leader_of(shard).host.voters[shard]
+    with nothing_is_read(voter):
+        deleted = cluster.transact(*deletes([key for keys in cluster.rows.values() for key in keys]), settle=False)
+        pass_time(cluster, 3)
+        written = cluster.write(put(cluster.key(shard, b"other")), settle=False)
+        pass_time(cluster, 0.2)
+        assert written().result.outcomes == bytes([Outcome.WRITTEN])
+        assert voter.cold_writes.waiting
+        assert not voter.machine.transactions.holds
+        assert deleted() is None
+    cluster.run(0.5)
+    assert deleted().result.outcomes == bytes([Outcome.DELETED]) * 3 * KEYS
+    cluster.finish()
 
 
 def test_a_retry_that_also_waits_is_applied_once():

@@ -72,8 +72,10 @@ class Participant:
         elif self._context.reservations.blocks_part(step.batch, self._machine.key_range, now_us):
             # Waiting would keep the holds in earlier shards, which the reservation's holder may need.
             self.vote(step, StepResult(Status.KEY_HELD))
-        elif self._queue.add(Waiter(step, step.batch, None, now_us)):
+        elif self._queue.add(waiter := Waiter(step, step.batch, None, now_us)):
             self._preparing[transaction] = None
+            if not step.is_read:
+                waiter.cold_write = self._voter.cold_writes.read_part(transaction, step.batch)
         else:
             self.vote(step, StepResult(Status.FULL))
 
@@ -87,7 +89,7 @@ class Participant:
             return
         for waiter in list(self._queue.waiters):
             step, hold = waiter.step, waiter.hold
-            if waiter.is_proposed or not isinstance(step, Prepare):
+            if waiter.is_proposed or waiter.is_cold or not isinstance(step, Prepare):
                 continue
             tried = self._trying.get((step.coordinator, step.number))
             if tried is None or now_us - waiter.arrived_us < tried.wait_us:

@@ -103,7 +103,7 @@ class Transactions:
         return leader
 
     def turn(self, now_us: int) -> list[Voter]:
-        """Deliver items, append steps and send messages. Returns the voters that have new entries."""
+        """Deliver items, append steps and send messages. Returns the voters that have new entries, or keys to read."""
         self._deliver(now_us)
         if now_us >= self._tick_us:
             self._tick(now_us)
@@ -115,7 +115,7 @@ class Transactions:
             if self._leader(shard, now_us) is not leader:
                 continue
             had_time = not leader.voter.machine.time_slice.is_over
-            if leader.propose(now_us, is_paused):
+            if leader.propose(now_us, is_paused) or leader.voter.cold_writes.waiting:
                 voters.append(leader.voter)
             if leader.reads.is_idle:
                 continue

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from shardraft.host.expiry import OVERDUE_US
+from shardraft.host.serving.cold_writes import ColdWrite
 from shardraft.host.serving.pending import Pending
 from shardraft.host.transactions.held_keys import HOLD_WAIT_US_MAX
 from shardraft.kv.commands import Batch, ranges_of
@@ -63,6 +64,12 @@ class Waiter:
         False for a plain write, and for a step that was proposed only to get a predictable outcome, such as a
         duplicate's result or a conflict.
         """
+        self.cold_write: ColdWrite | None = None
+
+    @property
+    def is_cold(self) -> bool:
+        """Whether the keys of a ``Prepare`` are still being read from the disk. It claims nothing meanwhile."""
+        return self.cold_write is not None and not self.cold_write.is_warm
 
 
 class _Claims:
@@ -245,7 +252,7 @@ class WaitQueue:
 
     def _candidates(self, is_paused: bool) -> list[Waiter]:
         candidates: list[Waiter] = []
-        for waiter in [each for each in self.waiters if not each.is_proposed]:
+        for waiter in [each for each in self.waiters if not each.is_proposed and not each.is_cold]:
             if waiter.pending is not None and waiter.pending.answered:
                 self.remove(waiter)  # Its deadline has passed.
             elif not (is_paused and isinstance(waiter.step, Begin) and not waiter.step.is_read):
