@@ -9,7 +9,7 @@ COMMON: Final = {
     "limits.state_bytes_max": "let a host [store more](../operate/large-hosts.md)",
     "limits.disk_free_bytes_min": "keep more or less [disk space](../troubleshooting/disks.md) free",
     "limits.value_bytes_max": "store larger values",
-    "limits.connections_max": "accept [more connections](../troubleshooting/connections.md#the-connection-limit)",
+    "limits.connections_max": "accept [more connections](../troubleshooting/cannot-connect.md#the-connection-limit)",
     "limits.sessions_max": "let more clients write to a shard",
     "limits.log_bytes_max": "let replicas and [watches](../python/watches.md#resuming) resume from further back",
     "limits.write_buffer_bytes_max": "use less [memory](limits.md#memory), or flush less often",

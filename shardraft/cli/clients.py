@@ -61,6 +61,9 @@ def clients_command(limit: int, as_json: bool, endpoints: tuple[str, ...], timeo
     is shown with the process at which it has the most.
 
     If a process does not answer, the others are still listed, and the exit code is not 0.
+
+    --json adds each certificate's serial number and role. A client behind a proxy or tunnel has the proxy's address.
+    In a program, call Admin.clients.
     """
     target = target_of(endpoints, timeout_seconds)
     results = with_router(target, lambda router: router.admin.clients(limit=limit), awaits="host")

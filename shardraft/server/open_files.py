@@ -1,4 +1,7 @@
-"""Divides the limit on open files between a process's files and its sockets (docs/troubleshooting/connections.md)."""
+"""Divides the limit on open files between a process's files and its sockets.
+
+See docs/troubleshooting/cannot-connect.md, "Open files".
+"""
 
 from __future__ import annotations
 

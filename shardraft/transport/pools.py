@@ -1,6 +1,11 @@
 """Limits the inbound connections, and reserves some for hosts, learners and administrators.
 
-See docs/troubleshooting/connections.md.
+See docs/troubleshooting/cannot-connect.md.
+
+With TLS, a certificate's role selects the reserve. Without TLS, administrative commands and routers that have
+used ``Router.admin`` count as administrators. Programs can take only half of that reserve, so that commands still
+connect. A process with ``--http`` also reserves 4 connections for its own gateway, plus one for each further
+gateway process, so that ``/readyz`` works at the limit.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Detects a *connection storm*: more clients connect than the process can admit at once.
 
-See docs/troubleshooting/connections.md.
+See docs/troubleshooting/cannot-connect.md.
 """
 
 from __future__ import annotations

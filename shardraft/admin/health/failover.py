@@ -1,4 +1,7 @@
-"""Whether the voter hosts have enough connections for the loss of one machine (docs/troubleshooting/connections.md)."""
+"""Whether the voter hosts have enough connections for the loss of one machine.
+
+See docs/troubleshooting/cannot-connect.md, "Room for a failover".
+"""
 
 from __future__ import annotations
 
