@@ -1,4 +1,4 @@
-"""Part of ``make test-deploy``: runs docs/troubleshooting/deployment-credentials.md under real systemd. Needs root."""
+"""Part of ``make test-deploy``: runs docs/troubleshooting/revocation.md under real systemd. Needs root."""
 
 import json
 import re
@@ -10,9 +10,7 @@ from tests.deploy.manual import blocks
 from tests.eventually import eventually
 from tests.stages.deploy import test_systemd
 
-START, SWITCH, FINISH = (
-    step.splitlines()[0] for step in blocks("troubleshooting/deployment-credentials.md", "Replacing the CA")
-)
+START, SWITCH, FINISH = (step.splitlines()[0] for step in blocks("troubleshooting/revocation.md", "Replacing the CA"))
 HOSTS, MACHINES = (1, 2, 3), (1, 2, 3, 4)
 HTTP_STATUS = """
 import ssl, sys, urllib.error, urllib.request
@@ -109,7 +107,7 @@ def test_the_ca_is_replaced_beside_a_load(cluster):
 
 
 def test_a_lost_directory_is_rebuilt_beside_a_load(cluster):
-    copying, rebuilding = blocks("troubleshooting/deployment-credentials.md", "A lost deployment directory")
+    copying, rebuilding = blocks("troubleshooting/revocation.md", "A lost deployment directory")
     rebuild, delete = rebuilding.splitlines()
     run, home = cluster.operator.run, cluster.prod.parent
     run("shardraft put lasting value --certificates prod/ops")
@@ -138,7 +136,7 @@ def test_a_lost_directory_is_rebuilt_beside_a_load(cluster):
 
 
 def test_a_second_copy_is_refused_and_can_take_over_without_losing_a_revocation(cluster):
-    (combining,) = blocks("troubleshooting/deployment-credentials.md", "A second copy")
+    (combining,) = blocks("troubleshooting/revocation.md", "A second copy")
     fetch, append, update = combining.splitlines()
     run = cluster.operator.run
     run("rm -r prod; mv copy prod; shardraft deploy update prod --forget other")

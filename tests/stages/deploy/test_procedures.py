@@ -345,7 +345,7 @@ def add_client(site):
 def test_a_client_is_added_and_certificates_are_renewed_revoked_and_replaced_under_load(site):
     renewing, installing, renewed = blocks("deploy/tls.md", "Renewing")
     revoking, distributing = blocks("troubleshooting/revocation.md", "After a leak")
-    start, switch, finish = blocks("troubleshooting/deployment-credentials.md", "Replacing the CA")
+    start, switch, finish = blocks("troubleshooting/revocation.md", "Replacing the CA")
     found_with_two_learners(site)
     installed = site.network[1].root / "etc/shardraft/host-1"
     before, files = site.invocations(), {name: (installed / name).read_text() for name in ("tls.crt", "ca.crt")}
