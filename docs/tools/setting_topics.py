@@ -6,7 +6,7 @@ from fnmatch import fnmatchcase
 from typing import Final
 
 COMMON: Final = {
-    "limits.state_bytes_max": "let a host [store more](../operate/large-hosts.md)",
+    "limits.state_bytes_max": "let a host [store more](limits.md#large-hosts)",
     "limits.disk_free_bytes_min": "keep more or less [disk space](../troubleshooting/disks.md) free",
     "limits.value_bytes_max": "store larger values",
     "limits.connections_max": "accept [more connections](../troubleshooting/cannot-connect.md#the-connection-limit)",

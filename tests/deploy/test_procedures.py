@@ -32,8 +32,8 @@ NOT_RUN = {
         "deploy/docker.md",
         "A host of a real cluster",
     ): "needs Docker; tests/stages/deploy/test_examples.py runs the image's command line",
-    ("operate/large-hosts.md", "A long start"): "settings",
-    ("operate/large-hosts.md", "Data larger than memory"): "a query for Prometheus",
+    ("reference/limits.md", "A long start"): "settings",
+    ("reference/limits.md", "Data larger than memory"): "a query for Prometheus",
     ("deploy/tls.md", "Another CA"): "names in certificates",
     ("troubleshooting/undo.md", "Undeleting keys"): "output",
 }
