@@ -73,6 +73,9 @@ def recover_command(
     started, start it instead: that loses nothing. After an interruption, run the command again.
 
     A cross-shard transaction may be lost in a recovered shard and remain applied in the others.
+
+    The command refuses if a host neither answers nor is named in --lost, or if a survivor is still connected to a host
+    that you have named.
     """
     target, report = target_of(endpoints, timeout_seconds), Report(as_json=as_json)
     named = [host for hosts in lost for host in hosts]
