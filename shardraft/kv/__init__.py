@@ -13,6 +13,7 @@ has no consensus, disk or network, and outcomes depend on no time but the timest
 - ``size``: estimates the size of a shard from its write buffer.
 - ``scan``: merges the write buffer and the store into pages of sorted keys.
 - ``walk``: reads and counts the keys of several shards in the order of user keys.
+- ``index_cache``: the flushed rows of lists that are repeated.
 - ``dead_rows``: decides when reads have skipped enough deleted keys to justify a flush or merge.
 - ``prefetch``: reads the keys of the next entry, and counts its ranges, over several turns.
 - ``time_slice``: limits the time for which a turn reads the store.

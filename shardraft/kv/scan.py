@@ -57,6 +57,8 @@ class IndexedKeys:
     last: bytes | None
     """The user key through which the range was read, or None if all of it was. That key itself may be absent."""
     spent_bytes: int
+    decoded: list[Stored] | None = None
+    """In a result from ``kv.index_cache``, the verified value of each key. ``records`` is then empty."""
 
 
 def keys_through(within: KeyRange, last: bytes, reverse: bool) -> KeyRange:
