@@ -158,7 +158,7 @@ class CacheFile:
         if prefix.hex() != self._prefix:
             raise ValueError(f"it is for another prefix, {prefix!r}")
         if endpoints != self._endpoints:
-            raise ValueError(f"it is for other endpoints, {endpoints!r}")
+            raise ValueError("it is for other endpoints")
         return state
 
 
