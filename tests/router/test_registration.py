@@ -151,3 +151,11 @@ async def test_the_blocking_client_updates_a_registration():
 
     async with serving(hosts=1, shards=1) as server:
         await anyio.to_thread.run_sync(update)
+
+
+async def test_closing_returns_when_the_key_is_deleted_and_not_at_the_next_poll(monkeypatch):
+    async with registered() as (_, router, registration):
+        with monkeypatch.context() as patched:
+            patched.setattr("shardraft_router.runtime.driver.CLEANUP_POLL_SECONDS", 3600)
+            await registration.aclose()
+        assert await router.get("service") is None
