@@ -17,32 +17,33 @@ _ENTRY_OVERHEAD_BYTES: Final = 1024
 
 
 def encode_event(kind: str, token: str | None, data: object) -> bytes:
-    return _frame(kind, token, json.dumps(data))
-
-
-def _frame(kind: str, token: str | None, data: str) -> bytes:
     # The id comes last. Some clients store an id as soon as they read it, and would skip an event that is cut after it.
     identity = "" if token is None else f"id: {token}\n"
-    return f"event: {kind}\ndata: {data}\n{identity}\n".encode()
+    return f"event: {kind}\ndata: {json.dumps(data)}\n{identity}\n".encode()
 
 
 def encode_key_event(key: bytes, value: bytes | None, revision: int, event_id: str) -> bytes:
     """Return a ``put`` event, or a ``delete`` event if ``value`` is None."""
-    member = "" if value is None else f", {text_member('value', value)}"
-    fields = f'{{{text_member("key", key)}{member}, "revision": {revision}}}'
-    return _frame("delete" if value is None else "put", event_id, fields)
+    kind, member = ("delete", "") if value is None else ("put", text_member("value", value) + ", ")
+    return (
+        f'event: {kind}\ndata: {{{text_member("key", key)}, {member}"revision": {revision}}}\nid: {event_id}\n\n'
+    ).encode()
 
 
 class ChangeEvent:
     """The encoded event of a change, and the change's token, which is the event's id unless another is given."""
 
-    __slots__ = ("data", "memory_bytes", "token")
+    __slots__ = ("_key_bytes", "data", "token")
 
     def __init__(self, change: Change, event_id: str | None = None) -> None:
         self.token = change.token
         self.data = encode_key_event(change.key, change.value, change.revision, event_id or self.token)
-        # The cache's key retains the watch's position, which is about as large as the token.
-        self.memory_bytes = len(self.data) + len(change.key) + 2 * len(self.token) + _ENTRY_OVERHEAD_BYTES
+        self._key_bytes = len(change.key)
+
+    @property
+    def memory_bytes(self) -> int:
+        # The cache's key retains the watch's position, and its encoding, each about as large as the token.
+        return len(self.data) + self._key_bytes + 3 * len(self.token) + _ENTRY_OVERHEAD_BYTES
 
 
 class EventCache:
@@ -51,9 +52,15 @@ class EventCache:
     def __init__(self) -> None:
         self._events: OrderedDict[Hashable, ChangeEvent] = OrderedDict()
         self._bytes = 0
+        self._unshared: tuple[Change, ChangeEvent] | None = None
+        """The last event that only one watcher needs. That watcher asks for it again before it sends it."""
 
     def event_of(self, change: Change) -> ChangeEvent:
         identity = identity_of(change)
+        if identity is None:
+            if self._unshared is None or self._unshared[0] is not change:
+                self._unshared = change, ChangeEvent(change)
+            return self._unshared[1]
         event = self._events.get(identity)
         if event is None:
             event = self._events[identity] = ChangeEvent(change)

@@ -61,7 +61,15 @@ def test_watchers_share_events_once_they_reach_the_same_position() -> None:
 
 def test_the_cache_evicts_the_oldest_event_beyond_its_budget() -> None:
     watcher, cache = watcher_at(0), EventCache()
-    deliver(Cohort(1, [watcher], MAP), 4, b"v" * (EVENT_CACHE_BYTES_MAX // 4))
+    deliver(Cohort(1, [watcher, watcher_at(0)], MAP), 4, b"v" * (EVENT_CACHE_BYTES_MAX // 4))
+    events = [cache.event_of(change) for change in watcher.backlog]
+    assert cache.event_of(watcher.backlog[1]) is events[1]
+    assert cache.event_of(watcher.backlog[0]) is not events[0]
+
+
+def test_the_events_of_a_lone_watcher_are_not_kept() -> None:
+    watcher, cache = watcher_at(0), EventCache()
+    deliver(Cohort(1, [watcher], MAP), 2)
     events = [cache.event_of(change) for change in watcher.backlog]
     assert cache.event_of(watcher.backlog[1]) is events[1]
     assert cache.event_of(watcher.backlog[0]) is not events[0]

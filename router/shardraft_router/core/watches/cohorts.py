@@ -10,6 +10,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import reduce
 from typing import Any, Final, Protocol, TypeAlias
 
 from shardraft.errors import ShardraftError
@@ -18,7 +19,7 @@ from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.types import Revision
 from shardraft_router.core.calls import UNPROVED_US
-from shardraft_router.core.watches.positions import UNWATCHED, WatchPosition, encode_token, position_of
+from shardraft_router.core.watches.positions import UNWATCHED, ShardTokens, WatchPosition, encode_token, position_of
 
 CHANGE_BYTES: Final = 256
 """The approximate memory that a queued change takes in addition to its key and value."""
@@ -32,7 +33,7 @@ class ChangeOrigin:
     ``shard`` is the range of routing keys that the page covers, or None for changes that come from a scan of the keys.
     """
 
-    __slots__ = ("_cluster_id", "_keys", "_known", "_shard")
+    __slots__ = ("_cluster_id", "_keys", "_known", "_shard", "_tokens", "is_shared")
 
     def __init__(
         self, cluster_id: bytes, keys: KeyRange, known: Sequence[WatchPosition], shard: KeyRange | None
@@ -41,6 +42,9 @@ class ChangeOrigin:
         self._keys = keys
         self._known = known
         self._shard = shard
+        self._tokens: ShardTokens | None = None
+        self.is_shared = False
+        """Whether several watchers have received changes with this origin."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return ChangeOrigin, (self._cluster_id, self._keys, self._known, self._shard)
@@ -48,10 +52,16 @@ class ChangeOrigin:
     def token_after(self, revision: Revision) -> str:
         if not self._known:
             return encode_token(self._cluster_id, self._keys, None)
-        position = position_of([] if self._shard is None else [(self._shard, revision)], 0)
-        for known in self._known:
-            position = position.joined(known)
-        return encode_token(self._cluster_id, self._keys, position)
+        shard = self._shard
+        if shard is None:
+            return encode_token(self._cluster_id, self._keys, self._position())
+        tokens = self._tokens = self._tokens or ShardTokens(self._cluster_id, self._keys, self._position(), shard)
+        if revision >= tokens.revision_min:
+            return tokens.at(revision)
+        return encode_token(self._cluster_id, self._keys, self._position().joined(position_of([(shard, revision)], 0)))
+
+    def _position(self) -> WatchPosition:
+        return reduce(WatchPosition.joined, self._known)
 
     def token_before(self, revision: Revision) -> str:
         if self._shard is None:
@@ -368,6 +378,8 @@ class Cohort:
         Floors are compared by identity, because hashing one takes a step per shard.
         """
         group = watcher.cluster_id, watcher.keys.start, watcher.keys.end, id(watcher.floor)
-        if group not in shared:
+        if group in shared:
+            shared[group].is_shared = True
+        else:
             shared[group] = watcher.origin((watcher.floor, self.position()), cursor.key_range)
         return shared[group]

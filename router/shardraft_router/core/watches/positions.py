@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import struct
-from base64 import b64decode, urlsafe_b64encode
+from base64 import b64decode
+from binascii import b2a_base64
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from typing import Final
@@ -19,7 +20,9 @@ from shardraft_router.core.routing.founding import digest_of, digests_differ
 UNWATCHED: Final = (1 << 62) - 1
 """The revision that a ``WatchPosition`` has for keys that are not watched. It is higher than that of any change."""
 
+_PLACEHOLDER: Final = UNWATCHED - 1
 _WATCH_TOKEN: Final = b"w"
+_URL_SAFE: Final = bytes.maketrans(b"+/", b"-_")
 _CHECKSUM: Final = struct.Struct("<I")
 _SCOPE: Final = struct.Struct("<8sI")
 _STEP: Final = struct.Struct("<QH")
@@ -83,6 +86,27 @@ def encode_token(cluster_id: bytes, keys: KeyRange, position: WatchPosition | No
 
     ``position`` is None while ``follow`` is delivering the results of a scan. Such a token cannot be resumed.
     """
+    return seal(_WATCH_TOKEN, b"".join(_token_pieces(cluster_id, keys, position)))
+
+
+class ShardTokens:
+    """Encodes the tokens that advance ``position`` in one ``shard``. The other shards' steps are encoded only once."""
+
+    def __init__(self, cluster_id: bytes, keys: KeyRange, position: WatchPosition, shard: KeyRange) -> None:
+        template = position.joined(position_of([(shard, _PLACEHOLDER)], 0))
+        step = template.revisions.index(_PLACEHOLDER)
+        pieces = _token_pieces(cluster_id, keys, template)
+        at = len(pieces) - 2 * (len(template.starts) - step)
+        self._head, self._tail = b"".join(pieces[:at]), b"".join(pieces[at + 1 :])
+        self._start_bytes = len(template.starts[step])
+        self.revision_min = max([revision for revision in position.within(shard) if revision < UNWATCHED])
+        """The lowest revision that ``at`` accepts. Below it, the shard's watched keys are at different revisions."""
+
+    def at(self, revision: Revision) -> str:
+        return seal(_WATCH_TOKEN, self._head + _STEP.pack(revision, self._start_bytes) + self._tail)
+
+
+def _token_pieces(cluster_id: bytes, keys: KeyRange, position: WatchPosition | None) -> list[bytes]:
     pieces = [_SCOPE.pack(cluster_id, _digest(keys))]
     if position is not None:
         founding = digest_of(cluster_id[_CLUSTER_ID_BYTES:])
@@ -91,7 +115,7 @@ def encode_token(cluster_id: bytes, keys: KeyRange, position: WatchPosition | No
             pieces.append(_STEP.pack(founding, 0))
         for start, revision in zip(position.starts, position.revisions, strict=True):
             pieces += (_STEP.pack(revision, len(start)), start)
-    return seal(_WATCH_TOKEN, b"".join(pieces))
+    return pieces
 
 
 def decode_token(token: str | bytes, cluster_id: bytes, keys: KeyRange) -> WatchPosition:
@@ -140,7 +164,7 @@ def seal(kind: bytes, body: bytes) -> str:
     """Encode ``body`` as text that is safe in URLs and shells, with a checksum to detect changed or missing
     characters.
     """
-    return urlsafe_b64encode(kind + body + _CHECKSUM.pack(crc32(body))).rstrip(b"=").decode()
+    return b2a_base64(kind + body + _CHECKSUM.pack(crc32(body))).translate(_URL_SAFE, b"=\n").decode()
 
 
 def unseal(kind: bytes, text: str | bytes, what: str) -> bytes:
