@@ -15,11 +15,12 @@ from shardraft.deploy.adoption import adopt_deployment
 from shardraft.deploy.changes import Changes
 from shardraft.deploy.directory import init_deployment, rebuild_deployment, update_deployment
 from shardraft.deploy.environment_file import read_environment
-from shardraft.deploy.issuing import principal_in, served_names
+from shardraft.deploy.issuing import grants_in, principal_in, served_names
 from shardraft.deploy.manifest import read_manifest
 from shardraft.deploy.takeover import check_rights, is_adopted
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.tls.authority import Authority
+from shardraft.tls.grants import Grant
 
 PEERS = "2=10.0.0.2:7400,5=10.0.0.5:7400,7=10.0.0.7:7400"
 
@@ -211,6 +212,16 @@ def test_a_gateway_keeps_its_rights_and_names_through_renewals_and_a_rebuild(clu
         assert rights_in(root / "d.example/gateway") == ("read", b"")
     cluster.append("prod/10.0.0.2/host-2.env", "SHARDRAFT_HOST_HTTP_CERTIFICATES=/srv/web")
     assert "/srv/web get no renewal" in update_deployment(cluster.prod).warnings[0]
+
+
+@pytest.mark.slow
+def test_a_gateway_and_a_client_keep_several_grants(cluster):
+    add_gateway(cluster)
+    grants = (Grant("read", b"public/"), Grant("write", b"shop"))
+    Authority(cluster.pki).issue("web", grants, serves=["kv.example"])
+    cluster.adopt()
+    update_deployment(cluster.prod, renew_all=True)
+    assert grants_in(cluster.prod / "10.0.0.2/gateway") == grants_in(cluster.prod / "web") == grants
 
 
 @pytest.mark.slow

@@ -5,10 +5,11 @@ from pathlib import Path
 import attrs
 import pytest
 
-from shardraft.deploy.description import Client, read_description
+from shardraft.deploy.description import Client, grants_of, read_description
 from shardraft.deploy.history import History, read_history
 from shardraft.deploy.install_record import read_install_record
 from shardraft.deploy.installed_tokens import TokenRecord, read_token_record
+from shardraft.deploy.issuing import grants_in
 from shardraft.deploy.manifest import read_manifest
 from shardraft.deploy.rendering import manifest_of
 from shardraft.errors import InvalidArgument
@@ -16,6 +17,7 @@ from shardraft.server.permits import REJOIN, read_permit
 from shardraft.storage.directory import PERMIT_NAME
 
 DESCRIPTION = Path(__file__).with_name("cluster-1.json").read_text()
+GRANTS = Path(__file__).with_name("cluster-1-grants.json").read_text()
 MANIFEST = Path(__file__).with_name("manifest-1.json").read_text()
 
 
@@ -28,6 +30,34 @@ def test_the_samples_are_read_and_written(tmp_path, encoding):
     assert (description.retired_ids, description.clients[1]) == ((103,), Client("shop", "write", "shop/"))
     assert manifest_of(description, description.machine("10.0.0.4")) == attrs.evolve(manifest, tokens_modified=0)
     assert (description.encode(), manifest.encode()) == (DESCRIPTION.encode(), MANIFEST.encode())
+
+
+def test_several_grants_are_read_and_written(tmp_path):
+    (tmp_path / "cluster.json").write_text(GRANTS)
+    (tmp_path / "tls.crt").write_bytes(Path(__file__).with_name("grants-1.crt").read_bytes())
+    description = read_description(tmp_path)
+    assert grants_of(description.clients[2]) == grants_in(tmp_path)
+    assert list(map(str, grants_in(tmp_path))) == ["read:config/", "write:services/edge/"]
+    assert list(map(str, description.machines[3].all_gateway_grants())) == ["read", "write:sessions/"]
+    assert description.encode() == GRANTS.encode()
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "cause"),
+    [
+        ('"grants"', '"role": "read", "grants"', "the client edge has grants, and also a role or prefix"),
+        ('"gateway_grants"', '"gateway_role": "write", "gateway_grants"', "also a role or prefix"),
+        ('"gateway_grants"', '"gateway_prefix": "a/", "gateway_grants"', "also a role or prefix"),
+        ('"read",\n        "write:sessions/"', "", "1 to 32 grants, not 0"),
+        ('"write:sessions/"', '"host"', "must be read, write or admin"),
+        ('"role": "write"', '"role": null', "must be a string"),
+        ('"role": "write"', '"role": ""', "must be read, write or admin"),
+    ],
+)
+def test_ambiguous_grants_are_refused(tmp_path, old, new, cause):
+    (tmp_path / "cluster.json").write_text(GRANTS.replace(old, new, 1))
+    with pytest.raises(InvalidArgument, match=cause):
+        read_description(tmp_path)
 
 
 def test_the_record_and_the_permit_of_an_installed_machine_are_read(tmp_path):
