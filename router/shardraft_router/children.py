@@ -8,7 +8,7 @@ from shardraft.errors import InvalidArgument
 from shardraft.shards.keyspace import prefix_range
 from shardraft_router.core.arguments import Duration
 from shardraft_router.core.watches.positions import seal, unseal
-from shardraft_router.values import ReadPolicy
+from shardraft_router.values import LINEARIZABLE_BY_KEY, Linearizable, ReadPolicy
 
 if TYPE_CHECKING:
     from shardraft_router.router import Router
@@ -41,6 +41,7 @@ async def list_children(
     start = prefix if after is None else _start_after(after, prefix, separator)
     children: list[bytes] = []
     expected = 1
+    policy = LINEARIZABLE_BY_KEY if isinstance(policy, Linearizable) else policy
     while start is not None:
         listed, keys_read = len(children), 0
         keys_max = min(SCAN_KEYS_MAX, KEYS_PER_CHILD * (expected if limit is None else min(expected, limit - listed)))

@@ -7,7 +7,9 @@ from types import TracebackType
 from typing import TYPE_CHECKING
 
 from shardraft.errors import InvalidArgument, ShardraftError
-from shardraft.shards.keyspace import KeyRange
+from shardraft.requests import Consistency
+from shardraft.requests.write_sets import Change
+from shardraft.shards.keyspace import KeyRange, prefix_range
 from shardraft.shards.shard_map import ShardMap
 from shardraft_router.core.arguments import Duration
 from shardraft_router.core.calls import detached
@@ -23,12 +25,16 @@ from shardraft_router.core.scans.cursors import (
     cursor_after,
     item_of,
 )
+from shardraft_router.core.scans.ordered_pages import ScanOptions
 from shardraft_router.core.scans.plans import plan_count
 from shardraft_router.core.tasks import Steps
+from shardraft_router.core.whole.repair import HistoryLost as HistoryLost
+from shardraft_router.core.whole.scans import FollowedScan, WholeCount
 from shardraft_router.readings import age_since
 from shardraft_router.wrong_client import async_only
 
 if TYPE_CHECKING:
+    from shardraft_router.router import Router
     from shardraft_router.runtime.driver import Driver
 
 
@@ -36,8 +42,8 @@ if TYPE_CHECKING:
 class Scan:
     """An iterator over keys and values, fetched in pages: ``async for key, value in router.scan(...)``.
 
-    Each page satisfies the read policy, linearizable by default, but the whole scan is not a snapshot. A key that
-    exists throughout appears exactly once. The timeout applies to each wait for a page. After an error or ``aclose`` it
+    Each page satisfies the read policy, linearizable by default; ``Router.scan`` says how it shows transactions. A key
+    that exists throughout appears exactly once. The timeout applies to each page. After an error or ``aclose`` it
     yields nothing more. You may leave a loop early without ``aclose``; ``async with`` frees prefetched pages at once.
     Entries of a fetched page are yielded without a checkpoint.
     """
@@ -104,13 +110,13 @@ class Scan:
             self._cursor = self._plan(driver.core.shard_map or await _shard_map(driver, deadline_us))
             if self._continues:
                 self._cursor.mark_continuing()
-        while (call := self._cursor.step(deadline_us)) is not None:
-            await driver.wait(call)
-        if not self._cursor.finished:
-            driver.dispatcher.flush_soon()  # Send the prefetch requests that the cursor has queued.
-        rows = self._cursor.take_rows()
-        self._closed = self._cursor.finished or not rows
-        return rows
+        while True:
+            await _step(driver, self._cursor, deadline_us)
+            rows = self._cursor.take_rows()
+            self._closed = self._cursor.finished
+            if rows or self._closed:
+                return rows
+            deadline_us = driver.begin(timeout_seconds)
 
     def _close(self) -> None:
         self._closed = True
@@ -145,6 +151,63 @@ class ScanItems:
         return item_of(await self._scan._next_row())
 
 
+class ScanWithChanges:
+    """An unordered linearizable scan of any size, with the changes that complete the transactions in its rows.
+
+    The caller keeps each key's changes (``write_sets.combined``), and applies them to its row at the end
+    (``write_sets.row_after``), whichever arrived first. It must call ``read`` steadily, because hosts keep only recent
+    changes. After ``HistoryLost`` it must discard everything.
+    """
+
+    def __init__(self, router: Router, prefix: bytes, timeout_seconds: Duration | None = None) -> None:
+        check_scan(prefix, None, None, None)
+        self._driver = router._driver
+        self._keys = prefix_range(prefix)
+        self._timeout_seconds = timeout_seconds
+        self._cursor: FollowedScan | None = None
+
+    @property
+    def has_changes(self) -> bool:
+        """Whether changes may follow, which needs feature level 7. It is known after the first ``read``."""
+        return self._cursor is None or self._cursor.has_changes
+
+    def order_of(self, key: bytes) -> bytes:
+        """Return the bytes by which the rows ascend. This needs an earlier ``read``."""
+        assert self._cursor is not None, "the order depends on the shard map"
+        return self._cursor.order_of(key)
+
+    async def read(self) -> tuple[list[Row], list[Change]] | None:
+        """Return the next rows and changes, both of which may be empty, or None at the end."""
+        driver, timeout_seconds = self._driver, self._timeout_seconds
+        deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds)
+        if self._cursor is None:
+            options = ScanOptions(Consistency.LINEARIZABLE, ordered=False)
+            self._cursor = FollowedScan(driver.core, await _shard_map(driver, deadline_us), self._keys, options)
+        if self._cursor.finished:
+            return None
+        await _step(driver, self._cursor, deadline_us)
+        return self._cursor.take_rows(), self._cursor.take_changes()
+
+    async def aclose(self) -> None:
+        if self._cursor is not None:
+            self._cursor.close()
+
+    async def __aenter__(self) -> ScanWithChanges:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.aclose()
+
+
+async def _step(driver: Driver, cursor: ScanCursor, deadline_us: int) -> None:
+    while (call := cursor.step(deadline_us)) is not None:
+        await driver.wait(call)
+    if not cursor.finished:
+        driver.dispatcher.flush_soon()  # Send the prefetch requests that the cursor has queued.
+
+
 async def first_page(scan: Scan, limit: int, reverse: bool, continues: bool = False) -> ScanPage:
     """Return up to ``limit`` items of an ordered scan, with a cursor if more follow.
 
@@ -167,7 +230,9 @@ async def first_page(scan: Scan, limit: int, reverse: bool, continues: bool = Fa
 async def count_keys(driver: Driver, keys: KeyRange, consistency: Freshness, timeout_seconds: Duration | None) -> int:
     """See ``Router.count``."""
     deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds)
-    count = plan_count(driver.core, await _shard_map(driver, deadline_us), keys, consistency)
+    core, shard_map = driver.core, await _shard_map(driver, deadline_us)
+    is_whole = consistency is Consistency.LINEARIZABLE
+    count = WholeCount(core, shard_map, keys) if is_whole else plan_count(core, shard_map, keys, consistency)
     try:
         while not count.finished:
             while (call := count.step(deadline_us)) is not None:

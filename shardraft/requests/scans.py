@@ -8,9 +8,16 @@ from typing import Final
 import attrs
 
 from shardraft.errors import ShardraftError
-from shardraft.requests.data import Consistency
+from shardraft.requests.data import Consistency, Marks
 from shardraft.requests.kinds import RequestKind, Right
 from shardraft.types import Index, Revision, ShardId
+
+CATCH_UP: Final = 2
+"""The round of a whole read that requests each key's last change (docs/protocol/reads.md, "Whole reads")."""
+COMPLETE: Final = 3
+"""The round that requests write sets."""
+ONLY_KEYS_MAX: Final = 10_000
+"""The most keys of ``OrderedScanRequest.only``."""
 
 
 @attrs.frozen(slots=True)
@@ -23,6 +30,10 @@ class ScanPart:
     consistency: Consistency
     age_us_max: int = 0
     index_min: Index = 0
+    after: Revision = 0
+    """In rounds 2 and 3, the revision after which the changes begin."""
+    until: Revision = 0
+    """If not 0, the request continues a round that ends at this revision."""
 
 
 @attrs.frozen(slots=True)
@@ -41,6 +52,11 @@ class OrderedScanRequest:
     count_only: bool = False
     """Whether to return only the number of keys. The host then ignores ``limit``, and bounds the page by its work."""
     continues: bool = False
+    wants_marks: bool = False
+    round: int = 1
+    """In the rounds ``CATCH_UP`` and ``COMPLETE``, the reply has the changes of the keys instead of rows."""
+    only: Sequence[bytes] = ()
+    """In those rounds: if not empty, the *routing* keys that replace ``start`` and ``end``."""
 
     @property
     def shard(self) -> ShardId:
@@ -55,6 +71,9 @@ class ScanPartResult:
     applied_index: Index
     age_us: int | None
     error: ShardraftError | None = None
+    marks: Marks | None = None
+    changes: bytes | None = None
+    """In rounds 2 and 3, the encoded ``write_sets.PartChanges``. Empty if the history no longer has them."""
 
 
 @attrs.frozen(slots=True)

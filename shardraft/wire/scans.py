@@ -7,16 +7,19 @@ handle only the layout that the encoders produce, and leave any other to the lib
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 from typing import Any, Final
 
 from shardraft.errors import ShardraftError, UnknownRequest
 from shardraft.octets.plain import IN_BYTES, OF_POINTERS
 from shardraft.requests import Consistency, OrderedScanReply, OrderedScanRequest, ScanPart, ScanPartResult
+from shardraft.requests.data import Marks
+from shardraft.requests.scans import CATCH_UP, COMPLETE
 from shardraft.types import INTEGER_MAX
 from shardraft.wire.errors import read_error, write_error
 from shardraft.wire.members import pack_member, read_member, take_member
 from shardraft.wire.schema import load, open_message, pack_numbers, unpack_numbers
-from shardraft.wire.words import CONTINUES
+from shardraft.wire.words import CONTINUES, WANTS_MARKS
 
 _REQUEST: Final = struct.Struct("<2I 2I QIIQQ")
 """The envelope of a request before its pointer: segment table; root pointer; request id, shard, timeout, epoch, tag."""
@@ -29,6 +32,8 @@ _REQUEST_PART: Final = struct.Struct("<QQIH")
 _REVERSE: Final = 1
 _KEYS_ONLY: Final = 2
 _COUNT_ONLY: Final = 4
+_ROUND_FLAGS: Final = {1: 0, CATCH_UP: 8, COMPLETE: 16}
+_ROUNDS: Final = {flag: number for number, flag in _ROUND_FLAGS.items()}
 
 _REPLY: Final = struct.Struct("<2I 2I QQ")
 """The envelope of a reply before its pointer: segment table; root pointer; request id, union tag."""
@@ -37,7 +42,9 @@ _REPLY_TAG: Final = 19
 _REPLY_FIELDS: Final = ("head", "boundary", "parts", "errors", "keys", "values", "revisions", "ttlsMs")
 _REPLY_KINDS: Final = bytes([IN_BYTES, IN_BYTES, IN_BYTES, OF_POINTERS, OF_POINTERS, OF_POINTERS, IN_BYTES, IN_BYTES])
 _REPLY_HEAD: Final = struct.Struct("<QH")
-_REPLY_PART: Final = struct.Struct("<QQ?")
+_REPLY_PART: Final = struct.Struct("<QQB")
+_HAS_ERROR: Final = 1
+_HAS_CHANGES: Final = 2
 
 _CONSISTENCIES: Final = {int(consistency): consistency for consistency in Consistency}
 
@@ -51,10 +58,15 @@ def encode_ordered_scan_request(request: OrderedScanRequest) -> bytes:
         bounds.append(part.end)
     flags = _REVERSE if request.reverse else 0
     flags |= (_KEYS_ONLY if request.keys_only else 0) | (_COUNT_ONLY if request.count_only else 0)
-    head = _REQUEST_HEAD.pack(request.limit, flags)
+    if request.round == 1:
+        head = _REQUEST_HEAD.pack(request.limit, flags)
+    else:
+        head = _REQUEST_HEAD.pack(request.limit, flags | _ROUND_FLAGS[request.round])
+        head += pack_numbers([number for part in request.parts for number in (part.after, part.until)])
+        bounds += request.only
     member = pack_member([head, request.start, request.end, b"".join(records), bounds])
     words = (_REQUEST.size + len(member) - 8) >> 3
-    tag = _REQUEST_TAG | CONTINUES if request.continues else _REQUEST_TAG
+    tag = _REQUEST_TAG | (CONTINUES if request.continues else 0) | (WANTS_MARKS if request.wants_marks else 0)
     envelope = _REQUEST.pack(0, words, 0, _REQUEST_ROOT, request.request_id, 0, request.timeout_ms, request.epoch, tag)
     return envelope + member
 
@@ -67,26 +79,33 @@ def decode_ordered_scan_request(frame: bytes) -> OrderedScanRequest | None:
     if len(frame) < _REQUEST.size:
         return None
     more, words, zero, root, request_id, _, timeout_ms, epoch, tag = _REQUEST.unpack_from(frame)
-    if tag & ~CONTINUES != _REQUEST_TAG or more or zero or root != _REQUEST_ROOT or len(frame) != 8 + 8 * words:
+    if tag & ~(CONTINUES | WANTS_MARKS) != _REQUEST_TAG or more or zero or root != _REQUEST_ROOT:
+        return None
+    if len(frame) != 8 + 8 * words:
         return None
     columns = take_member(frame, _REQUEST.size, _REQUEST_KINDS)
-    return None if columns is None else _request_of(request_id, epoch, timeout_ms, tag != _REQUEST_TAG, columns)
+    if columns is None:
+        return None
+    return _request_of(request_id, epoch, timeout_ms, tag & CONTINUES != 0, tag & WANTS_MARKS != 0, columns)
 
 
 def read_ordered_scan_request(request_id: int, message: Any) -> OrderedScanRequest:
     """Decode the request from the library's reader of its envelope."""
     columns = read_member(message.orderedScan, _REQUEST_FIELDS, _REQUEST_KINDS)
-    return _request_of(request_id, message.epoch, message.timeoutMs, message.continues, columns)
+    return _request_of(request_id, message.epoch, message.timeoutMs, message.continues, message.wantsMarks, columns)
 
 
 def _request_of(
-    request_id: int, epoch: int, timeout_ms: int, continues: bool, columns: tuple[Any, ...]
+    request_id: int, epoch: int, timeout_ms: int, continues: bool, wants_marks: bool, columns: tuple[Any, ...]
 ) -> OrderedScanRequest:
     head, start, end, records, bounds = columns
-    limit, flags = _REQUEST_HEAD.unpack(head)
-    if flags & ~(_REVERSE | _KEYS_ONLY | _COUNT_ONLY):
+    limit, flags = _REQUEST_HEAD.unpack_from(head)
+    round_number = _ROUNDS.get(flags & ~(_REVERSE | _KEYS_ONLY | _COUNT_ONLY))
+    if round_number is None:
         raise UnknownRequest(request_id, "this host does not know an option of the scan")
-    if 2 * len(records) != len(bounds) * _REQUEST_PART.size:
+    bound_count = 2 * (len(records) // _REQUEST_PART.size)
+    revisions, only = unpack_numbers(head[_REQUEST_HEAD.size :]), bounds[bound_count:]
+    if len(bounds) < bound_count or (len(revisions) != bound_count if round_number > 1 else revisions or only):
         raise ValueError("columns of different lengths")
     parts: list[ScanPart] = []
     for age_us_max, index_min, shard, number in _REQUEST_PART.iter_unpack(records):
@@ -94,22 +113,35 @@ def _request_of(
         if consistency is None:
             raise UnknownRequest(request_id, "this host does not know the consistency that was asked for")
         first = 2 * len(parts)
-        parts.append(ScanPart(shard, bounds[first], bounds[first + 1], consistency, age_us_max, index_min))
+        after, until = (revisions[first], revisions[first + 1]) if revisions else (0, 0)
+        parts.append(
+            ScanPart(shard, bounds[first], bounds[first + 1], consistency, age_us_max, index_min, after, until)
+        )
     reverse, keys_only, count_only = bool(flags & _REVERSE), bool(flags & _KEYS_ONLY), bool(flags & _COUNT_ONLY)
     return OrderedScanRequest(
-        request_id, epoch, timeout_ms, parts, start, end, limit, reverse, keys_only, count_only, continues
-    )
+        request_id, epoch, timeout_ms, parts, start, end, limit, reverse, keys_only, count_only, continues, wants_marks,
+        round_number, only or (),
+    )  # fmt: skip
 
 
 def encode_ordered_scan_reply(reply: OrderedScanReply) -> bytes:
     records: list[bytes] = []
     errors: list[bytes] = []
+    marks: list[int] = []
     for part in reply.parts:
-        age_us = INTEGER_MAX if part.age_us is None else part.age_us
-        records.append(_REPLY_PART.pack(part.applied_index, age_us, part.error is not None))
+        detail = 0
         if part.error is not None:
+            detail = _HAS_ERROR
             errors.append(_encode_error(part.error))
-    head = _REPLY_HEAD.pack(reply.count, reply.tier)
+        elif part.changes is not None:
+            detail = _HAS_CHANGES
+            errors.append(part.changes)
+        if part.marks is not None:
+            marks += part.marks
+        records.append(
+            _REPLY_PART.pack(part.applied_index, INTEGER_MAX if part.age_us is None else part.age_us, detail)
+        )
+    head = _REPLY_HEAD.pack(reply.count, reply.tier) + pack_numbers(marks)
     revisions, ttls_ms = pack_numbers(reply.revisions), pack_numbers(reply.ttls_ms)
     member = pack_member(
         [head, reply.boundary, b"".join(records), errors, reply.keys, reply.values, revisions, ttls_ms]
@@ -145,16 +177,30 @@ def read_ordered_scan_reply(request_id: int, reader: Any) -> OrderedScanReply:
 
 def _reply_of(request_id: int, columns: tuple[Any, ...]) -> OrderedScanReply:
     head, boundary, records, errors, keys, values, revision_column, ttl_column = columns
-    count, tier = _REPLY_HEAD.unpack(head)
+    count, tier = _REPLY_HEAD.unpack_from(head)
+    numbers = unpack_numbers(head[_REPLY_HEAD.size :])
     revisions, ttls_ms = unpack_numbers(revision_column), unpack_numbers(ttl_column)
     if len(revisions) != len(keys) or len(values) not in (0, len(keys)) or len(ttls_ms) not in (0, len(keys)):
         raise ValueError("columns of different lengths")
     parts: list[ScanPartResult] = []
-    failed = 0
-    for applied_index, age_us, has_error in _REPLY_PART.iter_unpack(records):
+    details = marked = 0
+    for applied_index, age_us, detail in _REPLY_PART.iter_unpack(records):
         error: ShardraftError | None = None
-        if has_error:
-            error = read_error(open_message(load("client").ErrorReply, errors[failed]))
-            failed += 1
-        parts.append(ScanPartResult(applied_index, None if age_us == INTEGER_MAX else age_us, error))
+        marks: Marks | None = None
+        changes: bytes | None = None
+        if detail == _HAS_CHANGES:
+            changes = errors[details]
+        elif detail:
+            error = read_error(open_message(load("client").ErrorReply, errors[details]))
+        elif numbers:
+            marks = marks_in(numbers[marked : marked + 3])
+            marked += 3
+        details += 1 if detail else 0
+        parts.append(ScanPartResult(applied_index, None if age_us == INTEGER_MAX else age_us, error, marks, changes))
     return OrderedScanReply(request_id, tier, parts, count, boundary, keys, values, revisions, ttls_ms)
+
+
+def marks_in(numbers: Sequence[int]) -> Marks:
+    if len(numbers) != 3:
+        raise ValueError("marks are three numbers")
+    return numbers[0], numbers[1], numbers[2]

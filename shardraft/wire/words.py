@@ -23,6 +23,8 @@ from shardraft.octets.functions import pack_columns, take_columns
 from shardraft.octets.plain import IN_BYTES, ITEMS_MAX, OF_OTHERS, OF_POINTERS
 from shardraft.wire.schema import data_list
 
+WANTS_MARKS: Final = 1 << 34
+"""The bit of ``Request.wantsMarks`` in the 8-byte word that also holds the union tag."""
 CONTINUES: Final = 1 << 32
 """The bit of ``Request.continues`` in the word that also holds the union tag."""
 PADDING: Final = tuple(bytes(count) for count in range(8))

@@ -70,6 +70,7 @@ Start with ``core``, then read ``calls``, ``lanes`` and ``writes``.
 - ``pacing``: delaying requests under load, so that batches are larger.
 - ``freshness``: read policies, and causal tokens.
 - ``scans``: scans, lists and counts.
+- ``whole``: repairing reads that show part of a transaction.
 - ``counters``: ``add``.
 - ``prefix_deletion``: ``delete_prefix`` and ``delete_many``.
 - ``tasks``: multi-step background work, as generators.

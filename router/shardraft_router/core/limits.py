@@ -10,6 +10,7 @@ import attrs
 from shardraft.config import CLIENT_BATCH_BYTES_MAX, CLIENT_OPERATIONS_MAX, CLIENT_TIMEOUT_MS_MAX, check_numbers
 from shardraft.errors import InvalidArgument, TooLarge
 from shardraft.kv.commands import LARGE_VALUE_REMEDY, PUT, PUT_EXPIRING, TTL_BYTES, TTL_MS_MAX, with_ttl
+from shardraft.requests.scans import ONLY_KEYS_MAX
 from shardraft_router.core.arguments import Given, int_of, plain, strict_seconds_of
 
 STATE_BYTES_MAX: Final = 64 << 20
@@ -59,6 +60,10 @@ class RouterLimits:
     """The number of pages that one scan requests ahead of its consumer."""
     page_entries_max: int = 1024
     """Entries per page of a scan."""
+    whole_rows_max: int = ONLY_KEYS_MAX
+    """The most keys or rows of a read that shows no part of a transaction. A scan holds back this many rows."""
+    whole_bytes_max: int = 8 << 20
+    """The size of the keys and values that a scan holds back."""
     timeout_ms_max: int = CLIENT_TIMEOUT_MS_MAX
     """The longest timeout of a call. A longer timeout raises InvalidArgument."""
     silence_ms_max: int = 1_500

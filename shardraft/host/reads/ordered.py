@@ -18,13 +18,17 @@ from shardraft.host.replica import SCAN_BYTES, Replica
 from shardraft.host.serving.pending import Pending, PendingRequests, SharedRead
 from shardraft.host.transactions.held_keys import blocker_of_scan, is_linearizable
 from shardraft.kv.commands import Expiring
+from shardraft.kv.transactions.table import Hold
 from shardraft.kv.walk import COUNT_KEYS_MAX, KeyPage, KeyWalk
 from shardraft.requests import OrderedScanReply, OrderedScanRequest, ScanPart, ScanPartResult, ScanRequest
+from shardraft.requests.scans import ONLY_KEYS_MAX
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.splits import SHARDS_MAX
 
-_PART_BYTES: Final = 2 << 10
+PART_BYTES: Final = 2 << 10
 """The fixed cost of one part, as an equivalent number of bytes copied."""
+_EXACT_MARKS_ROWS_MAX: Final = 256
+"""The marks of a longer page ignore the revisions of its rows. A needless round costs it little in comparison."""
 
 
 def scan_refusal(request: OrderedScanRequest) -> ShardraftError | None:
@@ -34,6 +38,8 @@ def scan_refusal(request: OrderedScanRequest) -> ShardraftError | None:
         return InvalidArgument(f"an ordered scan names 1 to {SHARDS_MAX} shards, each once")
     if request.limit <= 0 or (request.end and request.end <= request.start):
         return InvalidArgument("a scan needs a positive limit and an end after its start")
+    if len(request.only) > ONLY_KEYS_MAX:
+        return InvalidArgument(f"a request for changes names at most {ONLY_KEYS_MAX} keys")
     return None
 
 
@@ -45,16 +51,20 @@ def request_for_part(request: OrderedScanRequest, part: ScanPart) -> ScanRequest
     )  # fmt: skip
 
 
-class _Part:
+class AdmittedPart:
     """An admitted part that has not been refused."""
 
-    __slots__ = ("pending", "replica", "request", "span")
+    __slots__ = ("newest", "pending", "replica", "request", "revision", "span")
 
     def __init__(self, replica: Replica, pending: Pending, request: ScanRequest) -> None:
         self.replica = replica
         self.pending = pending
         self.request = request
         self.span = KeyRange(request.start, request.end)
+        self.revision = 0
+        """The shard's revision when the walk began."""
+        self.newest = 0
+        """An upper bound on the revisions of the part's rows in the page."""
 
 
 class OrderedScan(SharedRead):
@@ -71,7 +81,7 @@ class OrderedScan(SharedRead):
         self._pending = pending
         self._reads = reads
         self._keys = KeyRange(request.start, request.end)
-        self._parts: dict[int, _Part] = {}
+        self._parts: dict[int, AdmittedPart] = {}
         """The parts that have not been refused, by their position in the request."""
         self._errors: dict[int, ShardraftError] = {}
         self._waiting = len(request.parts)
@@ -82,7 +92,7 @@ class OrderedScan(SharedRead):
     def admit(self, position: int, replica: Replica, request: ScanRequest) -> Pending:
         """Return the ``Pending`` with which the part at ``position`` waits like a read of its shard."""
         pending = self.part_pending(position, request)
-        self._parts[position] = _Part(replica, pending, request)
+        self._parts[position] = AdmittedPart(replica, pending, request)
         return pending
 
     def part_ready(self) -> None:
@@ -104,8 +114,11 @@ class OrderedScan(SharedRead):
         parts = list(self._parts.values())
         if not parts:
             self._pending.answer(self.whole, OrderedScanReply(self._request.request_id, 0, self._results(), 0, b""))
-            return _PART_BYTES * len(self._errors)
+            return PART_BYTES * len(self._errors)
         request, bytes_max = self._request, self._limits.page_bytes_max
+        if self._walk is None:
+            for part in parts:
+                part.revision = part.replica.machine.revision
         walk = self._walk or KeyWalk(self._keys, self._slot_bytes, request.reverse, not request.count_only)
         self._walk = None
         rows_max = COUNT_KEYS_MAX if request.count_only else min(request.limit, self._limits.scan_entries_max)
@@ -118,7 +131,7 @@ class OrderedScan(SharedRead):
             else:
                 self._pending.answer(self.whole, self._reply(parts, page, boundary))
                 self._parts.clear()  # The parts refer back to this scan. Free them without the garbage collector.
-        return SCAN_BYTES + _PART_BYTES * len(request.parts) + (bytes_max if page is None else page.spent_bytes)
+        return SCAN_BYTES + PART_BYTES * len(request.parts) + (bytes_max if page is None else page.spent_bytes)
 
     def _exclude_unserved(self) -> None:
         """Refuse the parts whose replica has stopped serving them while they waited."""
@@ -139,29 +152,33 @@ class OrderedScan(SharedRead):
             return b""
         return rest.end if self._request.reverse else rest.start
 
-    def _wait_for_holds(self, parts: list[_Part], boundary: bytes, now_us: int) -> bool:
+    def _wait_for_holds(self, parts: list[AdmittedPart], boundary: bytes, now_us: int) -> bool:
         """Make each linearizable part wait for a transaction that holds one of its keys before ``boundary``.
 
         Returns whether any part waits, in which case the page is read again afterwards.
         """
         for part in parts:
-            pending, machine = part.pending, part.replica.machine
-            # Later holds are ignored. Otherwise, with many shards, some part might always be waiting.
-            pending.holds_index = pending.holds_index or machine.last_applied
-            if not machine.transactions.holders or not is_linearizable(part.request):
-                continue
-            covered = self._keys
-            if boundary:
-                covered = (
-                    KeyRange(boundary, covered.end) if self._request.reverse else KeyRange(covered.start, boundary)
-                )
-            span = part.span if self._slot_bytes else part.span.overlap(covered)
-            request = attrs.evolve(part.request, start=span.start, within=covered if self._slot_bytes else None)
-            hold = blocker_of_scan(machine.transactions, request, span.end, pending.holds_index)
+            hold = self._blocker_of(part, boundary)
             if hold is not None:
-                self._waiting += 1
-                self._reads.block(part.replica, pending, hold, now_us)
+                self._block(part, hold, now_us)
         return self._waiting > 0
+
+    def _blocker_of(self, part: AdmittedPart, boundary: bytes) -> Hold | None:
+        pending, machine = part.pending, part.replica.machine
+        # Later holds are ignored. Otherwise, with many shards, some part might always be waiting.
+        pending.holds_index = pending.holds_index or machine.last_applied
+        if not machine.transactions.holders or not is_linearizable(part.request):
+            return None
+        covered = self._keys
+        if boundary:
+            covered = KeyRange(boundary, covered.end) if self._request.reverse else KeyRange(covered.start, boundary)
+        span = part.span if self._slot_bytes else part.span.overlap(covered)
+        request = attrs.evolve(part.request, start=span.start, within=covered if self._slot_bytes else None)
+        return blocker_of_scan(machine.transactions, request, span.end, pending.holds_index)
+
+    def _block(self, part: AdmittedPart, hold: Hold, now_us: int) -> None:
+        self._waiting += 1
+        self._reads.block(part.replica, part.pending, hold, now_us)
 
     def _results(self) -> list[ScanPartResult]:
         results: list[ScanPartResult] = []
@@ -170,12 +187,29 @@ class OrderedScan(SharedRead):
             if part is None:
                 results.append(ScanPartResult(0, None, self._errors[position]))
             else:
-                results.append(ScanPartResult(part.replica.machine.last_applied, part.pending.age_us, None))
+                replica = part.replica
+                marks = replica.mark(part.revision, part.newest, True) if self._request.wants_marks else None
+                results.append(ScanPartResult(replica.machine.last_applied, part.pending.age_us, None, marks))
         return results
 
-    def _reply(self, parts: list[_Part], page: KeyPage, boundary: bytes) -> OrderedScanReply:
+    def _bound_revisions(self, parts: list[AdmittedPart], page: KeyPage) -> None:
+        """Set ``newest``. The rows are examined only if that can spare the router a round."""
+        is_exact = not self._request.count_only and len(page.keys) <= _EXACT_MARKS_ROWS_MAX
+        if not is_exact or not any(part.replica.machine.part_revision for part in parts):
+            for part in parts:
+                part.newest = part.replica.machine.revision
+            return
+        parts = sorted(parts, key=lambda part: part.span.start)
+        starts = [part.span.start for part in parts]
+        for row, stored in enumerate(page.found):
+            part = parts[bisect_right(starts, page.keys[row]) - 1]
+            part.newest = max(part.newest, stored.revision)
+
+    def _reply(self, parts: list[AdmittedPart], page: KeyPage, boundary: bytes) -> OrderedScanReply:
         request, slot_bytes, found = self._request, self._slot_bytes, page.found
         tier, count = parts[0].replica.tier(), len(page.keys)
+        if request.wants_marks:
+            self._bound_revisions(parts, page)
         if request.count_only or not count:
             return OrderedScanReply(request.request_id, tier, self._results(), count, boundary)
         parts = sorted(parts, key=lambda part: part.span.start)

@@ -16,6 +16,7 @@ from shardraft.kv.commands import (
     OUTCOMES_WITH_NUMBER,
     PUT,
     ApplyResult,
+    Batch,
     BatchCodec,
     BatchResult,
     Outcome,
@@ -23,16 +24,16 @@ from shardraft.kv.commands import (
 )
 from shardraft.kv.counters import decode_total
 from shardraft.kv.state_machine import ShardStateMachine
-from shardraft.kv.transactions.steps import Apply, Commit, Status, StepResult, decode_steps
+from shardraft.kv.transactions.steps import Apply, Commit, Status, StepResult, TransactionId, decode_steps
 from shardraft.octets.functions import is_all
 from shardraft.raft.entry import HEADER_BYTES, Entry, EntryKind
 from shardraft.raft.log import RaftLog
-from shardraft.types import Index, Revision
+from shardraft.types import Index, Revision, ShardId
 
 _WRITTEN: Final = int(Outcome.WRITTEN)
 _DELETED: Final = int(Outcome.DELETED)
 _ADDED: Final = int(Outcome.ADDED)
-_REPEATED: Final = 0
+REPEATED: Final = 0
 """The outcome that is recorded for a retried operation that an earlier entry had already applied.
 
 Such an operation takes no new revision.
@@ -54,6 +55,17 @@ PIN_US: Final = 30_000_000
 
 The protection lasts between one and two times this period after the watch last used that revision.
 """
+READ_PIN_US: Final = 5_000_000
+"""The same period for the changes after a whole read, which needs them sooner."""
+
+
+class AppliedBatch:
+    """A batch or a transaction's part, with each operation's outcome. Without outcomes, all were newly written."""
+
+    def __init__(self, batch: Batch, outcomes: bytes, transaction: TransactionId | None = None) -> None:
+        self.batch = batch
+        self.outcomes = outcomes
+        self.transaction = transaction
 
 
 class EntryChanges:
@@ -72,6 +84,10 @@ class EntryChanges:
         self.revisions = revisions
         self.reached = reached
         self.size_bytes = size_bytes
+        self.before: Revision = 0
+        self.time_us = 0
+        self.batches: Sequence[AppliedBatch] = ()
+        """The operations that took the revisions after ``before``, at the log's ``time_us``. An expiry has none."""
         self._slot_bytes = -1
         self._user_keys: list[bytes] = []
         self._sorted: list[bytes] = []
@@ -122,6 +138,9 @@ class ChangeHistory:
         """The total size of all annotations, including those that were dropped."""
         self._pins: dict[int, Revision] = {}
         """The lowest pinned revision in each of the last two periods of ``PIN_US``."""
+        self._read_pin_until_us = 0
+        self._read_pins = [(0, 0), (0, 0)]
+        """The lowest revision that reads have pinned in each of their last two periods, and when that pin ends."""
 
     # Positions of watches.
 
@@ -137,9 +156,18 @@ class ChangeHistory:
             self._pins = {each: pinned for each, pinned in self._pins.items() if each == period - 1}
         self._pins[period] = min(revision, self._pins.get(period, revision))
 
+    def pin_for_read(self, revision: Revision, now_us: int) -> None:
+        """Protect the changes after ``revision`` from an operator's compaction for ``READ_PIN_US``."""
+        if now_us >= self._read_pin_until_us:
+            self._read_pin_until_us = now_us + READ_PIN_US
+            self._read_pins = [self._read_pins[1], (revision, now_us + 2 * READ_PIN_US)]
+        elif revision < self._read_pins[1][0]:
+            self._read_pins[1] = (revision, self._read_pins[1][1])
+
     def pinned_above(self, now_us: int) -> Index | None:
-        """Return the index above which watches may still need the entries, or None if they need none."""
+        """Return the index above which watches or reads may still need the entries, or None if they need none."""
         pins = [revision for period, revision in self._pins.items() if period >= now_us // PIN_US - 1]
+        pins += [revision for revision, until_us in self._read_pins if now_us < until_us]
         if not pins or not self._indexes or min(pins) >= self._machine.revision:
             return None
         first_needed: Index = self._indexes[max(0, bisect_right(self._revisions, min(pins)) - 1)]
@@ -155,7 +183,7 @@ class ChangeHistory:
         self._add(index, before)
         outcomes = result.outcomes
         if taken < len(outcomes):
-            fresh = [each if result.revision_of(n) > before else _REPEATED for n, each in enumerate(outcomes)]
+            fresh = [each if result.revision_of(n) > before else REPEATED for n, each in enumerate(outcomes)]
             self._annotate(index, bytes(fresh) + _totals(result, before))
         elif not is_all(outcomes, _WRITTEN):
             self._annotate(index, outcomes + _totals(result, before))
@@ -283,30 +311,38 @@ class ChangeHistory:
         start, end = self._position_of(number) + _SAVED.size, self._position_of(number + 1)
         annotation = bytes(self._annotations[start:end])
         if entry.kind == EntryKind.TRANSACTION:
-            return _transaction_changes(entry, annotation, reached)
-        if entry.kind == EntryKind.KEY_EXPIRY:
-            return _expired(annotation, reached)
-        batch = self._codec.decode_batch(entry.encoded, HEADER_BYTES)
-        if not annotation and is_all(batch.kinds, PUT):
-            last = reached + len(batch.keys)
-            return EntryChanges(batch.keys, batch.values, range(reached + 1, last + 1), last, len(entry.encoded))
-        keys: list[bytes] = []
-        values: list[bytes | None] = []
-        revisions: list[Revision] = []
-        totals = _TOTAL.iter_unpack(annotation[len(batch.keys) :])
-        for number, key in enumerate(batch.keys):
-            outcome = annotation[number] if annotation else _WRITTEN
-            if outcome != _REPEATED:
-                reached += 1
-            if outcome in (_WRITTEN, _DELETED):
-                keys.append(key)
-                values.append(None if outcome == _DELETED else written_value(batch.kinds[number], batch.values[number]))
-                revisions.append(reached)
-            elif outcome == _ADDED:
-                keys.append(key)
-                values.append(str(next(totals)[0]).encode())
-                revisions.append(reached)
-        return EntryChanges(keys, values, revisions, reached, len(entry.encoded))
+            changes = _transaction_changes(self._machine.shard, entry, annotation, reached)
+        elif entry.kind == EntryKind.KEY_EXPIRY:
+            changes = _expired(annotation, reached)
+        else:
+            batch = self._codec.decode_batch(entry.encoded, HEADER_BYTES)
+            changes = _batch_changes(batch, annotation, reached, len(entry.encoded))
+            changes.batches = [AppliedBatch(batch, annotation[: len(batch.keys)])]
+        changes.before, changes.time_us = reached, entry.time_us
+        return changes
+
+
+def _batch_changes(batch: Batch, annotation: bytes, reached: Revision, size_bytes: int) -> EntryChanges:
+    if not annotation and is_all(batch.kinds, PUT):
+        last = reached + len(batch.keys)
+        return EntryChanges(batch.keys, batch.values, range(reached + 1, last + 1), last, size_bytes)
+    keys: list[bytes] = []
+    values: list[bytes | None] = []
+    revisions: list[Revision] = []
+    totals = _TOTAL.iter_unpack(annotation[len(batch.keys) :])
+    for number, key in enumerate(batch.keys):
+        outcome = annotation[number] if annotation else _WRITTEN
+        if outcome != REPEATED:
+            reached += 1
+        if outcome in (_WRITTEN, _DELETED):
+            keys.append(key)
+            values.append(None if outcome == _DELETED else written_value(batch.kinds[number], batch.values[number]))
+            revisions.append(reached)
+        elif outcome == _ADDED:
+            keys.append(key)
+            values.append(str(next(totals)[0]).encode())
+            revisions.append(reached)
+    return EntryChanges(keys, values, revisions, reached, size_bytes)
 
 
 def _totals(result: BatchResult, before: Revision) -> bytes:
@@ -322,23 +358,31 @@ def _totals(result: BatchResult, before: Revision) -> bytes:
     return b"".join(totals)
 
 
-def _transaction_changes(entry: Entry, annotation: bytes, revision: Revision) -> EntryChanges:
+def _transaction_changes(shard: ShardId, entry: Entry, annotation: bytes, revision: Revision) -> EntryChanges:
     steps = decode_steps(entry.encoded, HEADER_BYTES)
     keys: list[bytes] = []
     values: list[bytes | None] = []
     revisions: list[Revision] = []
-    recorded = iter(annotation)
-    for position in recorded:
-        step = steps[position]
+    batches: list[AppliedBatch] = []
+    end = 0
+    while end < len(annotation):
+        step = steps[annotation[end]]
         assert isinstance(step, (Commit, Apply)), "only Commit and Apply steps may write keys"
-        for kind, key, value in zip(step.batch.kinds, step.batch.keys, step.batch.values, strict=True):
-            outcome = next(recorded)
+        batch, start = step.batch, end + 1
+        end = start + len(batch.keys)
+        outcomes = annotation[start:end]
+        batches.append(
+            AppliedBatch(batch, outcomes, (step.coordinator if isinstance(step, Apply) else shard, step.number))
+        )
+        for kind, key, value, outcome in zip(batch.kinds, batch.keys, batch.values, outcomes, strict=True):
             revision += 1
             if outcome in (_WRITTEN, _DELETED):
                 keys.append(key)
                 values.append(None if outcome == _DELETED else written_value(kind, value))
                 revisions.append(revision)
-    return EntryChanges(keys, values, revisions, revision, len(entry.encoded))
+    changes = EntryChanges(keys, values, revisions, revision, len(entry.encoded))
+    changes.batches = batches
+    return changes
 
 
 def _expired(annotation: bytes, before: Revision) -> EntryChanges:
