@@ -47,7 +47,7 @@ def with_field(root, frame, name, value):
 
 def test_an_unknown_option_is_refused_instead_of_ignored():
     with pytest.raises(UnknownRequest):
-        decode_request(with_field(load("client").Request, encode_request(REQUEST), "head", b"\1\0\0\0\x08"))
+        decode_request(with_field(load("client").Request, encode_request(REQUEST), "head", b"\1\0\0\0\x20"))
 
 
 @pytest.mark.parametrize(("name", "value"), [("values", [b""]), ("revisions", b""), ("parts", b"\1" * 17)])

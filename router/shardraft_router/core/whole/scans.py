@@ -143,7 +143,7 @@ class WholeScan(_RepairedCursor):
                 yield from self._await_page(cursor, min(self._deadline_us, self._give_up_us))
                 page = self._take(cursor)
                 read += page
-                if self._is_at_end or len(read) >= rows_wanted:
+                if self._is_at_end or len(read) >= rows_wanted or not self._repair.marks.is_active:
                     break
                 read_bytes += self._size_of(page)
                 if read_bytes >= bytes_wanted:
