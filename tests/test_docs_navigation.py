@@ -64,6 +64,18 @@ def test_the_home_page_has_the_examples_and_the_picture_of_the_readme_but_no_con
     assert "Troubleshooting" in set(headings(INDEX)) - set(headings(home))
 
 
+def test_only_the_pages_of_the_protocol_are_left_out_of_the_search():
+    hidden = {name for name, text in SITE.items() if navigation.site_source(name, text).startswith("---\nnosearch")}
+    assert hidden == set(children("internals/protocol"))
+
+
+def test_the_api_shows_the_overloads_of_a_method_and_the_rules_of_the_blocking_client():
+    page = generate.api_references()["reference/python-api/router.md"]
+    signatures = page.split("## Router.get\n")[1].split("```")[1]
+    assert re.findall(r"-> (.+)", signatures) == ["bytes | None", "bytes | Default"]
+    assert "python/blocking.md#threads" in page
+
+
 def test_a_build_removes_the_page_of_a_renamed_section(tmp_path):
     for title in ("Before", "After"):
         (tmp_path / "index.md").write_text(f"{navigation.CONTENTS_MARKER}\n## {title}\n\n[Page](page.md)\n")

@@ -7,11 +7,12 @@ and Python discards the docstring below an attribute.
 from __future__ import annotations
 
 import ast
+import copy
 import importlib
 import inspect
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import cache
 from itertools import zip_longest
 from pathlib import Path
@@ -19,9 +20,15 @@ from typing import Any, Final
 
 import attrs
 
+import shardraft_router.blocking
 from docs.tools.api_pages import API_PAGES, ApiPage
 
 _SIGNATURE_COLUMNS: Final = 100
+_BLOCKING_NOTE: Final = (
+    "This page describes the async client. `shardraft_router.blocking` has the same names and methods, without "
+    "`await`. The rules below for event loops, threads and forks do not apply to it: it has "
+    "[its own](../../python/blocking.md#threads), and any thread may use its router.\n"
+)
 _Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
@@ -37,10 +44,17 @@ def api_index() -> Iterator[str]:
 def api_page(page: ApiPage) -> Iterator[str]:
     guide = f"../../{page.guide}"
     yield f"Part of the [Python API](../python-api.md), in `{page.package}`. See also the [guide]({guide}).\n"
-    for name, value in _exports(page.package, page.names).items():
+    exports = _exports(page.package, page.names)
+    if page.package == "shardraft_router" and any(map(_has_blocking_twin, exports)):
+        yield _BLOCKING_NOTE
+    for name, value in exports.items():
         if name != page.title:
             yield f"## {name}\n"
         yield from _describe(name, value, method_heading="##" if name == page.title else "###")
+
+
+def _has_blocking_twin(name: str) -> bool:
+    return getattr(shardraft_router, name) is not getattr(shardraft_router.blocking, name)
 
 
 def _check_every_export_has_a_page() -> None:
@@ -94,7 +108,38 @@ def _definition(value: Any) -> Any:
     return [node for node in _source(value.__module__) if getattr(node, "name", None) == value.__name__][-1]
 
 
-def _function(node: _Function, name: str = "") -> Iterator[str]:
+def _function(node: _Function, name: str = "", overloads: Sequence[_Function] = ()) -> Iterator[str]:
+    """Overloads are shown instead of the implementation, whose types are only wide enough to cover them all."""
+    signatures = "\n".join(_signature(each, name) for each in overloads or [node])
+    yield f"```python\n{signatures}\n```\n"
+    if docstring := ast.get_docstring(node):
+        yield markdown(docstring) + "\n"
+
+
+def _overloads(body: list[ast.stmt], implementation: _Function) -> list[_Function]:
+    """Return the overloads of a method, with the implementation's defaults in place of their ellipses."""
+    defaults = dict(_defaults(implementation.args))
+    overloads = [
+        copy.deepcopy(each)
+        for each in body
+        if isinstance(each, _Function) and each.name == implementation.name
+        if "overload" in map(ast.unparse, each.decorator_list)
+    ]
+    for each in overloads:
+        filled = [defaults[name] if value else None for name, value in _defaults(each.args)]
+        count = len(each.args.defaults)
+        each.args.defaults, each.args.kw_defaults = filled[:count], filled[count:]
+    return overloads
+
+
+def _defaults(arguments: ast.arguments) -> list[tuple[str, Any]]:
+    """Return the positional parameters that have a default and all keyword-only ones, each with its default."""
+    optional = arguments.args[len(arguments.args) - len(arguments.defaults) :]
+    names = [each.arg for each in (*optional, *arguments.kwonlyargs)]
+    return list(zip(names, [*arguments.defaults, *arguments.kw_defaults], strict=True))
+
+
+def _signature(node: _Function, name: str) -> str:
     parameters = re.sub(r"^(self|cls)\b(: [^,]+)?(, )?(/(, )?)?", "", ast.unparse(node.args)).replace("=", " = ")
     awaited = "async " if isinstance(node, ast.AsyncFunctionDef) else ""
     returns = f" -> {ast.unparse(node.returns)}" if node.returns and not name else ""
@@ -103,9 +148,7 @@ def _function(node: _Function, name: str = "") -> Iterator[str]:
         # Commas also occur inside annotations, but never before a name with a colon or a default.
         lines = "".join(f"    {each},\n" for each in re.split(r", (?=[*/]|\w+ ?[:=])", parameters))
         signature = f"{awaited}{name or node.name}(\n{lines}){returns}"
-    yield f"```python\n{signature}\n```\n"
-    if docstring := ast.get_docstring(node):
-        yield markdown(docstring) + "\n"
+    return signature
 
 
 def _class(cls: type, method_heading: str) -> Iterator[str]:
@@ -142,7 +185,7 @@ def _class(cls: type, method_heading: str) -> Iterator[str]:
         yield ""
     for name, method in methods.items():
         yield f"{method_heading} {cls.__name__}.{name}\n"
-        yield from _function(method)
+        yield from _function(method, overloads=_overloads(body, method))
 
 
 def _assignments(body: list[ast.stmt]) -> Iterator[tuple[str, str, str]]:

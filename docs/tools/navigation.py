@@ -45,6 +45,8 @@ def children(name: str, text: str) -> list[str]:
 
 def site_source(name: str, text: str) -> str:
     """Return a page as Sphinx should read it: without the contents, and with a hidden toctree of its children."""
+    if name.startswith("protocol/"):  # These pages have the same titles as those of the guide, which readers look for.
+        return f"---\nnosearch: true\n---\n\n{text}"
     if not (pages := children(name, text)):
         return text
     return "\n".join([text.partition(CONTENTS_MARKER)[0], "```{toctree}", ":hidden:", "", *pages, "```\n"])
