@@ -105,7 +105,7 @@ jobs:
           if-no-files-found: error
 
   portable:
-    name: sdist and client wheel
+    name: sdist, client wheel and manual
     if: github.event_name != 'pull_request'
     runs-on: ubuntu-24.04
     timeout-minutes: 15
@@ -116,7 +116,8 @@ jobs:
       - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
         with:
           python-version: "3.11"
-      - run: make sdist client-wheel
+      - run: make sdist client-wheel docs
+      - run: tar -czf dist/shardraft-manual.tar.gz -C build docs
       - uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:
           name: portable

@@ -12,6 +12,7 @@ from tests.rules import ROOT
 FILES = [
     "dist/shardraft-1.2.0+s1a2b3c4d.compiled-cp311-cp311-manylinux_2_28_x86_64.whl",
     "dist/shardraft-1.2.0+s1a2b3c4d.tar.gz",
+    "dist/shardraft-manual.tar.gz",
     "dist/shardraft_client-1.2.0+s1a2b3c4d-py3-none-any.whl",
 ]
 
@@ -32,7 +33,7 @@ def release(directory, tag="v1.2.0", files=FILES, heading="1.2.0"):
 def test_a_release_has_all_files_and_the_notes_of_its_version(tmp_path):
     command, *notes = release(tmp_path).stdout.splitlines()
     assert command.startswith("release create v1.2.0 ")
-    assert command.split()[-3:] == FILES
+    assert sorted(command.split()[-len(FILES) :]) == sorted(FILES)
     assert notes == ["### New", "- `this`"]
 
 
