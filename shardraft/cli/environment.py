@@ -1,4 +1,4 @@
-"""Options from environment variables, for service managers and containers.
+"""The command class of servers, whose options also come from environment variables and are listed in groups.
 
 An empty variable counts as unset, and an unknown one causes a warning. Only clients read SHARDRAFT_CERTIFICATES.
 """
@@ -19,6 +19,18 @@ _ALTERNATIVES: Final = {"--peer": "--join", "--join": "--peer", "--empty": "--pe
 
 The first flag's environment variable is ignored if the second flag is on the command line.
 """
+
+_OPTION_GROUPS: Final = {
+    "This process": "--id --listen --advertise --data-dir --processes --part --config",
+    "Founding": "--peer --shards --voters --partitioning --cluster --no-bootstrap",
+    "Joining": "--join --empty --rejoin-if-empty --parent --compress --require-permit",
+    "Placement": "--domain --leader-priority",
+    "TLS": "--certificates --tls --insecure",
+    "HTTP gateway": "--http --http-certificates --http-processes --http-drain --http-allow-host --http-tokens "
+    "--http-tokens-only --https-certificate --https-key",
+    "Tunnels": "--http-tunnel --http-tunnel-allow --via --via-headers-file",
+}
+"""The sections of ``--help`` for ``host`` and ``learner``. A last section has the remaining options."""
 
 
 class EnvironmentCommand(click.Command):
@@ -65,6 +77,17 @@ class EnvironmentCommand(click.Command):
         except click.BadParameter as error:
             error.param_hint = sources.get(error.param, error.param_hint)
             raise
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        records = {each.opts[0]: record for each in self.get_params(ctx) if (record := each.get_help_record(ctx))}
+        groups = {
+            title: [records.pop(flag) for flag in flags.split() if flag in records]
+            for title, flags in _OPTION_GROUPS.items()
+        }
+        for title, found in {**groups, "Other options": list(records.values())}.items():
+            if found:
+                with formatter.section(title):
+                    formatter.write_dl(found)
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Environment"):

@@ -138,7 +138,7 @@ def test_the_limit_on_sessions_is_raised_and_a_refused_write_stays_unapplied(sit
     site.add_learner(101)
     site.wait(lambda: site.status(101).readiness.ready)
     with ExitStack() as stack:
-        fill_sessions(site, stack, "raise sessions_max only as docs/integrations/short-programs.md describes")
+        fill_sessions(site, stack, "raise sessions_max only as docs/operate/change-cluster.md describes")
         site.erase(101)
         site.wait(lambda: site.run("compact").count("-> 0 B") == 3)
         site.configure(sessions_max=50)
