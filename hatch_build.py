@@ -1,4 +1,4 @@
-"""Adds the compiled modules to a wheel, or records why it is plain Python.
+"""Adds the manual and the compiled modules to a wheel, or records why it is plain Python.
 
 See docs/internals/compiled.md.
 """
@@ -46,6 +46,10 @@ class CompilingHook(BuildHookInterface):  # type: ignore[type-arg]  # Hatchling'
         info = Path(self._temporary.name, "build_info.py")
         info.write_text(build_info(self.metadata.version, why_plain and f"at installation, {why_plain}"))
         build_data["force_include"][str(info)] = BUILD_INFO
+        # Messages name pages of the manual, which ``shardraft help`` prints. The site's build generates "sections".
+        for page in Path(self.root).glob("docs/**/*.md"):
+            if page.parent.name != "sections":
+                build_data["force_include"][str(page)] = f"shardraft/{page.relative_to(self.root).as_posix()}"
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
         self._temporary.cleanup()

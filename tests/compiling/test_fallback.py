@@ -59,6 +59,16 @@ def test_a_failed_compilation_gives_a_plain_wheel_that_records_the_reason(projec
     assert "generating C for 1 modules" in done.stderr
 
 
+def test_a_wheel_has_the_pages_of_the_manual(project):
+    for name in ("index.md", "operate/backup.md", "sections/operate.md", "status-page.png"):
+        (project / "docs" / name).parent.mkdir(exist_ok=True)
+        (project / "docs" / name).touch()
+    assert build_wheel(SHARDRAFT_PLAIN="1").returncode == 0
+    with zipfile.ZipFile(*project.glob("dist/*.whl")) as wheel:
+        pages = {name for name in wheel.namelist() if "docs/" in name}
+    assert pages == {"shardraft/docs/index.md", "shardraft/docs/operate/backup.md"}
+
+
 def test_a_wheel_that_must_be_compiled_does_not_fall_back(project):
     done = build_wheel(SHARDRAFT_REQUIRE_COMPILED="1", CC="no-such-compiler")
     assert done.returncode == 1
