@@ -13,6 +13,7 @@ from shardraft.host.ports import Codec, Store
 from shardraft.host.reads.answerable import AnswerableReads
 from shardraft.host.replica import Replica
 from shardraft.host.serving.pending import PendingRequests
+from shardraft.kv.index_cache import IndexCache
 from shardraft.kv.time_slice import UNLIMITED, TimeSlice
 from shardraft.raft.backlog import BacklogBudget
 from shardraft.raft.log import MemoryMeter
@@ -95,6 +96,7 @@ class HostContext:
         self.pending = PendingRequests(config.limits, self.outbox)
         self.reads = AnswerableReads(config.limits.turn_read_bytes_max, self.pending, time_slice)
         self.flusher = Flusher(config.limits)
+        self.index_cache = IndexCache()
         self.meter = MemoryMeter()
         self.commits = Commits(config.limits.turns_in_flight_max)
         self.sync_times = SyncTimes()

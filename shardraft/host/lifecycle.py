@@ -82,10 +82,7 @@ class ReplicaMaker:
             contact_of=self._rounds.contact_of,
         )
         raft.backlog_budget = self._context.backlog_budget
-        machine = ShardStateMachine(
-            state, self._store, config.limits, self._context.time_slice, self._context.flusher.dead_rows
-        )
-        voter = Voter(self._context, raft, machine, now_us, slot_bytes)
+        voter = Voter(self._context, raft, self._machine_of(state), now_us, slot_bytes)
         voter.history.load(state.history)
         self.unmarked[voter.shard] = voter
         voter.noticed_splits = self.noticed_splits
@@ -96,15 +93,18 @@ class ReplicaMaker:
 
     def learner(self, stored: RecoveredShard) -> LearnerReplica:
         """Build a learner's replica, which is outside the Raft group and follows a parent."""
-        limits = self._config.limits
-        machine = ShardStateMachine(
-            stored.state, self._store, limits, self._context.time_slice, self._context.flusher.dead_rows
-        )
+        machine, limits = self._machine_of(stored.state), self._config.limits
         replica = LearnerReplica(self._log_of(stored), machine, self._codec, limits, self._pending)
         replica.history.load(stored.state.history)
         self.unmarked[replica.shard] = replica
         replica.noticed_splits = self.noticed_splits
         return replica
+
+    def _machine_of(self, state: MachineState) -> ShardStateMachine:
+        context = self._context
+        return ShardStateMachine(
+            state, self._store, self._config.limits, context.time_slice, context.flusher.dead_rows, context.index_cache
+        )
 
     def _log_of(self, stored: RecoveredShard) -> RaftLog:
         cache_bytes_max = self._config.raft.log_cache_bytes_max

@@ -12,8 +12,9 @@ from enum import Enum
 from functools import partial
 from itertools import compress, filterfalse, islice
 from operator import not_
-from typing import Final
+from typing import Any, Final
 
+from shardraft.kv.commands import Stored
 from shardraft.kv.records import Record
 from shardraft.kv.scan import IndexedKeys, RowIterator, keys_through, skip_scan, skip_scan_back, user_key_in
 from shardraft.octets.functions import put_records, seek_user_key
@@ -290,19 +291,21 @@ class BufferedKeys:
             if self.count == before:
                 return  # All of them have the same user key.
 
-    def merge(self, stored: IndexedKeys, keys: list[bytes], records: list[Record], with_records: bool) -> None:
+    def merge(self, stored: IndexedKeys, keys: list[bytes], records: list[Record | Stored], with_records: bool) -> None:
         """Append the live keys of the covered range to ``keys`` in order, and their records to ``records``."""
+        flushed: list[Any] = stored.decoded or stored.records
         if not self._stretches:
             keys += stored.keys
-            records += stored.records
+            records += flushed
             return
         last = self.last
         covered = self._covered if last is None else keys_through(self._covered, last, self._reverse)
-        rows: dict[bytes, Record | None] = {}
+        rows: dict[bytes, Record | Stored | None] = {}
         for index, key in enumerate(stored.keys):
             if last != stored.last and not covered.holds(key[SLOT_BYTES:]):
                 break
-            rows[key] = stored.records[index] if with_records else b""
+            rows[key] = flushed[index] if with_records else b""
+        flushed_keys = len(rows)
         for stretch in self._stretches:
             run, changes, span = stretch.run, stretch.layer.changes, stretch.span
             for index in range(stretch.low, stretch.high):
@@ -311,7 +314,8 @@ class BufferedKeys:
                     rows[key] = changes[key]
         live = [key for key, record in rows.items() if record is not None]
         self.deletions = len(rows) - len(live)
-        live.sort(key=user_key_in, reverse=self._reverse)
+        if len(rows) > flushed_keys:  # Otherwise the rows still have the order of the flushed keys.
+            live.sort(key=user_key_in, reverse=self._reverse)
         keys += live
         if with_records:
             records += [rows[key] or b"" for key in live]

@@ -7,6 +7,7 @@ partitioning, it reads the rows in their own order. All ways give the same keys.
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from typing import TYPE_CHECKING, Final
 
 import attrs
@@ -31,6 +32,9 @@ SEEK_BYTES: Final = 16 << 10
 """The cost of seeking to a slot in all runs and the write buffer, as an equivalent number of bytes copied."""
 _SKIP_GROWTH: Final = 4
 """The factor by which a walk reads more keys at once after deleted keys have left its page short."""
+_QUERY_BYTES: Final = 2 << 10
+_QUERY_SHARD_BYTES: Final = 128
+"""The most memory that a query takes in the index cache: a fixed part, and a part for each shard."""
 
 
 @attrs.frozen(slots=True)
@@ -132,10 +136,18 @@ class KeyWalk:
         self, machines: list[ShardStateMachine], spans: list[KeyRange], within: KeyRange, rows_max: int, bytes_max: int
     ) -> IndexedKeys | None:
         shards = [machine.shard for machine in machines]
-        reader, time_slice = machines[0].reader, machines[0].time_slice
-        return reader.read_index(
-            shards, spans, within, self._reverse, self._with_values, rows_max, bytes_max, time_slice
-        )
+        reader, time_slice, reverse = machines[0].reader, machines[0].time_slice, self._reverse
+        cache = machines[0].index_cache
+        if cache is None or not self._with_values:  # Keys alone need no lookups, so a cache would gain little.
+            return reader.read_index(shards, spans, within, reverse, self._with_values, rows_max, bytes_max, time_slice)
+        edges = [span.start for span in spans] + [span.end for span in spans]
+        query: Hashable = (tuple(shards), tuple(edges), within.start, within.end, reverse, rows_max, bytes_max)
+        if (cached := cache.find(query)) is not None:
+            return cached
+        read = reader.read_index(shards, spans, within, reverse, True, rows_max, bytes_max, time_slice)
+        if read is None or time_slice.is_over:  # A result that was cut short would shorten this page for good.
+            return read
+        return cache.offer(query, _QUERY_BYTES + _QUERY_SHARD_BYTES * len(shards), read)
 
     def _fill_page(
         self,
@@ -155,7 +167,7 @@ class KeyWalk:
             if sorts_left < 0:
                 return None
         keys: list[bytes] = []
-        records: list[Record] = []
+        records: list[Record | Stored] = []
         within, stored, wanted, spent_bytes = self._within, first, rows_max, 0
         while True:
             buffered = BufferedKeys(within, self._reverse, stored.last)
@@ -180,11 +192,14 @@ class KeyWalk:
         return KeyPage(keys, _decode(machines, spans, keys, records), rest, spent_bytes)
 
 
-def _rows_that_fit(keys: list[bytes], records: list[Record], rows_max: int, bytes_max: int) -> int:
+def _rows_that_fit(keys: list[bytes], records: list[Record | Stored], rows_max: int, bytes_max: int) -> int:
     """Return how many of the rows belong in a page. ``records`` is empty for keys alone."""
     count = 0
     while count < min(rows_max, len(keys)):
-        bytes_max -= len(keys[count]) + (len(records[count]) - HEADER_BYTES if records else 0)
+        bytes_max -= len(keys[count])
+        if records:
+            record = records[count]
+            bytes_max -= len(record) - HEADER_BYTES if isinstance(record, bytes) else len(record.value)
         if bytes_max < 0 and count:
             break
         count += 1
@@ -195,12 +210,12 @@ def _rows_that_fit(keys: list[bytes], records: list[Record], rows_max: int, byte
 
 
 def _decode(
-    machines: list[ShardStateMachine], spans: list[KeyRange], keys: list[bytes], records: list[Record]
+    machines: list[ShardStateMachine], spans: list[KeyRange], keys: list[bytes], records: list[Record | Stored]
 ) -> list[Stored]:
     found: list[Stored] = []
     for position, record in enumerate(records):
         key = keys[position]
-        stored = decode_record(key, record)
+        stored = decode_record(key, record) if isinstance(record, bytes) else record
         if len(stored.value) > REWRITTEN_VALUE_BYTES_MAX:
             for index, machine in enumerate(machines):
                 if machine.renewals.size_bytes and spans[index].holds(key):
