@@ -46,7 +46,26 @@ class Replica:
     """The keys under a prefix, kept in memory: ``async with router.open_replica("{flags}/") as flags``.
 
     Reads give the same guarantees as the router's. Those that cannot be answered from memory are sent to the cluster.
-    A read from memory is not a checkpoint: it does not normally let other tasks run.
+    A read from memory is not a checkpoint: it does not normally let other tasks run. The data in memory never returns
+    to an older state. The replica answers from memory:
+
+    - with ``Stale()``, always, except just after a fork;
+    - with ``Bounded(seconds)``, if its ``age_seconds`` is at most ``seconds``;
+    - with ``router.causal()`` or ``AtLeast(token)``, once it has received the writes that the token stands for. The
+      former also accounts for earlier reads from the router's in-memory replicas;
+    - with ``Linearizable()`` or ``Bounded(0)``, never.
+
+    In a healthy cluster, the age stays below ``age_seconds_max``, which must be at least 0.1. For that, an idle replica
+    receives three to six small messages per ``age_seconds_max``, and at least one per second, from the nearest learners
+    or voters. It sends a request for each message only if those hosts are distant, or for ten seconds after a causal
+    read could not be answered from memory. Each further shard that it follows also causes messages between the hosts.
+
+    An empty prefix means all keys. If they outgrow ``bytes_max``, the replica logs an error and frees its memory. While
+    it reloads its keys, it can briefly need twice ``bytes_max``. It closes when its router is closed, or when it is
+    garbage-collected.
+
+    After a fork, the child's blocking replica reads from the cluster until it has loaded its own copy. If no host
+    answers within a second, a ``Stale()`` replica serves the data that it inherited, as it would that of a cache file.
     """
 
     _driver: Driver
@@ -89,7 +108,24 @@ class Replica:
         return f"<Replica of {self._prefix!r}>"
 
     async def open(self) -> Self:
-        """Load the keys and return this replica. ``async with`` calls this, and ``aclose`` at its end."""
+        """Load the keys and return this replica. ``async with`` calls this, and ``aclose`` at its end.
+
+        It raises ``DeadlineExceeded`` after ``timeout_seconds``. In an outage, a ``Stale()`` replica waits for a quorum
+        for half a second, and then loads from any host or learner. A replica with ``Bounded(300)`` waits for the
+        leaders for two seconds, or half of a shorter ``timeout_seconds``. It then loads from a host that can prove that
+        its data is at most 300 s old. A host renews its proof only while it serves reads or watches, so one that was
+        unused before the outage may be unable to prove that bound.
+
+        With the data of ``cache_file``, the replica answers only ``Stale()`` reads, its ``age_seconds`` is None, and
+        its reads do not advance a causal token. It discards that data if the hosts belong to another cluster. It saves
+        the file when it opens and closes, when the process exits, and at most once per second after changes. The file
+        is replaced atomically and has mode 0600. Several processes of the same user can share it. The replica warns:
+
+        - and continues, if the file cannot be saved;
+        - and ignores the file, if it is damaged, belongs to another user, is writable by others, exceeds ``bytes_max``,
+          or is for another prefix or other endpoints;
+        - and runs without a cache file, if the file is neither empty nor a cache. Such a file is never changed.
+        """
         if self._local is not None and not self._local.is_closed:
             raise RuntimeError(f"{self._local.label} is already open")
         cached = await self._read_cache_file(self._router._driver)
@@ -259,7 +295,10 @@ class Replica:
         default: object = None,
         timeout_seconds: Duration | None = None,
     ) -> object:
-        """The value of ``key``, or ``default`` if it is absent. ``policy`` defaults to that of the replica."""
+        """The value of ``key``, or ``default`` if it is absent. ``policy`` defaults to that of the replica.
+
+        The second argument is the policy, unlike in a dictionary. The call is fastest without a policy.
+        """
         if policy is not None or (value := direct_value(self._local, key)) is False:
             try:
                 value = (await self.read(key, policy, timeout_seconds=timeout_seconds)).value
@@ -271,7 +310,10 @@ class Replica:
     async def read(
         self, key: Key, policy: ReadPolicy | None = None, *, timeout_seconds: Duration | None = None
     ) -> Reading:
-        """The value of ``key`` with its revision and age. ``served_by`` is "local" if it came from memory."""
+        """The value of ``key`` with its revision and age. ``served_by`` is "local" if it came from memory.
+
+        Such a reading has no TTL. To get the remaining TTL, use ``Router.read``.
+        """
         key = encode_key(key)
         if policy is None and (reading := direct_reading(self._local, key, None)) is not None:
             return reading
