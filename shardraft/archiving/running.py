@@ -16,6 +16,7 @@ from shardraft.errors import Compacted, InvalidArgument
 from shardraft.platform.clock import now_us
 from shardraft.storage.backup_file import Backup, BackupFile
 from shardraft_router.blocking import Router
+from shardraft_router.endpoints import shown_endpoints
 
 
 class ArchiveRun:
@@ -65,7 +66,8 @@ def open_archiver(
         if options.adopted is not None and not directory.is_new and not _has_base(path, options.adopted):
             raise InvalidArgument(f"{path} has an archive already, and --base begins a new one: use another directory")
         machinery = Machinery(DateClock(dates.wall_us, now_us), back_up, worker.submit, log, report_status)
-        run = ArchiveRun(Archiver(directory, endpoints, options, machinery), open_router)
+        seeds = [shown_endpoints(each) for each in endpoints]  # A router knows a URL only by its masked name.
+        run = ArchiveRun(Archiver(directory, seeds, options, machinery), open_router)
         try:
             yield run
         finally:

@@ -176,6 +176,15 @@ def test_a_mounted_gateway_serves_the_tunnel(cluster):
             assert router.get("mounted") == LARGE
 
 
+def test_the_archiver_takes_a_url_with_a_masked_path(cluster, tmp_path):
+    app = FastAPI()
+    app.mount("/s3cr3t-s3cr3t", Gateway(cluster.endpoints, tunnel=True, takes_plain=True))
+    with served_by_uvicorn(app) as call:
+        arguments = ["archive", str(tmp_path / "archive"), "--once", "--endpoint", url_of(call) + "/s3cr3t-s3cr3t"]
+        result = CliRunner().invoke(group, arguments, standalone_mode=False)
+    assert "has the changes up to" in result.output, result.exception
+
+
 @pytest.mark.slow
 def test_with_tls_the_host_checks_the_caller_and_no_allow_list_is_needed():
     with (
