@@ -81,6 +81,19 @@ def test_keys_expire_beside_a_waiting_renewal_only_if_they_were_due_before_it_ar
     assert [key for key in keys if cluster.value(key) is None] == keys[:1]
 
 
+@pytest.mark.replaces_code
+@pytest.mark.parametrize("shard", [1, 2])
+def test_no_expiry_overtakes_a_timely_renewal_across_shards(shard):
+    cluster = ColdCluster(ttl_ms=2000)
+    keys = [cluster.rows[3 - shard][0], *cluster.rows[shard]]
+    with nothing_is_read(cluster.leader_of(shard).host.voters[shard]):
+        renewed = cluster.transact(*[(KEEP, key, with_ttl(60_000), ANY_REVISION) for key in keys], settle=False)
+        pass_time(cluster, 3)
+    cluster.run(1)
+    assert set(renewed().result.outcomes) == {Outcome.KEPT}
+    assert None not in map(cluster.value, keys)
+
+
 def test_renewals_enter_the_log_at_once_while_expiry_entries_have_no_cutoff():
     cluster = DeletingCluster()
     batch = batch_of(0, [(KEEP, key, with_ttl(9), ANY_REVISION) for key in cluster.rows[1]], cross_shard=False)
@@ -104,6 +117,23 @@ def test_each_shard_serves_other_calls_while_it_reads_its_part_of_a_transaction(
     cluster.run(0.5)
     assert deleted().result.outcomes == bytes([Outcome.DELETED]) * 3 * KEYS
     cluster.finish()
+
+
+@pytest.mark.replaces_code
+def test_a_small_part_overtakes_a_large_batch_because_other_shards_hold_keys_for_it():
+    cluster = ColdCluster()
+    voter = cluster.leader_of(2).host.voters[2]
+    with nothing_is_read(voter):
+        earlier = cluster.write(*deletes(cluster.rows[2][32:]), settle=False)
+        later = cluster.transact(*deletes([cluster.rows[1][0], *cluster.rows[2][:32]]), settle=False)
+        pass_time(cluster, 0.1)
+        batch, part = sorted(voter.cold_writes.waiting.values(), key=lambda write: not write.attempts)
+        assert cluster.machine(1).transactions.holds
+    while not part.is_warm:
+        cluster.turn(cluster.leader_of(2))
+    assert 0 < len(batch.unread) < KEYS - 32
+    cluster.run(0.5)
+    assert set(earlier().result.outcomes + later().result.outcomes) == {Outcome.DELETED}
 
 
 def test_a_retry_that_also_waits_is_applied_once():
@@ -133,6 +163,18 @@ def test_a_waiting_batch_is_certainly_not_applied_after_a_change_of_leader():
     cluster.step(1)
     assert (type(cluster.deleted().error), cluster.deleted().error.applied) == (NotLeader, "no")
     assert not cluster.voter.cold_writes.waiting
+
+
+@pytest.mark.replaces_code
+def test_a_former_leader_refuses_a_waiting_batch_without_reading_its_other_keys():
+    cluster = DeletingCluster()
+    successor = cluster.leader_of(3).host.voters[1]
+    with nothing_is_read(cluster.voter):
+        cluster.voter.raft.transfer(successor.raft.replica, cluster.now_us, keep=True)
+        pass_time(cluster, 0.5)
+    assert successor.raft.leading
+    assert not cluster.voter.cold_writes.waiting
+    assert (type(cluster.deleted().error), cluster.deleted().error.applied) == (NotLeader, "no")
 
 
 def test_a_waiting_batch_does_not_reopen_a_session_that_has_ended():
