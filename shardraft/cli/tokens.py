@@ -42,7 +42,9 @@ _file_option = single_option(
 def tokens_command() -> None:
     """Create and revoke access tokens for HTTP.
 
-    These commands change only the file. Copy it to every gateway; each reloads it within a second.
+    These commands change only the file. Copy it to every gateway; each reloads it within a second. A gateway with a
+    token file admits no anonymous caller, even with --tls allow or without TLS, and accepts no secret in a query. Its
+    /v1/health names expiring tokens only to callers who may read all keys.
 
     \b
     shardraft tokens create shop --file tokens.json --grant write:shop/
