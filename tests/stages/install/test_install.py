@@ -70,33 +70,34 @@ class NewUser:
 
     def install(self, source: str) -> None:
         if source == "checkout":
-            self.run(next(text for _, text in FENCED.findall(README) if text.startswith("pip ")), cwd=self.checkout)
+            # As the README's comment says, the command compiles without its variable.
+            self.run(FENCED.findall(README)[0][1].splitlines()[0].removeprefix("SHARDRAFT_PLAIN=1 "), cwd=self.checkout)
         else:
             self.run(f"pip install --upgrade git+{self.checkout.as_uri()}")
 
     def follow_the_readme(self, build: str, cwd: Path) -> str:
         """Run the README's code blocks on free ports, except commands that never exit. Returns the log of host 1."""
         port = reserve_ports(10).start
-        blocks = FENCED.findall(README.replace("7480", str(port + 9)))
-        (start,) = [text for _, text in blocks if text.startswith("shardraft dev")]
+        (_, first_commands), *blocks = FENCED.findall(README.replace("7480", str(port + 9)))
+        _, start = first_commands.splitlines()
         home = self.environment["XDG_DATA_HOME"] = tempfile.mkdtemp(dir=self.folder)
         output = self.folder / "dev.log"
         with output.open("w") as log:
-            command = [*shlex.split(start), f"--port={port}", f"--http=127.0.0.1:{port + 9}"]
+            command = [*shlex.split(start, comments=True), f"--port={port}", f"--http=127.0.0.1:{port + 9}"]
             dev = subprocess.Popen(command, cwd=cwd, env=self.environment, stdout=log, stderr=log)
         try:
             eventually(lambda: "ready after" in output.read_text() or dev.poll() is not None, within_seconds=120)
             answers = [
                 self.run(re.sub(r"(?m)^.*# .*until Ctrl-C$", "", text), language, cwd)
                 for language, text in blocks
-                if language in ("sh", "python") and not text.startswith(("make ", "pip ", start))
+                if language in ("sh", "python")
             ]
             hosts = json.loads(self.run("shardraft status --json"))["hosts"]
         finally:
             dev.terminate()
             assert dev.wait(60) == 0, output.read_text()
-        assert "hello, world" in answers[1]
-        assert "blue" in answers[-1]
+        assert answers[0] == "b'hello'\n"
+        assert "blue" in answers[1]
         assert output.read_text().endswith("stopping the cluster\nstopped\n")
         assert {(host["version"], host["build"]) for host in hosts} == {(source_version(self.checkout), build)}
         return Path(home, "shardraft/dev/logs/host-1.log").read_text()
