@@ -181,6 +181,8 @@ def _keys_of(request: requests.ClientRequest, slot_bytes: int, prefixes: Prefixe
     if isinstance(request, requests.ScanRequest):
         return [] if request.within == requests.NO_KEYS else [_scanned(request, slot_bytes)]
     if isinstance(request, requests.OrderedScanRequest):
+        if request.only and request.round > 1:  # The host then ignores the range, which may span several grants.
+            return [key[slot_bytes:] for key in request.only]
         return [KeyRange(request.start, request.end)]
     if isinstance(request, requests.LockRequest):
         return [prefix_range(request.prefix[slot_bytes:])]

@@ -124,8 +124,10 @@ class Requests:
         return request, self.model.may_range("read", *bounds)
 
     def ordered_scan(self):
-        bounds = self.range()
-        return r.OrderedScanRequest(1, 1, 1, [], *bounds, 1), self.model.may_range("read", *bounds)
+        """Any round of a whole read. Only the later ones use ``only``, in place of the range."""
+        bounds, (only, names), number = self.range(), self.keys(0), self.chance.randint(1, 3)
+        is_allowed = self.model.may("read", *names) if only and number > 1 else self.model.may_range("read", *bounds)
+        return r.OrderedScanRequest(1, 1, 1, [], *bounds, 1, round=number, only=only), is_allowed
 
     def poll(self):
         start, end = self.range()

@@ -1,7 +1,7 @@
 """Certificates with several grants: their encoding, and an edge service with real TLS processes."""
 
 import json
-import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -11,11 +11,12 @@ from shardraft.admin.procedure import request_one
 from shardraft.cli.main import run
 from shardraft.errors import InvalidArgument, PermissionDenied
 from shardraft.gateway import Gateway
+from shardraft.requests.write_sets import decode_part_changes
 from shardraft.tls.authority import Authority
 from shardraft.tls.credentials import Credentials
 from shardraft.tls.grants import GRANTS_MAX, Grant
 from shardraft.tls.roles import Principal
-from shardraft_router.blocking import Stale, command, open_router
+from shardraft_router.blocking import Put, Stale, command, open_router
 from tests.admin.running import run_procedure
 from tests.eventually import eventually
 from tests.gateway.access import trusting
@@ -132,6 +133,48 @@ def test_an_edge_follows_its_configuration_and_registers_itself(cluster, admin, 
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("number", [2, 3])
+def test_the_repair_of_a_read_reveals_only_the_changes_of_granted_keys(cluster, admin, edge, number):
+    def ask(router, request, reply):
+        return run_procedure(router, request_one(cluster.endpoint_of(1), request, reply))
+
+    def changed_keys(start, end, *keys):
+        only = sorted(map(shard_map.routing_key, keys))
+        request = r.OrderedScanRequest(1, shard_map.epoch, 60_000, parts, start, end, 1, round=number, only=only)
+        results = ask(edge, request, r.OrderedScanReply).parts
+        return {change.key for each in results for change in decode_part_changes(each.changes).changes}
+
+    shard_map = ask(admin, r.MapRequest(1), r.MapReply).shard_map
+    parts = [
+        r.ScanPart(each.shard, each.key_range.start, each.key_range.end, r.Consistency.LINEARIZABLE, after=0)
+        for each in shard_map.shards
+    ]
+    config, secret, service = b"config/size", b"secrets/key", b"services/edge/size"
+    admin.batch([Put(key, b"1") for key in (config, secret, service)])
+    assert changed_keys(config, service + b"\0", config, service) == {config, service}
+    assert changed_keys(config, config + b"\0") == {config}
+    for arguments in ((config, service), (config, config + b"\0", secret)):
+        with pytest.raises(PermissionDenied):
+            changed_keys(*arguments)
+
+
+@pytest.mark.slow
+def test_a_read_of_several_grants_shows_no_part_of_a_transaction(admin, edge):
+    keys = [b"config/pair", b"services/edge/pair"]
+
+    def write():
+        for number in range(50):
+            admin.batch([Put(key, b"%d" % number) for key in keys])
+
+    with ThreadPoolExecutor() as pool:
+        writing = pool.submit(write)
+        while not writing.done():
+            found = edge.get_many(keys)
+            assert found.get(keys[0]) == found.get(keys[1])
+        writing.result()
+
+
+@pytest.mark.slow
 def test_a_host_reserves_only_what_the_client_may_write(cluster, admin, edge):
     shard_map = run_procedure(admin, request_one(cluster.endpoint_of(1), r.MapRequest(1), r.MapReply)).shard_map
 
@@ -156,11 +199,9 @@ def test_conflicting_transactions_of_several_edges_all_commit(cluster, admin, ce
             for _ in range(5):
                 router.transact(increment)
 
-    threads = [threading.Thread(target=work) for _ in range(4)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+    with ThreadPoolExecutor(4) as pool:
+        for working in [pool.submit(work) for _ in range(4)]:
+            working.result()
     assert admin.get("services/edge/total") == b"20"
 
 
