@@ -55,7 +55,7 @@ class WholeRead:
         assert shard_map is not None
         only = sorted([shard_map.routing_key(key) for key in keys])
         changes = yield from self._repair.catch_up(
-            KeyRange(), KeyRange(min(keys), max(keys) + b"\0"), only, deadline_us
+            KeyRange(), KeyRange(), only, deadline_us
         )
         changes += yield from self._repair.complete(deadline_us)
         offsets = {key: offset for offset, key in enumerate(keys)}
