@@ -108,6 +108,7 @@ NOT_COMPILED: Final = {
     "shardraft_router/core/cohorts.py": "it only re-exports classes for old pickles",
     "shardraft_router/core/lock_queries.py": "it only re-exports a class for old pickles",
     "shardraft_router/core/positions.py": "it only re-exports a class for old pickles",
+    "shardraft_router/core/whole/errors.py": "mypyc makes no subclass of ConnectionError",
     "shardraft_router/core/machines/": "it inspects and runs the program's own classes",
 }
 """Modules within ``COMPILED_PATHS`` that are not compiled, each with the reason.

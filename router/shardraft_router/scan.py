@@ -28,7 +28,7 @@ from shardraft_router.core.scans.cursors import (
 from shardraft_router.core.scans.ordered_pages import ScanOptions
 from shardraft_router.core.scans.plans import plan_count
 from shardraft_router.core.tasks import Steps
-from shardraft_router.core.whole.repair import HistoryLost as HistoryLost
+from shardraft_router.core.whole.errors import HistoryLost as HistoryLost
 from shardraft_router.core.whole.scans import FollowedScan, WholeCount
 from shardraft_router.readings import age_since
 from shardraft_router.wrong_client import async_only

@@ -24,7 +24,7 @@ def read(request):
     """Reads the keys in either way, and returns their values."""
 
     def get_many(script, keys, *rounds):
-        found = script.get_many(keys, *rounds)
+        found = script.get_many([*keys, script.key(3, "z")], *rounds)
         return [found.get(key) for key in keys]
 
     def scan(script, keys, *rounds):
@@ -152,7 +152,7 @@ def test_round_3_sees_a_transaction_that_still_holds_a_key_that_it_read(read, by
     assert holds()
 
 
-def test_a_hot_key_is_sent_once_in_each_round(script):
+def test_a_hot_key_is_sent_once(script):
     a, b = script.key(1, "a"), script.key(2, "b")
 
     def write():
@@ -160,7 +160,7 @@ def test_a_hot_key_is_sent_once_in_each_round(script):
         script.write(put(a, b"last"), put(b, b"last"))
 
     assert script.get_many([a, b], (2, write)) == {a: b"last", b: b"last"}
-    assert sorted(change.key for change in script.changes) == [a, b]
+    assert [change.key for change in script.changes] == [a]
 
 
 def test_a_reply_names_no_other_key_even_in_the_bounds_of_a_range(script):
@@ -310,19 +310,8 @@ def test_round_3_completes_a_batch_that_a_split_has_divided(read):
         script.write(put(a, b"0"), put(moved, b"1"))
         script.write(put(a, b"1"), put(b, b"1"))
 
-    calls = script.drive
-
-    def split_before_round_3(steps, rounds):
-        def with_split():
-            for call in steps:
-                if script.rounds == [3] and len(script.cluster.world.shard_map.shards) == 3:
-                    script.cluster.split(1, slot.to_bytes(2, "big"))
-                yield call
-
-        calls(with_split(), rounds)
-
-    script.drive = split_before_round_3
-    assert read(script, [a, moved, b], tearing(script), (2, in_round_2)) == [b"1", b"1", b"1"]
+    in_round_3 = 1, lambda: script.cluster.split(1, slot.to_bytes(2, "big"))
+    assert read(script, [a, moved, b], tearing(script), (2, in_round_2), in_round_3) == [b"1", b"1", b"1"]
     assert (script.rounds, len(script.core.shard_map.shards)) == ([3], 4)
 
 

@@ -4,4 +4,5 @@
 - ``repair``: rounds 2 and 3.
 - ``reads``: ``get_many``.
 - ``scans``: scans, counts, and the scan of an export.
+- ``errors``: the errors of a read that could not be repaired.
 """

@@ -10,7 +10,8 @@ from shardraft.requests.write_sets import DELETED, RENEWED
 from shardraft.shards.keyspace import KeyRange
 from shardraft_router.core.calls import detached
 from shardraft_router.core.tasks import Steps
-from shardraft_router.core.whole.repair import HistoryLost, Repair, WholeReader, explained
+from shardraft_router.core.whole.errors import HistoryLost, explained
+from shardraft_router.core.whole.repair import Repair, WholeReader
 
 
 class WholeRead:

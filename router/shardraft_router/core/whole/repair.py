@@ -6,7 +6,6 @@ from bisect import bisect_left
 from collections.abc import Generator, Sequence
 from typing import Protocol
 
-from shardraft.errors import DeadlineExceeded, ShardraftError, Unavailable
 from shardraft.requests import Consistency
 from shardraft.requests.scans import CATCH_UP, COMPLETE
 from shardraft.requests.write_sets import READ, READ_RANGE, Change
@@ -17,6 +16,7 @@ from shardraft_router.core.calls import Call, ReadGroup, detached
 from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.scans.cursors import PageReader, submit_parts
 from shardraft_router.core.scans.ordered_pages import OrderedPage, OrderedPart, ScanOptions
+from shardraft_router.core.whole.errors import HistoryLost
 from shardraft_router.core.whole.marks import Position, ReadMarks, SeenRevisions
 
 
@@ -28,20 +28,6 @@ class WholeReader(PageReader, Protocol):
     def read_many(
         self, keys: Sequence[bytes], consistency: Freshness, deadline_us: int, marks: ReadMarks | None = None
     ) -> ReadGroup: ...
-
-
-class HistoryLost(Unavailable):
-    """A host no longer has the changes that would complete the transactions in a read, which must start again."""
-
-
-def explained(error: ShardraftError) -> ShardraftError:
-    """Return the error for a read that has failed after its first round."""
-    if not isinstance(error, DeadlineExceeded):
-        return error
-    text = f"{error}. The keys changed during the read, which had to catch up: allow more time, or read fewer keys"
-    longer = type(error)(text, shard=error.shard)
-    longer.__cause__ = error.__cause__
-    return longer
 
 
 class Round:

@@ -18,7 +18,8 @@ from shardraft_router.core.calls import Call
 from shardraft_router.core.scans.cursors import Count, PagedScan, ScanCursor, after_key, span_of
 from shardraft_router.core.scans.ordered_pages import ScanOptions
 from shardraft_router.core.scans.plans import is_in_routing_order, plan_scan
-from shardraft_router.core.whole.repair import HistoryLost, Repair, WholeReader, explained
+from shardraft_router.core.whole.errors import HistoryLost, explained
+from shardraft_router.core.whole.repair import Repair, WholeReader
 
 CATCH_UP_INTERVAL_US: Final = 250_000
 """How long a ``FollowedScan`` reads rows before it catches up again."""
