@@ -38,6 +38,8 @@ def locks_command(prefix: str, limit: int, as_json: bool, **target: Any) -> int:
     then begins at once, but the former holder notices only at its next renewal.
 
     With range partitioning, this reads all keys that begin with PREFIX.
+
+    The client may also be unknown if a host has more than 32,768 claims.
     """
     from shardraft_router.held_locks import held_locks
 

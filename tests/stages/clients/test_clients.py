@@ -131,7 +131,7 @@ def test_chromium(gateway):
 @contextmanager
 def follower(runtime, port, directory):
     """Run the manual's code with a short watchdog. Yields a function that returns all that it has printed."""
-    script = javascript_of("http/http-configuration.md", port).replace("60_000", "5_000")
+    script = javascript_of("Following configuration", port).replace("60_000", "5_000")
     script += 'setInterval(() => console.log(`color ${config.get("{config}/color")}`), 100);'
     if runtime == "chromium":
         path, lines = os.environ.get("CHROMIUM") or program("chromium", "Debian's package chromium"), []

@@ -144,9 +144,10 @@ def test_the_node_example_keeps_its_copy_and_its_lock_while_gateways_are_killed(
         await_text(logs[1], "took the lock")
 
 
-def javascript_of(page: str, port: int) -> str:
-    """Return the indented blocks of a page of the manual, apart from its commands."""
-    blocks = re.findall(r"\n\n((?:    .*\n|\n(?=    ))+)", (ROOT / "docs" / page).read_text())
+def javascript_of(heading: str, port: int) -> str:
+    """Return the indented blocks of a section of the HTTP recipes, apart from its commands."""
+    section = (ROOT / "docs/http/http-retries.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    blocks = re.findall(r"\n\n((?:    .*\n|\n(?=    ))+)", section)
     code = "".join(textwrap.dedent(block) for block in blocks if "curl " not in block)
     return code.replace(":7480", f":{port}")
 
@@ -157,7 +158,7 @@ def test_the_event_source_of_the_manual_survives_a_restart_and_a_compaction(tmp_
     with testing.cluster(hosts=1, shards=1) as own, ExitStack() as stack:
         router, gateway = stack.enter_context(open_router(own.endpoints, timeout_seconds=60)), KilledGateway(own, stack)
         router.put_many({"{config}/a": b"1", "{config}/b": b"2"})
-        script = javascript_of("http/http-configuration.md", gateway.port) + report
+        script = javascript_of("Following configuration", gateway.port) + report
         stack.enter_context(logging_to(log, RECENT_NODE, "--experimental-eventsource", "--eval", script))
         await_text(log, '[["{config}/a","1"],["{config}/b","2"]]')
         gateway.kill()
@@ -194,9 +195,7 @@ globalThis.fetch = async (url, { signal, ...options }) => {
 
 def retry_recipes(call: Caller) -> str:
     """Return the manual's recipes on an unreliable network, with shorter pauses."""
-    return UNRELIABLE_NETWORK + javascript_of("http/http-retries.md", call.port).replace(
-        "1000 * seconds", "10 * seconds"
-    )
+    return UNRELIABLE_NETWORK + javascript_of("Retrying", call.port).replace("1000 * seconds", "10 * seconds")
 
 
 def test_the_marker_key_of_the_manual_applies_each_write_once(call: Caller) -> None:
