@@ -153,7 +153,7 @@ class Caller:
                 return
             result = await self.enter(stack, await resolved(invoke(target)))
             if method == "scan":
-                _ = list(result) if self.is_blocking else [each async for each in result]
+                _ = [each async for each in result] if hasattr(result, "__anext__") else list(result)
 
     async def enter(self, stack, target):
         if target is self.router or not hasattr(target, "__aenter__"):
