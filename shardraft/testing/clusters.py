@@ -60,6 +60,8 @@ def cluster(
     ``learners`` is the number of learners, or the number in each tier. ``config`` has the tables of a configuration
     file, such as ``{"limits": {"value_bytes_max": 2 << 20}}``. With ``tls``, routers need the cluster's
     ``certificates``. Raises ``InvalidArgument`` for invalid arguments.
+
+    The ids of hosts begin at 1, and those of the learners of tier 2 at 201.
     """
     for name, given, is_valid, expected in (
         ("hosts", hosts, isinstance(hosts, int), "an int"),

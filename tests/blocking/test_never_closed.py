@@ -1,6 +1,6 @@
 """Routers that a program never closes release their sessions, sockets and threads.
 
-See docs/integrations/short-programs.md.
+See docs/python/blocking.md.
 """
 
 import asyncio
@@ -45,7 +45,8 @@ def descriptors():
 
 
 def recipe(number):
-    return (ROOT / "docs/integrations/short-programs.md").read_text().split("```python\n")[number].split("```")[0]
+    section = (ROOT / "docs/python/blocking.md").read_text().split("## Short-lived programs")[1]
+    return section.split("```python\n")[number].split("```")[0]
 
 
 @pytest.fixture
