@@ -55,12 +55,10 @@ class WholeRead:
         shard_map, keys = self._core.shard_map, self.group.keys
         assert shard_map is not None
         only = sorted([shard_map.routing_key(key) for key in keys])
-        changes = yield from self._repair.catch_up(
-            KeyRange(), KeyRange(), only, deadline_us
-        )
-        changes += yield from self._repair.complete(deadline_us)
+        changes = yield from self._repair.catch_up(KeyRange(), KeyRange(), only, deadline_us)
+        completing = yield from self._repair.complete(deadline_us)
         offsets = {key: offset for offset, key in enumerate(keys)}
-        for change in changes:
+        for change in changes + completing:
             if change.kind == DELETED:
                 self.group.replace(offsets[change.key], None, 0)
             elif change.kind != RENEWED:

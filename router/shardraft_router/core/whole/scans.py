@@ -155,9 +155,11 @@ class WholeScan(_RepairedCursor):
                 break
             self._give_up_us = min(self._deadline_us, self._give_up_us)
             span, keys = self._covered()
-            rows = self._changed(read, (yield from self._repair.catch_up(span, keys, (), self._give_up_us)))
+            changes = yield from self._repair.catch_up(span, keys, (), self._give_up_us)
+            rows = self._changed(read, changes)
             if self._suffices(rows, rows_max, bytes_max):
-                rows = self._changed(rows, (yield from self._repair.complete(self._give_up_us)))
+                changes = yield from self._repair.complete(self._give_up_us)
+                rows = self._changed(rows, changes)
                 if self._suffices(rows, rows_max, bytes_max):
                     break
             self.rounds.append(1)
@@ -252,7 +254,10 @@ class WholeCount(_RepairedCursor):
             yield None
             yield from self._await_page(count, self._deadline_us)
         self.total = count.total
-        if count.total <= 2 * rows_max and self._repair.marks.may_be_torn and (yield from self._has_changed()):
+        has_changed = False
+        if count.total <= 2 * rows_max and self._repair.marks.may_be_torn:
+            has_changed = yield from self._has_changed()
+        if has_changed:
             options = ScanOptions(Consistency.LINEARIZABLE, rows_max + 1, keys_only=True, continues=True)
             # A page counts only the bytes of values, so the length of the keys does not matter.
             scan = self._cursor = WholeScan(self._reader, self._shard_map, self._wanted, options, page_bytes=1)
