@@ -9,7 +9,7 @@ Run each copy in its own terminal::
     curl -X POST 127.0.0.1:8001/seats/1/ann     # book at one copy
     curl 127.0.0.1:8002/seats                   # read at another
 
-docs/integrations/embedded-cluster.md goes on to replace a lost copy, correct a command and restore a backup.
+docs/integrations/embedding.md goes on to replace a lost copy, correct a command and restore a backup.
 """
 
 from __future__ import annotations

@@ -58,6 +58,11 @@ def open_host(
 
     Starting waits until the host serves, but not for a majority. It raises ``InvalidArgument`` for options that are
     invalid or differ from the directory's, and ``HostFailed`` with the host's reason if it cannot start.
+
+    The environment variables of ``shardraft host`` are ignored. All processes must pass the same arguments, except
+    for ``config``, so keep ``certificates`` outside the directory of your application's release. A new cluster is
+    founded once all hosts in ``peers`` run at the same time; until then, each call names the missing host. If the
+    process closes all its file descriptors, call ``check`` once afterwards.
     """
     if [bool(peers), bool(join), bool(parents)].count(True) != 1:
         raise InvalidArgument("open_host needs exactly one of peers (founding voter), join (voter), parents (learner)")

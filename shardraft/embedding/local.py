@@ -45,6 +45,27 @@ def open_local(
 
     Starting raises ``InvalidArgument`` for options that are invalid or differ from the directory's, and ``HostFailed``
     with the host's reason if it cannot start.
+
+    Changing the machine's clock does not affect TTLs. Only after a reboot does the store use that clock, to tell how
+    much time has passed. In a restored store, each key has the TTL that it had left at the time of the backup.
+
+    Each release of your application may have its own ``config``. A running host keeps the configuration with which
+    it started, and a process whose file has other contents logs a warning. To apply new contents, close the
+    store in every process. You can delete the former release's files at any time. If the host restarts later, it
+    uses the ``config`` of a process that has the store open. If that process has no valid ``config``, the host keeps
+    its former configuration.
+
+    If the process closes all its file descriptors, a blocking store opens the directory again at its next call, and
+    does not keep the host running until then. No other thread may use the store at that moment. Locks, registrations,
+    watches, scans and state machines that began earlier fail, and such a lock stays taken until its TTL ends. The
+    asynchronous router is safe only if the process forks before it closes them, which python-daemon does not do under
+    systemd.
+
+    A store that you never close keeps the host running until the process ends, even if it is garbage-collected.
+    Opening the same directory repeatedly leaks no file descriptors once the earlier stores are collected.
+
+    Opening waits until the keys that have expired meanwhile are deleted, unless deleting them stalls for 10 s, as it
+    may on a full disk.
     """
     refuse_await("open_local")
     options = {"kind": "local", "shards": shards, "config": absolute(config, "config")}

@@ -1,4 +1,4 @@
-"""docs/integrations/embedded-cluster.md and its example run as printed. Only their ports are replaced."""
+"""The cluster of docs/integrations/embedding.md and its example run as printed. Only their ports are replaced."""
 
 import os
 import re
