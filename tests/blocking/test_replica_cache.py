@@ -143,7 +143,7 @@ def test_each_kind_of_unusable_file_is_refused(path, monkeypatch):
     CacheFile(path, b"p/", ["a:1", "b:1"]).save(STATE, 1)
     assert CacheFile(path, b"p/", ["b:1", "a:1"]).load(409) == STATE
     assert "another prefix" in refusal(prefix=b"p")
-    assert "other endpoints" in refusal(endpoints=["a:1"])
+    assert refusal(endpoints=["a:1"]) == "it is for other endpoints"
     assert "bytes_max=408" in refusal(bytes_max=408)
     with monkeypatch.context() as patch:
         patch.setattr(os, "geteuid", lambda: path.stat().st_uid + 1)

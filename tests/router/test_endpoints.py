@@ -86,7 +86,9 @@ def test_no_error_or_log_record_quotes_a_secret_in_the_path_of_a_url(caplog):
         unused.bind(("127.0.0.1", 0))
         urls = [f"http://127.0.0.1:{unused.getsockname()[1]}/store/{secret}" for secret in ("s3cr3t" * 2, "s3cr3t" * 3)]
         assert parse_endpoints(urls) == tuple(urls)
-        with open_router(urls, timeout_seconds=0.3) as router, pytest.raises(ShardraftError) as raised:
-            router.get("a")
+        with open_router(urls, timeout_seconds=0.3) as router:
+            assert "s3cr3t" not in f"{router!r} {router.admin!r}"
+            with pytest.raises(ShardraftError) as raised:
+                router.get("a")
     assert len(set(re.findall(r"/store/\.\.\.\w{4}", str(raised.value)))) == 2
     assert "s3cr3t" not in str(raised.value) + caplog.text

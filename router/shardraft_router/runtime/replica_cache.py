@@ -158,7 +158,7 @@ class CacheFile:
         if prefix.hex() != self._prefix:
             raise ValueError(f"it is for another prefix, {prefix!r}")
         if endpoints != self._endpoints:
-            raise ValueError("it is for other endpoints")
+            raise ValueError("it is for other endpoints")  # They are not quoted, because a URL's path may be secret.
         return state
 
 
