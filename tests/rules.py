@@ -46,7 +46,7 @@ ALLOWED_IMPORTS: dict[str, frozenset[str]] = {
     "sim": CORE | {ROUTER_CORE},
     "gateway": KEYS | {"requests", "placement", "admin", "tls", "tunnel", "platform", ROUTER_API},
     "benchmark": BASE | {ROUTER_API},
-    "bulk": KEYS | {ROUTER_API, ROUTER_CORE},
+    "bulk": KEYS | {"requests", ROUTER_API, ROUTER_CORE},
     "local": SERVER | {ROUTER_API},
     "archiving": CORE | {"wire", "storage", "platform", ROUTER_API},
     "deploy": SERVER | {"gateway", "local", ROUTER_API},

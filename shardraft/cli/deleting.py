@@ -6,11 +6,10 @@ import re
 import sys
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final
 
 from shardraft.cli.common import Target, blocking_router, json_of, print_done, print_json
-from shardraft.cli.progress import PROGRESS_LINE_SECONDS, spinner
+from shardraft.cli.progress import PROGRESS_LINE_SECONDS, print_progress, spinner
 from shardraft.errors import InvalidArgument, ShardraftError
 from shardraft.reporting import EXIT_INTERRUPTED, counted, exit_code_of
 from shardraft_router.blocking import Router
@@ -40,8 +39,7 @@ class Progress:
         self._show(count, f"{count / max(now - self._started_at, 0.001):.0f} per second")
         if not sys.stderr.isatty() and now - self._printed_at >= PROGRESS_LINE_SECONDS:
             self._printed_at = now
-            with suppress(OSError):  # A closed terminal must not interrupt the work.
-                print(f"{self._verb} {counted(count, 'key')} so far", file=sys.stderr, flush=True)
+            print_progress(f"{self._verb} {counted(count, 'key')} so far")
 
 
 def delete_with_progress(prefix: bytes, target: Target, *, as_json: bool) -> int:

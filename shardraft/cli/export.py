@@ -6,34 +6,29 @@ import gzip
 import os
 import shutil
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
+from itertools import chain
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import click
 
 from shardraft.bulk.decoding import is_backup
-from shardraft.bulk.directories import (
-    EXCLUDED,
-    DirectoryWriter,
-    is_excluded,
-    path_of_key,
-)
+from shardraft.bulk.directories import EXCLUDED, DirectoryWriter, is_excluded, path_of_key
 from shardraft.bulk.formats import is_named_properties
-from shardraft.bulk.records import (
-    ImportWarnings,
-    record_line,
-    skip_internal_key,
-)
-from shardraft.cli.common import bytes_of, standard_output, target_options
+from shardraft.bulk.records import ImportWarnings, record_line, skip_internal_key
+from shardraft.bulk.scratch import scratch_database
+from shardraft.bulk.spool import Spool
+from shardraft.cli.common import blocking_router, bytes_of, standard_output, target_of, target_options
 from shardraft.cli.interrupts import clean_up_on_signals
-from shardraft.cli.output_files import follow_links, replace_on_success
+from shardraft.cli.output_files import follow_links, is_stream, replace_on_success
 from shardraft.cli.own_input import STANDARD_OUTPUT, file_id, is_same_file, refuse_overwriting_certificates
 from shardraft.cli.paths import UserPath
-from shardraft.cli.progress import progress
+from shardraft.cli.progress import logged_progress, print_progress, progress
 from shardraft.cli.selecting import single_option
 from shardraft.cli.sources import (
+    Item,
     backup_option,
     exclude_option,
     keys_in_words,
@@ -43,11 +38,25 @@ from shardraft.cli.sources import (
     warn_if_stale,
     with_progress,
 )
+from shardraft.errors import Unavailable
 from shardraft.reporting import EXIT_REFUSED, shown
+from shardraft.requests.write_sets import Row
 from shardraft.shards.keyspace import prefix_range
+from shardraft_router.blocking import Router
+from shardraft_router.blocking.scan_with_changes import BlockingScanWithChanges
+from shardraft_router.scan import HistoryLost
+
+if TYPE_CHECKING:
+    from shardraft.storage.backup_file import Backup
 
 Sink: TypeAlias = Callable[[bytes, bytes, float | None], bool]
 """Writes one exported key, with its value and remaining TTL. Returns False if the key had to be skipped."""
+Items: TypeAlias = Iterator[Item]
+Meter: TypeAlias = AbstractContextManager[Callable[[int], None]]
+"""Shows progress, and yields the function that advances it by a number of bytes."""
+
+STARTS_MAX: Final = 5
+"""How often an export starts before it fails, if the hosts keep discarding changes that it has not fetched yet."""
 
 
 @click.command("export")
@@ -64,12 +73,27 @@ def export_command(
 ) -> int:
     """Write all keys and values as JSON lines, or as a directory; "import" takes them back.
 
+    The export is whole at any size: it has all of a transaction or atomic batch, or none. It is not
+    a snapshot, so it may have only some of the separate writes that happen meanwhile; "backup" takes
+    one. It keeps the keys and values in a private temporary file until it has read them all: beside
+    FILE or DIR, or in TMPDIR for standard output or a pipe. With --stale, or below feature level 7,
+    it writes each page at once, and is not whole.
+
     Keys come in the cluster's storage order, each with its remaining TTL. FILE is replaced only when
-    the export is complete, keeps its permissions, and is gzipped if it ends in .gz. Each page is
-    linearizable, but the export is not a snapshot: use "backup" for that.
+    the export is complete, keeps its permissions, and is gzipped if it ends in .gz. A symbolic link
+    is followed. The name cannot end in .properties, which "import" reads as Java properties.
 
     An empty directory, or a new one named with a slash at its end, gets a file for each key, without
-    the --prefix. Only you can read a new file or directory.
+    the --prefix and without TTLs. If the prefix ends inside a word, as site/in does, only the part up
+    to its last slash is omitted. A key that ends with a slash and has an empty value, such as a
+    folder of Consul, becomes a directory. The export never overwrites a file there, or writes outside
+    the directory. It reports the keys that cannot become files, and exits with 1: ../x; a together
+    with a/b; A/x beside a/y on a file system that ignores case; and on Windows, names such as a\\b,
+    c:x, nul and "end.".
+
+    Only you can read a new file (mode 600) or directory (700); an existing one keeps its mode. After
+    kill -9, delete any unfinished export, whose name begins with a dot. On Linux, most file systems
+    keep nothing of an unfinished FILE.
 
     With --from, the keys and their TTLs are those in a backup. To get deleted keys back, use "revert".
 
@@ -85,14 +109,13 @@ def export_command(
         warn_if_stale(backup, prefix_range(start))
     warnings = ImportWarnings()
     written = failed = 0
-    # A progress bar would overwrite records that go to the same terminal.
-    is_on_screen = file == "-" and os.isatty(1)
     with (
-        open_items(backup, start, options, stale=stale) as items,
         _into_directory(Path(file), start, warnings) if is_directory else _into_lines(file) as sink,
-        nullcontext(lambda _: None) if is_on_screen else progress("exporting", None) as advance,
+        _streamed_items(backup, start, file, options)
+        if backup or stale
+        else _whole_items(start, file, options) as items,
     ):
-        for key, value, ttl_seconds in with_progress(items, advance):
+        for key, value, ttl_seconds in items:
             if excluded and is_excluded(path_of_key(key), excluded):
                 warnings.add(EXCLUDED, key)
             elif skip_internal_key(key, warnings):
@@ -102,16 +125,73 @@ def export_command(
             else:
                 failed += 1
     if file != "-":
-        print(
-            f"exported {keys_in_words(written)} to {file}{'' if is_directory else ', as JSON lines'}", file=sys.stderr
-        )
+        form = "" if is_directory else ", as JSON lines"
+        print(f"exported {keys_in_words(written)} to {file}{form}", file=sys.stderr)
     print_warnings(warnings)
     if failed:
-        print(
-            f"error: incomplete export: {keys_in_words(failed)} cannot be files; JSON lines hold any key",
-            file=sys.stderr,
-        )
+        problem = f"{keys_in_words(failed)} cannot be files; JSON lines hold any key"
+        print(f"error: incomplete export: {problem}", file=sys.stderr)
     return EXIT_REFUSED if failed else 0
+
+
+@contextmanager
+def _streamed_items(backup: Backup | None, prefix: bytes, file: str, options: Mapping[str, Any]) -> Iterator[Items]:
+    """Yield the items of ``backup``, or else those of a stale scan."""
+    meter = progress("exporting", None)
+    with open_items(backup, prefix, options, stale=True) as items, _unless_on_screen(file, meter) as advance:
+        yield with_progress(items, advance)
+
+
+@contextmanager
+def _whole_items(prefix: bytes, file: str, options: Mapping[str, Any]) -> Iterator[Items]:
+    """Read the keys with ``prefix`` into a spool, and yield its items. Below feature level 7, yield them unspooled."""
+    with (
+        blocking_router(target_of(options["endpoints"], options["timeout_seconds"])) as router,
+        ExitStack() as stack,
+    ):
+        rows, bytes_total = _read_rows(router, prefix, file, stack)
+        items = ((key, value, ttl_ms / 1000 if ttl_ms else None) for key, value, _, ttl_ms in rows)
+        meter = progress("exporting", None) if bytes_total is None else logged_progress("writing", bytes_total)
+        with _unless_on_screen(file, meter) as advance:
+            yield with_progress(items, advance)
+
+
+def _read_rows(router: Router, prefix: bytes, file: str, stack: ExitStack) -> tuple[Iterator[Row], int | None]:
+    """Return the rows, which are valid until ``stack`` closes, and their approximate size if they are spooled."""
+    for start in range(STARTS_MAX):
+        if start:
+            stack.close()
+            print_progress("a host no longer has the changes since the export began: starting again")
+        scan = stack.enter_context(closing(BlockingScanWithChanges(router, prefix)))
+        with suppress(HistoryLost):
+            first = scan.read()
+            steps = chain([first], iter(scan.read, None)) if first else ()
+            if not scan.has_changes:
+                return (row for rows, _ in steps for row in rows), None
+            database = stack.enter_context(scratch_database(_spool_directory(file)))
+            spool, size_bytes = Spool(database, scan.order_of), 0
+            with _unless_on_screen(file, logged_progress("reading", None)) as advance:
+                for rows, changes in steps:
+                    spool.add(rows, changes)
+                    advance(page_bytes := sum(len(row[0]) + len(row[1]) for row in rows))
+                    size_bytes += page_bytes
+            return spool.rows(), size_bytes
+    raise Unavailable(
+        f"in {STARTS_MAX} attempts, the keys changed faster than the export could follow: "
+        "try again later, or take a backup and export with --from"
+    )
+
+
+def _spool_directory(file: str) -> Path | None:
+    """Return a directory on the disk of the output, which must hold as much data anyway; None for a stream."""
+    if Path(file).is_dir() and file != "-":
+        return Path(file)
+    return None if file == "-" or is_stream(Path(file)) else follow_links(Path(file)).parent
+
+
+def _unless_on_screen(file: str, meter: Meter) -> Meter:
+    """Return ``meter``, unless its progress bar would overwrite records that go to the same terminal."""
+    return nullcontext(lambda _bytes: None) if file == "-" and os.isatty(1) else meter
 
 
 def _check_export_file(name: str, source: Path | None) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
 from shardraft.cli.escaping import EscapingStream
@@ -19,6 +19,11 @@ if TYPE_CHECKING:
 
 PROGRESS_LINE_SECONDS: Final = 10.0
 """The time between two lines of ``logged_progress``."""
+
+
+def print_progress(line: str) -> None:
+    with suppress(OSError):  # A closed pipe or terminal must not interrupt the work.
+        print(line, file=sys.stderr, flush=True)
 
 
 @contextmanager
@@ -75,7 +80,7 @@ def logged_progress(
         done_bytes += count
         if clock() - printed_at >= PROGRESS_LINE_SECONDS:
             printed_at = clock()
-            print(f"{what}: {size_in_words(done_bytes)}{total}", file=sys.stderr, flush=True)
+            print_progress(f"{what}: {size_in_words(done_bytes)}{total}")
 
     with progress(what, bytes_total) as advance_bar:
         yield advance_bar if sys.stderr.isatty() else advance

@@ -70,11 +70,14 @@ def rename_file(source: Path, target: Path) -> None:
 
 
 @contextmanager
-def replacing(path: Path, mode: int = 0o600, temporary_prefix: str | None = None) -> Iterator[BinaryIO]:
+def replacing(
+    path: Path, mode: int = 0o600, temporary_prefix: str | None = None, *, is_unnamed: bool = False
+) -> Iterator[BinaryIO]:
     """Yield a file that durably replaces ``path`` if the block succeeds. A crash leaves the old or the new content.
 
     The umask applies to ``mode``. The temporary file is ``NAME.tmp``, so that the next attempt removes what a crash
     has left. Where several processes may write ``path``, ``temporary_prefix`` gives each a file of its own.
+    With ``is_unnamed``, the file gets that name only once it is complete, if the system allows that.
     """
     if temporary_prefix is None:
         temporary = path.with_name(f"{path.name}.tmp")
@@ -82,10 +85,14 @@ def replacing(path: Path, mode: int = 0o600, temporary_prefix: str | None = None
     else:
         temporary = path.with_name(temporary_prefix + os.urandom(6).hex())
     try:
-        with open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+        unnamed = _open_unnamed(path.parent, mode) if is_unnamed else None
+        with unnamed or open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
             yield file
             file.flush()
             sync(file.fileno())
+            if unnamed is not None:
+                # An absolute path ignores the descriptor, but without one Python would link the symbolic link itself.
+                os.link(file.name, temporary, src_dir_fd=file.fileno())
         temporary.replace(path)
     except BaseException as error:
         with suppress(OSError):
@@ -100,6 +107,15 @@ def replacing(path: Path, mode: int = 0o600, temporary_prefix: str | None = None
         # creating it calls ``sync_directory``.
         if error.errno not in (errno.EACCES, errno.EINVAL):
             raise
+
+
+def _open_unnamed(directory: Path, mode: int) -> BinaryIO | None:
+    """Create a file that only /proc names, so that a killed process leaves nothing. Returns None if that fails."""
+    if sys.platform == "linux" and os.path.isdir("/proc/self/fd"):
+        with suppress(OSError):
+            descriptor = os.open(directory, os.O_TMPFILE | os.O_WRONLY, mode)
+            return open(f"/proc/self/fd/{descriptor}", "wb", opener=lambda _name, _flags: descriptor)
+    return None
 
 
 def replace_file(path: Path, content: bytes, mode: int = 0o600, temporary_prefix: str | None = None) -> None:
