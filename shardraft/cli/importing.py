@@ -65,7 +65,12 @@ def text_encoding(name: str) -> str:
 @click.argument("source", type=UserPath(exists=True, allow_dash=True), metavar="FILE|DIR|-")
 @single_option("--prefix", default="", metavar="TEXT", help="Prepend this to each key.")
 @exclude_option
-@click.option("--dry-run", is_flag=True, help="Show what would be stored and what would not; needs no cluster.")
+@click.option(
+    "--dry-run",
+    is_flag=True,
+    help="Print each key and the start of its value, and check their sizes against the default limits; "
+    "needs no cluster.",
+)
 @click.option(
     "--ttl",
     type=seconds_within(click.FloatRange(0, min_open=True)),
@@ -119,20 +124,52 @@ def text_encoding(name: str) -> str:
     "failed_path",
     type=UserPath(dir_okay=False, path_type=Path),
     metavar="PATH",
-    help="Write the records that failed or have an unknown outcome to this file, as JSON lines.",
+    help="Write the records that failed or have an unknown outcome to this file, as JSON lines. "
+    "Only you can read a new file.",
 )
 @target_options
 def import_command(
     source: str, prefix: str, excluded: tuple[str, ...], dry_run: bool, failed_path: Path | None, **options: Any
 ) -> int:
-    """Import a directory, JSON, CSV, TSV, .env, .properties, or a dump of etcd, Consul or Redis.
+    r"""Import a directory, JSON, CSV, TSV, .env, .properties, or a dump of etcd, Consul or Redis.
 
     Each regular file of a directory is stored under its relative path. A file, or standard input,
     holds records with a key and a value; its format is detected, and it may be gzipped. Use the fields
     key_base64 and value_base64 for binary data. If a key occurs twice, the last value wins.
 
     A record that cannot be stored does not stop the others; a cluster that cannot be reached does.
+    The import also stops if it cannot find the next record (after an unclosed quote, a truncation or
+    an oversized row), and after 100,000 failures. The first 20 failures are named by key or line.
     Importing again is safe.
+
+    Records: Field names are case-insensitive. A JSON value that is not a string is stored as JSON
+    text, and null is refused. The value is decoded from base64 if the record has a field such as
+    "base64": true or "encoding": "base64". A JSON array and an etcd dump may have any size. Each
+    member of a single JSON object becomes a key, unless the object only wraps a list of records; on
+    one line, it needs a .json name or --format object.
+
+    Tables: The header may follow title rows. Cells are delimited by commas, tabs, semicolons or |,
+    and a cell that contains the delimiter must be quoted. For \" inside a quoted cell, give
+    --quoting backslash.
+
+    Dumps: Base64 is decoded, and empty values are kept. Revisions and Consul's flags are not
+    imported. The response of Consul's /v1/kv/?recurse works too. A Consul dump without the field
+    flags needs --values base64. If it has the field Session, a warning names each key that a
+    session holds.
+
+    .env files: A leading "export" is ignored, and # starts a comment at the start of a line or after
+    a space. A name consists of letters, digits and _./-. Quoted values may span lines. Double quotes
+    support \n, \r, \t, \", \\ and \$. Single quotes are literal, except that \' inside a value and
+    the shell's '\'' are apostrophes. References such as ${HOME}, backticks and other escapes are
+    stored as written, with a warning that names the key. For .env and .properties, --dry-run names
+    the values in which it has decoded an escape.
+
+    Directories: A mounted ConfigMap or Secret of Kubernetes is read under the names that ls shows,
+    although those are links.
+
+    Encodings: A record that cannot be decoded fails. A NUL character stops the import, because it
+    usually means UTF-16; to store one, use base64 or JSON's \u0000. Ambiguous input, such as unusual
+    quotes or a TTL of 3,600, is refused with its line and the remedy.
     """
     target = None if dry_run else target_of(options["endpoints"], options["timeout_seconds"])
     roles = field_roles(options["key_field"], options["value_field"], options["ttl_field"])

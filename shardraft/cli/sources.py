@@ -35,7 +35,8 @@ exclude_option = click.option(
     "excluded",
     multiple=True,
     metavar="PATTERN",
-    help="Leave out the paths or keys that match, such as .git or '*.pyc'; may be repeated.",
+    help="Leave out the paths or keys that match, such as .git or '*.pyc'; may be repeated. A pattern can match "
+    "a whole path or key, a parent directory or one component: each of a/b/c.txt, a/b and b excludes a/b/c.txt.",
 )
 
 
