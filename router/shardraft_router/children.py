@@ -7,18 +7,20 @@ from typing import TYPE_CHECKING, Final
 from shardraft.errors import InvalidArgument
 from shardraft.shards.keyspace import prefix_range
 from shardraft_router.core.arguments import Duration
+from shardraft_router.core.scans.cursors import wanted_range
 from shardraft_router.core.watches.positions import seal, unseal
 from shardraft_router.values import LINEARIZABLE_BY_KEY, Linearizable, ReadPolicy
 
 if TYPE_CHECKING:
     from shardraft_router.router import Router
 
-KEYS_PER_CHILD: Final = 32
+KEYS_PER_CHILD: Final = 512
 """A scan reads this many keys for each child that the previous scan found.
 
-Reading a smaller subtree is cheaper than the round trip that would skip it. So scans grow quickly in a flat directory,
-and stay short among large subtrees.
+Reading a smaller subtree is cheaper than the round trip that would skip it.
 """
+SCAN_KEYS_MIN: Final = 32
+"""The keys of the first scan, and of most scans among subtrees that are too large to read."""
 SCAN_KEYS_MAX: Final = 4096
 """The most keys of one scan, and so the most that are read of any subtree."""
 _CURSOR: Final = b"l"
@@ -40,14 +42,12 @@ async def list_children(
     own_key = prefix if prefix.endswith(separator) else None
     start = prefix if after is None else _start_after(after, prefix, separator)
     children: list[bytes] = []
-    expected = 1
+    keys_max, skipped_in_a_row = 0 if limit == 0 else SCAN_KEYS_MIN, 0
     policy = LINEARIZABLE_BY_KEY if isinstance(policy, Linearizable) else policy
     while start is not None:
         listed, keys_read = len(children), 0
-        keys_max = min(SCAN_KEYS_MAX, KEYS_PER_CHILD * (expected if limit is None else min(expected, limit - listed)))
-        async with router.scan(
-            prefix=prefix, start=start, limit=keys_max, keys_only=True, policy=policy, timeout_seconds=timeout_seconds
-        ) as scan:
+        keys = wanted_range(prefix, start, None)
+        async with router._scan(keys, keys_max, True, False, True, policy, timeout_seconds, bare_keys=True) as scan:
             scan._continues = after is not None or bool(children)
             async for key, _ in scan:
                 keys_read += 1
@@ -58,8 +58,23 @@ async def list_children(
                         return children
         if keys_read < keys_max or limit == 0:
             break
-        start, expected = _start_after(children[-1], prefix, separator), len(children) - listed
+        start, found = _start_after(children[-1], prefix, separator), len(children) - listed
+        skipped_in_a_row = skipped_in_a_row + 1 if found == 1 else 0
+        keys_max = _keys_of_next_scan(
+            found, keys_read, skipped_in_a_row, None if limit is None else limit - len(children)
+        )
     return children
+
+
+def _keys_of_next_scan(found: int, keys_read: int, skipped_in_a_row: int, missing: int | None) -> int:
+    """Return how many keys to read after a scan that has found ``found`` children in ``keys_read`` keys."""
+    # Among large subtrees, only the scans after the 1st, 2nd, 4th and so on try whether the next ones are smaller.
+    if skipped_in_a_row.bit_count() > 1 or missing == 1:
+        return SCAN_KEYS_MIN
+    keys_max = min(SCAN_KEYS_MAX, KEYS_PER_CHILD * found)
+    if missing is not None and found > 1:
+        keys_max = min(keys_max, max(SCAN_KEYS_MIN, 2 * missing * keys_read // found))
+    return keys_max
 
 
 def _subtree_of(key: bytes, prefix: bytes, separator: bytes) -> bytes | None:

@@ -57,6 +57,8 @@ class OrderedScanRequest:
     """In the rounds ``CATCH_UP`` and ``COMPLETE``, the reply has the changes of the keys instead of rows."""
     only: Sequence[bytes] = ()
     """In those rounds: if not empty, the *routing* keys that replace ``start`` and ``end``."""
+    bare_keys: bool = False
+    """With ``keys_only``: whether all revisions may be 0 and TTLs omitted, so that the host reads only its index."""
 
     @property
     def shard(self) -> ShardId:

@@ -19,12 +19,13 @@ from shardraft.types import INTEGER_MAX
 from shardraft.wire.errors import read_error, write_error
 from shardraft.wire.members import pack_member, read_member, take_member
 from shardraft.wire.schema import load, open_message, pack_numbers, unpack_numbers
-from shardraft.wire.words import CONTINUES, WANTS_MARKS
+from shardraft.wire.words import CONTINUES, WANTS_BARE_KEYS, WANTS_MARKS
 
 _REQUEST: Final = struct.Struct("<2I 2I QIIQQ")
 """The envelope of a request before its pointer: segment table; root pointer; request id, shard, timeout, epoch, tag."""
 _REQUEST_ROOT: Final = 0x00010004
 _REQUEST_TAG: Final = 21
+_ENVELOPE_FLAGS: Final = CONTINUES | WANTS_MARKS | WANTS_BARE_KEYS
 _REQUEST_FIELDS: Final = ("head", "start", "end", "parts", "bounds")
 _REQUEST_KINDS: Final = bytes([IN_BYTES, IN_BYTES, IN_BYTES, IN_BYTES, OF_POINTERS])
 _REQUEST_HEAD: Final = struct.Struct("<IB")
@@ -66,9 +67,13 @@ def encode_ordered_scan_request(request: OrderedScanRequest) -> bytes:
         bounds += request.only
     member = pack_member([head, request.start, request.end, b"".join(records), bounds])
     words = (_REQUEST.size + len(member) - 8) >> 3
-    tag = _REQUEST_TAG | (CONTINUES if request.continues else 0) | (WANTS_MARKS if request.wants_marks else 0)
+    tag = _REQUEST_TAG | _envelope_flags(request.continues, request.wants_marks, request.bare_keys)
     envelope = _REQUEST.pack(0, words, 0, _REQUEST_ROOT, request.request_id, 0, request.timeout_ms, request.epoch, tag)
     return envelope + member
+
+
+def _envelope_flags(continues: bool, wants_marks: bool, bare_keys: bool) -> int:
+    return (CONTINUES if continues else 0) | (WANTS_MARKS if wants_marks else 0) | (WANTS_BARE_KEYS if bare_keys else 0)
 
 
 def decode_ordered_scan_request(frame: bytes) -> OrderedScanRequest | None:
@@ -79,24 +84,21 @@ def decode_ordered_scan_request(frame: bytes) -> OrderedScanRequest | None:
     if len(frame) < _REQUEST.size:
         return None
     more, words, zero, root, request_id, _, timeout_ms, epoch, tag = _REQUEST.unpack_from(frame)
-    if tag & ~(CONTINUES | WANTS_MARKS) != _REQUEST_TAG or more or zero or root != _REQUEST_ROOT:
-        return None
-    if len(frame) != 8 + 8 * words:
+    if tag & ~_ENVELOPE_FLAGS != _REQUEST_TAG or more or zero or root != _REQUEST_ROOT or len(frame) != 8 + 8 * words:
         return None
     columns = take_member(frame, _REQUEST.size, _REQUEST_KINDS)
-    if columns is None:
-        return None
-    return _request_of(request_id, epoch, timeout_ms, tag & CONTINUES != 0, tag & WANTS_MARKS != 0, columns)
+    return None if columns is None else _request_of(request_id, epoch, timeout_ms, tag, columns)
 
 
 def read_ordered_scan_request(request_id: int, message: Any) -> OrderedScanRequest:
     """Decode the request from the library's reader of its envelope."""
     columns = read_member(message.orderedScan, _REQUEST_FIELDS, _REQUEST_KINDS)
-    return _request_of(request_id, message.epoch, message.timeoutMs, message.continues, message.wantsMarks, columns)
+    envelope = _envelope_flags(message.continues, message.wantsMarks, message.wantsBareKeys)
+    return _request_of(request_id, message.epoch, message.timeoutMs, envelope, columns)
 
 
 def _request_of(
-    request_id: int, epoch: int, timeout_ms: int, continues: bool, wants_marks: bool, columns: tuple[Any, ...]
+    request_id: int, epoch: int, timeout_ms: int, envelope: int, columns: tuple[Any, ...]
 ) -> OrderedScanRequest:
     head, start, end, records, bounds = columns
     limit, flags = _REQUEST_HEAD.unpack_from(head)
@@ -119,8 +121,9 @@ def _request_of(
         )
     reverse, keys_only, count_only = bool(flags & _REVERSE), bool(flags & _KEYS_ONLY), bool(flags & _COUNT_ONLY)
     return OrderedScanRequest(
-        request_id, epoch, timeout_ms, parts, start, end, limit, reverse, keys_only, count_only, continues, wants_marks,
-        round_number, only or (),
+        request_id, epoch, timeout_ms, parts, start, end, limit, reverse, keys_only, count_only,
+        envelope & CONTINUES != 0, envelope & WANTS_MARKS != 0, round_number, only or (),
+        keys_only and envelope & WANTS_BARE_KEYS != 0,
     )  # fmt: skip
 
 

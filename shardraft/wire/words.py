@@ -23,10 +23,12 @@ from shardraft.octets.functions import pack_columns, take_columns
 from shardraft.octets.plain import IN_BYTES, ITEMS_MAX, OF_OTHERS, OF_POINTERS
 from shardraft.wire.schema import data_list
 
-WANTS_MARKS: Final = 1 << 34
-"""The bit of ``Request.wantsMarks`` in the 8-byte word that also holds the union tag."""
 CONTINUES: Final = 1 << 32
 """The bit of ``Request.continues`` in the word that also holds the union tag."""
+WANTS_MARKS: Final = 1 << 34
+"""The bit of ``Request.wantsMarks`` in that word."""
+WANTS_BARE_KEYS: Final = 1 << 35
+"""The bit of ``Request.wantsBareKeys`` in that word."""
 PADDING: Final = tuple(bytes(count) for count in range(8))
 """``PADDING[n]`` is n zero bytes, for padding to a word boundary."""
 

@@ -8,7 +8,7 @@ import pytest
 
 import shardraft_router
 from shardraft_router import InvalidArgument, Scan, children
-from shardraft_router.children import KEYS_PER_CHILD
+from shardraft_router.children import KEYS_PER_CHILD, SCAN_KEYS_MIN
 
 
 @pytest.fixture
@@ -26,7 +26,8 @@ def rows_read(monkeypatch):
 
 
 def test_children_are_the_keys_cut_off_behind_their_next_separator(router, monkeypatch):
-    monkeypatch.setattr(children, "KEYS_PER_CHILD", 2)
+    monkeypatch.setattr(children, "KEYS_PER_CHILD", 3)
+    monkeypatch.setattr(children, "SCAN_KEYS_MIN", 2)
     random = Random(1)
     words = [b"\xff" + bytes(word) for length in range(5) for word in product(b"\0/0\xff", repeat=length)]
     keys = random.sample(words, 80)
@@ -41,9 +42,16 @@ def test_children_are_the_keys_cut_off_behind_their_next_separator(router, monke
 
 
 def test_large_subtrees_are_skipped(router, rows_read):
-    router.put_many({f"deep/{name}/{number}": b"" for name in "abc" for number in range(300)})
-    assert router.children("deep/") == [b"deep/a/", b"deep/b/", b"deep/c/"]
-    assert sum(rows_read) == 3 * KEYS_PER_CHILD
+    router.put_many({f"deep/{name}/{number}": b"" for name in "abcdefg" for number in range(KEYS_PER_CHILD + 1)})
+    assert router.children("deep/") == [b"deep/%c/" % name for name in b"abcdefg"]
+    short, long = SCAN_KEYS_MIN, KEYS_PER_CHILD
+    assert list(rows_read) == [short, long, long, short, long, short, short, 0]
+
+
+def test_small_subtrees_are_read_instead_of_skipped(router, rows_read):
+    router.put_many({f"wide/{name:02}/{number}": b"" for name in range(40) for number in range(50)})
+    assert len(router.children("wide/")) == 40
+    assert len(rows_read) == 3
 
 
 def test_a_flat_directory_takes_few_scans_of_a_bounded_size(router, rows_read, monkeypatch):
@@ -51,7 +59,7 @@ def test_a_flat_directory_takes_few_scans_of_a_bounded_size(router, rows_read, m
     keys = [b"flat/%03d" % number for number in range(1000)]
     router.put_many(dict.fromkeys(keys, b""))
     assert router.children("flat/") == keys
-    assert list(rows_read) == [KEYS_PER_CHILD, 900, 100 - KEYS_PER_CHILD]
+    assert list(rows_read) == [SCAN_KEYS_MIN, 900, 100 - SCAN_KEYS_MIN]
 
 
 def test_a_bucket_lists_text_without_its_prefix_in_both_clients(cluster, router):

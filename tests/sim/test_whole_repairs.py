@@ -10,6 +10,8 @@ from shardraft.requests.scans import CATCH_UP, ONLY_KEYS_MAX
 from shardraft.requests.write_sets import READ_RANGE, combined, row_after
 from shardraft.shards.keyspace import KeyRange
 from shardraft_router.core import RouterLimits
+from shardraft_router.core.scans.ordered_pages import ScanOptions
+from shardraft_router.core.scans.plans import plan_scan
 from shardraft_router.core.whole.scans import CATCH_UP_INTERVAL_US
 from tests.sim.scripted_reads import KEYS, Script, delete, keep, put
 
@@ -296,6 +298,21 @@ def test_a_count_includes_a_plain_write_that_a_transaction_read(script):
 def test_a_count_of_unchanged_keys_needs_no_scan(script):
     script.write(put(script.key(1), b""), put(script.key(2), b""))
     assert (script.count(), script.rounds) == (2, [2])
+
+
+def test_a_short_count_takes_one_request(script):
+    script.plain(put(script.key(1), b""), put(script.key(2), b""))
+    assert [script.count() for _ in range(3)] == [2, 2, 2]
+    assert script.core.first_pages.answered_count == 2
+
+
+def test_bare_keys_have_no_revisions(script):
+    key = script.key(1)
+    script.plain(put(key, b"value", 9000))
+    options = ScanOptions(Consistency.LINEARIZABLE, keys_only=True, bare_keys=True)
+    cursor = plan_scan(script.core, script.core.shard_map, KEYS, options)
+    script.drive(iter(lambda: cursor.step(script.deadline_us()), None), ())
+    assert cursor.take_rows() == [(key, b"", 0, 0)]
 
 
 # Splits, compaction and leaders.

@@ -119,7 +119,8 @@ class OrderedScan(SharedRead):
         if self._walk is None:
             for part in parts:
                 part.revision = part.replica.machine.revision
-        walk = self._walk or KeyWalk(self._keys, self._slot_bytes, request.reverse, not request.count_only)
+        with_values = not (request.count_only or request.bare_keys)
+        walk = self._walk or KeyWalk(self._keys, self._slot_bytes, request.reverse, with_values)
         self._walk = None
         rows_max = COUNT_KEYS_MAX if request.count_only else min(request.limit, self._limits.scan_entries_max)
         page = walk.read([part.replica.machine for part in parts], [part.span for part in parts], rows_max, bytes_max)
@@ -194,7 +195,7 @@ class OrderedScan(SharedRead):
 
     def _bound_revisions(self, parts: list[AdmittedPart], page: KeyPage) -> None:
         """Set ``newest``. The rows are examined only if that can spare the router a round."""
-        is_exact = not self._request.count_only and len(page.keys) <= _EXACT_MARKS_ROWS_MAX
+        is_exact = len(page.found) == len(page.keys) <= _EXACT_MARKS_ROWS_MAX
         if not is_exact or not any(part.replica.machine.part_revision for part in parts):
             for part in parts:
                 part.newest = part.replica.machine.revision
@@ -223,7 +224,7 @@ class OrderedScan(SharedRead):
                 ttls_ms[row] = parts[bisect_right(starts, page.keys[row]) - 1].replica.time_left_ms(stored)
         keys = [key[slot_bytes:] for key in page.keys]
         values = [] if request.keys_only else [stored.value for stored in found]
-        revisions = [stored.revision for stored in found]
+        revisions = [0] * count if request.bare_keys else [stored.revision for stored in found]
         return OrderedScanReply(
             request.request_id, tier, self._results(), count, boundary, keys, values, revisions, ttls_ms
         )
