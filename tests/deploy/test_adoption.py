@@ -186,9 +186,9 @@ def test_only_the_described_machine_is_taken_over(cluster):
     assert not check()
 
 
-def add_gateway(cluster):
-    """Give host 2 a gateway that may only read one prefix, and return the directory of its certificates."""
-    original = Authority(cluster.pki).issue("web", "read", prefix=b"public/", serves=["kv.example"])
+def add_gateway(cluster, *further):
+    """Give host 2 a gateway that may read one prefix and has ``further`` grants, and return its directory."""
+    original = Authority(cluster.pki).issue("web", [Grant("read", b"public/"), *further], serves=["kv.example"])
     held = shutil.copytree(original, cluster.folder / "tls/web")
     cluster.append("host-2.env", f"SHARDRAFT_HOST_HTTP=10.0.0.2:7480\nSHARDRAFT_HOST_HTTP_CERTIFICATES={held}")
     return held
@@ -275,8 +275,9 @@ def test_certificates_that_would_be_left_out_are_refused_until_they_are_revoked_
 
 
 @pytest.mark.slow
-def test_install_refuses_what_adopt_could_not_see_until_the_advice_is_followed(cluster):
-    held, etc, directory = add_gateway(cluster), cluster.folder / "etc", cluster.prod / "10.0.0.2"
+@pytest.mark.parametrize("further", [(), (Grant("write", b"sessions/"),)])
+def test_install_refuses_what_adopt_could_not_see_until_the_advice_is_followed(cluster, further):
+    held, etc, directory = add_gateway(cluster, *further), cluster.folder / "etc", cluster.prod / "10.0.0.2"
     Authority(cluster.pki).issue("web", "write")  # The machine never got this renewal.
     cluster.adopt()
     etc.mkdir()

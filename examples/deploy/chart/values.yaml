@@ -1,4 +1,4 @@
-# See docs/deploy/kubernetes.md and docs/deploy/kubernetes-customizing.md.
+# See docs/deploy/kubernetes.md and docs/deploy/kubernetes.md.
 image: shardraft:local
 # The names of Secrets for a private registry.
 imagePullSecrets: []
