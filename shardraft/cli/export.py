@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import gzip
 import os
 import shutil
@@ -39,7 +40,7 @@ from shardraft.cli.sources import (
     with_progress,
 )
 from shardraft.errors import Unavailable
-from shardraft.reporting import EXIT_REFUSED, shown
+from shardraft.reporting import EXIT_REFUSED, shown, size_in_words
 from shardraft.requests.write_sets import Row
 from shardraft.shards.keyspace import prefix_range
 from shardraft_router.blocking import Router
@@ -152,8 +153,14 @@ def _whole_items(prefix: bytes, file: str, options: Mapping[str, Any]) -> Iterat
         rows, bytes_total = _read_rows(router, prefix, file, stack)
         items = ((key, value, ttl_ms / 1000 if ttl_ms else None) for key, value, _, ttl_ms in rows)
         meter = progress("exporting", None) if bytes_total is None else logged_progress("writing", bytes_total)
-        with _unless_on_screen(file, meter) as advance:
-            yield with_progress(items, advance)
+        try:
+            with _unless_on_screen(file, meter) as advance:
+                yield with_progress(items, advance)
+        except OSError as error:
+            if error.errno == errno.ENOSPC and bytes_total and _spool_directory(file):
+                size = size_in_words(bytes_total)
+                error.strerror = f"{error.strerror}: {file} needs room beside a temporary copy of about {size}"
+            raise
 
 
 def _read_rows(router: Router, prefix: bytes, file: str, stack: ExitStack) -> tuple[Iterator[Row], int | None]:

@@ -1,5 +1,6 @@
 """An export from real processes is whole and in order, whatever happens between its pages."""
 
+import errno
 import json
 import os
 import random
@@ -244,6 +245,16 @@ def test_a_full_disk_is_named_and_leaves_nothing(hosts, tmp_path, name):
     assert re.fullmatch(f"error: cannot write a temporary file .*: {re.escape(remedy)}", ran.stderr.splitlines()[-1])
     assert sorted(each.name for each in tmp_path.rglob("*")) == ["old", "tmp"]
     assert (tmp_path / "old").read_text() == "earlier"
+
+
+def test_an_output_that_does_not_fit_beside_the_spool_says_so(hosts, tmp_path, monkeypatch, capsys):
+    def refuse(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(export, "record_line", refuse)
+    assert command(hosts, "export", tmp_path / "out", "--prefix", "large/0") == 1
+    assert capsys.readouterr().err.endswith("out needs room beside a temporary copy of about 1 MiB\n")
+    assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.linux
