@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable
-from typing import Final
+from typing import Final, TypeAlias
 
 import attrs
 
@@ -37,6 +37,7 @@ from shardraft.sim.workloads.keys import COLD_KEYS, HOT_KEYS, TAGGED_KEYS
 from shardraft.sim.workloads.local_replicas import ReplicaWorkload
 from shardraft.sim.workloads.programs import Programs
 from shardraft.sim.workloads.state_machines import MachineWorkload
+from shardraft.sim.workloads.whole_reads import WholeReadWorkload
 from shardraft.sim.world import World
 from shardraft.types import ShardId
 from shardraft_router.core.calls import ReadCall, WriteCall
@@ -56,6 +57,7 @@ unreachable.
 """
 
 Progress = Callable[[float], None]
+_Workload: TypeAlias = ContentionWorkload | MachineWorkload | ReplicaWorkload | WholeReadWorkload | CrossShardWorkload
 
 RUNS_MAX: Final = 200
 """The maximum number of simulations that ``shrink`` runs. It then returns the smallest failing one so far."""
@@ -80,7 +82,7 @@ class Simulation:
         self._scenario_checks: dict[str, int] = {}
         self._restore_points = 0
         self._operations_linearized = 0
-        self._workloads: list[ContentionWorkload | MachineWorkload | ReplicaWorkload | CrossShardWorkload] = []
+        self._workloads: list[_Workload] = []
         if options.contention:
             self._workloads.append(ContentionWorkload(self.world))
         if options.machines:
@@ -88,7 +90,7 @@ class Simulation:
         if options.local_replicas:
             self._workloads.append(ReplicaWorkload(self.world))
         if options.transactions:
-            self._workloads.append(CrossShardWorkload(self.faults))
+            self._workloads += [WholeReadWorkload(self.world), CrossShardWorkload(self.faults)]
         self.probes = Probes(self.world)
 
     def run(self, progress: Progress | None = None) -> Report:

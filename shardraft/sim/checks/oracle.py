@@ -32,7 +32,7 @@ from shardraft.kv.commands import (
 )
 from shardraft.kv.counters import ADD_VALUE, parse_counter
 from shardraft.kv.expiries import decode_key_expiry
-from shardraft.kv.ranges import decode_query
+from shardraft.kv.ranges import RangeQuery, decode_query
 from shardraft.kv.splits import CANCEL, DIVIDE, decode_split_step
 from shardraft.kv.transactions.steps import TransactionId
 from shardraft.kv.transactions.table import EXPIRY_DELAY_MS
@@ -88,6 +88,11 @@ class ShardOracle:
         self.transactions = StepOracle(shard, self)
         self._shard = shard
         self._origins: dict[Revision, Origin] = {}
+        self.accesses: dict[Origin, list[tuple[Revision, bytes | RangeQuery]]] = {}
+        """The revision and the key or range of each applied operation, also of one that changed nothing.
+
+        A split leaves them in the parent.
+        """
         self.applied_index: Index = 0
         self.revision: Revision = 0
         self.operations = 0
@@ -243,6 +248,8 @@ class ShardOracle:
 
     def _apply_operation(self, batch: Batch, offset: int, revision: Revision) -> None:
         key, found = batch.keys[offset], self.items.get(batch.keys[offset])
+        accessed = decode_query(key, batch.values[offset]) if batch.kinds[offset] == CHECK_RANGE else key
+        self.accesses.setdefault(self._origins[revision], []).append((revision, accessed))
         if batch.kinds[offset] == CHECK_RANGE or not _holds(batch, offset, found[0] if found else 0):
             return
         kind, value = batch.kinds[offset], batch.values[offset]

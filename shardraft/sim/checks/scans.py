@@ -1,4 +1,4 @@
-"""Checks the result of a whole scan or count against the committed history.
+"""Checks the result of a finished scan or count against the committed history.
 
 A scan is not a snapshot, so each key is checked separately: it must have a version that is no older than the read
 policy allows, and a key that was unchanged since then must not be missing.
@@ -18,6 +18,13 @@ from shardraft_router.core.scans.cursors import Row
 
 if TYPE_CHECKING:
     from shardraft.sim.world import World
+
+
+def covered_by(rows: list[Row], wanted: KeyRange, limit: int | None, reverse: bool) -> KeyRange:
+    """Return the part of ``wanted`` of which a finished scan has returned all keys."""
+    if len(rows) != limit:
+        return wanted
+    return KeyRange(rows[-1][0], wanted.end) if reverse else KeyRange(wanted.start, rows[-1][0] + b"\0")
 
 
 class ScanCheck:
@@ -53,11 +60,10 @@ class ScanCheck:
         return [key for key in keys if covered.holds(key)]
 
     def check_rows(self, rows: list[Row], limit: int | None, reverse: bool, keys_only: bool) -> None:
-        keys, covered = [row[0] for row in rows], self._wanted
-        if keys != sorted({key for key in keys if covered.holds(key)}, reverse=reverse)[:limit]:
-            raise SimulationFailure(f"a scan of {covered} returned keys out of order or out of range: {keys}")
-        if len(keys) == limit:
-            covered = KeyRange(keys[-1], covered.end) if reverse else KeyRange(covered.start, keys[-1] + b"\0")
+        keys, wanted = [row[0] for row in rows], self._wanted
+        if keys != sorted({key for key in keys if wanted.holds(key)}, reverse=reverse)[:limit]:
+            raise SimulationFailure(f"a scan of {wanted} returned keys out of order or out of range: {keys}")
+        covered = covered_by(rows, wanted, limit, reverse)
         routed = [(self._shard_map.routing_key(row[0]), row) for row in rows]
         for oracle, index in self._shards():
             missing = sorted(set(self._unchanged(oracle, index, covered)) - set(keys))

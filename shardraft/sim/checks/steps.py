@@ -70,6 +70,13 @@ class StepOracle:
             return True
         return any(key in keys and (to_write or keys[key]) for keys in self._holds.values())
 
+    def held_by(self, transaction: TransactionId) -> tuple[list[bytes], list[bytes | RangeQuery]]:
+        """Return the keys that ``transaction`` holds to write them, and the keys and ranges that it has only read."""
+        if transaction not in self._holds:
+            return [], []
+        keys = self._holds[transaction]
+        return [key for key in keys if keys[key]], [*[key for key in keys if not keys[key]], *self._ranges[transaction]]
+
     def blocks(self, batch: Batch, positions: list[int]) -> bool:
         return bool(self._holds) and any(self._blocks_operation(batch, at) for at in positions)
 

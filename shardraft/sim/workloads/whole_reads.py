@@ -1,0 +1,213 @@
+"""More clients of ``--transactions``: reads of several keys, beside short bursts of writes to the same keys.
+
+A repair goes wrong only if several writes fall between two of its rounds. So the writers do not wait for each other,
+and the readers' requests take much longer than a transaction, and a different time to each host.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from random import Random
+from typing import Final
+
+import attrs
+
+from shardraft.errors import Conflict, ShardraftError
+from shardraft.kv.commands import ANY_REVISION, DELETE, PUT, PUT_EXPIRING, with_ttl
+from shardraft.levels import FEATURE_LEVEL
+from shardraft.requests import Consistency
+from shardraft.shards.keyspace import KeyRange, prefix_range
+from shardraft.sim.checks.scans import ScanCheck, covered_by
+from shardraft.sim.checks.whole_reads import WholeReadCheck
+from shardraft.sim.client import SimClient
+from shardraft.sim.failure import SimulationFailure
+from shardraft.sim.network import LinkQuality
+from shardraft.sim.workloads.transactions import SimTransaction, scan_into
+from shardraft.sim.world import World
+from shardraft_router.core import RouterLimits
+from shardraft_router.core.scans.cursors import Row, ScanCursor
+from shardraft_router.core.scans.ordered_pages import ScanOptions
+from shardraft_router.core.scans.plans import plan_count, plan_scan
+from shardraft_router.core.tasks import Steps
+from shardraft_router.core.transactions.runs import TransactionRun
+from shardraft_router.core.transactions.workspace import Operation
+
+_PREFIX: Final = b"whole/"
+_TAGGED: Final = _PREFIX + b"{tag}"
+_KEYS: Final = (*[_PREFIX + b"%d" % number for number in range(4)], *[_TAGGED + b"%d" % number for number in range(3)])
+_RANGES: Final = (prefix_range(_PREFIX), prefix_range(_PREFIX), prefix_range(_TAGGED), KeyRange(_KEYS[1], _KEYS[-1]))
+_WRITERS: Final = 3
+_READERS: Final = 3
+_PAUSE_US: Final = (100_000, 900_000)
+_BURST_US: Final = 150_000
+_JITTERS_US: Final = (2_000, 20_000, 60_000)
+_TTL_MS: Final = 20
+_TIMEOUTS_US: Final = (50_000, 1_000_000, 3_000_000)
+_HEALED_TIMEOUT_US: Final = 10_000_000
+
+
+class WholeReadWorkload:
+    """Runs bursts until the world is healed, and then one more, in which every read must succeed."""
+
+    def __init__(self, world: World) -> None:
+        self.counts = dict.fromkeys(("whole_gets", "whole_scans", "whole_counts"), 0)
+        self._world = world
+        self._random = Random(f"whole reads {world.options.seed}")
+        self._writer = self._add_client()
+        self._reader = self._add_client()
+        self._tasks = 0
+        self._is_healed = False
+        self._is_stopped = False
+
+    def _add_client(self) -> SimClient:
+        config, pick = self._world.config, self._random.choice
+        limits = RouterLimits(
+            session_window_max=min(512, config.limits.session_window_max),
+            rho_ppm=max(1, config.raft.rho_ppm),
+            silence_ms_max=2_500,
+            read_keys_max=pick((2, 4096)),
+            page_entries_max=pick((1, 2, 1024, 1024)),
+        )
+        return self._world.add_client(limits)
+
+    def start(self) -> None:
+        self._world.agenda.after(self._random.randrange(*_PAUSE_US), self._begin_burst_if_idle)
+
+    def _begin_burst_if_idle(self) -> None:
+        if not self._world.workload.running or self._is_stopped:
+            return
+        if not self._tasks:
+            self._begin_burst()
+        self.start()
+
+    def _begin_burst(self) -> None:
+        world, random = self._world, self._random
+        if random.random() < 0.2:  # A new router remembers no revisions.
+            self._reader.kill()
+            self._reader = self._add_client()
+        for host in world.voters():
+            world.network.special[self._reader.node, host.node] = LinkQuality(jitter_us=random.choice(_JITTERS_US))
+        end_us = world.agenda.now_us + _BURST_US
+        # A single write tests the marks, since no other write then causes a repair.
+        is_dense = random.random() < 0.6
+        for _ in range(_WRITERS if is_dense else 1):
+            self._spawn(self._writer, self._write, end_us, 1_000 if is_dense else _BURST_US // 2)
+        for _ in range(_READERS):
+            self._spawn(self._reader, self._read, end_us, 10_000)
+
+    def _spawn(self, client: SimClient, operation: Callable[[], Steps], end_us: int, pause_us_max: int) -> None:
+        self._tasks += 1
+        client.core.tasks.spawn(self._repeat(client, operation, end_us, pause_us_max))
+        self._world.agenda.after(0, client.pump)
+
+    def _repeat(self, client: SimClient, operation: Callable[[], Steps], end_us: int, pause_us_max: int) -> Steps:
+        while self._world.agenda.now_us < end_us:
+            yield client.core.tasks.sleep(self._random.randrange(1, pause_us_max))
+            for call in operation():
+                yield call
+                if self._is_stopped:
+                    return
+        self._tasks -= 1
+
+    def _timeout_us(self) -> int:
+        return _HEALED_TIMEOUT_US if self._is_healed else self._random.choice(_TIMEOUTS_US)
+
+    # Writes.
+
+    def _write(self) -> Steps:
+        random, client = self._random, self._writer
+        draw, timeout_us = random.random(), self._timeout_us()
+        keys = random.sample(_KEYS, random.choice((2, 2, 3)))[: self._world.config.limits.batch_operations_max]
+        if draw < 0.25:
+            yield client.core.write(*self._operation(keys[0]), client.clock.now_us() + timeout_us)
+        elif draw < 0.7:
+            yield client.core.write_atomic([self._operation(key) for key in keys], client.clock.now_us() + timeout_us)
+        else:
+            yield from SimTransaction(client, timeout_us).perform(partial(self._read_and_write, keys, draw < 0.8))
+
+    def _operation(self, key: bytes) -> Operation:
+        kind = self._random.choice((PUT, PUT, PUT, PUT_EXPIRING, DELETE, DELETE))
+        value = b"" if kind == DELETE else self._world.workload.new_value(0)
+        return kind, key, with_ttl(_TTL_MS, value) if kind == PUT_EXPIRING else value, ANY_REVISION
+
+    def _read_and_write(self, keys: list[bytes], scans: bool, run: TransactionRun) -> Steps:
+        """Write one key, and only read the others or a range."""
+        if scans:
+            yield from scan_into([], run, prefix_range(_TAGGED))
+        else:
+            yield from run.read(run.workspace, keys[1:])
+        run.workspace.put(keys[0], self._world.workload.new_value(0), 0)
+
+    # Reads.
+
+    def _read(self) -> Steps:
+        client = self._reader
+        deadline_us = client.clock.now_us() + self._timeout_us()
+        known = client.core.await_map(deadline_us)
+        yield known
+        if known.error is not None:
+            return
+        read = self._random.choice((self._get_many, self._get_many, self._scan, self._scan, self._count))
+        try:
+            yield from read(client, deadline_us)
+        except ShardraftError as error:
+            if self._is_healed:
+                raise SimulationFailure(f"a read of several keys failed after healing ({error!r})") from error
+
+    def _get_many(self, client: SimClient, deadline_us: int) -> Steps:
+        keys = self._random.sample(_KEYS, self._random.choice((2, 4, len(_KEYS), len(_KEYS))))
+        check = WholeReadCheck(self._world)
+        call = client.core.read_many(keys, Consistency.LINEARIZABLE, deadline_us)
+        yield call
+        if call.error is not None:
+            raise call.error
+        revisions = dict(zip(keys, call.revisions(), strict=True))
+        for key, value in call.found().items():
+            self._world.result_checks.check_write_result(key, revisions[key], value)
+        check.check_keys(keys, revisions)
+        self.counts["whole_gets"] += 1
+
+    def _scan(self, client: SimClient, deadline_us: int) -> Steps:
+        random = self._random
+        wanted, limit = random.choice(_RANGES), random.choice((None, None, 1, 3))
+        reverse, keys_only = random.random() < 0.3, random.random() < 0.2
+        options = ScanOptions(Consistency.LINEARIZABLE, limit, reverse=reverse, keys_only=keys_only, allows_one_voter=True)
+        per_key, whole = ScanCheck(self._world, wanted, None), WholeReadCheck(self._world)
+        cursor = plan_scan(client.core, client.core.shard_map, wanted, options)
+        rows: list[Row] = []
+        yield from _drive(cursor, rows, deadline_us)
+        per_key.check_rows(rows, limit, reverse, keys_only)
+        whole.check_range(covered_by(rows, wanted, limit, reverse), {row[0]: row[2] for row in rows})
+        self.counts["whole_scans"] += 1
+
+    def _count(self, client: SimClient, deadline_us: int) -> Steps:
+        wanted, check = self._random.choice(_RANGES), WholeReadCheck(self._world)
+        cursor = plan_count(client.core, client.core.shard_map, wanted, Consistency.LINEARIZABLE)
+        yield from _drive(cursor, [], deadline_us)
+        check.check_count(wanted, cursor.total)
+        self.counts["whole_counts"] += 1
+
+    # After healing.
+
+    def check_progress(self) -> None:
+        self._drain()
+        self._is_healed = True
+        self._begin_burst()
+        self._drain()
+
+    def _drain(self) -> None:
+        while self._tasks:  # The check of deadlines ends this loop if a call does not.
+            self._world.run(0.05)
+
+    def stop(self) -> None:
+        self._is_stopped = True
+
+
+def _drive(cursor: ScanCursor, rows: list[Row], deadline_us: int) -> Steps:
+    """Append all rows of ``cursor`` to ``rows``."""
+    while not cursor.finished:
+        if (call := cursor.step(deadline_us)) is not None:
+            yield call
+        else:
+            rows += cursor.take_rows()
