@@ -272,6 +272,7 @@ CASES = {
         ([transfer(1, 0)], transfer(1, 1), transfer(1, 0)),
         ([transfer(1, 0)], audit(2, 1), audit(2, 0)),
     ],
+    "plain_reads_are_whole": [([], *[call("plain audit", 1, accounts=2, total=total) for total in (2000, 1990)])],
     "restores_are_whole": [
         ([transfer(1, 0)], snapshot(TRANSFERRED), snapshot(TRANSFERRED | {BOB: "1000 0"})),
         ([transfer(1, 0)], snapshot(TRANSFERRED), snapshot({ANN: "980 2", BOB: "1020 2", "receipts/1": "2"})),

@@ -11,11 +11,8 @@ from functools import partial
 from random import Random
 from typing import Final
 
-import attrs
-
-from shardraft.errors import Conflict, ShardraftError
+from shardraft.errors import ShardraftError
 from shardraft.kv.commands import ANY_REVISION, DELETE, PUT, PUT_EXPIRING, with_ttl
-from shardraft.levels import FEATURE_LEVEL
 from shardraft.requests import Consistency
 from shardraft.shards.keyspace import KeyRange, prefix_range
 from shardraft.sim.checks.scans import ScanCheck, covered_by
@@ -172,7 +169,9 @@ class WholeReadWorkload:
         random = self._random
         wanted, limit = random.choice(_RANGES), random.choice((None, None, 1, 3))
         reverse, keys_only = random.random() < 0.3, random.random() < 0.2
-        options = ScanOptions(Consistency.LINEARIZABLE, limit, reverse=reverse, keys_only=keys_only, allows_one_voter=True)
+        options = ScanOptions(
+            Consistency.LINEARIZABLE, limit, reverse=reverse, keys_only=keys_only, allows_one_voter=True
+        )
         per_key, whole = ScanCheck(self._world, wanted, None), WholeReadCheck(self._world)
         cursor = plan_scan(client.core, client.core.shard_map, wanted, options)
         rows: list[Row] = []

@@ -39,6 +39,7 @@ SAFETY = _by_name(
     streams.copies_miss_nothing,
     bank.transactions_are_atomic,
     bank.transactions_are_serializable,
+    bank.plain_reads_are_whole,
     bank.restores_are_whole,
     "bases_are_reproduced",
     locks.leases_never_overlap,

@@ -2,6 +2,7 @@
 
 from shardraft.sim.checks.serializable import Transaction, find_cycle
 from tests.system import keyspace
+from tests.system.checks.conditions import serving_node
 from tests.system.checks.judgment import Judgment
 from tests.system.checks.keys import position, sightings
 
@@ -16,6 +17,13 @@ def transactions_are_atomic(history, world):
             if write.is_atomic:
                 applied = {item in seen for item in write.written.items()}
                 yield Judgment(len(applied) == 1, "only a part of the batch was applied", [write])
+
+
+def plain_reads_are_whole(history, world):
+    """The last release's routers do not make reads whole, and no router does at that release's feature level."""
+    for audit in history.of("plain audit") if world.held_level is None else ():
+        if audit.is_ok and serving_node(audit.node) not in world.released:
+            yield _judge_total(audit, audit.accounts, audit.total, world)
 
 
 def _judge_total(event, accounts, total, world):

@@ -25,6 +25,8 @@ COMMON |= {keys.expire: 1, keys.list_ttl: 1, bank.transfer: 5, locks.contend: 4,
 COMMON |= {locks.list_contenders: 2, locks.list_own_claim: 0.5}
 ROUTER_ONLY = {keys.put_many: 2, keys.get_many: 2, keys.read_own_write: 2, bank.audit: 0.3, locks.register: 2}
 ROUTER_ONLY |= {keys.read_in_bucket: 2}
+CONCURRENT = {keys.burst: 3, bank.audit_with_plain_reads: 3}
+"""These start further tasks."""
 
 
 async def repeat(caller, workload, *arguments, pause_seconds_max=1):
@@ -63,7 +65,7 @@ async def consume(caller, workloads):
 async def service(program, node):
     """Many tasks or threads share one router, and others briefly have their own."""
     async with program.open_caller(in_flight_max=program.random.choice([16, 4096, 4096])) as caller:
-        caller.spawn(serve_requests, COMMON | ROUTER_ONLY | {keys.burst: 3, close_during_calls: 2})
+        caller.spawn(serve_requests, COMMON | ROUTER_ONLY | CONCURRENT | {close_during_calls: 2})
         caller.spawn(repeat, locks.hold_lock, f"held-{node}", program.random.random() < 0.5)
         caller.spawn(repeat, locks.hold_registration)
         caller.spawn(repeat, keys.use_machine)
@@ -80,7 +82,7 @@ async def script(program, node):
 async def http(program, node):
     """Threads call the gateway, and so share its router."""
     async with program.open_caller() as caller:
-        caller.spawn(serve_requests, COMMON | {keys.burst: 3})
+        caller.spawn(serve_requests, COMMON | CONCURRENT)
         caller.spawn(repeat, locks.hold_lock, f"held-{node}", False)
         caller.spawn(partial(repeat, pause_seconds_max=8), locks.abandon_a_wait)
         caller.spawn(repeat, consume, [streams.watch])

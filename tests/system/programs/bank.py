@@ -2,10 +2,13 @@
 
 from functools import partial
 
+from shardraft_router import Linearizable
 from tests.system import keyspace
+from tests.system.programs.runtimes import Http, Threads
 
 BUSY_ACCOUNTS = 8
 """Half of the transfers use only these, so that they conflict in a bank of any size."""
+PLAIN_AUDITS_MAX = 6
 
 
 async def transfer(caller):
@@ -47,3 +50,40 @@ async def audit(caller, **fields):
         }
 
     await caller.call("audit", partial(caller.router.transact, function), **fields)
+
+
+async def _list_page(caller, **options):
+    limit = caller.program.settings.accounts
+    page = await caller.router.scan_page(prefix=keyspace.ACCOUNTS, policy=Linearizable(), limit=limit, **options)
+    return [item.value for item in page.items]
+
+
+async def _scan(caller, **options):
+    scan = caller.router.scan(prefix=keyspace.ACCOUNTS, **options)
+    if isinstance(caller.runtime, Threads):
+        return [value for _, value in await scan]
+    async with scan:
+        return [value async for _, value in scan]
+
+
+async def _get_many(caller, **options):
+    keys = list(map(keyspace.account_key, range(caller.program.settings.accounts)))
+    return (await caller.router.get_many(keys, **options)).values()
+
+
+async def audit_with_plain_reads(caller):
+    """Read all accounts without a transaction, repeatedly while a transfer runs. Otherwise they would seldom meet."""
+    read = _list_page if isinstance(caller.runtime, Http) else caller.random.choice([_list_page, _scan, _get_many])
+    finished = []
+
+    async def transfer_once(caller):
+        finished.append(await transfer(caller))
+
+    async def call(**options):
+        balances = [keyspace.parse_account(value)[0] for value in await read(caller, **options)]
+        return {"accounts": len(balances), "total": sum(balances)}
+
+    caller.spawn(transfer_once)
+    for _ in range(PLAIN_AUDITS_MAX):
+        if not finished:
+            await caller.call("plain audit", call, may_cancel=read is not _scan, has_many_requests=read is _scan)
