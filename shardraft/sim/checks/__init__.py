@@ -18,6 +18,7 @@ Start reading at ``invariants``, then ``oracle``.
 - ``archive``: restore points and key histories, replayed from the committed logs.
 - ``deadlines``: that every call of a router ends by its deadline.
 - ``scans``: the order and completeness of scans and counts.
+- ``whole_reads``: that a linearizable read of several keys has no part of a transaction.
 - ``locks``: key expiry, mutual exclusion and fencing numbers.
 - ``placement``: the planner's decisions, and the final placement.
 """

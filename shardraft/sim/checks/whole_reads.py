@@ -40,15 +40,15 @@ class WholeReadCheck:
         """For each requested routing key, the revision and origin of each change, and whether the key then existed."""
         self._needs: dict[Origin, list[tuple[bytes, Revision]]] = {}
 
-    def check_keys(self, keys: Sequence[bytes], found: Mapping[bytes, Revision]) -> None:
-        """Check a read of ``keys``. ``found`` has the revision of each key that exists."""
+    def check_keys(self, keys: Sequence[bytes], found: Mapping[bytes, Revision], must_be_whole: bool) -> None:
+        """Check a read of ``keys``, with the revisions in ``found``. Each key must in any case be current."""
         self._load(set(keys).__contains__)
-        self._check_revisions(f"a read of {len(keys)} keys", found)
+        self._check_revisions(f"a read of {len(keys)} keys", found, must_be_whole)
 
-    def check_range(self, covered: KeyRange, found: Mapping[bytes, Revision]) -> None:
+    def check_range(self, covered: KeyRange, found: Mapping[bytes, Revision], must_be_whole: bool) -> None:
         """Check a scan that returned all keys in ``covered``, with the revisions in ``found``."""
         self._load(covered.holds)
-        self._check_revisions(f"a scan of {covered}", found)
+        self._check_revisions(f"a scan of {covered}", found, must_be_whole)
 
     def check_count(self, wanted: KeyRange, total: int) -> None:
         """Check that some whole result has ``total`` keys."""
@@ -85,14 +85,14 @@ class WholeReadCheck:
     def _last_change(self, key: bytes, until: Revision) -> Revision:
         return max([revision for revision, _, _ in self._changes[key] if revision <= until], default=0)
 
-    def _check_revisions(self, read: str, found: Mapping[bytes, Revision]) -> None:
+    def _check_revisions(self, read: str, found: Mapping[bytes, Revision], must_be_whole: bool) -> None:
         candidates: dict[bytes, list[Revision]] = {}
         for key in self._changes:
             revision = found.get(key[self._slot_bytes :], 0)
             candidates[key] = [each for each in self._versions(key, revision != 0) if revision in (0, each)]
             if not candidates[key]:
                 raise SimulationFailure(f"{read} returned the outdated revision {revision} of {self._name(key)}")
-        if tear := self._tear(candidates):
+        if must_be_whole and (tear := self._tear(candidates)):
             raise SimulationFailure(f"{read} is not whole: {tear}")
 
     def _tear(self, candidates: dict[bytes, list[Revision]]) -> str:

@@ -6,6 +6,7 @@ They run in every world with a rare mode, one program at a time.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from random import Random
 from typing import Final
@@ -14,21 +15,19 @@ import attrs
 
 from shardraft.errors import ShardraftError
 from shardraft.kv.commands import ANY_REVISION, DELETE, PUT, PUT_EXPIRING, with_ttl
-from shardraft.requests import Consistency
 from shardraft.shards.keyspace import KeyRange, prefix_range
 from shardraft.shards.shard_map import ShardMap
 from shardraft.sim.checks.deadlines import GRACE_US
 from shardraft.sim.client import SimClient
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.options import LOW_LIMITS, vary_router
+from shardraft.sim.workloads.checked_reads import CheckedRead
 from shardraft.sim.workloads.transactions import SimTransaction, scan_into
 from shardraft.sim.world import World
-from shardraft.types import Revision, ShardId
+from shardraft.types import ShardId
 from shardraft_router.core.calls import HostCall
 from shardraft_router.core.locks.claims import Phase
 from shardraft_router.core.locks.renewals import KeyRenewal
-from shardraft_router.core.scans.ordered_pages import ScanOptions
-from shardraft_router.core.scans.plans import plan_scan
 from shardraft_router.core.tasks import Steps
 from shardraft_router.core.transactions.runs import TransactionRun
 
@@ -62,8 +61,6 @@ class Programs:
     def __init__(self, world: World) -> None:
         self._world = world
         self._random = Random(f"programs {world.options.seed}")
-        self._acknowledged = dict.fromkeys(_KEYS, 0)
-        """The highest revision of each key that a put has returned."""
         self._total_min = 0
         self._total_max = 0
         self._client: SimClient | None = None
@@ -90,7 +87,8 @@ class Programs:
         world.agenda.after(random.randrange(*_LIFE_US), self._leave_lock_queues, client)
 
     def _work(self, client: SimClient) -> Steps:
-        operations = (self._put_many, self._put_many, self._get_many, self._scan, self._add, self._lock, self._register)
+        operations = [self._put_many, self._put_many, self._put_atomic, self._read_many, self._read_many]
+        operations += [self._add, self._lock, self._register]
         rarer = [self._put_and_end_sessions]
         if LOW_LIMITS in self._world.modes:
             rarer.append(self._read_pair)
@@ -214,46 +212,19 @@ class Programs:
         for key, value, outcome in zip(keys, values, call.outcomes, strict=True):
             if isinstance(outcome, int):
                 self._world.result_checks.check_write_result(key, outcome, value)
-                self._acknowledged[key] = max(outcome, self._acknowledged[key])
             elif outcome is None or outcome.applied == "no":
                 workload.refused_values.add(value)
 
-    def _get_many(self, client: SimClient, timeout_us: int) -> Steps:
-        floors = dict(self._acknowledged)
-        call = client.core.read_many(_KEYS, Consistency.LINEARIZABLE, client.clock.now_us() + timeout_us)
-        yield call
-        if call.error is None:
-            revisions = dict(zip(_KEYS, call.revisions(), strict=True))
-            self._check_rows([(key, value, revisions[key]) for key, value in call.found().items()], floors)
+    def _put_atomic(self, client: SimClient, timeout_us: int) -> Steps:
+        yield from self._write_atomic(client, self._random.sample(_KEYS, 2), 0, timeout_us)
 
-    def _scan(self, client: SimClient, timeout_us: int) -> Steps:
-        floors, shard_map = dict(self._acknowledged), client.core.shard_map
+    def _read_many(self, client: SimClient, timeout_us: int) -> Steps:
+        shard_map = client.core.shard_map
         if shard_map is None:
             return
-        options = ScanOptions(Consistency.LINEARIZABLE, allows_one_voter=True)
-        cursor = plan_scan(client.core, shard_map, prefix_range(_PREFIX), options)
-        rows: list[tuple[bytes, bytes, Revision]] = []
-        try:
-            while not cursor.finished:
-                if (call := cursor.step(client.clock.now_us() + timeout_us)) is not None:
-                    yield call
-                else:
-                    rows += [(key, value, revision) for key, value, revision, _ in cursor.take_rows()]
-        except ShardraftError:
-            cursor.close()
-            return
-        self._check_rows(rows, floors)
-
-    def _check_rows(self, rows: list[tuple[bytes, bytes, Revision]], floors: dict[bytes, Revision]) -> None:
-        """Check that ``rows`` are committed, in order, and no older than the puts that returned before the read."""
-        revisions = {key: revision for key, _, revision in rows}
-        if [row[0] for row in rows] != sorted(revisions):
-            raise SimulationFailure("a read of many keys returned one twice, or out of order")
-        for key, value, revision in rows:
-            self._world.result_checks.check_write_result(key, revision, value)
-        for key, floor in floors.items():
-            if revisions.get(key, 0) < floor:
-                raise SimulationFailure(f"a read of many keys missed revision {floor} of {key!r}")
+        read = CheckedRead(self._world, client, shard_map, timeout_us)
+        with suppress(ShardraftError):
+            yield from read.get_many(_KEYS) if self._random.random() < 0.5 else read.scan(prefix_range(_PREFIX))
 
     def _add(self, client: SimClient, timeout_us: int) -> Steps:
         """Add twice, and cancel the first addition, which may share a write with the second."""

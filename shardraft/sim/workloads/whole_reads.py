@@ -13,22 +13,18 @@ from typing import Final
 
 from shardraft.errors import ShardraftError
 from shardraft.kv.commands import ANY_REVISION, DELETE, PUT, PUT_EXPIRING, with_ttl
-from shardraft.requests import Consistency
 from shardraft.shards.keyspace import KeyRange, prefix_range
-from shardraft.sim.checks.scans import ScanCheck, covered_by
-from shardraft.sim.checks.whole_reads import WholeReadCheck
 from shardraft.sim.client import SimClient
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.network import LinkQuality
+from shardraft.sim.workloads.checked_reads import CheckedRead
 from shardraft.sim.workloads.transactions import SimTransaction, scan_into
 from shardraft.sim.world import World
 from shardraft_router.core import RouterLimits
-from shardraft_router.core.scans.cursors import Row, ScanCursor
-from shardraft_router.core.scans.ordered_pages import ScanOptions
-from shardraft_router.core.scans.plans import plan_count, plan_scan
 from shardraft_router.core.tasks import Steps
 from shardraft_router.core.transactions.runs import TransactionRun
 from shardraft_router.core.transactions.workspace import Operation
+from shardraft_router.core.whole.repair import HistoryLost
 
 _PREFIX: Final = b"whole/"
 _TAGGED: Final = _PREFIX + b"{tag}"
@@ -48,11 +44,13 @@ class WholeReadWorkload:
     """Runs bursts until the world is healed, and then one more, in which every read must succeed."""
 
     def __init__(self, world: World) -> None:
-        self.counts = dict.fromkeys(("whole_gets", "whole_scans", "whole_counts"), 0)
+        self.counts = dict.fromkeys(("whole_gets", "whole_scans", "whole_counts", "whole_exports", "third_rounds"), 0)
         self._world = world
         self._random = Random(f"whole reads {world.options.seed}")
-        self._writer = self._add_client()
-        self._reader = self._add_client()
+        self._writer: SimClient
+        self._reader: SimClient
+        self._has_ttl: dict[bytes, bool] = {}
+        """Whether each value was put with a TTL. It lacks those of ``transact``, which keep the key's TTL."""
         self._tasks = 0
         self._is_healed = False
         self._is_stopped = False
@@ -65,10 +63,15 @@ class WholeReadWorkload:
             silence_ms_max=2_500,
             read_keys_max=pick((2, 4096)),
             page_entries_max=pick((1, 2, 1024, 1024)),
+            whole_rows_max=pick((3, 10_000, 10_000, 10_000)),
         )
         return self._world.add_client(limits)
 
     def start(self) -> None:
+        self._writer, self._reader = self._add_client(), self._add_client()
+        self._schedule_burst()
+
+    def _schedule_burst(self) -> None:
         self._world.agenda.after(self._random.randrange(*_PAUSE_US), self._begin_burst_if_idle)
 
     def _begin_burst_if_idle(self) -> None:
@@ -76,7 +79,7 @@ class WholeReadWorkload:
             return
         if not self._tasks:
             self._begin_burst()
-        self.start()
+        self._schedule_burst()
 
     def _begin_burst(self) -> None:
         world, random = self._world, self._random
@@ -126,6 +129,8 @@ class WholeReadWorkload:
     def _operation(self, key: bytes) -> Operation:
         kind = self._random.choice((PUT, PUT, PUT, PUT_EXPIRING, DELETE, DELETE))
         value = b"" if kind == DELETE else self._world.workload.new_value(0)
+        if value:
+            self._has_ttl[value] = kind == PUT_EXPIRING
         return kind, key, with_ttl(_TTL_MS, value) if kind == PUT_EXPIRING else value, ANY_REVISION
 
     def _read_and_write(self, keys: list[bytes], scans: bool, run: TransactionRun) -> Steps:
@@ -139,53 +144,30 @@ class WholeReadWorkload:
     # Reads.
 
     def _read(self) -> Steps:
-        client = self._reader
-        deadline_us = client.clock.now_us() + self._timeout_us()
-        known = client.core.await_map(deadline_us)
-        yield known
-        if known.error is not None:
+        random, client, timeout_us = self._random, self._reader, self._timeout_us()
+        yield client.core.await_map(client.clock.now_us() + timeout_us)
+        if client.core.shard_map is None:
             return
-        read = self._random.choice((self._get_many, self._get_many, self._scan, self._scan, self._count))
+        read, wanted = CheckedRead(self._world, client, client.core.shard_map, timeout_us), random.choice(_RANGES)
+        kind = random.choice(("gets", "gets", "gets", "scans", "scans", "scans", "counts", "counts", "exports"))
         try:
-            yield from read(client, deadline_us)
+            if kind == "gets":
+                yield from read.get_many(random.sample(_KEYS, random.choice((2, 4, len(_KEYS), len(_KEYS)))))
+            elif kind == "scans":
+                limit = random.choice((None, None, 1, 3))
+                yield from read.scan(wanted, limit, random.random() < 0.3, random.random() < 0.2)
+            else:
+                yield from read.count(wanted) if kind == "counts" else read.export(wanted)
         except ShardraftError as error:
-            if self._is_healed:
+            if self._is_healed and not isinstance(error, HistoryLost):
                 raise SimulationFailure(f"a read of several keys failed after healing ({error!r})") from error
-
-    def _get_many(self, client: SimClient, deadline_us: int) -> Steps:
-        keys = self._random.sample(_KEYS, self._random.choice((2, 4, len(_KEYS), len(_KEYS))))
-        check = WholeReadCheck(self._world)
-        call = client.core.read_many(keys, Consistency.LINEARIZABLE, deadline_us)
-        yield call
-        if call.error is not None:
-            raise call.error
-        revisions = dict(zip(keys, call.revisions(), strict=True))
-        for key, value in call.found().items():
-            self._world.result_checks.check_write_result(key, revisions[key], value)
-        check.check_keys(keys, revisions)
-        self.counts["whole_gets"] += 1
-
-    def _scan(self, client: SimClient, deadline_us: int) -> Steps:
-        random = self._random
-        wanted, limit = random.choice(_RANGES), random.choice((None, None, 1, 3))
-        reverse, keys_only = random.random() < 0.3, random.random() < 0.2
-        options = ScanOptions(
-            Consistency.LINEARIZABLE, limit, reverse=reverse, keys_only=keys_only, allows_one_voter=True
-        )
-        per_key, whole = ScanCheck(self._world, wanted, None), WholeReadCheck(self._world)
-        cursor = plan_scan(client.core, client.core.shard_map, wanted, options)
-        rows: list[Row] = []
-        yield from _drive(cursor, rows, deadline_us)
-        per_key.check_rows(rows, limit, reverse, keys_only)
-        whole.check_range(covered_by(rows, wanted, limit, reverse), {row[0]: row[2] for row in rows})
-        self.counts["whole_scans"] += 1
-
-    def _count(self, client: SimClient, deadline_us: int) -> Steps:
-        wanted, check = self._random.choice(_RANGES), WholeReadCheck(self._world)
-        cursor = plan_count(client.core, client.core.shard_map, wanted, Consistency.LINEARIZABLE)
-        yield from _drive(cursor, [], deadline_us)
-        check.check_count(wanted, cursor.total)
-        self.counts["whole_counts"] += 1
+            return
+        for key, value, _, ttl_ms in read.rows if kind != "gets" else ():
+            if self._has_ttl.get(value, ttl_ms > 0) != (ttl_ms > 0):
+                raise SimulationFailure(f"a scan returned {key!r} with the wrong TTL of {ttl_ms} ms")
+        if read.must_be_whole:
+            self.counts[f"whole_{kind}"] += 1
+            self.counts["third_rounds"] += read.later_rounds == 2 and kind == "gets"
 
     # After healing.
 
@@ -201,12 +183,3 @@ class WholeReadWorkload:
 
     def stop(self) -> None:
         self._is_stopped = True
-
-
-def _drive(cursor: ScanCursor, rows: list[Row], deadline_us: int) -> Steps:
-    """Append all rows of ``cursor`` to ``rows``."""
-    while not cursor.finished:
-        if (call := cursor.step(deadline_us)) is not None:
-            yield call
-        else:
-            rows += cursor.take_rows()
