@@ -124,6 +124,15 @@ KNOWN = {
         "lease-not-shortened-by-rho",
         "read-joins-an-earlier-round",
     ),
+    "whole reads": (
+        "read-without-round-three",
+        "round-three-without-earlier-writes",
+        "round-three-ignores-read-keys",
+        "repair-ignores-holds",
+        "marks-ignore-deletions",
+        "revisions-remembered-too-late",
+        "count-never-repaired",
+    ),
     "proofs and tokens": (
         "ask-counts-before-own-commit",
         "ask-counts-two-of-five",
@@ -153,6 +162,7 @@ KNOWN = {
         "log-not-reconciled-at-start",
         "log-reset-before-the-state",
         "install-not-swept",
+        "index-cache-outlives-a-flush",
         "start-believes-the-page-cache",
         "wiped-disk-let-in",
         "old-copy-let-in",
