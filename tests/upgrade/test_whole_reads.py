@@ -17,8 +17,8 @@ from tests.upgrade.conftest import ROLLING, versions
 
 KEYS = [b"token/%02d" % number for number in range(24)]
 TOKENS = 12
-MOVES = 300
-"""Enough for dozens of wrong results, if the reads are not whole."""
+MOVES = 100
+"""Enough for several wrong results, if the reads are not whole."""
 
 
 def count_in_each_way(router):

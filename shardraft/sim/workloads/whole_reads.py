@@ -24,7 +24,7 @@ from shardraft_router.core import RouterLimits
 from shardraft_router.core.tasks import Steps
 from shardraft_router.core.transactions.runs import TransactionRun
 from shardraft_router.core.transactions.workspace import Operation
-from shardraft_router.core.whole.repair import HistoryLost
+from shardraft_router.core.whole.errors import HistoryLost
 
 _PREFIX: Final = b"whole/"
 _TAGGED: Final = _PREFIX + b"{tag}"
