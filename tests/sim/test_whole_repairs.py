@@ -241,6 +241,14 @@ def test_a_scan_whose_rows_a_repair_deletes_reads_on(script, reverse):
     assert keys_of(rows) == keys[25:27]
 
 
+def test_the_next_scans_of_a_queue_need_not_read_on(script):
+    keys = [script.key(1 + number % 2, f"{number:02}") for number in range(30)]
+    script.write(*[put(key, b"") for key in keys])
+    for number, rounds in enumerate([[2, 3], [3], [3]]):
+        consumed = 3, lambda number=number: script.write(delete(keys[number]), delete(script.key(3)))
+        assert (keys_of(script.scan(consumed, limit=1)), script.rounds) == ([keys[number + 1]], rounds)
+
+
 def test_a_repair_inserts_rows_only_up_to_the_limit(script):
     a, b, c, d = script.key(1, "a"), script.key(2, "b"), script.key(1, "c"), script.key(1, "d")
     script.plain(put(c, b""), put(d, b""))

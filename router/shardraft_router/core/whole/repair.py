@@ -24,6 +24,7 @@ class WholeReader(PageReader, Protocol):
     """The part of ``RouterCore`` that whole reads use."""
 
     seen_revisions: SeenRevisions
+    scans_with_spare_rows: int
 
     def read_many(
         self, keys: Sequence[bytes], consistency: Freshness, deadline_us: int, marks: ReadMarks | None = None

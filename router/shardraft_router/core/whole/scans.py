@@ -25,6 +25,8 @@ CATCH_UP_INTERVAL_US: Final = 250_000
 """How long a ``FollowedScan`` reads rows before it catches up again."""
 _SPARE_ROWS: Final = 16
 """A scan that must read on asks for this many more rows, because the writers of a queue will delete further ones."""
+SCANS_WITH_SPARE_ROWS: Final = 32
+"""After that, this many scans ask for spare rows at once, so that a queue's consumer rarely has to read on."""
 
 _Steps: TypeAlias = Generator[Call | None, None, None]
 
@@ -138,6 +140,9 @@ class WholeScan(_RepairedCursor):
         bytes_max = self._page_bytes or limits.whole_bytes_max + 1
         read: list[Row] = []
         read_bytes, rows_wanted, bytes_wanted = 0, rows_max, bytes_max
+        if limit is not None and self._reader.scans_with_spare_rows:
+            self._reader.scans_with_spare_rows -= 1
+            rows_wanted += _SPARE_ROWS
         while True:
             while True:
                 cursor = self._open(None if limit is None else max(limit, rows_wanted) - len(read))
@@ -163,6 +168,7 @@ class WholeScan(_RepairedCursor):
                 if self._suffices(rows, rows_max, bytes_max):
                     break
             self.rounds.append(1)
+            self._reader.scans_with_spare_rows = SCANS_WITH_SPARE_ROWS
             read_bytes = self._size_of(read)
             rows_wanted, bytes_wanted = 2 * len(read) + _SPARE_ROWS, read_bytes + bytes_max
         self._repair.close()
