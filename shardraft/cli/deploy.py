@@ -431,7 +431,7 @@ def _directory_lines(directory: Path, outcome: Outcome, *, is_founding: bool) ->
     if outcome.clients:
         yield "\nGive each client its directory, as SHARDRAFT_CERTIFICATES:"
         yield from _table(
-            [[str(directory / each.name), " ".join(map(str, grants_of(each)))] for each in outcome.clients]
+            [[str(directory / each.name), " ".join(map(Grant.printable, grants_of(each)))] for each in outcome.clients]
         )
 
 

@@ -66,7 +66,7 @@ def move_command(directory: Path, old: str, new: str, as_json: bool) -> None:
 
 def client_value(directory: Path, client: Client) -> dict[str, object]:
     grants = grants_of(client)
-    fields = {"name": client.name, "role": highest_role(grants), "grants": list(map(str, grants))}
+    fields = {"name": client.name, "role": highest_role(grants), "grants": [grant.printable() for grant in grants]}
     return {**fields, "directory": str(directory / client.name)}
 
 

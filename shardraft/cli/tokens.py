@@ -26,7 +26,7 @@ from shardraft.gateway.access_tokens import (
     read_token_file,
 )
 from shardraft.tls.chain import date_of
-from shardraft.tls.grants import check_new_grants
+from shardraft.tls.grants import Grant, check_new_grants
 
 _file_option = single_option(
     "--file",
@@ -102,7 +102,7 @@ def list_command(path: Path, as_json: bool) -> None:
     rows = []
     for token in tokens:
         expiry = f"{'expired' if token.has_expired else 'expires'} {date_of(token.expires)}"
-        rows.append((token.name, expiry, " ".join(map(str, token.grants))))
+        rows.append((token.name, expiry, " ".join(map(Grant.printable, token.grants))))
     for line in table_lines(rows):
         print(line)
 

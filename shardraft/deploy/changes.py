@@ -23,7 +23,7 @@ from shardraft.errors import InvalidArgument
 from shardraft.local.sizes import VOTERS
 from shardraft.reporting import counted
 from shardraft.shards.parts import ID_STEP
-from shardraft.tls.grants import Grant, highest_role
+from shardraft.tls.grants import CLIENT_ROLES, GRANTS_MAX, Grant, highest_role
 
 _FIRST_IDS: Final = {"host": 1, "learner": 101}
 _SHARDS_DEFAULT_MIN: Final = 8
@@ -108,14 +108,23 @@ def with_gateway_limits(after: Description, before: Description) -> Description:
         limited = [each for each in before.machines if each.role == machine.role and each.has_limited_gateway]
         if not limited or any(each.id == machine.id for each in before.machines):
             return machine
-        choices = [each.all_gateway_grants() for each in limited]
-        may_write = all(highest_role(grants) != "read" for grants in choices)
-        narrowest = max(choices, key=lambda grants: (min(len(grant.prefix) for grant in grants), -len(grants)))
-        return machine.with_gateway_grants(
-            [Grant("write" if may_write and each.role != "read" else "read", each.prefix) for each in narrowest]
-        )
+        return machine.with_gateway_grants(_common_grants([each.all_gateway_grants() for each in limited]))
 
     return attrs.evolve(after, machines=tuple(map(limit, after.machines)))
+
+
+def _common_grants(gateways: Sequence[Sequence[Grant]]) -> list[Grant]:
+    """Return the reads and writes that all ``gateways`` allow. If they share no key, the longest prefixes decide."""
+    common = [Grant("read" if "read" in map(highest_role, gateways) else "write")]
+    for grants in sorted(gateways, key=lambda grants: -min(len(each.prefix) for each in grants)):
+        shared = dict.fromkeys(
+            Grant(min(one.role, other.role, key=CLIENT_ROLES.index), max(one.prefix, other.prefix))
+            for one in common
+            for other in grants
+            if one.prefix.startswith(other.prefix) or other.prefix.startswith(one.prefix)
+        )
+        common = [each for each in shared if sum(other.includes(each) for other in shared) == 1] or common
+    return common[:GRANTS_MAX]
 
 
 def without(description: Description, names: Sequence[str]) -> Description:

@@ -240,8 +240,9 @@ def _gateway_warnings(directory: Path, before: Description, after: Description) 
     for machine in after.machines:
         if machine.has_limited_gateway and machine.id not in former_ids:
             fields = "gateway_grants" if machine.gateway_grants else "gateway_role and gateway_prefix"
+            grants = ", ".join(grant.printable() for grant in machine.all_gateway_grants())
             yield (
-                f"the gateway of {machine.address} has only {', '.join(map(str, machine.all_gateway_grants()))}, "
+                f"the gateway of {machine.address} has only {grants}, "
                 f"because another {machine.role}'s is limited. To change that, edit its {fields} in "
                 f"{directory / DESCRIPTION}, and run shardraft deploy update {quote(str(directory))}"
             )

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import shlex
 import unicodedata
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from functools import cached_property
 from typing import Final, TypeAlias
 
 import attrs
 
 from shardraft.errors import InvalidArgument, PermissionDenied
+from shardraft.reporting import shown
 from shardraft.requests.kinds import Right
 from shardraft.shards.keyspace import LOCKS, KeyRange, prefix_range
 
@@ -25,6 +26,8 @@ CLIENT_ROLES: Final = ("read", "write", "admin")
 """Each includes the rights of those before it."""
 GRANTS_MAX: Final = 32
 """The most grants of one certificate or access token. Each key of a batch may be compared with all of them."""
+_LISTED_CHARS_MAX: Final = 300
+"""The length at which a message abbreviates a list of grants. A host truncates an error at 1,024 characters."""
 
 Keys: TypeAlias = bytes | KeyRange
 """One user key, or a range of user keys."""
@@ -58,6 +61,13 @@ class Grant:
 
     def __str__(self) -> str:
         return f"{self.role}:{self.prefix_text}" if self.prefix else self.role
+
+    def printable(self) -> str:
+        """Return the grant for a message or a terminal. A prefix may have any bytes."""
+        return f"{self.role}:{shown(self.prefix)}" if self.prefix else self.role
+
+    def includes(self, other: Grant) -> bool:
+        return other.prefix.startswith(self.prefix) and set(RIGHTS[other.role]) <= set(RIGHTS[self.role])
 
     def check_excludes_other_locks(self) -> None:
         """Refuse a prefix that ends at the brace in which all locks' names are stored. A certificate may have one."""
@@ -98,10 +108,10 @@ class Grantee:
         if b"" not in prefixes:
             for each in keys:
                 if not is_covered(each, prefixes):
-                    listed = [str(grant) for grant in self.grants if right in RIGHTS[grant.role]]
+                    listed = [grant.printable() for grant in self.grants if right in RIGHTS[grant.role]]
                     noun = "prefixes" if len(listed) > 1 else "prefix"
                     raise PermissionDenied(
-                        f"{self.label} may not {right.value} outside its {noun} ({', '.join(listed)})"
+                        f"{self.label} may not {right.value} outside its {noun} ({abbreviated(listed, ', ')})"
                     )
 
 
@@ -115,16 +125,25 @@ def is_covered(keys: Keys, prefixes: Prefixes) -> bool:
         if keys.startswith(prefixes):
             return True
         keys = KeyRange(keys, keys + b"\0")
-    first = keys.start
-    name = first.partition(b"}")[0]
-    for prefix in prefixes:
-        heads = [prefix, LOCKS + prefix, LOCKS + b"{" + prefix]
-        if name.startswith(b"{" + prefix):  # With range partitioning a lock's name comes first.
+    first, heads = keys.start, list(prefixes)
+    if first.startswith(LOCKS):
+        heads += [LOCKS + brace + prefix for prefix in prefixes for brace in (b"", b"{")]
+    elif first.startswith(b"{"):  # With range partitioning a lock's name comes first.
+        name = first.partition(b"}")[0]
+        if name[1:].startswith(prefixes):
             heads.append(name + b"}" + LOCKS)
-        for head in heads:
-            if first.startswith(head) and keys.overlap(prefix_range(head)) == keys:
-                return True
-    return False
+    elif not first.startswith(prefixes):
+        return False
+    return any(keys.overlap(prefix_range(head)) == keys for head in heads if first.startswith(head))
+
+
+def abbreviated(texts: Sequence[str], separator: str) -> str:
+    """Join the texts of grants. A long list is shortened, so that the rest of its message is not cut off."""
+    joined = separator.join(texts)
+    if len(joined) <= _LISTED_CHARS_MAX:
+        return joined
+    first = texts[0] if len(texts[0]) <= _LISTED_CHARS_MAX else f"{texts[0][:_LISTED_CHARS_MAX]}..."
+    return f"{first}{separator}{len(texts) - 1} more" if texts[1:] else first
 
 
 def highest_role(grants: Iterable[Grant]) -> str:

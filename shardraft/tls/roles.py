@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import Final
@@ -19,7 +20,7 @@ from shardraft.requests.locks import ClaimClientsRequest
 from shardraft.requests.snapshot_reads import batch_of_read
 from shardraft.requests.table import REQUEST_KINDS
 from shardraft.shards.keyspace import KeyRange, prefix_range
-from shardraft.tls.grants import Grant, Grantee, Keys, Prefixes, check_grant_count, is_covered
+from shardraft.tls.grants import Grant, Grantee, Keys, Prefixes, abbreviated, check_grant_count, is_covered
 from shardraft.types import NO_HOST, HostId
 from shardraft.wire.batch import CapnpBatchCodec
 from shardraft.wire.hello import Hello, HelloReply, Role
@@ -72,7 +73,7 @@ class Principal(Grantee):
         ]
 
     def __str__(self) -> str:
-        return " + ".join(self.uris())
+        return abbreviated(self.uris(), " + ")
 
     @property
     def label(self) -> str:
@@ -189,7 +190,7 @@ def _keys_of(request: requests.ClientRequest, slot_bytes: int, prefixes: Prefixe
     if isinstance(request, requests.ChangesRequest) and request.slot_bytes == slot_bytes:
         # A watch's long poll without key ranges reuses the ranges that were authorized earlier on the same connection.
         ranges = _ranges_in(request.bounds)
-        return ranges if len(prefixes) == 1 else _divided(ranges, sorted(prefixes))
+        return ranges if len(prefixes) == 1 else _divided(ranges, sorted(set(prefixes)))
     return [KeyRange()]
 
 
@@ -212,8 +213,8 @@ def _ranges_in(bounds: Sequence[bytes]) -> list[KeyRange]:
 def _divided(ranges: list[KeyRange], starts: list[bytes]) -> Iterator[KeyRange]:
     """Divide ranges where grants start, because a poll joins the ranges of watches that touch, such as id1 and id2."""
     for keys in ranges:
-        inner = [start for start in starts if start != keys.start and keys.holds(start)]
-        yield from (KeyRange(start, end) for start, end in pairwise([keys.start, *inner, keys.end]))
+        inner = starts[bisect_right(starts, keys.start) : bisect_left(starts, keys.end) if keys.end else None]
+        yield from [KeyRange(*each) for each in pairwise([keys.start, *inner, keys.end])] if inner else (keys,)
 
 
 def _scanned(request: requests.ScanRequest, slot_bytes: int) -> KeyRange:

@@ -127,3 +127,33 @@ def test_a_gateway_keeps_its_grants_and_passes_them_on_to_an_added_machine(shard
     for root in (tmp_path / "prod", tmp_path / "rebuilt"):
         assert texts_in(root / "10.0.0.1/gateway") == grants
         assert texts_in(root / "10.0.0.2/gateway") == ["read", "write:services/"]
+
+
+def test_a_prefix_that_is_not_text_is_printed_escaped(shardraft, capsys):
+    grant = "write:\udcff\x1b/"
+    shardraft(f"tokens create odd --file tokens.json --grant {grant}")
+    assert run(["deploy", "init", "prod", "--host=10.0.0.1", f"--client=odd={grant}"]) == 0
+    assert run(["tokens", "list", "--file=tokens.json"]) == 0
+    assert capsys.readouterr().out.count(r"write:\xff\x1b/") == 2
+    shardraft(f"deploy update prod --client other={grant} --json")
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "expected"),
+    [
+        ("read:config/ write:config/edge/", "write:config/", "read:config/ write:config/edge/"),
+        ("read write:a/", "read write:a/", "read write:a/"),
+        ("read:a/ write:b/", "write:a/x/ read:b/ write:c/", "read:a/x/ read:b/"),
+        ("admin:a/", "write", "write:a/"),
+        ("read:a/", "write:long/", "read:long/"),  # They have no key in common.
+    ],
+)
+def test_an_added_gateway_gets_what_all_limited_gateways_allow(shardraft, tmp_path, first, second, expected):
+    def limit(description):
+        for machine, grants in zip(description["machines"], (first, second), strict=True):
+            machine["gateway_grants"] = grants.split()
+
+    shardraft("deploy init prod --host 10.0.0.1,10.0.0.2")
+    edit(tmp_path / "prod/cluster.json", limit)
+    shardraft("deploy update prod --host 10.0.0.3")
+    assert sorted(texts_in(tmp_path / "prod/10.0.0.3/gateway")) == expected.split()

@@ -11,11 +11,13 @@ from shardraft.admin.procedure import request_one
 from shardraft.cli.main import run
 from shardraft.errors import InvalidArgument, PermissionDenied
 from shardraft.gateway import Gateway
+from shardraft.requests.kinds import Right
 from shardraft.requests.write_sets import decode_part_changes
 from shardraft.tls.authority import Authority
 from shardraft.tls.credentials import Credentials
 from shardraft.tls.grants import GRANTS_MAX, Grant
 from shardraft.tls.roles import Principal
+from shardraft.wire.errors import TEXT_CHARACTERS_MAX
 from shardraft_router.blocking import Put, Stale, command, open_router
 from tests.admin.running import run_procedure
 from tests.eventually import eventually
@@ -241,3 +243,25 @@ def test_a_running_client_loads_a_renewal_with_other_grants(tmp_path):
     authority.issue("edge", grants)
     credentials.refresh()
     assert credentials.certificate.principal.grants == grants
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "prefixes", [[b"\xff\n/"], [b"tenants/customer-%04d/orders/" % number for number in range(GRANTS_MAX)]]
+)
+def test_a_denial_names_the_missing_right_whatever_the_prefixes(cluster, prefixes):
+    grants = [Grant("write", prefix) for prefix in prefixes]
+    certificates = Authority(cluster.data_dir / "certificates").issue("odd", grants)
+    denial = r"the certificate shardraft://dev/write\S+ .*may not write outside"
+    with connect(cluster, certificates) as router, pytest.raises(PermissionDenied, match=denial):
+        router.put("other", b"")
+
+
+def test_messages_abbreviate_many_grants_and_show_lists_them_all(tmp_path, capsys):
+    grants = [Grant("write", b"%d%s/" % (number, b"x" * 400)) for number in range(GRANTS_MAX)]
+    principal = Credentials(Authority.create(tmp_path, "prod").issue("many", grants)).certificate.principal
+    with pytest.raises(PermissionDenied, match=r"31 more.* may not write outside.*31 more") as denial:
+        principal.check(Right.WRITE, [b"other"])
+    assert len(str(denial.value)) < TEXT_CHARACTERS_MAX
+    assert run(["certificates", "show", str(tmp_path)]) == run(["certificates", "show", str(tmp_path), "--json"]) == 0
+    assert capsys.readouterr().out.count("shardraft://") == 2 * GRANTS_MAX
