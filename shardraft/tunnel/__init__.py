@@ -10,4 +10,12 @@ Start reading at ``urls``.
 - ``masking``: masks the payloads of frames.
 - ``https``: the HTTPS layer between a client and a proxy or gateway.
 - ``allow_list``: the addresses that a gateway's tunnel may connect to.
+
+Every member's own port accepts WebSocket, except from browsers. ``--via`` affects only outgoing connections, so
+members with and without it can be mixed. A host's own URL, such as ``http://10.0.0.1:7400``, works as an endpoint
+only if the host advertises exactly that address, and the client then still connects directly to the other hosts.
+
+A gateway answers 403 if it lacks ``--http-tunnel``, if the request has an ``Origin`` header, or if the address is no
+member's or is not on the allow-list. Until it has reached a host, it treats the addresses in its own options as the
+members.
 """

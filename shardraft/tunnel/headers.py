@@ -1,4 +1,9 @@
-"""The HTTP headers with which a tunnel client passes an authenticating proxy. Their values appear in no error."""
+"""The HTTP headers with which a tunnel client passes an authenticating proxy. Their values appear in no error.
+
+A file of headers has at most 16 KiB. If the URL contains ``{host}``, the headers are sent only to machines that
+the user has named: in the other endpoints, or in ``--peer``, ``--join`` and ``--parent``. Otherwise a member could
+obtain them by advertising its own server.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,11 @@
 Full buffers stop a host from applying entries, and then every call waits (``disk.flushing``). A router has only a few
 batches in flight, so late replies slow it, and the remaining room serves the other clients. The writes themselves are
 applied as usual: to the protocol, a delay is the same as a slow network.
+
+The metric ``write_replies_delayed_total`` counts these replies; the hosts' latency metrics exclude the delays.
+
+A delay ends when the buffers have room, and at the latest after 1.25 s or a quarter of the call's remaining timeout. A
+batch is not delayed if it renews a TTL, or sets one below 30 s.
 """
 
 from __future__ import annotations
