@@ -79,6 +79,7 @@ KNOWN = {
         "retried-batch-told-twice",
         "watcher-ignores-its-floor",
         "watch-age-ignores-unsent-changes",
+        "watch-delivers-part-of-a-batch",
     ),
     "state machines": (
         "results-lost-across-a-snapshot",
