@@ -4,6 +4,7 @@ from tests.system.clock import now
 
 KEYS, COUNTERS, ACCOUNTS, RECEIPTS = "keys/", "counters/", "accounts/", "receipts/"
 EXPIRING, SERVICES, BULK, GROWTH = "expiring/", "services/", "bulk/", "growth/"
+FOLDERS = "folders/"
 TAGS = range(6)
 CONTENDED_LOCKS = ("first", "second", "third")
 ABANDONED_LOCK = "abandoned"

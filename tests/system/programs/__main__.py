@@ -24,7 +24,7 @@ COMMON = {keys.put: 10, keys.delete: 3, keys.batch: 4, keys.read: 12, keys.scan:
 COMMON |= {keys.expire: 1, keys.list_ttl: 1, bank.transfer: 5, locks.contend: 4, locks.challenge: 0.5}
 COMMON |= {locks.list_contenders: 2, locks.list_own_claim: 0.5}
 ROUTER_ONLY = {keys.put_many: 2, keys.get_many: 2, keys.read_own_write: 2, bank.audit: 0.3, locks.register: 2}
-ROUTER_ONLY |= {keys.read_in_bucket: 2}
+ROUTER_ONLY |= {keys.read_in_bucket: 2, bank.delete_folder: 0.7}
 CONCURRENT = {keys.burst: 3, bank.audit_with_plain_reads: 3}
 """These start further tasks."""
 

@@ -1,8 +1,8 @@
-"""Transactions: transfers between accounts, and audits of all accounts."""
+"""Transactions: transfers between accounts, audits of all accounts, and the deletion of a prefix."""
 
 from functools import partial
 
-from shardraft_router import Linearizable
+from shardraft_router import Linearizable, Put, Transaction
 from tests.system import keyspace
 from tests.system.programs.runtimes import Http, Threads
 
@@ -87,3 +87,21 @@ async def audit_with_plain_reads(caller):
     for _ in range(PLAIN_AUDITS_MAX):
         if not finished:
             await caller.call("plain audit", call, may_cancel=read is not _scan, has_many_requests=read is _scan)
+
+
+async def delete_folder(caller):
+    """Write a few keys under a new prefix, and delete them in a transaction that first reads one."""
+    if not hasattr(Transaction, "delete_prefix"):  # The last release lacks it.
+        return
+    router, folder = caller.router, f"{keyspace.FOLDERS}{caller.recorder.unique()}/"
+    keys = [f"{folder}{number}" for number in range(3)]
+
+    async def function(transaction):
+        return (await transaction.read(keys[0])).revision, await transaction.delete_prefix(folder)
+
+    async def call(**options):
+        revisions = await router.batch([Put(key, b"") for key in keys], **options)
+        result = *await router.transact(function, **options), await router.count(prefix=folder, **options)
+        caller.expect_fields(f"the deletion of {folder}", result, (revisions[0], len(keys), 0))
+
+    await caller.call("folder", call, has_many_requests=True)

@@ -136,9 +136,12 @@ async def follow(caller, prefix, seconds):
                 stream.record_copy(contents)
 
 
-async def _get_all(replica, policy, **options):
+async def _get_all(replica, policy, scans=False, **options):
     """Return a replica's values by their whole keys. Only a bucket's keys are text."""
-    values = await replica.get_all(policy, **options)
+    if scans and hasattr(replica, "scan"):  # The last release lacks it.
+        values = dict(await replica.scan(policy=policy, **options))
+    else:
+        values = await replica.get_all(policy, **options)
     return {keyspace.KEYS + key if isinstance(key, str) else key.decode(): value for key, value in values.items()}
 
 
@@ -162,7 +165,8 @@ async def replicate(caller, prefix, seconds):
         open_replica = partial(bucket.open_replica, prefix=prefix.removeprefix(keyspace.KEYS))
 
     async def read_all(policy, **options):
-        return {key: text_of(value) for key, value in (await _get_all(replica, policy, **options)).items()}
+        values = await _get_all(replica, policy, caller.program.variants.random() < 0.5, **options)
+        return {key: text_of(value) for key, value in values.items()}
 
     async def read_bounded(**options):
         return {"as_of": now() - 1, "contents": await read_all(Bounded(1), **options)}
