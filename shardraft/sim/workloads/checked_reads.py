@@ -45,8 +45,7 @@ class CheckedRead:
             yield call
         revisions = dict(zip(keys, read.group.revisions(), strict=True))
         self.rows = [(key, value, revisions[key], 0) for key, value in read.group.found().items()]
-        for key, value, revision, _ in self.rows:
-            self._world.result_checks.check_write_result(key, revision, value)
+        self._check_values()
         self._finish(len(keys), read.rounds)
         self._check.check_keys(keys, revisions, self.must_be_whole)
 
@@ -73,12 +72,8 @@ class CheckedRead:
         yield from self._drive(
             FollowedScan(self._client.core, self._shard_map, wanted, ScanOptions(Consistency.LINEARIZABLE))
         )
-        rows: dict[bytes, Row | None] = {row[0]: row for row in self.rows}
-        for change in self._changes:
-            rows[change.key] = row_after(rows.get(change.key), change)
-        self.rows = [row for row in rows.values() if row is not None]
-        for key, value, revision, _ in self.rows:
-            self._world.result_checks.check_write_result(key, revision, value)
+        self.rows = _changed(self.rows, self._changes)
+        self._check_values()
         self._check_range(wanted)
 
     def _deadline_us(self) -> int:
@@ -109,5 +104,16 @@ class CheckedRead:
             raise SimulationFailure(f"a read took {total} rounds in {len(rounds)} starts, more than three per start")
         self.must_be_whole &= size <= self._client.core.limits.whole_rows_max
 
+    def _check_values(self) -> None:
+        for key, value, revision, _ in self.rows:
+            self._world.result_checks.check_write_result(key, revision, value)
+
     def _check_range(self, covered: KeyRange) -> None:
         self._check.check_range(covered, {row[0]: row[2] for row in self.rows}, self.must_be_whole)
+
+
+def _changed(rows: list[Row], changes: list[Change]) -> list[Row]:
+    by_key: dict[bytes, Row | None] = {each[0]: each for each in rows}
+    for change in changes:
+        by_key[change.key] = row_after(by_key.get(change.key), change)
+    return [row for row in by_key.values() if row is not None]

@@ -13,6 +13,7 @@ from typing import Final
 
 from shardraft.errors import ShardraftError
 from shardraft.kv.commands import ANY_REVISION, DELETE, PUT, PUT_EXPIRING, with_ttl
+from shardraft.requests.write_sets import Row
 from shardraft.shards.keyspace import KeyRange, prefix_range
 from shardraft.sim.client import SimClient
 from shardraft.sim.failure import SimulationFailure
@@ -162,12 +163,16 @@ class WholeReadWorkload:
             if self._is_healed and not isinstance(error, HistoryLost):
                 raise SimulationFailure(f"a read of several keys failed after healing ({error!r})") from error
             return
-        for key, value, _, ttl_ms in read.rows if kind != "gets" else ():
-            if self._has_ttl.get(value, ttl_ms > 0) != (ttl_ms > 0):
-                raise SimulationFailure(f"a scan returned {key!r} with the wrong TTL of {ttl_ms} ms")
+        if kind != "gets":
+            self._check_ttls(read.rows)
         if read.must_be_whole:
             self.counts[f"whole_{kind}"] += 1
             self.counts["third_rounds"] += read.later_rounds == 2 and kind == "gets"
+
+    def _check_ttls(self, rows: list[Row]) -> None:
+        for key, value, _, ttl_ms in rows:
+            if self._has_ttl.get(value, ttl_ms > 0) != (ttl_ms > 0):
+                raise SimulationFailure(f"a scan returned {key!r} with the wrong TTL of {ttl_ms} ms")
 
     # After healing.
 
