@@ -369,6 +369,10 @@ bench-deps: $(VENV)/benching
 tables: bench-deps compiled
 	$(COMPILED_FIRST) $(BIN)/python -m bench.tables $(TABLES)
 
+## each feature through each client, HTTP and the commands, beside etcd; BENCH=--help
+bench-interfaces: $(VENV)/benching $(COMPILE)
+	$(AS_COMPILED) $(BIN)/python -m bench.interfaces $(if $(QUICK),--rounds 1) $(BENCH)
+
 ## puts per second on this machine
 bench-puts: $(VENV)/benching $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m bench --quick --systems shardraft --only puts,batches

@@ -19,6 +19,7 @@ The other modules are separate programs (``python -m bench.NAME``):
 - ``distance``: what compression saves a distant learner, and how fast its snapshots arrive.
 - ``fleet``: the cost of many idle watchers, in-memory replicas and registrations, beside etcd.
 - ``http_comparison``: the HTTP gateway beside etcd and an earlier version, and with several processes.
+- ``interfaces``: each feature through each interface, on a small and a large input, beside etcd.
 - ``large_host``: the rates and disk traffic of a host with more data than memory.
 - ``large_tree``: the cost of large read trees to the voters, in the simulator.
 - ``local_replica``: read latency of ``router.open_replica``.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import multiprocessing
 import random
 import time
@@ -10,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import cache
 from multiprocessing.connection import Connection
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from bench.harness.cpu_quota import cpu_quota
 from bench.harness.process import cpu_seconds
@@ -31,6 +32,7 @@ Call = Callable[[bytes], bool | str]
 Workload = Callable[[str, ExitStack], Call]
 """Prepares calls to an endpoint. The stack closes at the end of the round."""
 Throttle = Callable[[Sequence[int], float], AbstractContextManager[None]]
+Name = TypeVar("Name")
 
 
 class Deployment(NamedTuple):
@@ -68,6 +70,14 @@ class Round(NamedTuple):
 @cache
 def _router(endpoint: str) -> Router:
     return open_router(endpoint, timeout_seconds=TIMEOUT_SECONDS)
+
+
+@cache
+def _preferring(endpoint: str) -> Router:
+    """Return a router of its own, because the preference would also apply to the rounds of other workloads."""
+    router = open_router(endpoint, timeout_seconds=TIMEOUT_SECONDS)
+    router.prefer(endpoint)
+    return router
 
 
 @cache
@@ -118,14 +128,17 @@ def check_balances(cluster: Deployment) -> None:
             raise RuntimeError(f"a transfer was not atomic: the balances add up to {total} instead of 0")
 
 
-def stale_reads(endpoint: str, _stack: ExitStack) -> Call:
-    router, policy = _router(endpoint), Stale()
+def _stale_reads_of(router: Router) -> Call:
+    policy = Stale()
     return lambda key: (reading := router.read(key, policy)).value == VALUE and reading.served_by
 
 
-def preferred_stale_reads(endpoint: str, stack: ExitStack) -> Call:
-    _router(endpoint).prefer(endpoint)
-    return stale_reads(endpoint, stack)
+def stale_reads(endpoint: str, _stack: ExitStack) -> Call:
+    return _stale_reads_of(_router(endpoint))
+
+
+def preferred_stale_reads(endpoint: str, _stack: ExitStack) -> Call:
+    return _stale_reads_of(_preferring(endpoint))
 
 
 def etcd_reads(endpoint: str, stack: ExitStack) -> Call:
@@ -142,6 +155,24 @@ def redis_reads(endpoint: str, stack: ExitStack) -> Call:
 
     client = stack.enter_context(redis.Redis.from_url(f"redis://{endpoint}"))
     return lambda key: bool(client.get(key) == VALUE)
+
+
+def _rotating(workload: Workload, endpoints: str, stack: ExitStack) -> Call:
+    """Send each call to the next of the comma-separated ``endpoints``, as a router does by default."""
+    calls = [workload(endpoint, stack) for endpoint in endpoints.split(",")]
+    random.shuffle(calls)  # Otherwise all callers would begin at the same replica.
+    for call in calls:
+        call(KEYS[0])  # Connects before the quota begins.
+    turns = itertools.cycle(calls)
+    return lambda key: next(turns)(key)
+
+
+def rotating_etcd_reads(endpoints: str, stack: ExitStack) -> Call:
+    return _rotating(etcd_reads, endpoints, stack)
+
+
+def rotating_redis_reads(endpoints: str, stack: ExitStack) -> Call:
+    return _rotating(redis_reads, endpoints, stack)
 
 
 # Measuring.
@@ -219,10 +250,10 @@ def measure(setup: Setup, pipes: Sequence[Connection], share: float, seconds: fl
 
 
 def compare(
-    setups: Mapping[str, Setup], pipes: Sequence[Connection], share: float, seconds: float, rounds: int
-) -> dict[str, list[Round]]:
+    setups: Mapping[Name, Setup], pipes: Sequence[Connection], share: float, seconds: float, rounds: int
+) -> dict[Name, list[Round]]:
     """Return the rounds of each setup. Their order alternates, so that a drift in speed affects all setups equally."""
-    results: dict[str, list[Round]] = {name: [] for name in setups}
+    results: dict[Name, list[Round]] = {name: [] for name in setups}
     for number in range(rounds):
         for name in list(setups)[:: -1 if number % 2 else 1]:
             results[name].append(measure(setups[name], pipes, share, seconds))

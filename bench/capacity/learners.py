@@ -2,10 +2,11 @@
 
     python -m bench.capacity.learners [--quick] [--learners 8] [--only regions shardraft]
 
-In "shardraft", routers choose their replicas. In "prefer", "etcd" and "redis", callers are assigned evenly to the
-replicas. etcd 3.5 allows only one learner, so its replicas are voting members. In the control, all callers are assigned
-to one replica of the larger cluster. The quotas are those of control groups, which usually need root. Without them,
-the program stops and continues the servers with signals. Use an otherwise idle Linux machine.
+In "shardraft", routers rotate among their replicas. In "prefer", callers are assigned evenly to the replicas. "etcd"
+and "redis" are measured in both ways, and all take turns in each round. etcd 3.5 allows only one learner, so its
+replicas are voting members. In the control, all callers are assigned to one replica of the larger cluster. The quotas
+are those of control groups, which usually need root. Without them, the program stops and continues the servers with
+signals. Use an otherwise idle Linux machine.
 """
 
 from __future__ import annotations
@@ -13,11 +14,13 @@ from __future__ import annotations
 import argparse
 import asyncio
 import tempfile
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
+from typing import NamedTuple
 
 from bench.capacity import callers, clients, regions
-from bench.capacity.callers import DATA, SLOW_FACTOR, TIMEOUT_SECONDS, Deployment, Setup, Throttle
+from bench.capacity.callers import DATA, SLOW_FACTOR, TIMEOUT_SECONDS, Deployment, Setup, Throttle, Workload
 from bench.capacity.report import ONE_SLOW, Report, parser_for
 from bench.harness.cpu_quota import can_use_cgroups, cgroup_quotas, cpu_quota
 from bench.harness.launching import LOOPBACK, Processes
@@ -28,6 +31,7 @@ from bench.systems.redis import Redis, RedisServers
 from shardraft.testing import cluster
 from shardraft_router import open_router
 
+SYSTEMS = ("shardraft", "prefer", "etcd", "redis")
 TREES = ((16,), (4, 1), (2, 4, 10))
 """The shapes of tree whose spread of reads is measured, as the number of learners in each tier."""
 
@@ -62,36 +66,65 @@ async def _fill(stack: ExitStack, system: Etcd | Redis, servers: Processes) -> N
         await client.close()
 
 
-SYSTEMS = {
-    "shardraft": ("shardraft", start_shardraft, callers.stale_reads),
-    "prefer": ("with prefer", start_shardraft, callers.preferred_stale_reads),
-    "etcd": ("etcd", start_etcd, callers.etcd_reads),
-    "redis": ("Redis", start_redis, callers.redis_reads),
-}
+class Column(NamedTuple):
+    """A system, and the way in which its callers choose replicas."""
+
+    label: str
+    start: Callable[[ExitStack, int], Awaitable[Deployment]]
+    assigned: Workload
+    """Reads from one replica. The control always uses it."""
+    rotating: Workload | None = None
+    """Reads from all replicas. If it is None, each caller is assigned to one."""
 
 
-async def measure_gains(report: Report, system: str, throttle: Throttle, options: argparse.Namespace) -> None:
-    label, start, reads = SYSTEMS[system]
-    size, many = options.learners, options.callers * options.learners
+def columns_of(system: str) -> list[Column]:
+    if system == "shardraft":
+        return [Column("shardraft", start_shardraft, callers.preferred_stale_reads, callers.stale_reads)]
+    if system == "prefer":
+        return [Column("with prefer", start_shardraft, callers.preferred_stale_reads)]
+    if system == "etcd":
+        column, rotating = Column(f"etcd {etcd_version()}", start_etcd, callers.etcd_reads), callers.rotating_etcd_reads
+    else:
+        column, rotating = Column("Redis", start_redis, callers.redis_reads), callers.rotating_redis_reads
+    return [column._replace(label=f"{column.label}, rotating", rotating=rotating), column]
+
+
+def setups_of(column: Column, clusters: Sequence[Deployment], few: int, throttle: Throttle) -> dict[str, Setup]:
+    small, larger, uneven = clusters
+    size, reads = len(larger.endpoints), column.rotating or column.assigned
+    many = few * size
+    control = Setup(larger._replace(endpoints=larger.endpoints[-1:]), column.assigned, many, throttle)
+    if column.rotating is not None:
+        larger, uneven = (each._replace(endpoints=[",".join(each.endpoints)]) for each in (larger, uneven))
+    return {
+        f"1 replica, {few} callers": Setup(small, reads, few, throttle),
+        f"1 replica, {many} callers": Setup(small, reads, many, throttle),
+        f"{size} replicas, {many} callers": Setup(larger, reads, many, throttle),
+        f"{size} replicas, {many} callers at one": control,
+        f"{size} replicas, {many} callers, {ONE_SLOW}": Setup(uneven, reads, many, throttle, uneven.pids[-1]),
+    }
+
+
+def interleave(table: Mapping[str, Mapping[str, Setup]]) -> dict[tuple[str, str], Setup]:
+    """Return the setups by column and row, row after row, so that all columns see the machine at the same speed."""
+    return {(column, row): table[column][row] for row in next(iter(table.values())) for column in table}
+
+
+async def measure_gains(report: Report, columns: list[Column], throttle: Throttle, options: argparse.Namespace) -> None:
     with ExitStack() as stack:
         # The slow replica has its own cluster, because routers would still avoid it in the next setup.
-        small, larger, uneven = [await start(stack, replicas) for replicas in (1, size, size)]
-        control = Setup(larger._replace(endpoints=larger.endpoints[-1:]), reads, many, throttle)
-        if system == "shardraft":
-            larger, uneven = (each._replace(endpoints=[",".join(each.endpoints)]) for each in (larger, uneven))
-            control = control._replace(workload=callers.preferred_stale_reads)
-        setups = {
-            f"1 replica, {options.callers} callers": Setup(small, reads, options.callers, throttle),
-            f"1 replica, {many} callers": Setup(small, reads, many, throttle),
-            f"{size} replicas, {many} callers": Setup(larger, reads, many, throttle),
-            f"{size} replicas, {many} callers at one": control,
-            f"{size} replicas, {many} callers, {ONE_SLOW}": Setup(uneven, reads, many, throttle, uneven.pids[-1]),
+        clusters = {
+            start: [await start(stack, replicas) for replicas in (1, options.learners, options.learners)]
+            for start in dict.fromkeys(column.start for column in columns)
         }
-        pipes = stack.enter_context(callers.start_callers(many))
+        table = {each.label: setups_of(each, clusters[each.start], options.callers, throttle) for each in columns}
+        setups = interleave(table)
+        pipes = stack.enter_context(callers.start_callers(options.callers * options.learners))
         await asyncio.sleep(1)  # The last write must reach all replicas.
         callers.compare(setups, pipes, share=1, seconds=0.5, rounds=1)  # New routers first probe the replicas.
         results = callers.compare(setups, pipes, options.cpu_percent / 100, options.seconds, options.rounds)
-        report.add(f"{label} {etcd_version()}" if system == "etcd" else label, results)
+    for column, rows in table.items():
+        report.add(column, {row: results[column, row] for row in rows})
 
 
 async def measure_routing(parts: list[str], seconds: float, out: Path) -> None:
@@ -128,11 +161,14 @@ async def main(arguments: list[str] | None = None) -> None:
     throttle, name = (cgroup_quotas, "cgroup quotas") if has_cgroups else (cpu_quota, "stop signals")
     report = Report("learners", f"{options.learners} replicas over 1", options.learners, options.out, name)
     missing = {"etcd": Etcd().missing(), "redis": Redis().missing()}
+    columns: list[Column] = []
     for system in [each for each in SYSTEMS if each in options.only]:
         if missing.get(system):
             print(f"{system} is skipped: {missing[system]}")
         else:
-            await measure_gains(report, system, throttle, options)
+            columns += columns_of(system)
+    if columns:
+        await measure_gains(report, columns, throttle, options)
     report.save()
 
 

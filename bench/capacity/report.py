@@ -99,7 +99,7 @@ def _plot(out: Path) -> None:
 
     paths = [saved_path(name, out) for name in ("hosts", "learners")]
     tables = [Table.read(path if path.exists() else RESULTS / path.name) for path in paths]
-    picture = matplotlib.figure.Figure(figsize=(5 * len(tables), 4), layout="constrained")
+    picture = matplotlib.figure.Figure(figsize=(6 * len(tables), 4), layout="constrained")
     for position, table in enumerate(tables, 1):
         axes = picture.add_subplot(1, len(tables), position)
         title, *columns = table.header
@@ -108,7 +108,7 @@ def _plot(out: Path) -> None:
             bars = axes.bar([number + offset for number in range(len(gains))], gains, 0.27, color=color, label=label)
             axes.bar_label(bars, fmt="%.1f", fontsize=9)
         axes.axhline(1, linestyle="--", linewidth=0.8, color="gray", zorder=0)
-        axes.set_xticks(range(len(columns)), columns)
+        axes.set_xticks(range(len(columns)), [column.replace(", ", ",\n") for column in columns], fontsize=9)
         axes.set_title(title)
         axes.margins(y=0.35)
         axes.legend(fontsize=9, loc="upper right")

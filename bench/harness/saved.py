@@ -74,7 +74,10 @@ Rows = Sequence[Sequence[Cell]]
 
 @attrs.frozen(kw_only=True)
 class Table:
-    """The results of one benchmark, and how they were obtained. The first cell of each row is its label."""
+    """The results of one benchmark, and how they were obtained. The first cell of each row is its label.
+
+    A table without rows and version only records the command with which ``bench.tables`` will measure it.
+    """
 
     version: str
     build: str
@@ -84,6 +87,8 @@ class Table:
     rows: Rows
 
     def as_markdown(self) -> str:
+        if not self.rows:
+            return f"This table has not been measured yet: `{self.command}`\n"
         table = markdown_table(self.header, [[str(cell) for cell in row] for row in self.rows])
         return f"{table}Version {self.version}, {self.build}: `{self.command}`\n"
 

@@ -199,7 +199,7 @@ class EtcdWorker:
         import grpc
 
         self._channel = channel = grpc.insecure_channel(leader, options=_OPTIONS)
-        self._range_response = messages.range_response_class()
+        self._range_response = messages.response_classes()["RangeResponse"]
         methods = (messages.PUT, messages.RANGE, messages.TXN, messages.LOCK, messages.UNLOCK)
         self._put, self._range, self._txn, self._lock, self._unlock = map(channel.unary_unary, methods)
         self._lease = messages.read_lease(channel.unary_unary(messages.LEASE_GRANT)(messages.lease_request(600)))

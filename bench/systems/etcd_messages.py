@@ -14,6 +14,7 @@ import attrs
 
 PUT = "/etcdserverpb.KV/Put"
 RANGE = "/etcdserverpb.KV/Range"
+DELETE_RANGE = "/etcdserverpb.KV/DeleteRange"
 TXN = "/etcdserverpb.KV/Txn"
 LEASE_GRANT = "/etcdserverpb.Lease/LeaseGrant"
 LEASE_KEEP_ALIVE = "/etcdserverpb.Lease/LeaseKeepAlive"
@@ -25,6 +26,21 @@ STATUS = "/etcdserverpb.Maintenance/Status"
 
 _SERIALIZABLE = b"\x38\x01"
 """RangeRequest.serializable (7) = true."""
+KEYS_ONLY = b"\x40\x01"
+"""RangeRequest.keys_only (8) = true."""
+COUNT_ONLY = b"\x48\x01"
+"""RangeRequest.count_only (9) = true."""
+_RESPONSES = {
+    "KeyValue": [("key", 1, "bytes"), ("revision", 3, "int64"), ("value", 5, "bytes")],
+    "Header": [("revision", 3, "int64")],
+    "RangeResponse": [("kvs", 2, "repeated KeyValue"), ("count", 4, "int64")],
+    "DeleteRangeResponse": [("deleted", 2, "int64")],
+    "ResponseOp": [("range", 1, "RangeResponse")],
+    "TxnResponse": [("header", 1, "Header"), ("succeeded", 2, "bool"), ("responses", 3, "repeated ResponseOp")],
+    "Event": [("kv", 2, "KeyValue")],
+    "WatchResponse": [("events", 11, "repeated Event")],
+}
+"""The name, number and type of the fields that the benchmarks read from long responses."""
 
 
 def _varint(number: int) -> bytes:
@@ -61,18 +77,27 @@ def bounded_request(start: bytes, end: bytes, limit: int) -> bytes:
     return _field(1, start) + _field(2, end) + b"\x18" + _varint(limit)
 
 
-def range_response_class() -> Any:
-    """Return a protobuf class for the keys and values of a RangeResponse.
+def delete_request(start: bytes, end: bytes) -> bytes:
+    """Encode a DeleteRangeRequest: key = 1, range_end = 2, which is empty for one key."""
+    return _field(1, start) + _field(2, end)
 
-    Its decoder is compiled, as in etcd's usual Python clients. ``read_entries`` would dominate the time of a long list.
+
+def response_classes() -> dict[str, Any]:
+    """Return the protobuf class of each message in ``_RESPONSES``.
+
+    Their decoder is compiled, as in etcd's usual Python clients. ``read_entries`` would dominate a long list's time.
     """
     descriptors = import_module("google.protobuf.descriptor_pb2")
-    file, field = descriptors.FileDescriptorProto(name="range.proto"), descriptors.FieldDescriptorProto
-    entry, response = file.message_type.add(name="KeyValue"), file.message_type.add(name="RangeResponse")
-    for name, number in (("key", 1), ("value", 5)):
-        entry.field.add(name=name, number=number, type=field.TYPE_BYTES, label=field.LABEL_OPTIONAL)
-    response.field.add(name="kvs", number=2, type=field.TYPE_MESSAGE, label=field.LABEL_REPEATED, type_name="KeyValue")
-    return import_module("google.protobuf.message_factory").GetMessages([file])["RangeResponse"]
+    file, field = descriptors.FileDescriptorProto(name="responses.proto"), descriptors.FieldDescriptorProto
+    scalars = {"bytes": field.TYPE_BYTES, "int64": field.TYPE_INT64, "bool": field.TYPE_BOOL}
+    for message_name, fields in _RESPONSES.items():
+        message = file.message_type.add(name=message_name)
+        for name, number, declared in fields:
+            kind = declared.removeprefix("repeated ")
+            label = field.LABEL_OPTIONAL if kind == declared else field.LABEL_REPEATED
+            typed = {"type": scalars[kind]} if kind in scalars else {"type": field.TYPE_MESSAGE, "type_name": kind}
+            message.field.add(name=name, number=number, label=label, **typed)
+    return dict(import_module("google.protobuf.message_factory").GetMessages([file]))
 
 
 def put_if_request(key: bytes, value: bytes, revision: int) -> bytes:
@@ -96,9 +121,9 @@ def keep_alive_request(lease: int) -> bytes:
     return b"\x08" + _varint(lease)
 
 
-def watch_request(start: bytes, end: bytes) -> bytes:
-    """Encode a WatchRequest: create_request = 1, with key = 1 and range_end = 2."""
-    return _field(1, _field(1, start) + _field(2, end))
+def watch_request(start: bytes, end: bytes, revision: int = 0) -> bytes:
+    """Encode a WatchRequest: create_request = 1, with key = 1, range_end = 2 and start_revision = 3 (0 for now)."""
+    return _field(1, _field(1, start) + _field(2, end) + b"\x18" + _varint(revision))
 
 
 def lock_request(name: bytes, lease: int) -> bytes:

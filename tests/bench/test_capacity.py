@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from bench.capacity import callers
+from bench.capacity import callers, learners
 from bench.capacity.callers import Deployment, Round, Setup
 from bench.capacity.report import ONE_SLOW, Report
 from bench.harness import cpu_quota
@@ -64,6 +64,25 @@ def test_a_slow_server_gets_a_smaller_quota_and_is_not_the_busiest(machine):
     setup = Setup(Deployment(["a"], [1, 8]), callers.stale_reads, 1, machine.cpu_quota, slow_pid=8)
     assert callers.measure(setup, [machine], 0.1, 2).quota_used == pytest.approx(0.1)
     assert machine.shares == {1: 0.1, 8: 0.025}
+
+
+def test_a_rotating_caller_connects_to_every_replica_and_then_reads_from_each_in_turn(monkeypatch):
+    asked = []
+    monkeypatch.setattr(callers, "redis_reads", lambda endpoint, _: lambda _: asked.append(endpoint))
+    call = callers.rotating_redis_reads("a,b,c", None)
+    assert sorted(asked) == ["a", "b", "c"]
+    for _ in range(6):
+        call(b"key")
+    assert asked == asked[:3] * 3
+
+
+def test_the_columns_of_the_learners_table_take_turns_in_each_row():
+    clusters = [Deployment(["s"], [1]), Deployment(["a", "b"], [2, 3]), Deployment(["c", "d"], [4, 5])]
+    table = {each.label: learners.setups_of(each, clusters, 4, None) for each in learners.columns_of("redis")}
+    setups = learners.interleave(table)
+    assert [column for column, _ in setups] == ["Redis, rotating", "Redis"] * 5
+    endpoints = [setup.cluster.endpoints for setup in setups.values()]
+    assert endpoints[4:] == [["a,b"], ["a", "b"], ["b"], ["b"], ["c,d"], ["c", "d"]]
 
 
 def test_control_groups_are_used_only_if_a_quota_can_be_set(monkeypatch):

@@ -120,6 +120,14 @@ def test_a_missing_program_is_reported_before_anything_is_measured(tmp_path, cap
     assert runs(tmp_path) == ["a b", "c"]
 
 
+def test_a_table_without_rows_shows_its_command_until_it_is_measured():
+    change(publish.RESULTS / "d.json", version="", rows=[])
+    assert tables.main(["c"]) == 0
+    assert "not been measured yet: `python fake.py d`" in publish.PAGE.read_text()
+    assert tables.main([]) == 0
+    assert publish.PAGE.read_text().count("| puts | 2 |") == 4
+
+
 def test_an_unknown_name_is_refused_before_anything_is_measured(tmp_path, capsys):
     with pytest.raises(SystemExit):
         tables.main(["a", "e"])
