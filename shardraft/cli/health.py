@@ -54,8 +54,8 @@ def health_command(can_stop: Selection, as_json: bool, endpoints: tuple[str, ...
       1  degraded: every shard has a quorum, but something needs attention
       3  unavailable: a shard has no leader or no quorum, or cannot be judged from here
 
-    Each finding ends with its code. docs/troubleshooting/findings.md explains each code. In a remedy, prod stands for
-    the directory of your deployment, and you fill in the words in capitals.
+    Each finding ends with its code. "shardraft help docs/troubleshooting/findings.md#CODE" explains that code. In a
+    remedy, prod stands for the directory of your deployment, and you fill in the words in capitals.
 
     With --can-stop the exit code is 0 if every shard of those hosts keeps a quorum of up-to-date voters without all of
     them, and 1 if not or if that is unknown. The check reserves nothing, so stop no other host meanwhile.
@@ -92,7 +92,8 @@ def _lines_of(health: Health, *, is_dev: bool = False) -> list[str]:
 
 def _remedy_lines(finding: Finding, is_dev: bool) -> list[str]:
     steps, _, deployment_steps = finding.remedy.partition(f". {IN_A_DEPLOYMENT}")
-    parts = {"remedy": steps, "in a deployment": "" if is_dev else deployment_steps, "procedure": finding.page}
+    procedure = finding.page and f"shardraft help {finding.page}"
+    parts = {"remedy": steps, "in a deployment": "" if is_dev else deployment_steps, "procedure": procedure}
     return [line for label, text in parts.items() if text for line in _step_lines(label, text)]
 
 
