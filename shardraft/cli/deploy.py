@@ -229,6 +229,18 @@ def init_command(
       --learner d.example,e.example --parent e.example=d.example --client shop=write:shop/
 
     DIR must be new or empty. The command contacts no machine, and prints the next steps.
+
+    Hosts count from 1 and learners from 101. The first 1, 3 or 5 hosts found the cluster, as many as possible. A
+    learner's parents are up to two hosts in its zone, and then the oldest hosts. Each machine has a gateway with the
+    role write. The CA is valid for ten years.
+
+    A machine is one address, with one host or learner. Write an IPv6 address in brackets if a port follows, as in
+    [fd00::1]:7500; its directory is fd00__1. A machine with a DNS name listens on all IPv4 addresses, because it may
+    resolve its own name to a loopback address. For IPv6 or a single interface, change SHARDRAFT_HOST_LISTEN and
+    SHARDRAFT_HOST_HTTP in its environment file.
+
+    Nothing is written if the description is invalid. The command warns if the hosts are on fewer than three machines,
+    or in fewer than three zones.
     """
     if not changes["hosts"]:
         raise click.UsageError("give the hosts, as in --host 10.0.0.1,10.0.0.2,10.0.0.3")
@@ -289,6 +301,16 @@ def update_command(
     Every run renews the certificates that expire soon or are revoked, and keeps your changes to the environment files.
     It changes only DIR, and lists the machines that need shardraft deploy rollout. Adding a machine or a client again,
     with the same settings, changes nothing.
+
+    You can add a forgotten address again later, and its host then gets a new id.
+
+    A new machine never gets an id for which the CA has issued a certificate. Its gateway gets any limit that the
+    gateways of the other hosts, or of the other learners, have. Adding a machine or a client again with other settings
+    is an error. Forgotten certificates work until the next rollout. Naming another --archiver revokes the former one's
+    key, and does not move the archive's files.
+
+    After an interruption, run the command again. With --json, the field expect_commands has the commands to run after
+    the rollout. In a program, call init_deployment and update_deployment of shardraft.deploy.
     """
     if force and not (forget or rotate_ca):
         raise click.UsageError("--force applies only to --forget and --rotate-ca")

@@ -35,6 +35,22 @@ def adopt_command(directory: Path, authority: Path, files: tuple[Path, ...], as_
 
     CA_DIR is the directory of shardraft certificates init. Give the environment file of every host and learner.
     DIR must be new or empty. The command contacts no machine.
+
+    Your variables stay in each machine's environment file, and the files that they name stay on the machines. Only
+    --peer and --join are generated from then on. A host in --peer that has neither an environment file nor a valid
+    certificate is treated as removed, with a warning. A service no longer starts on an empty data directory until you
+    let it rejoin.
+
+    Each gateway keeps its role, its prefix and its DNS names, and gets a new certificate. A machine without a gateway
+    gets none. A machine that you add later gets a gateway that may write all keys. Each valid client certificate
+    becomes a client of the deployment, with the same rights.
+
+    The command writes nothing if a process could gain rights, or be left out of later revocations. So it refuses a
+    shared certificate, a valid certificate whose directory or environment file is missing, and a client with a
+    reserved name such as gateway-7. The first rollout refuses a machine whose gateway's rights, CAs, revocations,
+    options or data directory differ from those in DIR. Correct that, run deploy update, and repeat the rollout. If a
+    machine's environment file has changed meanwhile, make the same change in its copy and in adopted.env, both in the
+    machine's directory in DIR.
     """
     outcome = adopt_deployment(directory, authority, files)
     summary = (

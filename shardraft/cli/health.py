@@ -60,6 +60,8 @@ def health_command(can_stop: Selection, as_json: bool, endpoints: tuple[str, ...
     With --can-stop the exit code is 0 if every shard of those hosts keeps a quorum of up-to-date voters without all of
     them, and 1 if not or if that is unknown. The check reserves nothing, so stop no other host meanwhile.
     An id names one process. Before you stop a service that has --processes, check machine:ID.
+
+    --can-stop counts a host in maintenance mode as long as that host still runs.
     """
     target = target_of(endpoints, timeout_seconds)
 

@@ -1,4 +1,12 @@
-"""``shardraft deploy rollout``: runs ``deploy install`` on the machines of a deployment, one after another."""
+"""``shardraft deploy rollout``: runs ``deploy install`` on the machines of a deployment, one after another.
+
+A rollout connects twice to each machine. On a terminal, Ctrl-C also stops the current installation. Without a
+terminal, that installation may run to its end, and the next rollout waits for it.
+
+The copy of a machine's keys is in ``/tmp``, where only your login can read it, and then in ``/run``, where only root
+can. It is deleted when the installation ends. If a lost connection or a killed process prevents that, the next
+rollout to that machine deletes it.
+"""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ def check_same_in_deployment(directory: Path, manifest: Manifest) -> None:
             raise InvalidArgument(
                 f"{name} is {own[name]} in {directory}, but {theirs[name]} in {other}, and all machines need the same "
                 "value. Give each the same settings file, and name it in its environment file "
-                "(docs/operate/change-cluster.md)"
+                "(docs/operate/change-cluster.md#changing-a-setting)"
             )
 
 
@@ -40,10 +40,11 @@ def check_unchanged(directory: Path, config_dir: Path, manifest: Manifest) -> No
     """Raise ``Conflict`` if the machine's ``directory`` has other values than are installed in ``config_dir``."""
     new, installed = _shared_settings(directory, manifest), _shared_settings(config_dir, manifest)
     if name := _first_difference(new, installed):
-        page = "operate/change-cluster.md#turning-leases-on" if name == _LEASE else "python/blocking.md"
+        section = "turning-leases-on" if name == _LEASE else "raising-the-limit-on-sessions"
         raise Conflict(
             f"{name} would change from {installed[name]} to {new[name]} in a running host, and a rolling restart would "
-            f"leave hosts with different values. Nothing was stopped. Stop all hosts first, as docs/{page} describes"
+            "leave hosts with different values. Nothing was stopped. Stop all hosts first, as "
+            f"docs/operate/change-cluster.md#{section} describes"
         )
 
 

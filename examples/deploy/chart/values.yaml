@@ -1,13 +1,15 @@
-# See docs/deploy/kubernetes.md and docs/deploy/kubernetes.md.
+# See docs/deploy/kubernetes.md.
 image: shardraft:local
 # The names of Secrets for a private registry.
 imagePullSecrets: []
 # Replaces the release's name in the names of all objects, and in the label "app". It is fixed at installation.
 fullnameOverride: ""
-# Further labels of all objects and pods.
+# Further labels of all objects and pods, beside Helm's standard ones. Pods have no version labels, so that a new version
+# of the chart need not restart them. Selectors and volume claims have only the label "app", which you cannot set.
 commonLabels: {}
 
-# These three values are fixed at installation. The founders are the first 1, 3 or 5 hosts.
+# These three values are fixed at installation. The founders are the first 1, 3 or 5 hosts, and the smallest number of
+# pods. Choose at least one shard per planned host; splits add more.
 founders: 3
 shards: 8
 partitioning: hash

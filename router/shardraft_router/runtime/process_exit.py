@@ -1,4 +1,4 @@
-"""Ends the sessions of the routers that are still open when their process exits (docs/integrations/short-programs.md).
+"""Ends the sessions of the routers that are still open when their process exits (docs/python/blocking.md).
 
 A shard keeps an abandoned session for minutes, so many short processes would otherwise fill its session table.
 """
@@ -101,6 +101,10 @@ def prepare_exit() -> None:
 
     Call it before ``os._exit``, which skips the hooks that otherwise do this. It covers blocking and async routers, and
     waits at most half a second for each. The routers stay usable: a later write opens a new session.
+
+    A session is ended even if one of its writes was cancelled, has timed out or is still unanswered. Such a write may
+    or may not be applied, but never twice. A session that cannot be ended, as in a failover, expires later. If the
+    router must contact a new leader, a DNS lookup adds to the wait.
     """
     for reference in _HOOKS.drivers.valuerefs():  # This list is a copy, so other threads may open routers meanwhile.
         driver = reference()

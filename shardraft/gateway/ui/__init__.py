@@ -1,4 +1,4 @@
-"""The status page at ``/ui/`` (docs/operate/status-page.md): its static files, and the data that they fetch.
+"""The status page at ``/ui/`` (docs/operate/monitoring.md): its static files, and the data that they fetch.
 
 Start with ``handlers``.
 
@@ -9,4 +9,12 @@ Start with ``handlers``.
 - ``rates``: throughput, latency and CPU use.
 - ``events``: the list of recent events.
 - ``lock_list``: the list of held locks.
+
+The page lists the last 100 events, which are kept only in memory. It lists keys by folder, 50 at a time, and only
+their names after about 4 MiB of values. Its live list has the last 50 changes, and pauses if more than 1,000 changes
+or 8 MiB arrive per second. It lists up to 200 locks. With hundreds of shards, a page of large subfolders takes seconds
+to load, and is then reloaded less often.
+
+Users can bookmark ``/ui/#/keys?folder=config/``, ``?prefix=config/d`` and ``?key=config/db/url``. Other sites may link
+to the page, but cannot frame it or read its data.
 """
