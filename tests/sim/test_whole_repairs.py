@@ -13,6 +13,7 @@ from shardraft_router.core import RouterLimits
 from shardraft_router.core.scans.ordered_pages import ScanOptions
 from shardraft_router.core.scans.plans import plan_scan
 from shardraft_router.core.whole.scans import CATCH_UP_INTERVAL_US
+from shardraft_router.core.whole.spare_rows import RANGES_MAX, SCANS_WITH_SPARE_ROWS, SPARE_BYTES_MAX, SPARE_ROWS_MAX
 from tests.sim.scripted_reads import KEYS, Script, delete, keep, put
 
 
@@ -165,6 +166,18 @@ def test_a_hot_key_is_sent_once(script):
     assert [change.key for change in script.changes] == [a]
 
 
+def test_large_hot_values_that_need_several_replies_are_sent_once():
+    script = Script(config=HostConfig(limits=Limits(page_bytes_max=20_000)))
+    keys, b = [script.key(1, name) for name in "mnopq"], script.key(2, "b")
+
+    def write():
+        script.plain(*[put(key, bytes([version]) * 9000) for version in range(3) for key in keys], delete(keys[0]))
+        script.write(keep(keys[1]), put(b, b""))
+
+    assert script.get_many([*keys, b], (2, write)) == dict.fromkeys(keys[1:], b"\2" * 9000) | {b: b""}
+    assert sum(len(change.value) for change in script.changes) == 4 * 9000
+
+
 def test_a_reply_names_no_other_key_even_in_the_bounds_of_a_range(script):
     a, b = script.key(1, "m"), script.key(2, "n")
 
@@ -247,6 +260,21 @@ def test_the_next_scans_of_a_queue_need_not_read_on(script):
     for number, rounds in enumerate([[2, 3], [3], [3]]):
         consumed = 3, lambda number=number: script.write(delete(keys[number]), delete(script.key(3)))
         assert (keys_of(script.scan(consumed, limit=1)), script.rounds) == ([keys[number + 1]], rounds)
+
+
+@pytest.mark.parametrize(
+    ("value", "spare"), [(b"", SPARE_ROWS_MAX), (bytes(SPARE_BYTES_MAX), 0)], ids=["small", "large"]
+)
+def test_only_a_queue_with_small_rows_reads_spare_rows(script, value, spare):
+    keys = [script.key(1, f"{number:02}") for number in range(20)]
+    script.write(*[put(key, value) for key in keys])
+    script.scan((3, lambda: script.write(delete(keys[0]), delete(script.key(3)))), limit=1)
+    spare_rows = script.core.spare_rows
+    assert spare_rows.take(b"other") == 0
+    assert [spare_rows.take(KEYS.end) for _ in range(SCANS_WITH_SPARE_ROWS + 1)][-2:] == [spare, 0]
+    for number in range(RANGES_MAX + 1):
+        spare_rows.add(b"%d" % number, 1)
+    assert (spare_rows.take(b"0"), spare_rows.take(b"1")) == (0, SPARE_ROWS_MAX)
 
 
 def test_a_repair_inserts_rows_only_up_to_the_limit(script):

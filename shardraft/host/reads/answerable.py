@@ -14,9 +14,10 @@ from shardraft.host.transactions.held_keys import (
     HOLD_WAIT_US_MAX,
     key_held_error,
 )
+from shardraft.host.watches.history import EntryChanges
 from shardraft.kv.time_slice import TimeSlice
 from shardraft.kv.transactions.table import Hold
-from shardraft.types import NEVER_US, ShardId
+from shardraft.types import NEVER_US, Revision, ShardId
 
 
 class AnswerableReads:
@@ -43,6 +44,9 @@ class AnswerableReads:
         self._blocked_until_us = NEVER_US
         """The earliest time at which a read that waits for a hold times out."""
         self._paced = PacedReads(pending)
+        self._decoded: dict[tuple[ShardId, Revision], EntryChanges] = {}
+        """The entries that queued reads have decoded. Concurrent repairs need the same ones."""
+        self._decoded_bytes = 0
 
     @property
     def deadline_us(self) -> int:
@@ -65,6 +69,17 @@ class AnswerableReads:
 
     def add_shared(self, read: SharedRead) -> None:
         self._shared.add(read.whole, read)
+
+    def changes_after(self, replica: Replica, revision: Revision) -> tuple[EntryChanges, bool]:
+        """Return ``history.changes_after(revision)``, and whether it had to be decoded."""
+        changes = self._decoded.get((replica.shard, revision))
+        if changes is not None:
+            return changes, False
+        if self._decoded_bytes > self._bytes_max:
+            self._decoded, self._decoded_bytes = {}, 0
+        changes = self._decoded[replica.shard, revision] = replica.history.changes_after(revision)
+        self._decoded_bytes += changes.size_bytes
+        return changes, True
 
     def waited(self, replica: Replica, pending: Pending, age_us: int | None, error: ShardraftError | None) -> None:
         """Resume a read that waited for a proof or an index: fail it with ``error``, or else queue it."""
@@ -146,6 +161,8 @@ class AnswerableReads:
             self._answer_shared(bytes_left, now_us)
         if not self.waiting:
             self._closed.clear()
+            if self._decoded:
+                self._decoded, self._decoded_bytes = {}, 0
 
     def _share_of_turn(self, cost_bytes: int, bytes_left: int) -> int:
         """Return what a read has used of the turn's budget. One that ends the time slice has used all that was left."""

@@ -12,7 +12,7 @@ from shardraft.host.reads.ordered import PART_BYTES, AdmittedPart, OrderedScan
 from shardraft.host.replica import Replica
 from shardraft.host.serving.pending import Pending, PendingRequests
 from shardraft.host.watches.history import REPEATED, AppliedBatch, EntryChanges
-from shardraft.kv.commands import ADD, CHECK_RANGE, KEEP, PUT, Outcome, group_ranges, ttl_in
+from shardraft.kv.commands import ADD, CHECK_RANGE, DELETE, KEEP, PUT, Outcome, group_ranges, ttl_in
 from shardraft.kv.counters import ADD_VALUE
 from shardraft.kv.evaluation import ttl_start_ms
 from shardraft.kv.ranges import RangeQuery, decode_query
@@ -40,6 +40,8 @@ _ENTRY_BYTES: Final = 4 << 10
 """The fixed cost of decoding an entry, as an equivalent number of bytes copied."""
 _CHANGE_BYTES: Final = 48
 """The encoded size of a change without its key and value."""
+_LARGE_VALUE_BYTES: Final = 4 << 10
+"""Sending a smaller value costs less than looking up whether it is needed."""
 _UNCHANGED: Final = (int(Outcome.KEPT), int(Outcome.MISSING))
 
 
@@ -67,12 +69,18 @@ class _Collector:
         self._combinable: dict[bytes, Change] = {}
         """The last change of each key, unless a write set depends on it. Nobody needs its intermediate values."""
         self._transactions: dict[int, None] = {}
+        self._changed: set[bytes] = set()
+        """The requested routing keys that the entries so far may have changed."""
 
-    def add_entry(self, shard: ShardId, entry: EntryChanges) -> None:
-        """Add the entry that ``shard``, which may be an ancestor, has applied after ``reached``."""
+    def add_entry(self, shard: ShardId, entry: EntryChanges) -> bool:
+        """Add the entry that ``shard``, perhaps an ancestor, applied after ``reached``. False if it was skipped."""
+        self.reached = entry.reached
+        if self._may_skip(entry):
+            return False
         if not entry.batches:
             for number, key in enumerate(entry.keys):
                 if self._wants(key):
+                    self._changed.add(key)
                     self._add_combinable(Change(key[self._slot_bytes :], DELETED, b"", entry.revisions[number], 0))
         values = dict(zip(entry.revisions, entry.values, strict=True))
         elapsed_ms = ttl_start_ms(self._replica.time_us) - ttl_start_ms(entry.time_us)
@@ -90,8 +98,21 @@ class _Collector:
                     if batch.kinds[number] == CHECK_RANGE:
                         self._add_range(decode_query(batch.keys[number], batch.values[number]), revision, write_set)
                     elif self._wants(batch.keys[number]):
+                        self._changed.add(batch.keys[number])
                         self._add_operation(applied, number, revision, values, elapsed_ms, write_set)
-        self.reached = entry.reached
+        return True
+
+    def _may_skip(self, entry: EntryChanges) -> bool:
+        """Returns whether a quick test shows that the entry concerns no requested key, as those of a bulk load."""
+        for applied in entry.batches:
+            # Only these operations can matter without changing their key.
+            kinds = applied.batch.kinds
+            if KEEP in kinds or (self._lists_write_sets and (DELETE in kinds or CHECK_RANGE in kinds)):
+                return False
+        if self._only is not None:
+            return self._only.isdisjoint(entry.keys)
+        keys = self._keys
+        return not entry.matches([keys.start, keys.end] if keys.end else [keys.start], self._slot_bytes)
 
     def _wants(self, key: bytes) -> bool:
         if self._only is not None:
@@ -107,7 +128,9 @@ class _Collector:
         if revision in values:
             value = values[revision]
             kind, ttl_ms = (DELETED, 0) if value is None else _write_of(operation, operand, elapsed_ms)
-            change = Change(key, kind, b"" if value is None or self._keys_only else value, revision, ttl_ms, write_set)
+            if value is None or self._keys_only or self._is_superseded(batch.keys[number], value, revision):
+                value = b""
+            change = Change(key, kind, value, revision, ttl_ms, write_set)
             if write_set and self._lists_write_sets:
                 self._add(change)
                 return
@@ -124,6 +147,14 @@ class _Collector:
                     self._add(renewal)
                 else:
                     self._add_combinable(renewal)
+
+    def _is_superseded(self, key: bytes, value: bytes, revision: Revision) -> bool:
+        """Returns whether round 2 will replace this large value, perhaps in a later reply. It is then omitted."""
+        if self._lists_write_sets or len(value) < _LARGE_VALUE_BYTES:
+            return False
+        machine = self._replica.machine
+        stored = machine.get(key)
+        return machine.revision == self.target if stored is None else revision < stored.revision <= self.target
 
     def _add_range(self, query: RangeQuery, revision: Revision, write_set: int) -> None:
         """Add a range check. Its bounds may be keys, so they are clipped to what the client has asked for."""
@@ -163,13 +194,12 @@ class _Collector:
         """Return the encoded ``PartChanges``."""
         self._end_combining()
         # A hold matters only for the keys that have changed, but those of later replies are not known yet.
-        changed = {each.key for each in self._changes} if self.holds and self.reached == self.target else None
-        for hold in self.holds:
+        is_last = self.reached == self.target
+        for hold in self.holds if self._changed or not is_last else []:
             write_set = id_of_transaction(hold.transaction[0], hold.transaction[1])
-            for key, is_exclusive in hold.keys.items():
-                user_key = key[self._slot_bytes :]
-                if not is_exclusive and (changed is None or user_key in changed) and self._wants(key):
-                    self._add(Change(user_key, READ, b"", self.target + 1, 0, write_set))
+            for key in sorted(hold.keys.keys() & self._changed) if is_last else list(hold.keys):
+                if not hold.keys[key] and self._wants(key):
+                    self._add(Change(key[self._slot_bytes :], READ, b"", self.target + 1, 0, write_set))
             for query in hold.ranges:
                 self._add_range(query, self.target + 1, write_set)
         return encode_part_changes(PartChanges(self.reached, self.target, self._changes, list(self._transactions)))
@@ -252,9 +282,10 @@ class ChangeScan(OrderedScan):
         if source is None or not source.has_change_after(collector.reached):
             collector.is_lost = True
             return 0
-        entry = source.history.changes_after(collector.reached)
-        collector.add_entry(source.shard, entry)
-        return _ENTRY_BYTES + entry.size_bytes + _CHANGE_BYTES * len(entry.keys)
+        entry, was_decoded = self._reads.changes_after(source, collector.reached)
+        if collector.add_entry(source.shard, entry) or was_decoded:
+            return _ENTRY_BYTES + entry.size_bytes + _CHANGE_BYTES * len(entry.keys)
+        return _ENTRY_BYTES
 
     def _result(self, position: int) -> ScanPartResult:
         part = self._parts.get(position)

@@ -4,5 +4,6 @@
 - ``repair``: rounds 2 and 3.
 - ``reads``: ``get_many``.
 - ``scans``: scans, counts, and the scan of an export.
+- ``spare_rows``: the ranges whose scans read beyond their limit, such as queues.
 - ``errors``: the errors of a read that could not be repaired.
 """

@@ -18,13 +18,14 @@ from shardraft_router.core.scans.cursors import PageReader, submit_parts
 from shardraft_router.core.scans.ordered_pages import OrderedPage, OrderedPart, ScanOptions
 from shardraft_router.core.whole.errors import HistoryLost
 from shardraft_router.core.whole.marks import Position, ReadMarks, SeenRevisions
+from shardraft_router.core.whole.spare_rows import SpareRows
 
 
 class WholeReader(PageReader, Protocol):
     """The part of ``RouterCore`` that whole reads use."""
 
     seen_revisions: SeenRevisions
-    scans_with_spare_rows: int
+    spare_rows: SpareRows
 
     def read_many(
         self, keys: Sequence[bytes], consistency: Freshness, deadline_us: int, marks: ReadMarks | None = None

@@ -23,10 +23,6 @@ from shardraft_router.core.whole.repair import Repair, WholeReader
 
 CATCH_UP_INTERVAL_US: Final = 250_000
 """How long a ``FollowedScan`` reads rows before it catches up again."""
-_SPARE_ROWS: Final = 16
-"""A scan that must read on asks for this many more rows, because the writers of a queue will delete further ones."""
-SCANS_WITH_SPARE_ROWS: Final = 32
-"""After that, this many scans ask for spare rows at once, so that a queue's consumer rarely has to read on."""
 
 _Steps: TypeAlias = Generator[Call | None, None, None]
 
@@ -140,9 +136,9 @@ class WholeScan(_RepairedCursor):
         bytes_max = self._page_bytes or limits.whole_bytes_max + 1
         read: list[Row] = []
         read_bytes, rows_wanted, bytes_wanted = 0, rows_max, bytes_max
-        if limit is not None and self._reader.scans_with_spare_rows:
-            self._reader.scans_with_spare_rows -= 1
-            rows_wanted += _SPARE_ROWS
+        bound = self._wanted.start if self._options.reverse else self._wanted.end
+        if limit is not None:
+            rows_wanted += self._reader.spare_rows.take(bound)
         while True:
             while True:
                 cursor = self._open(None if limit is None else max(limit, rows_wanted) - len(read))
@@ -168,9 +164,9 @@ class WholeScan(_RepairedCursor):
                 if self._suffices(rows, rows_max, bytes_max):
                     break
             self.rounds.append(1)
-            self._reader.scans_with_spare_rows = SCANS_WITH_SPARE_ROWS
             read_bytes = self._size_of(read)
-            rows_wanted, bytes_wanted = 2 * len(read) + _SPARE_ROWS, read_bytes + bytes_max
+            spare_rows = self._reader.spare_rows.add(bound, read_bytes // len(read))
+            rows_wanted, bytes_wanted = 2 * len(read) + spare_rows, read_bytes + bytes_max
         self._repair.close()
         self._is_streaming = True
         self._hand_over(rows)
@@ -264,7 +260,9 @@ class WholeCount(_RepairedCursor):
         if count.total <= 2 * rows_max and self._repair.marks.may_be_torn:
             has_changed = yield from self._has_changed()
         if has_changed:
-            options = ScanOptions(Consistency.LINEARIZABLE, rows_max + 1, keys_only=True, continues=True)
+            options = ScanOptions(
+                Consistency.LINEARIZABLE, rows_max + 1, keys_only=True, continues=True, bare_keys=True
+            )
             # A page counts only the bytes of values, so the length of the keys does not matter.
             scan = self._cursor = WholeScan(self._reader, self._shard_map, self._wanted, options, page_bytes=1)
             yield from self._await_page(scan, self._deadline_us)
