@@ -147,6 +147,16 @@ def backup_command(path: Path, check: bool, stale: bool, archive: Path | None, a
 
     If FILE is -, the backup is verified in TMPDIR and then written to standard output, and the summary goes to
     standard error. With --check, - reads standard input.
+
+    If an --endpoint is a DNS name, and not part of a URL, this command and recover query every address of that name.
+
+    If the command is killed with SIGKILL, delete the file FILE.*.partial that it leaves behind.
+
+    With --from, TMPDIR needs room for all keys and values. You can read and restore the result like any backup, but
+    recover --backup refuses it.
+
+    A backup with --stale does not update the metric with the time of the last backup. export, revert and restore warn
+    of such a backup, and name the keys that an unfinished transaction was about to write.
     """
     clean_up_on_signals()
     time_text, is_before = chosen_time(options["time_text"], options["before"]), options["before"] is not None

@@ -117,6 +117,17 @@ def bench_command(yes: bool, as_json: bool, **options: Any) -> int:
     split shards for load, and much data can split them for size. Splits are permanent.
 
     The exit code is nonzero if a call failed or a value was wrong.
+
+    Run it on a client's machine. For a single caller's latency, give --in-flight 1 --processes 1. For the highest
+    rate, give up to one process per idle core. Latencies with --rate include the delay of the client's timer, about 1
+    ms on Linux. Each process has its own share of the keys, so with few --keys, its transfers conflict.
+
+    The table "spread" counts the benchmark's key accesses for shards, but all clients' requests for hosts and
+    learners. One request can carry many calls. Its column "watch" counts only the puts.
+
+    The keys take under 12 MiB by default, and at most 1 GiB. A warning says if they would not fit a quota or a disk,
+    but does not count logs or partly filled pages. If your certificate is limited to a prefix, give that as --prefix.
+    After a kill, run the printed shardraft delete command against the same cluster.
     """
     target = target_of(options["endpoints"], options["timeout_seconds"])
     settings = _settings(target, options)

@@ -88,6 +88,9 @@ def revert_command(source: Path | None, only_missing: bool, dry_run: bool, as_js
 
     Up to 4,096 writes and 4 MiB are atomic. A larger revert can be run again after an interruption. Keys get new
     revisions, and their earlier TTLs less the elapsed time. Overdue keys, locks and state machines are skipped.
+
+    The preview of --undelete warns if other deletions lie within two seconds of the period, or if the archive ended
+    more than two minutes ago.
     """
     clean_up_on_signals()
     only_missing = only_missing or options["undelete"]
