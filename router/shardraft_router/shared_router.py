@@ -47,6 +47,20 @@ def open_router(
     ``client_name``: identifies this program in ``shardraft clients`` and as a lock's holder; by default "HOSTNAME:PID".
 
     An error in the body is never wrapped in an ExceptionGroup. Raises ``InvalidArgument`` for invalid arguments.
+
+    ``endpoints`` may also be a URL such as "shardraft://h1:7400,h2:7400", without a path or query. A ``client_name``
+    has up to 128 printable characters. A path may begin with ``~``.
+
+    A global router connects again after ``aclose``. It can be pickled unless it uses certificates, and the copy
+    makes its own connections. When an event loop ends, the router ends that loop's connections and sessions.
+    Under ``asyncio.run`` and trio, it also deletes the keys of that loop's registrations. If you create asyncio
+    loops yourself, close each one, or the router keeps it until the process exits. ``loop.close`` cannot wait for
+    replies, so those keys then stay until their TTL ends. With uvloop, close the router first or use
+    ``uvloop.run``, or its memory leaks.
+
+    A router that is garbage-collected closes once the objects that it returned are gone too, unless it has an active
+    registration or holds a lock. A replica, watch or state machine that is garbage-collected closes, and a replica
+    saves its cache file.
     """
     refuse_await("open_router", "is not a coroutine: remove `await`, or write `async with open_router(...) as router`")
     settings = environment.initial_settings(
