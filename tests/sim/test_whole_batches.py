@@ -9,9 +9,10 @@ from shardraft.config import HostConfig, Limits
 from shardraft.errors import Unavailable
 from shardraft.host.events import RequestReceived
 from shardraft.kv.commands import ANY_REVISION, DELETE, PUT
-from shardraft.requests import ChangesStatus, ShardChanges
+from shardraft.requests import ChangesStatus, Consistency, ShardChanges
 from shardraft.shards.keyspace import prefix_range
 from shardraft.shards.shard_map import HostAddress, ShardMap
+from shardraft.sim.network import LinkQuality
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.watches.cohorts import CohortCursor
 from tests.sim.cluster import Cluster
@@ -203,3 +204,48 @@ def test_a_listing_that_cannot_catch_up_fails_after_its_timeout():
     cluster.run_until(lambda: watcher.is_ended, seconds_max=20)
     assert isinstance(watcher.error, Unavailable)
     assert (len(watcher.backlog), watchers) == (0, {})
+
+
+@pytest.mark.parametrize("lagging", [0, 1])
+@pytest.mark.parametrize(("learners", "is_outage"), [((), True), ((2,), False), ((2,), True)])
+def test_a_stale_listing_does_not_wait_for_a_replica_that_is_cut_off(learners, is_outage, lagging):
+    cluster = Cluster(learners=learners, router=SMALL_PAGES)
+    cluster.settle()
+    for key in KEYS:
+        cluster.write(key, b"1")
+    cluster.run(seconds=3)
+    watch(cluster, b"w/{tag}", follows=True, policy=Consistency.STALE).close()
+    cluster.isolate((cluster.learners() or cluster.followers())[lagging])
+    cluster.write(b"other", b"")
+    cluster.run(seconds=0.2)
+    if is_outage:
+        cluster.crash(*([1, 2, 3] if learners else [cluster.leader()]))
+    cluster.run(seconds=1)
+    for _ in range(20):  # Only some listings have pages from both replicas.
+        began_ms = cluster.now_ms
+        watcher = watch(cluster, b"w/{tag}", follows=True, policy=Consistency.STALE)
+        assert cluster.now_ms - began_ms < 100
+        assert drain(cluster, watcher) == [(key, b"1") for key in KEYS]
+        watcher.close()
+
+
+@pytest.mark.parametrize("shards", [1, 3])
+def test_a_listing_may_take_longer_than_the_history_reaches_back(shards):
+    limits = Limits(log_bytes_max=30_000, log_held_bytes_max=30_000, flush_age_ms_max=20)
+    cluster = Cluster(hosts=1, shards=shards, config=HostConfig(limits=limits), router=SMALL_PAGES)
+    keys = [b"w/{tag}%03d" % number for number in range(200)]
+    write_batch(cluster, b"0", keys)
+    cluster.write(b"w/untagged", b"")
+    client, version = cluster.client(), 0
+    cluster.world.network.special[client.node, 1] = LinkQuality(delay_us=50_000)
+    watcher = client.core.watches.open(prefix_range(b"w/"), lambda: None, follows=True)
+    client.pump()
+    while not watcher.is_started:
+        version += 1
+        assert version < 200, "the first listing was not delivered"
+        write_batch(cluster, (b"%d" % version).ljust(300), [keys[0], keys[-1], b"other/{tag}"])
+        cluster.run(seconds=0.05)
+    listed = dict(drain(cluster, watcher))
+    assert listed.keys() == {*keys, b"w/untagged"}
+    assert listed[keys[0]] == listed[keys[-1]] != b"0"
+    assert list(client.core.watches.watchers) == [watcher]

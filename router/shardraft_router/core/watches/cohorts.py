@@ -308,6 +308,11 @@ class Cohort:
     def is_current(self) -> bool:
         return all(cursor.is_current for cursor in self.cursors)
 
+    def listed_revision(self, cursor: CohortCursor) -> Revision:
+        """Return the highest revision of the pages that wait for the changes of ``cursor``, or 0 if none waits."""
+        parts = [part for watcher in self.urgent for part in watcher.floor.watched(cursor.key_range)]
+        return max([revision for _, revision in parts], default=0)
+
     def watchers(self) -> list[Watcher]:
         return [watcher for members in self._members.values() for watcher in members]
 

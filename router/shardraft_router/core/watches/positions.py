@@ -53,6 +53,16 @@ class WatchPosition:
         first = bisect_right(self.starts, keys.start) - 1
         return self.revisions[first:last]
 
+    def watched(self, keys: KeyRange) -> list[tuple[KeyRange, Revision]]:
+        """Return the watched parts of ``keys``, each with its revision."""
+        first = bisect_right(self.starts, keys.start) - 1
+        parts: list[tuple[KeyRange, Revision]] = []
+        for step, revision in enumerate(self.within(keys), first):
+            if revision < UNWATCHED:
+                end = self.starts[step + 1] if step + 1 < len(self.starts) else b""
+                parts.append((keys.overlap(KeyRange(self.starts[step], end)), revision))
+        return parts
+
     def joined(self, other: WatchPosition) -> WatchPosition:
         """Return the position that has, for each key, the higher revision of this position and ``other``."""
         starts = sorted({*self.starts, *other.starts})
