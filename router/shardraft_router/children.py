@@ -9,7 +9,7 @@ from shardraft.shards.keyspace import prefix_range
 from shardraft_router.core.arguments import Duration
 from shardraft_router.core.scans.cursors import wanted_range
 from shardraft_router.core.watches.positions import seal, unseal
-from shardraft_router.values import LINEARIZABLE_BY_KEY, Linearizable, ReadPolicy
+from shardraft_router.values import LINEARIZABLE_BY_KEY, WHOLE_AT_ANY_REPLICA, Bounded, Linearizable, ReadPolicy
 
 if TYPE_CHECKING:
     from shardraft_router.router import Router
@@ -44,6 +44,7 @@ async def list_children(
     children: list[bytes] = []
     keys_max, skipped_in_a_row = 0 if limit == 0 else SCAN_KEYS_MIN, 0
     policy = LINEARIZABLE_BY_KEY if isinstance(policy, Linearizable) else policy
+    policy = Bounded(0) if policy is WHOLE_AT_ANY_REPLICA else policy
     while start is not None:
         listed, keys_read = len(children), 0
         keys = wanted_range(prefix, start, None)

@@ -227,12 +227,13 @@ async def first_page(scan: Scan, limit: int, reverse: bool, continues: bool = Fa
     return ScanPage(tuple(items), None, scan.age_seconds)
 
 
-async def count_keys(driver: Driver, keys: KeyRange, consistency: Freshness, timeout_seconds: Duration | None) -> int:
+async def count_keys(
+    driver: Driver, keys: KeyRange, consistency: Freshness, is_whole: bool, timeout_seconds: Duration | None
+) -> int:
     """See ``Router.count``."""
     deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds)
     core, shard_map = driver.core, await _shard_map(driver, deadline_us)
-    is_whole = consistency is Consistency.LINEARIZABLE
-    count = WholeCount(core, shard_map, keys) if is_whole else plan_count(core, shard_map, keys, consistency)
+    count = (WholeCount if is_whole else plan_count)(core, shard_map, keys, consistency)
     try:
         while not count.finished:
             while (call := count.step(deadline_us)) is not None:

@@ -6,6 +6,7 @@ import pytest
 import shardraft
 from shardraft import testing
 from shardraft_router import Bounded, Delete, Put, Stale, open_router
+from shardraft_router.values import WHOLE_AT_ANY_REPLICA
 from tests.router.server import serving
 
 pytestmark = pytest.mark.anyio
@@ -24,6 +25,9 @@ async def listed(scan):
         (lambda router: router.scan_page(prefix="{a}"), True),
         (lambda router: router.count(), True),
         (lambda router: router.bucket("b/").get_many(["a", "b"]), True),
+        (lambda router: router.scan_page(policy=WHOLE_AT_ANY_REPLICA), True),
+        (lambda router: router.count(policy=WHOLE_AT_ANY_REPLICA), True),
+        (lambda router: router.children(policy=WHOLE_AT_ANY_REPLICA), False),
         (lambda router: router.get_many(["a"]), False),
         (lambda router: router.get_many(["a", "b"], Stale()), False),
         (lambda router: listed(router.scan(policy=Bounded(0))), False),

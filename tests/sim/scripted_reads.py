@@ -128,8 +128,8 @@ class Script:
         self.drive(calls(), rounds)
         return rows
 
-    def scan(self, *rounds, keys=KEYS, page_bytes=0, **options):
-        options = ScanOptions(Consistency.LINEARIZABLE, **options)
+    def scan(self, *rounds, keys=KEYS, page_bytes=0, consistency=Consistency.LINEARIZABLE, **options):
+        options = ScanOptions(consistency, **options)
         return self.read_all(WholeScan(self.core, self.core.shard_map, keys, options, page_bytes), rounds)
 
     def count(self, *rounds):

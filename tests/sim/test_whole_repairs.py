@@ -10,9 +10,10 @@ from shardraft.requests.scans import CATCH_UP, ONLY_KEYS_MAX
 from shardraft.requests.write_sets import READ_RANGE, combined, row_after
 from shardraft.shards.keyspace import KeyRange
 from shardraft_router.core import RouterLimits
+from shardraft_router.core.freshness import Demand
 from shardraft_router.core.scans.ordered_pages import ScanOptions
 from shardraft_router.core.scans.plans import plan_scan
-from shardraft_router.core.whole.scans import CATCH_UP_INTERVAL_US
+from shardraft_router.core.whole.scans import CATCH_UP_INTERVAL_US, WholeScan
 from shardraft_router.core.whole.spare_rows import RANGES_MAX, SCANS_WITH_SPARE_ROWS, SPARE_BYTES_MAX, SPARE_ROWS_MAX
 from tests.sim.scripted_reads import KEYS, Script, delete, keep, put
 
@@ -414,6 +415,20 @@ def test_a_new_leader_repairs_a_read(script, read):
         script.cluster.crash(script.cluster.leader(1))
 
     assert read(script, [a, b], (2, write)) == [b"1", b"1"]
+    assert script.rounds == [3]
+
+
+def test_a_learner_alone_answers_all_rounds_of_a_scan_with_an_age_of_0():
+    script = Script(RouterLimits(page_entries_max=1), learners=(1,))
+    a, b, world = script.key(1, "a"), script.key(2, "b"), script.cluster.world
+    script.plain(put(a, b"0"), put(b, b"0"))
+    script.core.prefer(world.learners()[0].endpoint)
+    script.scan(consistency=Demand(age_us_max=0))
+    world.cut([(script.reader.node, host) for host in (1, 2, 3)])
+    cursor = WholeScan(script.core, script.core.shard_map, KEYS, ScanOptions(Demand(age_us_max=0)))
+    script.drive(iter(lambda: cursor.step(script.deadline_us()), None), ())
+    script.write(put(a, b"1"), put(b, b"1"))
+    assert [row[1] for row in script.read_all(cursor, ())] == [b"1", b"1"]
     assert script.rounds == [3]
 
 

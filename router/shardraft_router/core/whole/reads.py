@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 from shardraft.errors import ShardraftError
 from shardraft.requests import Consistency
 from shardraft.requests.write_sets import DELETED, RENEWED
 from shardraft.shards.keyspace import KeyRange
 from shardraft_router.core.calls import detached
+from shardraft_router.core.scans.ordered_pages import ScanOptions
 from shardraft_router.core.tasks import Steps
 from shardraft_router.core.whole.errors import HistoryLost, explained
 from shardraft_router.core.whole.repair import Repair, WholeReader
+
+_OPTIONS: Final = ScanOptions(Consistency.LINEARIZABLE)
 
 
 class WholeRead:
@@ -21,7 +25,7 @@ class WholeRead:
         self.rounds = [1]
         """The number of rounds of each start."""
         self._core = core
-        self._repair = Repair(core, False, self.rounds)
+        self._repair = Repair(core, _OPTIONS, self.rounds)
         marks = self._repair.marks if len(keys) <= core.limits.whole_rows_max else None
         self.group = core.read_many(keys, Consistency.LINEARIZABLE, deadline_us, marks)
 
@@ -48,7 +52,7 @@ class WholeRead:
                 if self.rounds == [1]:
                     raise
                 raise explained(error) from error.__cause__
-            self._repair = Repair(core, False, self.rounds)
+            self._repair = Repair(core, _OPTIONS, self.rounds)
             self.group = core.read_many(keys, Consistency.LINEARIZABLE, deadline_us, self._repair.marks)
 
     def _apply_changes(self, deadline_us: int) -> Steps:

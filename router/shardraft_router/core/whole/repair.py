@@ -6,7 +6,6 @@ from bisect import bisect_left
 from collections.abc import Generator, Sequence
 from typing import Protocol
 
-from shardraft.requests import Consistency
 from shardraft.requests.scans import CATCH_UP, COMPLETE
 from shardraft.requests.write_sets import READ, READ_RANGE, Change
 from shardraft.shards.keyspace import KeyRange
@@ -40,7 +39,7 @@ class Round:
 
     def __init__(
         self, core: PageReader, number: int, positions: list[Position], span: KeyRange, keys: KeyRange,
-        only: Sequence[bytes], keys_only: bool,
+        only: Sequence[bytes], options: ScanOptions,
     ) -> None:  # fmt: skip
         shard_map = core.shard_map
         assert shard_map is not None
@@ -52,7 +51,8 @@ class Round:
         self._core = core
         self._shard_map = shard_map
         self._span, self._keys, self._only = span, keys, only
-        self._options = ScanOptions(Consistency.LINEARIZABLE, keys_only=keys_only, continues=True, round=number)
+        keys_only = options.keys_only or options.count_only
+        self._options = ScanOptions(options.consistency, keys_only=keys_only, continues=True, round=number)
         self._unfinished = [(each, after, 0) for each, after in _by_shard(positions, span, shard_map)]
         """The routing keys, the position, and the revision at which the round ends, once that is known."""
         self._page: OrderedPage | None = None
@@ -93,8 +93,7 @@ class Round:
 
     def completing(self) -> Round:
         """Return the round 3 that follows this finished round 2."""
-        keys_only = self._options.keys_only
-        return Round(self._core, COMPLETE, self.positions, self._span, self._keys, self._only, keys_only)
+        return Round(self._core, COMPLETE, self.positions, self._span, self._keys, self._only, self._options)
 
     def needed_changes(self, transactions: set[int]) -> list[Change]:
         """Return the changes of round 3 that belong to ``transactions`` or precede them on a key, in order."""
@@ -152,18 +151,21 @@ def _by_shard(positions: list[Position], span: KeyRange, shard_map: ShardMap) ->
 
 
 class Repair:
-    """Judges and repairs one start of a read. It must be created before the first request is sent."""
+    """Judges and repairs one start of a read. It must be created before the first request is sent.
 
-    def __init__(self, core: WholeReader, keys_only: bool, rounds: list[int]) -> None:
+    The consistency of ``options`` must be linearizable or an age of 0, because only those reads wait for holds.
+    """
+
+    def __init__(self, core: WholeReader, options: ScanOptions, rounds: list[int]) -> None:
         self.marks = ReadMarks(core.seen_revisions)
         self._core = core
-        self._keys_only = keys_only
+        self._options = options
         self._rounds = rounds
         self._round: Round | None = None
 
     def begin_catch_up(self, span: KeyRange, keys: KeyRange, only: Sequence[bytes] = ()) -> Round:
         self._rounds[-1] = CATCH_UP
-        self._round = Round(self._core, CATCH_UP, self.marks.positions, span, keys, only, self._keys_only)
+        self._round = Round(self._core, CATCH_UP, self.marks.positions, span, keys, only, self._options)
         return self._round
 
     def catch_up(

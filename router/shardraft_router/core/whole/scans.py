@@ -15,6 +15,7 @@ from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US
 from shardraft_router.core.calls import Call
+from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.scans.cursors import Count, PagedScan, ScanCursor, after_key, span_of
 from shardraft_router.core.scans.ordered_pages import ScanOptions
 from shardraft_router.core.scans.plans import is_in_routing_order, plan_scan
@@ -38,7 +39,7 @@ class _RepairedCursor(ScanCursor):
         self._shard_map = shard_map
         self._wanted = wanted
         self._by_routing_key = is_in_routing_order(shard_map, wanted, options)
-        self._repair = Repair(core, options.keys_only or options.count_only, self.rounds)
+        self._repair = Repair(core, options, self.rounds)
         self._cursor: ScanCursor | None = None
         self._has_started = False
         self._steps: _Steps | None = None
@@ -119,7 +120,7 @@ class WholeScan(_RepairedCursor):
             except HistoryLost:
                 self.rounds.append(1)
                 self._repair.close()
-                self._repair = Repair(self._reader, self._options.keys_only, self.rounds)
+                self._repair = Repair(self._reader, self._options, self.rounds)
                 if self._cursor is not None:
                     self._cursor.close()
                 self._cursor, self._last_key = None, b""
@@ -240,8 +241,14 @@ class WholeScan(_RepairedCursor):
 class WholeCount(_RepairedCursor):
     """Counts on the hosts. If the keys have changed beside an atomic write, it counts the rows of a ``WholeScan``."""
 
-    def __init__(self, core: WholeReader, shard_map: ShardMap, wanted: KeyRange) -> None:
-        super().__init__(core, shard_map, wanted, ScanOptions(Consistency.LINEARIZABLE, count_only=True))
+    def __init__(
+        self,
+        core: WholeReader,
+        shard_map: ShardMap,
+        wanted: KeyRange,
+        consistency: Freshness = Consistency.LINEARIZABLE,
+    ) -> None:
+        super().__init__(core, shard_map, wanted, ScanOptions(consistency, count_only=True))
         self.total = 0
 
     def _run(self) -> _Steps:
@@ -261,7 +268,7 @@ class WholeCount(_RepairedCursor):
             has_changed = yield from self._has_changed()
         if has_changed:
             options = ScanOptions(
-                Consistency.LINEARIZABLE, rows_max + 1, keys_only=True, continues=True, bare_keys=True
+                self._options.consistency, rows_max + 1, keys_only=True, continues=True, bare_keys=True
             )
             # A page counts only the bytes of values, so the length of the keys does not matter.
             scan = self._cursor = WholeScan(self._reader, self._shard_map, self._wanted, options, page_bytes=1)
