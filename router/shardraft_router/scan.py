@@ -17,7 +17,7 @@ from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.limits import check_key, check_scan
 from shardraft_router.core.prefix_deletion import Deletion, PrefixDeletion
 from shardraft_router.core.scans.cursors import (
-    PAGE_BYTES_MAX,
+    PageItems,
     Row,
     ScanCursor,
     ScanItem,
@@ -215,16 +215,12 @@ async def first_page(scan: Scan, limit: int, reverse: bool, continues: bool = Fa
     starts at a cursor, so no overloaded host refuses it.
     """
     scan._continues = continues
-    items: list[ScanItem] = []
-    size_bytes = 0
+    page = PageItems(limit)
     async with scan:
         while rows := await scan._next_rows():
-            for row in rows:
-                if len(items) == limit or size_bytes >= PAGE_BYTES_MAX:
-                    return ScanPage(tuple(items), cursor_after(items[-1].key, reverse), scan.age_seconds)
-                items.append(item_of(row))
-                size_bytes += len(row[1])
-    return ScanPage(tuple(items), None, scan.age_seconds)
+            if not page.add(rows):
+                return ScanPage(tuple(page.items), cursor_after(page.items[-1].key, reverse), scan.age_seconds)
+    return ScanPage(tuple(page.items), None, scan.age_seconds)
 
 
 async def count_keys(
