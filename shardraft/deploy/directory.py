@@ -231,7 +231,10 @@ def _check_edited_grants(authority: Authority, description: Description, confirm
     for holder, digest in holders + [(client_holder(each), each.digest) for each in description.clients]:
         issued = issuing.grants_in(authority.folder / holder.name)
         if issued or not digest:  # Otherwise the certificate was lost, and its replacement is a renewal.
-            check_new_grants(holder.grants, issued, confirmed)
+            try:
+                check_new_grants(holder.grants, issued, confirmed)
+            except InvalidArgument as error:
+                raise InvalidArgument(f"{DESCRIPTION} gives {holder.name} a new grant, and {error}") from None
 
 
 def _gateway_warnings(directory: Path, before: Description, after: Description) -> Iterator[str]:

@@ -104,7 +104,7 @@ class Grantee:
         """
         prefixes = self.prefixes[right]
         if not prefixes:
-            raise PermissionDenied(f"the role of {self.label} may not {right.value}")
+            raise PermissionDenied(f"the role of {self.label} may not {right.value}{_needed_role(right)}")
         if b"" not in prefixes:
             for each in keys:
                 if not is_covered(each, prefixes):
@@ -113,6 +113,13 @@ class Grantee:
                     raise PermissionDenied(
                         f"{self.label} may not {right.value} outside its {noun} ({abbreviated(listed, ', ')})"
                     )
+
+
+def _needed_role(right: Right) -> str:
+    for role in CLIENT_ROLES:
+        if right in RIGHTS[role]:
+            return f": that needs the role {role}{' without a prefix' if right is Right.COPY else ''}"
+    return ""
 
 
 def is_covered(keys: Keys, prefixes: Prefixes) -> bool:

@@ -80,6 +80,8 @@ class TlsSession:
         """The revocation lists against which ``peer`` was last found valid."""
         self._credentials = credentials
         self._trusted: frozenset[bytes] = frozenset() if credentials is None else credentials.trusted
+        self._presented = None if accepts or credentials is None else credentials.certificate.principal
+        """Who has opened this connection. The other side applies these grants for as long as it lasts."""
         self._accepts = accepts
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         if https_context is not None:
@@ -110,13 +112,15 @@ class TlsSession:
         return self.peer.principal
 
     def why_outdated(self) -> str:
-        """Return why the connection must close (an expired or revoked certificate, or a removed CA), or ""."""
+        """Return why the connection must close (an invalid certificate, other grants, or a removed CA), or ""."""
         if self._credentials is None:
             return ""
         if self.peer is not None and time.time() > self.peer.ends:
             return self.peer.warning()
         if self.peer is not None and (revoked := self._why_revoked(self.peer)):
             return revoked
+        if self._presented is not None and self._presented != self._credentials.certificate.principal:
+            return "this side's certificate was renewed with other grants"
         return "" if self._trusted <= self._credentials.trusted else f"a CA was taken out of {TRUSTED}"
 
     def _why_revoked(self, peer: Certificate) -> str:

@@ -2,6 +2,7 @@
 
 import json
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 
@@ -236,13 +237,26 @@ def test_the_tunnel_and_the_status_page_work_and_the_gateway_limits_its_callers(
                 tunneled.delete("config/color")
 
 
-def test_a_running_client_loads_a_renewal_with_other_grants(tmp_path):
-    authority = Authority.create(tmp_path, "prod")
-    credentials = Credentials(authority.issue("edge", "read"))
-    grants = (Grant("read", b"config/"), Grant("write", b"services/"))
-    authority.issue("edge", grants)
-    credentials.refresh()
-    assert credentials.certificate.principal.grants == grants
+@pytest.mark.slow
+def test_a_running_client_gains_and_loses_the_grants_of_its_renewed_certificate(cluster):
+    def may_put(key):
+        with suppress(PermissionDenied):
+            return router.put(key, b"") is not None
+        return False
+
+    authority = Authority(cluster.data_dir / "certificates")
+    with connect(cluster, authority.issue("renewed", [Grant("write", b"former/")])) as router:
+        assert may_put("former/1")
+        authority.issue("renewed", [Grant("read", b"former/"), Grant("write", b"later/")])
+        eventually(lambda: may_put("later/1") and not may_put("former/1"))
+
+
+@pytest.mark.parametrize(
+    ("right", "needed"), [(Right.WRITE, "write"), (Right.PLAN, "admin"), (Right.COPY, "admin without a prefix")]
+)
+def test_a_denial_names_the_role_that_has_the_right(right, needed):
+    with pytest.raises(PermissionDenied, match=f"may not {right.value}: that needs the role {needed}$"):
+        named("c/read").check(right)
 
 
 @pytest.mark.slow
