@@ -38,7 +38,7 @@ def du_command(prefix: str, source: Path | None, is_base64: bool, stale: bool, a
     shardraft du --from monday.backup
 
     The children are those of "ls". The bytes are those of keys and values, without replication or storage overhead.
-    The command reads every value under PREFIX.
+    The command reads every value under PREFIX. For a large prefix, spare the leaders with --stale or --from.
     """
     clean_up_on_signals()
     head = bytes_of(prefix, is_base64=is_base64)
