@@ -15,6 +15,7 @@ from shardraft.sim.client import SimClient
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.world import World
 from shardraft_router.core.calls import Call
+from shardraft_router.core.freshness import Demand, Freshness
 from shardraft_router.core.scans.cursors import ScanCursor
 from shardraft_router.core.scans.ordered_pages import OrderedPage, OrderedPart, ScanOptions
 from shardraft_router.core.tasks import Steps
@@ -23,18 +24,25 @@ from shardraft_router.core.whole.scans import FollowedScan, WholeCount, WholeSca
 
 
 class CheckedRead:
-    """Create it when the read begins, and run one of its methods. They raise the read's ``ShardraftError``."""
+    """Create it when the read begins, and run one of its methods. They raise the read's ``ShardraftError``.
 
-    def __init__(self, world: World, client: SimClient, shard_map: ShardMap, timeout_us: int) -> None:
+    With ``at_any_replica``, a scan or a count has an age bound of zero, and need not ask the leaders.
+    """
+
+    def __init__(
+        self, world: World, client: SimClient, shard_map: ShardMap, timeout_us: int, at_any_replica: bool = False
+    ) -> None:
         self.rows: list[Row] = []
         self.later_rounds = 0
         """The number of rounds after the first of each start, counted from the requests."""
-        present = [each for each in world.voters() if each.node not in world.absent]
+        asked = world.voters() + world.learners() if at_any_replica else world.voters()
+        present = [each for each in asked if each.node not in world.absent]
         self.must_be_whole = all(each.disk.store.level >= LEVEL_WHOLE_READS for each in present)
         self._world = world
         self._client = client
         self._shard_map = shard_map
         self._timeout_us = timeout_us
+        self._policy: Freshness = Demand(0) if at_any_replica else Consistency.LINEARIZABLE
         self._check = WholeReadCheck(world)
         self._changes: list[Change] = []
 
@@ -50,7 +58,7 @@ class CheckedRead:
         self._check.check_keys(keys, revisions, self.must_be_whole)
 
     def scan(self, wanted: KeyRange, limit: int | None = None, reverse: bool = False, keys_only: bool = False) -> Steps:
-        options = ScanOptions(Consistency.LINEARIZABLE, limit, True, reverse, keys_only, allows_one_voter=True)
+        options = ScanOptions(self._policy, limit, True, reverse, keys_only, allows_one_voter=True)
         scan = WholeScan(self._client.core, self._shard_map, wanted, options)
         each_key = ScanCheck(self._world, wanted, None)
         yield from self._drive(scan)
@@ -59,7 +67,7 @@ class CheckedRead:
         self._check_range(covered_by(self.rows, wanted, limit, reverse))
 
     def count(self, wanted: KeyRange) -> Steps:
-        count = WholeCount(self._client.core, self._shard_map, wanted)
+        count = WholeCount(self._client.core, self._shard_map, wanted, self._policy)
         each_key = ScanCheck(self._world, wanted, None)
         yield from self._drive(count)
         each_key.check_count(count.total)

@@ -36,6 +36,8 @@ _READERS: Final = 3
 _PAUSE_US: Final = (100_000, 900_000)
 _BURST_US: Final = 150_000
 _JITTERS_US: Final = (2_000, 20_000, 60_000)
+_LARGE_BYTES: Final = 4_096
+"""Round 2 omits a value of this size if a later change replaces it."""
 _TTL_MS: Final = 20
 _TIMEOUTS_US: Final = (50_000, 1_000_000, 3_000_000)
 _HEALED_TIMEOUT_US: Final = 10_000_000
@@ -52,6 +54,7 @@ class WholeReadWorkload:
         self._reader: SimClient
         self._has_ttl: dict[bytes, bool] = {}
         """Whether each value was put with a TTL. It lacks those of ``transact``, which keep the key's TTL."""
+        self._padding_bytes = 0
         self._tasks = 0
         self._is_healed = False
         self._is_stopped = False
@@ -87,8 +90,13 @@ class WholeReadWorkload:
         if random.random() < 0.2:  # A new router remembers no revisions.
             self._reader.kill()
             self._reader = self._add_client()
-        for host in world.voters():
+        replicas = world.voters() + world.learners()
+        self._reader.core.prefer(random.choice(replicas).endpoint)
+        for host in replicas:
             world.network.special[self._reader.node, host.node] = LinkQuality(jitter_us=random.choice(_JITTERS_US))
+        # Large values would push the readers' changes out of a short log.
+        is_large = random.random() < 0.3 and world.config.limits.log_bytes_max > 100 * _LARGE_BYTES
+        self._padding_bytes = _LARGE_BYTES if is_large else 0
         end_us = world.agenda.now_us + _BURST_US
         # A single write tests the marks, since no other write then causes a repair.
         is_dense = random.random() < 0.6
@@ -129,7 +137,7 @@ class WholeReadWorkload:
 
     def _operation(self, key: bytes) -> Operation:
         kind = self._random.choice((PUT, PUT, PUT, PUT_EXPIRING, DELETE, DELETE))
-        value = b"" if kind == DELETE else self._world.workload.new_value(0)
+        value = b"" if kind == DELETE else self._world.workload.new_value(self._random.choice((0, self._padding_bytes)))
         if value:
             self._has_ttl[value] = kind == PUT_EXPIRING
         return kind, key, with_ttl(_TTL_MS, value) if kind == PUT_EXPIRING else value, ANY_REVISION
@@ -149,7 +157,8 @@ class WholeReadWorkload:
         yield client.core.await_map(client.clock.now_us() + timeout_us)
         if client.core.shard_map is None:
             return
-        read, wanted = CheckedRead(self._world, client, client.core.shard_map, timeout_us), random.choice(_RANGES)
+        read = CheckedRead(self._world, client, client.core.shard_map, timeout_us, random.random() < 0.3)
+        wanted = random.choice(_RANGES)
         kind = random.choice(("gets", "gets", "gets", "scans", "scans", "scans", "counts", "counts", "exports"))
         try:
             if kind == "gets":
