@@ -44,7 +44,9 @@ def open_local(
     ``config`` is a host configuration file. ``timeout_seconds`` and ``in_flight_max`` are as in ``open_router``.
 
     Starting raises ``InvalidArgument`` for options that are invalid or differ from the directory's, and ``HostFailed``
-    with the host's reason if it cannot start.
+    with the host's reason if it cannot start. A refused start changes no data. If the host fails later, the calls of a
+    blocking store raise ``HostFailed`` within a second, but ``Stale()`` reads of in-memory replicas and state machines
+    keep working.
 
     Changing the machine's clock does not affect TTLs. Only after a reboot does the store use that clock, to tell how
     much time has passed. In a restored store, each key has the TTL that it had left at the time of the backup.
