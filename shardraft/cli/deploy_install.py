@@ -71,7 +71,8 @@ def install_command(directory: Path, as_json: bool, **options: Any) -> None:
     archiver, the machine must be able to reach that address itself.
 
     After deploy update --data-dir, a machine that has data keeps using the old directory, with a warning. Stop the
-    service, move the directory, and install again.
+    service, move the directory, and install again. The command creates the directories of --data-dir and
+    --archive-dir, and lets all users list their parents.
 
     Without systemd, the command changes nothing, exits with 1, and prints the commands for Docker or another
     supervisor. Write a permit with the word found only for the cluster's first start, because a second one could start

@@ -42,8 +42,9 @@ def adopt_command(directory: Path, authority: Path, files: tuple[Path, ...], as_
     let it rejoin.
 
     Each gateway keeps its role, its prefix and its DNS names, and gets a new certificate. A machine without a gateway
-    gets none. A machine that you add later gets a gateway that may write all keys. Each valid client certificate
-    becomes a client of the deployment, with the same rights.
+    gets none. A machine that you add later gets a gateway, with the limits of the other hosts' or learners'
+    gateways. It may only read if one of those machines has no gateway. Each valid client certificate becomes a client
+    of the deployment, with the same rights.
 
     The command writes nothing if a process could gain rights, or be left out of later revocations. So it refuses a
     shared certificate, a valid certificate whose directory or environment file is missing, and a client with a

@@ -15,6 +15,11 @@ their names after about 4 MiB of values. Its live list has the last 50 changes, 
 or 8 MiB arrive per second. It lists up to 200 locks. With hundreds of shards, a page of large subfolders takes seconds
 to load, and is then reloaded less often.
 
+A figure is "unknown" if no reachable process knows it, or until it has been measured twice. A duration is "idle" if
+nothing has happened since the last refresh. A rate is a lower bound, and its chart is marked "where measured", if some
+shards or processes are missing from it. Values are "of unknown age" if a linearizable read has failed, so that they
+come from any replica that answers.
+
 Users can bookmark ``/ui/#/keys?folder=config/``, ``?prefix=config/d`` and ``?key=config/db/url``. Other sites may link
 to the page, but cannot frame it or read its data.
 """
