@@ -126,7 +126,7 @@ def _overloads(body: list[ast.stmt], implementation: _Function) -> list[_Functio
         if "overload" in map(ast.unparse, each.decorator_list)
     ]
     for each in overloads:
-        filled = [defaults[name] if value else None for name, value in _defaults(each.args)]
+        filled: list[Any] = [defaults[name] if value else None for name, value in _defaults(each.args)]
         count = len(each.args.defaults)
         each.args.defaults, each.args.kw_defaults = filled[:count], filled[count:]
     return overloads
