@@ -362,9 +362,9 @@ class Replica:
     ) -> list[tuple[bytes, bytes]]:
         """Return up to ``limit`` keys that begin with ``prefix`` and are in [``start``, ``end``), with their values.
 
-        The list is sorted by key. ``prefix`` defaults to that of the replica; for one outside it, the cluster is asked.
-        The first scan sorts the replica's keys. Later scans cost only as much as their results, unless more than 4,096
-        keys have appeared or disappeared since the previous one.
+        The list is sorted by key. An empty ``prefix`` stands for that of the replica; for any other prefix outside it,
+        the cluster is asked. The first scan sorts the replica's keys. Later scans cost only as much as their results,
+        unless more than 4,096 keys have appeared or disappeared since the previous one.
         """
         prefix, start, end = encode_range(prefix, start, end)
         prefix, limit = prefix or self._prefix, check_scan(prefix, start, end, limit)

@@ -107,7 +107,7 @@ def test_delete_prefix_deletes_a_machine_only_through_its_own_prefix(router):
 @pytest.mark.slow
 def test_delete_prefix_has_the_limit_of_a_transaction(router):
     router.put_many({f"many/{number}": b"" for number in range(4097)})
-    with pytest.raises(TooLarge, match="the router's delete_prefix"):
+    with pytest.raises(TooLarge, match="4096 keys: delete a longer prefix, or use the router's delete_prefix"):
         router.transact(lambda transaction: transaction.delete_prefix("many/"))
     assert router.delete("many/0")
     assert router.transact(lambda transaction: transaction.delete_prefix("many/")) == 4096
