@@ -89,8 +89,10 @@ class Simulation:
             self._workloads.append(MachineWorkload(self.world))
         if options.local_replicas:
             self._workloads.append(ReplicaWorkload(self.world))
+        if options.transactions and options.whole_reads:
+            self._workloads.append(WholeReadWorkload(self.world))
         if options.transactions:
-            self._workloads += [WholeReadWorkload(self.world), CrossShardWorkload(self.faults)]
+            self._workloads.append(CrossShardWorkload(self.faults))
         self.probes = Probes(self.world)
 
     def run(self, progress: Progress | None = None) -> Report:

@@ -36,6 +36,7 @@ WORLD = (
     "kinds",
     "modes",
     "only_faults",
+    "whole_reads",
     *feature_flags(),
 )
 """The simulation options that a patch's ``World`` line may set."""

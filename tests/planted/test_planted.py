@@ -380,7 +380,8 @@ def test_a_malformed_patch_file_is_refused(text: str, tmp_path: Path) -> None:
 def test_the_world_line_is_parsed_into_simulation_options() -> None:
     bug = attrs.evolve(harmless(DOCSTRING, ""), world='--spares 2 --learners 0 --kinds "add member,crash leader"')
     options = bug.options(7)
-    assert options == SimulationOptions(seed=7, spares=2, learners=(), kinds=("add member", "crash leader"), modes=())
+    kinds = ("add member", "crash leader")
+    assert options == SimulationOptions(seed=7, spares=2, learners=(), kinds=kinds, modes=(), whole_reads=False)
     with pytest.raises(PatchRefused, match="no option --speed"):
         attrs.evolve(bug, world="--speed 3").options(7)
 
