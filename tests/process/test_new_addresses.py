@@ -208,7 +208,7 @@ def test_the_command_moves_founders_without_a_quorum_or_a_new_peer_list(cluster,
     for arguments, code, text in [
         (f"--host 9 --at {cluster.endpoints[2]}", 2, "there is no host 9"),
         (f"--host 3 --at {cluster.endpoints[2]}", 1, "host 2 answers at"),
-        (f"--host 2 --at {free_endpoint()} --timeout 2", 3, "cannot reach host 2"),
+        (f"--host 2 --at {free_endpoint()} --timeout 5", 3, "cannot reach host 2"),
     ]:
         assert cluster.command(f"member set-address {arguments}") == code
         assert text in capsys.readouterr().err
