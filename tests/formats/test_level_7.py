@@ -1,6 +1,7 @@
 """The stored forms of feature level 7, in the sample v13 (see the README)."""
 
 from shardraft.kv.commands import has_ttl_checks, ttl_in, written_value
+from shardraft.kv.expiries import decode_key_expiry
 from shardraft.levels import LEVEL_TTL_CHECKS
 from shardraft.raft.entry import decode_entry
 from shardraft.wire.batch import CapnpBatchCodec
@@ -17,3 +18,9 @@ def test_a_logged_ttl_check_is_read_as_a_put_without_a_ttl(tmp_path):
     batch = CapnpBatchCodec().decode_batch(decode_entry(encoded, 1).payload)
     assert has_ttl_checks(batch)
     assert (ttl_in(batch.values[0]), written_value(batch.kinds[0], batch.values[0])) == (0, b"checked")
+
+
+def test_an_entry_that_expires_keys_may_end_with_a_cutoff():
+    budget = bytes.fromhex("0004000000000000 0000100000000000")
+    assert decode_key_expiry(budget, 9_000_000) == (9000, 1024, 1 << 20)
+    assert decode_key_expiry(budget + bytes.fromhex("8813000000000000"), 9_000_000) == (5000, 1024, 1 << 20)
