@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 from shardraft.errors import InvalidArgument
 from shardraft.shards.keyspace import prefix_range
 from shardraft_router.core.arguments import Duration
+from shardraft_router.core.keys import encode_range
 from shardraft_router.core.scans.cursors import wanted_range
 from shardraft_router.core.watches.positions import seal, unseal
 from shardraft_router.values import LINEARIZABLE_BY_KEY, WHOLE_AT_ANY_REPLICA, Bounded, Linearizable, ReadPolicy
@@ -47,7 +48,7 @@ async def list_children(
     policy = Bounded(0) if policy is WHOLE_AT_ANY_REPLICA else policy
     while start is not None:
         listed, keys_read = len(children), 0
-        keys = wanted_range(prefix, start, None)
+        keys = wanted_range(*encode_range(prefix, start, None))
         async with router._scan(keys, keys_max, True, False, True, policy, timeout_seconds, bare_keys=True) as scan:
             scan._continues = after is not None or bool(children)
             async for key, _ in scan:
