@@ -22,7 +22,7 @@ PATIENT = GatewayLimits(head_ms_max=600_000, body_silence_ms_max=600_000)
 REQUESTS = 100
 PREFIX = "compared/"
 VARYING_HEADERS = ("date", "etag", "shardraft-age", "shardraft-index", "shardraft-revision", "shardraft-token")
-REVISIONS = re.compile(rb'(revisions?": \[?|revision (?:is )?)[1-9]\d*')
+REVISIONS = re.compile(rb'(revisions?": ?\[?|revision (?:is )?)[1-9]\d*')
 
 
 @contextmanager

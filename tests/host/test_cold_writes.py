@@ -97,7 +97,8 @@ def test_no_expiry_overtakes_a_timely_renewal_across_shards(shard):
 def test_renewals_enter_the_log_at_once_while_expiry_entries_have_no_cutoff():
     cluster = DeletingCluster()
     batch = batch_of(0, [(KEEP, key, with_ttl(9), ANY_REVISION) for key in cluster.rows[1]], cross_shard=False)
-    assert not cluster.voter.cold_writes.delays(None, batch, b"", 0, LEVEL_EXPIRY_CUTOFF - 1)
+    (pending,) = cluster.leader.host.pending._waiting.values()
+    assert not cluster.voter.cold_writes.delays(pending, batch, b"", 0, LEVEL_EXPIRY_CUTOFF - 1)
 
 
 @pytest.mark.replaces_code

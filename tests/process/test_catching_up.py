@@ -54,8 +54,14 @@ def is_installed(event: dict[str, object]) -> bool:
 
 
 def test_a_host_that_starts_late_is_dialed_without_waiting_for_the_backoff(tmp_path):
-    cluster = ProcessCluster(tmp_path, limits="[transport]\nreconnect_ms_min = 600000\nreconnect_ms_max = 600000\n")
+    cluster = ProcessCluster(tmp_path)
     try:
+        # An empty host refuses its peers, and a refusal does not end their backoff. So the cluster is founded first.
+        cluster.start()
+        cluster.wait_until_ready()
+        for process in cluster.processes.values():
+            process.kill()
+        (tmp_path / "limits.toml").write_text("[transport]\nreconnect_ms_min = 600000\nreconnect_ms_max = 600000\n")
         cluster.start(1)
         cluster.processes[1].wait_for_event("connect-failed")
         cluster.start(2, 3)
