@@ -257,7 +257,9 @@ class ChangeScan(OrderedScan):
     def _start(self, position: int, part: AdmittedPart, now_us: int) -> None:
         """Fix the revision at which the part's round ends, unless the part must first wait for a hold."""
         asked, machine, span = self._request.parts[position], part.replica.machine, part.span
-        only = self._only[bisect_left(self._only, span.start) : bisect_left(self._only, span.end) if span.end else None]
+        first = bisect_left(self._only, span.start)
+        end = bisect_left(self._only, span.end) if span.end else len(self._only)
+        only = self._only[first:end]
         if self._request.only:
             part.pending.holds_index = part.pending.holds_index or machine.last_applied
             hold = machine.transactions.blocker(dict.fromkeys(only, False)) if machine.transactions.holds else None
