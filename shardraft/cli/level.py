@@ -44,6 +44,12 @@ def level_command(
 
     A new cluster starts at the highest feature level that all its founders support, or at the lowest
     --hold-feature-level among them.
+
+    Running programs notice a new level within ten seconds.
+
+    This version cannot run beside 0.8.0 or earlier. "shardraft deploy rollout" refuses a cluster with such hosts before
+    it stops a machine. A host or learner that finds such a peer or parent exits, and leaves its data directory
+    unchanged. The hosts refuse the clients of those versions, and this version's clients refuse their hosts.
     """
     if hold is not None and release:
         raise click.UsageError("give either --hold N or --release")

@@ -1,8 +1,12 @@
 # See docs/deploy/kubernetes.md.
 image: shardraft:local
-# The names of Secrets for a private registry.
+# The names of Secrets for a private registry: --set 'imagePullSecrets={NAME}'
 imagePullSecrets: []
 # Replaces the release's name in the names of all objects, and in the label "app". It is fixed at installation.
+# Set it if this chart is a dependency of yours, because your application's Service and its label "app" may have the
+# release's name too. Use this name for "shardraft certificates secrets" and in the manual's kubectl commands. Helm's
+# commands, and its records with the label owner=helm, keep the release's name. To rename a store, restore its backup
+# into a new release.
 fullnameOverride: ""
 # Further labels of all objects and pods, beside Helm's standard ones. Pods have no version labels, so that a new version
 # of the chart need not restart them. Selectors and volume claims have only the label "app", which you cannot set.
@@ -21,11 +25,13 @@ tls:
   # The mode cannot change to or from none after installation.
   mode: secrets
   # For certManager: an issuer that provides ca.crt, such as {name: shardraft-ca, kind: Issuer}.
+  # It must allow URIs as subject alternative names.
   issuerRef: {}
   # For certManager: further DNS names of the HTTP interface.
   dnsNames: []
   # For certManager: the cluster name in the certificates, which is fixed at installation. By default, an installed store
   # keeps its cluster name. A new one gets NAME with an Issuer, and NAME.NAMESPACE with any other kind of issuer.
+  # A name of over 40 characters is shortened with a hash.
   clusterName: ""
   # For certManager: all grants of the gateways' and of the applications' certificate, such as
   # ["read:config/", "write:shop/"]. Without any, the certificate may write all keys. Version 0.10.0 refuses several.
@@ -35,7 +41,8 @@ tls:
   confirmedPrefixes: []
 
 hosts:
-  # Each pod needs a node of its own.
+  # Each pod needs a node of its own. Clients and other hosts reach it through its own Service, such as NAME-1, which
+  # keeps its IP address when the pod restarts.
   replicas: 3
   # The hosts in each pod. Request one CPU and 1Gi for each. This value cannot be lowered.
   processes: 1
@@ -44,6 +51,7 @@ hosts:
   # The class is fixed at installation. An empty class is the default one.
   storageClass: ""
   # With OnDelete, an upgrade restarts no pod: you evict them yourself.
+  # A host that you have removed and added again may then stay drained. If so, run "shardraft drain" with --undo.
   updateStrategy: RollingUpdate
   resources:
     requests: {cpu: "1", memory: 1Gi}
@@ -52,14 +60,19 @@ hosts:
   # Further options, such as {SHARDRAFT_HOST_LOG_LEVEL: debug}. Those for --voters and --cluster are fixed at installation.
   env: {}
   # Merged into the pod template, as in {spec: {priorityClassName: high}}. The container is named "host".
+  # Maps are merged, and lists are extended, so you cannot remove a field. A container is merged with the chart's
+  # container of the same name. Any other item with the same name, or a mount with the same path, replaces the chart's.
   podTemplate: {}
 
 learners:
   # A Deployment has "replicas" learners. A DaemonSet has one on each selected node.
+  # With a DaemonSet, the learners' Service sends each request to the learner on the caller's own node.
   kind: Deployment
   # An upgrade keeps the count that kubectl scale has set, unless it changes this value.
+  # To change it after kubectl scale, add --force-conflicts to helm upgrade.
   replicas: 0
   # Omits the count from the Deployment, so that your autoscaler owns it.
+  # Turn this on at a quiet time, because that one upgrade may reset the count to 1.
   autoscaled: false
   resources:
     requests: {cpu: 500m, memory: 1Gi}
@@ -74,12 +87,27 @@ jobs:
   resources:
     requests: {cpu: 100m, memory: 128Mi}
   # The container is named "admin".
+  # Hooks run before Helm changes anything, so a service account or Secret that you add here must already exist.
   podTemplate: {}
 
 # Whether Jobs check each upgrade and rollback, and finish a change of hosts.replicas.
+# They refuse a rollback that would add pods, remove a pod whose hosts are not drained, lower hosts.processes, or return
+# to a revision with restoring=true or with invalid settings.
+#
+# Argo CD and other tools that only render the chart lack Helm's function "lookup". With such a tool:
+# - Never change the name or another fixed value, or lower hosts.processes. The chart cannot refuse that.
+# - With cert-manager, set tls.clusterName to the name in use, in the same sync that upgrades the chart or changes the
+#   issuer.
+# - Delete the StatefulSet before you change hosts.storage, as docs/operate/kubernetes-operations.md shows.
+# - Delete the volume of a removed host before you add its pod again.
+# - If an added host stays drained, run "shardraft drain" with --undo.
+# - If an autoscaler sets the number of learners, set learners.autoscaled=true.
+# - Set hooks=false for one sync in these cases: for step 1 of an upgrade while a host is down, to correct a first sync
+#   whose hosts never started, or if your DNS server fails on unknown names.
 hooks: true
 
 # Whether clients may reach the whole cluster through the HTTP port, as kubectl port-forward requires.
+# Without TLS, such a client reaches only hosts, and no learners.
 tunnel: true
 # The TOML file of --config, for hosts and learners: --set-file settings=shardraft.toml
 settings: ""
