@@ -76,6 +76,9 @@ def recover_command(
 
     The command refuses if a host neither answers nor is named in --lost, or if a survivor is still connected to a host
     that you have named.
+
+    A host that you have named in --lost needs a new id. One host of --processes cannot get a new id alone, so give its
+    whole machine a new --id.
     """
     target, report = target_of(endpoints, timeout_seconds), Report(as_json=as_json)
     named = [host for hosts in lost for host in hosts]

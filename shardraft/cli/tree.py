@@ -157,8 +157,8 @@ def tree_command(
     shardraft tree --watch
 
     Lag is the number of committed entries that the learner has not applied. Age is an upper bound on how old its data
-    is. Each learner refreshes that bound for this command, so it is high only if the learner is behind or cut off from
-    the leaders. The exit code is 3 if no process is reachable.
+    is, in its most outdated shard. Each learner refreshes that bound for this command, so it is high only if the
+    learner is behind or cut off from the leaders. The exit code is 3 if no process is reachable.
 
     The parts of a learner with --processes are drawn as one learner, with any part that is down. The JSON lists each
     part under its own id, as status and the metrics do.
