@@ -341,6 +341,10 @@ def rebuild_command(directory: Path, copies: tuple[Path, ...], as_json: bool) ->
 
     Each COPY is a copy of /etc/shardraft; give one from every machine. DIR must be new or empty. It gets a new CA,
     which replaces the lost one as after update --rotate-ca start. Add the clients again with update --client.
+
+    An access token is kept only if every machine has it, and the command names the others. A learner keeps its
+    parents, but loses its zone. An earlier CA that any machine has stopped trusting stays removed, even if another
+    machine missed that rollout.
     """
     _report(directory, rebuild_deployment(directory, copies), _rebuild_lines, as_json=as_json)
 

@@ -91,6 +91,16 @@ def revert_command(source: Path | None, only_missing: bool, dry_run: bool, as_js
 
     The preview of --undelete warns if other deletions lie within two seconds of the period, or if the archive ended
     more than two minutes ago.
+
+    Watchers are notified as for any write. The command names the keys of locks and state machines that it skips.
+    TMPDIR needs room for the keys and values of the prefix.
+
+    Neither --at nor --before divides a transaction, here or in "backup". So --at may include later changes, and then
+    warns and names a time that excludes them. Likewise, --before may go back further, and says so.
+
+    If the archiver's clock has jumped, and a time may be wrong by more than a minute, that time is accepted only with
+    --only-missing. To revert fully, first write its state to a file with "backup FILE --from DIR --at TIME". Check the
+    keys with "export --from FILE", and then give that file to --from.
     """
     clean_up_on_signals()
     only_missing = only_missing or options["undelete"]

@@ -34,6 +34,8 @@ def shrink_command(data_dir: Path, as_json: bool) -> int:
     destroys the history for undoing mistakes and for resuming watches.
 
     In a directory of --processes, it shrinks the state of each process in turn, and --json prints the totals.
+
+    Besides the live keys, the new file needs room for the recent writes that are not merged yet.
     """
     from shardraft.storage.directory import data_directory_in
     from shardraft.storage.shrink import shrink_state

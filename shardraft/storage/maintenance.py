@@ -1,4 +1,8 @@
-"""Schedules the background work of the state thread: merging the last runs, and the daily scrub."""
+"""Schedules the background work of the state thread: merging the last runs, and the daily scrub.
+
+Under load, the scrub takes a sixteenth of the thread's time, or up to half if it would otherwise need more than
+12 hours. If the state is larger than memory, the scrub evicts some pages from the cache.
+"""
 
 from __future__ import annotations
 
