@@ -1,6 +1,15 @@
 """Adds the manual and the compiled modules to a wheel, or records why it is plain Python.
 
 See docs/internals/compiled.md.
+
+Compiling takes about four minutes on two cores. ``SHARDRAFT_PLAIN=1`` skips it. With ``SHARDRAFT_REQUIRE_COMPILED=1``,
+which ``make wheel`` sets, the build fails instead of falling back to plain Python. ``SHARDRAFT_BUILD_CACHE=DIR`` keeps
+the build in that directory, so that the same sources are compiled only once. ``CC``, ``CFLAGS`` and ``LDFLAGS`` choose
+the compiler and additional flags.
+
+At the top of a checkout, ``python -m shardraft``, the REPL and scripts import the plain sources there, whereas
+``python -P`` and the ``shardraft`` command use the installed build. Child processes, such as the hosts of
+``shardraft dev``, run the same code as their parent.
 """
 
 from __future__ import annotations

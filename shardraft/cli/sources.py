@@ -36,7 +36,8 @@ exclude_option = click.option(
     multiple=True,
     metavar="PATTERN",
     help="Leave out the paths or keys that match, such as .git or '*.pyc'; may be repeated. A pattern can match "
-    "a whole path or key, a parent directory or one component: each of a/b/c.txt, a/b and b excludes a/b/c.txt.",
+    "a whole path or key, a parent directory or one component: each of a/b/c.txt, a/b and b excludes a/b/c.txt. "
+    "Patterns use / and are case-sensitive, also on Windows.",
 )
 
 

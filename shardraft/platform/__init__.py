@@ -4,6 +4,9 @@ Features are detected by name where possible, because some Python builds and lib
 on Linux too. That also lets tests/platform exercise the fallbacks on Linux. This package imports nothing else from
 shardraft, and pure code must not import it.
 
+On macOS every sync uses ``fcntl(F_FULLFSYNC)``, which flushes the drive's cache, and a dead connection is found only by
+timeouts. Disk space for the log is not reserved in advance there, nor on a file system without ``posix_fallocate``.
+
 For durability, start with ``durable``.
 
 - ``at_once``, ``system_calls``: the system calls of every request, in Python and in C.

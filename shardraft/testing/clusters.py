@@ -62,6 +62,10 @@ def cluster(
     ``certificates``. Raises ``InvalidArgument`` for invalid arguments.
 
     The ids of hosts begin at 1, and those of the learners of tier 2 at 201.
+
+    freezegun does not affect hosts, TTLs or the timeouts of calls, which follow the real clock. coverage.py and
+    ``patch.dict(sys.modules)`` may import shardraft a second time; compiled modules then keep their state from the
+    first import.
     """
     for name, given, is_valid, expected in (
         ("hosts", hosts, isinstance(hosts, int), "an int"),
