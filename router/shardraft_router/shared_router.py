@@ -37,7 +37,8 @@ def open_router(
 
     ``endpoints``: any hosts or learners of the cluster, "HOST:PORT"; the others are discovered. The default is
     ``SHARDRAFT_ENDPOINT``, else the file ``endpoints`` in the directory ``certificates``, else the cluster of
-    ``shardraft dev``. Connections are made in the background, and a call waits for them within its own timeout.
+    ``shardraft dev``, else ``SHARDRAFT_DEFAULT_ENDPOINT``, which the container image sets. Connections are made in the
+    background, and a call waits for them within its own timeout.
     ``timeout_seconds`` (above 0, at most 60; 10 if omitted): the default for calls.
     ``in_flight_max``: the number of concurrent calls; further ones wait. ``zone``: obsolete; accepted and ignored.
     ``certificates``: the directory with the TLS certificates, by default ``SHARDRAFT_CERTIFICATES``; without one,
@@ -61,6 +62,12 @@ def open_router(
     A router that is garbage-collected closes once the objects that it returned are gone too, unless it has an active
     registration or holds a lock. A replica, watch or state machine that is garbage-collected closes, and a replica
     saves its cache file.
+
+    A closing router waits up to 250 ms for writes in progress. Calls that have not finished then raise ``Unavailable``.
+
+    Both clients have type annotations for mypy and pyright. PyInstaller finds shardraft's hook by itself, so a frozen
+    client needs no options. truststore and pip-system-certs apply to the HTTPS of a tunnel, but mutual TLS trusts only
+    ``ca.crt``.
     """
     refuse_await("open_router", "is not a coroutine: remove `await`, or write `async with open_router(...) as router`")
     settings = environment.initial_settings(

@@ -63,6 +63,9 @@ def open_host(
     for ``config``, so keep ``certificates`` outside the directory of your application's release. A new cluster is
     founded once all hosts in ``peers`` run at the same time; until then, each call names the missing host. If the
     process closes all its file descriptors, call ``check`` once afterwards.
+
+    The peers of a voter whose directory was emptied may refuse it only after starting has returned; ``check`` then
+    raises the error.
     """
     if [bool(peers), bool(join), bool(parents)].count(True) != 1:
         raise InvalidArgument("open_host needs exactly one of peers (founding voter), join (voter), parents (learner)")

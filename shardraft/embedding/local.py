@@ -68,6 +68,15 @@ def open_local(
 
     Opening waits until the keys that have expired meanwhile are deleted, unless deleting them stalls for 10 s, as it
     may on a full disk.
+
+    If a web server's reload ends all old workers before a new one has opened the store, the host stops and starts
+    again. With gunicorn's ``--preload`` and ``start()``, the master process keeps it running.
+
+    If root starts the host of another account's store, it logs a warning: the owner can open the store again only after
+    ``chown -R``.
+
+    ``shardraft restore --local`` also takes the backup of a cluster. A restored store has the shards of the backup,
+    whatever ``shards`` says.
     """
     refuse_await("open_local")
     options = {"kind": "local", "shards": shards, "config": absolute(config, "config")}

@@ -52,6 +52,9 @@ def shardraft_cluster(
 
     Routers that were opened without endpoints, such as module globals, use it too until the test ends.
     ``@pytest.mark.shardraft(hosts=1)`` takes the arguments of ``shardraft.testing.cluster``.
+
+    A shared router closes its connections when it switches to a test's cluster, and again when it switches back. So its
+    locks, watches and registrations do not last from one test to the next.
     """
     with ExitStack() as stack:
         cluster = getattr(request.node, _STARTED, None) or stack.enter_context(_cluster_for(request))

@@ -33,6 +33,8 @@ class ShardraftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport
     """``uri`` is ``shardraft://HOSTS/NAMESPACE``, and ``options`` are those of ``open_router``.
 
     Each strategy has its own keys, so changing the strategy never misreads a stored value.
+
+    With ``moving-window``, a request may count for 0.2 % longer than the window: 0.12 s for a window of a minute.
     """
 
     STORAGE_SCHEME: ClassVar = ["shardraft"]

@@ -28,6 +28,15 @@ def instrument(
 
     Values are never recorded, and keys only with ``record_keys``. The providers default to OpenTelemetry's global ones.
     A second call replaces the options of the first. Raises ``ImportError`` without the extra ``opentelemetry``.
+
+    A span has its method's name, such as ``get``, ``admin.backup`` or ``machine.do``. ``transact`` covers all attempts,
+    with their reads and your function, and ``scan`` each wait for a page. ``lock`` covers acquiring a lock or winning
+    an election, including the wait, and ``unlock`` the release. ``watch``, ``open_replica``, ``register`` and
+    ``machine.open`` cover only the opening of that object; ``follow`` produces a span named ``watch``. Background
+    renewals, waits for changes, and a replica's reads from memory are not recorded.
+
+    A span records at most 16 keys, and 256 bytes of each. This function wraps the routers' methods, so it misses a
+    method that you saved earlier, as in ``get = router.get``.
     """
     if not isinstance(record_keys, bool):  # The text "false" from a variable must not turn the recording on.
         raise TypeError(f"record_keys must be a bool, not {type(record_keys).__name__}")
