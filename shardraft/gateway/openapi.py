@@ -146,7 +146,12 @@ RESPONSES: Final = {
     "Value": _response("The value, byte for byte.", _BINARY, *_REVISION, *_PROVENANCE, media_type=OCTETS),
     "Written": _response("A majority has it on disk.", _named("Written"), *_REVISION, "Shardraft-Token"),
     "Deleted": _response("The key is gone; `deleted` says whether it was there.", _named("Deleted"), "Shardraft-Token"),
-    "Page": _response("Keys in order; `cursor` is null on the last page.", _named("Page"), "Shardraft-Age"),
+    "Page": _response(
+        "Keys in order; `cursor` is null on the last page. An item has `ttl_seconds` only if it expires. "
+        "The age is that of the page's oldest data.",
+        _named("Page"),
+        "Shardraft-Age",
+    ),
     "Children": _response(
         "Keys in order; one that ends with the separator stands for a subtree. `cursor` is null on the last page.",
         _named("Children"),
@@ -155,7 +160,7 @@ RESPONSES: Final = {
     "Revisions": _response(
         "The batch was applied; one revision per operation.", _object({"revisions": _list(_INTEGER)}), "Shardraft-Token"
     ),
-    "Kept": _response("The key has the new TTL.", _object({"ttl_seconds": _NUMBER})),
+    "Kept": _response("The key has the new TTL. Watchers get no event.", _object({"ttl_seconds": _NUMBER})),
     "Total": _response(
         "The number right after the addition. A counter that has outgrown 64 bits is returned in full.",
         _object({"value": _INTEGER}),
@@ -166,7 +171,10 @@ RESPONSES: Final = {
         "If the changes after the token are no longer kept, that Problem has the code `compacted`. "
         "With `follow`, a listing replaces that error, and `ready` if there is no token: "
         "`reset`, a `put` for each key, and `listed`. "
-        "With `Last-Event-ID` or `Accept: text/event-stream`, an `error` event replaces the status 503.",
+        "With `Last-Event-ID` or `Accept: text/event-stream`, an `error` event with a `retry:` delay replaces the "
+        "status 503 and ends the stream, because an EventSource never reconnects after a status other than 200. "
+        "Permanent errors, such as 401 and 403, keep their status. An EventSource also stops for good if a load "
+        "balancer answers with an error, and in Node.js 20 and 22 if a connection is refused.",
         _TEXT,
         media_type=EVENTS,
     ),
@@ -190,7 +198,8 @@ _PROBLEMS: Final = {
     409: "Somebody else holds the lock, or the lease is lost.",
     412: "The condition does not hold.",
     413: "The value or batch is too large.",
-    415: "The body is a form, is encoded, or is not expected.",
+    415: "The body is a form, is encoded, or is not expected. An empty POST with the content type of a form, as axios "
+    "sends it, is accepted unless it has `Accept: text/html`, or a `Referer` without an `Origin`.",
     416: "The range selects no part of the value.",
     431: "The request line and headers are too large.",
     501: "Some hosts run a version that does not support this request.",

@@ -91,7 +91,8 @@ _ETAG: Final = _text(
 KEY: Final = Parameter(
     "key",
     _NAME,
-    "Overrides the key in the path: for keys such as `.` and `..`, which clients rewrite there.",
+    "Overrides the key in the path: for keys such as `.` and `..`, which clients rewrite there. nginx also rejects "
+    "paths that contain `%00` or leave its sub-path through `..`.",
 )
 PREFIX: Final = Parameter("prefix", _BYTES, "Only keys that begin with this.")
 START: Final = Parameter("start", _BYTES, "Only keys from this one on.")
@@ -100,8 +101,9 @@ SEPARATOR: Final = Parameter("separator", _NAME, "What separates the levels of a
 TIMEOUT: Final = Parameter(
     "timeout",
     _seconds(0.1, CLIENT_TIMEOUT_MS_MAX // 1000),
-    "Seconds for the whole request, besides a lock's `wait`; for a watch, until it begins. "
-    "By default, each step gets 10 seconds.",
+    "Seconds for the whole request, besides a lock's `wait`; for a watch, until it begins. That includes the time in "
+    "the gateway's queues, the upload, and all pages of a count or list. When it passes, the response is 503, or 504 "
+    "for a write that may have been applied, or 408 for an unfinished upload. By default, each step gets 10 seconds.",
 )
 POLICY: Final = Parameter(
     "policy", _one_of("linearizable", "stale"), "`stale` takes whatever a replica has, and needs no majority."
@@ -120,15 +122,24 @@ LAST_EVENT: Final = Parameter(
     "Last-Event-ID", _OPAQUE, "The same as `token`, and takes precedence over it.", is_header=True
 )
 FOLLOW: Final = Parameter(
-    "follow", _FLAG, "Send the current keys first, and again whenever the watch cannot resume from its position."
+    "follow",
+    _FLAG,
+    "Send the current keys first, and again whenever the watch cannot resume from its position: if the id is from the "
+    "middle of a listing, from before a restore or recovery, from another cluster, or older than the hosts' history. "
+    "The response is 400 if the id is malformed, or comes from a watch of another key or prefix.",
 )
 LISTING_POLICY: Final = attrs.evolve(
-    POLICY, description="With `follow`, `stale` lets the caller's first listing start without a majority."
+    POLICY,
+    description="With `follow`, `stale` lets the caller's first listing start without a majority. "
+    "Later listings are always current, because a stale one could bring deleted keys back; the caller keeps its copy "
+    "until then. After 60 s without an up-to-date replica, a stream ends with an `error` event. Reconnecting with the "
+    "last id needs no majority.",
 )
 HEARTBEAT: Final = Parameter(
     "heartbeat",
     _one_of("id", "event"),
-    "What an idle watch sends: an id with its age in a comment (the default), or a `heartbeat` event.",
+    "What an idle watch sends: an id with its age in a comment (the default), or a `heartbeat` event. Some clients, "
+    "such as httpx-sse, deliver the default as an event with empty data, which is not valid JSON.",
 )
 TTL: Final = Parameter("ttl", _TTL, "Seconds until it expires.")
 NEW_TTL: Final = attrs.evolve(TTL, is_required=True)
@@ -158,8 +169,12 @@ _ACQUISITION_ID: Final = Syntax(
 ACQUISITION_ID: Final = Parameter(
     "id",
     _ACQUISITION_ID,
-    "A random text, such as a UUID, that names one acquisition and never a worker. "
-    "A repeated request with the same id gets the same place in the queue, or the same fencing number.",
+    "A random text, such as a UUID, that names one acquisition and never a worker. A repeated request with the same "
+    "id gets the same place in the queue, or the same fencing number. It renews the claim, the key that marks that "
+    "place, and never shortens its TTL. It may be sent while the first attempt is still running. A waiter that "
+    "disconnects keeps its place for five seconds with an id, and loses it at once without one. If the claim expires "
+    "or is deleted during the wait, the response is 409 `lease_lost`, and the next request joins the end of the "
+    "queue.",
 )
 LOCK: Final = Parameter("lock", _NAME, "Only while this lock is held under `fencing`.")
 FENCING: Final = Parameter(

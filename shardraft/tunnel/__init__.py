@@ -18,4 +18,10 @@ only if the host advertises exactly that address, and the client then still conn
 A gateway answers 403 if it lacks ``--http-tunnel``, if the request has an ``Origin`` header, or if the address is no
 member's or is not on the allow-list. Until it has reached a host, it treats the addresses in its own options as the
 members.
+
+A client opens ``URL/raft``, and then ``URL/raft/HOST:PORT`` for each member. A plain ``HOST:PORT`` in a list of URLs is
+reached directly. Calls in flight survive a restart of the proxy.
+
+A connection must open within 2 s, and HTTPS with mutual TLS inside takes five round trips. A gateway should be close to
+its hosts, because a large request that is delayed behind the gateway makes the host look unresponsive.
 """
