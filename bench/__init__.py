@@ -4,6 +4,14 @@ The benchmark starts real clusters, runs the same workloads on each, verifies th
 results. It must never run in CI or be part of the product, and it never prints a result without its workload, version
 and durability guarantee. Start reading at ``__main__``.
 
+``make bench`` interleaves the systems, and writes its results to bench/out. ``PLAIN=1`` measures plain Python, and
+``BENCH=--help`` lists the systems and workloads.
+
+CPU time per operation varies much less than rates do. A result has the remark *others took* if other programs used more
+than 15 % of the machine. The interpreter matters too: use one that was built with profile-guided optimization. ``perf
+record --call-graph dwarf`` sees into compiled functions, which py-spy does not. ``valgrind --tool=callgrind`` counts
+instructions whatever else the machine does; it needs an ``election_timeout_ms`` of 20,000.
+
 - ``__main__``: the command line of the comparison.
 - ``harness``: the plan, the workloads, the measurements and the report.
 - ``systems``: one adapter per measured system.

@@ -4,6 +4,15 @@
     python -m bench.publish tls shards   # first replace these results with the latest ones in bench/out/tables
 
 The page names each table in a comment, and this program replaces the text from there to the comment that ends it.
+
+For a new table, call ``save_table`` in the benchmark, and mark the table's place in the page with the lines ``<!--
+table: NAME -->`` and ``<!-- end of table -->``. To record or change a table's command, run the benchmark by hand, and
+then ``python -m bench.publish NAME``. Set ``PYTHONSAFEPATH=1 PYTHONPATH=$PWD/build/compiled:$PWD`` for the benchmark,
+so that the hosts run the compiled build too.
+
+``make tables`` repeats the recorded commands. It skips a command whose other systems are not installed, and lists all
+failures at the end. ``ETCD_BIN`` chooses the etcd. After the two capacity benchmarks, copy their picture from bench/out
+to docs/capacity.png.
 """
 
 from __future__ import annotations

@@ -14,4 +14,17 @@ A seed chooses a *world*. A *run* starts that world's processes, which record on
 - ``checks``, ``known_faults``, ``report``: the judgment. ``inventory``: the check of each field of each result.
 - ``busy_hosts``: a separate, fixed scenario, in which throttled hosts are no excuse for harm.
 - ``planted``: bugs that the test must find. ``histories``: samples for the tests of the checks.
+
+Checks of *safety*, such as that nothing applies twice, hold on any machine. ``.ci/run`` runs only those, for one
+minute. Checks of *harm*, such as that a program beside a healthy majority keeps its locks, have time bounds. If the
+machine stalled while a bound was exceeded, the summary counts that case as not judged.
+
+Partitions and real small disks need iproute2, and root or user namespaces. Without them, the test omits partitions. A
+series of 20 minutes fails if a check never had anything to judge, so it needs partitions. Every fourth seed uses leader
+leases. Only runs that judge harm keep processes down for a minute, or reboot learners in turn. Some processes run the
+last release, whose faults ``known_faults`` excuses by name.
+
+``make test-system-links`` cuts links between five hosts in each of four shapes. ``make test-system-busy`` adds a
+learner and brings back a host while all hosts are throttled; it excuses no lost lock. ``make test-system-bugs`` checks
+that the test finds the bugs in ``planted``.
 """
