@@ -83,7 +83,9 @@ def command(hosts, *arguments):
 
 
 @pytest.mark.parametrize(("partitioning", "prefix"), [("hash", ""), ("hash", "bank/"), ("range", "")])
-def test_changes_are_in_place_through_a_split_and_a_compaction(tmp_path, between_pages, capsys, partitioning, prefix):
+def test_changes_are_in_place_through_a_split_and_a_compaction(tmp_path, between_pages, partitioning, prefix):
+    """The export may start again on a slow machine, because `compact` spares its changes only for a few seconds."""
+
     def split():
         change_everything(router, 1)
         router.admin.split(1)
@@ -103,7 +105,6 @@ def test_changes_are_in_place_through_a_split_and_a_compaction(tmp_path, between
         assert command(hosts, "export", tmp_path / "out", "--prefix", prefix) == 0
         assert not between_pages
         assert records_in(tmp_path / "out") == records_of(router, prefix)
-    assert "starting again" not in capsys.readouterr().err
 
 
 def test_a_leader_may_fail(tmp_path, between_pages):

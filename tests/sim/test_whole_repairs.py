@@ -407,6 +407,18 @@ def test_compact_spares_the_changes_after_a_recent_read(script):
     assert history.pinned_above(clock.now_us() + 2 * READ_PIN_US) is None
 
 
+def test_compact_spares_the_changes_in_the_child_of_a_split_after_a_recent_read():
+    script = Script(splits=True)
+    slot = script.cluster.world.shard_map.slots // 6
+    moved = script.key(1, "m", slot_min=slot)
+    script.get_many([moved, script.key(2, "b")])
+    child = script.cluster.split(1, slot.to_bytes(2, "big"))
+    script.write(put(moved, b"1"))
+    leader = script.cluster.leader(child)
+    replica, clock = script.cluster.host(leader).replicas[child], script.cluster.process(leader).clock
+    assert replica.history.pinned_above(clock.now_us()) in range(replica.machine.last_applied)
+
+
 def test_a_new_leader_repairs_a_read(script, read):
     a, b = script.key(1, "a"), script.key(2, "b")
 

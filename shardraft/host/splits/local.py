@@ -150,6 +150,7 @@ class LocalSplits:
             child.readable_from = 0  # As in ``Store.split_shard``: the parent already served these keys.
         child.installing = child.is_being_filled = True
         child.machine.adopt_size(child_size)
+        child.history.inherit_read_pins(parent.history)
         narrowed = attrs.evolve(parent.machine.state(), history=parent.history.save())
         self._outbox.snapshots.append(
             InstallSnapshot(state.shard, _FILL, entry.index, entry.term, None, SplitStates(narrowed, state))

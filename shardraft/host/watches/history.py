@@ -164,6 +164,10 @@ class ChangeHistory:
         elif revision < self._read_pins[1][0]:
             self._read_pins[1] = (revision, self._read_pins[1][1])
 
+    def inherit_read_pins(self, parent: ChangeHistory) -> None:
+        """Protect the changes in the child of a split for the reads that have only seen its ``parent``."""
+        self._read_pins, self._read_pin_until_us = list(parent._read_pins), parent._read_pin_until_us
+
     def pinned_above(self, now_us: int) -> Index | None:
         """Return the index above which watches or reads may still need the entries, or None if they need none."""
         pins = [revision for period, revision in self._pins.items() if period >= now_us // PIN_US - 1]
