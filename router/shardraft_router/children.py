@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from shardraft.errors import InvalidArgument
-from shardraft.shards.keyspace import prefix_range
+from shardraft.shards.keyspace import Partitioning, prefix_range
 from shardraft_router.core.arguments import Duration
 from shardraft_router.core.keys import encode_range
 from shardraft_router.core.scans.cursors import wanted_range
@@ -15,13 +15,16 @@ from shardraft_router.values import LINEARIZABLE_BY_KEY, WHOLE_AT_ANY_REPLICA, B
 if TYPE_CHECKING:
     from shardraft_router.router import Router
 
-KEYS_PER_CHILD: Final = 512
-"""A scan reads this many keys for each child that the previous scan found.
+KEYS_PER_CHILD: Final = 256
+"""A scan of the key index reads this many keys for each child that the previous scan found.
 
 Reading a smaller subtree is cheaper than the round trip that would skip it.
 """
 SCAN_KEYS_MIN: Final = 32
-"""The keys of the first scan, and of most scans among subtrees that are too large to read."""
+"""The keys of the first scan, and of most scans among subtrees that are too large to read.
+
+It also replaces ``KEYS_PER_CHILD`` where hosts read each key's value.
+"""
 SCAN_KEYS_MAX: Final = 4096
 """The most keys of one scan, and so the most that are read of any subtree."""
 _CURSOR: Final = b"l"
@@ -43,7 +46,7 @@ async def list_children(
     own_key = prefix if prefix.endswith(separator) else None
     start = prefix if after is None else _start_after(after, prefix, separator)
     children: list[bytes] = []
-    keys_max, skipped_in_a_row = 0 if limit == 0 else SCAN_KEYS_MIN, 0
+    keys_max, skipped_in_a_row, has_revisions = 0 if limit == 0 else SCAN_KEYS_MIN, 0, False
     policy = LINEARIZABLE_BY_KEY if isinstance(policy, Linearizable) else policy
     policy = Bounded(0) if policy is WHOLE_AT_ANY_REPLICA else policy
     while start is not None:
@@ -51,29 +54,33 @@ async def list_children(
         keys = wanted_range(*encode_range(prefix, start, None))
         async with router._scan(keys, keys_max, True, False, True, policy, timeout_seconds, bare_keys=True) as scan:
             scan._continues = after is not None or bool(children)
-            async for key, _ in scan:
-                keys_read += 1
-                child = _subtree_of(key, prefix, separator) or key
-                if child != own_key and (not children or child != children[-1]):
-                    children.append(child)
-                    if len(children) == limit:
-                        return children
+            while rows := await scan._next_rows():
+                keys_read += len(rows)
+                has_revisions |= rows[-1][2] != 0
+                for row in rows:
+                    child = _subtree_of(row[0], prefix, separator) or row[0]
+                    if child != own_key and (not children or child != children[-1]):
+                        children.append(child)
+                        if len(children) == limit:
+                            return children
         if keys_read < keys_max or limit == 0:
             break
         start, found = _start_after(children[-1], prefix, separator), len(children) - listed
         skipped_in_a_row = skipped_in_a_row + 1 if found == 1 else 0
-        keys_max = _keys_of_next_scan(
-            found, keys_read, skipped_in_a_row, None if limit is None else limit - len(children)
-        )
+        # Hosts of the last release read values, and send revisions. Range partitioning has no key index.
+        shard_map = router._core.shard_map
+        is_indexed = not has_revisions and shard_map is not None and shard_map.partitioning is Partitioning.HASH
+        missing = None if limit is None else limit - len(children)
+        keys_max = _keys_of_next_scan(found, keys_read, skipped_in_a_row, missing, is_indexed)
     return children
 
 
-def _keys_of_next_scan(found: int, keys_read: int, skipped_in_a_row: int, missing: int | None) -> int:
+def _keys_of_next_scan(found: int, keys_read: int, skipped_in_a_row: int, missing: int | None, is_indexed: bool) -> int:
     """Return how many keys to read after a scan that has found ``found`` children in ``keys_read`` keys."""
     # Among large subtrees, only the scans after the 1st, 2nd, 4th and so on try whether the next ones are smaller.
     if skipped_in_a_row.bit_count() > 1 or missing == 1:
         return SCAN_KEYS_MIN
-    keys_max = min(SCAN_KEYS_MAX, KEYS_PER_CHILD * found)
+    keys_max = min(SCAN_KEYS_MAX, (KEYS_PER_CHILD if is_indexed else SCAN_KEYS_MIN) * found)
     if missing is not None and found > 1:
         keys_max = min(keys_max, max(SCAN_KEYS_MIN, 2 * missing * keys_read // found))
     return keys_max

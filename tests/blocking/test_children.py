@@ -7,7 +7,9 @@ import anyio
 import pytest
 
 import shardraft_router
+from shardraft import testing
 from shardraft_router import InvalidArgument, Scan, children
+from shardraft_router.blocking import open_router
 from shardraft_router.children import KEYS_PER_CHILD, SCAN_KEYS_MIN
 
 
@@ -51,7 +53,17 @@ def test_large_subtrees_are_skipped(router, rows_read):
 def test_small_subtrees_are_read_instead_of_skipped(router, rows_read):
     router.put_many({f"wide/{name:02}/{number}": b"" for name in range(40) for number in range(50)})
     assert len(router.children("wide/")) == 40
-    assert len(rows_read) == 3
+    assert len(rows_read) == 4
+
+
+def test_scans_stay_short_where_hosts_read_the_values(rows_read):
+    with (
+        testing.cluster(hosts=1, partitioning="range") as hosts,
+        open_router(hosts.endpoints, timeout_seconds=60) as router,
+    ):
+        router.put_many({f"wide/{name}/{number}": b"" for name in range(4) for number in range(50)})
+        assert len(router.children("wide/")) == 4
+    assert max(rows_read) == SCAN_KEYS_MIN
 
 
 def test_a_flat_directory_takes_few_scans_of_a_bounded_size(router, rows_read, monkeypatch):
