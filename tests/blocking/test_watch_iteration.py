@@ -1,4 +1,4 @@
-"""A blocking watch reads changes ahead, which its other methods, other threads and a forked child must allow for."""
+"""Blocking watches and scans read ahead, which their other methods, other threads and a forked child must allow for."""
 
 from concurrent.futures import ThreadPoolExecutor
 
@@ -69,3 +69,27 @@ router.close()
 
 def test_a_forked_child_gets_an_error_and_none_of_its_parents_changes(cluster):
     assert run_program(cluster, FORKING).split() == ["True", "True", "True", "4"]
+
+
+FORKING_IN_A_SCAN = """
+import os
+from shardraft_router.blocking import open_router
+
+router = open_router(timeout_seconds=60)
+router.put_many({f"forked/{number}": b"" for number in range(5)})
+for rows in router.scan(prefix="forked/"), router.scan(prefix="forked/").items():
+    next(rows)
+    if not (child := os.fork()):
+        try:
+            print(next(rows), flush=True)
+        except RuntimeError as error:
+            print("parent process" in str(error), flush=True)
+        os._exit(0)
+    os.waitpid(child, 0)
+    print(len(list(rows)), flush=True)
+router.close()
+"""
+
+
+def test_a_forked_child_gets_an_error_and_none_of_its_parents_rows(cluster):
+    assert run_program(cluster, FORKING_IN_A_SCAN).split() == ["True", "4"] * 2
