@@ -145,7 +145,7 @@ class KeyWalk:
         if (cached := cache.find(query)) is not None:
             return cached
         read = reader.read_index(shards, spans, within, reverse, True, rows_max, bytes_max, time_slice)
-        if read is None or time_slice.is_over:  # A result that was cut short would shorten this page for good.
+        if read is None or _is_cut_short(read, rows_max, bytes_max):  # A cached page would stay short.
             return read
         return cache.offer(query, _QUERY_BYTES + _QUERY_SHARD_BYTES * len(shards), read)
 
@@ -190,6 +190,11 @@ class KeyWalk:
             del keys[count:], records[count:]
             rest = keys_after(self._within, keys[-1][SLOT_BYTES:], self._reverse)
         return KeyPage(keys, _decode(machines, spans, keys, records), rest, spent_bytes)
+
+
+def _is_cut_short(read: IndexedKeys, rows_max: int, bytes_max: int) -> bool:
+    """Returns whether the time slice or skipped keys have ended the read before it was full."""
+    return read.last is not None and len(read.keys) < rows_max and sum(map(len, read.records)) <= bytes_max
 
 
 def _rows_that_fit(keys: list[bytes], records: list[Record | Stored], rows_max: int, bytes_max: int) -> int:

@@ -12,6 +12,7 @@ from shardraft.kv.index_cache import INDEX_CACHE_BYTES_MAX, TRACKED_QUERIES_MAX,
 from shardraft.kv.scan import IndexedKeys
 from shardraft.kv.time_slice import TIME_SLICE_US
 from shardraft.shards.keyspace import prefix_range
+from shardraft.storage.state import writing
 from tests.contracts.store_walks import EVERYTHING
 from tests.contracts.store_world import send_snapshot
 from tests.kv.replica import delete, put
@@ -116,6 +117,16 @@ def test_a_page_that_the_time_slice_has_cut_short_is_not_cached(disk_world):
     host = CachingHost(disk_world, clock=count(step=TIME_SLICE_US).__next__)
     within = host.add(b"a/", 5)
     assert min(host.list(within) for _ in range(3)) >= 5
+
+
+def test_a_page_that_deleted_keys_have_cut_short_is_not_cached(disk_world, monkeypatch):
+    """A cached page would neither request the merge that removes those keys, nor get longer after it."""
+    monkeypatch.setattr(writing, "SMALL_FLUSH_RECORDS_MAX", 0)
+    host = CachingHost(disk_world)
+    within = host.add(b"a/", 3000)
+    host.apply([delete(b"a/%05d" % number) for number in range(2999)])
+    host.flush()
+    assert min(host.list(within, bytes_max=1000) for _ in range(3)) > 1
 
 
 def test_exports_do_not_evict_a_list_that_is_in_use(disk_world):
