@@ -91,7 +91,7 @@ def test_the_pace_is_saturated_while_work_exceeds_idle_time(pace: Pace, time: Ti
 
 @pytest.mark.parametrize(
     ("work", "loop", "pauses"),
-    [(0.002, 0.0, []), (0.002, 0.001, [0.006]), (0.002, 1.0, [0.012]), (1.0, 1.0, [SNAPSHOT_PAUSE_SECONDS_MAX])],
+    [(0.002, 0.0, []), (0.002, 0.001, [0.004]), (0.002, 1.0, [0.008]), (1.0, 1.0, [SNAPSHOT_PAUSE_SECONDS_MAX])],
 )
 def test_snapshot_work_pauses_in_proportion_to_the_load_of_the_main_loop(
     work: float, loop: float, pauses: list[float]
@@ -114,4 +114,4 @@ def test_the_work_of_the_main_loop_during_a_pause_does_not_lengthen_the_next():
     for _ in range(5):
         own, loop = own + 0.004, loop + 0.001
         pace.yield_to_loop()
-    assert slept == pytest.approx([0.006] * 5)
+    assert slept == pytest.approx([0.004] * 5)
