@@ -64,7 +64,7 @@ class IndexCache:
             if oldest is None or self._last_reads.get(hash(oldest), 0) > previous_read:
                 return read
             self.size_bytes -= self._results.pop(oldest)[1]
-        decoded = [decode_record(key, records[row]) for row, key in enumerate(keys)]
+        decoded = [decode_record(keys[row], record) for row, record in enumerate(records)]
         result = IndexedKeys(keys, [], read.last, read.spent_bytes, decoded)
         self._results[query] = result, size_bytes
         self.size_bytes += size_bytes

@@ -1,8 +1,8 @@
 """Reads the keys of one or more shards of a host in the order of user keys, in bounded steps.
 
 With hash partitioning, rows are sorted by slot first, so a range of user keys has a part in every slot. A walk reads
-the store's key index if that is complete, and otherwise searches each slot. Within one slot, and with range
-partitioning, it reads the rows in their own order. All ways give the same keys.
+the store's key index if that is complete. Otherwise it searches each slot, or reads the rows in their own order if there
+is only one slot. It also reads that way with range partitioning. All ways give the same keys.
 """
 
 from __future__ import annotations
@@ -80,13 +80,11 @@ class KeyWalk:
         assert rows_max > 0, "a page without rows could not advance"
         if not machines or self._within.is_empty():
             return KeyPage([], [], None, 0)
-        is_ordered = not self._slot_bytes or (len(spans) == 1 and _is_one_slot(spans[0]))
-        # A count uses the index even for one slot, because scanning rows would read their values.
-        if self._search is None and self._slot_bytes and not (is_ordered and self._with_values):
+        if self._search is None and self._slot_bytes:
             stored = self._read_index(machines, spans, self._within, rows_max, bytes_max)
             if stored is not None:
                 return self._advance(self._fill_page(machines, spans, stored, rows_max, bytes_max))
-        if is_ordered:
+        if not self._slot_bytes or (len(spans) == 1 and _is_one_slot(spans[0])):
             return self._advance(self._read_in_order(machines, spans, rows_max, bytes_max))
         search = self._search
         if search is None or search.spans != spans:
@@ -137,14 +135,14 @@ class KeyWalk:
     ) -> IndexedKeys | None:
         shards = [machine.shard for machine in machines]
         reader, time_slice, reverse = machines[0].reader, machines[0].time_slice, self._reverse
-        cache = machines[0].index_cache
-        if cache is None or not self._with_values:  # Keys alone need no lookups, so a cache would gain little.
-            return reader.read_index(shards, spans, within, reverse, self._with_values, rows_max, bytes_max, time_slice)
+        cache, with_values = machines[0].index_cache, self._with_values
+        if cache is None:
+            return reader.read_index(shards, spans, within, reverse, with_values, rows_max, bytes_max, time_slice)
         edges = [span.start for span in spans] + [span.end for span in spans]
-        query: Hashable = (tuple(shards), tuple(edges), within.start, within.end, reverse, rows_max, bytes_max)
+        query: Hashable = (*shards, *edges, within.start, within.end, reverse, with_values, rows_max, bytes_max)
         if (cached := cache.find(query)) is not None:
             return cached
-        read = reader.read_index(shards, spans, within, reverse, True, rows_max, bytes_max, time_slice)
+        read = reader.read_index(shards, spans, within, reverse, with_values, rows_max, bytes_max, time_slice)
         if read is None or _is_cut_short(read, rows_max, bytes_max):  # A cached page would stay short.
             return read
         return cache.offer(query, _QUERY_BYTES + _QUERY_SHARD_BYTES * len(shards), read)
