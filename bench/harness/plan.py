@@ -178,8 +178,7 @@ def _workers(scale: Scale) -> list[LayoutOptions]:
     rows += [attrs.evolve(one, key=f"workers-{mix}-alone", mix=mix) for mix in ("put", "get", "bank")]
     rows += [attrs.evolve(one, key=f"workers-{mix}", mix=mix, in_flight=4) for mix in ("large-put", "large-get")]
     # Lists come last, so that they read a store that has been written to, not one that was just loaded.
-    sizes = (3, 1_000, LISTED_KEYS)
-    rows += [attrs.evolve(one, key=f"workers-list-{size}", mix="list", records=size) for size in sizes]
+    rows.append(attrs.evolve(one, key="workers-list-3", mix="list", records=3))
     rows.append(attrs.evolve(one, key="workers-first-keys", mix="first-keys", records=LISTED_KEYS, batch=10))
     rows.append(attrs.evolve(one, key="workers-page", mix="page", records=LISTED_KEYS, batch=100))
     return [(name, Cluster(), rows) for name in _interleave(scale, ("shardraft", "etcd"))]

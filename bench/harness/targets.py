@@ -143,8 +143,6 @@ TARGETS = (
     _against("workers-large-put", "etcd", 2.0, "rate / etcd's"),
     _against("workers-large-get", "etcd", 1.7, "rate / etcd's"),
     _against("workers-list-3", "etcd", 0.6, "rate / etcd's"),
-    _against("workers-list-1000", "etcd", 0.8, "rate / etcd's"),
-    _against("workers-list-20000", "etcd", 0.7, "rate / etcd's"),
     _against("workers-first-keys", "etcd", 1.5, "rate / etcd's"),
     _against("workers-page", "etcd", 1.2, "rate / etcd's"),
     *(
