@@ -39,6 +39,11 @@ def evict(pid, path):
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
+def evict_states(cluster):
+    for process in cluster.processes.values():
+        evict(process.pid, process.data_dir / "state/data.mdb")
+
+
 def major_faults(cluster):
     stats = [Path(f"/proc/{each.pid}/task/{each.pid}/stat").read_text() for each in cluster.processes.values()]
     return sum(int(stat.rpartition(")")[2].split()[9]) for stat in stats)
@@ -72,10 +77,10 @@ def hold_locks(endpoints, is_holding, is_done):
 def cold_phase(name, cluster, router):
     """Flush and evict the states. Then check that the block reads from the disk, and disturbs no leader or lock."""
     cluster.wait_until_ready()
-    for host, process in cluster.processes.items():
+    for host in cluster.processes:
         for shard in range(1, SHARDS + 1):
             router.admin.compact(shard, host, timeout_seconds=60)
-        evict(process.pid, process.data_dir / "state/data.mdb")
+    evict_states(cluster)
     is_holding, is_done = threading.Event(), threading.Event()
     with ThreadPoolExecutor(1) as pool:
         holder = pool.submit(hold_locks, cluster.voter_endpoints, is_holding, is_done)
@@ -110,5 +115,6 @@ def test_a_cold_state_causes_no_election_and_no_lost_lock(tmp_path):
         load(router, "expiring", ttl_seconds=TTL_SECONDS)
         with cold_phase("mass expiry", cluster, router):
             assert router.count(prefix="expiring/") > GROUP_KEYS // 2, "the keys expired before they were evicted"
-            eventually(lambda: router.get("expiring/0") is None, within_seconds=300)
+            # The scrub reads the state of an idle host back into the cache.
+            eventually(lambda: evict_states(cluster) or router.get("expiring/0") is None, within_seconds=300)
             eventually(lambda: not router.count(prefix="expiring/"), within_seconds=300)
