@@ -477,7 +477,7 @@ def test_a_release_of_0_8_0_keeps_its_data_and_names_if_all_its_hosts_stop():
     assert "shardraft-pre-upgrade" in shell(UPGRADE.replace("reset-then-", "") + " --dry-run=server")
     assert "runs shardraft 0.8.0 or earlier" in refusal(upgrade)
     assert pods <= uids()
-    shell(stop.replace("restoring=true", "restoring=true --set image=shardraft:next"))
+    shell(stop.replace("restoring=true", "restoring=true --set image=shardraft:next").strip().rpartition("\n")[0])
     shell(start)
     assert identities() == before
     assert until(read).strip() == "blue"
