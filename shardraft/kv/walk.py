@@ -1,8 +1,8 @@
 """Reads the keys of one or more shards of a host in the order of user keys, in bounded steps.
 
 With hash partitioning, rows are sorted by slot first, so a range of user keys has a part in every slot. A walk reads
-the store's key index if that is complete. Otherwise it searches each slot, or reads the rows in their own order if there
-is only one slot. It also reads that way with range partitioning. All ways give the same keys.
+the store's key index if that is complete. Otherwise it searches each slot, or reads the rows in their own order if
+there is only one slot. It also reads that way with range partitioning. All ways give the same keys.
 """
 
 from __future__ import annotations
