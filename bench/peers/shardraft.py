@@ -48,7 +48,7 @@ class Shardraft(Peer):
     name = "shardraft"
     version = __version__
     writes = "synced on a majority; automatic failover"
-    reads = "linearizable for each key"
+    reads = "linearizable for each key; a list shows whole transactions"
     locks = "replicated, fair and fenced"
     _servers_class = ShardraftServers
 
@@ -67,5 +67,5 @@ class _LeasedServers(ShardraftServers):
 
 class Leased(Shardraft):
     name = "with leases"
-    reads = f"linearizable for each key while clock drift is bounded (`lease_ms = {LEASE_MS}`)"
+    reads = f"the same while clock drift is bounded (`lease_ms = {LEASE_MS}`)"
     _servers_class = _LeasedServers
