@@ -58,6 +58,8 @@ class CachingHost(IndexedHost):
             self.list(reverse=True, rows_max=50)
             self.list(prefix_range(b"a/"), bytes_max=9000)
             self.list(prefix_range(b"a/"), self.machines[-1:])
+            keys = [key for page in self.pages(with_values=False) for key in page.keys]
+            assert keys == [key for page in self.pages() for key in page.keys]
 
     def end_flush(self):
         """Also list while the store has the flush, and the machines do not know that yet."""
