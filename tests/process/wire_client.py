@@ -6,7 +6,8 @@ import socket
 from types import TracebackType
 from typing import Self
 
-from shardraft.requests import ClientReply, ClientRequest
+from shardraft.requests import ClientReply, ClientRequest, ErrorReply
+from shardraft.requests.error_texts import LEARNER_STRANDED
 from shardraft.types import Endpoint
 from shardraft.wire.client import decode_reply, encode_request
 from shardraft.wire.framing import FrameDecoder
@@ -74,7 +75,10 @@ class WireClient:
 
     def ask(self, request: ClientRequest) -> ClientReply:
         self.send(encode_request(request))
-        return self.reply()
+        reply = self.reply()
+        # A stranded learner sends each client one notice, at any time.
+        is_notice = isinstance(reply, ErrorReply) and not reply.request_id and LEARNER_STRANDED in str(reply.error)
+        return self.reply() if is_notice else reply
 
     def reply(self) -> ClientReply:
         return decode_reply(self.frame())
