@@ -115,6 +115,14 @@ def test_a_list_is_cached_from_its_second_read_until_the_next_flush(disk_world):
     assert [host.list(within), host.list(within)] == [1, 0]
 
 
+def test_repeated_keys_without_values_are_cached_apart_from_the_rows(disk_world):
+    host = CachingHost(disk_world)
+    within, before = host.add(b"a/", 20), host.store_reads
+    assert [len(next(host.pages(within, with_values=False)).keys) for _ in range(3)] == [20] * 3
+    assert host.store_reads - before == 2
+    assert host.list(within) == 1
+
+
 def test_a_page_that_the_time_slice_has_cut_short_is_not_cached(disk_world):
     host = CachingHost(disk_world, clock=count(step=TIME_SLICE_US).__next__)
     within = host.add(b"a/", 5)
