@@ -164,10 +164,14 @@ class ExpiryTimer:
 
     def _until_ms(self, time_us: int) -> int:
         """Return the time by which a key must be due, for it to expire at the log's time ``time_us``."""
-        return min(time_us // 1000, self._cold_writes.expiry_cutoff_ms())
+        return min(time_us // 1000, self._cutoff_ms())
+
+    def _cutoff_ms(self) -> int:
+        leading = self._raft.leading
+        return NEVER_MS if leading is None else self._cold_writes.expiry_cutoff_ms(leading.time_us)
 
     def _payload(self, rows: int) -> bytes:
-        budget, cutoff_ms = EXPIRY_BUDGET.pack(rows, self._bytes_max), self._cold_writes.expiry_cutoff_ms()
+        budget, cutoff_ms = EXPIRY_BUDGET.pack(rows, self._bytes_max), self._cutoff_ms()
         return budget if cutoff_ms == NEVER_MS else budget + EXPIRY_CUTOFF.pack(cutoff_ms)
 
     def record_overdue(self, now_us: int) -> None:

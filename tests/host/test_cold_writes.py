@@ -1,12 +1,13 @@
 """A write whose keys are not cached waits outside the log, so that it delays no other call."""
 
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from types import SimpleNamespace
 
 import pytest
 
 from shardraft.errors import NotLeader, Overloaded, SessionExpired
 from shardraft.host.serving import cold_writes
+from shardraft.host.serving.expiry_delays import DELAY_INTERVAL_US, DELAY_INTERVALS, ExpiryDelays
 from shardraft.host.serving.overload import LONG_TURN_US_MIN, PATIENCE_US_MAX
 from shardraft.kv.commands import ANY_REVISION, KEEP, PUT_EXPIRING, Outcome, with_ttl
 from shardraft.levels import LEVEL_EXPIRY_CUTOFF
@@ -81,22 +82,60 @@ def test_keys_expire_beside_a_waiting_renewal_only_if_they_were_due_before_it_ar
     assert [key for key in keys if cluster.value(key) is None] == keys[:1]
 
 
+def renewals(keys):
+    return [(KEEP, key, with_ttl(60_000), ANY_REVISION) for key in keys]
+
+
 @pytest.mark.replaces_code
-@pytest.mark.parametrize("shard", [1, 2])
-def test_no_expiry_overtakes_a_timely_renewal_across_shards(shard):
+@pytest.mark.parametrize("shards", [(1,), (2,), (1, 2), (1, 2, 3)])
+def test_a_renewal_across_shards_is_overtaken_by_other_calls_but_not_by_an_expiry(shards):
     cluster = ColdCluster(ttl_ms=2000)
-    keys = [cluster.rows[3 - shard][0], *cluster.rows[shard]]
-    with nothing_is_read(cluster.leader_of(shard).host.voters[shard]):
-        renewed = cluster.transact(*[(KEEP, key, with_ttl(60_000), ANY_REVISION) for key in keys], settle=False)
-        pass_time(cluster, 3)
-    cluster.run(1)
+    keys = [key for rows in cluster.rows.values() for key in rows[1:]]
+    with ExitStack() as reading:
+        waits = [reading.enter_context(ExitStack()) for _ in shards]
+        for shard, wait in zip(shards, waits, strict=True):
+            wait.enter_context(nothing_is_read(cluster.leader_of(shard).host.voters[shard]))
+        renewed = cluster.transact(*renewals(keys), settle=False)
+        for shard, wait in zip(shards, waits, strict=True):
+            pass_time(cluster, 2.4 / len(shards) + 0.3)
+            written = cluster.write(put(cluster.key(shard, b"other")), settle=False)
+            pass_time(cluster, 0.2)
+            assert written().result.outcomes == bytes([Outcome.WRITTEN])
+            assert renewed() is None
+            wait.close()
+    cluster.run(2)
     assert set(renewed().result.outcomes) == {Outcome.KEPT}
     assert None not in map(cluster.value, keys)
+    assert [cluster.value(rows[0]) for rows in cluster.rows.values()] == [None] * 3
+    cluster.finish()
 
 
-def test_renewals_enter_the_log_at_once_while_expiry_entries_have_no_cutoff():
+@pytest.mark.replaces_code
+def test_the_delay_of_an_expiry_ends_if_its_transaction_is_abandoned():
+    cluster = ColdCluster(ttl_ms=2000)
+    voter, key = cluster.leader_of(1).host.voters[1], cluster.rows[2][0]
+    with nothing_is_read(voter):
+        cluster.transact(*renewals([*cluster.rows[1], key]), settle=False)
+        pass_time(cluster, 3)
+        assert cluster.value(key) is not None
+        voter.cold_writes.take_all()
+    pass_time(cluster, 2)
+    assert cluster.value(key) is None
+
+
+def test_overlapping_parts_do_not_pass_one_cutoff_on():
+    delays = ExpiryDelays()
+    delays.add(2_000_000, 5_000_000, is_remote=True)
+    assert delays.arrived_ms(5_100_000) == 3000
+    later_us = 5_000_000 + DELAY_INTERVALS * DELAY_INTERVAL_US
+    delays.add(later_us - 3_000_000, later_us, is_remote=False)
+    assert (delays.cutoff_ms(later_us), delays.arrived_ms(later_us)) == (3000, later_us // 1000)
+
+
+@pytest.mark.parametrize("cross_shard", [False, True])
+def test_renewals_enter_the_log_at_once_while_expiry_entries_have_no_cutoff(cross_shard):
     cluster = DeletingCluster()
-    batch = batch_of(0, [(KEEP, key, with_ttl(9), ANY_REVISION) for key in cluster.rows[1]], cross_shard=False)
+    batch = batch_of(0, renewals(cluster.rows[1]), cross_shard=cross_shard)
     (pending,) = cluster.leader.host.pending._waiting.values()
     assert not cluster.voter.cold_writes.delays(pending, batch, b"", 0, LEVEL_EXPIRY_CUTOFF - 1)
 

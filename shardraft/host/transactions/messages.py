@@ -65,6 +65,16 @@ class DelaySplits:
     duration_us: int
 
 
+@attrs.frozen(slots=True)
+class DelayExpiry:
+    """A request to spare the keys that became due in the last ``waited_us``, or become due soon. It has no reply.
+
+    A transaction that renews keys of the receiving shard has waited that long for the disk of the sending shard.
+    """
+
+    waited_us: int
+
+
 class RouteSignal(IntEnum):
     """The items with which hosts repair routes (``host.transactions.routes``). They never reach a shard."""
 
@@ -77,7 +87,17 @@ class RouteSignal(IntEnum):
 
 
 Item: TypeAlias = (
-    Prepare | TryPrepare | Resolve | Apply | OpenList | Vote | Receipt | OpenListRequest | DelaySplits | RouteSignal
+    Prepare
+    | TryPrepare
+    | Resolve
+    | Apply
+    | OpenList
+    | Vote
+    | Receipt
+    | OpenListRequest
+    | DelaySplits
+    | DelayExpiry
+    | RouteSignal
 )
 
 
@@ -87,6 +107,7 @@ _OPEN_LIST_REQUEST: Final = 34
 _DELAY_SPLITS: Final = 35
 _ROUTE_SIGNAL: Final = 36
 _TRY_PREPARE: Final = 37
+_DELAY_EXPIRY: Final = 38
 _STATUSES: Final = {int(status): status for status in Status}
 """Calling ``Status`` runs interpreted code, so decoding does that only to raise the error for an unknown value."""
 
@@ -109,6 +130,8 @@ def encode_item(item: Item) -> bytes:
         writer.header(_OPEN_LIST_REQUEST, 0, 0, 0)
     elif isinstance(item, DelaySplits):
         writer.header(_DELAY_SPLITS, 0, 0, item.duration_us)
+    elif isinstance(item, DelayExpiry):
+        writer.header(_DELAY_EXPIRY, 0, 0, item.waited_us)
     elif isinstance(item, RouteSignal):
         writer.header(_ROUTE_SIGNAL, item, 0, 0)
     else:
@@ -137,6 +160,8 @@ def _read_item(reader: Reader) -> Item:
         return OpenListRequest()
     if kind == _DELAY_SPLITS:
         return DelaySplits(number)
+    if kind == _DELAY_EXPIRY:
+        return DelayExpiry(number)
     if kind == _ROUTE_SIGNAL:
         return RouteSignal(flag)
     if kind == _TRY_PREPARE:

@@ -10,8 +10,10 @@ from shardraft.errors import NotLeader
 from shardraft.host.context import HostContext
 from shardraft.host.disk.sync_times import WORKING_SYNC_US_MAX
 from shardraft.host.messages import TransactionMessage
+from shardraft.host.serving.expiry_delays import DELAY_INTERVAL_US
 from shardraft.host.transactions.context import TransactionContext
 from shardraft.host.transactions.leader import TransactionLeader
+from shardraft.host.transactions.messages import DelayExpiry
 from shardraft.host.voter import Voter
 from shardraft.kv.transactions.table import Hold
 from shardraft.types import NEVER_US, HostId, ShardId
@@ -83,6 +85,21 @@ class Transactions:
             voter.expiry.record_overdue(now_us)
         if applied or deferred or voter.machine.transactions.overdue_keys:
             self._mark_changed(leader)
+
+    def delay_expiry(self, voter: Voter, now_us: int) -> None:
+        """Ask for a delay in each shard in which a transaction among the voter's cold writes will renew keys."""
+        shard_map = self._context.addresses.shard_map
+        if shard_map is None or voter.raft.leading is None:
+            return
+        for write in voter.cold_writes.waiting.values():
+            if write.renewed and now_us >= write.next_delay_us:
+                write.next_delay_us = now_us + DELAY_INTERVAL_US
+                if not write.delayed_shards:
+                    write.delayed_shards = sorted({shard_map.shard_of(key).shard for key in write.renewed})
+                item = DelayExpiry(max(0, voter.log_time_us(now_us) - 1000 * write.cutoff_ms))
+                for shard in write.delayed_shards:
+                    self._messenger.send(voter.shard, shard, item)
+                self.deadline_us = 0
 
     def _mark_changed(self, leader: TransactionLeader) -> None:
         self._changed[leader.voter.shard] = leader
