@@ -235,3 +235,20 @@ def test_after_a_refusal_scans_start_one_at_a_time_on_all_hosts():
     world.holding = False
     world.pass_time(5)
     assert [(page.done, page.error) for page in pages] == [(True, None)] * 3
+
+
+@pytest.mark.parametrize("shards", [1, 3])
+def test_pages_succeed_beside_a_surplus_that_waits_unnoticed_in_the_sockets_of_the_hosts(shards):
+    world = World(FakeCluster(shards=shards), limits=RouterLimits(pages_in_flight_max=16)).ready()
+    world.holding, pages = True, []
+    for _ in range(300):  # The hosts answer 100 pages a second, and the program starts 300.
+        for _ in range(3):
+            cursor = plan_scan(
+                world.core, world.core.shard_map, prefix_range(b"key/"), ScanOptions(Consistency.LINEARIZABLE)
+            )
+            pages.append(cursor.step(world.deadline(0.5)))
+        world.pass_time(0.01)
+        for sent in dict(reversed(world.outbox)).items():
+            world.outbox.remove(sent)
+            world.deliver(*sent)
+    assert sum(page.done and page.error is None for page in pages[300:]) >= 150

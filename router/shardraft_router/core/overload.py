@@ -105,13 +105,16 @@ class Backoff:
         """For each call that was refused or held back, when it becomes *stale*: too short of time to be preferred."""
         self._pruned_count = 0
 
+    def begin(self, in_flight: int, now_us: int) -> None:
+        """Start the backoff, because ``in_flight`` requests were too many."""
+        self.is_active, self._calm_us = True, now_us + CALM_US
+        self._limit = max(1, int(in_flight * _FIRST_LIMIT_SHARE))
+        self._pause_us = self._reduced_us = 0
+
     def refused(self, error: ShardraftError, calls: Sequence[Call], in_flight: int, sent_us: int, now_us: int) -> None:
         """Record the refusal of the request for ``calls``, which was one of ``in_flight``."""
         if not self.is_active:
-            self.is_active = True
-            self._limit = max(1, int(in_flight * _FIRST_LIMIT_SHARE))
-            self._pause_us = 0
-            self._reduced_us = 0
+            self.begin(in_flight, now_us)
         if is_host_overloaded(error):  # Timeouts alone may have another cause, so they do not prolong the backoff.
             self.cause, self._calm_us = error, now_us + CALM_US
         self._remember(calls, sent_us)
