@@ -142,6 +142,7 @@ class ChildStatus:
     behind_us: int = 0
     parts: int = 0
     pause_reason: str = ""
+    silent_us: int = 0
 
 
 @attrs.frozen(slots=True)

@@ -3,9 +3,11 @@
 import attrs
 import pytest
 
-from shardraft.admin.health.learners import LEARNER_AGE_SECONDS_MAX, firewalled_learners
+from shardraft.admin.health.learners import LEARNER_AGE_SECONDS_MAX, LEARNER_SILENCE_MS_MAX, firewalled_learners
+from shardraft.admin.health.verdict import health_of
 from shardraft.admin.view import IN_SYNC_LAG_ENTRIES_MAX, Unreachable, view_of
 from shardraft.requests import ChildStatus, LearnerAddress
+from tests.admin.test_expectations import LEARNER, map_with
 from tests.admin.test_health import cluster, verdict_and_codes
 
 CHILD = ChildStatus(201, "h:201", 1, 0, True, (1,))
@@ -22,6 +24,7 @@ def view_with(*unreachable, **changes):
     [
         ({"lag_entries": IN_SYNC_LAG_ENTRIES_MAX, "behind_ms": LEARNER_AGE_SECONDS_MAX * 1000}, True),
         ({"lag_entries": 1, "behind_ms": (LEARNER_AGE_SECONDS_MAX + 1) * 1000}, False),
+        ({"lag_entries": IN_SYNC_LAG_ENTRIES_MAX + 1, "silent_ms": LEARNER_SILENCE_MS_MAX}, False),
         ({"shards": ()}, False),
         ({"shards": None}, True),
         ({"shards": None, "lag_entries": IN_SYNC_LAG_ENTRIES_MAX + 1}, False),
@@ -33,6 +36,29 @@ def test_a_learner_degrades_the_cluster_only_if_it_is_behind(changes, works):
     assert firewalled_learners(view) == ({201} if works else set())
     unadvertised = view_with(endpoint="", **changes)
     assert verdict_and_codes(unadvertised) == (["healthy"] if works else ["degraded", "learner-stale"])
+
+
+@pytest.mark.parametrize(("declared", "severity"), [(201, "degraded"), (202, "warning")])
+@pytest.mark.parametrize(
+    ("unreachable", "changes"),
+    [
+        ([201], {"lag_entries": IN_SYNC_LAG_ENTRIES_MAX + 1, "silent_ms": LEARNER_SILENCE_MS_MAX + 1}),
+        ([], {"lag_entries": IN_SYNC_LAG_ENTRIES_MAX + 1, "silent_ms": LEARNER_SILENCE_MS_MAX + 1, "endpoint": ""}),
+        ([], {"parts": 2, "endpoint": ""}),
+    ],
+    ids=["hung", "hung without an address", "dead part"],
+)
+def test_a_lost_learner_has_the_same_severity_before_and_after_it_leaves(declared, severity, unreachable, changes):
+    shard_map = map_with(attrs.evolve(LEARNER, host=declared))
+    before, after = (
+        attrs.evolve(view, shard_map=shard_map) for view in (view_with(*unreachable, **changes), view_of(cluster()))
+    )
+
+    def severities(view):
+        return [each.severity for each in health_of(view).findings if {201, 1201}.intersection(each.hosts)]
+
+    assert severities(before) == [severity]
+    assert severities(after) == (["degraded"] if declared == 201 else [])
 
 
 def test_a_whole_branch_may_be_unreachable_but_a_part_without_a_parent_is_down():

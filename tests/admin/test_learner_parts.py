@@ -3,6 +3,7 @@
 import attrs
 import pytest
 
+from shardraft.admin.health.learners import firewalled_learners
 from shardraft.admin.health.verdict import Finding, health_of
 from shardraft.admin.learner_parts import DESCRIBED_PARTS_MAX, joined_findings, parts_as_value
 from shardraft.admin.view import Unreachable, view_of
@@ -51,7 +52,7 @@ def test_the_parts_share_one_line_and_one_node():
 def test_a_missing_part_is_named_everywhere(down):
     view = view_of([HOST, *[part(host) for host in PARTS if host != down]])
     (finding,) = findings(view)
-    assert (finding.severity, finding.code, finding.hosts) == ("degraded", "learner-unreachable", (down,))
+    assert (finding.severity, finding.code, finding.hosts) == ("warning", "learner-unreachable", (down,))
     assert finding.reason.startswith(f"learner 101: part {down} is down")
     assert finding.reason.endswith(f"lacks shard {down // 1000 + 1}")
     (line,) = draw(view)[1:]
@@ -85,7 +86,8 @@ def test_the_events_of_a_part_name_its_learner():
 def test_a_silent_part_is_not_taken_for_a_firewall_if_another_part_answers():
     host = attrs.evolve(HOST, children=(ChildStatus(101, "h:1", 1, 0, True, (1,), parts=COUNT),))
     view = view_of([host, *map(part, PARTS[1:])], None, [Unreachable(101, "h:1", "no answer", True)])
-    assert [(each.severity, each.hosts) for each in findings(view)] == [("degraded", (101,))]
+    assert [(each.severity, each.hosts) for each in findings(view)] == [("warning", (101,))]
+    assert not firewalled_learners(view)
     assert draw(view)[1].endswith("shards 2-5  lag ?  age ?  5 parts, part 101 unreachable")
 
 

@@ -172,3 +172,22 @@ def test_the_commit_index_never_decreases() -> None:
     parent.feed.committed(SHARD, 5)
     with pytest.raises(AssertionError):
         parent.feed.committed(SHARD, 4)
+
+
+def test_a_child_is_silent_only_while_it_owes_an_acknowledgement() -> None:
+    parent = Parent()
+    parent.attach(9, 0, 0)
+
+    def silent_seconds_at(seconds):
+        parent.feed.tick(seconds * 1_000_000)
+        return parent.feed.children()[0].silent_us / 1e6
+
+    assert silent_seconds_at(10) == 0
+    parent.commit(2)
+    assert silent_seconds_at(14) == 4
+    parent.acknowledge(9, 1)
+    assert silent_seconds_at(16) == 2
+    parent.feed.is_receiving(9, 16_000_000)
+    assert silent_seconds_at(17) == 1
+    parent.acknowledge(9, 2)
+    assert silent_seconds_at(30) == 0

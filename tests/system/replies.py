@@ -132,7 +132,12 @@ class NewCluster:
         return Fields(self._link(parent, child), **ends, state="streaming", age_seconds=self._age)
 
     def _child(self, parent, child):
-        healthy = {"connected": True, "behind_ms": self._age_ms, **_empty("parts pause_reason")}
+        healthy = {
+            "connected": True,
+            "behind_ms": self._age_ms,
+            "silent_ms": self._age_ms,
+            **_empty("parts pause_reason"),
+        }
         return Fields(self._link(parent, child), **healthy, host=child, tier=self._tiers[parent] + 1)
 
     def _shard(self, shard):

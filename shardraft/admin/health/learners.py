@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+import attrs
+
 from shardraft.admin.copies import Copy, copies_in, with_copies
 from shardraft.admin.health.causes import Cause
 from shardraft.admin.health.findings import Finding, finding_of
-from shardraft.admin.learner_parts import DOWN, Part, parts_of
+from shardraft.admin.learner_parts import DOWN, Part, learner_of, parts_of
 from shardraft.admin.view import IN_SYNC_LAG_ENTRIES_MAX, ClusterView, LearnerView, Unreachable
 from shardraft.reporting import counted
 from shardraft.requests.admin import AT_QUOTA, CATCHING_UP, ChildStatus, IdConflict, StatusReply, named
@@ -17,6 +19,8 @@ from shardraft.types import NO_HOST, HostId
 
 LEARNER_AGE_SECONDS_MAX: Final = 30
 """A learner whose data may be older than this is reported as stale."""
+LEARNER_SILENCE_MS_MAX: Final = 3000
+"""A learner that has not responded to its parents for longer counts as hung, and not as slow."""
 
 
 def learner_findings(view: ClusterView) -> Iterator[Finding]:
@@ -37,7 +41,13 @@ def learner_findings(view: ClusterView) -> Iterator[Finding]:
                 f"learner {learner.host} has a substitute parent, because its parents and the voters cannot feed it"
             )
             yield finding_of("warning", "learner-cut-off", Cause.SUBSTITUTE_PARENT, reason, [learner.host])
-    yield from _unreachable(view)
+    lost = _lost_undeclared(view)
+    for finding in (*_unreachable(view), *_unadvertised(view)):
+        # An undeclared learner has no finding once it has left the tree, and leaving must not improve the verdict.
+        yield attrs.evolve(finding, severity="warning") if finding.hosts[0] in lost else finding
+
+
+def _unadvertised(view: ClusterView) -> Iterator[Finding]:
     for reports in _parents_reports(view).values():
         # A learner that advertises no address is never asked for its status, so it is not listed as unreachable.
         if not any(each.endpoint for each in reports) and (problem := _reported_problem(view, reports)):
@@ -52,6 +62,23 @@ def is_paused(reply: StatusReply) -> bool:
 def firewalled_learners(view: ClusterView) -> set[HostId]:
     """Return the unreachable learners that are replicating, as far as their ancestors know."""
     return {finding.hosts[0] for finding in _unreachable(view) if finding.severity == "warning"}
+
+
+def _lost_undeclared(view: ClusterView) -> set[HostId]:
+    """Return the processes of undeclared learners that are dead or hung. One that only a parent reaches is alive."""
+    parts, reports = parts_of(view), _parents_reports(view)
+    answered = {reply.host for reply in view.processes}
+    answering = {learner_of(host, parts) for host in answered}
+    lost = {*parts, *reports, *(each.host for each in view.unreachable if each.is_learner)} - answered
+    for host, of_host in reports.items():
+        # A firewall would hide all parts of a learner.
+        if (
+            learner_of(host, parts) not in answering
+            and max(each.silent_ms for each in of_host) <= LEARNER_SILENCE_MS_MAX
+        ):
+            lost.remove(host)
+    expected = set(view.expected_learners)
+    return {host for host in lost if expected.isdisjoint((host, learner_of(host, parts)))}
 
 
 def _id_conflicts(view: ClusterView) -> Iterator[Finding]:

@@ -9,6 +9,7 @@ import pytest
 from playwright.sync_api import expect
 
 from shardraft.admin.health.causes import Cause
+from shardraft.admin.view import IN_SYNC_LAG_ENTRIES_MAX
 from tests.dev_cluster import dev_cluster
 from tests.eventually import eventually
 from tests.gateway.calling import Caller
@@ -50,6 +51,31 @@ def test_the_page_the_api_and_the_command_agree_while_learners_are_lost(browser,
         text = "2 undeclared learners left" if verdict == "healthy" else "Learners reachable3 / 5"
         expect(page.locator(".verdict")).to_contain_text(text)
         audit(page, f"lost-learners-{verdict}")
+
+
+def test_the_verdict_does_not_improve_when_a_hung_learner_dies(browser, tmp_path):
+    call = Caller(reserve_port())
+    with (
+        dev_cluster(tmp_path, "--no-restart", "--shards=1", "--learners=1", f"--http=127.0.0.1:{call.port}") as cluster,
+        page_of(browser, f"http://127.0.0.1:{call.port}/") as page,
+    ):
+        (pid,) = [each["pid"] for each in cluster.ready_info["learners"]]
+        os.kill(pid, signal.SIGSTOP)
+        try:
+            for number in range(IN_SYNC_LAG_ENTRIES_MAX + 1):
+                assert call("PUT", f"/v1/kv/{number}", b"").status == 200
+            page.goto("ui/")
+            expect(page.locator(".reason")).to_contain_text("entries behind")
+            expect(page.locator(".verdict h2")).to_contain_text("Healthy")
+            health = json.loads(cluster.shardraft("health", "--json").stdout)
+            assert (health["verdict"], [each["code"] for each in health["findings"]]) == (
+                "healthy",
+                ["learner-unreachable"],
+            )
+        finally:
+            os.kill(pid, signal.SIGKILL)
+        expect(page.locator(".verdict")).to_contain_text("1 undeclared learner left")
+        expect(page.locator(".verdict h2")).to_have_text("Healthy")
 
 
 def test_a_lost_host_has_one_remedy_and_leaves_writes_working(browser, tmp_path):
