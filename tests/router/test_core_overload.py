@@ -237,18 +237,34 @@ def test_after_a_refusal_scans_start_one_at_a_time_on_all_hosts():
     assert [(page.done, page.error) for page in pages] == [(True, None)] * 3
 
 
+def start_page(world, seconds):
+    cursor = plan_scan(world.core, world.core.shard_map, prefix_range(b"key/"), ScanOptions(Consistency.LINEARIZABLE))
+    return cursor.step(world.deadline(seconds))
+
+
 @pytest.mark.parametrize("shards", [1, 3])
 def test_pages_succeed_beside_a_surplus_that_waits_unnoticed_in_the_sockets_of_the_hosts(shards):
     world = World(FakeCluster(shards=shards), limits=RouterLimits(pages_in_flight_max=16)).ready()
     world.holding, pages = True, []
     for _ in range(300):  # The hosts answer 100 pages a second, and the program starts 300.
-        for _ in range(3):
-            cursor = plan_scan(
-                world.core, world.core.shard_map, prefix_range(b"key/"), ScanOptions(Consistency.LINEARIZABLE)
-            )
-            pages.append(cursor.step(world.deadline(0.5)))
+        pages += [start_page(world, 0.5) for _ in range(3)]
         world.pass_time(0.01)
         for sent in dict(reversed(world.outbox)).items():
             world.outbox.remove(sent)
             world.deliver(*sent)
     assert sum(page.done and page.error is None for page in pages[300:]) >= 150
+
+
+@pytest.mark.parametrize("late_pages", [1, RouterLimits().pages_in_flight_max])
+def test_one_stall_or_an_impatient_caller_begins_no_backoff(late_pages):
+    world = one_shard()
+    world.holding = True
+    for _ in range(late_pages):
+        start_page(world, 0.01)
+    pages = [start_page(world, 1) for _ in range(1000)]
+    while not all(page.done for page in pages):
+        world.pass_time(0.05)
+        sent, world.outbox = world.outbox, []
+        for each in sent:
+            world.deliver(*each)
+    assert not any(page.error for page in pages)
