@@ -7,7 +7,6 @@ import pytest
 
 from shardraft.errors import NotLeader, Overloaded, SessionExpired
 from shardraft.host.serving import cold_writes
-from shardraft.host.serving.expiry_delays import DELAY_INTERVAL_US, DELAY_INTERVALS, ExpiryDelays
 from shardraft.host.serving.overload import LONG_TURN_US_MIN, PATIENCE_US_MAX
 from shardraft.kv.commands import ANY_REVISION, KEEP, PUT_EXPIRING, Outcome, with_ttl
 from shardraft.levels import LEVEL_EXPIRY_CUTOFF
@@ -123,13 +122,15 @@ def test_the_delay_of_an_expiry_ends_if_its_transaction_is_abandoned():
     assert cluster.value(key) is None
 
 
-def test_overlapping_parts_do_not_pass_one_cutoff_on():
-    delays = ExpiryDelays()
-    delays.add(2_000_000, 5_000_000, is_remote=True)
-    assert delays.arrived_ms(5_100_000) == 3000
-    later_us = 5_000_000 + DELAY_INTERVALS * DELAY_INTERVAL_US
-    delays.add(later_us - 3_000_000, later_us, is_remote=False)
-    assert (delays.cutoff_ms(later_us), delays.arrived_ms(later_us)) == (3000, later_us // 1000)
+@pytest.mark.parametrize("shard", [1, 3])
+def test_the_delay_of_an_expiry_ends_with_its_transaction(shard):
+    cluster = ColdCluster(ttl_ms=60_000)
+    other = cluster.key(shard, b"other")
+    cluster.write((PUT_EXPIRING, other, with_ttl(300, b""), ANY_REVISION))
+    renewed = cluster.transact(*renewals([*cluster.rows[1], cluster.rows[3][0]]), settle=False)
+    pass_time(cluster, 0.5)
+    assert set(renewed().result.outcomes) == {Outcome.KEPT}
+    assert cluster.value(other) is None
 
 
 @pytest.mark.parametrize("cross_shard", [False, True])

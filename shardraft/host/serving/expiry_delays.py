@@ -2,41 +2,46 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, TypeAlias
 
 from shardraft.kv.expiries import NEVER_MS
+from shardraft.types import SessionId
 
 DELAY_INTERVAL_US: Final = 250_000
 """The interval at which a waiting transaction repeats its request for a delay."""
-DELAY_INTERVALS: Final = 5
-"""A request is forgotten this many intervals later, by which time its transaction normally holds the keys."""
+DELAY_US_MAX: Final = 1_000_000
+"""A delay ends this long after its last request, if its transaction has not taken its hold by then."""
+
+BatchId: TypeAlias = tuple[SessionId, int]
+"""The session and sequence number of a transaction's batch."""
 
 
 class ExpiryDelays:
-    """The recent requests to spare keys that a transaction will renew. All times are the log's."""
+    """The transactions that will renew keys of one shard, and do not hold them yet. All times are the log's."""
 
     def __init__(self) -> None:
-        self._cutoffs_ms: dict[tuple[int, bool], int] = {}
-        """The earliest requested cutoff, by the interval of its request and by whether another shard sent that."""
+        self._delays: dict[BatchId, tuple[int, int]] = {}
+        """When each transaction arrived, in milliseconds, and when its delay ends. The earliest end is first."""
 
-    def add(self, waited_us: int, time_us: int, is_remote: bool) -> None:
-        """Spare the keys that were not due yet when a transaction arrived, ``waited_us`` ago."""
-        interval = time_us // DELAY_INTERVAL_US
-        self._cutoffs_ms = {name: ms for name, ms in self._cutoffs_ms.items() if interval - name[0] < DELAY_INTERVALS}
-        earlier_ms = self._cutoffs_ms.get((interval, is_remote), NEVER_MS)
-        self._cutoffs_ms[interval, is_remote] = min(earlier_ms, max(0, time_us - waited_us) // 1000)
+    def add(self, batch: BatchId, waited_us: int, time_us: int) -> None:
+        """Spare the keys that were not due yet when the transaction arrived, ``waited_us`` ago."""
+        self._end_old(time_us)
+        arrived_ms = self.arrived_ms(batch, max(0, time_us - waited_us))
+        self.end(batch)
+        self._delays[batch] = arrived_ms, time_us + DELAY_US_MAX
 
-    def cutoff_ms(self, time_us: int, is_remote_only: bool = False) -> int:
+    def end(self, batch: BatchId) -> None:
+        self._delays.pop(batch, None)
+
+    def _end_old(self, time_us: int) -> None:
+        while self._delays and self._delays[oldest := next(iter(self._delays))][1] <= time_us:
+            del self._delays[oldest]
+
+    def arrived_ms(self, batch: BatchId, time_us: int) -> int:
+        """Return when the transaction began to wait, at any shard, but at most ``time_us``."""
+        return min(time_us // 1000, self._delays.get(batch, (NEVER_MS, 0))[0])
+
+    def cutoff_ms(self, time_us: int) -> int:
         """Return the time after which no key may expire yet, or ``NEVER_MS``."""
-        cutoff_ms = NEVER_MS
-        for (interval, is_remote), requested_ms in self._cutoffs_ms.items():
-            if time_us // DELAY_INTERVAL_US - interval < DELAY_INTERVALS and (is_remote or not is_remote_only):
-                cutoff_ms = min(cutoff_ms, requested_ms)
-        return cutoff_ms
-
-    def arrived_ms(self, time_us: int) -> int:
-        """Return the earliest time at which the transaction of a new part can have begun to wait at its coordinator.
-
-        This shard's own requests do not count. Otherwise overlapping parts could pass one cutoff on forever.
-        """
-        return min(time_us // 1000, self.cutoff_ms(time_us, is_remote_only=True))
+        self._end_old(time_us)
+        return min(self._delays.values())[0] if self._delays else NEVER_MS

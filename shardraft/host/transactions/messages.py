@@ -11,7 +11,7 @@ import attrs
 from shardraft.kv.commands import BatchResult
 from shardraft.kv.transactions.encoding import Reader, Writer
 from shardraft.kv.transactions.steps import Apply, OpenList, Prepare, Resolve, Status, encode_step, read_step
-from shardraft.types import Revision
+from shardraft.types import Revision, SessionId
 
 AWAITS_FLUSH: Final = b"flush"
 """The value of a ``FULL`` vote whose host must flush first. Earlier versions would reject a new status."""
@@ -72,6 +72,8 @@ class DelayExpiry:
     A transaction that renews keys of the receiving shard has waited that long for the disk of the sending shard.
     """
 
+    session: SessionId
+    sequence: int
     waited_us: int
 
 
@@ -132,6 +134,8 @@ def encode_item(item: Item) -> bytes:
         writer.header(_DELAY_SPLITS, 0, 0, item.duration_us)
     elif isinstance(item, DelayExpiry):
         writer.header(_DELAY_EXPIRY, 0, 0, item.waited_us)
+        writer.strings([item.session])
+        writer.numbers([item.sequence])
     elif isinstance(item, RouteSignal):
         writer.header(_ROUTE_SIGNAL, item, 0, 0)
     else:
@@ -161,7 +165,8 @@ def _read_item(reader: Reader) -> Item:
     if kind == _DELAY_SPLITS:
         return DelaySplits(number)
     if kind == _DELAY_EXPIRY:
-        return DelayExpiry(number)
+        (session,), (sequence,) = reader.strings(), reader.numbers()
+        return DelayExpiry(session, sequence, number)
     if kind == _ROUTE_SIGNAL:
         return RouteSignal(flag)
     if kind == _TRY_PREPARE:

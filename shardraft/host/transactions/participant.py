@@ -81,10 +81,12 @@ class Participant:
         else:
             self.vote(step, StepResult(Status.FULL))
 
-    def delay_expiry(self, sender: ShardId, item: DelayExpiry, now_us: int) -> None:
+    def delay_expiry(self, item: DelayExpiry, now_us: int) -> None:
         voter = self._voter
         if self._context.levels.in_use >= LEVEL_EXPIRY_CUTOFF:
-            voter.cold_writes.expiry_delays.add(item.waited_us, voter.log_time_us(now_us), sender != voter.shard)
+            voter.cold_writes.expiry_delays.add(
+                (item.session, item.sequence), item.waited_us, voter.log_time_us(now_us)
+            )
 
     def try_prepare(self, item: TryPrepare, now_us: int) -> None:
         self._trying[item.step.coordinator, item.step.number] = item

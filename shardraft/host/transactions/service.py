@@ -96,7 +96,8 @@ class Transactions:
                 write.next_delay_us = now_us + DELAY_INTERVAL_US
                 if not write.delayed_shards:
                     write.delayed_shards = sorted({shard_map.shard_of(key).shard for key in write.renewed})
-                item = DelayExpiry(max(0, voter.log_time_us(now_us) - 1000 * write.cutoff_ms))
+                waited_us = max(0, voter.log_time_us(now_us) - 1000 * write.cutoff_ms)
+                item = DelayExpiry(write.batch[0], write.batch[1], waited_us)
                 for shard in write.delayed_shards:
                     self._messenger.send(voter.shard, shard, item)
                 self.deadline_us = 0
