@@ -3,8 +3,10 @@
 import pytest
 
 from shardraft.config import HostConfig, Limits
+from shardraft.host.serving import cold_writes
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
+from shardraft.sim.store import SimStore
 
 FREQUENT_FLUSHES = HostConfig(limits=Limits(flush_age_ms_max=50))
 WORKLOADS = [
@@ -21,3 +23,15 @@ WORKLOADS = [
 def test_invariants_hold_with_slow_reads(workload):
     options = SimulationOptions(seed=1, seconds=6.0, kinds=("slow reads",), config=FREQUENT_FLUSHES, **workload)
     assert simulate(options).faults_by_kind["slow reads"] > 0
+
+
+@pytest.mark.heavy
+@pytest.mark.replaces_code
+def test_invariants_hold_while_transactions_delay_expiry(monkeypatch):
+    """Few transactions of the workload renew TTLs of uncached keys, so here all are treated as if they did."""
+    waited = []
+    monkeypatch.setattr(SimStore, "is_cached", lambda *_: False)
+    monkeypatch.setattr(cold_writes, "_renewed_keys", lambda step: waited.append(step) or list(step.keys))
+    kinds = ("slow reads", "crash leader")
+    simulate(SimulationOptions(seed=1, seconds=6.0, kinds=kinds, config=FREQUENT_FLUSHES, transactions=True))
+    assert len(waited) > 10
