@@ -102,6 +102,9 @@ def test_a_renewal_across_shards_is_overtaken_by_other_calls_but_not_by_an_expir
             assert written().result.outcomes == bytes([Outcome.WRITTEN])
             assert renewed() is None
             wait.close()
+            while cluster.leader_of(shard).host.voters[shard].cold_writes.waiting:
+                cluster.turn(cluster.leader_of(shard))
+            cluster.now_us += 250_000  # After a long turn, the timer for expiry runs before the step is proposed.
     cluster.run(2)
     assert set(renewed().result.outcomes) == {Outcome.KEPT}
     assert None not in map(cluster.value, keys)
