@@ -61,6 +61,11 @@ def test_a_lost_learner_has_the_same_severity_before_and_after_it_leaves(declare
     assert severities(after) == (["degraded"] if declared == 201 else [])
 
 
+def test_a_hung_learner_is_not_called_current():
+    (finding,) = health_of(view_with(201, silent_ms=LEARNER_SILENCE_MS_MAX + 1)).findings
+    assert finding.reason.endswith("it does not respond to its parent either")
+
+
 def test_a_whole_branch_may_be_unreachable_but_a_part_without_a_parent_is_down():
     parents = {201: 1, 202: 201, 203: 202, 1201: 0}
     addresses = tuple(LearnerAddress(host, f"h:{host}", 1, parent) for host, parent in parents.items())

@@ -72,13 +72,14 @@ def _lost_undeclared(view: ClusterView) -> set[HostId]:
     lost = {*parts, *reports, *(each.host for each in view.unreachable if each.is_learner)} - answered
     for host, of_host in reports.items():
         # A firewall would hide all parts of a learner.
-        if (
-            learner_of(host, parts) not in answering
-            and max(each.silent_ms for each in of_host) <= LEARNER_SILENCE_MS_MAX
-        ):
+        if learner_of(host, parts) not in answering and not _is_silent(of_host):
             lost.remove(host)
     expected = set(view.expected_learners)
     return {host for host in lost if expected.isdisjoint((host, learner_of(host, parts)))}
+
+
+def _is_silent(reports: Sequence[ChildStatus]) -> bool:
+    return max(each.silent_ms for each in reports) > LEARNER_SILENCE_MS_MAX
 
 
 def _id_conflicts(view: ClusterView) -> Iterator[Finding]:
@@ -150,9 +151,10 @@ def _unreachable(view: ClusterView) -> Iterator[Finding]:
             reason = f"learner {learner.host} does not answer ({learner}), although another part does"
             yield finding_of("degraded", "learner-unreachable", Cause.PART_SILENT, reason, [learner.host])
         elif learner.host in reports:
-            yield _reported_problem(view, reports[learner.host]) or _warning(
-                learner, "its parent reports it as current"
-            )
+            evidence = "its parent reports it as current"
+            if _is_silent(reports[learner.host]):
+                evidence = "it does not respond to its parent either"
+            yield _reported_problem(view, reports[learner.host]) or _warning(learner, evidence)
         elif any(host in reports for host in _ancestors(learner.host, parents)):
             yield _warning(learner, f"it is connected to learner {parents[learner.host]}, and its lag is unknown")
         else:
