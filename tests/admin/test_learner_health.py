@@ -62,8 +62,10 @@ def test_a_lost_learner_has_the_same_severity_before_and_after_it_leaves(declare
 
 
 def test_a_hung_learner_is_not_called_current():
-    (finding,) = health_of(view_with(201, silent_ms=LEARNER_SILENCE_MS_MAX + 1)).findings
-    assert finding.reason.endswith("it does not respond to its parent either")
+    view = view_with(201, silent_ms=LEARNER_SILENCE_MS_MAX + 1)
+    (finding,) = health_of(view).findings
+    assert finding.reason.endswith("has stopped acknowledging entries")
+    assert not firewalled_learners(view)
 
 
 def test_a_whole_branch_may_be_unreachable_but_a_part_without_a_parent_is_down():

@@ -3,6 +3,7 @@
 from contextlib import ExitStack, contextmanager
 from types import SimpleNamespace
 
+import attrs
 import pytest
 
 from shardraft.errors import NotLeader, Overloaded, SessionExpired
@@ -11,7 +12,7 @@ from shardraft.host.serving.overload import LONG_TURN_US_MIN, PATIENCE_US_MAX
 from shardraft.kv.commands import ANY_REVISION, KEEP, PUT_EXPIRING, Outcome, with_ttl
 from shardraft.levels import LEVEL_EXPIRY_CUTOFF
 from tests.host.test_slow_reads import KEYS, ColdCluster, deletes
-from tests.host.transacting import batch_of, put
+from tests.host.transacting import batch_of, put, write_request
 
 
 class DeletingCluster(ColdCluster):
@@ -117,12 +118,14 @@ def test_the_delay_of_an_expiry_ends_if_its_transaction_is_abandoned():
     cluster = ColdCluster(ttl_ms=2000)
     voter, key = cluster.leader_of(1).host.voters[1], cluster.rows[2][0]
     with nothing_is_read(voter):
+        patient = write_request(next(cluster.ids), 1, batch_of(0, deletes(cluster.rows[1]), cross_shard=False))
+        cluster.submit(attrs.evolve(patient, timeout_ms=30_000), settle=False)
         cluster.transact(*renewals([*cluster.rows[1], key]), settle=False)
         pass_time(cluster, 3)
         assert cluster.value(key) is not None
-        voter.cold_writes.take_all()
-    pass_time(cluster, 2)
-    assert cluster.value(key) is None
+        pass_time(cluster, 4)  # The request times out after 5 s, behind the earlier one.
+        assert len(voter.cold_writes.waiting) == 2
+        assert cluster.value(key) is None
 
 
 @pytest.mark.parametrize("shard", [1, 3])

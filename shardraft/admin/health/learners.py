@@ -151,10 +151,9 @@ def _unreachable(view: ClusterView) -> Iterator[Finding]:
             reason = f"learner {learner.host} does not answer ({learner}), although another part does"
             yield finding_of("degraded", "learner-unreachable", Cause.PART_SILENT, reason, [learner.host])
         elif learner.host in reports:
-            evidence = "its parent reports it as current"
-            if _is_silent(reports[learner.host]):
-                evidence = "it does not respond to its parent either"
-            yield _reported_problem(view, reports[learner.host]) or _warning(learner, evidence)
+            yield _reported_problem(view, reports[learner.host]) or _warning(
+                learner, "its parent reports it as current"
+            )
         elif any(host in reports for host in _ancestors(learner.host, parents)):
             yield _warning(learner, f"it is connected to learner {parents[learner.host]}, and its lag is unknown")
         else:
@@ -195,6 +194,8 @@ def _reported_problem(view: ClusterView, reports: Sequence[ChildStatus]) -> Find
         problem = f"is at least {behind_seconds:,} s behind"
     elif lag_entries > IN_SYNC_LAG_ENTRIES_MAX * len(held):
         problem = f"is {lag_entries:,} entries behind"
+    elif _is_silent(reports):
+        problem = "has stopped acknowledging entries"
     else:
         return None
     copies = [each for each in copies_in(view.processes) if each.host == host]

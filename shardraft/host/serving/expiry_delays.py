@@ -26,9 +26,9 @@ class ExpiryDelays:
     def add(self, batch: BatchId, waited_us: int, time_us: int) -> None:
         """Spare the keys that were not due yet when the transaction arrived, ``waited_us`` ago."""
         self._end_old(time_us)
-        arrived_ms = self.arrived_ms(batch, max(0, time_us - waited_us))
-        self.end(batch)
-        self._delays[batch] = arrived_ms, time_us + DELAY_US_MAX
+        # A participant's own request must not forget how long the transaction has waited at its coordinator.
+        earlier_ms = self._delays.pop(batch, (NEVER_MS, 0))[0]
+        self._delays[batch] = min(earlier_ms, max(0, time_us - waited_us) // 1000), time_us + DELAY_US_MAX
 
     def end(self, batch: BatchId) -> None:
         self._delays.pop(batch, None)
@@ -36,10 +36,6 @@ class ExpiryDelays:
     def _end_old(self, time_us: int) -> None:
         while self._delays and self._delays[oldest := next(iter(self._delays))][1] <= time_us:
             del self._delays[oldest]
-
-    def arrived_ms(self, batch: BatchId, time_us: int) -> int:
-        """Return when the transaction began to wait, at any shard, but at most ``time_us``."""
-        return min(time_us // 1000, self._delays.get(batch, (NEVER_MS, 0))[0])
 
     def cutoff_ms(self, time_us: int) -> int:
         """Return the time after which no key may expire yet, or ``NEVER_MS``."""

@@ -92,7 +92,7 @@ class Transactions:
         if shard_map is None or voter.raft.leading is None:
             return
         for write in voter.cold_writes.waiting.values():
-            if write.renewed and now_us >= write.next_delay_us:
+            if write.renewed and now_us >= write.next_delay_us and not write.is_abandoned:
                 write.next_delay_us = now_us + DELAY_INTERVAL_US
                 if not write.delayed_shards:
                     write.delayed_shards = sorted({shard_map.shard_of(key).shard for key in write.renewed})
