@@ -182,7 +182,8 @@ def test_firewalled_parts_are_judged_by_their_parents():
     stop_applying(cluster, 1101)
     cluster.wait(*[cluster.put(key, key) for key in KEYS])
     cluster.run(seconds=LEARNER_AGE_SECONDS_MAX + 7)
-    assert [each.hosts for each in findings(cluster, *parts) if each.severity == "degraded"] == [(1101,)]
+    behind = [(each.severity, each.hosts) for each in findings(cluster, *parts) if "s behind" in each.reason]
+    assert behind == [("warning", (1101,))]  # The part hangs, and its learner is not declared.
 
 
 def test_a_learner_with_an_old_proof_is_preferred_to_one_with_older_data():
