@@ -144,6 +144,9 @@ class ExpiryTimer:
         if row is not None and row[0] <= self._until_ms(time_us):
             self._propose_round(CATCH_UP_ENTRIES if 1000 * row[0] <= self._round_time_us else 1, time_us, now_us)
             self._round_time_us = time_us
+        elif self._cold_writes.own_cutoff_ms(time_us) < NEVER_MS:
+            # The entry expires nothing. It tells the followers the cutoff, because one of them may lead next.
+            self._propose(EntryKind.KEY_EXPIRY, self._payload(1), now_us)
         elif self._raft.clock.passed_us >= self._unlogged_us_max:
             # Record the elapsed time in an empty entry. After a restart, a host knows the time by which keys expire
             # only from the timestamps of its entries.
@@ -168,7 +171,11 @@ class ExpiryTimer:
 
     def _cutoff_ms(self) -> int:
         leading = self._raft.leading
-        return NEVER_MS if leading is None else self._cold_writes.expiry_cutoff_ms(leading.time_us)
+        if leading is None:
+            return NEVER_MS
+        if self._machine.last_applied < leading.opening_index:
+            return 0  # An entry of the previous leader may still have a cutoff to inherit.
+        return self._cold_writes.expiry_cutoff_ms(leading.time_us)
 
     def _payload(self, rows: int) -> bytes:
         budget, cutoff_ms = EXPIRY_BUDGET.pack(rows, self._bytes_max), self._cutoff_ms()

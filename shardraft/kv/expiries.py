@@ -40,9 +40,15 @@ _PAGE_ROWS_MAX: Final = 256
 def decode_key_expiry(payload: bytes, time_us: int) -> tuple[int, int, int]:
     """Return the time in milliseconds by which keys must be due for an entry at ``time_us``, and its two limits."""
     rows_max, bytes_max = EXPIRY_BUDGET.unpack_from(payload)
+    return min(time_us // 1000, decode_cutoff_ms(payload)), rows_max, bytes_max
+
+
+def decode_cutoff_ms(payload: bytes) -> int:
+    """Return the cutoff of an entry that expires keys, or ``NEVER_MS`` if it has none."""
     if len(payload) == EXPIRY_BUDGET.size:
-        return time_us // 1000, rows_max, bytes_max
-    return min(time_us // 1000, EXPIRY_CUTOFF.unpack_from(payload, EXPIRY_BUDGET.size)[0]), rows_max, bytes_max
+        return NEVER_MS
+    cutoff_ms: int = EXPIRY_CUTOFF.unpack_from(payload, EXPIRY_BUDGET.size)[0]
+    return cutoff_ms
 
 
 class ExpiryReader(Protocol):

@@ -11,7 +11,10 @@ from shardraft.host.serving import cold_writes
 from shardraft.host.serving.overload import LONG_TURN_US_MIN, PATIENCE_US_MAX
 from shardraft.kv.commands import ANY_REVISION, KEEP, PUT_EXPIRING, Outcome, with_ttl
 from shardraft.levels import LEVEL_EXPIRY_CUTOFF
+from shardraft.requests.splits import RecordSplitRequest, SplitReply, SplitRequest
+from shardraft.shards.splits import Split, encode_splits
 from tests.host.test_slow_reads import KEYS, ColdCluster, deletes
+from tests.host.test_splitting import UPPER
 from tests.host.transacting import batch_of, put, write_request
 
 
@@ -111,6 +114,89 @@ def test_a_renewal_across_shards_is_overtaken_by_other_calls_but_not_by_an_expir
     assert None not in map(cluster.value, keys)
     assert [cluster.value(rows[0]) for rows in cluster.rows.values()] == [None] * 3
     cluster.finish()
+
+
+class ChangingCluster(ColdCluster):
+    """The rows of shard 2 are above a boundary at which it can be split."""
+
+    def key(self, shard, name):
+        return UPPER + name if shard == 2 else super().key(shard, name)
+
+
+def transfer(cluster, shard):
+    leader, successor = cluster.leader_of(shard), cluster.leader_of(3)
+    leader.host.voters[shard].raft.transfer(successor.host.voters[shard].raft.replica, cluster.now_us, keep=True)
+    pass_time(cluster, 0.5)
+    assert cluster.leader_of(shard) is successor
+
+
+def crash(cluster, shard):
+    former = cluster.crash(cluster.leader_of(shard).host.host)
+    cluster.loses = lambda source, target, _: former.host.host in (source, target)
+    for _ in range(50):
+        pass_time(cluster, 0.1)
+        if any(shard in process.host.leads() for process in cluster.processes.values() if process is not former):
+            break
+    pass_time(cluster, 0.5)
+    assert cluster.leader_of(shard) is not former
+
+
+def split(cluster, shard):
+    intent = encode_splits([Split(2, shard, 4, UPPER)])
+    cluster.submit(RecordSplitRequest(next(cluster.ids), 1, 20_000, 0, intent), settle=False)
+    pass_time(cluster, 0.1)
+    done = cluster.submit(SplitRequest(next(cluster.ids), shard, 20_000, intent), settle=False)
+    pass_time(cluster, 0.5)
+    assert isinstance(done(), SplitReply)
+    cluster.shard_map = cluster.leader_of(shard).host.addresses.shard_map
+
+
+@pytest.mark.replaces_code
+@pytest.mark.parametrize("change", [transfer, crash, split])
+def test_a_participant_spares_the_keys_of_a_waiting_renewal_after_it_has_changed(change):
+    cluster = ChangingCluster(ttl_ms=2000)
+    keys = [*cluster.rows[1], cluster.rows[2][-1]]
+    with nothing_is_read(cluster.leader_of(1).host.voters[1]):
+        request = write_request(next(cluster.ids), 1, batch_of(0, renewals(keys)))
+        renewed = cluster.submit(attrs.evolve(request, timeout_ms=30_000), settle=False)
+        pass_time(cluster, 2.1)
+        change(cluster, 2)
+        pass_time(cluster, 3)
+    cluster.run(2)
+    assert set(renewed().result.outcomes) == {Outcome.KEPT}
+    assert [key for key in cluster.rows[2] if cluster.value(key)] == keys[-1:]
+
+
+@pytest.mark.replaces_code
+@pytest.mark.parametrize("change", [transfer, crash, split])
+@pytest.mark.parametrize("is_retried", [False, True])
+def test_keys_are_spared_for_the_retry_of_a_renewal_whose_shard_has_changed(change, is_retried):
+    cluster = ChangingCluster(ttl_ms=2000)
+    keys = cluster.rows[2][1:]
+    with nothing_is_read(cluster.leader_of(2).host.voters[2]):
+        refused = cluster.write(*renewals(keys), settle=False)
+        pass_time(cluster, 2.1)
+        change(cluster, 2)
+    assert change is crash or refused().error.applied == "no"
+    shard = cluster.shard_map.shard_of(keys[0]).shard
+    with nothing_is_read(cluster.leader_of(shard).host.voters[shard]):
+        renewed = is_retried and cluster.write(*renewals(keys), settle=False)
+        pass_time(cluster, 3)
+    cluster.run(1)
+    assert not is_retried or set(renewed().result.outcomes) == {Outcome.KEPT}
+    assert [key for key in cluster.rows[2] if cluster.value(key)] == (keys if is_retried else [])
+
+
+@pytest.mark.parametrize("change", [transfer, crash, split])
+@pytest.mark.parametrize("idle_ms", [0, 5000])
+def test_a_change_of_a_shard_delays_no_expiry_unless_a_renewal_waits(change, idle_ms):
+    cluster = ChangingCluster(ttl_ms=60_000)
+    key = cluster.key(2, b"the last key")
+    cluster.write((PUT_EXPIRING, key, with_ttl(idle_ms + 300, b""), ANY_REVISION))
+    cluster.run(idle_ms / 1000)
+    assert cluster.read(key)().values == [b""]  # This wakes the group, and appends no entry.
+    change(cluster, 2)
+    assert cluster.value(key) is None
 
 
 @pytest.mark.replaces_code

@@ -27,11 +27,13 @@ def test_invariants_hold_with_slow_reads(workload):
 
 @pytest.mark.heavy
 @pytest.mark.replaces_code
-def test_invariants_hold_while_transactions_delay_expiry(monkeypatch):
+@pytest.mark.parametrize("splits", [False, True])
+def test_invariants_hold_while_transactions_delay_expiry(monkeypatch, splits):
     """Few transactions of the workload renew TTLs of uncached keys, so here all are treated as if they did."""
     waited = []
     monkeypatch.setattr(SimStore, "is_cached", lambda *_: False)
     monkeypatch.setattr(cold_writes, "_renewed_keys", lambda step: waited.append(step) or list(step.keys))
     kinds = ("slow reads", "crash leader")
-    simulate(SimulationOptions(seed=1, seconds=6.0, kinds=kinds, config=FREQUENT_FLUSHES, transactions=True))
+    workload = {"transactions": True, "splits": splits, "locks": splits}
+    simulate(SimulationOptions(seed=1, seconds=6.0, kinds=kinds, config=FREQUENT_FLUSHES, **workload))
     assert len(waited) > 10

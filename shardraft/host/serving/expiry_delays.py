@@ -1,4 +1,4 @@
-"""Delays a shard's expiry for transactions that wait for a disk (docs/protocol/writes.md, "Uncached keys")."""
+"""Delays a shard's expiry for renewals that wait for a disk (docs/protocol/writes.md, "Uncached keys")."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ DELAY_INTERVAL_US: Final = 250_000
 """The interval at which a waiting transaction repeats its request for a delay."""
 DELAY_US_MAX: Final = 1_000_000
 """A delay ends this long after its last request, if its transaction has not taken its hold by then."""
+INHERITED_US: Final = 2_000_000
+"""How long a cutoff outlasts a change of leader or a split. The waiting renewals must be sent again within that time."""
 
 BatchId: TypeAlias = tuple[SessionId, int]
 """The session and sequence number of a transaction's batch."""
@@ -22,6 +24,16 @@ class ExpiryDelays:
     def __init__(self) -> None:
         self._delays: dict[BatchId, tuple[int, int]] = {}
         """When each transaction arrived, in milliseconds, and when its delay ends. The earliest end is first."""
+        self._inherited_ms = NEVER_MS
+        self._inherited_until_us = 0
+
+    def inherit(self, cutoff_ms: int, time_us: int) -> None:
+        """Keep the cutoff that another leader, or the parent of a split, used at ``time_us``."""
+        self._inherited_ms, self._inherited_until_us = cutoff_ms, time_us + INHERITED_US
+
+    def inherited_ms(self, time_us: int) -> int:
+        """Return the inherited cutoff, or ``NEVER_MS``."""
+        return self._inherited_ms if time_us < self._inherited_until_us else NEVER_MS
 
     def add(self, batch: BatchId, waited_us: int, time_us: int) -> None:
         """Spare the keys that were not due yet when the transaction arrived, ``waited_us`` ago."""
@@ -38,6 +50,6 @@ class ExpiryDelays:
             del self._delays[oldest]
 
     def cutoff_ms(self, time_us: int) -> int:
-        """Return the time after which no key may expire yet, or ``NEVER_MS``."""
+        """Return the time after which the transactions let no key expire yet, or ``NEVER_MS``."""
         self._end_old(time_us)
         return min(self._delays.values())[0] if self._delays else NEVER_MS

@@ -141,6 +141,8 @@ class LocalSplits:
         self._outbox.log_events.append(ShardSplit(parent.shard, state.shard, state.epoch, entry.index))
         self._resume(parent)
         child = self._replicas.get(state.shard)
+        if isinstance(parent, Voter):
+            parent.divided(child)
         if child is None or not child.awaits_split_state:
             return
         if isinstance(child, Voter):

@@ -94,7 +94,8 @@ class Transactions:
         for write in voter.cold_writes.waiting.values():
             if write.renewed and now_us >= write.next_delay_us and not write.is_abandoned:
                 write.next_delay_us = now_us + DELAY_INTERVAL_US
-                if not write.delayed_shards:
+                if write.epoch != shard_map.epoch:
+                    write.epoch = shard_map.epoch
                     write.delayed_shards = sorted({shard_map.shard_of(key).shard for key in write.renewed})
                 waited_us = max(0, voter.log_time_us(now_us) - 1000 * write.cutoff_ms)
                 item = DelayExpiry(write.batch[0], write.batch[1], waited_us)
