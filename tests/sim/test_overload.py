@@ -2,9 +2,11 @@
 
 import pytest
 
+from shardraft.requests import Consistency
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft.sim.workloads.flood import CALLS
+from shardraft_router.core.reads import ReadLane
 from tests.sim.overload_clusters import capacity, goodput, make_flood, rate_in_time, shed_requests, slow_cluster, until
 
 pytestmark = pytest.mark.heavy
@@ -25,6 +27,23 @@ def test_one_router_completes_counts_although_it_has_far_more_than_it_may_send()
     flood.offer(1_000, until(cluster, 2.5))  # Ten times the capacity.
     assert rate_in_time(cluster, flood, 1.5, 1) >= 70
     assert shed_requests(cluster) > 0
+
+
+@pytest.mark.replaces_code
+@pytest.mark.parametrize("workload", [{"readers": 2}, {"transactions": True, "splits": True}], ids="-".join)
+def test_invariants_hold_while_late_pages_begin_backoffs(monkeypatch, workload):
+    """The workloads never queue that many pages, so here each answered page counts as the last of many late ones."""
+    begun = []
+
+    def back_off(lane, _, now_us):
+        backoff = lane._exchange.page_starts.backoff
+        if not backoff.is_active and lane.consistency is Consistency.LINEARIZABLE:
+            begun.append(lane)
+            backoff.begin(1, now_us)
+
+    monkeypatch.setattr(ReadLane, "back_off_if_late", back_off)
+    simulate(SimulationOptions(seed=1, seconds=6.0, kinds=("overload", "crash any"), **workload))
+    assert begun
 
 
 def test_hundreds_of_patient_callers_are_never_refused():
