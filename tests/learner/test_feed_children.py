@@ -17,8 +17,10 @@ from shardraft.learner.messages import (
     FeedHeartbeat,
     ParentHello,
 )
+from shardraft.learner.ready import Following
 from tests.learner.logs import SHARD, ListLog, entries
 from tests.learner.parent import ENTRY_BYTES, HELLO, Parent
+from tests.learner.test_learner import Child
 
 # Admission and descendants.
 
@@ -191,3 +193,18 @@ def test_a_child_is_silent_only_while_it_owes_an_acknowledgement() -> None:
     assert silent_seconds_at(17) == 1
     parent.acknowledge(9, 2)
     assert silent_seconds_at(30) == 0
+
+
+def test_a_child_that_awaits_a_snapshot_is_silent_unless_it_acknowledges_heartbeats() -> None:
+    parent, child = Parent(), Child()
+    parent.commit(5)
+    parent.log.compact_to(5)
+    child.attach(parent.attach(9, 0, 0))
+    assert child.following is Following.COPYING
+    for seconds in range(1, 10):
+        parent.feed.tick(seconds * 1_000_000)
+        parent.turn()
+        if seconds <= 5:
+            child.receive(parent.sent[9][-1])
+            parent.feed.acknowledged(9, child.sent.pop())
+        assert parent.feed.children()[0].silent_us == max(0, seconds - 5) * 1_000_000

@@ -12,7 +12,7 @@ DELAY_INTERVAL_US: Final = 250_000
 DELAY_US_MAX: Final = 1_000_000
 """A delay ends this long after its last request, if its transaction has not taken its hold by then."""
 INHERITED_US: Final = 2_000_000
-"""How long a cutoff outlasts a change of leader or a split. The waiting renewals must be sent again within that time."""
+"""How long a cutoff outlasts a change of leader or a split. Waiting renewals must be sent again by then."""
 
 BatchId: TypeAlias = tuple[SessionId, int]
 """The session and sequence number of a transaction's batch."""
