@@ -76,6 +76,8 @@ class ExpiryTimer:
         self._refused_until_us = 0
         self._is_reserved = is_reserved
         self._overdue_until_us = 0
+        self._has_logged_cutoff = False
+        """Whether the last entry for keys was built while renewals waited. An inherited cutoff does not count."""
         self._term = 0
         self._proposed: Index = 0
         """The index of the last entry that ``_propose`` appended, in ``_term``.
@@ -144,8 +146,8 @@ class ExpiryTimer:
         if row is not None and row[0] <= self._until_ms(time_us):
             self._propose_round(CATCH_UP_ENTRIES if 1000 * row[0] <= self._round_time_us else 1, time_us, now_us)
             self._round_time_us = time_us
-        elif self._cold_writes.own_cutoff_ms(time_us) < NEVER_MS:
-            # The entry expires nothing. It tells the followers the cutoff, because one of them may lead next.
+        elif self._has_logged_cutoff or self._cold_writes.own_cutoff_ms(time_us) < NEVER_MS:
+            # The entry expires nothing. It tells the followers the cutoff, or its end, because one may lead next.
             self._propose(EntryKind.KEY_EXPIRY, self._payload(1), now_us)
         elif self._raft.clock.passed_us >= self._unlogged_us_max:
             # Record the elapsed time in an empty entry. After a restart, a host knows the time by which keys expire
@@ -179,6 +181,8 @@ class ExpiryTimer:
 
     def _payload(self, rows: int) -> bytes:
         budget, cutoff_ms = EXPIRY_BUDGET.pack(rows, self._bytes_max), self._cutoff_ms()
+        leading = self._raft.leading
+        self._has_logged_cutoff = leading is not None and self._cold_writes.own_cutoff_ms(leading.time_us) < NEVER_MS
         return budget if cutoff_ms == NEVER_MS else budget + EXPIRY_CUTOFF.pack(cutoff_ms)
 
     def record_overdue(self, now_us: int) -> None:

@@ -216,9 +216,7 @@ class Follower(RoleState):
             raft.votes = {}
             raft.keeps_leadership = False
             raft.log_event(BecameFollower(raft.shard, raft.term, sender, "heard from the leader"))
-        if (contact := raft.quiescent_contact) is not None:
-            # A group's first message after quiescence overtakes the round that wakes this follower.
-            raft.clock.add_interval(contact.active_since_us, contact.active_us)
+        self._update_from_contact()  # The first message after quiescence overtakes the round that wakes the group.
         raft.clock.record_activity(raft.now_us)
         self._leader_active_us = raft.now_us
         self._connected = True

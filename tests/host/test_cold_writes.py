@@ -200,16 +200,58 @@ def test_a_change_of_a_shard_delays_no_expiry_unless_a_renewal_waits(change, idl
 
 
 @pytest.mark.replaces_code
-def test_the_delay_of_an_expiry_ends_if_its_transaction_is_abandoned():
+@pytest.mark.parametrize("change", [transfer, crash, split])
+def test_a_finished_renewal_delays_no_expiry_after_its_shard_has_changed(change):
+    cluster = ChangingCluster(ttl_ms=60_000)
+    key = cluster.key(2, b"the last key")
+    cluster.write((PUT_EXPIRING, key, with_ttl(1300, b""), ANY_REVISION))
+    with nothing_is_read(cluster.leader_of(2).host.voters[2]):
+        renewed = cluster.write(*renewals(cluster.rows[2]), settle=False)
+        pass_time(cluster, 0.6)
+    cluster.run(0.4)
+    assert set(renewed().result.outcomes) == {Outcome.KEPT}
+    change(cluster, 2)
+    assert cluster.value(key) is None
+
+
+@pytest.mark.replaces_code
+def test_a_retry_adopts_a_cutoff_that_its_leader_applies_only_later():
+    cluster = ColdCluster(ttl_ms=60_000)
+    voter = cluster.leader_of(1).host.voters[1]
+    with nothing_is_read(voter):
+        cluster.write(*renewals(cluster.rows[1]), settle=False)
+        cluster.turn(cluster.leader_of(1))
+        voter.cold_writes.inherit_cutoff(5, voter.time_us)
+        pass_time(cluster, 3)
+        assert voter.cold_writes.expiry_cutoff_ms(voter.time_us) == 5
+
+
+@pytest.mark.replaces_code
+def test_participants_spare_their_keys_for_the_retry_after_the_crash_of_a_coordinator():
     cluster = ColdCluster(ttl_ms=2000)
-    voter, key = cluster.leader_of(1).host.voters[1], cluster.rows[2][0]
+    keys = [*cluster.rows[1], cluster.rows[2][0]]
+    with nothing_is_read(cluster.leader_of(1).host.voters[1]):
+        cluster.transact(*renewals(keys), settle=False)
+        pass_time(cluster, 2.1)
+        crash(cluster, 1)
+        pass_time(cluster, 0.7)
+    renewed = cluster.transact(*renewals(keys), settle=False)
+    pass_time(cluster, 2)
+    assert set(renewed().result.outcomes) == {Outcome.KEPT}
+
+
+@pytest.mark.replaces_code
+@pytest.mark.parametrize("shard", [1, 2])
+def test_the_delay_of_an_expiry_ends_if_its_transaction_is_abandoned(shard):
+    cluster = ColdCluster(ttl_ms=2000)
+    voter, key = cluster.leader_of(1).host.voters[1], cluster.rows[shard][0]
     with nothing_is_read(voter):
         patient = write_request(next(cluster.ids), 1, batch_of(0, deletes(cluster.rows[1]), cross_shard=False))
         cluster.submit(attrs.evolve(patient, timeout_ms=30_000), settle=False)
-        cluster.transact(*renewals([*cluster.rows[1], key]), settle=False)
+        cluster.transact(*renewals([*cluster.rows[1], cluster.rows[2][0]]), settle=False)
         pass_time(cluster, 3)
         assert cluster.value(key) is not None
-        pass_time(cluster, 4)  # The request times out after 5 s, behind the earlier one.
+        pass_time(cluster, 5)  # The request times out after 5 s, behind the earlier one.
         assert len(voter.cold_writes.waiting) == 2
         assert cluster.value(key) is None
 

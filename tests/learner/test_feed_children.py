@@ -18,6 +18,7 @@ from shardraft.learner.messages import (
     ParentHello,
 )
 from shardraft.learner.ready import Following
+from shardraft.levels import LEVEL_HEARTBEAT_ACKS
 from tests.learner.logs import SHARD, ListLog, entries
 from tests.learner.parent import ENTRY_BYTES, HELLO, Parent
 from tests.learner.test_learner import Child
@@ -195,8 +196,10 @@ def test_a_child_is_silent_only_while_it_owes_an_acknowledgement() -> None:
     assert silent_seconds_at(30) == 0
 
 
-def test_a_child_that_awaits_a_snapshot_is_silent_unless_it_acknowledges_heartbeats() -> None:
+@pytest.mark.parametrize("level", [LEVEL_HEARTBEAT_ACKS - 1, LEVEL_HEARTBEAT_ACKS])
+def test_a_child_that_awaits_a_snapshot_is_silent_if_it_stops_acknowledging_heartbeats(level) -> None:
     parent, child = Parent(), Child()
+    parent.feed.handle_hello(9, ChildHello(109, "child:1", (), level))
     parent.commit(5)
     parent.log.compact_to(5)
     child.attach(parent.attach(9, 0, 0))
@@ -207,4 +210,4 @@ def test_a_child_that_awaits_a_snapshot_is_silent_unless_it_acknowledges_heartbe
         if seconds <= 5:
             child.receive(parent.sent[9][-1])
             parent.feed.acknowledged(9, child.sent.pop())
-        assert parent.feed.children()[0].silent_us == max(0, seconds - 5) * 1_000_000
+        assert parent.feed.children()[0].silent_us == (max(0, seconds - 5) * 1_000_000 if level > 6 else 0)

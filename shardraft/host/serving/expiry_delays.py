@@ -9,10 +9,8 @@ from shardraft.types import SessionId
 
 DELAY_INTERVAL_US: Final = 250_000
 """The interval at which a waiting transaction repeats its request for a delay."""
-DELAY_US_MAX: Final = 1_000_000
-"""A delay ends this long after its last request, if its transaction has not taken its hold by then."""
-INHERITED_US: Final = 2_000_000
-"""How long a cutoff outlasts a change of leader or a split. Waiting renewals must be sent again by then."""
+DELAY_US_MAX: Final = 2_000_000
+"""A delay ends this long after it was last requested or inherited. That leaves time for an election and a retry."""
 
 BatchId: TypeAlias = tuple[SessionId, int]
 """The session and sequence number of a transaction's batch."""
@@ -29,7 +27,7 @@ class ExpiryDelays:
 
     def inherit(self, cutoff_ms: int, time_us: int) -> None:
         """Keep the cutoff that another leader, or the parent of a split, used at ``time_us``."""
-        self._inherited_ms, self._inherited_until_us = cutoff_ms, time_us + INHERITED_US
+        self._inherited_ms, self._inherited_until_us = cutoff_ms, time_us + DELAY_US_MAX
 
     def inherited_ms(self, time_us: int) -> int:
         """Return the inherited cutoff, or ``NEVER_MS``."""
