@@ -8,7 +8,7 @@ from typing import Final
 from shardraft.config import Limits
 from shardraft.errors import Overloaded
 from shardraft.host.serving.cold_writes import ColdWrites
-from shardraft.kv.expiries import EXPIRY_BUDGET, EXPIRY_CUTOFF, NEVER_MS
+from shardraft.kv.expiries import NEVER_MS, encode_key_expiry
 from shardraft.kv.prefetch import probe_due_keys
 from shardraft.kv.state_machine import ShardStateMachine
 from shardraft.kv.transactions.table import EXPIRY_DELAY_MS
@@ -77,7 +77,7 @@ class ExpiryTimer:
         self._is_reserved = is_reserved
         self._overdue_until_us = 0
         self._has_logged_cutoff = False
-        """Whether the last entry for keys was built while renewals waited. An inherited cutoff does not count."""
+        """Whether the followers have been sent a cutoff, and not yet its end."""
         self._term = 0
         self._proposed: Index = 0
         """The index of the last entry that ``_propose`` appended, in ``_term``.
@@ -147,12 +147,20 @@ class ExpiryTimer:
             self._propose_round(CATCH_UP_ENTRIES if 1000 * row[0] <= self._round_time_us else 1, time_us, now_us)
             self._round_time_us = time_us
         elif self._has_logged_cutoff or self._cold_writes.own_cutoff_ms(time_us) < NEVER_MS:
-            # The entry expires nothing. It tells the followers the cutoff, or its end, because one may lead next.
-            self._propose(EntryKind.KEY_EXPIRY, self._payload(1), now_us)
+            self._announce_cutoff(time_us, now_us)
         elif self._raft.clock.passed_us >= self._unlogged_us_max:
             # Record the elapsed time in an empty entry. After a restart, a host knows the time by which keys expire
             # only from the timestamps of its entries.
             self._propose(EntryKind.NOOP, b"", now_us)
+
+    def _announce_cutoff(self, time_us: int, now_us: int) -> None:
+        """Tell the followers the cutoff, or its end, in an entry that expires nothing. One of them may lead next.
+
+        An inherited cutoff is left out, because frequent elections would otherwise keep it forever.
+        """
+        cutoff_ms = self._cold_writes.own_cutoff_ms(time_us)
+        if self._propose(EntryKind.KEY_EXPIRY, encode_key_expiry(0, 0, cutoff_ms), now_us):
+            self._has_logged_cutoff = cutoff_ms < NEVER_MS
 
     def _propose_round(self, entries: int, time_us: int, now_us: int) -> None:
         """Propose up to ``entries`` expiry entries, but only for as many keys as one time slice can read.
@@ -180,10 +188,9 @@ class ExpiryTimer:
         return self._cold_writes.expiry_cutoff_ms(leading.time_us)
 
     def _payload(self, rows: int) -> bytes:
-        budget, cutoff_ms = EXPIRY_BUDGET.pack(rows, self._bytes_max), self._cutoff_ms()
-        leading = self._raft.leading
-        self._has_logged_cutoff = leading is not None and self._cold_writes.own_cutoff_ms(leading.time_us) < NEVER_MS
-        return budget if cutoff_ms == NEVER_MS else budget + EXPIRY_CUTOFF.pack(cutoff_ms)
+        cutoff_ms = self._cutoff_ms()
+        self._has_logged_cutoff |= cutoff_ms < NEVER_MS
+        return encode_key_expiry(rows, self._bytes_max, cutoff_ms)
 
     def record_overdue(self, now_us: int) -> None:
         """Record that a hold has postponed an expiry."""
@@ -200,13 +207,14 @@ class ExpiryTimer:
         is_in_flight = self._term == self._raft.term and self._machine.last_applied < self._proposed
         return not is_in_flight and now_us >= self._refused_until_us
 
-    def _propose(self, kind: int, payload: bytes, now_us: int) -> None:
+    def _propose(self, kind: int, payload: bytes, now_us: int) -> bool:
         try:
             entry = self._raft.propose(kind, payload, now_us)
         except Overloaded:
             self._refused_until_us = now_us + _GATHER_US  # Retry later: expiry is allowed to be late.
-            return
+            return False
         self._term, self._proposed = entry.term, entry.index
+        return True
 
 
 def _next_multiple(us: int, step_us: int) -> int:

@@ -37,6 +37,12 @@ _PAGE_ROWS_MIN: Final = 8
 _PAGE_ROWS_MAX: Final = 256
 
 
+def encode_key_expiry(rows_max: int, bytes_max: int, cutoff_ms: int) -> bytes:
+    """Return the payload of an entry that expires keys. With a cutoff other than ``NEVER_MS``, it needs level 7."""
+    budget = EXPIRY_BUDGET.pack(rows_max, bytes_max)
+    return budget if cutoff_ms == NEVER_MS else budget + EXPIRY_CUTOFF.pack(cutoff_ms)
+
+
 def decode_key_expiry(payload: bytes, time_us: int) -> tuple[int, int, int]:
     """Return the time in milliseconds by which keys must be due for an entry at ``time_us``, and its two limits."""
     rows_max, bytes_max = EXPIRY_BUDGET.unpack_from(payload)

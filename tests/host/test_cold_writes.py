@@ -215,6 +215,32 @@ def test_a_finished_renewal_delays_no_expiry_after_its_shard_has_changed(change)
 
 
 @pytest.mark.replaces_code
+@pytest.mark.heavy
+def test_keys_expire_although_each_of_many_leaders_has_a_renewal_that_waits_briefly():
+    cluster = ChangingCluster(ttl_ms=60_000)
+    key = cluster.key(2, b"the last key")
+    cluster.write((PUT_EXPIRING, key, with_ttl(1000, b""), ANY_REVISION))
+    for successor, seconds in (
+        (3, 0),
+        (2, 0.8),
+        (3, 0.8),
+        (2, 0.8),
+        (3, 0.8),
+    ):  # The first cutoff is passed on.
+        voter = cluster.leader_of(2).host.voters[2]
+        with nothing_is_read(voter):
+            cluster.write(*renewals(cluster.rows[2]), settle=False)
+            pass_time(cluster, 0.3)
+        pass_time(cluster, seconds)
+        voter.raft.transfer(cluster.processes[successor].host.voters[2].raft.replica, cluster.now_us, keep=True)
+        for _ in range(20):
+            if cluster.leader_of(2) is not cluster.processes[successor]:
+                pass_time(cluster, 0.05)
+        cluster.flush()
+    assert cluster.value(key) is None
+
+
+@pytest.mark.replaces_code
 def test_a_retry_adopts_a_cutoff_that_its_leader_applies_only_later():
     cluster = ColdCluster(ttl_ms=60_000)
     voter = cluster.leader_of(1).host.voters[1]

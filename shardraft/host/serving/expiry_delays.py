@@ -10,7 +10,7 @@ from shardraft.types import SessionId
 DELAY_INTERVAL_US: Final = 250_000
 """The interval at which a waiting transaction repeats its request for a delay."""
 DELAY_US_MAX: Final = 2_000_000
-"""A delay ends this long after it was last requested or inherited. That leaves time for an election and a retry."""
+"""A delay ends this long after its last request or log entry. That leaves time for an election and a retry."""
 
 BatchId: TypeAlias = tuple[SessionId, int]
 """The session and sequence number of a transaction's batch."""
