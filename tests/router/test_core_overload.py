@@ -237,9 +237,32 @@ def test_after_a_refusal_scans_start_one_at_a_time_on_all_hosts():
     assert [(page.done, page.error) for page in pages] == [(True, None)] * 3
 
 
-def start_page(world, seconds):
-    cursor = plan_scan(world.core, world.core.shard_map, prefix_range(b"key/"), ScanOptions(Consistency.LINEARIZABLE))
+def start_page(world, seconds, prefix=b"key/"):
+    cursor = plan_scan(world.core, world.core.shard_map, prefix_range(prefix), ScanOptions(Consistency.LINEARIZABLE))
     return cursor.step(world.deadline(seconds))
+
+
+def tag_in(world, shard):
+    return next(tag for n in range(100) if world.core.shard_map.locate(tag := b"{%d}" % n)[0].shard == shard)
+
+
+@pytest.mark.parametrize("is_refusing", [True, False])
+def test_pages_for_a_healthy_host_do_not_wait_behind_those_for_an_overloaded_one(is_refusing):
+    world = World(FakeCluster(shards=3), limits=RouterLimits(pages_in_flight_max=16)).ready()
+    if is_refusing:
+        refuse_new_requests(world, only_at=at(1))
+    world.holding, healthy = True, []
+    for _ in range(300):  # Host 1 answers 100 pages a second of 300. Host 2 answers all.
+        for _ in range(3):
+            start_page(world, 0.5, tag_in(world, 1))
+        healthy.append(start_page(world, 0.05, tag_in(world, 2)))
+        world.pass_time(0.01)
+        slow = [sent for sent in world.outbox if sent[0] == at(1)]
+        answered, world.outbox = [sent for sent in world.outbox if sent[0] != at(1)] + slow[:1], slow[1:]
+        for sent in answered:
+            world.deliver(*sent)
+    assert world.core._exchange.page_starts.backoff.is_active
+    assert [(page.done, page.error) for page in healthy] == [(True, None)] * 300
 
 
 @pytest.mark.parametrize("shards", [1, 3])

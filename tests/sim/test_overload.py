@@ -36,10 +36,9 @@ def test_invariants_hold_while_late_pages_begin_backoffs(monkeypatch, workload):
     begun = []
 
     def back_off(lane, _, now_us):
-        backoff = lane._exchange.page_starts.backoff
-        if not backoff.is_active and lane.consistency is Consistency.LINEARIZABLE:
+        if lane.consistency is Consistency.LINEARIZABLE:
             begun.append(lane)
-            backoff.begin(1, now_us)
+            lane._exchange.page_starts.answers_late(lane.route.leader, 1, now_us)
 
     monkeypatch.setattr(ReadLane, "back_off_if_late", back_off)
     simulate(SimulationOptions(seed=1, seconds=6.0, kinds=("overload", "crash any"), **workload))

@@ -2,6 +2,7 @@
 
 A page of an ordered scan goes to several hosts. If each lane chose its pages alone, the hosts would work on parts of
 different pages, and finish few of them. So all lanes share one backoff, and a page starts as a whole.
+A page that needs only one shard is exempt, unless that shard's leader is one of the overloaded hosts.
 """
 
 from __future__ import annotations
@@ -10,8 +11,8 @@ from random import Random
 from typing import Final
 
 from shardraft.errors import ShardraftError
-from shardraft.types import NEVER_US
-from shardraft_router.core.calls import Call, PageCall
+from shardraft.types import NEVER_US, HostId
+from shardraft_router.core.calls import Call, Group, PageCall
 from shardraft_router.core.overload import Backoff
 
 EXPIRING_US: Final = 100_000
@@ -48,11 +49,20 @@ class PageStarts:
         """Whether a page has started since the lanes were last scheduled."""
         self._started: dict[Call, None] = {}
         """The pages that were started during the backoff, and not refused since. Some may be done."""
+        self._hosts: set[HostId] = set()
+        """The hosts that have refused pages, or kept answering them late, during this backoff."""
 
-    def choose(self, pages: list[PageCall], now_us: int) -> int:
-        """Return the position of the page to send next, or -1 if all must wait."""
+    def is_overloaded(self, host: HostId) -> bool:
+        return host in self._hosts
+
+    def applies_to(self, call: PageCall, leader: HostId) -> bool:
+        whole = call.whole
+        return leader in self._hosts or (self.backoff.is_active and isinstance(whole, Group) and len(whole.parts) > 1)
+
+    def choose(self, pages: list[PageCall], leader: HostId, now_us: int) -> int:
+        """Return the position of the page to send to ``leader`` next, or -1 if all must wait."""
         for position, call in enumerate(pages):
-            if call.done or call.continues or call.whole in self._started:
+            if call.done or call.continues or call.whole in self._started or not self.applies_to(call, leader):
                 return position
         self._started = {page: None for page in self._started if not page.done}
         if now_us == self._started_us and self.backoff.is_pausing:
@@ -63,8 +73,17 @@ class PageStarts:
         self._started[chosen[0]], self._started_us, self.has_changed = None, now_us, True
         return [call.whole for call in pages].index(chosen[0])
 
-    def refused(self, call: PageCall, error: ShardraftError, in_flight: int, sent_us: int, now_us: int) -> None:
-        """Record that ``call`` was refused, while ``in_flight`` pages of its lane were in flight."""
+    def answers_late(self, host: HostId, in_flight: int, now_us: int) -> None:
+        """Record that ``host`` keeps answering pages after their deadlines, with ``in_flight`` of them in flight."""
+        self._hosts.add(host)
+        if not self.backoff.is_active:
+            self.backoff.begin(in_flight, now_us)
+
+    def refused(
+        self, call: PageCall, host: HostId, error: ShardraftError, in_flight: int, sent_us: int, now_us: int
+    ) -> None:
+        """Record that ``host`` has refused ``call``, while ``in_flight`` pages of its lane were in flight."""
+        self._hosts.add(host)
         self.backoff.refused(error, [call.whole], max(in_flight, len(self._started)), sent_us, now_us)
         self._started.pop(call.whole, None)
 
@@ -79,3 +98,4 @@ class PageStarts:
         self.backoff.end_if_calm(now_us)
         if not self.backoff.is_active:
             self._started.clear()
+            self._hosts.clear()
