@@ -293,6 +293,16 @@ def test_the_delay_of_an_expiry_ends_with_its_transaction(shard):
     assert cluster.value(other) is None
 
 
+def test_the_delay_of_an_expiry_ends_if_a_condition_fails_at_the_coordinator():
+    cluster = ColdCluster(ttl_ms=60_000)
+    other = cluster.key(3, b"other")
+    cluster.write((PUT_EXPIRING, other, with_ttl(300, b""), ANY_REVISION))
+    refused = cluster.transact(*renewals([*cluster.rows[1], cluster.a, cluster.rows[3][0]]), settle=False)
+    pass_time(cluster, 0.6)
+    assert Outcome.KEPT not in refused().result.outcomes
+    assert cluster.value(other) is None
+
+
 @pytest.mark.parametrize("cross_shard", [False, True])
 def test_renewals_enter_the_log_at_once_while_expiry_entries_have_no_cutoff(cross_shard):
     cluster = DeletingCluster()

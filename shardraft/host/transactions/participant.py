@@ -82,11 +82,11 @@ class Participant:
             self.vote(step, StepResult(Status.FULL))
 
     def delay_expiry(self, item: DelayExpiry, now_us: int) -> None:
-        voter = self._voter
-        if self._context.levels.in_use >= LEVEL_EXPIRY_CUTOFF:
-            voter.cold_writes.expiry_delays.add(
-                (item.session, item.sequence), item.waited_us, voter.log_time_us(now_us)
-            )
+        delays, batch = self._voter.cold_writes.expiry_delays, (item.session, item.sequence)
+        if not item.waited_us:
+            delays.end(batch)
+        elif self._context.levels.in_use >= LEVEL_EXPIRY_CUTOFF:
+            delays.add(batch, item.waited_us, self._voter.log_time_us(now_us))
 
     def try_prepare(self, item: TryPrepare, now_us: int) -> None:
         self._trying[item.step.coordinator, item.step.number] = item

@@ -97,7 +97,7 @@ class Transactions:
                 if write.epoch != shard_map.epoch:
                     write.epoch = shard_map.epoch
                     write.delayed_shards = sorted({shard_map.shard_of(key).shard for key in write.renewed})
-                waited_us = max(0, voter.log_time_us(now_us) - 1000 * write.cutoff_ms)
+                waited_us = max(1, voter.log_time_us(now_us) - 1000 * write.cutoff_ms)
                 item = DelayExpiry(write.batch[0], write.batch[1], waited_us)
                 for shard in write.delayed_shards:
                     self._messenger.send(voter.shard, shard, item)
