@@ -76,8 +76,8 @@ class ExpiryTimer:
         self._refused_until_us = 0
         self._is_reserved = is_reserved
         self._overdue_until_us = 0
-        self._has_logged_cutoff = False
-        """Whether the followers have been sent a cutoff, and not yet its end."""
+        self._cutoff_term = 0
+        """The term in which the followers were sent this leader's own cutoff, or 0 once they were sent its end."""
         self._term = 0
         self._proposed: Index = 0
         """The index of the last entry that ``_propose`` appended, in ``_term``.
@@ -146,7 +146,7 @@ class ExpiryTimer:
         if row is not None and row[0] <= self._until_ms(time_us):
             self._propose_round(CATCH_UP_ENTRIES if 1000 * row[0] <= self._round_time_us else 1, time_us, now_us)
             self._round_time_us = time_us
-        elif self._has_logged_cutoff or self._cold_writes.own_cutoff_ms(time_us) < NEVER_MS:
+        elif self._cutoff_term == self._raft.term or self._cold_writes.own_cutoff_ms(time_us) < NEVER_MS:
             self._announce_cutoff(time_us, now_us)
         elif self._raft.clock.passed_us >= self._unlogged_us_max:
             # Record the elapsed time in an empty entry. After a restart, a host knows the time by which keys expire
@@ -160,7 +160,7 @@ class ExpiryTimer:
         """
         cutoff_ms = self._cold_writes.own_cutoff_ms(time_us)
         if self._propose(EntryKind.KEY_EXPIRY, encode_key_expiry(0, 0, cutoff_ms), now_us):
-            self._has_logged_cutoff = cutoff_ms < NEVER_MS
+            self._cutoff_term = self._raft.term if cutoff_ms < NEVER_MS else 0
 
     def _propose_round(self, entries: int, time_us: int, now_us: int) -> None:
         """Propose up to ``entries`` expiry entries, but only for as many keys as one time slice can read.
@@ -188,9 +188,10 @@ class ExpiryTimer:
         return self._cold_writes.expiry_cutoff_ms(leading.time_us)
 
     def _payload(self, rows: int) -> bytes:
-        cutoff_ms = self._cutoff_ms()
-        self._has_logged_cutoff |= cutoff_ms < NEVER_MS
-        return encode_key_expiry(rows, self._bytes_max, cutoff_ms)
+        leading = self._raft.leading
+        if leading is not None and self._cold_writes.own_cutoff_ms(leading.time_us) < NEVER_MS:
+            self._cutoff_term = self._raft.term
+        return encode_key_expiry(rows, self._bytes_max, self._cutoff_ms())
 
     def record_overdue(self, now_us: int) -> None:
         """Record that a hold has postponed an expiry."""

@@ -214,8 +214,29 @@ def test_a_finished_renewal_delays_no_expiry_after_its_shard_has_changed(change)
     assert cluster.value(key) is None
 
 
+def move_leader(cluster, host):
+    """Transfer the leadership of shard 2, and pass no more time than that takes."""
+    replica = cluster.processes[host].host.voters[2].raft.replica
+    cluster.leader_of(2).host.voters[2].raft.transfer(replica, cluster.now_us, keep=True)
+    for _ in range(20):
+        if cluster.leader_of(2) is not cluster.processes[host]:
+            pass_time(cluster, 0.05)
+
+
 @pytest.mark.replaces_code
+def test_a_leader_that_returns_does_not_announce_the_end_of_its_former_cutoff():
+    cluster = ChangingCluster(ttl_ms=2000)
+    with nothing_is_read(cluster.leader_of(2).host.voters[2]):
+        cluster.write(*renewals(cluster.rows[2]), settle=False)
+        pass_time(cluster, 2.1)
+        for host in (3, 2, 3):
+            move_leader(cluster, host)
+            pass_time(cluster, 0.3)
+    assert None not in map(cluster.value, cluster.rows[2])
+
+
 @pytest.mark.heavy
+@pytest.mark.replaces_code
 def test_keys_expire_although_each_of_many_leaders_has_a_renewal_that_waits_briefly():
     cluster = ChangingCluster(ttl_ms=60_000)
     key = cluster.key(2, b"the last key")
@@ -232,10 +253,7 @@ def test_keys_expire_although_each_of_many_leaders_has_a_renewal_that_waits_brie
             cluster.write(*renewals(cluster.rows[2]), settle=False)
             pass_time(cluster, 0.3)
         pass_time(cluster, seconds)
-        voter.raft.transfer(cluster.processes[successor].host.voters[2].raft.replica, cluster.now_us, keep=True)
-        for _ in range(20):
-            if cluster.leader_of(2) is not cluster.processes[successor]:
-                pass_time(cluster, 0.05)
+        move_leader(cluster, successor)
         cluster.flush()
     assert cluster.value(key) is None
 

@@ -265,6 +265,23 @@ def test_pages_for_a_healthy_host_do_not_wait_behind_those_for_an_overloaded_one
     assert [(page.done, page.error) for page in healthy] == [(True, None)] * 300
 
 
+def test_pages_that_are_exempt_from_the_backoff_are_not_sent_just_before_their_deadlines():
+    world = refuse_new_requests(World(FakeCluster(shards=3), limits=RouterLimits(pages_in_flight_max=16)).ready())
+    start_page(world, 0.001, tag_in(world, 1))
+    world.pass_time(0.01)
+    accept_all(world)
+    world.holding, pages = True, []
+    for _ in range(150):  # Host 2 answers 400 pages a second, and the program starts 800.
+        pages += [start_page(world, 0.5, tag_in(world, 2)) for _ in range(8)]
+        world.pass_time(0.01)
+        answered, world.outbox = world.outbox[:4], world.outbox[4:]
+        for sent in answered:
+            world.deliver(*sent)
+    assert world.core._exchange.page_starts.backoff.is_active
+    assert not world.core._exchange.page_starts.is_overloaded(2)
+    assert sum(page.done and page.error is None for page in pages) >= 570
+
+
 @pytest.mark.parametrize("shards", [1, 3])
 def test_pages_succeed_beside_a_surplus_that_waits_unnoticed_in_the_sockets_of_the_hosts(shards):
     world = World(FakeCluster(shards=shards), limits=RouterLimits(pages_in_flight_max=16)).ready()
