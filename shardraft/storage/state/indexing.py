@@ -113,8 +113,7 @@ class Indexer:
             stopped_at, rows = self._rows_for(transaction, changes, WRITTEN_PAGES_MAX, prefetches=True)
             self._tree.put(transaction, rows)
             merged = merge_index((changes,), start, stopped_at or end, None, ONE_BLOCK, False)
-            pages = max(len(rows), MERGED_PAGES_MAX)  # Overwritten keys change no block, but their blocks are read.
-            return stopped_at or end or None, cost_of_blocks(pages, sum(count_in(block) for _, block in merged))
+            return stopped_at or end or None, cost_of_blocks(sum(count_in(block) for _, block in merged))
         return end or None, 0
 
     def _rows_for(

@@ -11,7 +11,7 @@ from itertools import chain
 from typing import Final, TypeAlias
 
 from shardraft.storage.layout import INDEX_END
-from shardraft.storage.state.runs import LEAF_BYTES_MAX, RUNS_MAX, Row
+from shardraft.storage.state.runs import RUNS_MAX, Row
 
 ROW_COST: Final = 1024
 """The cost of a row beyond its size. It dirties a page of the main tree, which it usually shares with a few others.
@@ -64,12 +64,13 @@ def cost_of_rows(rows: Sequence[Row]) -> int:
     return ROW_COST * len(rows) + sum(map(len, chain.from_iterable(rows)))
 
 
-def cost_of_blocks(blocks: int, entries: int) -> int:
-    """Return the cost of merging ``blocks`` of the key index for ``entries`` of the runs.
+def cost_of_blocks(entries: int) -> int:
+    """Return the cost of merging the blocks of the key index for ``entries`` of the runs.
 
-    It never exceeds what ``RunSize`` includes for them. Otherwise the merge would seem further along than it is.
+    With more than ``RunSize`` includes for them, the merge would seem further along than it is. With much less, the
+    write buffers would get hardly any room while uncached blocks are read.
     """
-    return min(blocks * LEAF_BYTES_MAX, entries * ROW_COST // INDEX_SHARE)
+    return entries * ROW_COST // INDEX_SHARE
 
 
 def count_in(packed: bytes | memoryview) -> int:
