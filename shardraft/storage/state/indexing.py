@@ -30,7 +30,7 @@ from shardraft.storage.state.block_sizes import ONE_BLOCK, PAGE_BLOCK_BYTES, is_
 from shardraft.storage.state.digests import STEP_BYTES_MAX, DigestedTree, read_rows
 from shardraft.storage.state.key_index import Bounds, block_at, bounds_of, covers, ranges_in
 from shardraft.storage.state.lookups import seek
-from shardraft.storage.state.merge_schedule import cost_of_blocks, count_in
+from shardraft.storage.state.merge_schedule import cost_of_index_entries, count_in
 from shardraft.storage.state.reading import StateReader
 from shardraft.storage.state.runs import DELETED, Row
 
@@ -113,7 +113,7 @@ class Indexer:
             stopped_at, rows = self._rows_for(transaction, changes, WRITTEN_PAGES_MAX, prefetches=True)
             self._tree.put(transaction, rows)
             merged = merge_index((changes,), start, stopped_at or end, None, ONE_BLOCK, False)
-            return stopped_at or end or None, cost_of_blocks(sum(count_in(block) for _, block in merged))
+            return stopped_at or end or None, cost_of_index_entries(sum(count_in(block) for _, block in merged))
         return end or None, 0
 
     def _rows_for(

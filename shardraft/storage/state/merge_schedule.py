@@ -1,7 +1,7 @@
 """Spreads a merge over flushes, so that it ends before they need the spare run databases.
 
 Applying entries waits for a slow flush, so no flush may be left with a large part of a merge. The *cost* of merging is
-an estimate of the bytes written. It counts rows as well as bytes, because either can dominate.
+an estimate of its work, in bytes. It counts rows as well as bytes, because either can dominate.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def free_runs_beside(runs: int) -> int:
 
 
 class RunSize:
-    """The rows of a run, and an upper bound on its ``cost_of_rows`` plus ``cost_of_blocks``."""
+    """The rows of a run, and an upper bound on its ``cost_of_rows`` plus ``cost_of_index_entries``."""
 
     def __init__(self, leaves: Leaves = ()) -> None:
         self.rows = self.cost = 0
@@ -64,11 +64,11 @@ def cost_of_rows(rows: Sequence[Row]) -> int:
     return ROW_COST * len(rows) + sum(map(len, chain.from_iterable(rows)))
 
 
-def cost_of_blocks(entries: int) -> int:
-    """Return the cost of merging the blocks of the key index for ``entries`` of the runs.
+def cost_of_index_entries(entries: int) -> int:
+    """Return the cost of merging ``entries`` of the runs into the key index, even if they change no block.
 
-    With more than ``RunSize`` includes for them, the merge would seem further along than it is. With much less, the
-    write buffers would get hardly any room while uncached blocks are read.
+    If the cost were higher than what ``RunSize`` includes for them, the merge would seem further along than it is. If
+    it were much lower, the write buffers would get hardly any room while uncached blocks are read.
     """
     return entries * ROW_COST // INDEX_SHARE
 
