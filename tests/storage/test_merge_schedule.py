@@ -12,7 +12,7 @@ from shardraft.storage.state.merge_schedule import (
     RUNS_PER_FLUSH_MAX,
     SPARE_RUNS,
     RunSize,
-    cost_of_blocks,
+    cost_of_index_entries,
     cost_of_rows,
 )
 from shardraft.storage.state.runs import MERGED_RUNS, RUNS_MAX, leaves_of
@@ -208,10 +208,12 @@ def test_a_merge_that_is_behind_reports_progress_until_it_has_freed_a_run(load, 
     assert 1 < percentages[-1] < 35
 
 
-def test_a_merge_keeps_reporting_progress_if_its_runs_become_due_for_verification_meanwhile(load, monkeypatch):
+@pytest.mark.parametrize("steps_before", [0, 2])
+def test_a_merge_keeps_reporting_progress_if_its_runs_become_due_for_verification(load, monkeypatch, steps_before):
     monkeypatch.setattr("shardraft.storage.state.merging.READ_SHARE", 4)
     load.flush([SMALL] * (MERGED_RUNS - 1))
     steps = load.begin_flush(SMALL)
+    list(islice(steps, steps_before))
     monkeypatch.setattr(writing, "CACHED_SECONDS", 0)
     percentages = list(steps)
     assert len(percentages) > MERGED_RUNS
@@ -221,5 +223,5 @@ def test_a_merge_keeps_reporting_progress_if_its_runs_become_due_for_verificatio
 def test_the_cost_of_a_run_covers_its_rows_and_a_block_of_the_key_index_for_each():
     prefix, changes = b"\0\0\0\1", {b"%03d" % number: bytes(number) for number in range(200)}
     cost = sum(RunSize(leaves).cost for leaves in leaves_of(prefix, changes, 1000))
-    merged = cost_of_rows([(prefix + key, record) for key, record in changes.items()]) + cost_of_blocks(200)
+    merged = cost_of_rows([(prefix + key, record) for key, record in changes.items()]) + cost_of_index_entries(200)
     assert merged <= cost <= 1.1 * merged
