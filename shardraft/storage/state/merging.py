@@ -37,7 +37,7 @@ def verify_run(state: StateReader, run: int, expected: RunSum | None) -> RunSum:
 
     If the run had lost a row unnoticed, reads would return an older value of that key.
     """
-    with state.prefetcher.bulk_read(), state.lmdb.begin(buffers=True) as reader, state.error_context("runs"):
+    with state.run_prefetcher.bulk_read(), state.lmdb.begin(buffers=True) as reader, state.error_context("runs"):
         return state.check_run(reader, run, expected)
 
 

@@ -56,7 +56,7 @@ from shardraft.storage.state.namespaces import (
     ReplicaRecord,
     read_replicas,
 )
-from shardraft.storage.state.prefetching import MEMORY_FACTOR, SHARD_MEMORY_FACTOR, Prefetcher
+from shardraft.storage.state.prefetching import MEMORY_FACTOR, RUN_MEMORY_FACTOR, SHARD_MEMORY_FACTOR, Prefetcher
 from shardraft.storage.state.renewals import StoredRenewals, renewed_record
 from shardraft.storage.state.runs import (
     CACHED_SECONDS,
@@ -115,21 +115,25 @@ class StateReader(Environment):
         self._long_scans = LongScans()
         self.merge_demand = MergeDemand()
         self.prefetcher = Prefetcher(self, MEMORY_FACTOR)
-        """For merges and the checks of runs."""
+        """For merges."""
+        self.run_prefetcher = Prefetcher(self, RUN_MEMORY_FACTOR)
+        """For verifying and dropping runs."""
         self.shard_prefetcher = Prefetcher(self, SHARD_MEMORY_FACTOR)
         """For snapshots and the scrub."""
 
     def close(self) -> None:
         self.prefetcher.close()
+        self.run_prefetcher.close()
         self.shard_prefetcher.close()
         super().close()
 
     def check_run(self, transaction: lmdb.Transaction[Any], run: int, expected: RunSum | None) -> RunSum:
-        cursor = self.prefetcher.cursor(transaction, RUN_NAMES[run])
+        cursor = self.run_prefetcher.cursor(transaction, RUN_NAMES[run])
         return check_run(transaction, self._run_databases[run], cursor, expected)
 
     def empty_run(self, transaction: Transaction, run: int) -> None:
-        self.prefetcher.request_all(transaction, RUN_NAMES[run])  # LMDB reads the first page of each leaf to free it.
+        # LMDB reads the first page of each leaf to free it.
+        self.run_prefetcher.request_all(transaction, RUN_NAMES[run])
         transaction.drop(self._run_databases[run], delete=False)
 
     def expiry_indexes(self, transaction: Transaction) -> ExpiryIndexes:
@@ -398,7 +402,7 @@ class StateReader(Environment):
                     run not in self._runs_checked_for_snapshots
                     or time.monotonic() - self._runs_checked_for_snapshots[run] > CACHED_SECONDS
                 ):
-                    with self.prefetcher.bulk_read():
+                    with self.run_prefetcher.bulk_read():
                         self.check_run(transaction, run, expected)
                     self._runs_checked_for_snapshots[run] = time.monotonic()
                     pause()
