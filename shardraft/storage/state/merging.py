@@ -33,7 +33,7 @@ _record_of: Final = itemgetter(1)
 
 
 def verify_run(state: StateReader, run: int, expected: RunSum | None) -> RunSum:
-    """Verify an entire run, which takes about 50 ms, and return its digest.
+    """Verify an entire run, which takes about 50 ms if it is cached, and return its digest.
 
     If the run had lost a row unnoticed, reads would return an older value of that key.
     """
