@@ -285,6 +285,27 @@ def test_participants_spare_their_keys_for_the_retry_after_the_crash_of_a_coordi
 
 
 @pytest.mark.replaces_code
+@pytest.mark.parametrize("shard", [1, 2, 3])
+def test_a_renewal_survives_a_crash_while_its_participants_read_their_parts(shard):
+    cluster = ColdCluster(ttl_ms=2000)
+    batch = batch_of(next(cluster.ids), renewals([key for rows in cluster.rows.values() for key in rows]))
+    readers = [process.host.voters[3] for process in cluster.processes.values() if not process.is_learner]
+    with ExitStack() as reading:
+        for voter in readers:
+            reading.enter_context(nothing_is_read(voter))
+        renewed = cluster.submit(
+            attrs.evolve(write_request(next(cluster.ids), 1, batch), timeout_ms=30_000), settle=False
+        )
+        pass_time(cluster, 2.1)
+        crash(cluster, shard)
+        if shard == 1:
+            renewed = cluster.send(batch, settle=False)
+        pass_time(cluster, 3)
+    pass_time(cluster, 1.5)
+    assert set(renewed().result.outcomes) == {Outcome.KEPT}
+
+
+@pytest.mark.replaces_code
 @pytest.mark.parametrize("shard", [1, 2])
 def test_the_delay_of_an_expiry_ends_if_its_transaction_is_abandoned(shard):
     cluster = ColdCluster(ttl_ms=2000)

@@ -33,6 +33,7 @@ def test_invariants_hold_while_transactions_delay_expiry(monkeypatch, splits):
     waited = []
     monkeypatch.setattr(SimStore, "is_cached", lambda *_: False)
     monkeypatch.setattr(cold_writes, "_renewed_keys", lambda step: waited.append(step) or list(step.keys))
+    monkeypatch.setattr(cold_writes, "DELAYING_OPERATIONS_MIN", 2)
     kinds = ("slow reads", "crash leader")
     workload = {"transactions": True, "splits": splits, "locks": splits}
     simulate(SimulationOptions(seed=1, seconds=6.0, kinds=kinds, config=FREQUENT_FLUSHES, **workload))

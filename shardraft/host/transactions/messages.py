@@ -69,8 +69,8 @@ class DelaySplits:
 class DelayExpiry:
     """A request to spare the keys that became due in the last ``waited_us``, or become due soon. It has no reply.
 
-    A transaction that renews keys of the receiving shard has waited that long for the disk of the sending shard.
-    A ``waited_us`` of 0 ends the delay, because a condition has failed at the coordinator.
+    A transaction that renews keys of the receiving shard arrived at its coordinator that long ago.
+    A ``waited_us`` of 0 ends the delay, because the transaction has its result.
     """
 
     session: SessionId

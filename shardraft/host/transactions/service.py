@@ -87,19 +87,18 @@ class Transactions:
             self._mark_changed(leader)
 
     def delay_expiry(self, voter: Voter, now_us: int) -> None:
-        """Ask for a delay in each shard in which a transaction among the voter's cold writes will renew keys."""
-        shard_map = self._context.addresses.shard_map
-        if shard_map is None or voter.raft.leading is None:
-            return
-        for write in voter.cold_writes.waiting.values():
-            if write.renewed and now_us >= write.next_delay_us and not write.is_abandoned:
-                write.next_delay_us = now_us + DELAY_INTERVAL_US
-                if write.epoch != shard_map.epoch:
-                    write.epoch = shard_map.epoch
-                    write.delayed_shards = sorted({shard_map.shard_of(key).shard for key in write.renewed})
-                waited_us = max(1, voter.log_time_us(now_us) - 1000 * write.cutoff_ms)
-                item = DelayExpiry(write.batch[0], write.batch[1], waited_us)
-                for shard in write.delayed_shards:
+        """Ask for a delay in each shard in which a large transaction that ``voter`` coordinates will renew keys."""
+        shard_map, renewals = self._context.addresses.shard_map, voter.cold_writes.renewals
+        for batch, renewal in list(renewals.items()):
+            if shard_map is None or voter.raft.leading is None or all(each.answered for each in renewal.attempts):
+                del renewals[batch]  # The delays continue for a while, because the router may retry.
+            elif now_us >= renewal.next_request_us:
+                renewal.next_request_us = now_us + DELAY_INTERVAL_US
+                if renewal.epoch != shard_map.epoch:
+                    renewal.epoch = shard_map.epoch
+                    renewal.shards = sorted({shard_map.shard_of(key).shard for key in renewal.keys})
+                item = DelayExpiry(batch[0], batch[1], max(1, voter.log_time_us(now_us) - 1000 * renewal.cutoff_ms))
+                for shard in renewal.shards:
                     self._messenger.send(voter.shard, shard, item)
                 self.deadline_us = 0
 
@@ -164,6 +163,8 @@ class Transactions:
             if leader is None:
                 continue
             leader.tick(now_us)
+            if leader.voter.cold_writes.renewals:
+                self.delay_expiry(leader.voter, now_us)
             self._mark_changed(leader)
             if leader.is_idle:
                 del self._leaders[shard], self._changed[shard]
