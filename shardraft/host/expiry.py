@@ -146,19 +146,19 @@ class ExpiryTimer:
         if row is not None and row[0] <= self._until_ms(time_us):
             self._propose_round(CATCH_UP_ENTRIES if 1000 * row[0] <= self._round_time_us else 1, time_us, now_us)
             self._round_time_us = time_us
-        elif self._cutoff_term == self._raft.term or self._cold_writes.own_cutoff_ms(time_us) < NEVER_MS:
-            self._announce_cutoff(time_us, now_us)
+        elif self._cutoff_term == self._raft.term or self._cold_writes.own_cutoff_ms() < NEVER_MS:
+            self._announce_cutoff(now_us)
         elif self._raft.clock.passed_us >= self._unlogged_us_max:
             # Record the elapsed time in an empty entry. After a restart, a host knows the time by which keys expire
             # only from the timestamps of its entries.
             self._propose(EntryKind.NOOP, b"", now_us)
 
-    def _announce_cutoff(self, time_us: int, now_us: int) -> None:
+    def _announce_cutoff(self, now_us: int) -> None:
         """Tell the followers the cutoff, or its end, in an entry that expires nothing. One of them may lead next.
 
         An inherited cutoff is left out, because frequent elections would otherwise keep it forever.
         """
-        cutoff_ms = self._cold_writes.own_cutoff_ms(time_us)
+        cutoff_ms = self._cold_writes.own_cutoff_ms()
         if self._propose(EntryKind.KEY_EXPIRY, encode_key_expiry(0, 0, cutoff_ms), now_us):
             self._cutoff_term = self._raft.term if cutoff_ms < NEVER_MS else 0
 
@@ -188,8 +188,7 @@ class ExpiryTimer:
         return self._cold_writes.expiry_cutoff_ms(leading.time_us)
 
     def _payload(self, rows: int) -> bytes:
-        leading = self._raft.leading
-        if leading is not None and self._cold_writes.own_cutoff_ms(leading.time_us) < NEVER_MS:
+        if self._cold_writes.own_cutoff_ms() < NEVER_MS:
             self._cutoff_term = self._raft.term
         return encode_key_expiry(rows, self._bytes_max, self._cutoff_ms())
 

@@ -128,7 +128,6 @@ def _payloads():
         OpenList(1, 2, (3, 4)),
         messages.Receipt(1, result),
         messages.Vote(1, messages.Status.CONFLICT, result, (b"value",), (7,)),
-        messages.DelayExpiry(bytes(16), 2, 3),
         messages.RouteSignal.QUERY,
     ]
     query = encode_query(RangeQuery(KEYS, None, 5, False, False))

@@ -89,33 +89,6 @@ def renewals(keys):
     return [(KEEP, key, with_ttl(60_000), ANY_REVISION) for key in keys]
 
 
-@pytest.mark.replaces_code
-@pytest.mark.parametrize("shards", [(1,), (2,), (1, 2), (1, 2, 3)])
-def test_a_renewal_across_shards_is_overtaken_by_other_calls_but_not_by_an_expiry(shards):
-    cluster = ColdCluster(ttl_ms=2000)
-    keys = [key for rows in cluster.rows.values() for key in rows[1:]]
-    with ExitStack() as reading:
-        waits = [reading.enter_context(ExitStack()) for _ in shards]
-        for shard, wait in zip(shards, waits, strict=True):
-            wait.enter_context(nothing_is_read(cluster.leader_of(shard).host.voters[shard]))
-        renewed = cluster.transact(*renewals(keys), settle=False)
-        for shard, wait in zip(shards, waits, strict=True):
-            pass_time(cluster, 2.4 / len(shards) + 0.3)
-            written = cluster.write(put(cluster.key(shard, b"other")), settle=False)
-            pass_time(cluster, 0.2)
-            assert written().result.outcomes == bytes([Outcome.WRITTEN])
-            assert renewed() is None
-            wait.close()
-            while cluster.leader_of(shard).host.voters[shard].cold_writes.waiting:
-                cluster.turn(cluster.leader_of(shard))
-            cluster.now_us += 250_000  # After a long turn, the timer for expiry runs before the step is proposed.
-    cluster.run(2)
-    assert set(renewed().result.outcomes) == {Outcome.KEPT}
-    assert None not in map(cluster.value, keys)
-    assert [cluster.value(rows[0]) for rows in cluster.rows.values()] == [None] * 3
-    cluster.finish()
-
-
 class ChangingCluster(ColdCluster):
     """The rows of shard 2 are above a boundary at which it can be split."""
 
@@ -149,22 +122,6 @@ def split(cluster, shard):
     pass_time(cluster, 0.5)
     assert isinstance(done(), SplitReply)
     cluster.shard_map = cluster.leader_of(shard).host.addresses.shard_map
-
-
-@pytest.mark.replaces_code
-@pytest.mark.parametrize("change", [transfer, crash, split])
-def test_a_participant_spares_the_keys_of_a_waiting_renewal_after_it_has_changed(change):
-    cluster = ChangingCluster(ttl_ms=2000)
-    keys = [*cluster.rows[1], cluster.rows[2][-1]]
-    with nothing_is_read(cluster.leader_of(1).host.voters[1]):
-        request = write_request(next(cluster.ids), 1, batch_of(0, renewals(keys)))
-        renewed = cluster.submit(attrs.evolve(request, timeout_ms=30_000), settle=False)
-        pass_time(cluster, 2.1)
-        change(cluster, 2)
-        pass_time(cluster, 3)
-    cluster.run(2)
-    assert set(renewed().result.outcomes) == {Outcome.KEPT}
-    assert [key for key in cluster.rows[2] if cluster.value(key)] == keys[-1:]
 
 
 @pytest.mark.replaces_code
@@ -271,75 +228,30 @@ def test_a_retry_adopts_a_cutoff_that_its_leader_applies_only_later():
 
 
 @pytest.mark.replaces_code
-def test_participants_spare_their_keys_for_the_retry_after_the_crash_of_a_coordinator():
+def test_the_delay_of_an_expiry_ends_if_its_renewal_has_timed_out():
     cluster = ColdCluster(ttl_ms=2000)
-    keys = [*cluster.rows[1], cluster.rows[2][0]]
-    with nothing_is_read(cluster.leader_of(1).host.voters[1]):
-        cluster.transact(*renewals(keys), settle=False)
-        pass_time(cluster, 2.1)
-        crash(cluster, 1)
-        pass_time(cluster, 0.7)
-    renewed = cluster.transact(*renewals(keys), settle=False)
-    pass_time(cluster, 2)
-    assert set(renewed().result.outcomes) == {Outcome.KEPT}
-
-
-@pytest.mark.replaces_code
-@pytest.mark.parametrize("shard", [1, 2, 3])
-def test_a_renewal_survives_a_crash_while_its_participants_read_their_parts(shard):
-    cluster = ColdCluster(ttl_ms=2000)
-    batch = batch_of(next(cluster.ids), renewals([key for rows in cluster.rows.values() for key in rows]))
-    readers = [process.host.voters[3] for process in cluster.processes.values() if not process.is_learner]
-    with ExitStack() as reading:
-        for voter in readers:
-            reading.enter_context(nothing_is_read(voter))
-        renewed = cluster.submit(
-            attrs.evolve(write_request(next(cluster.ids), 1, batch), timeout_ms=30_000), settle=False
-        )
-        pass_time(cluster, 2.1)
-        crash(cluster, shard)
-        if shard == 1:
-            renewed = cluster.send(batch, settle=False)
-        pass_time(cluster, 3)
-    pass_time(cluster, 1.5)
-    assert set(renewed().result.outcomes) == {Outcome.KEPT}
-
-
-@pytest.mark.replaces_code
-@pytest.mark.parametrize("shard", [1, 2])
-def test_the_delay_of_an_expiry_ends_if_its_transaction_is_abandoned(shard):
-    cluster = ColdCluster(ttl_ms=2000)
-    voter, key = cluster.leader_of(1).host.voters[1], cluster.rows[shard][0]
+    voter, key = cluster.leader_of(1).host.voters[1], cluster.rows[1][0]
     with nothing_is_read(voter):
         patient = write_request(next(cluster.ids), 1, batch_of(0, deletes(cluster.rows[1]), cross_shard=False))
         cluster.submit(attrs.evolve(patient, timeout_ms=30_000), settle=False)
-        cluster.transact(*renewals([*cluster.rows[1], cluster.rows[2][0]]), settle=False)
+        cluster.write(*renewals(cluster.rows[1]), settle=False)
         pass_time(cluster, 3)
         assert cluster.value(key) is not None
-        pass_time(cluster, 5)  # The request times out after 5 s, behind the earlier one.
+        pass_time(cluster, 3)  # The request times out after 5 s, behind the earlier one.
         assert len(voter.cold_writes.waiting) == 2
         assert cluster.value(key) is None
 
 
-@pytest.mark.parametrize("shard", [1, 3])
-def test_the_delay_of_an_expiry_ends_with_its_transaction(shard):
-    cluster = ColdCluster(ttl_ms=60_000)
-    other = cluster.key(shard, b"other")
-    cluster.write((PUT_EXPIRING, other, with_ttl(300, b""), ANY_REVISION))
-    renewed = cluster.transact(*renewals([*cluster.rows[1], cluster.rows[3][0]]), settle=False)
-    pass_time(cluster, 0.5)
+@pytest.mark.replaces_code
+def test_a_renewal_across_shards_enters_the_logs_at_once_so_that_no_key_expires_first():
+    cluster = ColdCluster(ttl_ms=2000)
+    keys = [key for rows in cluster.rows.values() for key in rows]
+    with ExitStack() as reading:
+        for shard in cluster.rows:
+            reading.enter_context(nothing_is_read(cluster.leader_of(shard).host.voters[shard]))
+        renewed = cluster.transact(*renewals(keys), settle=False)
+        pass_time(cluster, 3)
     assert set(renewed().result.outcomes) == {Outcome.KEPT}
-    assert cluster.value(other) is None
-
-
-def test_the_delay_of_an_expiry_ends_if_a_condition_fails_at_the_coordinator():
-    cluster = ColdCluster(ttl_ms=60_000)
-    other = cluster.key(3, b"other")
-    cluster.write((PUT_EXPIRING, other, with_ttl(300, b""), ANY_REVISION))
-    refused = cluster.transact(*renewals([*cluster.rows[1], cluster.a, cluster.rows[3][0]]), settle=False)
-    pass_time(cluster, 0.6)
-    assert Outcome.KEPT not in refused().result.outcomes
-    assert cluster.value(other) is None
 
 
 @pytest.mark.parametrize("cross_shard", [False, True])

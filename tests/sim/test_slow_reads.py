@@ -3,7 +3,6 @@
 import pytest
 
 from shardraft.config import HostConfig, Limits
-from shardraft.host.serving import cold_writes
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft.sim.store import SimStore
@@ -28,12 +27,9 @@ def test_invariants_hold_with_slow_reads(workload):
 @pytest.mark.heavy
 @pytest.mark.replaces_code
 @pytest.mark.parametrize("splits", [False, True])
-def test_invariants_hold_while_transactions_delay_expiry(monkeypatch, splits):
-    """Few transactions of the workload renew TTLs of uncached keys, so here all are treated as if they did."""
+def test_invariants_hold_while_all_writes_wait_for_the_disk(monkeypatch, splits):
     waited = []
-    monkeypatch.setattr(SimStore, "is_cached", lambda *_: False)
-    monkeypatch.setattr(cold_writes, "_renewed_keys", lambda step: waited.append(step) or list(step.keys))
-    monkeypatch.setattr(cold_writes, "DELAYING_OPERATIONS_MIN", 2)
+    monkeypatch.setattr(SimStore, "is_cached", lambda _, shard, keys: waited.append(keys) and False)
     kinds = ("slow reads", "crash leader")
     workload = {"transactions": True, "splits": splits, "locks": splits}
     simulate(SimulationOptions(seed=1, seconds=6.0, kinds=kinds, config=FREQUENT_FLUSHES, **workload))

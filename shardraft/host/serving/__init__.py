@@ -4,7 +4,6 @@
 - ``maps``: replies to requests for the shard map.
 - ``pending``: waiting requests and their deadlines.
 - ``cold_writes``: reads the uncached keys of a write before it is appended.
-- ``expiry_delays``: spares the keys that a transaction will renew once it has read its uncached keys.
 - ``delayed_replies``: slows bulk loaders before the write buffers are full.
 - ``overload``: detects overload, and decides which requests the host has no time for.
 - ``reply_pacing``: keeps large replies within the window of their connection.

@@ -11,7 +11,7 @@ import attrs
 from shardraft.kv.commands import BatchResult
 from shardraft.kv.transactions.encoding import Reader, Writer
 from shardraft.kv.transactions.steps import Apply, OpenList, Prepare, Resolve, Status, encode_step, read_step
-from shardraft.types import Revision, SessionId
+from shardraft.types import Revision
 
 AWAITS_FLUSH: Final = b"flush"
 """The value of a ``FULL`` vote whose host must flush first. Earlier versions would reject a new status."""
@@ -65,19 +65,6 @@ class DelaySplits:
     duration_us: int
 
 
-@attrs.frozen(slots=True)
-class DelayExpiry:
-    """A request to spare the keys that became due in the last ``waited_us``, or become due soon. It has no reply.
-
-    A transaction that renews keys of the receiving shard arrived at its coordinator that long ago.
-    A ``waited_us`` of 0 ends the delay, because the transaction has its result.
-    """
-
-    session: SessionId
-    sequence: int
-    waited_us: int
-
-
 class RouteSignal(IntEnum):
     """The items with which hosts repair routes (``host.transactions.routes``). They never reach a shard."""
 
@@ -90,17 +77,7 @@ class RouteSignal(IntEnum):
 
 
 Item: TypeAlias = (
-    Prepare
-    | TryPrepare
-    | Resolve
-    | Apply
-    | OpenList
-    | Vote
-    | Receipt
-    | OpenListRequest
-    | DelaySplits
-    | DelayExpiry
-    | RouteSignal
+    Prepare | TryPrepare | Resolve | Apply | OpenList | Vote | Receipt | OpenListRequest | DelaySplits | RouteSignal
 )
 
 
@@ -110,7 +87,6 @@ _OPEN_LIST_REQUEST: Final = 34
 _DELAY_SPLITS: Final = 35
 _ROUTE_SIGNAL: Final = 36
 _TRY_PREPARE: Final = 37
-_DELAY_EXPIRY: Final = 38
 _STATUSES: Final = {int(status): status for status in Status}
 """Calling ``Status`` runs interpreted code, so decoding does that only to raise the error for an unknown value."""
 
@@ -133,10 +109,6 @@ def encode_item(item: Item) -> bytes:
         writer.header(_OPEN_LIST_REQUEST, 0, 0, 0)
     elif isinstance(item, DelaySplits):
         writer.header(_DELAY_SPLITS, 0, 0, item.duration_us)
-    elif isinstance(item, DelayExpiry):
-        writer.header(_DELAY_EXPIRY, 0, 0, item.waited_us)
-        writer.strings([item.session])
-        writer.numbers([item.sequence])
     elif isinstance(item, RouteSignal):
         writer.header(_ROUTE_SIGNAL, item, 0, 0)
     else:
@@ -165,9 +137,6 @@ def _read_item(reader: Reader) -> Item:
         return OpenListRequest()
     if kind == _DELAY_SPLITS:
         return DelaySplits(number)
-    if kind == _DELAY_EXPIRY:
-        (session,), (sequence,) = reader.strings(), reader.numbers()
-        return DelayExpiry(session, sequence, number)
     if kind == _ROUTE_SIGNAL:
         return RouteSignal(flag)
     if kind == _TRY_PREPARE:

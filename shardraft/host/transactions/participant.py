@@ -6,7 +6,7 @@ from typing import Final
 
 from shardraft.host.disk.disk_space import FLUSH_RETRY_MS
 from shardraft.host.transactions.context import TransactionContext
-from shardraft.host.transactions.messages import AWAITS_FLUSH, DelayExpiry, OpenListRequest, Receipt, TryPrepare, Vote
+from shardraft.host.transactions.messages import AWAITS_FLUSH, OpenListRequest, Receipt, TryPrepare, Vote
 from shardraft.host.transactions.proposals import Proposals
 from shardraft.host.transactions.snapshot_reads import SnapshotReads
 from shardraft.host.transactions.wait_queue import Waiter, WaitQueue
@@ -21,7 +21,6 @@ from shardraft.kv.transactions.steps import (
     StepResult,
     TransactionId,
 )
-from shardraft.levels import LEVEL_EXPIRY_CUTOFF
 from shardraft.types import ShardId
 
 INQUIRY_US: Final = 250_000
@@ -76,17 +75,9 @@ class Participant:
         elif self._queue.add(waiter := Waiter(step, step.batch, None, now_us)):
             self._preparing[transaction] = None
             if not step.is_read:
-                time_us, level = self._voter.log_time_us(now_us), self._context.levels.in_use
-                waiter.cold_write = self._voter.cold_writes.read_part(transaction, step.batch, time_us, level)
+                waiter.cold_write = self._voter.cold_writes.read_part(transaction, step.batch)
         else:
             self.vote(step, StepResult(Status.FULL))
-
-    def delay_expiry(self, item: DelayExpiry, now_us: int) -> None:
-        delays, batch = self._voter.cold_writes.expiry_delays, (item.session, item.sequence)
-        if not item.waited_us:
-            delays.end(batch)
-        elif self._context.levels.in_use >= LEVEL_EXPIRY_CUTOFF:
-            delays.add(batch, item.waited_us, self._voter.log_time_us(now_us))
 
     def try_prepare(self, item: TryPrepare, now_us: int) -> None:
         self._trying[item.step.coordinator, item.step.number] = item

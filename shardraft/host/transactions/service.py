@@ -10,10 +10,8 @@ from shardraft.errors import NotLeader
 from shardraft.host.context import HostContext
 from shardraft.host.disk.sync_times import WORKING_SYNC_US_MAX
 from shardraft.host.messages import TransactionMessage
-from shardraft.host.serving.expiry_delays import DELAY_INTERVAL_US
 from shardraft.host.transactions.context import TransactionContext
 from shardraft.host.transactions.leader import TransactionLeader
-from shardraft.host.transactions.messages import DelayExpiry
 from shardraft.host.voter import Voter
 from shardraft.kv.transactions.table import Hold
 from shardraft.types import NEVER_US, HostId, ShardId
@@ -86,22 +84,6 @@ class Transactions:
         if applied or deferred or voter.machine.transactions.overdue_keys:
             self._mark_changed(leader)
 
-    def delay_expiry(self, voter: Voter, now_us: int) -> None:
-        """Ask for a delay in each shard in which a large transaction that ``voter`` coordinates will renew keys."""
-        shard_map, renewals = self._context.addresses.shard_map, voter.cold_writes.renewals
-        for batch, renewal in list(renewals.items()):
-            if shard_map is None or voter.raft.leading is None or all(each.answered for each in renewal.attempts):
-                del renewals[batch]  # The delays continue for a while, because the router may retry.
-            elif now_us >= renewal.next_request_us:
-                renewal.next_request_us = now_us + DELAY_INTERVAL_US
-                if renewal.epoch != shard_map.epoch:
-                    renewal.epoch = shard_map.epoch
-                    renewal.shards = sorted({shard_map.shard_of(key).shard for key in renewal.keys})
-                item = DelayExpiry(batch[0], batch[1], max(1, voter.log_time_us(now_us) - 1000 * renewal.cutoff_ms))
-                for shard in renewal.shards:
-                    self._messenger.send(voter.shard, shard, item)
-                self.deadline_us = 0
-
     def _mark_changed(self, leader: TransactionLeader) -> None:
         self._changed[leader.voter.shard] = leader
         self.deadline_us = 0
@@ -163,8 +145,6 @@ class Transactions:
             if leader is None:
                 continue
             leader.tick(now_us)
-            if leader.voter.cold_writes.renewals:
-                self.delay_expiry(leader.voter, now_us)
             self._mark_changed(leader)
             if leader.is_idle:
                 del self._leaders[shard], self._changed[shard]
