@@ -243,15 +243,18 @@ def test_the_delay_of_an_expiry_ends_if_its_renewal_has_timed_out():
 
 
 @pytest.mark.replaces_code
-def test_a_renewal_across_shards_enters_the_logs_at_once_so_that_no_key_expires_first():
+@pytest.mark.parametrize("kind", [KEEP, PUT_EXPIRING])
+def test_a_renewal_across_shards_enters_the_logs_at_once_so_that_no_key_expires_first(kind):
     cluster = ColdCluster(ttl_ms=2000)
-    keys = [key for rows in cluster.rows.values() for key in rows]
+    revisions = {key: cluster.machine(shard).get(key).revision for shard, rows in cluster.rows.items() for key in rows}
     with ExitStack() as reading:
         for shard in cluster.rows:
             reading.enter_context(nothing_is_read(cluster.leader_of(shard).host.voters[shard]))
-        renewed = cluster.transact(*renewals(keys), settle=False)
+        renewed = cluster.transact(
+            *[(kind, key, with_ttl(60_000), found) for key, found in revisions.items()], settle=False
+        )
         pass_time(cluster, 3)
-    assert set(renewed().result.outcomes) == {Outcome.KEPT}
+    assert set(renewed().result.outcomes) == {Outcome.KEPT if kind == KEEP else Outcome.WRITTEN}
 
 
 @pytest.mark.parametrize("cross_shard", [False, True])
