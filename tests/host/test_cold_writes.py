@@ -115,7 +115,7 @@ def crash(cluster, shard):
 
 
 def split(cluster, shard):
-    intent = encode_splits([Split(2, shard, 4, UPPER)])
+    intent = encode_splits((Split(2, shard, 4, UPPER),))
     cluster.submit(RecordSplitRequest(next(cluster.ids), 1, 20_000, 0, intent), settle=False)
     pass_time(cluster, 0.1)
     done = cluster.submit(SplitRequest(next(cluster.ids), shard, 20_000, intent), settle=False)
