@@ -1,11 +1,17 @@
-"""The stored forms of feature level 7, in the sample v13 (see the README)."""
+"""The stored forms of feature level 7, in the samples v13 and transactions-7.json (see the README)."""
+
+import json
+from pathlib import Path
 
 from shardraft.kv.commands import has_ttl_checks, ttl_in, written_value
 from shardraft.kv.expiries import decode_key_expiry
+from shardraft.kv.transactions.steps import Status, decode_steps, encode_step
+from shardraft.kv.transactions.table import TransactionTable
 from shardraft.levels import LEVEL_TTL_CHECKS
 from shardraft.raft.entry import decode_entry
 from shardraft.wire.batch import CapnpBatchCodec
 from tests.formats.test_key_index import by_user_key, opened
+from tests.kv.test_transaction_steps import new_machine, run
 
 
 def test_a_logged_ttl_check_is_read_as_a_put_without_a_ttl(tmp_path):
@@ -24,3 +30,13 @@ def test_an_entry_that_expires_keys_may_end_with_a_cutoff():
     budget = bytes.fromhex("0004000000000000 0000100000000000")
     assert decode_key_expiry(budget, 9_000_000) == (9000, 1024, 1 << 20)
     assert decode_key_expiry(budget + bytes.fromhex("8813000000000000"), 9_000_000) == (5000, 1024, 1 << 20)
+
+
+def test_steps_with_late_checks_take_holds_although_their_conditions_fail():
+    sample = json.loads(Path(__file__).with_name("transactions-7.json").read_text())
+    machine, steps = new_machine(), decode_steps(bytes.fromhex(sample["steps"]))
+    assert b"".join(map(encode_step, steps)).hex() == sample["steps"]
+    assert run(machine, *steps) == [Status.OK, Status.OK]
+    assert machine.transactions.encode().hex() == sample["table"]
+    (record,) = TransactionTable(bytes.fromhex(sample["table"])).records.values()
+    assert (record.begin.is_checked_late, record.begin.is_staged) == (True, False)

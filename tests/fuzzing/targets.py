@@ -123,6 +123,7 @@ def _payloads():
     items = [
         Prepare(1, 2, samples.BATCH, True),
         TryPrepare(Prepare(1, 2, samples.BATCH, True), 4096),
+        Prepare(1, 2, samples.BATCH, is_checked_late=True),
         Resolve(1, 2),
         Apply(1, 2, samples.BATCH),
         OpenList(1, 2, (3, 4)),

@@ -3,6 +3,7 @@
 import pytest
 
 from shardraft.config import HostConfig, Limits
+from shardraft.host.transactions import leader
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft.sim.store import SimStore
@@ -34,3 +35,15 @@ def test_invariants_hold_while_all_writes_wait_for_the_disk(monkeypatch, splits)
     workload = {"transactions": True, "splits": splits, "locks": splits}
     simulate(SimulationOptions(seed=1, seconds=6.0, kinds=kinds, config=FREQUENT_FLUSHES, **workload))
     assert len(waited) > 10
+
+
+@pytest.mark.heavy
+@pytest.mark.replaces_code
+@pytest.mark.parametrize("splits", [False, True])
+def test_invariants_hold_while_every_other_transaction_is_checked_late(monkeypatch, splits):
+    asked = []
+    monkeypatch.setattr(leader, "needs_late_checks", lambda batch: asked.append(batch) or len(asked) % 2 == 0)
+    kinds = ("slow reads", "crash leader")
+    workload = {"transactions": True, "splits": splits}
+    simulate(SimulationOptions(seed=1, seconds=6.0, kinds=kinds, config=FREQUENT_FLUSHES, **workload))
+    assert len(asked) > 10

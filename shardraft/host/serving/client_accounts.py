@@ -8,7 +8,17 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final
 
-from shardraft.kv.commands import CHECK_RANGE, DELETE, KEEP, PUT, PUT_EXPIRING, Batch, BatchResult, Outcome
+from shardraft.kv.commands import (
+    CHECK_RANGE,
+    DELETE,
+    KEEP,
+    PUT,
+    PUT_EXPIRING,
+    Batch,
+    BatchResult,
+    Outcome,
+    has_renewals,
+)
 from shardraft.shards.keyspace import LOCKS
 from shardraft.types import NEVER_US, ShardId
 
@@ -22,12 +32,6 @@ _WRITE_BYTES: Final = 4096
 """The cost of one operation of a batch, as an equivalent number of bytes copied."""
 _RANGE_BYTES: Final = 32 << 10
 """The further cost of checking or reading a range in a transaction. Its rows count in the scan that preceded it."""
-
-
-def _renews(batch: Batch) -> bool:
-    """Returns whether ``batch`` renews a TTL. A ``KEEP`` without a TTL only checks its key."""
-    kinds = batch.kinds
-    return KEEP in kinds and any(kind == KEEP and len(batch.values[number]) > 0 for number, kind in enumerate(kinds))
 
 
 class ClientAccount:
@@ -99,7 +103,7 @@ class ClientAccounts:
         if PUT_EXPIRING not in kinds and KEEP not in kinds and DELETE not in kinds:
             return
         account = self.accounts.get(connection)
-        if account is not None and _renews(batch):
+        if account is not None and has_renewals(batch):
             account.renewed_us = account.requested_us
         if len(result.outcomes) != len(kinds) or LOCKS not in b"".join(batch.keys):
             return

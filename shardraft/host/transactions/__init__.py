@@ -8,6 +8,7 @@ continues from the applied state in ``kv.transactions``.
 - ``coordinator``: drives the two-phase commit of the transactions that a shard coordinates.
 - ``participant``: prepares and applies a shard's part of other shards' transactions.
 - ``snapshot_reads``: reads the keys and ranges that a snapshot read holds in a shard.
+- ``late_checks``: checks the conditions of a large renewal outside the log, while it holds its keys.
 - ``restarts``: delays new splits while a transaction that a split has aborted runs again.
 - ``wait_queue``: the FIFO queue of requests that wait for held keys.
 - ``held_keys``: finds the holds that block a read, and limits the wait for them.

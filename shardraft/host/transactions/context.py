@@ -21,6 +21,7 @@ class TransactionContext:
         self.pending = context.pending
         self.outbox = context.outbox
         self.addresses = context.addresses
+        self.levels = context.levels
         self.disk = context.disk_space
         self.reservations = context.reservations
         self.messenger = Messenger(context)

@@ -6,6 +6,7 @@ from typing import Final
 
 from shardraft.host.disk.disk_space import FLUSH_RETRY_MS
 from shardraft.host.transactions.context import TransactionContext
+from shardraft.host.transactions.late_checks import LateChecks
 from shardraft.host.transactions.messages import AWAITS_FLUSH, OpenListRequest, Receipt, TryPrepare, Vote
 from shardraft.host.transactions.proposals import Proposals
 from shardraft.host.transactions.snapshot_reads import SnapshotReads
@@ -34,7 +35,13 @@ class Participant:
     """Proposes the steps that coordinators send, and replies from the applied state."""
 
     def __init__(
-        self, context: TransactionContext, voter: Voter, queue: WaitQueue, proposals: Proposals, reads: SnapshotReads
+        self,
+        context: TransactionContext,
+        voter: Voter,
+        queue: WaitQueue,
+        proposals: Proposals,
+        reads: SnapshotReads,
+        checks: LateChecks,
     ) -> None:
         self._context = context
         self._voter = voter
@@ -42,6 +49,7 @@ class Participant:
         self._queue = queue
         self._proposals = proposals
         self._reads = reads
+        self._checks = checks
         self._preparing: dict[TransactionId, None] = {}
         self._trying: dict[TransactionId, TryPrepare] = {}
         """The transactions in ``_preparing`` that may wait only for a limited time."""
@@ -74,7 +82,7 @@ class Participant:
             self.vote(step, StepResult(Status.KEY_HELD))
         elif self._queue.add(waiter := Waiter(step, step.batch, None, now_us)):
             self._preparing[transaction] = None
-            if not step.is_read:
+            if not (step.is_read or step.is_checked_late):
                 waiter.cold_write = self._voter.cold_writes.read_part(transaction, step.batch)
         else:
             self.vote(step, StepResult(Status.FULL))
@@ -105,6 +113,9 @@ class Participant:
             self._preparing[transaction] = None
             tried = self._trying.get(transaction)
             self._reads.start(transaction, step.batch, None if tried is None else tried.read_bytes_max)
+        elif step.is_checked_late and outcome.status is Status.OK:
+            self._preparing[transaction] = None
+            self._checks.start(transaction, step.batch)
         else:
             self.send_vote(step.coordinator, Vote(step.number, outcome.status, outcome.result))
 

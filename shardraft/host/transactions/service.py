@@ -117,13 +117,13 @@ class Transactions:
             had_time = not leader.voter.machine.time_slice.is_over
             if leader.propose(now_us, is_paused) or leader.voter.cold_writes.waiting:
                 voters.append(leader.voter)
-            if leader.reads.is_idle:
+            if not leader.is_reading:
                 continue
             if had_time:
                 served.append(leader)
             else:
                 self._mark_changed(leader)
-        for leader in served:  # The shards whose snapshot reads had to wait go first in the next turn.
+        for leader in served:  # The shards whose reads had to wait go first in the next turn.
             self._mark_changed(leader)
         self._messenger.flush(now_us)
         self.deadline_us = 0 if self._messenger.inbox or self._changed else self._tick_us

@@ -41,6 +41,7 @@ _HOLD: Final = 18
 _RECEIPT: Final = 19
 _HOLD_WITH_RANGES: Final = 20
 _STAGED_RECORD: Final = 21
+_LATE_RECORD: Final = 22
 
 
 def key_modes(batch: Batch) -> KeyModes:
@@ -320,9 +321,11 @@ class TransactionTable:
         if self.last_step_index:
             writer.header(_LAST_STEP, 0, 0, self.last_step_index << POSITION_BITS)
         for number, record in self.records.items():
-            writer.header(_STAGED_RECORD if record.begin.is_staged else _RECORD, int(record.is_committed), 0, number)
-            writer.numbers([record.time_us, int(record.begin.is_read), *record.begin.shards])
-            writer.batch(record.begin.batch)
+            begin = record.begin
+            kind = _STAGED_RECORD if begin.is_staged else _LATE_RECORD if begin.is_checked_late else _RECORD
+            writer.header(kind, int(record.is_committed), 0, number)
+            writer.numbers([record.time_us, int(begin.is_read), *begin.shards])
+            writer.batch(begin.batch)
         for (coordinator, number), hold in self.holds.items():
             writer.header(_HOLD_WITH_RANGES if hold.ranges else _HOLD, 0, coordinator, number)
             writer.numbers([hold.index, hold.time_us])
@@ -344,9 +347,11 @@ class TransactionTable:
             kind, flag, coordinator, number = header
             if kind == _LAST_STEP:
                 self.last_step_index = number >> POSITION_BITS
-            elif kind in (_RECORD, _STAGED_RECORD):
+            elif kind in (_RECORD, _STAGED_RECORD, _LATE_RECORD):
                 numbers = reader.numbers()
-                begin = Begin(reader.batch(), numbers[2:], numbers[1] != 0, is_staged=kind == _STAGED_RECORD)
+                begin = Begin(
+                    reader.batch(), numbers[2:], numbers[1] != 0, kind == _STAGED_RECORD, kind == _LATE_RECORD
+                )
                 self.add_record(number, TransactionRecord(begin, numbers[0], flag != 0))
             elif kind in (_HOLD, _HOLD_WITH_RANGES):
                 numbers, strings = reader.numbers(), reader.strings()

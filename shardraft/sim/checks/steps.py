@@ -111,7 +111,7 @@ class StepOracle:
             if isinstance(step, Begin):
                 self._begin((self._shard, number), step)
             elif isinstance(step, Prepare):
-                self._prepare((step.coordinator, step.number), step.batch)
+                self._prepare((step.coordinator, step.number), step)
             elif isinstance(step, Resolve):
                 self._resolved.add((step.coordinator, step.number))
             elif isinstance(step, Commit):
@@ -132,20 +132,27 @@ class StepOracle:
         positions = [position for position, shard in enumerate(step.shards) if shard == self._shard]
         if not self._data.owns(batch, positions) or self.blocks(batch, positions):
             return
-        if not self._data.conditions_hold(batch, positions):
+        if not self._passes_checks(step, positions):
             self._data.store_result(batch)
         else:
             self._hold(transaction, batch, positions)
             self._records[transaction] = step
 
-    def _prepare(self, transaction: TransactionId, part: Batch) -> None:
+    def _prepare(self, transaction: TransactionId, step: Prepare) -> None:
+        part = step.batch
         if transaction in self._holds or transaction in self._applied or self._is_finished(transaction):
             return
         positions = list(range(len(part.keys)))
         if transaction in self._resolved or not self._data.owns(part, positions) or self.blocks(part, positions):
             return
-        if self._data.conditions_hold(part, positions):
+        if self._passes_checks(step, positions):
             self._hold(transaction, part, positions)
+
+    def _passes_checks(self, step: Begin | Prepare, positions: list[int]) -> bool:
+        """Late checks are not in the log, so only the checks of the clients' history can find a fault in them."""
+        if step.is_checked_late:
+            positions = [at for at in positions if step.batch.kinds[at] == CHECK_RANGE]
+        return self._data.conditions_hold(step.batch, positions)
 
     def _hold(self, transaction: TransactionId, batch: Batch, positions: list[int]) -> None:
         checks = [at for at in positions if batch.kinds[at] == CHECK_RANGE]
