@@ -5,13 +5,22 @@ import pytest
 
 from shardraft.errors import DeadlineExceeded
 from shardraft.host.transactions.late_checks import LATE_CHECK_OPERATIONS_MIN, LateChecks
+from shardraft.host.transactions.messages import Vote
 from shardraft.kv.commands import ANY_REVISION, FOUND_EXPIRING, IF_PERMANENT, KEEP, PUT_EXPIRING, Outcome, with_ttl
+from shardraft.kv.prefetch import PREFETCH_TURN_BYTES_MAX
+from shardraft.kv.transactions.steps import Apply, Status
+from shardraft.kv.transactions.table import Hold, TransactionTable
 from shardraft.levels import LEVEL_LATE_CHECKS
+from shardraft.raft.messages import AppendEntries
+from shardraft.requests.error_texts import Reason, has_reason
 from shardraft.shards.keyspace import prefix_range
 from tests.host.test_cold_writes import crash, pass_time, renewals, transfer
+from tests.host.test_parallel_commits import holds, transfer_leadership
 from tests.host.test_range_transactions import has
 from tests.host.test_slow_reads import ColdCluster
-from tests.host.transacting import batch_of, put, write_request
+from tests.host.transacting import TransactingCluster, batch_of, put, write_request
+
+pytestmark = pytest.mark.heavy
 
 SHARDS = (1, 2, 3)
 
@@ -62,23 +71,38 @@ def test_gets_and_puts_overtake_a_renewal_that_reads_the_disk(shard):
     assert set(renewed().result.outcomes) == {Outcome.KEPT}
 
 
-@pytest.mark.replaces_code
-def test_a_snapshot_read_overtakes_a_late_check(paused):
+def test_snapshot_reads_and_a_late_check_take_turns():
     cluster = RenewingCluster()
-    paused.update(SHARDS)
-    cluster.transact(*renewals(cluster.keys), settle=False)
-    pass_time(cluster, 0.1)
-    keys = [cluster.rows[shard][0] for shard in SHARDS]
-    read = cluster.snapshot(*keys, settle=False)
-    pass_time(cluster, 0.2)
-    assert list(read().values) == keys
+    keys = cluster.rows[1][:20] + cluster.rows[2][:20]
+    renewed, reads, overtaking = cluster.transact(*renewals(cluster.keys), settle=False), [], 0
+    leaders = cluster.leader_of(2).host.transactions._leaders
+    for _ in range(300):
+        if sum(read() is None for read in reads) < 4:
+            reads.append(cluster.snapshot(*keys, settle=False))
+        cluster.turn_all()
+        if 2 in leaders and leaders[2].checks.parts:
+            overtaking = sum(read() is not None for read in reads)
+    assert overtaking
+    assert set(renewed().result.outcomes) == {Outcome.KEPT}
+
+
+def test_a_check_reads_a_limited_size_in_each_turn_and_keeps_no_values():
+    cluster = TransactingCluster(1)
+    keys = [cluster.key(1, b"%d" % number) for number in range(PREFETCH_TURN_BYTES_MAX // (1 << 20) + 1)]
+    for key in keys:
+        cluster.write(put(key, bytes(1 << 20)))
+    cluster.machine(1).transactions.add_hold(Hold((2, 256), dict.fromkeys(keys, False), 1, 0))
+    checks = LateChecks(cluster.machine(1))
+    checks.start((2, 256), batch_of(0, renewals(keys)))
+    assert not checks.advance()
+    assert {stored.value for stored in checks.parts[2, 256].found.values()} == {b""}
+    assert checks.advance() == [(2, Vote(256, Status.OK))]
 
 
 def keep_leader(cluster, shard):
     pass
 
 
-@pytest.mark.heavy
 @pytest.mark.replaces_code
 @pytest.mark.parametrize("kind", [KEEP, PUT_EXPIRING])
 @pytest.mark.parametrize(
@@ -157,3 +181,68 @@ def test_no_transaction_is_checked_late_before_its_level_is_in_use():
     cluster = RenewingCluster()
     cluster.leader_of(1).host.levels.in_use = LEVEL_LATE_CHECKS - 1
     assert not cluster.is_checked_late(renewals(cluster.keys))
+
+
+def held_renewal(*operations):
+    """Return a cluster whose shards all hold a renewal, whose votes are lost, and that renewal's batch."""
+    cluster = RenewingCluster(ttl_ms=2000)
+    batch = batch_of(0, [*renewals(cluster.keys[::4]), *operations])
+    cluster.lose(Vote)
+    cluster.send(batch)
+    assert all(holds(cluster, shard) for shard in SHARDS)
+    return cluster, batch
+
+
+def test_a_new_coordinator_keeps_the_holds_while_a_participant_is_silent():
+    cluster, batch = held_renewal()
+    cluster.lose(object, to=2)
+    transfer_leadership(cluster)
+    cluster.run(3)
+    cluster.finish()
+    assert set(cluster.send(batch)().result.outcomes) == {Outcome.KEPT}
+    assert None not in map(cluster.value, batch.keys)
+
+
+def test_a_new_coordinator_reports_a_conflict():
+    cluster, batch = held_renewal((KEEP, b"\xff\xffabsent", with_ttl(1000), ANY_REVISION))
+    transfer_leadership(cluster)
+    retried = cluster.send(batch)
+    cluster.finish()
+    assert retried().result.outcomes[-1] == Outcome.CONFLICT
+
+
+@pytest.mark.parametrize("is_overwritten", [False, True])
+def test_a_renewal_whose_commit_a_recovery_has_lost_is_finished_or_reported_as_lost(is_overwritten):
+    key = b"\xff\xffkey"
+    cluster, batch = held_renewal(put(key, condition=0))
+    uncommitted = cluster.machine(1).transactions.encode()
+    cluster.lose(Apply, to=3)
+    cluster.run(0.3)
+    assert cluster.machine(2).transactions.receipts
+    cluster.lose(object, to=3)
+    for process in cluster.processes.values():
+        process.host.replicas[1].machine.transactions = TransactionTable(uncommitted)
+        if is_overwritten:
+            process.host.replicas[3].machine.transactions = TransactionTable()
+    if is_overwritten:
+        cluster.write(put(key, b"later"))
+    transfer_leadership(cluster)
+    retried = cluster.send(batch)
+    cluster.run(2)
+    cluster.finish()
+    assert cluster.value(key) == (b"later" if is_overwritten else b"new")
+    if is_overwritten:
+        assert has_reason(retried().error, Reason.OUTCOME_LOST)
+    else:
+        assert retried().result.outcomes[-1] == Outcome.WRITTEN
+
+
+def test_a_participant_that_cannot_commit_blocks_no_keys_after_the_call_has_timed_out():
+    cluster = RenewingCluster()
+    cluster.loses = lambda _, __, message: isinstance(message, AppendEntries) and message.shard == 2 and message.entries
+    request = write_request(next(cluster.ids), 1, batch_of(0, renewals(cluster.keys[::4])))
+    cluster.submit(attrs.evolve(request, timeout_ms=500))
+    assert holds(cluster, 3)
+    cluster.run(3)
+    assert not holds(cluster, 1)
+    assert not holds(cluster, 3)

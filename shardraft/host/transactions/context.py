@@ -32,7 +32,7 @@ class TransactionContext:
         self.splits_delayed_until_us: dict[ShardId, int] = {}
         """At the leader of the register shard: until when each coordinator has asked that no split is recorded."""
         self.shards_with_gap: set[ShardId] = set()
-        """The shards in which this host has applied a staged ``Begin`` as the leader.
+        """The shards in which this host has applied the ``Begin`` of a write as the leader.
 
         All their later leaders have that entry, so they run a version that leaves ``NUMBER_GAP``. The level in use does
         not prove that, because a host that is not raised yet can still be rolled back.

@@ -72,7 +72,7 @@ class LateChecks:
         table, number = self._machine.transactions, transaction[1]
         if transaction not in table.holds:
             # The transaction has ended, or an earlier leader of its coordinator has committed it.
-            return Vote(number, table.vote_on(transaction) or Status.FINISHED)
+            return Vote(number, Status.APPLIED if transaction in table.receipts else Status.FINISHED)
         conflict = find_conflict(self._machine, check.part, check.found)
         return Vote(number, Status.OK if conflict is None else Status.CONFLICT, conflict)
 

@@ -67,7 +67,8 @@ class Participant:
     def prepare(self, step: Prepare, now_us: int) -> None:
         transaction = step.coordinator, step.number
         if transaction in self._preparing:
-            self._context.messenger.send(self._voter.shard, step.coordinator, Vote(step.number, Status.WAITING))
+            progress = Status.CHECKING if transaction in self._checks.parts else Status.WAITING
+            self._context.messenger.send(self._voter.shard, step.coordinator, Vote(step.number, progress))
         elif (status := self._machine.transactions.vote_on(transaction)) is not None:
             # A forced recovery may have lost the ``Commit``. Any refusal would then abort a partly applied transaction.
             self.vote(step, StepResult(status))

@@ -282,7 +282,10 @@ class TransactionTable:
         return known is not None and known.is_finished(transaction[1])
 
     def vote_on(self, transaction: TransactionId) -> Status | None:
-        """Return this shard's permanent vote, or None if it may still prepare or refuse the transaction."""
+        """Return this shard's permanent vote, or None if it may still prepare or refuse the transaction.
+
+        For a transaction with late checks, OK means only that the part is held or applied.
+        """
         if self.is_finished(transaction):
             return Status.FINISHED
         if transaction in self.receipts:
