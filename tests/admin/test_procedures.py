@@ -5,9 +5,9 @@ import pytest
 from shardraft.admin.backup import back_up
 from shardraft.admin.inventory import CHUNKS_IN_FLIGHT_MAX, fetch_snapshot
 from shardraft.admin.members import CONCURRENT_SHARDS_MAX, MemberChange, change_hosts
-from shardraft.admin.operations import change_members, transfer
-from shardraft.admin.procedure import GetDeadline, Receive, Send, request_one
-from shardraft.errors import DeadlineExceeded, NotLeader, ShardraftError, Unavailable, WrongShard
+from shardraft.admin.operations import change_members, set_address, transfer
+from shardraft.admin.procedure import GetDeadline, GetMap, Receive, Send, request_one
+from shardraft.errors import DeadlineExceeded, NotLeader, Overloaded, ShardraftError, Unavailable, WrongShard
 from shardraft.host.control.backups import APPLY_US_MAX
 from shardraft.requests import ChangeMembersReply
 from shardraft.requests.recovery import FetchRequest, RecoveryReply
@@ -123,3 +123,18 @@ def test_chunks_are_pipelined_up_to_a_limit():
         if not isinstance(effect, Send):
             value = [RecoveryReply(0, chunks=20, data=bytes([effect.sent[0].request.number]))]
     assert (taken, max(in_flight)) == (list(range(19)), CHUNKS_IN_FLIGHT_MAX)
+
+
+def test_an_unreachable_address_is_reported_also_if_the_deadline_ends_the_last_attempt():
+    shard_map = Cluster().world.shard_map
+    outcomes = [Overloaded("host 1 cannot reach host 2"), DeadlineExceeded("no reply")]
+    procedure, answer = set_address(2, "moved:7000", lambda: ["node2:7000"]), None
+    with pytest.raises(DeadlineExceeded, match=r"may still complete \(host 1 cannot reach host 2"):  # noqa: PT012
+        while True:
+            step = procedure.send(answer)
+            if isinstance(step, Receive):
+                answer = [outcomes.pop(0)]
+            elif isinstance(step, GetMap):
+                answer = shard_map
+            else:
+                answer = 5_000_000 if isinstance(step, GetDeadline) or not outcomes else 0
