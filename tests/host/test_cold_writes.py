@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import attrs
 import pytest
 
-from shardraft.errors import NotLeader, Overloaded, SessionExpired
+from shardraft.errors import DeadlineExceeded, NotLeader, Overloaded, SessionExpired
 from shardraft.host.serving import cold_writes
 from shardraft.host.serving.overload import LONG_TURN_US_MIN, PATIENCE_US_MAX
 from shardraft.kv.commands import ANY_REVISION, KEEP, PUT_EXPIRING, Outcome, with_ttl
@@ -228,18 +228,48 @@ def test_a_retry_adopts_a_cutoff_that_its_leader_applies_only_later():
 
 
 @pytest.mark.replaces_code
-def test_the_delay_of_an_expiry_ends_if_its_renewal_has_timed_out():
+def test_the_delay_of_an_expiry_ends_if_its_puts_have_timed_out():
     cluster = ColdCluster(ttl_ms=2000)
     voter, key = cluster.leader_of(1).host.voters[1], cluster.rows[1][0]
     with nothing_is_read(voter):
         patient = write_request(next(cluster.ids), 1, batch_of(0, deletes(cluster.rows[1]), cross_shard=False))
         cluster.submit(attrs.evolve(patient, timeout_ms=30_000), settle=False)
-        cluster.write(*renewals(cluster.rows[1]), settle=False)
+        cluster.write(*[(PUT_EXPIRING, each, with_ttl(60_000), ANY_REVISION) for each in cluster.rows[1]], settle=False)
         pass_time(cluster, 3)
         assert cluster.value(key) is not None
         pass_time(cluster, 3)  # The request times out after 5 s, behind the earlier one.
         assert len(voter.cold_writes.waiting) == 2
         assert cluster.value(key) is None
+
+
+@pytest.mark.heavy
+@pytest.mark.replaces_code
+@pytest.mark.parametrize("later", ["nothing", "retry", "concurrent put", "later put", "end of session"])
+def test_a_renewal_that_has_timed_out_still_keeps_its_keys(later):
+    cluster = ColdCluster(ttl_ms=2000)
+    voter, keys = cluster.leader_of(1).host.voters[1], cluster.rows[1]
+    batch = batch_of(100, renewals(keys), cross_shard=False)
+    other = batch_of(101, [put(cluster.a)], cross_shard=False)
+    following = {
+        "retry": attrs.evolve(batch, sequence=101, answered_below=101),
+        "concurrent put": attrs.evolve(other, answered_below=100),
+        "later put": attrs.evolve(other, answered_below=101),
+        "end of session": attrs.evolve(other, kinds=b"", keys=(), values=(), conditions=(), opens_session=False),
+    }.get(later)
+    with nothing_is_read(voter):
+        timed_out = cluster.submit(
+            attrs.evolve(write_request(next(cluster.ids), 1, batch), timeout_ms=100), settle=False
+        )
+        pass_time(cluster, 2.5)
+        assert (type(timed_out().error), timed_out().error.applied) == (DeadlineExceeded, "unknown")
+        if following is not None:
+            cluster.send(following, shard=1, settle=False)
+        pass_time(cluster, 0.1)
+        assert bool(voter.cold_writes.waiting) == (later not in ("later put", "end of session"))
+    cluster.finish()
+    assert None not in map(cluster.value, keys)
+    assert (batch.session in cluster.machine(1).sessions) == (later != "end of session")
+    assert not cluster.leader_of(1).host.pending.opening_writes
 
 
 @pytest.mark.replaces_code
