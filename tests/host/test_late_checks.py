@@ -96,7 +96,7 @@ def test_a_check_reads_a_limited_size_in_each_turn_and_keeps_no_values():
     checks.start((2, 256), batch_of(0, renewals(keys)))
     assert not checks.advance()
     assert {stored.value for stored in checks.parts[2, 256].found.values()} == {b""}
-    assert checks.advance() == [(2, Vote(256, Status.OK))]
+    assert checks.advance() == [(2, Vote(256, Status.CHECKED))]
 
 
 def keep_leader(cluster, shard):
@@ -209,6 +209,37 @@ def test_a_new_coordinator_reports_a_conflict():
     retried = cluster.send(batch)
     cluster.finish()
     assert retried().result.outcomes[-1] == Outcome.CONFLICT
+
+
+@pytest.mark.replaces_code
+def test_a_delayed_answer_to_resolve_does_not_count_as_a_passed_check(paused):
+    cluster, batch = held_renewal((KEEP, b"\xff\xffabsent", with_ttl(1000), ANY_REVISION))
+    paused.add(3)
+    transfer_leadership(cluster)
+    cluster.lose()
+    retried = cluster.send(batch, settle=False)
+    pass_time(cluster, 1.5)
+    coordinator = cluster.leader_of(1).host.transactions._leaders[1].coordinator
+    (progress,) = coordinator.open.values()
+    assert (progress.is_in_doubt, progress.waiting_for) == (False, 3)
+    coordinator.vote(3, Vote(progress.number, Status.OK), cluster.now_us)
+    paused.clear()
+    cluster.finish()
+    assert retried().result.outcomes[-1] == Outcome.CONFLICT
+
+
+@pytest.mark.replaces_code
+def test_a_new_coordinator_keeps_the_holds_if_a_participant_falls_silent_during_its_check(paused):
+    cluster, batch = held_renewal()
+    paused.add(3)
+    transfer_leadership(cluster)
+    cluster.lose()
+    pass_time(cluster, 1)
+    cluster.lose(object, to=3)
+    pass_time(cluster, 2)
+    paused.clear()
+    cluster.finish()
+    assert None not in map(cluster.value, batch.keys)
 
 
 @pytest.mark.parametrize("is_overwritten", [False, True])

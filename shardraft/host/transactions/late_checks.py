@@ -72,9 +72,9 @@ class LateChecks:
         table, number = self._machine.transactions, transaction[1]
         if transaction not in table.holds:
             # The transaction has ended, or an earlier leader of its coordinator has committed it.
-            return Vote(number, Status.APPLIED if transaction in table.receipts else Status.FINISHED)
+            return Vote(number, Status.CHECKED if transaction in table.receipts else Status.FINISHED)
         conflict = find_conflict(self._machine, check.part, check.found)
-        return Vote(number, Status.OK if conflict is None else Status.CONFLICT, conflict)
+        return Vote(number, Status.CHECKED if conflict is None else Status.CONFLICT, conflict)
 
 
 def _without_value(stored: Stored) -> Stored:
