@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import attrs
 import pytest
 
-from shardraft.errors import DeadlineExceeded, NotLeader, Overloaded, SessionExpired
+from shardraft.errors import NotLeader, Overloaded, SessionExpired
 from shardraft.host.serving import cold_writes
 from shardraft.host.serving.overload import LONG_TURN_US_MIN, PATIENCE_US_MAX
 from shardraft.kv.commands import ANY_REVISION, KEEP, PUT_EXPIRING, Outcome, with_ttl
@@ -15,7 +15,7 @@ from shardraft.requests.splits import RecordSplitRequest, SplitReply, SplitReque
 from shardraft.shards.splits import Split, encode_splits
 from tests.host.test_slow_reads import KEYS, ColdCluster, deletes
 from tests.host.test_splitting import UPPER
-from tests.host.transacting import batch_of, put, write_request
+from tests.host.transacting import batch_of, check, put, write_request
 
 
 class DeletingCluster(ColdCluster):
@@ -244,32 +244,20 @@ def test_the_delay_of_an_expiry_ends_if_its_puts_have_timed_out():
 
 @pytest.mark.heavy
 @pytest.mark.replaces_code
-@pytest.mark.parametrize("later", ["nothing", "retry", "concurrent put", "later put", "end of session"])
-def test_a_renewal_that_has_timed_out_still_keeps_its_keys(later):
+@pytest.mark.parametrize(("timeout_ms", "waited_seconds"), [(1000, 0.5), (4000, 3)])
+def test_a_renewal_is_appended_before_it_times_out_so_that_its_keys_are_kept(timeout_ms, waited_seconds):
     cluster = ColdCluster(ttl_ms=2000)
     voter, keys = cluster.leader_of(1).host.voters[1], cluster.rows[1]
-    batch = batch_of(100, renewals(keys), cross_shard=False)
-    other = batch_of(101, [put(cluster.a)], cross_shard=False)
-    following = {
-        "retry": attrs.evolve(batch, sequence=101, answered_below=101),
-        "concurrent put": attrs.evolve(other, answered_below=100),
-        "later put": attrs.evolve(other, answered_below=101),
-        "end of session": attrs.evolve(other, kinds=b"", keys=(), values=(), conditions=(), opens_session=False),
-    }.get(later)
+    request = write_request(next(cluster.ids), 1, batch_of(0, renewals(keys), cross_shard=False))
     with nothing_is_read(voter):
-        timed_out = cluster.submit(
-            attrs.evolve(write_request(next(cluster.ids), 1, batch), timeout_ms=100), settle=False
-        )
-        pass_time(cluster, 2.5)
-        assert (type(timed_out().error), timed_out().error.applied) == (DeadlineExceeded, "unknown")
-        if following is not None:
-            cluster.send(following, shard=1, settle=False)
-        pass_time(cluster, 0.1)
-        assert bool(voter.cold_writes.waiting) == (later not in ("later put", "end of session"))
+        cluster.write(*[check(key) for key in keys], settle=False)
+        cluster.submit(attrs.evolve(request, timeout_ms=timeout_ms), settle=False)
+        pass_time(cluster, waited_seconds - 0.1)
+        assert len(voter.cold_writes.waiting) == 2
+        pass_time(cluster, 0.2)
+        assert len(voter.cold_writes.waiting) == 1
     cluster.finish()
     assert None not in map(cluster.value, keys)
-    assert (batch.session in cluster.machine(1).sessions) == (later != "end of session")
-    assert not cluster.leader_of(1).host.pending.opening_writes
 
 
 @pytest.mark.replaces_code

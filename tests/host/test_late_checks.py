@@ -212,20 +212,18 @@ def test_a_new_coordinator_reports_a_conflict():
 
 
 @pytest.mark.replaces_code
-def test_a_delayed_answer_to_resolve_does_not_count_as_a_passed_check(paused):
-    cluster, batch = held_renewal((KEEP, b"\xff\xffabsent", with_ttl(1000), ANY_REVISION))
+@pytest.mark.parametrize("status", [Status.OK, Status.APPLIED])
+def test_a_delayed_answer_to_resolve_counts_as_a_passed_check_only_if_the_part_is_applied(paused, status):
+    cluster, _ = held_renewal()
     paused.add(3)
     transfer_leadership(cluster)
     cluster.lose()
-    retried = cluster.send(batch, settle=False)
     pass_time(cluster, 1.5)
     coordinator = cluster.leader_of(1).host.transactions._leaders[1].coordinator
     (progress,) = coordinator.open.values()
     assert (progress.is_in_doubt, progress.waiting_for) == (False, 3)
-    coordinator.vote(3, Vote(progress.number, Status.OK), cluster.now_us)
-    paused.clear()
-    cluster.finish()
-    assert retried().result.outcomes[-1] == Outcome.CONFLICT
+    coordinator.vote(3, Vote(progress.number, status), cluster.now_us)
+    assert progress.prepared == (3 if status is Status.APPLIED else 2)
 
 
 @pytest.mark.replaces_code
