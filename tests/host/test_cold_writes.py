@@ -9,7 +9,7 @@ import pytest
 from shardraft.errors import NotLeader, Overloaded, SessionExpired
 from shardraft.host.serving import cold_writes
 from shardraft.host.serving.overload import LONG_TURN_US_MIN, PATIENCE_US_MAX
-from shardraft.kv.commands import ANY_REVISION, KEEP, PUT_EXPIRING, Outcome, with_ttl
+from shardraft.kv.commands import ABSENT, ANY_REVISION, KEEP, PUT_EXPIRING, Outcome, with_ttl
 from shardraft.levels import LEVEL_EXPIRY_CUTOFF
 from shardraft.requests.splits import RecordSplitRequest, SplitReply, SplitRequest
 from shardraft.shards.splits import Split, encode_splits
@@ -244,20 +244,43 @@ def test_the_delay_of_an_expiry_ends_if_its_puts_have_timed_out():
 
 @pytest.mark.heavy
 @pytest.mark.replaces_code
-@pytest.mark.parametrize(("timeout_ms", "waited_seconds"), [(1000, 0.5), (4000, 3)])
+@pytest.mark.parametrize(("timeout_ms", "waited_seconds"), [(1000, 0.5), (4000, 3), (60_000, 3)])
 def test_a_renewal_is_appended_before_it_times_out_so_that_its_keys_are_kept(timeout_ms, waited_seconds):
     cluster = ColdCluster(ttl_ms=2000)
     voter, keys = cluster.leader_of(1).host.voters[1], cluster.rows[1]
+    voter.cold_writes._timeout_ms_max = 4000
     request = write_request(next(cluster.ids), 1, batch_of(0, renewals(keys), cross_shard=False))
     with nothing_is_read(voter):
         cluster.write(*[check(key) for key in keys], settle=False)
-        cluster.submit(attrs.evolve(request, timeout_ms=timeout_ms), settle=False)
+        renewed = cluster.submit(attrs.evolve(request, timeout_ms=timeout_ms), settle=False)
         pass_time(cluster, waited_seconds - 0.1)
         assert len(voter.cold_writes.waiting) == 2
         pass_time(cluster, 0.2)
         assert len(voter.cold_writes.waiting) == 1
     cluster.finish()
+    assert set(renewed().result.outcomes) == {Outcome.KEPT}
+
+
+@pytest.mark.heavy
+def test_a_renewal_is_appended_in_time_although_an_earlier_one_uses_up_every_time_slice():
+    cluster = ColdCluster(ttl_ms=2000)
+    keys = cluster.rows[1]
+    checks = [check(key + b"?") for key in keys]
+    for timeout_ms, renewed in ((20, keys[:50]), (200, keys[50:])):
+        batch = batch_of(timeout_ms, renewals(renewed) + checks, cross_shard=False)
+        request = write_request(next(cluster.ids), 1, batch)
+        cluster.submit(attrs.evolve(request, timeout_ms=timeout_ms), settle=False)
+    for _ in range(40):
+        cluster.now_us += 10_000
+        for process in cluster.processes.values():
+            cluster.turn(process)
+    cluster.finish()
     assert None not in map(cluster.value, keys)
+
+
+def test_a_put_of_an_absent_key_is_no_renewal():
+    assert cold_writes.may_renew(batch_of(0, [(PUT_EXPIRING, b"key", with_ttl(1000), 7)]))
+    assert not cold_writes.may_renew(batch_of(0, [(PUT_EXPIRING, b"key", with_ttl(1000), ABSENT)]))
 
 
 @pytest.mark.replaces_code
