@@ -82,3 +82,24 @@ def test_a_host_is_not_idle_until_the_last_merge_ends():
     assert (merging.host.flusher.buffer_bytes, merging.host.flusher.idle) == (0, False)
     merging.step(MergeAdvanced, 0)
     assert merging.host.flusher.idle
+
+
+@pytest.mark.parametrize("cause", ["wanted", "age"])
+def test_a_flush_that_becomes_due_during_a_merge_includes_the_writes_until_its_end(cause):
+    merging = Merging()
+    flusher = merging.host.flusher
+    flusher.want()
+    merging.step(MergeAdvanced, 0)
+    merging.step(StateFlushed, merging.flushes.pop(), True)
+    merging.put(BUSY)
+    if cause == "wanted":
+        flusher.want()
+    else:
+        merging.cluster.now_us += 1000 * Limits().flush_age_ms_max
+    merging.step(MergeAdvanced, 50)
+    assert flusher.deadline_us is None
+    for _ in range(10):
+        merging.put(BUSY)
+    merging.step(MergeAdvanced, 0)
+    merging.step(StateFlushed, merging.flushes.pop(), True)
+    assert flusher.buffer_bytes == 0

@@ -154,6 +154,8 @@ class Flusher:
             return 0
         if not self._dirty or self._waiting is not None or self._submitted is not None or self.lacks_space:
             return None
+        if self._unmerged_percent:
+            return None  # The end of the merge is an event.
         due_us = self._oldest_us + self._age_us_max
         return min(due_us, self._early_allowed_us) if self._is_wanted_by_reads() else due_us
 
@@ -199,7 +201,7 @@ class Flusher:
         self.applied_shards.clear()
         if self._submitted is not None:
             return None
-        if self._waiting is None and self._due(now_us) and not self.lacks_space:
+        if self._waiting is None and self._due(now_us, is_awaited) and not self.lacks_space:
             self._begin(now_us)
         flush = self._waiting
         if flush is None or not self._capture(flush):
@@ -212,10 +214,14 @@ class Flusher:
         self._waiting, self._submitted = None, flush
         return StateBatch(flush.number, tuple(flush.images))
 
-    def _due(self, now_us: int) -> bool:
+    def _due(self, now_us: int, is_awaited: bool) -> bool:
         if not self._dirty:
             self._wanted = False
             return False
+        if self._unmerged_percent and not is_awaited:
+            # The flush must wait for the merge anyway. If it began now, it would stay small: it would release hardly
+            # any room during its own share of the merging, and all writes would stall for that long.
+            return self.buffer_bytes >= self.buffer_bytes_max
         if self._wanted or self.buffer_bytes >= self.buffer_bytes_max:
             return True
         if now_us >= self._early_allowed_us and self._is_wanted_by_reads():
