@@ -65,8 +65,9 @@ class Flusher:
     *early flush* begins when reads keep skipping deletions in the buffers (``kv.dead_rows``).
 
     The store can take seconds to merge for a flush. The flushed buffer's room is then released in step with that merge,
-    so that writes wait often and briefly, instead of once for the whole merge. Only a flush that a split waits for is
-    submitted during that merge. It takes over the rest of the merge, and the room that is not yet released.
+    so that writes wait often and briefly, instead of once for the whole merge. A flush of a buffer that is not full
+    begins only after that merge. The exception is a flush that a split waits for: it is even submitted during the
+    merge, and takes over the rest of it and the room that is not yet released.
 
     The images of many replicas are captured over several turns. Each is consistent by itself, and no rule relates the
     applied indexes of different shards.
