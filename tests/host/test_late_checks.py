@@ -71,6 +71,13 @@ def test_gets_and_puts_overtake_a_renewal_that_reads_the_disk(shard):
     assert set(renewed().result.outcomes) == {Outcome.KEPT}
 
 
+def test_a_renewal_that_is_sent_as_a_transaction_may_have_only_one_shard():
+    cluster = RenewingCluster()
+    renewed = cluster.transact(*renewals(cluster.rows[1]))
+    cluster.finish()
+    assert set(renewed().result.outcomes) == {Outcome.KEPT}
+
+
 def test_snapshot_reads_and_a_late_check_take_turns():
     cluster = RenewingCluster()
     keys = cluster.rows[1][:20] + cluster.rows[2][:20]
