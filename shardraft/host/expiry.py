@@ -7,7 +7,7 @@ from typing import Final
 
 from shardraft.config import Limits
 from shardraft.errors import Overloaded
-from shardraft.host.serving.cold_writes import ColdWrites
+from shardraft.host.serving.cutoffs import Cutoffs
 from shardraft.kv.expiries import NEVER_MS, encode_key_expiry
 from shardraft.kv.prefetch import probe_due_keys
 from shardraft.kv.state_machine import ShardStateMachine
@@ -51,14 +51,14 @@ class ExpiryTimer:
         self,
         raft: Raft,
         machine: ShardStateMachine,
-        cold_writes: ColdWrites,
+        cutoffs: Cutoffs,
         limits: Limits,
         is_reserved: Callable[[ShardId, int], bool],
         now_us: int,
     ) -> None:
         self._raft = raft
         self._machine = machine
-        self._cold_writes = cold_writes
+        self._cutoffs = cutoffs
         self._rows_max = limits.expiry_rows_max
         self._bytes_max = limits.page_bytes_max
         self._owed_rows = 0
@@ -88,6 +88,7 @@ class ExpiryTimer:
 
     def plan(self, now_us: int) -> None:
         """Recompute ``deadline_us``, because the earliest expiry time may have changed."""
+        self._cutoffs.release(now_us)
         expiries, raft = self._machine.expiries, self._raft
         leading = raft.leading
         if leading is not None and not expiries.earliest_ms:
@@ -146,7 +147,7 @@ class ExpiryTimer:
         if row is not None and row[0] <= self._until_ms(time_us):
             self._propose_round(CATCH_UP_ENTRIES if 1000 * row[0] <= self._round_time_us else 1, time_us, now_us)
             self._round_time_us = time_us
-        elif self._cutoff_term == self._raft.term or self._cold_writes.own_cutoff_ms() < NEVER_MS:
+        elif self._cutoff_term == self._raft.term or self._cutoffs.own_ms() < NEVER_MS:
             self._announce_cutoff(now_us)
         elif self._raft.clock.passed_us >= self._unlogged_us_max:
             # Record the elapsed time in an empty entry. After a restart, a host knows the time by which keys expire
@@ -158,7 +159,7 @@ class ExpiryTimer:
 
         An inherited cutoff is left out, because frequent elections would otherwise keep it forever.
         """
-        cutoff_ms = self._cold_writes.own_cutoff_ms()
+        cutoff_ms = self._cutoffs.own_ms()
         if self._propose(EntryKind.KEY_EXPIRY, encode_key_expiry(0, 0, cutoff_ms), now_us):
             self._cutoff_term = self._raft.term if cutoff_ms < NEVER_MS else 0
 
@@ -185,10 +186,10 @@ class ExpiryTimer:
             return NEVER_MS
         if self._machine.last_applied < leading.opening_index:
             return 0  # An entry of the previous leader may still have a cutoff to inherit.
-        return self._cold_writes.expiry_cutoff_ms(leading.time_us)
+        return self._cutoffs.earliest_ms(leading.time_us)
 
     def _payload(self, rows: int) -> bytes:
-        if self._cold_writes.own_cutoff_ms() < NEVER_MS:
+        if self._cutoffs.own_ms() < NEVER_MS:
             self._cutoff_term = self._raft.term
         return encode_key_expiry(rows, self._bytes_max, self._cutoff_ms())
 

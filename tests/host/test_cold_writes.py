@@ -9,6 +9,7 @@ import pytest
 from shardraft.errors import NotLeader, Overloaded, SessionExpired
 from shardraft.host.serving import cold_writes
 from shardraft.host.serving.overload import LONG_TURN_US_MIN, PATIENCE_US_MAX
+from shardraft.host.transactions.messages import Vote
 from shardraft.kv.commands import ABSENT, ANY_REVISION, KEEP, PUT_EXPIRING, Outcome, with_ttl
 from shardraft.levels import LEVEL_EXPIRY_CUTOFF
 from shardraft.requests.splits import RecordSplitRequest, SplitReply, SplitRequest
@@ -222,13 +223,13 @@ def test_a_retry_adopts_a_cutoff_that_its_leader_applies_only_later():
     with nothing_is_read(voter):
         cluster.write(*renewals(cluster.rows[1]), settle=False)
         cluster.turn(cluster.leader_of(1))
-        voter.cold_writes.inherit_cutoff(5, voter.time_us)
+        voter.cold_writes.cutoffs.inherit(5, voter.time_us)
         pass_time(cluster, 3)
-        assert voter.cold_writes.expiry_cutoff_ms(voter.time_us) == 5
+        assert voter.cold_writes.cutoffs.earliest_ms(voter.time_us) == 5
 
 
 @pytest.mark.replaces_code
-def test_the_delay_of_an_expiry_ends_if_its_puts_have_timed_out():
+def test_the_delay_of_an_expiry_ends_if_its_puts_have_timed_out_and_are_not_retried():
     cluster = ColdCluster(ttl_ms=2000)
     voter, key = cluster.leader_of(1).host.voters[1], cluster.rows[1][0]
     with nothing_is_read(voter):
@@ -238,6 +239,8 @@ def test_the_delay_of_an_expiry_ends_if_its_puts_have_timed_out():
         pass_time(cluster, 3)
         assert cluster.value(key) is not None
         pass_time(cluster, 3)  # The request times out after 5 s, behind the earlier one.
+        assert cluster.value(key) is not None
+        pass_time(cluster, 1.5)
         assert len(voter.cold_writes.waiting) == 2
         assert cluster.value(key) is None
 
@@ -276,6 +279,92 @@ def test_a_renewal_is_appended_in_time_although_an_earlier_one_uses_up_every_tim
             cluster.turn(process)
     cluster.finish()
     assert None not in map(cluster.value, keys)
+
+
+@pytest.mark.heavy
+@pytest.mark.replaces_code
+@pytest.mark.parametrize("is_hold_applied", [False, True])
+def test_keys_are_spared_while_a_renewal_waits_for_a_transaction_that_has_overtaken_it(is_hold_applied):
+    cluster = ColdCluster(ttl_ms=2000)
+    voter, keys = cluster.leader_of(1).host.voters[1], cluster.rows[1]
+    with nothing_is_read(voter):
+        renewed = cluster.write(*renewals(keys), settle=False)
+        pass_time(cluster, 2.1)
+        cluster.lose(Vote)
+        cluster.transact(put(keys[0]), put(cluster.b), settle=False)
+        pass_time(cluster, 0.1 if is_hold_applied else 0)
+        cluster.turn(cluster.leader_of(1))
+        (write,) = voter.cold_writes.waiting.values()
+        write.unread = []
+    pass_time(cluster, 0.6)
+    assert renewed() is None
+    cluster.finish()
+    assert set(renewed().result.outcomes) == {Outcome.KEPT}
+
+
+def refuse(*_):
+    raise Overloaded("the log is full")
+
+
+def fill_the_log(cluster, voter):
+    voter._append = refuse
+
+
+def give_up(cluster, voter):
+    """A router that no longer waits for a batch tells the shard so in its next one."""
+    batch = batch_of(next(cluster.ids), [put(cluster.a)], cross_shard=False)
+    cluster.send(attrs.evolve(batch, answered_below=batch.sequence), settle=False)
+
+
+@pytest.mark.heavy
+@pytest.mark.replaces_code
+@pytest.mark.parametrize("obstacle", [fill_the_log, give_up])
+@pytest.mark.parametrize("is_retried", [False, True])
+def test_keys_are_spared_for_the_retry_of_a_renewal_that_was_refused_after_its_wait(obstacle, is_retried):
+    cluster = ColdCluster(ttl_ms=2000)
+    voter, keys = cluster.leader_of(1).host.voters[1], cluster.rows[1]
+    with nothing_is_read(voter):
+        refused = cluster.write(*renewals(keys), settle=False)
+        pass_time(cluster, 2.1)
+        obstacle(cluster, voter)
+    cluster.run(1)
+    assert refused().error
+    vars(voter).pop("_append", None)
+    with nothing_is_read(voter):
+        renewed = is_retried and cluster.write(*renewals(keys), settle=False)
+        pass_time(cluster, 3)
+    cluster.run(0.5)
+    assert not is_retried or set(renewed().result.outcomes) == {Outcome.KEPT}
+    assert [key for key in keys if cluster.value(key)] == (keys if is_retried else [])
+
+
+@pytest.mark.heavy
+@pytest.mark.replaces_code
+def test_keys_are_spared_while_a_renewal_is_refused_again_and_again_but_only_until_its_deadline():
+    cluster = ColdCluster(ttl_ms=1000)
+    voter, keys = cluster.leader_of(1).host.voters[1], cluster.rows[1][:2]
+    fill_the_log(cluster, voter)
+    exists = []
+    for _ in range(8):  # Each request has a timeout of 5 s.
+        assert cluster.write(*renewals(keys))().error
+        cluster.leader_of(1).store.is_cached = lambda *_: True
+        cluster.run(1)
+        exists.append(cluster.value(keys[0]) is not None)
+    assert (exists[4], exists[-1]) == (True, False)
+
+
+@pytest.mark.heavy
+@pytest.mark.replaces_code
+def test_keys_expire_although_writes_with_a_ttl_keep_timing_out():
+    cluster = ColdCluster(ttl_ms=2000)
+    voter, keys = cluster.leader_of(1).host.voters[1], cluster.rows[1]
+    puts = [(PUT_EXPIRING, key, with_ttl(60_000), ANY_REVISION) for key in keys[:2]]
+    with nothing_is_read(voter):
+        for _ in range(12):
+            request = write_request(next(cluster.ids), 1, batch_of(next(cluster.ids), puts, cross_shard=False))
+            cluster.submit(attrs.evolve(request, timeout_ms=600), settle=False)
+            pass_time(cluster, 0.5)
+        assert cluster.value(keys[-1]) is None
 
 
 def test_a_put_of_an_absent_key_is_no_renewal():

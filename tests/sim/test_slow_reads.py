@@ -3,6 +3,7 @@
 import pytest
 
 from shardraft.config import HostConfig, Limits
+from shardraft.host.serving.cold_writes import ColdWrites
 from shardraft.host.transactions import leader
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
@@ -35,6 +36,25 @@ def test_invariants_hold_while_all_writes_wait_for_the_disk(monkeypatch, splits)
     workload = {"transactions": True, "splits": splits, "locks": splits}
     simulate(SimulationOptions(seed=1, seconds=6.0, kinds=kinds, config=FREQUENT_FLUSHES, **workload))
     assert len(waited) > 10
+
+
+@pytest.mark.heavy
+@pytest.mark.replaces_code
+def test_invariants_hold_while_the_newest_write_stops_waiting_as_if_its_deadline_were_near(monkeypatch):
+    hurried, take_warm = [], ColdWrites.take_warm
+
+    def hurry(self, now_us):
+        *_, write = self.waiting.values()
+        if write.attempts and not write.is_warm:
+            write.append_us = now_us
+            hurried.append(write)
+        return take_warm(self, now_us)
+
+    monkeypatch.setattr(SimStore, "is_cached", lambda *_: False)
+    monkeypatch.setattr(ColdWrites, "take_warm", hurry)
+    kinds, workload = ("slow reads", "crash leader"), {"transactions": True, "locks": True}
+    simulate(SimulationOptions(seed=1, seconds=6.0, kinds=kinds, config=FREQUENT_FLUSHES, **workload))
+    assert len(hurried) > 10
 
 
 @pytest.mark.heavy
