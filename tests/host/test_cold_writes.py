@@ -11,6 +11,7 @@ from shardraft.host.serving import cold_writes
 from shardraft.host.serving.overload import LONG_TURN_US_MIN, PATIENCE_US_MAX
 from shardraft.host.transactions.messages import Vote
 from shardraft.kv.commands import ABSENT, ANY_REVISION, KEEP, PUT_EXPIRING, Outcome, with_ttl
+from shardraft.kv.expiries import NEVER_MS
 from shardraft.levels import LEVEL_EXPIRY_CUTOFF
 from shardraft.requests.splits import RecordSplitRequest, SplitReply, SplitRequest
 from shardraft.shards.splits import Split, encode_splits
@@ -345,8 +346,8 @@ def test_keys_are_spared_while_a_renewal_is_refused_again_and_again_but_only_unt
     voter, keys = cluster.leader_of(1).host.voters[1], cluster.rows[1][:2]
     fill_the_log(cluster, voter)
     exists = []
-    for _ in range(8):  # Each request has a timeout of 5 s.
-        assert cluster.write(*renewals(keys))().error
+    for attempt in range(8):  # Each request has a timeout of 5 s. A router divides a refused batch.
+        assert cluster.write(*renewals(keys[:1] if attempt else keys))().error
         cluster.leader_of(1).store.is_cached = lambda *_: True
         cluster.run(1)
         exists.append(cluster.value(keys[0]) is not None)
@@ -365,6 +366,12 @@ def test_keys_expire_although_writes_with_a_ttl_keep_timing_out():
             cluster.submit(attrs.evolve(request, timeout_ms=600), settle=False)
             pass_time(cluster, 0.5)
         assert cluster.value(keys[-1]) is None
+
+
+def test_a_finished_write_is_released_although_its_shard_has_no_keys_that_expire():
+    cluster = ColdCluster()
+    assert cluster.write(*map(check, cluster.rows[1]))().result.outcomes
+    assert cluster.leader_of(1).host.voters[1].cold_writes.cutoffs.own_ms() == NEVER_MS
 
 
 def test_a_put_of_an_absent_key_is_no_renewal():

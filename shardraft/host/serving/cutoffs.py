@@ -5,10 +5,9 @@ A *cutoff* is a time of the log. Keys that were due only after it do not expire 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Final
 
-from shardraft.host.serving.pending import Pending
+from shardraft.host.serving.pending import Pending, PendingRequests
 from shardraft.kv.expiries import NEVER_MS
 
 RETRY_US: Final = 2_000_000
@@ -16,35 +15,37 @@ RETRY_US: Final = 2_000_000
 
 
 class _Cutoff:
-    def __init__(self, time_ms: int, pending: Pending, keys: Sequence[bytes], deadline_us: int) -> None:
+    def __init__(self, time_ms: int, pending: Pending, deadline_us: int) -> None:
         self.time_ms = time_ms
         self.pending = pending
-        """The write, or its latest retry."""
-        self.keys = keys
         self.deadline_us = deadline_us
-        """The deadline of the first attempt. Later retries are not followed, because they might never end."""
+
+    def is_needed(self, since_us: int, overloaded_us: int) -> bool:
+        """Return whether the write has no result yet, or a write that arrives at ``since_us`` may be its retry.
+
+        A router divides and regroups a refused batch, so the refusal at ``overloaded_us`` may have been a retry too.
+        """
+        failed_us = self.pending.failed_us
+        if failed_us < 0:
+            return not self.pending.answered
+        return since_us < max(failed_us, min(overloaded_us, self.deadline_us)) + RETRY_US
 
 
 class Cutoffs:
     """The cutoffs of one shard. Arguments named ``time_us`` are in the log's time, and the others in the host's."""
 
-    def __init__(self) -> None:
+    def __init__(self, requests: PendingRequests) -> None:
+        self._requests = requests
         self._own: list[_Cutoff] = []
         """The cutoffs of the writes that have waited at this leader."""
         self._inherited_ms = NEVER_MS
         self._inherited_until_us = 0
 
-    def add(self, pending: Pending, keys: Sequence[bytes], deadline_us: int, time_us: int) -> None:
+    def add(self, pending: Pending, deadline_us: int, time_us: int) -> None:
         """Spare the keys that are not due yet, until ``pending`` has its result."""
         # This may be the retry of a write that has waited at another leader.
         time_ms = min(time_us // 1000, self._inherited_cutoff_ms(time_us))
-        self._own.append(_Cutoff(time_ms, pending, keys, deadline_us))
-
-    def follow_retry(self, pending: Pending, keys: Sequence[bytes]) -> None:
-        """Let ``pending`` take over the cutoffs of the failed writes that had the same keys."""
-        for cutoff in self._own:
-            if cutoff.pending.failed_us >= 0 and pending.arrived_us < cutoff.deadline_us and cutoff.keys == keys:
-                cutoff.pending = pending
+        self._own.append(_Cutoff(time_ms, pending, deadline_us))
 
     def release(self, now_us: int) -> None:
         """Drop the cutoffs of the writes that have a result, or have failed long enough ago."""
@@ -52,7 +53,7 @@ class Cutoffs:
             return
         # Any write that arrived soon after a failure may be the caller's retry, and may still wait.
         since_us = min([each.pending.arrived_us for each in self._own if not each.pending.answered], default=now_us)
-        self._own = [each for each in self._own if _needs_cutoff(each.pending, since_us)]
+        self._own = [each for each in self._own if each.is_needed(since_us, self._requests.overloaded_us)]
 
     def earliest_ms(self, time_us: int) -> int:
         """Return the earliest cutoff, including an inherited one, or ``NEVER_MS``."""
@@ -76,7 +77,3 @@ class Cutoffs:
         if self._own:
             self.inherit(self.earliest_ms(time_us), time_us)
             self._own = []
-
-
-def _needs_cutoff(pending: Pending, since_us: int) -> bool:
-    return not pending.answered or (pending.failed_us >= 0 and since_us < pending.failed_us + RETRY_US)
