@@ -368,6 +368,25 @@ def test_keys_expire_although_writes_with_a_ttl_keep_timing_out():
         assert cluster.value(keys[-1]) is None
 
 
+@pytest.mark.replaces_code
+@pytest.mark.parametrize("is_retried", [False, True])
+def test_a_failed_renewal_delays_no_expiry_once_it_or_its_retry_is_applied(is_retried):
+    cluster = ColdCluster(ttl_ms=60_000)
+    voter, key = cluster.leader_of(1).host.voters[1], cluster.key(1, b"other")
+    cluster.write((PUT_EXPIRING, key, with_ttl(100, b""), ANY_REVISION))
+    request = write_request(next(cluster.ids), 1, batch_of(0, renewals(cluster.rows[1]), cross_shard=False))
+    with nothing_is_read(voter):
+        failed = cluster.submit(attrs.evolve(request, timeout_ms=5000 if is_retried else 40), settle=False)
+        pass_time(cluster, 0.05)
+        if is_retried:
+            give_up(cluster, voter)
+    cluster.run(0.1)
+    assert failed().error
+    assert not is_retried or cluster.write(*renewals(cluster.rows[1]))().result.outcomes
+    cluster.run(0.3)
+    assert cluster.value(key) is None
+
+
 def test_a_finished_write_is_released_although_its_shard_has_no_keys_that_expire():
     cluster = ColdCluster()
     assert cluster.write(*map(check, cluster.rows[1]))().result.outcomes

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from shardraft.host.serving.pending import Pending, PendingRequests
+from shardraft.kv.commands import Batch
 from shardraft.kv.expiries import NEVER_MS
 
 RETRY_US: Final = 2_000_000
@@ -15,9 +16,10 @@ RETRY_US: Final = 2_000_000
 
 
 class _Cutoff:
-    def __init__(self, time_ms: int, pending: Pending, deadline_us: int) -> None:
+    def __init__(self, time_ms: int, pending: Pending, batch: Batch, deadline_us: int) -> None:
         self.time_ms = time_ms
         self.pending = pending
+        self.batch = batch
         self.deadline_us = deadline_us
 
     def is_needed(self, since_us: int, overloaded_us: int) -> bool:
@@ -30,6 +32,9 @@ class _Cutoff:
             return not self.pending.answered
         return since_us < max(failed_us, min(overloaded_us, self.deadline_us)) + RETRY_US
 
+    def is_repeated_by(self, batch: Batch) -> bool:
+        return self.pending.failed_us >= 0 and batch.kinds == self.batch.kinds and batch.keys == self.batch.keys
+
 
 class Cutoffs:
     """The cutoffs of one shard. Arguments named ``time_us`` are in the log's time, and the others in the host's."""
@@ -41,11 +46,16 @@ class Cutoffs:
         self._inherited_ms = NEVER_MS
         self._inherited_until_us = 0
 
-    def add(self, pending: Pending, deadline_us: int, time_us: int) -> None:
+    def add(self, pending: Pending, batch: Batch, deadline_us: int, time_us: int) -> None:
         """Spare the keys that are not due yet, until ``pending`` has its result."""
         # This may be the retry of a write that has waited at another leader.
         time_ms = min(time_us // 1000, self._inherited_cutoff_ms(time_us))
-        self._own.append(_Cutoff(time_ms, pending, deadline_us))
+        self._own.append(_Cutoff(time_ms, pending, batch, deadline_us))
+
+    def applied(self, batch: Batch) -> None:
+        """Drop the cutoffs of the failed writes that need no retry, because ``batch`` is the same or repeats them."""
+        if self._own:
+            self._own = [each for each in self._own if not each.is_repeated_by(batch)]
 
     def release(self, now_us: int) -> None:
         """Drop the cutoffs of the writes that have a result, or have failed long enough ago."""
