@@ -39,3 +39,8 @@ def test_a_few_keys_are_not_sampled(monkeypatch, count, is_cached):
 def test_large_values_end_the_sample(monkeypatch):
     cache = Cache(monkeypatch, KEYS, bytes(SAMPLED_BYTES_MAX // 2))
     assert (cache.is_cached(1, KEYS), cache.reads) == (True, 2)
+
+
+@pytest.mark.parametrize("cached", [KEYS[: len(KEYS) // 2], KEYS[len(KEYS) // 2 :]])
+def test_a_short_sample_notices_uncached_keys_at_either_end(monkeypatch, cached):
+    assert not Cache(monkeypatch, cached, bytes(SAMPLED_BYTES_MAX // 2)).is_cached(1, KEYS)

@@ -29,7 +29,9 @@ class Residency:
             return True
         self._offset = (self._offset + 1) % KEYS_PER_SAMPLE
         faults, bytes_left = major_faults(), SAMPLED_BYTES_MAX
-        for key in keys[self._offset :: KEYS_PER_SAMPLE]:
+        sample = keys[self._offset :: KEYS_PER_SAMPLE]
+        # Large values end the sample early, and an earlier attempt of the write may have read just its first keys.
+        for key in (sample[-1], *sample[:-1]):
             stored = self._get(shard, key)
             if major_faults() != faults:
                 return False
