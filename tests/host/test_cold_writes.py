@@ -248,7 +248,7 @@ def test_the_delay_of_an_expiry_ends_if_its_puts_have_timed_out_and_are_not_retr
 
 @pytest.mark.heavy
 @pytest.mark.replaces_code
-@pytest.mark.parametrize(("timeout_ms", "waited_seconds"), [(1000, 0.5), (4000, 3), (60_000, 3)])
+@pytest.mark.parametrize(("timeout_ms", "waited_seconds"), [(1500, 0.5), (4000, 3), (60_000, 3)])
 def test_a_renewal_is_appended_before_it_times_out_so_that_its_keys_are_kept(timeout_ms, waited_seconds):
     cluster = ColdCluster(ttl_ms=2000)
     voter, keys = cluster.leader_of(1).host.voters[1], cluster.rows[1]
@@ -270,12 +270,12 @@ def test_a_renewal_is_appended_in_time_although_an_earlier_one_uses_up_every_tim
     cluster = ColdCluster(ttl_ms=2000)
     keys = cluster.rows[1]
     checks = [check(key + b"?") for key in keys]
-    for timeout_ms, renewed in ((20, keys[:50]), (200, keys[50:])):
-        batch = batch_of(timeout_ms, renewals(renewed) + checks, cross_shard=False)
+    for timeout_ms, renewed in ((1010, keys[:50]), (1300, keys[50:])):
+        batch = batch_of(next(cluster.ids), renewals(renewed) + checks, cross_shard=False)
         request = write_request(next(cluster.ids), 1, batch)
         cluster.submit(attrs.evolve(request, timeout_ms=timeout_ms), settle=False)
     for _ in range(40):
-        cluster.now_us += 10_000
+        cluster.now_us += 40_000
         for process in cluster.processes.values():
             cluster.turn(process)
     cluster.finish()
@@ -376,15 +376,29 @@ def test_a_failed_renewal_delays_no_expiry_once_it_or_its_retry_is_applied(is_re
     cluster.write((PUT_EXPIRING, key, with_ttl(100, b""), ANY_REVISION))
     request = write_request(next(cluster.ids), 1, batch_of(0, renewals(cluster.rows[1]), cross_shard=False))
     with nothing_is_read(voter):
-        failed = cluster.submit(attrs.evolve(request, timeout_ms=5000 if is_retried else 40), settle=False)
+        failed = cluster.submit(attrs.evolve(request, timeout_ms=5000 if is_retried else 1040), settle=False)
         pass_time(cluster, 0.05)
         if is_retried:
             give_up(cluster, voter)
+        else:
+            voter._pending.expire(cluster.now_us + 1_000_000)
     cluster.run(0.1)
     assert failed().error
     assert not is_retried or cluster.write(*renewals(cluster.rows[1]))().result.outcomes
     cluster.run(0.3)
     assert cluster.value(key) is None
+
+
+@pytest.mark.replaces_code
+def test_a_renewal_with_a_short_timeout_does_not_wait_because_one_slow_turn_could_drop_it():
+    cluster = ColdCluster(ttl_ms=2000)
+    leader, keys = cluster.leader_of(1), cluster.rows[1]
+    request = write_request(next(cluster.ids), 1, batch_of(0, renewals(keys), cross_shard=False))
+    cluster.submit(attrs.evolve(request, timeout_ms=300), settle=False)
+    cluster.turn(leader)
+    cluster.now_us += 400_000
+    cluster.finish()
+    assert None not in map(cluster.value, keys)
 
 
 def test_a_finished_write_is_released_although_its_shard_has_no_keys_that_expire():
