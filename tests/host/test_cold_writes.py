@@ -269,7 +269,7 @@ def test_a_renewal_is_appended_before_it_times_out_so_that_its_keys_are_kept(tim
 def test_a_renewal_is_appended_in_time_although_an_earlier_one_uses_up_every_time_slice():
     cluster = ColdCluster(ttl_ms=2000)
     keys = cluster.rows[1]
-    checks = [check(key + b"?") for key in keys]
+    checks = [check(key + b"?%d" % number) for key in keys for number in range(6)]
     for timeout_ms, renewed in ((1010, keys[:50]), (1300, keys[50:])):
         batch = batch_of(next(cluster.ids), renewals(renewed) + checks, cross_shard=False)
         request = write_request(next(cluster.ids), 1, batch)
