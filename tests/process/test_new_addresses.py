@@ -205,12 +205,13 @@ def test_the_command_moves_founders_without_a_quorum_or_a_new_peer_list(cluster,
     assert result == {"host": 2, "address": str(cluster.endpoints[2]), "not_updated": [str(cluster.endpoints[3])]}
     cluster.assert_serves()
 
-    for arguments, code, text in [
-        (f"--host 9 --at {cluster.endpoints[2]}", 2, "there is no host 9"),
-        (f"--host 3 --at {cluster.endpoints[2]}", 1, "host 2 answers at"),
-        (f"--host 2 --at {free_endpoint()} --timeout 5", 3, "cannot reach host 2"),
+    for arguments, codes, text in [
+        (f"--host 9 --at {cluster.endpoints[2]}", {2}, "there is no host 9"),
+        (f"--host 3 --at {cluster.endpoints[2]}", {1}, "host 2 answers at"),
+        # The outcome is unknown (4) if the deadline passes while the last attempt is in flight.
+        (f"--host 2 --at {free_endpoint()} --timeout 5", {3, 4}, "cannot reach host 2"),
     ]:
-        assert cluster.command(f"member set-address {arguments}") == code
+        assert cluster.command(f"member set-address {arguments}") in codes
         assert text in capsys.readouterr().err
 
     cluster.kill(1, 2)
