@@ -8,6 +8,7 @@ from typing import Final
 from shardraft.config import Limits
 from shardraft.errors import Overloaded
 from shardraft.host.serving.cutoffs import Cutoffs
+from shardraft.kv.commands import FIRST_EXPIRY, Expiry
 from shardraft.kv.expiries import NEVER_MS, encode_key_expiry
 from shardraft.kv.prefetch import probe_due_keys
 from shardraft.kv.state_machine import ShardStateMachine
@@ -78,6 +79,8 @@ class ExpiryTimer:
         self._overdue_until_us = 0
         self._cutoff_term = 0
         """The term in which the followers were sent this leader's own cutoff, or 0 once they were sent its end."""
+        self._listed_through: Expiry = FIRST_EXPIRY
+        """Where ``_rows_past_cutoff`` continues. A row that it has passed expires once the cutoff ends."""
         self._term = 0
         self._proposed: Index = 0
         """The index of the last entry that ``_propose`` appended, in ``_term``.
@@ -148,20 +151,38 @@ class ExpiryTimer:
             self._propose_round(CATCH_UP_ENTRIES if 1000 * row[0] <= self._round_time_us else 1, time_us, now_us)
             self._round_time_us = time_us
         elif self._cutoff_term == self._raft.term or self._cutoffs.own_ms() < NEVER_MS:
-            self._announce_cutoff(now_us)
+            self._announce_cutoff(time_us, now_us)
         elif self._raft.clock.passed_us >= self._unlogged_us_max:
             # Record the elapsed time in an empty entry. After a restart, a host knows the time by which keys expire
             # only from the timestamps of its entries.
             self._propose(EntryKind.NOOP, b"", now_us)
 
-    def _announce_cutoff(self, now_us: int) -> None:
-        """Tell the followers the cutoff, or its end, in an entry that expires nothing. One of them may lead next.
+    def _announce_cutoff(self, time_us: int, now_us: int) -> None:
+        """Tell the followers the cutoff or its end, as one of them may lead next. Only the listed keys expire.
 
         An inherited cutoff is left out, because frequent elections would otherwise keep it forever.
         """
         cutoff_ms = self._cutoffs.own_ms()
-        if self._propose(EntryKind.KEY_EXPIRY, encode_key_expiry(0, 0, cutoff_ms), now_us):
+        rows, last = self._rows_past_cutoff(time_us)
+        if self._propose(EntryKind.KEY_EXPIRY, encode_key_expiry(len(rows), self._bytes_max, cutoff_ms, rows), now_us):
             self._cutoff_term = self._raft.term if cutoff_ms < NEVER_MS else 0
+            self._listed_through = last
+
+    def _rows_past_cutoff(self, time_us: int) -> tuple[list[Expiry], Expiry]:
+        """Return the next due rows that the cutoff delays although no write needs them, and where the search stopped.
+
+        As in ``_propose_round``, they are only as many as one time slice can read.
+        """
+        machine, cutoff_ms, until_ms = self._machine, self._cutoff_ms(), time_us // 1000
+        is_delaying = 0 < cutoff_ms < machine.expiries.earliest_ms <= until_ms
+        spared = self._cutoffs.spared_keys(time_us) if is_delaying else None
+        if spared is None:
+            return [], self._listed_through
+        after = max(self._listed_through, (cutoff_ms + 1, b""))
+        rows, last = machine.expiries.search(after, until_ms, machine.key_range, spared, self._rows_max)
+        found = machine.get_many([key for _, key in rows[: self._rows_max]], self._bytes_max)
+        count = min(self._rows_max, max(len(found), ROUND_ROWS_MIN))
+        return rows[:count], last if count >= len(rows) else rows[count - 1]
 
     def _propose_round(self, entries: int, time_us: int, now_us: int) -> None:
         """Propose up to ``entries`` expiry entries, but only for as many keys as one time slice can read.
@@ -198,7 +219,7 @@ class ExpiryTimer:
         self._overdue_until_us = now_us + OVERDUE_US
 
     def _is_delayed(self, now_us: int) -> bool:
-        """Returns whether a reservation delays expiry. An entry names no keys, so the delay affects the whole shard.
+        """Returns whether a reservation delays expiry. The delay affects the whole shard.
 
         An overdue key goes first. Otherwise holds and reservations could take turns to keep it forever.
         """

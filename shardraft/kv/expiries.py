@@ -9,7 +9,7 @@ from __future__ import annotations
 import heapq
 import struct
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from itertools import islice, repeat
 from typing import Final, Protocol
 
@@ -30,6 +30,8 @@ Applying the entry stops as soon as either limit is reached.
 """
 EXPIRY_CUTOFF: Final = struct.Struct("<Q")
 """It may follow the budget: a time of the log in milliseconds. The entry spares the keys that were not due by then."""
+_LISTED_ROW: Final = struct.Struct("<QH")
+"""Rows may follow the cutoff, each as its time, its key's length and its key. The entry examines them first."""
 SKIPPED_ROWS_MAX: Final = 1024
 """A search of the expiry index pauses after skipping about this many rows of other shards, which takes 1 to 2 ms."""
 _PAGE_ROWS_MIN: Final = 8
@@ -37,10 +39,13 @@ _PAGE_ROWS_MIN: Final = 8
 _PAGE_ROWS_MAX: Final = 256
 
 
-def encode_key_expiry(rows_max: int, bytes_max: int, cutoff_ms: int) -> bytes:
+def encode_key_expiry(rows_max: int, bytes_max: int, cutoff_ms: int, listed: Sequence[Expiry] = ()) -> bytes:
     """Return the payload of an entry that expires keys. With a cutoff other than ``NEVER_MS``, it needs level 7."""
     budget = EXPIRY_BUDGET.pack(rows_max, bytes_max)
-    return budget if cutoff_ms == NEVER_MS else budget + EXPIRY_CUTOFF.pack(cutoff_ms)
+    if cutoff_ms == NEVER_MS:
+        return budget
+    rows = [_LISTED_ROW.pack(expires_ms, len(key)) + key for expires_ms, key in listed]
+    return b"".join([budget, EXPIRY_CUTOFF.pack(cutoff_ms), *rows])
 
 
 def decode_key_expiry(payload: bytes, time_us: int) -> tuple[int, int, int]:
@@ -55,6 +60,17 @@ def decode_cutoff_ms(payload: bytes) -> int:
         return NEVER_MS
     cutoff_ms: int = EXPIRY_CUTOFF.unpack_from(payload, EXPIRY_BUDGET.size)[0]
     return cutoff_ms
+
+
+def decode_listed_rows(payload: bytes, key_range: KeyRange) -> list[Expiry]:
+    """Return the rows that an entry lists, except those whose keys a split has moved out of ``key_range``."""
+    rows: list[Expiry] = []
+    position = EXPIRY_BUDGET.size + EXPIRY_CUTOFF.size
+    while position < len(payload):
+        expires_ms, key_bytes = _LISTED_ROW.unpack_from(payload, position)
+        position += _LISTED_ROW.size + key_bytes
+        rows.append((expires_ms, payload[position - key_bytes : position]))
+    return [row for row in rows if key_range.holds(row[1])]
 
 
 class ExpiryReader(Protocol):
@@ -173,6 +189,25 @@ class Expiries:
     def prefetched_keys(self, until_ms: int, low: int, high: int) -> list[bytes]:
         """Return the keys of the prefetched rows at the positions [``low``, ``high``) that are due by ``until_ms``."""
         return [row[1] for row in islice(self._read_ahead, low, high) if row[0] <= until_ms]
+
+    def search(
+        self, after: Expiry, until_ms: int, key_range: KeyRange, spared: Container[bytes], rows: int
+    ) -> tuple[list[Expiry], Expiry]:
+        """Return the rows that follow ``after`` and are due by ``until_ms``, except those of ``spared`` keys.
+
+        The search pauses once it has about ``rows`` rows, or the time slice is over. It also returns where it stopped.
+        """
+        found: set[Expiry] = set()
+        last = after
+        while True:
+            has_time = self._time_slice.count_step()
+            page = self._reader.due(self._shard, until_ms, _PAGE_ROWS_MAX, last)
+            found.update([row for row in page if row[1] not in spared])
+            last = page[-1] if len(page) == _PAGE_ROWS_MAX else (until_ms + 1, b"")
+            if last[0] > until_ms or len(found) >= rows or not has_time:
+                break
+        found.update([row for row in self._unflushed if after < row <= last and row[1] not in spared])
+        return sorted([row for row in found if self._exists(row, key_range)]), last
 
     def _exists(self, row: Expiry, key_range: KeyRange) -> bool:
         return self._active.get(row, self._flushing.get(row, True)) and key_range.holds(row[1])

@@ -4,11 +4,12 @@ import json
 from pathlib import Path
 
 from shardraft.kv.commands import has_ttl_checks, ttl_in, written_value
-from shardraft.kv.expiries import decode_key_expiry
+from shardraft.kv.expiries import decode_key_expiry, decode_listed_rows, encode_key_expiry
 from shardraft.kv.transactions.steps import Status, decode_steps, encode_step
 from shardraft.kv.transactions.table import TransactionTable
 from shardraft.levels import LEVEL_TTL_CHECKS
 from shardraft.raft.entry import decode_entry
+from shardraft.shards.keyspace import KeyRange
 from shardraft.wire.batch import CapnpBatchCodec
 from tests.formats.test_key_index import by_user_key, opened
 from tests.kv.test_transaction_steps import new_machine, run
@@ -30,6 +31,13 @@ def test_an_entry_that_expires_keys_may_end_with_a_cutoff():
     budget = bytes.fromhex("0004000000000000 0000100000000000")
     assert decode_key_expiry(budget, 9_000_000) == (9000, 1024, 1 << 20)
     assert decode_key_expiry(budget + bytes.fromhex("8813000000000000"), 9_000_000) == (5000, 1024, 1 << 20)
+
+
+def test_rows_may_follow_the_cutoff():
+    payload = bytes.fromhex("0100000000000000 0000100000000000 8813000000000000 7017000000000000 0300 6b6579")
+    assert decode_key_expiry(payload, 9_000_000) == (5000, 1, 1 << 20)
+    assert decode_listed_rows(payload, KeyRange()) == [(6000, b"key")]
+    assert encode_key_expiry(1, 1 << 20, 5000, [(6000, b"key")]) == payload
 
 
 def test_steps_with_late_checks_take_holds_although_their_conditions_fail():

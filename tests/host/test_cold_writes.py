@@ -7,6 +7,7 @@ import attrs
 import pytest
 
 from shardraft.errors import NotLeader, Overloaded, SessionExpired
+from shardraft.host.expiry import ROUND_ROWS_MIN
 from shardraft.host.serving import cold_writes
 from shardraft.host.serving.overload import LONG_TURN_US_MIN, PATIENCE_US_MAX
 from shardraft.host.transactions.messages import Vote
@@ -68,7 +69,7 @@ def pass_time(cluster, seconds):
 
 @pytest.mark.replaces_code
 @pytest.mark.parametrize("kind", [KEEP, PUT_EXPIRING])
-def test_keys_expire_beside_a_waiting_renewal_only_if_they_were_due_before_it_arrived(kind):
+def test_the_keys_of_a_waiting_renewal_expire_only_if_they_were_due_before_it_arrived(kind):
     cluster = ColdCluster(ttl_ms=2000)
     voter, keys = cluster.leader_of(1).host.voters[1], cluster.rows[1]
     overdue, revision = cluster.key(1, b"overdue"), cluster.machine(1).revision
@@ -76,19 +77,43 @@ def test_keys_expire_beside_a_waiting_renewal_only_if_they_were_due_before_it_ar
     cluster.now_us += 2000
     voter.raft.advance(cluster.now_us)
     with nothing_is_read(voter):
-        renewed = cluster.write(*[(kind, key, with_ttl(60_000), ANY_REVISION) for key in keys[1:]], settle=False)
+        operations = [(kind, key, with_ttl(60_000), ANY_REVISION) for key in (overdue, *keys)]
+        renewed = cluster.write(*operations, settle=False)
         pass_time(cluster, 3)
         assert renewed() is None
         assert cluster.machine(1).get(overdue) is None
         assert cluster.machine(1).revision == revision + 2
     cluster.run(1)
     assert renewed().result.outcomes
-    assert cluster.machine(1).revision == revision + 2 + KEYS
-    assert [key for key in keys if cluster.value(key) is None] == keys[:1]
+    assert None not in map(cluster.value, keys)
 
 
 def renewals(keys):
     return [(KEEP, key, with_ttl(60_000), ANY_REVISION) for key in keys]
+
+
+@pytest.mark.heavy
+@pytest.mark.replaces_code
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_other_keys_expire_while_a_renewal_waits_although_its_keys_were_due_first(is_flushed):
+    cluster = ColdCluster(ttl_ms=60_000)
+    voter = cluster.leader_of(1).host.voters[1]
+    keys = [cluster.key(1, b"renewed/%d" % number) for number in range(600)]
+    others = [cluster.key(1, b"other/%d" % number) for number in range(2 * ROUND_ROWS_MIN + 1)]
+    for each, ttl_ms in ((keys, 1000), (others, 1200), (cluster.rows[1], 9000)):
+        cluster.write(*[(PUT_EXPIRING, key, with_ttl(ttl_ms, b""), ANY_REVISION) for key in each])
+    if is_flushed:
+        cluster.flush()
+    cluster.leader_of(1).store.is_cached = lambda *_: False
+    with nothing_is_read(voter):
+        renewed = cluster.write(*renewals(keys), settle=False)
+        pass_time(cluster, 2.5)
+        assert renewed() is None
+        for process in cluster.processes.values():
+            assert [key for key in others if process.host.replicas[1].machine.get(key)] == []
+    cluster.run(1)
+    assert set(renewed().result.outcomes) == {Outcome.KEPT}
+    assert None not in map(cluster.value, cluster.rows[1])
 
 
 class ChangingCluster(ColdCluster):
@@ -144,6 +169,24 @@ def test_keys_are_spared_for_the_retry_of_a_renewal_whose_shard_has_changed(chan
     cluster.run(1)
     assert not is_retried or set(renewed().result.outcomes) == {Outcome.KEPT}
     assert [key for key in cluster.rows[2] if cluster.value(key)] == (keys if is_retried else [])
+
+
+@pytest.mark.heavy
+@pytest.mark.replaces_code
+def test_a_new_leader_spares_the_keys_of_an_unknown_renewal_while_another_one_waits():
+    cluster = ChangingCluster(ttl_ms=2000)
+    keys = cluster.rows[2]
+    with nothing_is_read(cluster.leader_of(2).host.voters[2]):
+        cluster.write(*renewals(keys), settle=False)
+        pass_time(cluster, 2.1)
+        transfer(cluster, 2)
+    with nothing_is_read(cluster.leader_of(2).host.voters[2]):
+        retries = []
+        for part in (keys[:50], keys[50:]):
+            retries.append(cluster.write(*renewals(part), settle=False))
+            pass_time(cluster, 0.8)
+    cluster.run(1)
+    assert [set(retry().result.outcomes) for retry in retries] == [{Outcome.KEPT}] * 2
 
 
 @pytest.mark.parametrize("change", [transfer, crash, split])

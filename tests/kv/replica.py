@@ -21,7 +21,7 @@ from shardraft.kv.commands import (
     Outcome,
     Stored,
 )
-from shardraft.kv.expiries import EXPIRY_BUDGET, ExpiredKeys
+from shardraft.kv.expiries import EXPIRY_BUDGET, ExpiredKeys, encode_key_expiry
 from shardraft.kv.records import decode_record, encode_record
 from shardraft.kv.renewals import renewed
 from shardraft.kv.scan import RowIterator
@@ -224,6 +224,11 @@ class Replica:
     def expire_keys(self, at_ms: int, rows_max: int = 1024, bytes_max: int = 1 << 20) -> ExpiredKeys:
         self.time_us = 1000 * at_ms
         ended: ExpiredKeys = self._append(_KeyExpiryEntry(self.time_us, EXPIRY_BUDGET.pack(rows_max, bytes_max)))
+        return ended
+
+    def expire_listed(self, at_ms: int, *rows: tuple[int, bytes]) -> ExpiredKeys:
+        self.time_us = 1000 * at_ms
+        ended: ExpiredKeys = self._append(_KeyExpiryEntry(self.time_us, encode_key_expiry(len(rows), 1 << 20, 1, rows)))
         return ended
 
     def _append(self, entry: LogEntry) -> Any:

@@ -62,6 +62,23 @@ def test_a_stale_expiry_row_does_not_delete_a_newer_value() -> None:
     assert replica.everything() == {b"a": Stored(2, b"stays")}
 
 
+def test_a_listed_key_expires_once_and_out_of_order_unless_it_was_renewed() -> None:
+    replica = Replica()
+    replica.write(expiring(b"first", 10), expiring(b"listed", 20), expiring(b"renewed", 20))
+    replica.write(keep(b"renewed", 100), sequence=2)
+    assert replica.expire_listed(30, (20, b"listed"), (20, b"renewed")).keys == (b"listed",)
+    replica.write(expiring(b"listed", 50), sequence=3)
+    assert replica.expire_keys(40).keys == (b"first",)
+    assert replica.expire_keys(100).keys == (b"listed", b"renewed")
+
+
+def test_a_listed_key_does_not_expire_in_a_shard_that_has_given_it_away() -> None:
+    replica = Replica()
+    replica.write(expiring(b"a", 20), expiring(b"z", 20))
+    replica.machine.key_range = KeyRange(b"", b"m")
+    assert replica.expire_listed(30, (20, b"a"), (20, b"z")).keys == (b"a",)
+
+
 def test_a_put_with_ttl_zero_preserves_the_expiry_time() -> None:
     replica = Replica()
     replica.write(expiring(b"a", 10), expiring(b"a", 0, b"w"), expiring(b"b", 0))

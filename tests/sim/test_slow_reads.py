@@ -3,6 +3,8 @@
 import pytest
 
 from shardraft.config import HostConfig, Limits
+from shardraft.errors import Overloaded
+from shardraft.host import expiry
 from shardraft.host.serving.cold_writes import ColdWrites
 from shardraft.host.transactions import leader
 from shardraft.sim.options import SimulationOptions
@@ -55,6 +57,33 @@ def test_invariants_hold_while_the_newest_write_stops_waiting_as_if_its_deadline
     kinds, workload = ("slow reads", "crash leader"), {"transactions": True, "locks": True}
     simulate(SimulationOptions(seed=1, seconds=6.0, kinds=kinds, config=FREQUENT_FLUSHES, **workload))
     assert len(hurried) > 10
+
+
+@pytest.mark.heavy
+@pytest.mark.replaces_code
+@pytest.mark.parametrize("splits", [False, True])
+def test_invariants_hold_while_failed_renewals_keep_their_cutoffs_and_other_keys_expire(monkeypatch, splits):
+    listed, refused, encode, take_warm = [], [], expiry.encode_key_expiry, ColdWrites.take_warm
+
+    def refuse_some(self, now_us):
+        warm = take_warm(self, now_us)
+        for pending in warm:
+            if pending.serial % 3 == 0 and any(each.pending is pending for each in self.cutoffs._own):
+                self.cutoffs._requests.fail(pending, Overloaded("the log is full", shard=pending.request.shard))
+                refused.append(pending)
+        return [pending for pending in warm if not pending.answered]
+
+    def record_listed(rows_max, bytes_max, cutoff_ms, rows=()):
+        listed.extend(rows)
+        return encode(rows_max, bytes_max, cutoff_ms, rows)
+
+    monkeypatch.setattr(SimStore, "is_cached", lambda *_: False)
+    monkeypatch.setattr(ColdWrites, "take_warm", refuse_some)
+    monkeypatch.setattr(expiry, "encode_key_expiry", record_listed)
+    kinds, workload = ("slow reads", "crash leader"), {"transactions": True, "locks": True, "splits": splits}
+    simulate(SimulationOptions(seed=1, seconds=6.0, kinds=kinds, config=FREQUENT_FLUSHES, **workload))
+    assert len(refused) > 10
+    assert listed
 
 
 @pytest.mark.heavy

@@ -1,10 +1,12 @@
 """Delays a shard's expiry for the writes that may renew a TTL, but had to wait for the disk (``cold_writes``).
 
-A *cutoff* is a time of the log. Keys that were due only after it do not expire yet (docs/protocol/expiry.md).
+A *cutoff* is a time of the log. Keys that were due only after it do not expire yet, unless the leader knows that no
+such write names them (docs/protocol/expiry.md).
 """
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import Final
 
 from shardraft.host.serving.pending import Pending, PendingRequests
@@ -72,6 +74,12 @@ class Cutoffs:
     def own_ms(self) -> int:
         """Return the earliest cutoff of the writes that have waited at this leader, or ``NEVER_MS``."""
         return min([each.time_ms for each in self._own]) if self._own else NEVER_MS
+
+    def spared_keys(self, time_us: int) -> set[bytes] | None:
+        """Return the keys that the cutoffs protect, or None while an inherited cutoff protects unknown keys."""
+        if self._inherited_cutoff_ms(time_us) < NEVER_MS:
+            return None
+        return set(chain.from_iterable([each.batch.keys for each in self._own]))
 
     def _inherited_cutoff_ms(self, time_us: int) -> int:
         return self._inherited_ms if time_us < self._inherited_until_us else NEVER_MS

@@ -31,7 +31,7 @@ from shardraft.kv.commands import (
     written_value,
 )
 from shardraft.kv.counters import ADD_VALUE, parse_counter
-from shardraft.kv.expiries import decode_key_expiry
+from shardraft.kv.expiries import decode_key_expiry, decode_listed_rows
 from shardraft.kv.ranges import RangeQuery, decode_query
 from shardraft.kv.splits import CANCEL, DIVIDE, decode_split_step
 from shardraft.kv.transactions.steps import TransactionId
@@ -176,10 +176,13 @@ class ShardOracle:
     def _expire_keys(self, budget: bytes) -> None:
         until_ms, rows_max, bytes_left = decode_key_expiry(budget, self.time_us)
         sizes = {key: len(value) for key, (_, value) in self.items.items()}
-        for expires_ms, key in sorted(self._rows)[:rows_max]:
-            if expires_ms > until_ms or bytes_left <= 0:
+        listed = decode_listed_rows(budget, self.key_range)
+        due = [row for row in sorted(self._rows) if row[0] <= until_ms]
+        for number, (expires_ms, key) in enumerate([*listed, *due][:rows_max]):
+            if bytes_left <= 0:
                 return
-            self._rows.remove((expires_ms, key))
+            if number >= len(listed):
+                self._rows.remove((expires_ms, key))
             bytes_left -= sizes.get(key, 0)
             if self.expires_ms.get(key) != expires_ms:
                 continue
