@@ -240,7 +240,7 @@ class Replay:
             if shard.machine.key_range.overlap(span).is_empty():
                 return False
             before, is_expiry = shard.machine.revision, entry.kind == EntryKind.KEY_EXPIRY
-            # Searching the bytes saves decoding most entries twice. Only an expiry does not contain its keys.
+            # Searching the bytes saves decoding most entries twice. Only an expiry need not contain its keys.
             is_relevant = is_expiry or prefix in entry.encoded
             deleted = _DeletedValues(
                 shard, entry, self._batches_in(shard, entry) if with_former and is_relevant else []

@@ -171,7 +171,7 @@ class ExpiryTimer:
     def _rows_past_cutoff(self, time_us: int) -> tuple[list[Expiry], Expiry]:
         """Return the next due rows that the cutoff delays although no write needs them, and where the search stopped.
 
-        As in ``_propose_round``, they are only as many as one time slice can read.
+        As in ``_propose_round``, they are about as many as one time slice can read.
         """
         machine, cutoff_ms, until_ms = self._machine, self._cutoff_ms(), time_us // 1000
         is_delaying = 0 < cutoff_ms < machine.expiries.earliest_ms <= until_ms
@@ -180,9 +180,9 @@ class ExpiryTimer:
             return [], self._listed_through
         after = max(self._listed_through, (cutoff_ms + 1, b""))
         rows, last = machine.expiries.search(after, until_ms, machine.key_range, spared, self._rows_max)
-        found = machine.get_many([key for _, key in rows[: self._rows_max]], self._bytes_max)
-        count = min(self._rows_max, max(len(found), ROUND_ROWS_MIN))
-        return rows[:count], last if count >= len(rows) else rows[count - 1]
+        read = len(machine.get_many([key for _, key in rows], self._bytes_max - 1))
+        # The entry's limit on bytes may exclude the rows that were not read here, so the next search includes them.
+        return rows[: read + ROUND_ROWS_MIN], last if read == len(rows) else rows[read - 1]
 
     def _propose_round(self, entries: int, time_us: int, now_us: int) -> None:
         """Propose up to ``entries`` expiry entries, but only for as many keys as one time slice can read.

@@ -191,23 +191,28 @@ class Expiries:
         return [row[1] for row in islice(self._read_ahead, low, high) if row[0] <= until_ms]
 
     def search(
-        self, after: Expiry, until_ms: int, key_range: KeyRange, spared: Container[bytes], rows: int
+        self, after: Expiry, until_ms: int, key_range: KeyRange, spared: Container[bytes], rows_max: int
     ) -> tuple[list[Expiry], Expiry]:
         """Return the rows that follow ``after`` and are due by ``until_ms``, except those of ``spared`` keys.
 
-        The search pauses once it has about ``rows`` rows, or the time slice is over. It also returns where it stopped.
+        The search pauses once it has ``rows_max`` rows, or the time slice is over. It also returns where it stopped.
         """
         found: set[Expiry] = set()
         last = after
         while True:
             has_time = self._time_slice.count_step()
             page = self._reader.due(self._shard, until_ms, _PAGE_ROWS_MAX, last)
-            found.update([row for row in page if row[1] not in spared])
+            found.update([row for row in page if row[1] not in spared and self._exists(row, key_range)])
             last = page[-1] if len(page) == _PAGE_ROWS_MAX else (until_ms + 1, b"")
-            if last[0] > until_ms or len(found) >= rows or not has_time:
+            if last[0] > until_ms or len(found) >= rows_max or not has_time:
                 break
-        found.update([row for row in self._unflushed if after < row <= last and row[1] not in spared])
-        return sorted([row for row in found if self._exists(row, key_range)]), last
+        # The write buffer may have 200,000 rows, so only the first ones get the slower, complete check.
+        is_kept = self._active.get
+        due = [row for row in self._unflushed if after < row <= last and row[1] not in spared and is_kept(row, True)]
+        first = sorted(found.union(heapq.nsmallest(rows_max, due)))[:rows_max]
+        if len(first) == rows_max:
+            last = first[-1]
+        return [row for row in first if self._exists(row, key_range)], last
 
     def _exists(self, row: Expiry, key_range: KeyRange) -> bool:
         return self._active.get(row, self._flushing.get(row, True)) and key_range.holds(row[1])

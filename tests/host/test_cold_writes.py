@@ -88,6 +88,10 @@ def test_the_keys_of_a_waiting_renewal_expire_only_if_they_were_due_before_it_ar
     assert None not in map(cluster.value, keys)
 
 
+def put_expiring(cluster, keys, ttl_ms, value=b""):
+    assert cluster.write(*[(PUT_EXPIRING, key, with_ttl(ttl_ms, value), ANY_REVISION) for key in keys])().result
+
+
 def renewals(keys):
     return [(KEEP, key, with_ttl(60_000), ANY_REVISION) for key in keys]
 
@@ -101,7 +105,7 @@ def test_other_keys_expire_while_a_renewal_waits_although_its_keys_were_due_firs
     keys = [cluster.key(1, b"renewed/%d" % number) for number in range(600)]
     others = [cluster.key(1, b"other/%d" % number) for number in range(2 * ROUND_ROWS_MIN + 1)]
     for each, ttl_ms in ((keys, 1000), (others, 1200), (cluster.rows[1], 9000)):
-        cluster.write(*[(PUT_EXPIRING, key, with_ttl(ttl_ms, b""), ANY_REVISION) for key in each])
+        put_expiring(cluster, each, ttl_ms)
     if is_flushed:
         cluster.flush()
     cluster.leader_of(1).store.is_cached = lambda *_: False
@@ -114,6 +118,36 @@ def test_other_keys_expire_while_a_renewal_waits_although_its_keys_were_due_firs
     cluster.run(1)
     assert set(renewed().result.outcomes) == {Outcome.KEPT}
     assert None not in map(cluster.value, cluster.rows[1])
+
+
+def add_renewed_keys(cluster):
+    cluster.leader_of(1).host.voters[1].expiry._rows_max = 16
+    keys = [cluster.key(1, b"renewed/%d" % number) for number in range(3000)]
+    put_expiring(cluster, keys, 1000)
+    cluster.flush()
+    assert cluster.write(*renewals(keys))().result
+
+
+def add_large_values(cluster):
+    cluster.leader_of(1).host.voters[1].expiry._bytes_max = 1000
+    put_expiring(cluster, [cluster.key(1, b"large/%d" % number) for number in range(3)], 1000, bytes(1000))
+
+
+@pytest.mark.heavy
+@pytest.mark.replaces_code
+@pytest.mark.parametrize("add_earlier_rows", [add_renewed_keys, add_large_values])
+def test_a_key_expires_beside_a_waiting_renewal_although_other_rows_precede_it(add_earlier_rows):
+    cluster = ColdCluster(ttl_ms=60_000)
+    leader, key = cluster.leader_of(1), cluster.key(1, b"lock")
+    for process in cluster.processes.values():
+        process.store.read_us = 0
+    add_earlier_rows(cluster)
+    put_expiring(cluster, [key], 1001)
+    leader.store.is_cached = lambda *_: False
+    with nothing_is_read(leader.host.voters[1]):
+        cluster.write(*renewals(cluster.rows[1]), settle=False)
+        pass_time(cluster, 2.5)
+        assert cluster.value(key) is None
 
 
 class ChangingCluster(ColdCluster):
@@ -432,6 +466,22 @@ def test_a_failed_renewal_delays_no_expiry_once_it_or_its_retry_is_applied(is_re
     assert cluster.value(key) is None
 
 
+@pytest.mark.heavy
+@pytest.mark.replaces_code
+def test_a_check_of_the_same_keys_is_no_retry_of_a_failed_renewal():
+    cluster = ColdCluster(ttl_ms=2000)
+    voter, keys = cluster.leader_of(1).host.voters[1], cluster.rows[1]
+    with nothing_is_read(voter):
+        refused = cluster.write(*renewals(keys), settle=False)
+        pass_time(cluster, 2.1)
+        give_up(cluster, voter)
+    cluster.run(0.1)
+    assert refused().error
+    assert cluster.write(*map(check, keys))().result
+    cluster.run(0.3)
+    assert set(cluster.write(*renewals(keys))().result.outcomes) == {Outcome.KEPT}
+
+
 @pytest.mark.replaces_code
 def test_a_renewal_with_a_short_timeout_does_not_wait_because_one_slow_turn_could_drop_it():
     cluster = ColdCluster(ttl_ms=2000)
@@ -569,6 +619,12 @@ def test_the_size_of_the_waiting_batches_is_limited():
     refused = cluster.write(*deletes(cluster.rows[1]))
     assert (type(refused().error), refused().error.applied) == (Overloaded, "no")
     assert cluster.write(*deletes(cluster.rows[1]))().result.outcomes
+
+
+def test_a_renewal_is_appended_and_not_refused_if_too_many_batches_wait():
+    cluster = DeletingCluster()
+    cluster.voter.cold_writes._bytes_left = 0
+    assert set(cluster.write(*renewals(cluster.rows[1]))().result.outcomes) == {Outcome.KEPT}
 
 
 @pytest.mark.replaces_code

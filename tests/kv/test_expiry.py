@@ -79,6 +79,14 @@ def test_a_listed_key_does_not_expire_in_a_shard_that_has_given_it_away() -> Non
     assert replica.expire_listed(30, (20, b"a"), (20, b"z")).keys == (b"a",)
 
 
+def test_a_search_of_unflushed_rows_pauses_once_it_has_enough() -> None:
+    replica = Replica()
+    replica.write(*[expiring(b"%d" % number, 10 + number) for number in range(6)])
+    expiries, key_range = replica.machine.expiries, replica.machine.key_range
+    assert expiries.search((10, b"0"), 14, key_range, {b"2"}, 2) == ([(11, b"1"), (13, b"3")], (13, b"3"))
+    assert expiries.search((13, b"3"), 14, key_range, {b"2"}, 2) == ([(14, b"4")], (15, b""))
+
+
 def test_a_put_with_ttl_zero_preserves_the_expiry_time() -> None:
     replica = Replica()
     replica.write(expiring(b"a", 10), expiring(b"a", 0, b"w"), expiring(b"b", 0))

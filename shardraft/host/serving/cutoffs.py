@@ -7,6 +7,7 @@ such write names them (docs/protocol/expiry.md).
 from __future__ import annotations
 
 from itertools import chain
+from operator import attrgetter
 from typing import Final
 
 from shardraft.host.serving.pending import Pending, PendingRequests
@@ -15,6 +16,7 @@ from shardraft.kv.expiries import NEVER_MS
 
 RETRY_US: Final = 2_000_000
 """How long a cutoff outlasts the failure of its write, a change of leader or a split. That leaves time for a retry."""
+_OPERATIONS: Final = attrgetter("kinds", "keys", "values", "conditions")
 
 
 class _Cutoff:
@@ -35,7 +37,7 @@ class _Cutoff:
         return since_us < max(failed_us, min(overloaded_us, self.deadline_us)) + RETRY_US
 
     def is_repeated_by(self, batch: Batch) -> bool:
-        return self.pending.failed_us >= 0 and batch.kinds == self.batch.kinds and batch.keys == self.batch.keys
+        return self.pending.failed_us >= 0 and _OPERATIONS(batch) == _OPERATIONS(self.batch)
 
 
 class Cutoffs:
