@@ -92,8 +92,8 @@ def put_expiring(cluster, keys, ttl_ms, value=b""):
     assert cluster.write(*[(PUT_EXPIRING, key, with_ttl(ttl_ms, value), ANY_REVISION) for key in keys])().result
 
 
-def renewals(keys):
-    return [(KEEP, key, with_ttl(60_000), ANY_REVISION) for key in keys]
+def renewals(keys, kind=KEEP):
+    return [(kind, key, with_ttl(60_000), ANY_REVISION) for key in keys]
 
 
 @pytest.mark.heavy
@@ -307,13 +307,13 @@ def test_a_retry_adopts_a_cutoff_that_its_leader_applies_only_later():
 
 
 @pytest.mark.replaces_code
-def test_the_delay_of_an_expiry_ends_if_its_puts_have_timed_out_and_are_not_retried():
+def test_the_delay_of_an_expiry_ends_if_its_checks_have_timed_out_and_are_not_retried():
     cluster = ColdCluster(ttl_ms=2000)
     voter, key = cluster.leader_of(1).host.voters[1], cluster.rows[1][0]
     with nothing_is_read(voter):
         patient = write_request(next(cluster.ids), 1, batch_of(0, deletes(cluster.rows[1]), cross_shard=False))
         cluster.submit(attrs.evolve(patient, timeout_ms=30_000), settle=False)
-        cluster.write(*[(PUT_EXPIRING, each, with_ttl(60_000), ANY_REVISION) for each in cluster.rows[1]], settle=False)
+        cluster.write(*map(check, cluster.rows[1]), settle=False)
         pass_time(cluster, 3)
         assert cluster.value(key) is not None
         pass_time(cluster, 3)  # The request times out after 5 s, behind the earlier one.
@@ -325,12 +325,15 @@ def test_the_delay_of_an_expiry_ends_if_its_puts_have_timed_out_and_are_not_retr
 
 @pytest.mark.heavy
 @pytest.mark.replaces_code
-@pytest.mark.parametrize(("timeout_ms", "waited_seconds"), [(1500, 0.5), (4000, 3), (60_000, 3)])
-def test_a_renewal_is_appended_before_it_times_out_so_that_its_keys_are_kept(timeout_ms, waited_seconds):
+@pytest.mark.parametrize(
+    ("kind", "timeout_ms", "waited_seconds"),
+    [(KEEP, 1500, 0.5), (PUT_EXPIRING, 1500, 0.5), (KEEP, 4000, 3), (KEEP, 60_000, 3)],
+)
+def test_a_renewal_is_appended_before_it_times_out_so_that_its_keys_are_kept(kind, timeout_ms, waited_seconds):
     cluster = ColdCluster(ttl_ms=2000)
     voter, keys = cluster.leader_of(1).host.voters[1], cluster.rows[1]
     voter.cold_writes._timeout_ms_max = 4000
-    request = write_request(next(cluster.ids), 1, batch_of(0, renewals(keys), cross_shard=False))
+    request = write_request(next(cluster.ids), 1, batch_of(0, renewals(keys, kind), cross_shard=False))
     with nothing_is_read(voter):
         cluster.write(*[check(key) for key in keys], settle=False)
         renewed = cluster.submit(attrs.evolve(request, timeout_ms=timeout_ms), settle=False)
@@ -339,7 +342,7 @@ def test_a_renewal_is_appended_before_it_times_out_so_that_its_keys_are_kept(tim
         pass_time(cluster, 0.2)
         assert len(voter.cold_writes.waiting) == 1
     cluster.finish()
-    assert set(renewed().result.outcomes) == {Outcome.KEPT}
+    assert set(renewed().result.outcomes) == {Outcome.KEPT if kind == KEEP else Outcome.WRITTEN}
 
 
 @pytest.mark.heavy
@@ -433,13 +436,13 @@ def test_keys_are_spared_while_a_renewal_is_refused_again_and_again_but_only_unt
 
 @pytest.mark.heavy
 @pytest.mark.replaces_code
-def test_keys_expire_although_writes_with_a_ttl_keep_timing_out():
+def test_keys_expire_although_checks_of_them_keep_timing_out():
     cluster = ColdCluster(ttl_ms=2000)
     voter, keys = cluster.leader_of(1).host.voters[1], cluster.rows[1]
-    puts = [(PUT_EXPIRING, key, with_ttl(60_000), ANY_REVISION) for key in keys[:2]]
+    checks = [check(key) for key in keys[-2:]]
     with nothing_is_read(voter):
         for _ in range(12):
-            request = write_request(next(cluster.ids), 1, batch_of(next(cluster.ids), puts, cross_shard=False))
+            request = write_request(next(cluster.ids), 1, batch_of(next(cluster.ids), checks, cross_shard=False))
             cluster.submit(attrs.evolve(request, timeout_ms=600), settle=False)
             pass_time(cluster, 0.5)
         assert cluster.value(keys[-1]) is None

@@ -182,6 +182,7 @@ def test_only_large_renewals_are_checked_late():
     assert cluster.is_checked_late(renewals(keys))
     assert not cluster.is_checked_late(renewals(keys[1:]))
     assert not cluster.is_checked_late([put(key) for key in keys])
+    assert not cluster.is_checked_late([(PUT_EXPIRING, key, with_ttl(60_000), ANY_REVISION) for key in keys])
 
 
 def test_no_transaction_is_checked_late_before_its_level_is_in_use():
