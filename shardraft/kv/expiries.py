@@ -208,7 +208,7 @@ class Expiries:
                 break
         # The write buffer may have 200,000 rows, so only the first ones get the slower, complete check.
         is_kept = self._active.get
-        due = [row for row in self._unflushed if after < row <= last and row[1] not in spared and is_kept(row, True)]
+        due = {row for row in self._unflushed if after < row <= last and row[1] not in spared and is_kept(row, True)}
         first = sorted(found.union(heapq.nsmallest(rows_max, due)))[:rows_max]
         if len(first) == rows_max:
             last = first[-1]

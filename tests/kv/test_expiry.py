@@ -82,6 +82,8 @@ def test_a_listed_key_does_not_expire_in_a_shard_that_has_given_it_away() -> Non
 def test_a_search_of_unflushed_rows_pauses_once_it_has_enough() -> None:
     replica = Replica()
     replica.write(*[expiring(b"%d" % number, 10 + number) for number in range(6)])
+    replica.write(expiring(b"1", 50), sequence=2)
+    replica.write(expiring(b"1", 11), sequence=3)  # This row is now in the heap twice.
     expiries, key_range = replica.machine.expiries, replica.machine.key_range
     assert expiries.search((10, b"0"), 14, key_range, {b"2"}, 2) == ([(11, b"1"), (13, b"3")], (13, b"3"))
     assert expiries.search((13, b"3"), 14, key_range, {b"2"}, 2) == ([(14, b"4")], (15, b""))
