@@ -509,10 +509,15 @@ def test_a_put_of_an_absent_key_is_no_renewal():
 
 
 @pytest.mark.replaces_code
-@pytest.mark.parametrize("kind", [KEEP, PUT_EXPIRING])
-def test_a_renewal_across_shards_enters_the_logs_at_once_so_that_no_key_expires_first(kind):
+@pytest.mark.parametrize(("kind", "is_conditional"), [(KEEP, True), (PUT_EXPIRING, True), (PUT_EXPIRING, False)])
+@pytest.mark.parametrize("count", [10, KEYS])
+def test_a_renewal_across_shards_enters_the_logs_at_once_so_that_no_key_expires_first(kind, is_conditional, count):
     cluster = ColdCluster(ttl_ms=2000)
-    revisions = {key: cluster.machine(shard).get(key).revision for shard, rows in cluster.rows.items() for key in rows}
+    revisions = {
+        key: cluster.machine(shard).get(key).revision if is_conditional else ANY_REVISION
+        for shard, rows in cluster.rows.items()
+        for key in rows[:count]
+    }
     with ExitStack() as reading:
         for shard in cluster.rows:
             reading.enter_context(nothing_is_read(cluster.leader_of(shard).host.voters[shard]))
@@ -520,6 +525,7 @@ def test_a_renewal_across_shards_enters_the_logs_at_once_so_that_no_key_expires_
             *[(kind, key, with_ttl(60_000), found) for key, found in revisions.items()], settle=False
         )
         pass_time(cluster, 3)
+        assert None not in map(cluster.value, revisions)
     assert set(renewed().result.outcomes) == {Outcome.KEPT if kind == KEEP else Outcome.WRITTEN}
 
 

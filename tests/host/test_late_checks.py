@@ -182,7 +182,13 @@ def test_only_large_renewals_are_checked_late():
     assert cluster.is_checked_late(renewals(keys))
     assert not cluster.is_checked_late(renewals(keys[1:]))
     assert not cluster.is_checked_late([put(key) for key in keys])
-    assert not cluster.is_checked_late([(PUT_EXPIRING, key, with_ttl(60_000), ANY_REVISION) for key in keys])
+
+
+@pytest.mark.parametrize("is_cached", [False, True])
+def test_unconditional_puts_with_a_ttl_are_checked_late_only_if_their_keys_are_not_cached(is_cached):
+    cluster = RenewingCluster()
+    cluster.leader_of(1).store.is_cached = lambda *_: is_cached
+    assert cluster.is_checked_late(renewals(cluster.keys, PUT_EXPIRING)) is not is_cached
 
 
 def test_no_transaction_is_checked_late_before_its_level_is_in_use():

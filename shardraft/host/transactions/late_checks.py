@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from shardraft.host.serving.cold_writes import may_renew
+from shardraft.host.serving.cold_writes import ColdWrites, may_renew
 from shardraft.host.transactions.messages import Vote
 from shardraft.kv.commands import Batch, Expiring, Stored
 from shardraft.kv.prefetch import PREFETCH_TURN_BYTES_MAX, READ_BYTES_MAX, keys_read_by
@@ -22,8 +22,11 @@ LATE_CHECK_OPERATIONS_MIN: Final = 64
 """A smaller renewal is checked in the log, which saves a sync. Its few disk reads delay other calls only briefly."""
 
 
-def needs_late_checks(batch: Batch) -> bool:
-    return len(batch.kinds) >= LATE_CHECK_OPERATIONS_MIN and may_renew(batch)
+def needs_late_checks(batch: Batch, cold_writes: ColdWrites) -> bool:
+    if len(batch.kinds) < LATE_CHECK_OPERATIONS_MIN or not may_renew(batch):
+        return False
+    # Unconditional puts with a TTL are common, so cached ones are spared the further sync.
+    return may_renew(batch, must_exist=True) or cold_writes.if_uncached(batch) is not None
 
 
 class _PartCheck:
