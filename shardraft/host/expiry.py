@@ -81,6 +81,8 @@ class ExpiryTimer:
         """The term in which the followers were sent this leader's own cutoff, or 0 once they were sent its end."""
         self._listed_through: Expiry = FIRST_EXPIRY
         """Where ``_rows_past_cutoff`` continues. A row that it has passed expires once the cutoff ends."""
+        self._has_more_to_list = False
+        """Whether the last entry listed as many rows as it may, so that the next one should follow at once."""
         self._term = 0
         self._proposed: Index = 0
         """The index of the last entry that ``_propose`` appended, in ``_term``.
@@ -102,7 +104,9 @@ class ExpiryTimer:
             due_us = now_us + 1000 * expiries.earliest_ms - leading.time_us
             # Align the deadline to the host's clock, so that one wake-up serves all shards.
             keys_us = _next_multiple(now_us, _TICK_US)
-            if due_us < keys_us and self._may_propose(now_us) and expiries.earliest_ms <= self._until_ms(NEVER_US):
+            if self._has_more_to_list and self._may_propose(now_us):
+                keys_us = _next_multiple(now_us, _GATHER_US)
+            elif due_us < keys_us and self._may_propose(now_us) and expiries.earliest_ms <= self._until_ms(NEVER_US):
                 if self._is_delayed(now_us):
                     due_us = max(due_us, now_us)
                 keys_us = min(keys_us, _next_multiple(due_us, _GATHER_US))
@@ -143,7 +147,7 @@ class ExpiryTimer:
             self._raft.propose(EntryKind.KEY_EXPIRY, self._payload(self._rows_max), now_us)
 
     def _expire_keys(self, time_us: int, now_us: int) -> None:
-        expiries = self._machine.expiries
+        expiries, self._has_more_to_list = self._machine.expiries, False
         row = expiries.first(self._machine.key_range)
         if expiries.earliest_ms == NEVER_MS:
             return
@@ -166,7 +170,7 @@ class ExpiryTimer:
         rows, last = self._rows_past_cutoff(time_us)
         if self._propose(EntryKind.KEY_EXPIRY, encode_key_expiry(len(rows), self._bytes_max, cutoff_ms, rows), now_us):
             self._cutoff_term = self._raft.term if cutoff_ms < NEVER_MS else 0
-            self._listed_through = last
+            self._listed_through, self._has_more_to_list = last, len(rows) == self._rows_max
 
     def _rows_past_cutoff(self, time_us: int) -> tuple[list[Expiry], Expiry]:
         """Return the next due rows that the cutoff delays although no write needs them, and where the search stopped.

@@ -133,9 +133,14 @@ def add_large_values(cluster):
     put_expiring(cluster, [cluster.key(1, b"large/%d" % number) for number in range(3)], 1000, bytes(1000))
 
 
+def add_keys_for_many_entries(cluster):
+    cluster.leader_of(1).host.voters[1].expiry._rows_max = 16
+    put_expiring(cluster, [cluster.key(1, b"cached/%d" % number) for number in range(300)], 1000)
+
+
 @pytest.mark.heavy
 @pytest.mark.replaces_code
-@pytest.mark.parametrize("add_earlier_rows", [add_renewed_keys, add_large_values])
+@pytest.mark.parametrize("add_earlier_rows", [add_renewed_keys, add_large_values, add_keys_for_many_entries])
 def test_a_key_expires_beside_a_waiting_renewal_although_other_rows_precede_it(add_earlier_rows):
     cluster = ColdCluster(ttl_ms=60_000)
     leader, key = cluster.leader_of(1), cluster.key(1, b"lock")
