@@ -38,6 +38,8 @@ It is low because clients' writes wait behind these entries.
 """
 ROUND_ROWS_MIN: Final = 16
 """The number of keys whose expiry a leader proposes even if other shards have used up the time slice."""
+SEARCHED_ROWS_MAX: Final = 32_768
+"""Each search for rows to list visits all unflushed rows. With more of them, a leader searches only once per tick."""
 OVERDUE_US: Final = 2_000 * EXPIRY_DELAY_MS
 """How long a key goes before new holds and reservations after a hold has postponed its expiry."""
 
@@ -82,7 +84,7 @@ class ExpiryTimer:
         self._listed_through: Expiry = FIRST_EXPIRY
         """Where ``_rows_past_cutoff`` continues. A row that it has passed expires once the cutoff ends."""
         self._has_more_to_list = False
-        """Whether the last entry listed as many rows as it may, so that the next one should follow at once."""
+        """Whether the next entry that lists rows follows the previous one without waiting for a tick."""
         self._term = 0
         self._proposed: Index = 0
         """The index of the last entry that ``_propose`` appended, in ``_term``.
@@ -147,7 +149,8 @@ class ExpiryTimer:
             self._raft.propose(EntryKind.KEY_EXPIRY, self._payload(self._rows_max), now_us)
 
     def _expire_keys(self, time_us: int, now_us: int) -> None:
-        expiries, self._has_more_to_list = self._machine.expiries, False
+        self._has_more_to_list = False
+        expiries = self._machine.expiries
         row = expiries.first(self._machine.key_range)
         if expiries.earliest_ms == NEVER_MS:
             return
@@ -170,7 +173,9 @@ class ExpiryTimer:
         rows, last = self._rows_past_cutoff(time_us)
         if self._propose(EntryKind.KEY_EXPIRY, encode_key_expiry(len(rows), self._bytes_max, cutoff_ms, rows), now_us):
             self._cutoff_term = self._raft.term if cutoff_ms < NEVER_MS else 0
-            self._listed_through, self._has_more_to_list = last, len(rows) == self._rows_max
+            self._listed_through = last
+            is_search_cheap = self._machine.expiries.unflushed_rows <= SEARCHED_ROWS_MAX
+            self._has_more_to_list = is_search_cheap and len(rows) == self._rows_max
 
     def _rows_past_cutoff(self, time_us: int) -> tuple[list[Expiry], Expiry]:
         """Return the next due rows that the cutoff delays although no write needs them, and where the search stopped.

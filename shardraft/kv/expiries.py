@@ -112,6 +112,10 @@ class Expiries:
         self._taken: Expiry = FIRST_EXPIRY
         """The last row that ``take_due`` returned. New rows expire in the future, so none can sort before it."""
 
+    @property
+    def unflushed_rows(self) -> int:
+        return len(self._unflushed)
+
     def change(self, rows: Mapping[Expiry, bool]) -> None:
         """Add the rows that map to True, and remove those that map to False."""
         for row, is_new in rows.items():

@@ -7,12 +7,13 @@ import attrs
 import pytest
 
 from shardraft.errors import NotLeader, Overloaded, SessionExpired
+from shardraft.host import expiry
 from shardraft.host.expiry import ROUND_ROWS_MIN
 from shardraft.host.serving import cold_writes
 from shardraft.host.serving.overload import LONG_TURN_US_MIN, PATIENCE_US_MAX
 from shardraft.host.transactions.messages import Vote
 from shardraft.kv.commands import ABSENT, ANY_REVISION, KEEP, PUT_EXPIRING, Outcome, with_ttl
-from shardraft.kv.expiries import NEVER_MS
+from shardraft.kv.expiries import NEVER_MS, Expiries
 from shardraft.levels import LEVEL_EXPIRY_CUTOFF
 from shardraft.requests.splits import RecordSplitRequest, SplitReply, SplitRequest
 from shardraft.shards.splits import Split, encode_splits
@@ -153,6 +154,20 @@ def test_a_key_expires_beside_a_waiting_renewal_although_other_rows_precede_it(a
         cluster.write(*renewals(cluster.rows[1]), settle=False)
         pass_time(cluster, 2.5)
         assert cluster.value(key) is None
+
+
+@pytest.mark.heavy
+@pytest.mark.replaces_code
+def test_a_write_buffer_with_many_rows_is_searched_only_once_per_tick(monkeypatch):
+    searches, search = [], Expiries.search
+    monkeypatch.setattr(Expiries, "search", lambda *arguments: searches.append(1) or search(*arguments))
+    monkeypatch.setattr(expiry, "SEARCHED_ROWS_MAX", 299)
+    cluster = ColdCluster(ttl_ms=60_000)
+    add_keys_for_many_entries(cluster)
+    with nothing_is_read(cluster.leader_of(1).host.voters[1]):
+        cluster.write(*renewals(cluster.rows[1]), settle=False)
+        pass_time(cluster, 2)
+    assert 0 < len(searches) <= 5
 
 
 class ChangingCluster(ColdCluster):
