@@ -187,8 +187,9 @@ def test_only_large_renewals_are_checked_late():
 @pytest.mark.parametrize("is_cached", [False, True])
 def test_unconditional_puts_with_a_ttl_are_checked_late_only_if_their_keys_are_not_cached(is_cached):
     cluster = RenewingCluster()
-    cluster.leader_of(1).store.is_cached = lambda *_: is_cached
-    assert cluster.is_checked_late(renewals(cluster.keys, PUT_EXPIRING)) is not is_cached
+    # The coordinator has too few of the keys for a sample.
+    cluster.leader_of(1).store.is_cached = lambda shard, _: is_cached or shard == 1
+    assert cluster.is_checked_late(renewals([cluster.a, *cluster.rows[2]], PUT_EXPIRING)) is not is_cached
 
 
 def test_no_transaction_is_checked_late_before_its_level_is_in_use():

@@ -91,7 +91,7 @@ def test_invariants_hold_while_failed_renewals_keep_their_cutoffs_and_other_keys
 @pytest.mark.parametrize("splits", [False, True])
 def test_invariants_hold_while_every_other_transaction_is_checked_late(monkeypatch, splits):
     asked = []
-    monkeypatch.setattr(leader, "needs_late_checks", lambda batch, _: asked.append(batch) or len(asked) % 2 == 0)
+    monkeypatch.setattr(leader, "needs_late_checks", lambda batch, *_: asked.append(batch) or len(asked) % 2 == 0)
     kinds = ("slow reads", "crash leader")
     workload = {"transactions": True, "splits": splits}
     simulate(SimulationOptions(seed=1, seconds=6.0, kinds=kinds, config=FREQUENT_FLUSHES, **workload))

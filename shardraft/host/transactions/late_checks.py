@@ -7,10 +7,13 @@ to its keys, and their expiry.
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Mapping
 from typing import Final
 
-from shardraft.host.serving.cold_writes import ColdWrites, may_renew
+from shardraft.host.serving.cold_writes import may_renew
 from shardraft.host.transactions.messages import Vote
+from shardraft.host.voter import Voter
 from shardraft.kv.commands import Batch, Expiring, Stored
 from shardraft.kv.prefetch import PREFETCH_TURN_BYTES_MAX, READ_BYTES_MAX, keys_read_by
 from shardraft.kv.state_machine import ShardStateMachine
@@ -22,11 +25,18 @@ LATE_CHECK_OPERATIONS_MIN: Final = 64
 """A smaller renewal is checked in the log, which saves a sync. Its few disk reads delay other calls only briefly."""
 
 
-def needs_late_checks(batch: Batch, cold_writes: ColdWrites) -> bool:
+def needs_late_checks(batch: Batch, shards: list[ShardId], voters: Mapping[ShardId, Voter]) -> bool:
+    """``shards`` has the shard of each key, and ``voters`` this host's replicas."""
     if len(batch.kinds) < LATE_CHECK_OPERATIONS_MIN or not may_renew(batch):
         return False
-    # Unconditional puts with a TTL are common, so cached ones are spared the further sync.
-    return may_renew(batch, must_exist=True) or cold_writes.if_uncached(batch) is not None
+    if may_renew(batch, must_exist=True):
+        return True
+    # Unconditional puts with a TTL are common, so cached ones are spared the further sync. Even a follower's cache is a
+    # better guide than the coordinator's part, if that has only a few keys.
+    for shard, _ in Counter(shards).most_common():
+        if shard in voters and voters[shard].serving:
+            return voters[shard].cold_writes.if_uncached(batch) is not None
+    return False
 
 
 class _PartCheck:
