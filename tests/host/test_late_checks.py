@@ -184,12 +184,12 @@ def test_only_large_renewals_are_checked_late():
     assert not cluster.is_checked_late([put(key) for key in keys])
 
 
-@pytest.mark.parametrize("is_cached", [False, True])
-def test_unconditional_puts_with_a_ttl_are_checked_late_only_if_their_keys_are_not_cached(is_cached):
+@pytest.mark.parametrize("uncached_shard", [None, 1, 2])
+def test_unconditional_puts_with_a_ttl_are_checked_late_only_if_their_keys_are_not_cached(uncached_shard):
     cluster = RenewingCluster()
-    # The coordinator has too few of the keys for a sample.
-    cluster.leader_of(1).store.is_cached = lambda shard, _: is_cached or shard == 1
-    assert cluster.is_checked_late(renewals([cluster.a, *cluster.rows[2]], PUT_EXPIRING)) is not is_cached
+    cluster.leader_of(1).store.is_cached = lambda shard, _: shard != uncached_shard
+    puts = renewals(cluster.rows[1][1:] + cluster.rows[2], PUT_EXPIRING)
+    assert cluster.is_checked_late(puts) is (uncached_shard is not None)
 
 
 def test_no_transaction_is_checked_late_before_its_level_is_in_use():

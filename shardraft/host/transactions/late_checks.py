@@ -25,18 +25,16 @@ LATE_CHECK_OPERATIONS_MIN: Final = 64
 """A smaller renewal is checked in the log, which saves a sync. Its few disk reads delay other calls only briefly."""
 
 
-def needs_late_checks(batch: Batch, shards: list[ShardId], voters: Mapping[ShardId, Voter]) -> bool:
-    """``shards`` has the shard of each key, and ``voters`` this host's replicas."""
+def needs_late_checks(batch: Batch, shards: list[ShardId], own: Voter, voters: Mapping[ShardId, Voter]) -> bool:
+    """``shards`` has the shard of each key. ``own`` is the coordinator, and ``voters`` are its host's replicas."""
     if len(batch.kinds) < LATE_CHECK_OPERATIONS_MIN or not may_renew(batch):
         return False
     if may_renew(batch, must_exist=True):
         return True
-    # Unconditional puts with a TTL are common, so cached ones are spared the further sync. Even a follower's cache is a
-    # better guide than the coordinator's part, if that has only a few keys.
-    for shard, _ in Counter(shards).most_common():
-        if shard in voters and voters[shard].serving:
-            return voters[shard].cold_writes.if_uncached(batch) is not None
-    return False
+    # Unconditional puts with a TTL are common, so cached ones are spared the further sync. The coordinator's part may
+    # be too small for a sample, so the largest part is sampled too, even if this host only follows its shard.
+    local = [voters[shard] for shard, _ in Counter(shards).most_common() if shard in voters and voters[shard].serving]
+    return any(voter.cold_writes.if_uncached(batch) is not None for voter in dict.fromkeys([own, *local[:1]]))
 
 
 class _PartCheck:
