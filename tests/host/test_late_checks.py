@@ -184,6 +184,7 @@ def test_only_large_renewals_are_checked_late():
     assert not cluster.is_checked_late([put(key) for key in keys])
 
 
+@pytest.mark.replaces_code
 @pytest.mark.parametrize("uncached_shard", [None, 1, 2])
 def test_unconditional_puts_with_a_ttl_are_checked_late_only_if_their_keys_are_not_cached(uncached_shard):
     cluster = RenewingCluster()
