@@ -20,6 +20,7 @@ RELEASES = {
     "0.8.0": ("a020388778f5944d4f5a63e6a5ef61026bd37f4d", 5),
     "0.9.0": ("877653e48faa595d48737d10eb8b9cb67d88f02f", 6),
     "0.10.0": ("d32bc8fefbaf8069a385ffd1542bf436ec81ff31", 6),
+    "0.11.0": ("8471cb5f42e2648bab937fdb3841876baeb49c55", 7),
 }
 """The commit and the feature level of each earlier version, oldest first. Each release adds its own."""
 COMMITS = {version: commit for version, (commit, _) in RELEASES.items()}
