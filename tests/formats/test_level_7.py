@@ -3,11 +3,11 @@
 import json
 from pathlib import Path
 
-from shardraft.kv.commands import has_ttl_checks, ttl_in, written_value
+from shardraft.kv.commands import is_ttl_check, ttl_in, written_value
 from shardraft.kv.expiries import decode_key_expiry, decode_listed_rows, encode_key_expiry
 from shardraft.kv.transactions.steps import Status, decode_steps, encode_step
 from shardraft.kv.transactions.table import TransactionTable
-from shardraft.levels import LEVEL_TTL_CHECKS
+from shardraft.levels import LEVEL_MIN
 from shardraft.raft.entry import decode_entry
 from shardraft.shards.keyspace import KeyRange
 from shardraft.wire.batch import CapnpBatchCodec
@@ -19,11 +19,11 @@ def test_a_logged_ttl_check_is_read_as_a_put_without_a_ttl(tmp_path):
     with opened(tmp_path, "v12") as before, opened(tmp_path, "v13") as store:
         before.recover()
         log = store.recover().shards[0].log
-        assert store.level == LEVEL_TTL_CHECKS
+        assert store.level == LEVEL_MIN
         assert by_user_key(store, [1, 2]) == by_user_key(before, [1, 2]) != []
         (encoded,) = store.read_entries(1, log.first_index, log.first_index + len(log.terms), 1 << 20)
     batch = CapnpBatchCodec().decode_batch(decode_entry(encoded, 1).payload)
-    assert has_ttl_checks(batch)
+    assert is_ttl_check(batch.kinds[0], batch.values[0])
     assert (ttl_in(batch.values[0]), written_value(batch.kinds[0], batch.values[0])) == (0, b"checked")
 
 

@@ -14,7 +14,6 @@ from shardraft.host.serving.overload import LONG_TURN_US_MIN, PATIENCE_US_MAX
 from shardraft.host.transactions.messages import Vote
 from shardraft.kv.commands import ABSENT, ANY_REVISION, KEEP, PUT_EXPIRING, Outcome, with_ttl
 from shardraft.kv.expiries import NEVER_MS, Expiries
-from shardraft.levels import LEVEL_EXPIRY_CUTOFF
 from shardraft.requests.splits import RecordSplitRequest, SplitReply, SplitRequest
 from shardraft.shards.splits import Split, encode_splits
 from tests.host.test_slow_reads import KEYS, ColdCluster, deletes
@@ -547,14 +546,6 @@ def test_a_renewal_across_shards_enters_the_logs_at_once_so_that_no_key_expires_
         pass_time(cluster, 3)
         assert None not in map(cluster.value, revisions)
     assert set(renewed().result.outcomes) == {Outcome.KEPT if kind == KEEP else Outcome.WRITTEN}
-
-
-@pytest.mark.parametrize("cross_shard", [False, True])
-def test_renewals_enter_the_log_at_once_while_expiry_entries_have_no_cutoff(cross_shard):
-    cluster = DeletingCluster()
-    batch = batch_of(0, renewals(cluster.rows[1]), cross_shard=cross_shard)
-    (pending,) = cluster.leader.host.pending._waiting.values()
-    assert not cluster.voter.cold_writes.delays(pending, batch, b"", 0, LEVEL_EXPIRY_CUTOFF - 1)
 
 
 @pytest.mark.replaces_code

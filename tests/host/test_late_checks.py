@@ -10,7 +10,6 @@ from shardraft.kv.commands import ANY_REVISION, FOUND_EXPIRING, IF_PERMANENT, KE
 from shardraft.kv.prefetch import PREFETCH_TURN_BYTES_MAX
 from shardraft.kv.transactions.steps import Apply, Status
 from shardraft.kv.transactions.table import Hold, TransactionTable
-from shardraft.levels import LEVEL_LATE_CHECKS
 from shardraft.raft.messages import AppendEntries
 from shardraft.requests.error_texts import Reason, has_reason
 from shardraft.shards.keyspace import prefix_range
@@ -191,12 +190,6 @@ def test_unconditional_puts_with_a_ttl_are_checked_late_only_if_their_keys_are_n
     cluster.leader_of(1).store.is_cached = lambda shard, _: shard != uncached_shard
     puts = renewals(cluster.rows[1][1:] + cluster.rows[2], PUT_EXPIRING)
     assert cluster.is_checked_late(puts) is (uncached_shard is not None)
-
-
-def test_no_transaction_is_checked_late_before_its_level_is_in_use():
-    cluster = RenewingCluster()
-    cluster.leader_of(1).host.levels.in_use = LEVEL_LATE_CHECKS - 1
-    assert not cluster.is_checked_late(renewals(cluster.keys))
 
 
 def held_renewal(*operations):

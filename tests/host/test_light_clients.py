@@ -30,7 +30,6 @@ HEAVY = CLIENT + 1
 @pytest.mark.parametrize(("light", "heavy"), [(GET, SCAN), (SCAN, SCAN), (LIST, COUNT), (COUNT, COUNT)])
 def test_every_kind_of_read_is_served_beside_overdue_pages(light, heavy):
     rig = Rig()
-    rig.overload.marking_connections.add(HEAVY)
     rig.overload.record_late(rig.cluster.now_us)
     for number in range(1_000, 1_100):
         page = attrs.evolve(heavy, request_id=number, timeout_ms=10_000, continues=True)
@@ -95,7 +94,6 @@ def test_counts_of_a_small_range_do_not_wait_for_the_share_of_long_calls(cost_by
 
 def test_a_light_read_is_found_behind_more_reads_than_a_turn_examines():
     rig = Rig()
-    rig.overload.marking_connections.add(HEAVY)
     rig.overload.record_late(rig.cluster.now_us)
     for number in range(1_000, 1_000 + 2 * EXAMINED_READS_MAX):
         rig.process.host.step(RequestReceived(rig.cluster.now_us, HEAVY, attrs.evolve(GET, request_id=number)))

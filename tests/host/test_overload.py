@@ -30,14 +30,13 @@ TIMEOUT_MS = 500
 class Rig:
     """One host that answers one read per turn. ``busy_us`` of each turn's ``TURN_US`` count as work."""
 
-    def __init__(self, marks=True, busy_us=TURN_US):
+    def __init__(self, busy_us=TURN_US):
         self.cluster = Cluster(hosts=1, shards=1, config=HostConfig(limits=Limits(turn_read_bytes_max=1)))
         self.cluster.run(3)
         self.process = self.cluster.processes[1]
         self.overload = self.process.host.pending.overload
         self.busy_us = busy_us
         self.serial = 0
-        self.send(MapRequest(0, marks_continuing=marks))
         self.turns(50)
 
     def send(self, request):
@@ -95,34 +94,6 @@ def test_an_overloaded_host_serves_its_capacity_and_refuses_the_rest_before_the_
     outcomes = rig.outcomes(reads)
     assert (outcomes.count("served"), outcomes.count(Overloaded)) == (30, 60)
     assert rig.reply(reads[outcomes.index(Overloaded)]).error.retry_after_ms < LONG_WAIT_MS // 10
-
-
-def test_a_client_that_marks_nothing_is_never_refused():
-    rig = Rig(marks=False).overloaded()
-    requests = rig.turns(30, reads_per_turn=3)
-    rig.process.is_syncing = False
-    writes = [rig.write() for _ in range(100)]
-    rig.turns(30, reads_per_turn=3)
-    assert set(rig.outcomes(requests + writes)) == {"served", DeadlineExceeded}
-
-
-def test_the_reads_of_a_client_that_marks_nothing_keep_their_order():
-    rig = Rig(marks=False).overloaded()
-    rig.turns(30)
-    reads = [rig.read() for _ in range(20)]
-    rig.turns(20, reads_per_turn=3)
-    assert [reply.request_id for reply in rig.process.replies[-20:]] == reads
-
-
-def test_clients_that_do_and_do_not_mark_share_the_host():
-    rig = Rig().overloaded()
-    rig.turns(30)
-    rig.overload.marking_connections.clear()
-    unmarked = [rig.read() for _ in range(100)]
-    rig.turns(2)
-    rig.overload.marking_connections.add(CLIENT)
-    marked = rig.turns(10, reads_per_turn=3)
-    assert (rig.outcomes(unmarked).count("served"), rig.outcomes(marked).count("served")) == (2 + 5, 5)
 
 
 def test_patient_and_continuing_reads_are_served_beside_the_surplus():
@@ -183,7 +154,6 @@ def test_a_router_that_has_left_the_silent_host_is_a_sign_of_overload(waited_us)
     rig.process.host.step(ConnectionClosed(rig.cluster.now_us, CLIENT))
     rig.turns(1)
     assert rig.overload.is_overloaded is (waited_us == ABANDONED_US_MIN)
-    assert not rig.overload.marking_connections
 
 
 @pytest.mark.parametrize(

@@ -88,40 +88,14 @@ def test_keys_only_and_empty_scans_count_towards_the_budget_of_a_turn(start: byt
     assert max(turns(cluster, 10)) < 5
 
 
-def test_a_scan_over_many_deleted_keys_takes_several_turns_and_blocks_no_other_request() -> None:
-    limits = Limits(turn_read_bytes_max=100_000, page_bytes_max=50_000)
-    cluster = one_host(limits)
-    process = cluster.processes[1]
-    jobs = [b"\x00\x01%04d" % number for number in range(1_000)]
-    deletes = attrs.evolve(put_batch(2, dict.fromkeys(jobs, b"")), kinds=bytes([DELETE]) * len(jobs))
-    last = b"\x00\x01z"
-    for request_id, batch in enumerate([put_batch(3, dict.fromkeys([*jobs, last], b"job")), deletes], 1_000):
-        cluster.send_request(process, write_request(request_id, SHARD, attrs.evolve(batch, session=b"q" * 16)))
-        cluster.run(0.1)
-    applied_index = process.host.replicas[SHARD].machine.last_applied
-    process.replies.clear()
-
-    send_scan(cluster, 1, jobs[0], limit=1)
-    assert turns(cluster, 1) == [0]
-    send_scan(cluster, 2, last)
-    cluster.send_request(process, write_request(3, SHARD, put_batch(4, {jobs[0]: b"late"})))
-    while process.host.reads.waiting:
-        cluster.turn(process)
-    assert [reply.request_id for reply in process.replies] == [2, 3, 1]
-    reply = cluster.reply_to(process, 1)
-    assert isinstance(reply, ScanReply)
-    assert (reply.keys, reply.values, reply.more) == ([last], [b"job"], False)
-    assert reply.applied_index == applied_index + 1, "a causal token must cover the state that the rows came from"
-
-
-def test_a_scan_with_goes_on_gets_an_empty_page_and_a_continuation_key_at_once() -> None:
+def test_a_scan_over_many_deleted_keys_gets_an_empty_page_and_a_continuation_key_at_once() -> None:
     cluster = one_host(Limits(page_bytes_max=2_000))
     process = cluster.processes[1]
     delete_keys = attrs.evolve(put_batch(2, dict.fromkeys(KEYS, b"")), kinds=bytes([DELETE]) * len(KEYS))
     cluster.send_request(process, write_request(1, SHARD, delete_keys))
     cluster.run(0.1)
     process.replies.clear()
-    request = ScanRequest(1, SHARD, 1, 5_000, Consistency.STALE, KEYS[0], KEYS[-1] + b"z", 10, goes_on=True)
+    request = ScanRequest(1, SHARD, 1, 5_000, Consistency.STALE, KEYS[0], KEYS[-1] + b"z", 10)
     while True:
         cluster.send_request(process, request)
         cluster.turn(process)

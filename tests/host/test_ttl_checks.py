@@ -2,9 +2,7 @@
 
 import pytest
 
-from shardraft.errors import Overloaded
 from shardraft.kv.commands import ANY_REVISION, FOUND_EXPIRING, IF_PERMANENT, PUT_EXPIRING, Stored, with_ttl
-from shardraft.levels import LEVEL_TTL_CHECKS
 from tests.host.transacting import TransactingCluster
 
 
@@ -29,12 +27,3 @@ def test_keys_without_a_ttl_are_written_and_stay_permanent():
     cluster.transact(put_if_permanent(cluster.a), put_if_permanent(cluster.b))
     cluster.run(1)
     assert [cluster.machine(1).get(cluster.a), cluster.machine(2).get(cluster.b)] == [Stored(1, b"sold")] * 2
-
-
-@pytest.mark.parametrize("send", [TransactingCluster.write, TransactingCluster.transact])
-def test_a_leader_appends_no_check_before_its_level_is_in_use(send):
-    cluster = TransactingCluster()
-    leader = cluster.leader_of(1).host
-    leader.levels.in_use, last_index = LEVEL_TTL_CHECKS - 1, leader.voters[1].raft.log.last_index
-    assert isinstance(send(cluster, put_if_permanent(cluster.a))().error, Overloaded)
-    assert leader.voters[1].raft.log.last_index == last_index

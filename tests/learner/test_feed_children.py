@@ -18,7 +18,6 @@ from shardraft.learner.messages import (
     ParentHello,
 )
 from shardraft.learner.ready import Following
-from shardraft.levels import LEVEL_HEARTBEAT_ACKS
 from tests.learner.logs import SHARD, ListLog, entries
 from tests.learner.parent import ENTRY_BYTES, HELLO, Parent
 from tests.learner.test_learner import Child
@@ -196,10 +195,9 @@ def test_a_child_is_silent_only_while_it_owes_an_acknowledgement() -> None:
     assert silent_seconds_at(30) == 0
 
 
-@pytest.mark.parametrize("level", [LEVEL_HEARTBEAT_ACKS - 1, LEVEL_HEARTBEAT_ACKS])
-def test_a_child_that_awaits_a_snapshot_is_silent_if_it_stops_acknowledging_heartbeats(level) -> None:
+def test_a_child_that_awaits_a_snapshot_is_silent_if_it_stops_acknowledging_heartbeats() -> None:
     parent, child = Parent(), Child()
-    parent.feed.handle_hello(9, ChildHello(109, "child:1", (), level))
+    parent.feed.handle_hello(9, ChildHello(109, "child:1", ()))
     parent.commit(5)
     parent.log.compact_to(5)
     child.attach(parent.attach(9, 0, 0))
@@ -210,4 +208,4 @@ def test_a_child_that_awaits_a_snapshot_is_silent_if_it_stops_acknowledging_hear
         if seconds <= 5:
             child.receive(parent.sent[9][-1])
             parent.feed.acknowledged(9, child.sent.pop())
-        assert parent.feed.children()[0].silent_us == (max(0, seconds - 5) * 1_000_000 if level > 6 else 0)
+        assert parent.feed.children()[0].silent_us == max(0, seconds - 5) * 1_000_000

@@ -6,8 +6,6 @@ from contextlib import suppress
 import anyio
 import pytest
 
-from shardraft.kv.commands import Expiring, has_ttl_checks
-from shardraft.levels import LEVEL_TTL_CHECKS
 from shardraft_router import LeaseLost, open_router
 from tests.router.server import serving
 
@@ -100,31 +98,6 @@ async def test_only_writes_during_the_function_are_refused_in_its_tasks(router):
             await router.transact(function)
         has_ended.set()
     assert await router.get("key") == b"after"
-
-
-async def sell(transaction):
-    transaction.put("seat", b"sold")
-
-
-async def test_below_the_level_of_ttl_checks_a_put_keeps_the_ttl(server):
-    server.cluster.feature_level = LEVEL_TTL_CHECKS - 1
-    async with open_router(server.endpoints, timeout_seconds=60) as router:
-        await router.put("seat", b"held", ttl_seconds=600)
-        await router.transact(sell)
-        assert isinstance(server.cluster.stored(b"seat"), Expiring)
-        assert await router.get("seat") == b"sold"
-    assert not any(map(has_ttl_checks, server.cluster.batches))
-
-
-@pytest.mark.replaces_code
-async def test_a_router_that_connected_before_the_level_rose_checks_its_first_commit(server, monkeypatch):
-    monkeypatch.setattr("shardraft_router.core.transactions.ttl_checks.ANSWER_US_MAX", 9_000_000)
-    server.cluster.feature_level = LEVEL_TTL_CHECKS - 1
-    async with open_router(server.endpoints, timeout_seconds=60) as router:
-        await router.put("seat", b"held", ttl_seconds=600)
-        server.cluster.feature_level = LEVEL_TTL_CHECKS
-        with pytest.raises(TypeError, match="keep_ttl"):
-            await router.transact(sell)
 
 
 async def test_a_task_cannot_wait_for_its_own_lock_but_its_child_can(router):

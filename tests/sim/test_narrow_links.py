@@ -1,6 +1,5 @@
 """A parent retains entries for a learner after its snapshot, but not at its own cost (docs/protocol/log.md)."""
 
-import attrs
 import pytest
 
 from shardraft.host.disk.compaction import LEARNER_ENTRIES_FACTOR
@@ -222,18 +221,3 @@ def test_a_parent_that_lags_replaces_the_sender_only_once_it_has_caught_up():
     cluster.world.uncut(both_ways([lagging], others))
     cluster.run_until(lambda: learner.is_following, seconds_max=3)
     cluster.require_current(101)
-
-
-def test_a_learner_does_not_ask_earlier_parents_because_they_might_start_a_snapshot():
-    cluster, sender = with_a_backlog_that_all_voters_have()
-    cluster.world.cut(both_ways([101], [sender]))
-    feeds = [cluster.host(host).tree.feed for host in (1, 2, 3) if host != sender]
-
-    def is_attached():
-        for feed in feeds:
-            feed.set_hello(attrs.evolve(feed.hello, supports_entries_only=False))
-        return any(child.shards for feed in feeds for child in feed.children())
-
-    began_ms = cluster.now_ms
-    cluster.run_until(is_attached, seconds_max=15)
-    assert cluster.now_ms - began_ms > 5_000

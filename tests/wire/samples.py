@@ -254,14 +254,14 @@ DIRECTORY_UPDATES: Final = (
 LEVEL_NOTICES: Final = (LevelNotice(able=4, agreed=3, raised=2, in_use=1),)
 HEALING: Final[tuple[LinkMessage, ...]] = (
     ChildHello(9, "127.0.0.1:5009", (), level=1, silence_ms=900, is_guest=True),
-    ParentHello(9, 1, (1, 9), level=1, ancestors=("127.0.0.1:5001",), supports_entries_only=False),
+    ParentHello(9, 1, (1, 9), level=1, ancestors=("127.0.0.1:5001",)),
     Referral(ReferralReason.SNAPSHOT, 7, ("127.0.0.1:5010",)),
     Detach(7),
 )
 LINK_MESSAGES: Final[tuple[LinkMessage, ...]] = (
     ChildHello(9, "127.0.0.1:5009", (DescendantAddress(10, "127.0.0.1:5010", 2, 9),)),
-    ParentHello(1, 0, (1,), SHARD_MAP, supports_entries_only=False),
-    ParentHello(10, 2, (1, 9, 10), supports_entries_only=False),
+    ParentHello(1, 0, (1,), SHARD_MAP),
+    ParentHello(10, 2, (1, 9, 10)),
     Attach(7, applied_index=10, applied_term=2, applied_hash=2**64 - 1, epoch=5),
     AttachReply(7, AttachOutcome.PARKED, commit_index=9),
     FeedEntries(7, commit_index=13, entries=ENTRIES),
@@ -283,9 +283,7 @@ REQUESTS: Final[dict[str, ClientRequest]] = {
     "lock": LockRequest(4, 7, 1000, b"\0\1.locks/{a}/", b"c" * 32, 42, True),
     "changes": ChangesRequest(4, 2, [b"a", b"b", b"x"], 2, (ShardCursor(7, b"\1\0", 40),), 100, 1000, 3000, (1,)),
     "scan_within": ScanRequest(3, 7, 1, 50, Consistency.STALE, b"", b"", 9, within=KeyRange(b"a", b"b")),
-    "scan": ScanRequest(
-        3, 7, 5, 9_000, Consistency.LINEARIZABLE, b"\x00\x01", b"\x00\x02", 100, keys_only=True, goes_on=True
-    ),
+    "scan": ScanRequest(3, 7, 5, 9_000, Consistency.LINEARIZABLE, b"\x00\x01", b"\x00\x02", 100, keys_only=True),
     "ordered_scan": OrderedScanRequest(
         3,
         5,

@@ -144,8 +144,8 @@ write_requests = st.builds(WriteRequest, u64, u32, u64, u32, data, st.booleans()
 requests = st.one_of(
     write_requests,
     read_requests,
-    st.builds(ScanRequest, u64, u32, u64, u32, consistencies, data, data, u32, st.booleans(), st.booleans(), u64, u64),
-    st.builds(MapRequest, u64, marks_continuing=st.booleans()),
+    st.builds(ScanRequest, u64, u32, u64, u32, consistencies, data, data, u32, st.booleans(), u64, u64),
+    st.builds(MapRequest, u64),
     st.builds(StatusRequest, u64),
     st.builds(TransferRequest, u64, u32, u32, u32),
     st.builds(CompactRequest, u64, u32, u32),
@@ -292,7 +292,7 @@ link_messages = tuples_of(
         st.builds(
             ChildHello, u32, texts, tuples_of(st.builds(DescendantAddress, u32, texts, u16, u32)), pause_reason=texts
         ),
-        st.builds(ParentHello, u32, u16, tuples_of(u32), st.none() | shard_maps, supports_entries_only=st.booleans()),
+        st.builds(ParentHello, u32, u16, tuples_of(u32), st.none() | shard_maps),
         st.builds(Attach, u32, u64, u64, u64, u64, st.booleans()),
         st.builds(AttachReply, u32, st.sampled_from(AttachOutcome), u64),
         feeds(),

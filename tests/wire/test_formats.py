@@ -71,6 +71,9 @@ def test_the_capability_flags_that_the_previous_release_reads_are_sent_as_true()
     assert open_message(hello, encode_hello(Hello(role=Role.CLIENT))).acceptsNotice
     assert open_message(hello, encode_hello(Hello(role=Role.PEER))).acceptsDirectory
     assert open_message(client.Request, encode_request(FetchRequest(0, 1, 0))).rescue.knowsTransactions
+    assert open_message(client.Request, encode_request(samples.REQUESTS["map"])).marksContinuing
+    assert open_message(client.Request, encode_request(samples.REQUESTS["scan"])).scan.goesOn
+    assert open_message(client.Reply, encode_reply(samples.REPLIES["map"])).map.offersStanding
     report = open_message(client.Reply, GOLDEN_BYTES["reply_survey"]).survey
     assert (report.storesRemovals, report.storesExpectations) == (True, True)
     status = open_message(client.Reply, GOLDEN_BYTES["reply_status"]).status

@@ -10,7 +10,6 @@ from shardraft.requests import (
     ChangesRequest,
     ChangesStatus,
     LockRequest,
-    MapReply,
     PollProgress,
     ShardChanges,
     ShardCursor,
@@ -18,7 +17,6 @@ from shardraft.requests import (
 from shardraft.wire.client import decode_reply, decode_request, encode_reply, encode_request
 from shardraft.wire.progress import decode_progress
 from shardraft.wire.schema import load, pack_numbers
-from tests.wire.samples import SHARD_MAP
 
 REPORTS = [PollProgress(7, -9_000_000), PollProgress(1 << 40, 250, (3, 9), (40, 1 << 62), (41, 1 << 61))]
 
@@ -78,9 +76,7 @@ def test_a_malformed_streamed_page_is_refused(changes):
         decode_reply(page_by_library(**changes))
 
 
-def test_the_offer_and_the_requests_survive_the_wire():
-    offer = MapReply(1, SHARD_MAP, (), offers_standing=True)
-    assert decode_reply(encode_reply(offer)).offers_standing
+def test_standing_requests_survive_the_wire():
     poll = decode_request(encode_request(ChangesRequest(1, 1, [], 2, (ShardCursor(1, b"", 0),), 9, 1, 3, (), 320, 31)))
     assert (poll.period_ms, poll.stand_periods) == (320, 31)
     assert not poll.awaits_proof
