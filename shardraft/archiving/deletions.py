@@ -5,16 +5,18 @@ Dates select the deletions, never the values: the history is read to the archive
 
 from __future__ import annotations
 
-import sqlite3
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from itertools import groupby
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import attrs
 
 from shardraft.archive.replay import KeyVersion, LastValue
 from shardraft.archiving.history import History
+
+if TYPE_CHECKING:
+    import sqlite3
 
 BURST_PAUSE_US_MAX: Final = 2_000_000
 """A longer pause between deletions ends a burst."""

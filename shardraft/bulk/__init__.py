@@ -16,6 +16,6 @@ skipped is counted and reported. Start with ``formats.records_of_file``.
 - ``importing``: writes records to a cluster, and tracks the outcome of each.
 - ``reverting``: returns a range of keys to their values in a backup.
 - ``usage``: the keys and bytes of each child of a prefix.
-- ``spool``: keeps the rows of an export until their changes are known, and merges the two.
-- ``scratch``: the temporary database that bounds the memory of those three.
+- ``scratch``: the temporary database that bounds the memory of those two.
+- ``spool``: keeps the rows of an export in temporary files until their changes are known, and merges the two.
 """

@@ -6,11 +6,10 @@ revision. A *conflict* is a key that another client has written since the previe
 
 from __future__ import annotations
 
-import sqlite3
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from shardraft.bulk.records import ImportWarnings, skip_internal_key
 from shardraft.config import CLIENT_BATCH_BYTES_MAX, CLIENT_OPERATIONS_MAX
@@ -20,6 +19,9 @@ from shardraft.reporting import shown
 from shardraft.shards.keyspace import KeyRange
 from shardraft_router import Delete, Put, ScanItem
 from shardraft_router.blocking import Router
+
+if TYPE_CHECKING:
+    import sqlite3
 
 CREATE: Final = "create"
 CHANGE: Final = "change"

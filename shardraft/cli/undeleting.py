@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import sqlite3
 import sys
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -19,6 +18,9 @@ from shardraft.cli.replaying import gap_fields, gap_in_words, open_timeline, ref
 from shardraft.cli.times import format_time, format_uncertainty, parse_period
 from shardraft.reporting import counted, duration_in_words, shown
 from shardraft.types import INTEGER_MAX
+
+if TYPE_CHECKING:
+    import sqlite3
 
 BURSTS_SHOWN_MAX: Final = 20
 """The preview lists this many bursts of deletions, the largest ones. ``--json`` lists all."""

@@ -1,14 +1,16 @@
-"""The spool of an export merges rows and changes in order, in bounded memory, and in a file that has no name."""
+"""The spool of an export merges rows and changes in order, in bounded memory, and in files that have no name."""
 
 import os
 import tracemalloc
+from contextlib import closing
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardraft.bulk.scratch import CACHE_BYTES_MAX, scratch_database
-from shardraft.bulk.spool import Spool
+from shardraft.bulk import spool as spools
+from shardraft.bulk.spool import BUFFER_BYTES_MAX, RUNS_PER_MERGE, Spool
 from shardraft.errors import StorageError
 from shardraft.requests.write_sets import DELETED, INHERITING, RENEWED, WRITTEN, Change, row_after
 
@@ -20,47 +22,66 @@ def backwards(key):
     return key[::-1]
 
 
-@given(st.sets(KEYS), st.lists(CHANGES), st.integers(1, 4))
-def test_the_result_is_that_of_applying_each_change_in_turn(keys, operations, page_rows):
+def files_in(directory):
+    """Return the status of each file that this process has open in ``directory``."""
+    links = filter(os.path.exists, list(os.scandir("/proc/self/fd")))
+    return [os.stat(each) for each in links if os.readlink(each).startswith(f"{directory}/")]
+
+
+@given(st.sets(KEYS), st.lists(CHANGES), st.integers(1, 4), st.sampled_from([1, 1000, BUFFER_BYTES_MAX]))
+def test_the_result_is_that_of_applying_each_change_in_turn(keys, operations, page_rows, buffer_bytes):
     rows = [(key, b"read", 1, 9) for key in sorted(keys, key=backwards)]
     expected, changes = {row[0]: row for row in rows}, []
     for revision, (key, kind, ttl_ms) in enumerate(operations, 2):
         if kind != RENEWED or expected.get(key):
             changes.append(Change(key, kind, b"%d" % revision, revision, ttl_ms))
             expected[key] = row_after(expected.get(key), changes[-1])
-    with scratch_database() as database:
-        spool = Spool(database, backwards)
+    with patch.multiple(spools, BUFFER_BYTES_MAX=buffer_bytes, RUNS_PER_MERGE=2), closing(Spool(backwards)) as spool:
         for start in range(0, max(len(rows), len(changes)), page_rows):
             spool.add(rows[start : start + page_rows], changes[start : start + page_rows])
         assert list(spool.rows()) == [expected[key] for key in sorted(expected, key=backwards) if expected[key]]
 
 
-def test_neither_rows_nor_changes_stay_in_memory(tmp_path):
-    value, count = bytes(100_000), CACHE_BYTES_MAX // 100_000
+def test_neither_rows_nor_changes_stay_in_memory(tmp_path, monkeypatch):
+    value_bytes, count = 20_000, 1000
+    monkeypatch.setattr(spools, "BUFFER_BYTES_MAX", 2 * value_bytes)
     tracemalloc.start()
     try:
-        with scratch_database(tmp_path) as database:
-            spool = Spool(database, bytes)
+        with closing(Spool(bytes, tmp_path)) as spool:
             for number in range(count):
-                spool.add([(b"%03d" % number, value, 1, 0)], [Change(b"%03d+" % number, WRITTEN, value, 2, 0)])
-            assert sum(row[1] == value for row in spool.rows()) == 2 * count
-        assert tracemalloc.get_traced_memory()[1] < 20 * len(value)
+                created = Change(b"%03d+" % (7 * number % count), WRITTEN, bytes(value_bytes), 2, 0)
+                spool.add([(b"%03d" % number, bytes(value_bytes), 1, 0)], [created])
+            assert sum(len(row[1]) for row in spool.rows()) == 2 * count * value_bytes
+        assert tracemalloc.get_traced_memory()[1] < count * value_bytes / 4
     finally:
         tracemalloc.stop()
 
 
 @pytest.mark.linux
+def test_runs_are_merged_so_that_few_files_are_open(tmp_path, monkeypatch):
+    monkeypatch.setattr(spools, "BUFFER_BYTES_MAX", 1)
+    with closing(Spool(bytes, tmp_path)) as spool:
+        spool.add([], [Change(b"key", WRITTEN, b"", number, 0) for number in range(RUNS_PER_MERGE**2 - 1)])
+        assert len(files_in(tmp_path)) == 2 * (RUNS_PER_MERGE - 1)
+        spool.add([], [Change(b"key", WRITTEN, b"last", 999, 0)])
+        assert (len(files_in(tmp_path)), list(spool.rows())) == (1, [(b"key", b"last", 999, 0)])
+    assert files_in(tmp_path) == []
+
+
+@pytest.mark.linux
 @pytest.mark.parametrize("name", ["plain", "a b?c#d%41'", os.fsdecode(b"\xff")])
-def test_the_file_is_private_and_has_no_name(tmp_path, name):
+def test_the_files_are_private_and_have_no_name(tmp_path, name):
     (directory := tmp_path / name).mkdir()
-    with scratch_database(directory) as database:
-        Spool(database, bytes).add([(b"key", bytes(2 * CACHE_BYTES_MAX), 1, 0)], [])
-        links = filter(os.path.exists, list(os.scandir("/proc/self/fd")))
-        (file,) = [os.stat(each) for each in links if os.readlink(each).startswith(f"{directory}/")]
-        assert (file.st_mode & 0o777, file.st_nlink, file.st_size > CACHE_BYTES_MAX) == (0o600, 0, True)
+    value = bytes(BUFFER_BYTES_MAX)
+    with closing(Spool(bytes, directory)) as spool:
+        spool.add([(b"key", value, 1, 0)], [Change(b"other", WRITTEN, value, 2, 0)])
+        found = [(file.st_mode & 0o777, file.st_nlink, file.st_size > len(value)) for file in files_in(directory)]
+        assert found == [(0o600, 0, True)] * 2
     assert list(tmp_path.rglob("*")) == [directory]
 
 
-def test_a_full_disk_is_named(tmp_path):
-    with pytest.raises(StorageError, match=f"free space in {tmp_path}"), scratch_database(tmp_path) as database:
-        database.executescript("PRAGMA max_page_count = 1; CREATE TABLE full (page)")
+def test_only_a_large_spool_needs_its_directory(tmp_path):
+    with closing(Spool(bytes, tmp_path / "absent")) as spool:
+        spool.add([(b"a", b"", 1, 0)], [Change(b"a", DELETED, b"", 2, 0)])
+        with pytest.raises(StorageError, match=f"cannot write a temporary file .* in {tmp_path}/absent"):
+            spool.add([(b"b", bytes(BUFFER_BYTES_MAX), 1, 0)], [])

@@ -16,7 +16,7 @@ from contextlib import ExitStack
 import pytest
 
 from shardraft import testing
-from shardraft.bulk.scratch import CACHE_BYTES_MAX
+from shardraft.bulk.spool import BUFFER_BYTES_MAX
 from shardraft.cli import export
 from shardraft.cli.main import run
 from shardraft_router.blocking import Delete, Keep, Put, open_router
@@ -32,6 +32,8 @@ ACCOUNTS = [f"bank/{number}" for number in range(40)]
 FILLERS = 6000
 """Enough keys for several pages."""
 LOG_BYTES_MAX = 2 << 20
+LARGE_VALUES = (BUFFER_BYTES_MAX >> 20) + 4
+WITHOUT_SQLITE = "import sys; sys.modules['_sqlite3'] = None"
 
 
 def fill(router):
@@ -186,22 +188,11 @@ def test_a_certificate_that_only_reads_a_prefix_works(tmp_path, between_pages):
         assert records_in(tmp_path / "out") == records_of(router, "bank/")
 
 
-def test_below_level_7_nothing_is_spooled(tmp_path, monkeypatch):
-    monkeypatch.setattr(export, "Spool", None)
-    with ExitStack() as stack:
-        host = TappedHost(tmp_path, stack, "--hold-feature-level", "6")
-        router = stack.enter_context(open_router(host.endpoint, certificates=host.admin, timeout_seconds=60))
-        fill(router)
-        target = ["--endpoint", host.endpoint, "--certificates", str(host.admin), "--timeout", "60"]
-        assert run(["export", str(tmp_path / "out"), *target]) == 0
-        assert records_in(tmp_path / "out") == records_of(router)
-
-
 @pytest.fixture(scope="module")
 def hosts():
     """A cluster with more data than a spool keeps in memory."""
     with testing.cluster(hosts=1) as hosts, open_router(hosts.endpoints, timeout_seconds=60) as router:
-        for number in range((CACHE_BYTES_MAX >> 20) + 4):
+        for number in range(LARGE_VALUES):
             router.put(f"large/{number}", b"v" * (1 << 20))
         yield hosts
 
@@ -231,7 +222,7 @@ def test_both_phases_show_their_progress(hosts, tmp_path, monkeypatch, capsys):
 def export_after(setup, hosts, directory, name):
     """Run an export in a process that first executes ``setup``, with ``directory/tmp`` as its temporary directory."""
     (directory / "tmp").mkdir()
-    program = f"import os, resource\nfrom shardraft.cli import export, main\n{setup}\nmain.main()"
+    program = f"import os, resource\n{setup}\nfrom shardraft.cli import main\nmain.main()"
     arguments = [sys.executable, "-c", program, "export", name, "--endpoint", hosts.endpoint, "--timeout", "60"]
     environment = os.environ | {"TMPDIR": str(directory / "tmp")}
     return subprocess.run(arguments, cwd=directory, env=environment, capture_output=True, text=True, check=False)
@@ -262,6 +253,26 @@ def test_an_output_that_does_not_fit_beside_the_spool_says_so(hosts, tmp_path, m
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
 @pytest.mark.parametrize("phase", ["Spool.rows", "record_line"])
 def test_a_killed_export_leaves_nothing(hosts, tmp_path, phase, number):
-    ran = export_after(f"export.{phase} = lambda *_: os.kill(os.getpid(), {number:d})", hosts, tmp_path, "out")
+    setup = f"from shardraft.cli import export\nexport.{phase} = lambda *_: os.kill(os.getpid(), {number:d})"
+    ran = export_after(setup, hosts, tmp_path, "out")
     assert ran.returncode == -number
     assert [each.name for each in tmp_path.rglob("*")] == ["tmp"]
+
+
+@pytest.mark.parametrize("name", ["out", "new/", "/{}/two-slashes"])
+def test_an_export_needs_no_sqlite(hosts, tmp_path, name):
+    name = name.format(tmp_path)
+    ran = export_after(WITHOUT_SQLITE, hosts, tmp_path, name)
+    assert ran.stderr.splitlines()[-1].startswith(f"exported {LARGE_VALUES} keys to {name}")
+    assert ran.returncode == 0
+
+
+@pytest.mark.parametrize("arguments", [["du"], ["revert", "--prefix=large/", "--from=saved", "--yes"]])
+def test_a_command_that_needs_sqlite_says_so(hosts, tmp_path, arguments):
+    assert command(hosts, "backup", tmp_path / "saved") == 0
+    line = [sys.executable, "-c", f"{WITHOUT_SQLITE}\nfrom shardraft.cli import main\nmain.main()", *arguments]
+    ran = subprocess.run(
+        [*line, "--endpoint", hosts.endpoint], cwd=tmp_path, capture_output=True, text=True, check=False
+    )
+    assert ran.returncode == 1
+    assert ran.stderr.splitlines()[-1].startswith("error: this command needs the module sqlite3")
