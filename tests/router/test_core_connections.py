@@ -69,7 +69,7 @@ def test_a_router_whose_endpoint_dies_settles_on_another_host():
     assert len(world.connected) == 1
 
 
-def test_a_first_addition_through_a_learner_fetches_the_feature_level():
+def test_a_first_addition_through_a_learner_reaches_the_leader():
     world = World(FakeCluster(shards=1, learners={11: 1}), endpoints=[learner_at(11)])
     world.core.additions.add(b"counter", 1, 0, world.deadline(), False)
     world.pass_time(1)

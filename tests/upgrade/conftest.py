@@ -51,11 +51,16 @@ def await_earlier_cluster(cluster, version):
     eventually(lambda: all(is_serving(cluster.status(host)) for host in cluster.processes), within_seconds=60)
 
 
-@pytest.fixture
-def released(tmp_path_factory: pytest.TempPathFactory, version: str) -> Path:
-    """The source tree of an earlier version."""
+def tree_of(version: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return the source tree of an earlier version, or skip the test if the Git history lacks it."""
     directory = tmp_path_factory.getbasetemp() / version  # Shared, so that its bytecode is compiled once.
     reason = "" if directory.exists() else unpack(directory, COMMITS[version])
     if reason:
         pytest.skip(reason)
     return directory
+
+
+@pytest.fixture
+def released(tmp_path_factory: pytest.TempPathFactory, version: str) -> Path:
+    """The source tree of the test's ``version``."""
+    return tree_of(version, tmp_path_factory)

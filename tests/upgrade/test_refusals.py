@@ -1,4 +1,4 @@
-"""This version and 0.8.0 refuse each other before any harm, and name the remedy."""
+"""This version refuses the hosts of 0.10.0 and the clients of 0.8.0 before any harm, and its advice works."""
 
 import os
 import runpy
@@ -15,7 +15,7 @@ from shardraft_router.blocking import open_router
 from tests.eventually import eventually
 from tests.process.cluster import ProcessCluster, free_endpoint, process_cluster
 from tests.process.server_process import ServerProcess
-from tests.upgrade.conftest import run_command, versions
+from tests.upgrade.conftest import run_command, tree_of, versions
 
 pytestmark = pytest.mark.slow
 
@@ -52,7 +52,7 @@ def contents(directory):
     return {path.relative_to(directory): path.read_bytes() for path in files}
 
 
-@versions("0.8.0")
+@versions("0.8.0", "0.9.0", "0.10.0")
 def test_a_founder_a_host_and_a_learner_exit_unchanged_until_all_hosts_have_stopped(cluster, released):
     for process in (cluster.processes[host] for host in (1, 3, LEARNER)):
         assert process.stop() == 0
@@ -60,7 +60,8 @@ def test_a_founder_a_host_and_a_learner_exit_unchanged_until_all_hosts_have_stop
         process.start()
         assert process.exit_code() == 1, process.host
         reason = process.wait_for_event("failed")["reason"]
-        assert "0.10.0" in reason
+        assert "0.10.0 or earlier" in reason
+        assert "to 0.11.0" in reason
         assert "stop them all" in reason
         after = contents(process.data_dir)
         assert [name for name in before | after if before.get(name) != after.get(name)] == []
@@ -77,18 +78,35 @@ def test_a_founder_a_host_and_a_learner_exit_unchanged_until_all_hosts_have_stop
         assert router.get("key") == b"kept"
 
 
-@versions("0.8.0")
+@versions("0.10.0")
+def test_the_advised_way_through_the_next_release_needs_no_outage(cluster, released, tmp_path_factory):
+    between = tree_of("0.11.0", tmp_path_factory)
+    target = ("--endpoint", ",".join(cluster.voter_endpoints))
+    assert "use shardraft 0.11.0" in run_command(None, "get", "key", *target, "--timeout=3", expected=3)
+    assert "kept" in run_command(between, "get", "key", *target, "--timeout=60")
+    for source_tree in (between, None):
+        for host in (LEARNER, *cluster.hosts):
+            process = cluster.processes[host]
+            assert process.stop() == 0
+            process.source_tree = source_tree
+            process.start()
+            cluster.wait_until_ready()
+    for client in (released, between, None):
+        assert "kept" in run_command(client, "get", "key", *target, "--timeout=60")
+
+
+@versions("0.10.0")
 def test_a_command_and_the_check_of_the_chart_refuse_the_hosts(cluster, monkeypatch):
     monkeypatch.setenv("SHARDRAFT_ENDPOINT", ",".join(cluster.voter_endpoints))
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     output = run_command(None, "status", expected=3)
     assert "too old" in output
     assert "upgrade" in output
-    with pytest.raises(SystemExit, match=r"Refused: .* 0\.8\.0 or earlier.* stop all hosts"):
+    with pytest.raises(SystemExit, match=r"Refused: .* 0\.10\.0 or earlier.* stop all hosts"):
         runpy.run_path(str(HOOK))["check_versions"]()
 
 
-@versions("0.8.0")
+@versions("0.10.0")
 def test_an_installation_finds_the_hosts_that_are_too_old(tmp_path, released):
     endpoint = free_endpoint()
     init_deployment(tmp_path / "prod", Changes(hosts=[str(endpoint)]))

@@ -92,18 +92,14 @@ class Client:
 class Upgrade:
     """Three hosts and a learner that start on an earlier version, with one client of each version.
 
-    The hosts start with a hold at ``level``, unless that is ``LEVEL_MIN``.
+    If ``level`` is below ``LEVEL_MIN``, the hosts start with a hold there, and only the earlier client starts.
     """
 
     def __init__(self, directory: Path, released: Path, level: int = LEVEL_MIN, limits: str = "") -> None:
         self.cluster = ProcessCluster(directory, shards=2, learners={LEARNER: (1, 2)}, limits=limits)
         self._initial_level = level
-        wanted = {
-            "lock": level >= 1,
-            "watch": level >= 1 and limits != SHORT_LOGS,  # Short logs drop the history that a watch needs.
-            "bank": level >= 2,
-        }
-        self._workloads = [name for name, is_wanted in wanted.items() if is_wanted]
+        # Short logs drop the history that a watch needs.
+        self._workloads = ["lock", "bank"] if limits == SHORT_LOGS else ["lock", "watch", "bank"]
         self.released = released
         for process in self.cluster.processes.values():
             process.source_tree = released
@@ -115,14 +111,14 @@ class Upgrade:
         self.cluster.start()
         self.cluster.wait_until_ready()
         eventually(lambda: all(self.level(host) == self._initial_level for host in self.cluster.hosts))
-        self.start_clients()
+        self.start_client(self.released)
+        if self._initial_level >= LEVEL_MIN:
+            self.start_client(None)
         self.wait_for_progress()
 
-    def start_clients(self) -> None:
-        # The client of this version relies on the features of ``LEVEL_MIN`` for everything but plain writes.
-        current = self._workloads if self._initial_level >= LEVEL_MIN else []
-        for name, source_tree, workloads in (("released", self.released, self._workloads), ("today", None, current)):
-            self.clients.append(Client(name, source_tree, workloads, self.cluster.voter_endpoints))
+    def start_client(self, source_tree: Path | None) -> None:
+        name = "today" if source_tree is None else "released"
+        self.clients.append(Client(name, source_tree, self._workloads, self.cluster.voter_endpoints))
 
     def wait_for_progress(self) -> None:
         """Wait until all clients have made progress and no replica lags."""
@@ -228,44 +224,18 @@ def test_an_upgrade_without_a_hold_keeps_transactions_locks_and_watches(tmp_path
         upgrade.finish()
 
 
-@pytest.mark.parametrize("hold", [0, *(pytest.param(each, marks=pytest.mark.nightly) for each in (1, 5))])
 @versions(ROLLING[-1])
-def test_the_first_upgraded_host_overrides_a_hold_below_the_lowest_level(tmp_path, released, hold):
+def test_the_first_upgraded_host_overrides_a_hold_below_the_lowest_level(tmp_path, released):
+    hold = LEVEL_MIN - 1
     with running(Upgrade(tmp_path, released, hold)) as upgrade:
         upgrade.restart_with(LEARNER, None)
         assert [upgrade.level(host) for host in upgrade.cluster.hosts] == [hold] * 3
         for host in upgrade.cluster.hosts:
             upgrade.restart_with(host, None)
             upgrade.await_level(LEVEL_MIN)
+        upgrade.start_client(None)
         upgrade.restart_with(1, released)
         upgrade.finish()
-
-
-@versions(ROLLING[-1])
-def test_a_cluster_whose_third_founder_never_started_is_upgraded_and_then_accepts_it(tmp_path, released):
-    upgrade = Upgrade(tmp_path, released, level=0)
-    cluster = upgrade.cluster
-    for process in cluster.processes.values():
-        process.more_arguments = ()  # The missing founder keeps the level at 0.
-    try:
-        cluster.start(1, 2)
-        upgrade.start_clients()
-        for host in (1, 2):
-            for client in upgrade.clients:
-                client.wait_for_more()
-            assert upgrade.level(host) == (0 if host == 1 else LEVEL_MIN)
-            assert cluster.processes[host].stop() == 0
-            cluster.processes[host].source_tree = None
-            cluster.start(host)
-            eventually(lambda: [upgrade.level(1), upgrade.level(2)] == [LEVEL_MIN] * 2, within_seconds=SECONDS_MAX)
-        for host in (3, LEARNER):
-            cluster.processes[host].source_tree = None
-            cluster.start(host)
-        upgrade.await_level(FEATURE_LEVEL)
-        upgrade.wait_for_progress()
-        upgrade.finish()
-    finally:
-        upgrade.destroy()
 
 
 def roll_back(upgrade: Upgrade, host: HostId) -> None:

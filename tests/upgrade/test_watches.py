@@ -85,7 +85,7 @@ def test_each_watcher_gets_each_change_from_each_replica(tmp_path: Path, release
             router.put(key, b"")
             assert [program.stdout.readline().split() for program in programs] == [[key] * len(endpoints)] * 2
             assert [next_key(stream) for stream in streams] == [key] * len(streams)
-        # A released host does not say where in its pages a batch ends.
+        # A batch that spans several pages arrives whole from replicas of either version.
         for endpoint in endpoints.values():
             router.prefer(endpoint)
             with router.watch(prefix="{whole}/") as changes:

@@ -1,4 +1,4 @@
-"""Reads of several keys work beside hosts of the last release, and become whole once the feature level has risen."""
+"""Reads of several keys are whole beside a host of the last release, and stay so when the feature level rises."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def levels_in_use(cluster):
 
 @pytest.mark.slow
 @versions(ROLLING[-1])
-def test_reads_work_in_a_mixed_cluster_and_become_whole_in_the_same_router(tmp_path, released):
+def test_reads_are_whole_in_a_mixed_cluster_and_after_its_upgrade(tmp_path, released):
     cluster = ProcessCluster(tmp_path, shards=6)
     old_host = cluster.processes[1]
     old_host.source_tree = released
@@ -69,8 +69,7 @@ def test_reads_work_in_a_mixed_cluster_and_become_whole_in_the_same_router(tmp_p
         eventually(lambda: {each.leader for each in cluster.view().shards} == set(cluster.hosts), within_seconds=60)
         reader, writer = [stack.enter_context(open_router(cluster.voter_endpoints, timeout_seconds=60)) for _ in "rw"]
         writer.put_many(dict.fromkeys(KEYS[:TOKENS], b""))
-        counts_during_moves(reader, writer)  # They may be wrong at this level, but no read may fail.
-        assert set(count_in_each_way(reader).values()) == {TOKENS}
+        assert [result for result in counts_during_moves(reader, writer) if result[1] != TOKENS] == []
 
         assert old_host.stop() == 0
         old_host.source_tree = None

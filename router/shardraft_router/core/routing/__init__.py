@@ -21,4 +21,5 @@ This package never opens a connection. It only computes the endpoints that the d
 - ``maps``: requesting and refreshing the shard map.
 - ``host_calls``: requests to one specific host.
 - ``founding``: rejecting hosts of another cluster.
+- ``level_check``: refusing reads and writes while the cluster uses a feature level that is too low.
 """

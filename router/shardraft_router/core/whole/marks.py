@@ -37,7 +37,7 @@ class ReadMarks:
 
     def __init__(self, seen: SeenRevisions) -> None:
         self.is_active = True
-        """False once a host has answered below feature level 7, or the read will not be repaired any more."""
+        """False once a reply has had no marks, or the read will not be repaired any more."""
         self.positions: list[Position] = []
         self._seen = seen
         self._seen_before = seen.freeze()
