@@ -77,7 +77,7 @@ sys.stderr = errors
 
     with testing.cluster(hosts=1, shards=1) as cluster:
         listings = "scan", "scan --count", "watch --follow --limit 1", "export keys.jsonl"
-        assert imported_by("put key 1", "add key", "get key", *listings, "delete key", "delete --prefix k --yes") == []
+        assert imported_by("put key 1", "add key", "get key", *listings, "delete key", "delete --prefix / --yes") == []
         assert not {"trio", "rich"} & set(imported_by("import keys.jsonl"))
 
 

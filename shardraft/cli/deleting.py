@@ -10,7 +10,7 @@ from typing import Final
 
 from shardraft.cli.common import Target, blocking_router, json_of, print_done, print_json
 from shardraft.cli.progress import PROGRESS_LINE_SECONDS, print_progress, spinner
-from shardraft.errors import InvalidArgument, ShardraftError
+from shardraft.errors import InvalidArgument, PermissionDenied, ShardraftError
 from shardraft.reporting import EXIT_INTERRUPTED, counted, exit_code_of
 from shardraft_router.blocking import Router
 from shardraft_router.scan import delete_prefix
@@ -51,9 +51,10 @@ def delete_with_progress(prefix: bytes, target: Target, *, as_json: bool) -> int
             driver.run(delete_prefix, driver, prefix, None, progress.update)
         except ShardraftError as error:
             if error.applied == "no":
-                raise  # No delete was sent, so the error's own statement holds for all keys.
+                raise  # No key was deleted, so the error's own statement holds for all keys.
             cause = _OUTCOME.sub("", " ".join(str(error).split()))
-            if isinstance(error, InvalidArgument):  # A state machine was kept, and another run would keep it too.
+            # A state machine was kept, or a key may not be written. Another run would not delete these either.
+            if isinstance(error, InvalidArgument | PermissionDenied):
                 return error.exit_code, cause, ""
             return exit_code_of(error), cause, _RUN_AGAIN
         return 0, "", ""

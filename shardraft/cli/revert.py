@@ -27,7 +27,7 @@ from shardraft.cli.common import (
     target_of,
     target_options,
 )
-from shardraft.cli.data import base64_option
+from shardraft.cli.data import base64_option, check_partial_prefix, partial_prefix_option
 from shardraft.cli.interrupts import clean_up_on_signals
 from shardraft.cli.paths import UserPath
 from shardraft.cli.progress import logged_progress
@@ -54,6 +54,7 @@ _NOT_ATOMIC: Final = (
 @click.command("revert")
 @click.argument("key", required=False)
 @single_option("--prefix", metavar="TEXT", help="Revert every key that begins with this.")
+@partial_prefix_option
 @single_option(
     "--from",
     "source",
@@ -105,6 +106,8 @@ def revert_command(source: Path | None, only_missing: bool, dry_run: bool, as_js
     clean_up_on_signals()
     only_missing = only_missing or options["undelete"]
     keys = _selected_keys(options["key"], options["prefix"], options["is_base64"], only_missing)
+    if options["prefix"] is not None and not dry_run:
+        check_partial_prefix(options["prefix"], options["confirmed_prefix"], "reverted", is_base64=options["is_base64"])
     if source is None:
         raise click.UsageError("name a backup or an archive with --from")
     _check_times(options)

@@ -73,7 +73,7 @@ def test_a_bound_beyond_the_size_of_a_frame_selects_the_right_keys(router):
     longest, bound = b"x" * RouterLimits().key_bytes_max, b"x" * CLIENT_FRAME_BYTES_MAX
     assert len(longest) + 1 < BOUND_BYTES_MAX
     router.put_many({longest: b"", b"xy": b""})
-    assert router.delete_prefix(bound) == 0
+    assert router.delete_prefix(bound, partial=True) == 0
     assert list(router.scan(prefix="x", end=bound)) == [(longest, b"")]
     assert list(router.scan(prefix="x", start=bound)) == [(b"xy", b"")]
 

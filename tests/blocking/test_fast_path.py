@@ -101,6 +101,7 @@ OPERATIONS: dict[str, Operation] = {
     "large put": _written(lambda router, key: router.put(key, LARGE)),
     "put with a TTL": _written(lambda router, key: router.put(key, b"6", ttl_seconds=600)),
     "put if unchanged": _written(lambda router, key: router.put(key, b"6", if_unchanged=router.read(key))),
+    "put that keeps a TTL": _written(lambda router, key: router.put(key, b"6", keep_ttl=True)),
     "put that conflicts": lambda router, key: router.put(key, b"6", if_absent=True),
     "delete": lambda router, key: router.delete(key) is None,
     "delete of an absent key": lambda router, key: router.delete(key + "absent"),

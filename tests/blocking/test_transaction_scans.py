@@ -333,7 +333,7 @@ def test_a_caught_refusal_of_a_scan_is_validated(router, rival, writes, reverse)
 
     router.transact(lambda transaction: is_full(transaction, lambda: rival.put("overfull/2000", b"changed")))
     assert seen == [True]
-    router.transact(lambda transaction: is_full(transaction, lambda: rival.delete_prefix("overfull/200")))
+    router.transact(lambda transaction: is_full(transaction, lambda: rival.delete_prefix("overfull/200", partial=True)))
     assert seen == [True, True, False]
 
 

@@ -295,7 +295,7 @@ async def test_two_workers_of_the_fastapi_example_share_flags_limit_and_job(clus
         worker["count"].__globals__["COUNT_TIMEOUT_SECONDS"] = 30
     first, second, flags = workers[0]["app"], workers[1]["app"], workers[1]["flags"]
     for prefix in ("rate/", "greetings"):  # Another test runs the example on this cluster too.
-        await router.delete_prefix(prefix)
+        await router.delete_prefix(prefix, partial=True)
     async with asyncio.timeout(60), first.router.lifespan_context(first):
         async with second.router.lifespan_context(second):
             await wait_for_contenders(router, b"report", 2)

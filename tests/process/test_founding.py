@@ -279,7 +279,7 @@ CALLS = (
     lambda router: router.read("key", Stale()),
     lambda router: router.put("key", b"value", ttl_seconds=60),
     lambda router: router.add("count"),
-    lambda router: router.delete_prefix("key"),
+    lambda router: router.delete_prefix("key", partial=True),
     lambda router: list(router.scan(prefix="key")),
     lambda router: router.transact(lambda transaction: transaction.get("key")),
     lambda router: router.lock("job", ttl_seconds=60).acquire(),

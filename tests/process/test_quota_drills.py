@@ -38,7 +38,8 @@ def test_hosts_at_their_quota_accept_puts_again(tmp_path, request, remedy):
         findings, written = printed_findings(*cluster.voter_endpoints), fill(router, cluster, cluster.hosts)
         reported(findings, "disk-space", remedy=remedy)
         if remedy == "delete keys":
-            assert run(["delete", "--prefix", "data/1", "--yes", "--endpoint", cluster.voter_endpoints[0]]) == 0
+            delete = ["delete", "--prefix", "data/1", "--confirm-prefix", "data/1", "--yes"]
+            assert run([*delete, "--endpoint", cluster.voter_endpoints[0]]) == 0
             written = {key: value for key, value in written.items() if not key.startswith(b"data/1")}
         elif remedy == "add a host":
             options = ("--config", str(config), "--join", cluster.voter_endpoints[0])

@@ -30,7 +30,7 @@ CALLS = {
     "batch": lambda router, **options: router.batch([Put("key", b"value")], **options),
     "delete": lambda router, **options: router.delete("key", **options),
     "delete_many": lambda router, **options: router.delete_many(["a", "b"], **options),
-    "delete_prefix": lambda router, **options: router.delete_prefix("key", **options),
+    "delete_prefix": lambda router, **options: router.delete_prefix("key", partial=True, **options),
     "keep": lambda router, **options: router.keep("key", 10, **options),
     "add": lambda router, **options: router.add("key", **options),
     "scan_page": lambda router, **options: router.scan_page(**options),

@@ -42,7 +42,7 @@ WRITES = {
     "batch": lambda router: router.batch([Put("key", b"1")]),
     "add": lambda router: router.add("key"),
     "delete_many": lambda router: router.delete_many(["key"]),
-    "delete_prefix": lambda router: router.delete_prefix("key"),
+    "delete_prefix": lambda router: router.delete_prefix("key", partial=True),
     "transact": lambda router: router.transact(write_in),
 }
 
