@@ -12,7 +12,9 @@ skipped is counted and reported. Start with ``formats.records_of_file``.
 - ``env_files``: records in ``.env`` files.
 - ``properties_files``: records in Java ``.properties`` files.
 - ``encoded``: base64 values, including etcd dumps and Consul exports.
+- ``ttls``: fails records whose TTL is in a field that is not read.
 - ``directories``: reads and writes directory trees.
+- ``prefixes``: what an export omits of its prefix, and the refusal of a doubled one.
 - ``importing``: writes records to a cluster, and tracks the outcome of each.
 - ``reverting``: returns a range of keys to their values in a backup.
 - ``usage``: the keys and bytes of each child of a prefix.

@@ -7,9 +7,10 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from shardraft.bulk import records
-from shardraft.bulk.records import BadRecord, FileReading, Record, record_of
+from shardraft.bulk.records import BadRecord, FileReading, Record, UnreadableSource, record_of
 
-_SPACE: Final = " \t\f\ufeff"
+_SPACE: Final = " \t\f"
+_JSON: Final = re.compile(r'\{\s*"|\[\s*\{|[\[{]\s*$')
 _KEY: Final = re.compile(r"((?:[^\\=: \t\f]++|\\.)*+)[ \t\f]*[=:]?[ \t\f]*", re.DOTALL)
 _ESCAPE: Final = re.compile(r"(?:\\u[0-9a-fA-F]{4})++|\\(.)", re.DOTALL)
 _ESCAPES: Final = {"t": "\t", "n": "\n", "r": "\r", "f": "\f"}
@@ -19,6 +20,11 @@ def records_of_properties(lines: Iterable[str | None], reading: FileReading) -> 
     """Yield the records of a ``.properties`` file. None in ``lines`` stands for a line that is too long."""
     reading.detected_format = "a Java .properties file"
     for number, line in _logical_lines(lines):
+        if reading.format is None and _JSON.match(line):  # Any text is valid, so JSON would be stored as keys.
+            raise UnreadableSource(
+                f"line {number}: this is JSON, but the file's name says Java properties: pass --format records for an "
+                "export, or rename the file; --format properties reads it as properties anyway"
+            )
         found = _KEY.match(line)
         assert found is not None
         try:
@@ -41,7 +47,7 @@ def _logical_lines(lines: Iterable[str | None]) -> Iterator[tuple[int, str]]:
             first, size = number, 0
         if line is None or (size := size + len(line)) > records.RECORD_CHARACTERS_MAX:
             raise records.too_long(first)
-        text = line.rstrip("\r\n\x1a").lstrip(_SPACE)
+        text = line.rstrip("\r\n\x1a").lstrip(_SPACE if parts else f"{_SPACE}\ufeff")  # Joined files have marks.
         if not parts and text[:1] in ("", "#", "!"):
             continue
         if (len(text) - len(text.rstrip("\\"))) % 2:

@@ -10,8 +10,9 @@ from typing import Any, Final
 import attrs
 
 from shardraft.bulk import records
-from shardraft.bulk.encoded import decoded_record
+from shardraft.bulk.encoded import decoded_record, had_lease
 from shardraft.bulk.records import BadRecord, FileReading, Record, UnreadableSource, plain_name
+from shardraft.bulk.ttls import with_checked_ttl, with_lease_ttl
 
 DELIMITERS: Final = {",": "CSV", "\t": "TSV", ";": "CSV with semicolons", "|": "CSV with bars"}
 QUOTINGS: Final[dict[str, dict[str, Any]]] = {
@@ -59,9 +60,7 @@ def records_of_table(
     reading.detected_format = DELIMITERS[header.delimiter] + (
         " and a space before each cell" if header.is_spaced else ""
     )
-    for role in filter(None, header.roles):
-        if header.roles.count(role) > 1:
-            raise UnreadableSource(f"line {header_line}: the header has two columns for the {role}")
+    _check_columns(header, header_line, reading)
     written: list[str] = []
     number = header_line + 1
 
@@ -103,6 +102,17 @@ def records_of_table(
             yield BadRecord(number, str(error))
 
 
+def _check_columns(header: TableHeader, line: int, reading: FileReading) -> None:
+    for role in filter(None, header.roles):
+        if header.roles.count(role) > 1:
+            raise UnreadableSource(f"line {line}: the header has two columns for the {role}")
+    # If --ttl-field is misspelled, the TTLs are in one of the unknown columns.
+    if reading.ttl_field not in (None, "ttl_seconds") and "ttl_seconds" not in header.roles and None in header.roles:
+        raise UnreadableSource(
+            f"line {line}: the header has no column {reading.ttl_field}: correct --ttl-field, or pass --ttl-field none"
+        )
+
+
 def _is_data(cells: list[str], header: TableHeader, number: int, reading: FileReading) -> bool:
     if not "".join(cells).strip(" \t\x1a"):
         return False
@@ -118,6 +128,8 @@ def _is_data(cells: list[str], header: TableHeader, number: int, reading: FileRe
 def _check_quotes(cells: list[str], written: list[str], header: TableHeader) -> None:
     if header.quoting is not None:
         return
+    if header.delimiter == "," and written[0].startswith(('{"key": ', '{"key_base64": ')):
+        raise ValueError("it is a line of an export, and no row: import it from a separate file")
     # Spreadsheets quote TSV cells only where necessary, and most other programs never do. So unnecessary quotes may be
     # part of the text.
     if header.delimiter == "\t" and _NEEDLESSLY_QUOTED.search(written[0]):
@@ -160,4 +172,6 @@ def _record(cells: list[str], header: TableHeader, reading: FileReading) -> Reco
     for name in header.names if extras else ():
         if plain_name(name) in extras:
             reading.warnings.add("left out: cells of unknown columns", name or "(unnamed)")
-    return record
+    if extras:
+        record = with_checked_ttl(record, extras, header.names, reading)
+    return with_lease_ttl(record, reading) if had_lease(extras) else record

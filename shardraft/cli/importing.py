@@ -20,7 +20,8 @@ from shardraft.bulk.directories import (
     records_of_directory,
 )
 from shardraft.bulk.formats import records_of_file
-from shardraft.bulk.importing import NOT_WRITTEN, UNKNOWN, Import, Pipe, prepared
+from shardraft.bulk.importing import NOT_WRITTEN, UNKNOWN, Import, Pipe, prepared, without_excluded
+from shardraft.bulk.prefixes import refusing_doubled_prefix
 from shardraft.bulk.records import (
     NAMED_MAX,
     BadRecord,
@@ -64,6 +65,13 @@ def text_encoding(name: str) -> str:
 @click.command("import")
 @click.argument("source", type=UserPath(exists=True, allow_dash=True), metavar="FILE|DIR|-")
 @single_option("--prefix", default="", metavar="TEXT", help="Prepend this to each key.")
+@click.option(
+    "--confirm-prefix",
+    "confirmed_prefixes",
+    multiple=True,
+    metavar="PREFIX",
+    help="Prepend this --prefix although the keys already begin with it, as those of an export do.",
+)
 @exclude_option
 @click.option(
     "--dry-run",
@@ -75,7 +83,7 @@ def text_encoding(name: str) -> str:
     "--ttl",
     type=seconds_within(click.FloatRange(0, min_open=True)),
     metavar="SECONDS",
-    help="The TTL in seconds for records that have no ttl_seconds.",
+    help="The TTL in seconds for records that have no ttl_seconds. A ttl_seconds of -1 means permanent.",
 )
 @click.option(
     "--lease-ttl",
@@ -99,7 +107,7 @@ def text_encoding(name: str) -> str:
     default="ttl_seconds",
     show_default=True,
     metavar="NAME",
-    help="The field or column of TTLs, in seconds.",
+    help="The field or column of TTLs, in seconds; none ignores all such fields, as in a table of DNS records.",
 )
 @click.option(
     "--encoding",
@@ -146,7 +154,15 @@ def import_command(
     text, and null is refused. The value is decoded from base64 if the record has a field such as
     "base64": true or "encoding": "base64". A JSON array and an etcd dump may have any size. Each
     member of a single JSON object becomes a key, unless the object only wraps a list of records; on
-    one line, it needs a .json name or --format object.
+    one line, it needs a .json name or --format object. The pages of an HTTP list are such wrappers.
+
+    TTLs: A record without the TTL field fails if another field may hold a TTL: one that is named like
+    ttl or ttl_ms, or a number in one such as expires_in or expiration. Name that field with
+    --ttl-field, or pass --ttl-field none. A date, as in expires_at, is skipped like any unknown field.
+
+    Prefixes: Nothing is stored if all keys already begin with --prefix, or with the word in which it
+    ends, unless --confirm-prefix repeats it. The first 10,000 records or 32 MiB decide. The keys of
+    locks are skipped, and those of state machines fail.
 
     Tables: The header may follow title rows. Cells are delimited by commas, tabs, semicolons or |,
     and a cell that contains the delimiter must be quoted. For \" inside a quoted cell, give
@@ -191,8 +207,10 @@ def import_command(
     started, interrupted = time.monotonic(), False
     may_pause = not dry_run and _is_pipe(source)
     with _records(source, files, reading, may_pause) as (found, bytes_total):
-        records = prepared(found, bytes_of(prefix, is_base64=False), excluded, options["ttl"], reading.warnings)
-        task = Import(records, may_pause=may_pause)
+        records, start = without_excluded(found, excluded, reading.warnings), bytes_of(prefix, is_base64=False)
+        if prefix and prefix not in options["confirmed_prefixes"]:
+            records = refusing_doubled_prefix(records, start)
+        task = Import(prepared(records, start, options["ttl"], reading.warnings), may_pause=may_pause)
         if target is None:
             task.dry_run(_preview)
         else:

@@ -169,7 +169,7 @@ async def test_the_import_stops_after_too_many_failures(monkeypatch: pytest.Monk
 async def test_duplicate_detection_tracks_a_limited_number_of_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(importing, "KEYS_REMEMBERED_MAX", 1)
     warnings = ImportWarnings()
-    assert len(list(importing.prepared([Record(b"a", b""), Record(b"b", b"")] * 2, b"", (), None, warnings))) == 4
+    assert len(list(importing.prepared([Record(b"a", b""), Record(b"b", b"")] * 2, b"", None, warnings))) == 4
     assert list(warnings.lines()) == ["left out: values that a later record of the same key replaces (1): a"]
 
 

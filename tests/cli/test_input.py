@@ -236,7 +236,7 @@ def test_an_etcd_v2_dump_is_read_with_its_ttls(indent):
 def test_a_redis_dump_keeps_its_ttls():
     line = '{"db":0,"key":"%d","ttl":%d,"type":"string","value":"v","size":1}\n'
     text = "".join(line % (ttl, ttl) for ttl in (-1, 0, 79))
-    assert ttls_of(text) == {b"-1": None, b"0": 0.001, b"79": 79}
+    assert ttls_of(text) == {b"-1": records.PERMANENT, b"0": 0.001, b"79": 79}
     assert load(text)[1] == ""
 
 

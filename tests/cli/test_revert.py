@@ -367,10 +367,11 @@ def check_locks_and_machines(router, shardraft, tmp_path):
     with router.lock("p/{new}", ttl_seconds=600):
         before = dict(router.scan())
         everything = ("revert", "--prefix", "", "--only-missing", "--from", "backup", "--yes")
-        for arguments in (everything, ("import", "all"), ("export", "out", "--from", "backup")):
-            warnings = shardraft(*arguments).err
-            assert "p/{old}\n" in warnings
-            assert ": p/stock\n" in warnings
+        warnings = shardraft(*everything).err
+        assert "p/{old}\n" in warnings
+        assert ": p/stock\n" in warnings
+        for arguments in (("import", "all"), ("export", "out", "--from", "backup")):
+            assert "p/{old}\n" in shardraft(*arguments, "--exclude", ".machine{*").err
         shardraft(*REVERT, "--yes")
         assert (dict(router.scan()), (tmp_path / "out").read_text()) == (before, "")
         router.put("p/other", b"")

@@ -79,9 +79,8 @@ class Operator:
         return {record["key"]: record["value"].rstrip() for record in records}
 
     def contents_of(self, backup):
-        return {
-            key: value for key, value in self.exported("--from", backup).items() if key.startswith(_JUDGED_PREFIXES)
-        }
+        exported = self.exported("--from", backup, "--exclude", ".machine{*")
+        return {key: value for key, value in exported.items() if key.startswith(_JUDGED_PREFIXES)}
 
     def record_snapshot(self, source, contents, as_of, until=None):
         """Record a copy that must have whole transactions, and every write that was acknowledged before ``as_of``.

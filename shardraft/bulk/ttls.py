@@ -1,0 +1,54 @@
+"""Fails a record whose key would lose its TTL, because the TTL is in a field that the import does not read."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from shardraft.bulk.records import FileReading, Record, plain_name
+from shardraft.errors import InvalidArgument
+from shardraft.reporting import shown
+
+_TTL_NAME: Final = re.compile(r"ttl(?!e|ing)|time_?to_?live")
+"""Matches within a normalized name, such as ``ttl_ms`` or ``cachettl``, but not in words such as ``settled``."""
+_EXPIRY_NAME: Final = re.compile(r"expir(es?|y|ation)(_?(in|after))?(_?(m?s|secs?|seconds))?")
+"""Such a field counts only if it holds a number. A date in it is ordinary data, such as the end of a contract."""
+_NUMBER: Final = re.compile(r"\d+(\.\d+)?")
+_NO_TTL: Final = re.compile(r"|none|null|false|(0|-1)(\.0+)?")
+
+
+def with_checked_ttl(
+    record: Record, extras: Mapping[str, object], names: Iterable[str], reading: FileReading
+) -> Record:
+    """Return ``record``, with an error instead of its value if it lacks the TTL field, but another one may be a TTL.
+
+    ``extras`` has its unknown fields by normalized name, and ``names`` has the names of all fields as they are written.
+    """
+    suspect = next((name for name, value in extras.items() if _may_be_ttl(name, value)), None)
+    if suspect is None or record.ttl_seconds is not None or reading.ttl_field is None:
+        return record
+    written = {plain_name(name): name.strip() for name in names}
+    if reading.ttl_field in written:
+        return record
+    name = shlex.quote(shown(written[suspect][:60].encode(errors="replace")))
+    reason = (
+        f"its field {name} may be a TTL, which the import would drop: pass --ttl-field {name} if it holds the "
+        "remaining seconds, or --ttl-field none to ignore it"
+    )
+    return Record(record.key, InvalidArgument(reason))
+
+
+def with_lease_ttl(record: Record, reading: FileReading) -> Record:
+    """Give a TTL to a key that had a lease, or let it fail. A dump does not say when the lease ends."""
+    if ttl_seconds := record.ttl_seconds or reading.lease_seconds:
+        return record._replace(ttl_seconds=ttl_seconds)
+    reason = "it had a lease in etcd, and would never expire: pass --lease-ttl SECONDS, or skip it with --exclude"
+    return Record(record.key, InvalidArgument(reason))
+
+
+def _may_be_ttl(name: str, value: object) -> bool:
+    if _TTL_NAME.search(name) or (_EXPIRY_NAME.fullmatch(name) and _NUMBER.fullmatch(str(value).strip())):
+        return not _NO_TTL.fullmatch(str(value).strip().lower())
+    return False
