@@ -65,7 +65,8 @@ def test_the_data_commands(tmp_path: Path) -> None:
     def imported_by(*commands):
         program = f"""
 import os
-from shardraft.cli import explaining, main
+from shardraft.cli.common import explaining
+from shardraft.cli import main
 explaining.EXPLAIN_AFTER_SECONDS = 600  # A command that waits imports the diagnosis.
 os.chdir({str(tmp_path)!r})
 errors, sys.stderr = sys.stderr, sys.stdout

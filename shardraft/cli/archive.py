@@ -17,13 +17,15 @@ from shardraft.archiving.archiver import ArchiverOptions
 from shardraft.archiving.obsolete import obsolete_in_copy
 from shardraft.archiving.running import ArchiveRun, open_archiver
 from shardraft.cli.backup import checked_backup
-from shardraft.cli.common import administrative_router, json_of, json_option, print_done, target_of, target_options
-from shardraft.cli.durations import duration
-from shardraft.cli.interrupts import clean_up_on_signals
-from shardraft.cli.paths import UserPath
-from shardraft.cli.replaying import check_archive
-from shardraft.cli.selecting import single_option
-from shardraft.cli.times import format_time
+from shardraft.cli.common.durations import duration
+from shardraft.cli.common.interrupts import clean_up_on_signals
+from shardraft.cli.common.output import json_of, print_done
+from shardraft.cli.common.parameters import json_option
+from shardraft.cli.common.paths import UserPath
+from shardraft.cli.common.replaying import check_archive
+from shardraft.cli.common.selecting import single_option
+from shardraft.cli.common.target import administrative_router, target_of, target_options
+from shardraft.cli.common.times import format_time
 from shardraft.errors import InvalidArgument
 from shardraft.server.systemd import send_notification
 

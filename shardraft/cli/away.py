@@ -7,16 +7,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from shardraft.admin.selection import Selection, selected_hosts
-from shardraft.cli.common import (
-    json_of,
-    json_option,
-    print_done,
-    target_of,
-    target_options,
-)
-from shardraft.cli.durations import duration
-from shardraft.cli.operating import operate
-from shardraft.cli.selecting import host_or_domain
+from shardraft.cli.common.durations import duration
+from shardraft.cli.common.operating import operate
+from shardraft.cli.common.output import json_of, print_done
+from shardraft.cli.common.parameters import json_option
+from shardraft.cli.common.selecting import host_or_domain
+from shardraft.cli.common.target import target_of, target_options
 from shardraft.placement.state import state_of
 from shardraft.reporting import duration_in_words
 

@@ -16,24 +16,17 @@ from typing import Any, BinaryIO, Final
 import click
 
 from shardraft.admin.procedure import Progress
-from shardraft.cli.common import (
-    Target,
-    administrative_router,
-    json_of,
-    json_option,
-    print_done,
-    standard_output,
-    target_of,
-    target_options,
-)
-from shardraft.cli.failures import discard_output
-from shardraft.cli.interrupts import clean_up_on_signals
-from shardraft.cli.output_files import follow_links
-from shardraft.cli.own_input import refuse_overwriting_certificates, refuse_redirection_into
-from shardraft.cli.paths import UserPath
-from shardraft.cli.progress import logged_progress
-from shardraft.cli.replaying import at_option, before_option, chosen_time, replayed_backup
-from shardraft.cli.selecting import single_option
+from shardraft.cli.common.failures import discard_output
+from shardraft.cli.common.interrupts import clean_up_on_signals
+from shardraft.cli.common.output import json_of, print_done, standard_output
+from shardraft.cli.common.output_files import follow_links
+from shardraft.cli.common.own_input import refuse_overwriting_certificates, refuse_redirection_into
+from shardraft.cli.common.parameters import json_option
+from shardraft.cli.common.paths import UserPath
+from shardraft.cli.common.progress import logged_progress
+from shardraft.cli.common.replaying import at_option, before_option, chosen_time, replayed_backup
+from shardraft.cli.common.selecting import single_option
+from shardraft.cli.common.target import Target, administrative_router, target_of, target_options
 from shardraft.errors import ShardraftError, StorageError
 from shardraft.reporting import counted, size_in_words
 from shardraft.storage.backup_file import Backup, BackupFile, read_backup

@@ -18,21 +18,13 @@ import click
 from shardraft.benchmark.processes import client_processes, run_step
 from shardraft.benchmark.workloads import LIST_KEYS, VALUE_HEADER, WORKLOADS, Settings
 from shardraft.cli.bench_report import Report, Statuses, describe_cluster, requests_between, say, shortages
-from shardraft.cli.common import (
-    Decorated,
-    Target,
-    blocking_router,
-    cluster_of,
-    is_dev_cluster,
-    json_option,
-    target_of,
-    target_options,
-)
+from shardraft.cli.common.durations import seconds_within
+from shardraft.cli.common.interrupts import clean_up_on_signals
+from shardraft.cli.common.parameters import Decorated, json_option
+from shardraft.cli.common.progress import fraction_progress, spinner
+from shardraft.cli.common.selecting import single_option
+from shardraft.cli.common.target import Target, blocking_router, cluster_of, is_dev_cluster, target_of, target_options
 from shardraft.cli.deleting import Progress
-from shardraft.cli.durations import seconds_within
-from shardraft.cli.interrupts import clean_up_on_signals
-from shardraft.cli.progress import fraction_progress, spinner
-from shardraft.cli.selecting import single_option
 from shardraft.errors import PermissionDenied, ShardraftError
 from shardraft.platform.processes import usable_cores
 from shardraft.reporting import EXIT_REFUSED, counted, line_of, shown, size_in_words

@@ -13,7 +13,7 @@ import attrs
 from shardraft import __version__, build, why_plain
 from shardraft.benchmark.load import Measurement
 from shardraft.benchmark.workloads import WORKLOADS, Settings
-from shardraft.cli.common import json_of
+from shardraft.cli.common.output import json_of
 from shardraft.platform.processes import usable_cores
 from shardraft.reporting import counted, shown, size_in_words
 from shardraft.requests import StatusReply

@@ -8,7 +8,9 @@ from collections.abc import Sequence
 import attrs
 import click
 
-from shardraft.cli.common import json_option, print_json, target_of, target_options, with_router
+from shardraft.cli.common.output import print_json
+from shardraft.cli.common.parameters import json_option
+from shardraft.cli.common.target import target_of, target_options, with_router
 from shardraft.cli.shards import format_size, print_rows
 from shardraft.reporting import exit_code_of, line_of
 from shardraft.requests.clients import (

@@ -10,13 +10,14 @@ from typing import Any
 
 import click
 
-from shardraft.cli.common import Decorated, json_flag, json_of, print_done
+from shardraft.cli.common.output import json_of, print_done
+from shardraft.cli.common.parameters import Decorated, json_flag
+from shardraft.cli.common.paths import UserPath
+from shardraft.cli.common.selecting import confirm_prefix_option, single_option
+from shardraft.cli.common.voters import voters_option
 from shardraft.cli.deploy_install import install_command
 from shardraft.cli.deploy_procedures import adopt_command, client_value, move_command
 from shardraft.cli.deploy_rollout import rollout_command
-from shardraft.cli.paths import UserPath
-from shardraft.cli.selecting import confirm_prefix_option, single_option
-from shardraft.cli.voters import voters_option
 from shardraft.deploy.changes import Changes
 from shardraft.deploy.description import (
     AUTHORITY,
@@ -491,6 +492,6 @@ def _install_line(description: Description, machine: Machine, is_founding: bool)
 
 
 def _table(rows: list[list[str]]) -> list[str]:
-    from shardraft.cli.terminal import table_lines  # Importing rich slows the start of every command.
+    from shardraft.cli.common.terminal import table_lines  # Importing rich slows the start of every command.
 
     return [f"  {line}" for line in table_lines(rows)]

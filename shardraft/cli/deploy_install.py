@@ -10,9 +10,10 @@ from typing import Any
 import click
 
 from shardraft.admin.copies import WAIT_SECONDS_DEFAULT
-from shardraft.cli.common import json_flag, print_done, print_json
-from shardraft.cli.environment import EnvironmentCommand
-from shardraft.cli.paths import UserPath
+from shardraft.cli.common.environment import EnvironmentCommand
+from shardraft.cli.common.output import print_done, print_json
+from shardraft.cli.common.parameters import json_flag
+from shardraft.cli.common.paths import UserPath
 from shardraft.deploy.environment_file import read_environment
 from shardraft.deploy.manifest import CONFIG_DIR, Manifest
 from shardraft.errors import InvalidArgument

@@ -8,8 +8,9 @@ from shlex import quote
 
 import click
 
-from shardraft.cli.common import json_flag, json_of, print_done
-from shardraft.cli.paths import UserPath
+from shardraft.cli.common.output import json_of, print_done
+from shardraft.cli.common.parameters import json_flag
+from shardraft.cli.common.paths import UserPath
 from shardraft.deploy.adoption import adopt_deployment
 from shardraft.deploy.description import AUTHORITY, Client, grants_of
 from shardraft.deploy.directory import Outcome

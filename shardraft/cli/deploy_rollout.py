@@ -13,9 +13,9 @@ from typing import Any
 import click
 
 from shardraft.admin.copies import WAIT_SECONDS_DEFAULT
-from shardraft.cli.common import print_done
-from shardraft.cli.paths import UserPath
-from shardraft.cli.selecting import single_option
+from shardraft.cli.common.output import print_done
+from shardraft.cli.common.paths import UserPath
+from shardraft.cli.common.selecting import single_option
 from shardraft.deploy.description import read_description
 from shardraft.deploy.rollout import Rollout, RolloutOptions
 from shardraft.errors import InvalidArgument, ShardraftError, Unavailable

@@ -17,9 +17,9 @@ import click
 import trio
 
 from shardraft import why_plain
-from shardraft.cli.common import endpoint, host_count, log_format_option, log_level_option
-from shardraft.cli.own_input import is_same_file
-from shardraft.cli.paths import UserPath
+from shardraft.cli.common.own_input import is_same_file
+from shardraft.cli.common.parameters import endpoint, host_count, log_format_option, log_level_option
+from shardraft.cli.common.paths import UserPath
 from shardraft.cli.serve import config_of
 from shardraft.errors import InvalidArgument, ShardraftError
 from shardraft.local.layout import (

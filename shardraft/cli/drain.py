@@ -13,15 +13,11 @@ import click
 from shardraft.admin.checks import check_planner_is_on, drain_warnings, find_host, shards_on
 from shardraft.admin.copies import REPORT_SECONDS, copies_to_hosts, copy_lines
 from shardraft.admin.selection import selected_hosts
-from shardraft.cli.common import (
-    json_of,
-    json_option,
-    print_done,
-    target_of,
-    target_options,
-)
-from shardraft.cli.operating import operate
-from shardraft.cli.selecting import host_or_domain
+from shardraft.cli.common.operating import operate
+from shardraft.cli.common.output import json_of, print_done
+from shardraft.cli.common.parameters import json_option
+from shardraft.cli.common.selecting import host_or_domain
+from shardraft.cli.common.target import target_of, target_options
 from shardraft.errors import Conflict, DeadlineExceeded
 from shardraft.placement.planner import Action, describe, plan
 from shardraft.placement.state import state_of

@@ -11,12 +11,14 @@ import click
 from shardraft.bulk.records import fields_of
 from shardraft.bulk.scratch import scratch_database
 from shardraft.bulk.usage import usage_by_child
-from shardraft.cli.common import bytes_of, json_flag, print_json, target_options
+from shardraft.cli.common.interrupts import clean_up_on_signals
+from shardraft.cli.common.output import print_json
+from shardraft.cli.common.parameters import bytes_of, json_flag
+from shardraft.cli.common.progress import logged_progress
+from shardraft.cli.common.selecting import single_option
+from shardraft.cli.common.sources import backup_option, open_items, optional_backup, with_progress
+from shardraft.cli.common.target import target_options
 from shardraft.cli.data import base64_option, stale_option
-from shardraft.cli.interrupts import clean_up_on_signals
-from shardraft.cli.progress import logged_progress
-from shardraft.cli.selecting import single_option
-from shardraft.cli.sources import backup_option, open_items, optional_backup, with_progress
 from shardraft.reporting import counted, shown, size_in_words
 
 

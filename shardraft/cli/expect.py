@@ -11,8 +11,10 @@ import click
 from shardraft.admin.health.expectations import archive_lag_seconds, archive_problem, declared_lag_seconds
 from shardraft.admin.learner_parts import learner_of, parts_of
 from shardraft.admin.view import ClusterView
-from shardraft.cli.common import json_of, json_option, print_done, target_of, target_options, with_router
-from shardraft.cli.durations import duration
+from shardraft.cli.common.durations import duration
+from shardraft.cli.common.output import json_of, print_done
+from shardraft.cli.common.parameters import json_option
+from shardraft.cli.common.target import target_of, target_options, with_router
 from shardraft.errors import Conflict, Unavailable
 from shardraft.reporting import duration_in_words
 from shardraft.requests.admin import named

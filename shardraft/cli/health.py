@@ -11,9 +11,11 @@ from shardraft.admin.health.causes import IN_A_DEPLOYMENT
 from shardraft.admin.health.findings import Finding
 from shardraft.admin.health.verdict import Health
 from shardraft.admin.selection import Selection
-from shardraft.cli.colour import BAD, COMMAND, GOOD, WARNING, print_coloured
-from shardraft.cli.common import is_dev_cluster, json_option, print_json, target_of, target_options, with_router
-from shardraft.cli.selecting import host_or_domain
+from shardraft.cli.common.colour import BAD, COMMAND, GOOD, WARNING, print_coloured
+from shardraft.cli.common.output import print_json
+from shardraft.cli.common.parameters import json_option
+from shardraft.cli.common.selecting import host_or_domain
+from shardraft.cli.common.target import is_dev_cluster, target_of, target_options, with_router
 from shardraft.reporting import EXIT_REFUSED, EXIT_UNAVAILABLE
 from shardraft.requests.admin import named
 from shardraft_router import Router

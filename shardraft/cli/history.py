@@ -13,13 +13,14 @@ import click
 from shardraft.archive.replay import KeyVersion
 from shardraft.archiving.history import History
 from shardraft.bulk.records import fields_of
-from shardraft.cli.common import bytes_of, json_flag, print_json
+from shardraft.cli.common.interrupts import clean_up_on_signals
+from shardraft.cli.common.output import print_json
+from shardraft.cli.common.parameters import bytes_of, json_flag
+from shardraft.cli.common.paths import UserPath
+from shardraft.cli.common.replaying import gap_in_words, open_timeline, refusal, warn_of_clock, warn_of_problems
+from shardraft.cli.common.selecting import single_option
+from shardraft.cli.common.times import format_time, format_uncertainty, parse_period
 from shardraft.cli.data import base64_option
-from shardraft.cli.interrupts import clean_up_on_signals
-from shardraft.cli.paths import UserPath
-from shardraft.cli.replaying import gap_in_words, open_timeline, refusal, warn_of_clock, warn_of_problems
-from shardraft.cli.selecting import single_option
-from shardraft.cli.times import format_time, format_uncertainty, parse_period
 from shardraft.reporting import EXIT_REFUSED, shown
 from shardraft.types import INTEGER_MAX
 

@@ -8,13 +8,9 @@ import click
 
 from shardraft.admin.checks import shards_on
 from shardraft.admin.machines import distinct_machines, hosts_by_domain
-from shardraft.cli.common import (
-    json_option,
-    print_json,
-    target_of,
-    target_options,
-    with_router,
-)
+from shardraft.cli.common.output import print_json
+from shardraft.cli.common.parameters import json_option
+from shardraft.cli.common.target import target_of, target_options, with_router
 from shardraft.cli.shards import Load, format_rate, format_size, measure_load, print_rows
 from shardraft.placement.state import ClusterState, HostState
 

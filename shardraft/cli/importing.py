@@ -32,18 +32,26 @@ from shardraft.bulk.records import (
     field_roles,
 )
 from shardraft.bulk.tables import QUOTINGS
-from shardraft.cli.common import bytes_of, print_done, target_of, target_options, with_router
-from shardraft.cli.durations import seconds_within
-from shardraft.cli.escaping import escape_if_terminal
-from shardraft.cli.own_input import STANDARD_OUTPUT, file_id, input_file, is_same_file, refuse_overwriting_certificates
-from shardraft.cli.paths import UserPath
-from shardraft.cli.progress import progress
-from shardraft.cli.selecting import single_option
-from shardraft.cli.sources import (
+from shardraft.cli.common.durations import seconds_within
+from shardraft.cli.common.escaping import escape_if_terminal
+from shardraft.cli.common.output import print_done
+from shardraft.cli.common.own_input import (
+    STANDARD_OUTPUT,
+    file_id,
+    input_file,
+    is_same_file,
+    refuse_overwriting_certificates,
+)
+from shardraft.cli.common.parameters import bytes_of
+from shardraft.cli.common.paths import UserPath
+from shardraft.cli.common.progress import progress
+from shardraft.cli.common.selecting import single_option
+from shardraft.cli.common.sources import (
     exclude_option,
     keys_in_words,
     print_warnings,
 )
+from shardraft.cli.common.target import target_of, target_options, with_router
 from shardraft.reporting import EXIT_INTERRUPTED, EXIT_REFUSED, EXIT_USAGE, line_of, shown, size_in_words
 
 _PREVIEW_BYTES: Final = 80

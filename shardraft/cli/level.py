@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING
 import click
 
 from shardraft.admin.view import level_in_words
-from shardraft.cli.common import json_option, target_of, target_options, with_router
-from shardraft.cli.operating import Done, Report, operate
-from shardraft.cli.outages import why_unavailable
+from shardraft.cli.common.operating import Done, Report, operate
+from shardraft.cli.common.outages import why_unavailable
+from shardraft.cli.common.parameters import json_option
+from shardraft.cli.common.target import target_of, target_options, with_router
 from shardraft.errors import Unavailable
 from shardraft.reporting import line_of
 from shardraft.types import LEVEL_NOT_HELD

@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from shardraft.cli.common import json_option, print_json, target_of, target_options, with_router
+from shardraft.cli.common.output import print_json
+from shardraft.cli.common.parameters import json_option
+from shardraft.cli.common.target import target_of, target_options, with_router
 from shardraft.cli.shards import print_rows
 from shardraft.reporting import shown, text_field
 

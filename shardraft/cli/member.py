@@ -10,10 +10,12 @@ import click
 from shardraft.admin.copies import WAIT_SECONDS_DEFAULT
 from shardraft.admin.members import ShardChange, not_updated_message, removed_host_in
 from shardraft.admin.procedure import Progress, listed
-from shardraft.cli.common import endpoint as endpoint_type
-from shardraft.cli.common import json_option, positive_id, print_done, print_json, target_of, target_options
-from shardraft.cli.operating import Done, Report, operate
-from shardraft.cli.selecting import host_or_domain, single_option
+from shardraft.cli.common.operating import Done, Report, operate
+from shardraft.cli.common.output import print_done, print_json
+from shardraft.cli.common.parameters import endpoint as endpoint_type
+from shardraft.cli.common.parameters import json_option, positive_id
+from shardraft.cli.common.selecting import host_or_domain, single_option
+from shardraft.cli.common.target import target_of, target_options
 from shardraft.errors import InvalidArgument, ShardraftError, Unavailable
 from shardraft.reporting import line_of
 from shardraft.types import Endpoint, HostId

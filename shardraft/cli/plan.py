@@ -7,14 +7,10 @@ from typing import TYPE_CHECKING, Final
 import attrs
 import click
 
-from shardraft.cli.colour import COMMAND, GOOD, WARNING, print_coloured
-from shardraft.cli.common import (
-    json_option,
-    print_json,
-    target_of,
-    target_options,
-    with_router,
-)
+from shardraft.cli.common.colour import COMMAND, GOOD, WARNING, print_coloured
+from shardraft.cli.common.output import print_json
+from shardraft.cli.common.parameters import json_option
+from shardraft.cli.common.target import target_of, target_options, with_router
 from shardraft.placement.domains import MACHINES_MIN
 from shardraft.placement.planner import describe, plan
 from shardraft.placement.reshaping import dominant_shard, reshape_advice, surplus_advice, surplus_hosts

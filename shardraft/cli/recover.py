@@ -13,9 +13,10 @@ from shardraft.admin.contact import contact_of
 from shardraft.admin.procedure import Progress, listed
 from shardraft.admin.recover import RecoveryPlan, ShardRecovery
 from shardraft.cli.backup import CopyProgress, checked_backup, taken_at
-from shardraft.cli.common import administrative_router, json_option, target_of, target_options
-from shardraft.cli.operating import Done, Report
-from shardraft.cli.paths import UserPath
+from shardraft.cli.common.operating import Done, Report
+from shardraft.cli.common.parameters import json_option
+from shardraft.cli.common.paths import UserPath
+from shardraft.cli.common.target import administrative_router, target_of, target_options
 from shardraft.errors import ShardraftError
 from shardraft.storage.backup_file import Backup
 from shardraft.types import NO_HOST, HostId, ShardId

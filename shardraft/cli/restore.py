@@ -15,18 +15,12 @@ from typing import Any, Final
 import click
 
 from shardraft.cli.backup import checked_backup, taken_at
-from shardraft.cli.common import (
-    host_count,
-    json_of,
-    json_option,
-    peer,
-    positive_id,
-    print_done,
-)
-from shardraft.cli.paths import UserPath
-from shardraft.cli.progress import logged_progress
-from shardraft.cli.selecting import single_option
-from shardraft.cli.sources import warn_if_stale
+from shardraft.cli.common.output import json_of, print_done
+from shardraft.cli.common.parameters import host_count, json_option, peer, positive_id
+from shardraft.cli.common.paths import UserPath
+from shardraft.cli.common.progress import logged_progress
+from shardraft.cli.common.selecting import single_option
+from shardraft.cli.common.sources import warn_if_stale
 from shardraft.config import Limits
 from shardraft.errors import StorageError
 from shardraft.local.layout import LOOPBACK, LayoutOptions, ensure_layout

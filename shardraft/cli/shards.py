@@ -11,13 +11,9 @@ import attrs
 import click
 
 from shardraft.admin.procedure import listed
-from shardraft.cli.common import (
-    json_option,
-    print_json,
-    target_of,
-    target_options,
-    with_router,
-)
+from shardraft.cli.common.output import print_json
+from shardraft.cli.common.parameters import json_option
+from shardraft.cli.common.target import target_of, target_options, with_router
 from shardraft.placement.state import ClusterState, ShardState, state_of
 from shardraft.reporting import shown, size_in_words
 from shardraft.requests.placement import HostReport, map_of
@@ -152,7 +148,7 @@ def _start_value(shard_map: ShardMap, shard: Shard) -> dict[str, Any]:
 
 def print_rows(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
 
-    from shardraft.cli.terminal import SafeConsole, print_table
+    from shardraft.cli.common.terminal import SafeConsole, print_table
 
     print_table(SafeConsole(markup=False, emoji=False), columns, [list(map(str, row)) for row in rows])
 

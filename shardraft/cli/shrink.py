@@ -7,8 +7,9 @@ from pathlib import Path
 
 import click
 
-from shardraft.cli.common import json_of, json_option, print_done
-from shardraft.cli.paths import UserPath
+from shardraft.cli.common.output import json_of, print_done
+from shardraft.cli.common.parameters import json_option
+from shardraft.cli.common.paths import UserPath
 from shardraft.reporting import size_in_words
 
 

@@ -9,9 +9,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from shardraft.admin.procedure import Progress
-from shardraft.cli.common import bytes_of, json_of, json_option, positive_id, print_done, target_of, target_options
-from shardraft.cli.operating import operate
-from shardraft.cli.selecting import single_option
+from shardraft.cli.common.operating import operate
+from shardraft.cli.common.output import json_of, print_done
+from shardraft.cli.common.parameters import bytes_of, json_option, positive_id
+from shardraft.cli.common.selecting import single_option
+from shardraft.cli.common.target import target_of, target_options
 from shardraft.reporting import shown
 from shardraft.requests.admin import named
 from shardraft.types import ShardId

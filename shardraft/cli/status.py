@@ -13,8 +13,10 @@ from shardraft.admin.copies import copies_as_value, copies_in, copy_lines
 from shardraft.admin.health.verdict import conflict_findings, describe_disk_status, domain_warnings
 from shardraft.admin.redundancy import machine_losses_survived
 from shardraft.admin.view import ClusterView, ShardView, change_of, level_in_words
-from shardraft.cli.common import json_option, print_json, target_of, target_options, with_router
-from shardraft.cli.outages import why_unavailable
+from shardraft.cli.common.outages import why_unavailable
+from shardraft.cli.common.output import print_json
+from shardraft.cli.common.parameters import json_option
+from shardraft.cli.common.target import target_of, target_options, with_router
 from shardraft.cli.tree import tree_as_value
 from shardraft.reporting import EXIT_UNAVAILABLE, counted, duration_in_words, size_in_words
 from shardraft.requests import StatusReply
@@ -168,7 +170,7 @@ def _shortened(number: int) -> str:
 def _print_tables(view: ClusterView) -> None:
     from rich.text import Text
 
-    from shardraft.cli.terminal import SafeConsole, print_table
+    from shardraft.cli.common.terminal import SafeConsole, print_table
 
     console = SafeConsole()
     print_table(console, ("host", "leads", "version", "build", "ready", "up", "free"), _host_rows(view))
@@ -224,7 +226,7 @@ def _tls_of(replies: Sequence[StatusReply]) -> list[dict[str, int]]:
 
 def _print_tls(hosts: Sequence[dict[str, int]], replies: Sequence[StatusReply]) -> None:
 
-    from shardraft.cli.terminal import SafeConsole, print_table
+    from shardraft.cli.common.terminal import SafeConsole, print_table
     from shardraft.tls.credentials import date_of
 
     rows = [(str(host["id"]), date_of(host["certificate_ends"]), str(host["plain_connections"])) for host in hosts]

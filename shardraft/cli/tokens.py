@@ -11,12 +11,13 @@ from pathlib import Path
 
 import click
 
-from shardraft.cli.common import json_flag, json_of, print_done, print_json, standard_output
-from shardraft.cli.output_files import replace_on_success
-from shardraft.cli.own_input import refuse_redirection_into
-from shardraft.cli.paths import UserPath
-from shardraft.cli.selecting import confirm_prefix_option, grant_option, single_option
-from shardraft.cli.terminal import table_lines
+from shardraft.cli.common.output import json_of, print_done, print_json, standard_output
+from shardraft.cli.common.output_files import replace_on_success
+from shardraft.cli.common.own_input import refuse_redirection_into
+from shardraft.cli.common.parameters import json_flag
+from shardraft.cli.common.paths import UserPath
+from shardraft.cli.common.selecting import confirm_prefix_option, grant_option, single_option
+from shardraft.cli.common.terminal import table_lines
 from shardraft.gateway.access_tokens import (
     AccessToken,
     check_no_secret,

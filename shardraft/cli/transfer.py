@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING
 
 import click
 
-from shardraft.cli.common import json_option, positive_id, target_of, target_options
-from shardraft.cli.operating import Done, Report, for_each, operate
-from shardraft.cli.selecting import single_option
+from shardraft.cli.common.operating import Done, Report, for_each, operate
+from shardraft.cli.common.parameters import json_option, positive_id
+from shardraft.cli.common.selecting import single_option
+from shardraft.cli.common.target import target_of, target_options
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError
 from shardraft.types import HostId, ShardId
 

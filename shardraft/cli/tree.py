@@ -26,9 +26,11 @@ from shardraft.admin.learner_parts import (
     parts_of,
 )
 from shardraft.admin.view import ClusterView, Edge
-from shardraft.cli.colour import BAD, COMMAND, WARNING, coloured, print_coloured
-from shardraft.cli.common import json_flag, print_json, target_of, target_options, with_router
-from shardraft.cli.terminal import SafeConsole, table_lines
+from shardraft.cli.common.colour import BAD, COMMAND, WARNING, coloured, print_coloured
+from shardraft.cli.common.output import print_json
+from shardraft.cli.common.parameters import json_flag
+from shardraft.cli.common.target import target_of, target_options, with_router
+from shardraft.cli.common.terminal import SafeConsole, table_lines
 from shardraft.reporting import EXIT_UNAVAILABLE
 from shardraft.requests.admin import named
 from shardraft.types import HostId

@@ -14,8 +14,15 @@ from shardraft.archiving.deletions import BURST_PAUSE_US_MAX, Burst, Deletions
 from shardraft.archiving.history import History
 from shardraft.bulk.records import fields_of
 from shardraft.bulk.reverting import CREATE, Revert
-from shardraft.cli.replaying import gap_fields, gap_in_words, open_timeline, refusal, warn_of_clock, warn_of_problems
-from shardraft.cli.times import format_time, format_uncertainty, parse_period
+from shardraft.cli.common.replaying import (
+    gap_fields,
+    gap_in_words,
+    open_timeline,
+    refusal,
+    warn_of_clock,
+    warn_of_problems,
+)
+from shardraft.cli.common.times import format_time, format_uncertainty, parse_period
 from shardraft.reporting import counted, duration_in_words, shown
 from shardraft.types import INTEGER_MAX
 

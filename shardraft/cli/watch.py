@@ -12,9 +12,11 @@ from typing import TYPE_CHECKING
 import click
 
 from shardraft.bulk.records import fields_of
-from shardraft.cli.common import blocking_router, bytes_of, json_flag, standard_output, target_of, target_options
+from shardraft.cli.common.output import standard_output
+from shardraft.cli.common.parameters import bytes_of, json_flag
+from shardraft.cli.common.selecting import single_option
+from shardraft.cli.common.target import blocking_router, target_of, target_options
 from shardraft.cli.data import at_least_option, base64_option, max_age_option, policy_of, stale_option
-from shardraft.cli.selecting import single_option
 from shardraft.errors import Unavailable
 from shardraft.reporting import shown
 

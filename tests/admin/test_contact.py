@@ -8,7 +8,7 @@ import pytest
 from shardraft.admin.contact import CONNECTING_MS_MAX, needs_confirmation
 from shardraft.admin.health.verdict import health_of
 from shardraft.admin.view import Unreachable, view_of
-from shardraft.cli.outages import why_unavailable
+from shardraft.cli.common.outages import why_unavailable
 from shardraft.gateway.ui.overview import overview_of
 from shardraft.gateway.ui.rates import Rates
 from shardraft.host.control.reports import PEER_SILENCE_US_MAX

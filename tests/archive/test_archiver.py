@@ -11,7 +11,7 @@ from shardraft.archive.segments import DAY_US, HOUR_US
 from shardraft.archiving import files, integrity
 from shardraft.archiving.obsolete import obsolete_in_copy
 from shardraft.archiving.timeline import Timeline
-from shardraft.cli.replaying import check_archive
+from shardraft.cli.common.replaying import check_archive
 from tests.archive.simulated import SimulatedArchive
 
 SECOND_US = 1_000_000

@@ -11,9 +11,9 @@ from shardraft.admin.recover import recover
 from shardraft.archive.segments import DAY_US, SessionLimits
 from shardraft.archiving.directory import ArchiveDirectory
 from shardraft.archiving.timeline import Timeline
+from shardraft.cli.common.replaying import check_archive, replayed_backup
+from shardraft.cli.common.times import format_time
 from shardraft.cli.main import run
-from shardraft.cli.replaying import check_archive, replayed_backup
-from shardraft.cli.times import format_time
 from shardraft.config import Limits
 from shardraft.errors import InvalidArgument, StorageError
 from shardraft.kv.commands import ADD, PUT_EXPIRING, with_ttl

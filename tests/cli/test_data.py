@@ -6,8 +6,8 @@ import click
 import pytest
 
 from shardraft.cli import data
+from shardraft.cli.common.paths import UserFile, UserPath
 from shardraft.cli.main import group, run
-from shardraft.cli.paths import UserFile, UserPath
 from shardraft_router.blocking import open_router
 
 

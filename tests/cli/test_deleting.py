@@ -4,9 +4,9 @@ import json
 
 import pytest
 
+from shardraft.cli.common.progress import PROGRESS_LINE_SECONDS
 from shardraft.cli.deleting import Progress
 from shardraft.cli.main import run
-from shardraft.cli.progress import PROGRESS_LINE_SECONDS
 from shardraft_router.blocking import open_router
 from tests.process.cluster import process_cluster
 

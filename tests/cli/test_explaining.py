@@ -8,8 +8,8 @@ import subprocess
 import attrs
 import pytest
 
-from shardraft.cli.explaining import explain_waiting
-from shardraft.cli.outages import diagnose_outage
+from shardraft.cli.common.explaining import explain_waiting
+from shardraft.cli.common.outages import diagnose_outage
 from shardraft.errors import DeadlineExceeded, Unavailable
 from shardraft.requests import PeerStatus
 from shardraft.requests.admin import Readiness

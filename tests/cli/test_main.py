@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from shardraft.cli import main
-from shardraft.cli.common import standard_output
-from shardraft.cli.failures import most_severe
+from shardraft.cli.common.failures import most_severe
+from shardraft.cli.common.output import standard_output
 from shardraft.errors import (
     Conflict,
     DeadlineExceeded,

@@ -11,14 +11,14 @@ from contextlib import suppress
 import pytest
 
 from shardraft.admin.view import Unreachable, view_of
-from shardraft.cli.colour import print_coloured
-from shardraft.cli.durations import duration
-from shardraft.cli.escaping import EscapingStream, escape_controls
+from shardraft.cli.common.colour import print_coloured
+from shardraft.cli.common.durations import duration
+from shardraft.cli.common.escaping import EscapingStream, escape_controls
+from shardraft.cli.common.operating import Report
+from shardraft.cli.common.output_files import replace_on_success
+from shardraft.cli.common.terminal import SafeConsole
 from shardraft.cli.main import run
-from shardraft.cli.operating import Report
-from shardraft.cli.output_files import replace_on_success
 from shardraft.cli.status import _print_tables
-from shardraft.cli.terminal import SafeConsole
 from shardraft.errors import Unavailable
 from shardraft.reporting import duration_in_words, size_in_words
 

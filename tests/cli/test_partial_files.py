@@ -11,7 +11,7 @@ import click
 import pytest
 
 from shardraft import testing
-from shardraft.cli import interrupts
+from shardraft.cli.common import interrupts
 from shardraft.cli.main import run
 from shardraft.kv.commands import Stored
 from shardraft_router.blocking import open_router

@@ -3,7 +3,7 @@
 import io
 import os
 
-from shardraft.cli.progress import PROGRESS_LINE_SECONDS, logged_progress
+from shardraft.cli.common.progress import PROGRESS_LINE_SECONDS, logged_progress
 
 
 def test_progress_is_printed_at_intervals(capsys):

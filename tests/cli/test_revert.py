@@ -15,8 +15,8 @@ from shardraft.bulk import reverting
 from shardraft.bulk.reverting import Revert
 from shardraft.bulk.scratch import CACHE_BYTES_MAX, scratch_database
 from shardraft.bulk.usage import usage_by_child
+from shardraft.cli.common.times import format_time
 from shardraft.cli.main import run
-from shardraft.cli.times import format_time
 from shardraft.errors import DeadlineExceeded, StorageError, TooLarge
 from shardraft.kv.commands import Stored
 from shardraft.shards.internal_keys import lock_of, machine_of

@@ -7,7 +7,7 @@ from io import StringIO
 import pytest
 from rich.console import Console
 
-from shardraft.cli.terminal import print_table
+from shardraft.cli.common.terminal import print_table
 
 COLUMNS = ("shard", "leader", "commit", "applied", "revision", "behind")
 NUMBERS = [f"{10**15 + number:,}" for number in range(4)]

@@ -5,7 +5,7 @@ import time
 import click
 import pytest
 
-from shardraft.cli.times import format_time, parse_time
+from shardraft.cli.common.times import format_time, parse_time
 
 NOW_US = 1_767_225_600_000_000
 

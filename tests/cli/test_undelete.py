@@ -11,8 +11,8 @@ from shardraft.archive.segments import HOUR_US, Segment
 from shardraft.archiving import dates, files
 from shardraft.archiving.deletions import Burst, bursts_of
 from shardraft.bulk.reverting import Revert
+from shardraft.cli.common.times import format_time
 from shardraft.cli.main import run
-from shardraft.cli.times import format_time
 from shardraft.cli.undeleting import BURSTS_SHOWN_MAX, END_AGE_US_MAX
 from shardraft.kv.commands import ADD, DELETE, KEEP, PUT_EXPIRING, with_ttl
 from shardraft.kv.counters import ADD_VALUE

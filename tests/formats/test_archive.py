@@ -10,7 +10,7 @@ import pytest
 from shardraft.archive.retention import INFERRED_KEEP_US_MIN
 from shardraft.archive.segments import DAY_US, HOUR_US, Segment
 from shardraft.archiving.directory import ArchiveDirectory
-from shardraft.cli.replaying import check_archive
+from shardraft.cli.common.replaying import check_archive
 from shardraft.errors import InvalidArgument
 from tests.process.archiving import contents_at
 

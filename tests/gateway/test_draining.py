@@ -8,8 +8,8 @@ from contextlib import contextmanager
 import pytest
 from click.testing import CliRunner
 
+from shardraft.cli.common.http_drain import DRAIN_SECONDS_MAX
 from shardraft.cli.gateway import gateway_command
-from shardraft.cli.http_drain import DRAIN_SECONDS_MAX
 from shardraft.gateway.serving import STOP_SECONDS_MAX as GATEWAY_STOP_SECONDS_MAX
 from shardraft.server.processes.service import GRACE_SECONDS
 from shardraft.server.processes.supervisor import STOP_SECONDS_MAX

@@ -5,7 +5,7 @@ import ast
 import pytest
 
 from shardraft.admin.view import Unreachable, view_of
-from shardraft.cli.outages import why_unavailable
+from shardraft.cli.common.outages import why_unavailable
 from shardraft.errors import ProtocolError, Unavailable
 from shardraft.requests import error_texts
 from shardraft.requests.error_texts import Reason, is_cluster_mismatch, with_reason

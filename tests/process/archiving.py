@@ -6,7 +6,7 @@ from pathlib import Path
 
 from shardraft.archiving.dates import wall_us
 from shardraft.archiving.timeline import Timeline
-from shardraft.cli.replaying import replayed_backup
+from shardraft.cli.common.replaying import replayed_backup
 from shardraft.storage.backup_file import BackupFile
 from shardraft_router.blocking import open_router
 from tests.dev_cluster import SHARDRAFT

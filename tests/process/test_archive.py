@@ -13,8 +13,8 @@ from shardraft.archive.segments import HOUR_US, Segment
 from shardraft.archiving import dates
 from shardraft.archiving.directory import ArchiveDirectory
 from shardraft.archiving.files import base_paths
-from shardraft.cli.replaying import replayed_backup
-from shardraft.cli.times import format_time
+from shardraft.cli.common.replaying import replayed_backup
+from shardraft.cli.common.times import format_time
 from shardraft.errors import Compacted, Conflict, InvalidArgument, StorageError
 from shardraft.storage.backup_file import BackupFile
 from shardraft.testing import cluster

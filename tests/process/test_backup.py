@@ -256,7 +256,7 @@ def test_a_backup_is_piped_into_a_restore(single, tmp_path):
 
 
 def test_backup_and_recover_show_the_bytes_copied_and_the_total_of_each_shard(tmp_path, monkeypatch):
-    monkeypatch.setattr("shardraft.cli.progress.PROGRESS_LINE_SECONDS", 0)
+    monkeypatch.setattr("shardraft.cli.common.progress.PROGRESS_LINE_SECONDS", 0)
 
     def completed_copies(*arguments):
         options = ["--endpoint", hosts.endpoint, "--timeout", str(TIMEOUT_SECONDS)]

@@ -214,7 +214,7 @@ def test_the_starts_are_limited(hosts, tmp_path, between_pages, capsys):
 
 
 def test_both_phases_show_their_progress(hosts, tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr("shardraft.cli.progress.PROGRESS_LINE_SECONDS", 0)
+    monkeypatch.setattr("shardraft.cli.common.progress.PROGRESS_LINE_SECONDS", 0)
     assert command(hosts, "export", tmp_path / "out", "--prefix", "large/0") == 0
     assert {"reading: 1 MiB", "writing: 1 MiB of 1 MiB"} <= set(capsys.readouterr().err.splitlines())
 

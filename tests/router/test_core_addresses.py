@@ -5,7 +5,7 @@ import pytest
 import trio
 
 from shardraft.admin.view import view_of
-from shardraft.cli.outages import diagnose_outage, why_unavailable
+from shardraft.cli.common.outages import diagnose_outage, why_unavailable
 from shardraft.requests import LearnerAddress, MapRequest, StatusRequest
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft_router import HostUnreachable

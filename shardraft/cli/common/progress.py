@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
-from shardraft.cli.escaping import EscapingStream
+from shardraft.cli.common.escaping import EscapingStream
 from shardraft.reporting import size_in_words
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ def print_progress(line: str) -> None:
 def _bar(*columns: ProgressColumn) -> Iterator[Progress]:
     from rich.progress import Progress
 
-    from shardraft.cli.terminal import SafeConsole
+    from shardraft.cli.common.terminal import SafeConsole
 
     is_shared = sys.stdout is not None and sys.stdout.isatty()
     with Progress(*columns, console=SafeConsole(stderr=True), transient=True, redirect_stdout=is_shared) as bar:

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import click
 
 from shardraft.bulk.records import ImportWarnings
-from shardraft.cli.common import blocking_router, target_of
-from shardraft.cli.paths import UserPath
-from shardraft.cli.selecting import single_option
+from shardraft.cli.common.paths import UserPath
+from shardraft.cli.common.selecting import single_option
+from shardraft.cli.common.target import blocking_router, target_of
 from shardraft.platform.processes import NEEDS_WSL
 from shardraft.shards.keyspace import KeyRange
 

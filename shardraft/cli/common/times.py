@@ -10,7 +10,7 @@ import click
 
 from shardraft.archiving.dates import EPOCH, MICROSECOND
 from shardraft.archiving.dates import format_time as format_time
-from shardraft.cli.durations import duration
+from shardraft.cli.common.durations import duration
 
 _DATE: Final = r"\d{4}-?(?:\d\d-?\d\d|W\d\d-?\d)"
 _DATE_AND_TIME: Final = _DATE + r"[T ]\d\d(?::?\d\d(?::?\d\d(?:[.,]\d+)?)?)?(?:Z|[-+]\d\d(?::?\d\d)?)?"

@@ -13,7 +13,7 @@ from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
-from shardraft.cli.escaping import EscapingStream, escape_controls
+from shardraft.cli.common.escaping import EscapingStream, escape_controls
 
 WIDTH_MAX: Final = 100_000
 """A width that exceeds any table. It is used for output to pipes, and to measure a table's natural width."""

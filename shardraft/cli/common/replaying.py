@@ -12,10 +12,10 @@ import click
 from shardraft.archive.eras import AGREEMENT_US_MAX, STEP_US_MAX
 from shardraft.archiving.replay import Overrun, check_chain, write_backup
 from shardraft.archiving.timeline import Chain, Gap, Timeline, shards_in_words
-from shardraft.cli.common import print_json
-from shardraft.cli.progress import logged_progress
-from shardraft.cli.selecting import single_option
-from shardraft.cli.times import format_time, format_uncertainty, parse_time
+from shardraft.cli.common.output import print_json
+from shardraft.cli.common.progress import logged_progress
+from shardraft.cli.common.selecting import single_option
+from shardraft.cli.common.times import format_time, format_uncertainty, parse_time
 from shardraft.errors import InvalidArgument, StorageError
 from shardraft.reporting import EXIT_REFUSED, counted, duration_in_words
 from shardraft.storage.backup_file import Backup, BackupFile

@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from shardraft.cli.own_input import refuse_redirection_into
+from shardraft.cli.common.own_input import refuse_redirection_into
 
 
 def _expanded(value: Any) -> Any:

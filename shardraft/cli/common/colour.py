@@ -40,6 +40,6 @@ def print_coloured(text: str, styles: Mapping[str, str]) -> None:
     if not uses_colour():
         print(text)
         return
-    from shardraft.cli.terminal import SafeConsole
+    from shardraft.cli.common.terminal import SafeConsole
 
     SafeConsole().print(coloured(text, styles), soft_wrap=True)

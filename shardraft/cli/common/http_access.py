@@ -6,9 +6,9 @@ from pathlib import Path
 
 import click
 
-from shardraft.cli.common import Decorated
-from shardraft.cli.paths import UserPath
-from shardraft.cli.selecting import single_option
+from shardraft.cli.common.parameters import Decorated
+from shardraft.cli.common.paths import UserPath
+from shardraft.cli.common.selecting import single_option
 
 _FILE = UserPath(dir_okay=False, readable=False, path_type=Path)
 _OPTIONS = (

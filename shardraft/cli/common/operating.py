@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import attrs
 
-from shardraft.cli.common import Target, json_of, print_done, with_router
-from shardraft.cli.failures import most_severe
+from shardraft.cli.common.failures import most_severe
+from shardraft.cli.common.output import json_of, print_done
+from shardraft.cli.common.target import Target, with_router
 from shardraft.errors import ShardraftError
 from shardraft.reporting import EXIT_INTERRUPTED, exit_code_of, line_of
 

@@ -1,25 +1,19 @@
-"""Code shared by several commands: parameter types, the options that select a cluster, and input and output."""
+"""The options that select a cluster, and opening a router to it."""
 
 from __future__ import annotations
 
-import base64
-import binascii
-import errno
-import json
 import os
-import sys
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, BinaryIO, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 import attrs
 import click
 
-from shardraft.cli.failures import discard_output, most_severe
-from shardraft.cli.paths import UserPath
+from shardraft.cli.common.failures import most_severe
+from shardraft.cli.common.parameters import Decorated
+from shardraft.cli.common.paths import UserPath
 from shardraft.errors import InvalidArgument
-from shardraft.local.sizes import check_host_count
-from shardraft.types import Endpoint, HostId, shown_address
 from shardraft_router.endpoints import CERTIFICATES_VARIABLE, default_endpoints, local_endpoints, parse_endpoints
 
 if TYPE_CHECKING:
@@ -27,57 +21,6 @@ if TYPE_CHECKING:
     from shardraft_router import Router, blocking
 
 Result = TypeVar("Result")
-Decorated = TypeVar("Decorated", bound=Callable[..., Any])
-
-positive_id = click.IntRange(1, 2**32 - 1)
-"""The click type of a host id or shard id."""
-
-
-def json_flag(text: str) -> Callable[[Decorated], Decorated]:
-    """Return a decorator that adds ``--json`` with this help text. The command receives the flag as ``as_json``."""
-    return click.option("--json", "as_json", is_flag=True, help=text)
-
-
-json_option = json_flag("Print JSON.")
-log_format_option = click.option(
-    "--log-format",
-    type=click.Choice(["text", "json"]),
-    default="text",
-    show_default=True,
-    help="The format of log lines.",
-)
-log_level_option = click.option(
-    "--log-level",
-    type=click.Choice(["debug", "info", "warning", "error"]),
-    default="info",
-    show_default=True,
-    help="The lowest level that is logged.",
-)
-
-
-def endpoint(text: str | Endpoint) -> Endpoint:
-    """Parse the value of an option that takes HOST:PORT."""
-    try:
-        return text if isinstance(text, Endpoint) else parse_endpoint(text)
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from None
-
-
-def peer(text: str) -> tuple[HostId, Endpoint]:
-    """Parse ID=HOST:PORT into the id and address of a voter host."""
-    number, separator, address = text.partition("=")
-    if not separator or not number.isdecimal() or not 0 < int(number) < 2**32:
-        shown = f"{number}={shown_address(address)}" if number.isdecimal() and separator else shown_address(text)
-        raise click.BadParameter(f"{shown} is not of the form ID=HOST:PORT, with an ID from 1 to {2**32 - 1}")
-    return int(number), endpoint(address)
-
-
-def host_count(text: str) -> int:
-    """Parse and validate the value of ``--hosts``."""
-    if not text.isdecimal():
-        raise click.BadParameter(f"{text} is not a number")
-    check_host_count(int(text))
-    return int(text)
 
 
 def require_assertions(who: str) -> None:
@@ -88,11 +31,6 @@ def require_assertions(who: str) -> None:
     """
     if not __debug__:
         raise click.UsageError(f"{who} needs its assertions: start it without python -O and with PYTHONOPTIMIZE unset")
-
-
-def parse_endpoint(text: str) -> Endpoint:
-    """Parse ``HOST:PORT``. Raises ``ValueError`` with the reason if it is invalid."""
-    return Endpoint.of(text)
 
 
 @attrs.frozen(slots=True)
@@ -198,7 +136,7 @@ def with_router(
     """
     import anyio
 
-    from shardraft.cli.explaining import explain_waiting
+    from shardraft.cli.common.explaining import explain_waiting
     from shardraft.wire.hello import Purpose
     from shardraft_router import open_router
 
@@ -225,7 +163,7 @@ def blocking_router(target: Target) -> AbstractContextManager[blocking.Router]:
 
     While a call waits for a quorum, the cause is printed on standard error.
     """
-    from shardraft.cli.explaining import closing_and_explaining
+    from shardraft.cli.common.explaining import closing_and_explaining
     from shardraft_router.blocking import open_router
 
     router = open_router(list(target.endpoints), timeout_seconds=target.timeout_seconds)
@@ -250,47 +188,3 @@ def cluster_of(router: blocking.Router) -> tuple[ShardMap, bytes]:
     core = router._find()[0].core
     assert core.shard_map is not None
     return core.shard_map, core.founding_id
-
-
-def bytes_of(text: str, *, is_base64: bool) -> bytes:
-    """Return the bytes of a key or value from the command line: exactly as typed in any locale, or base64-decoded."""
-    if not is_base64:
-        return os.fsencode(text)
-    try:
-        return base64.b64decode(text, validate=True)
-    except (binascii.Error, ValueError):
-        raise click.UsageError("an argument is not base64, which --base64 requires of every key and value") from None
-
-
-def standard_output() -> BinaryIO:
-    """Flush pending text and return the binary standard output. Raises ``OSError`` if standard output is closed."""
-    if sys.stdout is None:
-        raise OSError(errno.EBADF, "standard output is closed")
-    sys.stdout.flush()
-    return sys.stdout.buffer
-
-
-def print_done(line: str) -> None:
-    """Print the result of an operation that has succeeded.
-
-    A failure to print is not raised, because the exit code must still show that the operation succeeded.
-    """
-    try:
-        print(line, flush=True)
-    except OSError as error:
-        discard_output()
-        if not isinstance(error, BrokenPipeError):
-            print(
-                f"the operation succeeded, but writing to standard output failed ({error.strerror}): {line}",
-                file=sys.stderr,
-            )
-
-
-def json_of(value: object) -> str:
-    """Return ``value`` as one line of JSON. Non-ASCII characters are escaped unless standard output is Unicode."""
-    encoding = getattr(sys.stdout, "encoding", None) or ""
-    return json.dumps(value, ensure_ascii=not encoding.lower().startswith("utf"))
-
-
-def print_json(value: object) -> None:
-    print(json_of(value))

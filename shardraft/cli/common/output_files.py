@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from shardraft.cli.escaping import escape_if_terminal
+from shardraft.cli.common.escaping import escape_if_terminal
 from shardraft.platform.durable import replacing
 
 

@@ -15,7 +15,7 @@ from shardraft.errors import DeadlineExceeded, ShardraftError
 from shardraft.requests import StatusReply
 
 if TYPE_CHECKING:
-    from shardraft.cli.outages import Answers
+    from shardraft.cli.common.outages import Answers
     from shardraft_router import Router, blocking
 
 EXPLAIN_AFTER_SECONDS: Final = 0.1
@@ -82,7 +82,7 @@ def _has_timeout(answers: Answers) -> bool:
 
 
 def _print_outage(answers: Answers, timeout_seconds: float) -> None:
-    from shardraft.cli.outages import diagnose_outage
+    from shardraft.cli.common.outages import diagnose_outage
 
     if outage := diagnose_outage(answers):
         print(f"{outage}; trying for {timeout_seconds:g} s", file=sys.stderr, flush=True)

@@ -8,7 +8,7 @@ from typing import Final
 
 from shardraft.errors import InvalidArgument
 
-_PACKAGE: Final = Path(__file__).parents[1]
+_PACKAGE: Final = Path(__file__).parents[2]
 _FOLDERS: Final = (_PACKAGE / "docs", _PACKAGE.parent / "docs")
 """A wheel has the pages inside the package, and a source tree has them beside it."""
 _LINK: Final = re.compile(r"docs/((?:[\w-]+/)*[\w-]+\.md)(?:#(.*))?")

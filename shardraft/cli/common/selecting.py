@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 import click
 
-from shardraft.cli.common import positive_id
+from shardraft.cli.common.parameters import positive_id
 from shardraft.types import HostId
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
