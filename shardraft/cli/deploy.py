@@ -32,8 +32,8 @@ from shardraft.deploy.description import (
 )
 from shardraft.deploy.directory import Outcome, init_deployment, rebuild_deployment, update_deployment
 from shardraft.deploy.manifest import TOKENS
-from shardraft.deploy.rendering import parents_of
-from shardraft.deploy.rotation import FINISH, START, STEPS, SWITCH
+from shardraft.deploy.writing.rendering import parents_of
+from shardraft.deploy.writing.rotation import FINISH, START, STEPS, SWITCH
 from shardraft.local.sizes import PROCESSES_MAX
 from shardraft.reporting import counted
 from shardraft.shards.founding import FOUNDING_VOTERS

@@ -79,9 +79,9 @@ def install_command(directory: Path, as_json: bool, **options: Any) -> None:
     supervisor. Write a permit with the word found only for the cluster's first start, because a second one could start
     a second cluster.
     """
-    from shardraft.deploy.install import Installation, InstallOptions
-    from shardraft.deploy.program import running_program
-    from shardraft.deploy.system import System
+    from shardraft.deploy.installing.install import Installation, InstallOptions
+    from shardraft.deploy.installing.program import running_program
+    from shardraft.deploy.installing.system import System
 
     steps: list[str] = []
 

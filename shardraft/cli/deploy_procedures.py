@@ -11,10 +11,10 @@ import click
 from shardraft.cli.common.output import json_of, print_done
 from shardraft.cli.common.parameters import json_flag
 from shardraft.cli.common.paths import UserPath
-from shardraft.deploy.adoption import adopt_deployment
 from shardraft.deploy.description import AUTHORITY, Client, grants_of
 from shardraft.deploy.directory import Outcome
-from shardraft.deploy.moving import move_machine
+from shardraft.deploy.writing.adoption import adopt_deployment
+from shardraft.deploy.writing.moving import move_machine
 from shardraft.tls.grants import highest_role
 
 _directory_argument = click.argument("directory", type=UserPath(file_okay=False, path_type=Path), metavar="DIR")

@@ -17,7 +17,7 @@ from shardraft.cli.common.output import print_done
 from shardraft.cli.common.paths import UserPath
 from shardraft.cli.common.selecting import single_option
 from shardraft.deploy.description import read_description
-from shardraft.deploy.rollout import Rollout, RolloutOptions
+from shardraft.deploy.rollout.steps import Rollout, RolloutOptions
 from shardraft.errors import InvalidArgument, ShardraftError, Unavailable
 from shardraft.reporting import counted
 

@@ -12,7 +12,6 @@ from typing import Final
 
 import attrs
 
-from shardraft.deploy import issuing
 from shardraft.deploy.changes import (
     Changes,
     find_directory,
@@ -34,17 +33,18 @@ from shardraft.deploy.description import (
 from shardraft.deploy.environment_file import read_environment
 from shardraft.deploy.files import locked_directory, write_file
 from shardraft.deploy.manifest import GATEWAY
-from shardraft.deploy.rebuilding import (
+from shardraft.deploy.rollout.order import mark_urgent_machines
+from shardraft.deploy.writing import issuing
+from shardraft.deploy.writing.rebuilding import (
     InstalledCopy,
     describe,
     directories_to_renew,
     rebuilding_warnings,
     restore_files,
 )
-from shardraft.deploy.rendering import client_holder, holder_names, machine_holders, manifest_of
-from shardraft.deploy.rollout_order import mark_urgent_machines
-from shardraft.deploy.rotation import START, STEPS, SWITCH, Rotation
-from shardraft.deploy.writing import Writer, check_no_adopted_tokens, delete_directory
+from shardraft.deploy.writing.rendering import client_holder, holder_names, machine_holders, manifest_of
+from shardraft.deploy.writing.rotation import START, STEPS, SWITCH, Rotation
+from shardraft.deploy.writing.writer import Writer, check_no_adopted_tokens, delete_directory
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable
 from shardraft.shards.parts import ID_STEP
 from shardraft.tls.authority import CA_KEY, Authority

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
-from shardraft.deploy.program import HIDDEN
+from shardraft.deploy.installing.program import HIDDEN
 from shardraft.errors import InvalidArgument
 
 DATA_ROOT: Final = Path("/var/lib/shardraft")

@@ -13,12 +13,12 @@ from shardraft.admin.view import Unreachable, view_of
 from shardraft.archive import states
 from shardraft.cli import status, tree
 from shardraft.config import HostConfig, Limits
-from shardraft.deploy.observer import Observer
-from shardraft.deploy.rollout import RolloutOptions
-from shardraft.deploy.services import Services
-from shardraft.deploy.system import UnitState
-from shardraft.deploy.verdicts import State, Verdict
-from shardraft.deploy.waits import Wait
+from shardraft.deploy.installing.observer import Observer
+from shardraft.deploy.installing.services import Services
+from shardraft.deploy.installing.system import UnitState
+from shardraft.deploy.installing.verdicts import State, Verdict
+from shardraft.deploy.installing.waits import Wait
+from shardraft.deploy.rollout.steps import RolloutOptions
 from shardraft.errors import DeadlineExceeded
 from shardraft.requests.admin import CATCHING_UP, ChildStatus, FollowerStatus, Readiness, SnapshotProgress
 from tests.admin.test_health import cluster
@@ -119,7 +119,7 @@ def test_only_the_furthest_progress_extends_the_default_timeout(later_bytes, ext
 def test_an_installation_outlasts_a_long_copy_unless_it_has_a_timeout(monkeypatch, timeout_seconds, state):
     pauses, lines = [], []
     clock = SimpleNamespace(monotonic=lambda: 100 * len(pauses), sleep=pauses.append)
-    monkeypatch.setattr("shardraft.deploy.waits.time", clock)
+    monkeypatch.setattr("shardraft.deploy.installing.waits.time", clock)
     verdicts = (Verdict(State.STARTING, "behind", copies=(Copy(4, False, 1, size, 20, 0),)) for size in range(1, 20))
     observer = SimpleNamespace(judge=lambda is_active: next(verdicts, Verdict(State.UP)))
     services = Services(SimpleNamespace(unit_state=lambda _: UnitState("active")), timeout_seconds, lines.append)
@@ -129,7 +129,7 @@ def test_an_installation_outlasts_a_long_copy_unless_it_has_a_timeout(monkeypatc
 
 def test_an_extended_wait_reports_its_whole_duration(monkeypatch):
     clock = SimpleNamespace(monotonic=iter([50, 550, 1150]).__next__, sleep=lambda _: None)
-    monkeypatch.setattr("shardraft.deploy.waits.time", clock)
+    monkeypatch.setattr("shardraft.deploy.installing.waits.time", clock)
     wait, copies = Wait("for host 4", None, print), [Copy(4, False, 1, 5, 20, 0)]
     wait.pause("behind", copies)
     with pytest.raises(DeadlineExceeded, match="gave up after 1,100 s"):
@@ -181,7 +181,7 @@ def test_other_copies_prolong_a_membership_change_only_if_its_own_is_queued(adde
 def test_an_installation_waits_until_the_base_of_the_archiver_stops_growing(monkeypatch):
     pauses = []
     clock = SimpleNamespace(monotonic=lambda: WAIT_SECONDS_DEFAULT * len(pauses), sleep=pauses.append)
-    monkeypatch.setattr("shardraft.deploy.waits.time", clock)
+    monkeypatch.setattr("shardraft.deploy.installing.waits.time", clock)
 
     def unit_state(_):
         line = states.status_line(states.CATCHING_UP, len(pauses), states.base_progress(min(len(pauses), 9)))

@@ -9,7 +9,7 @@ import pytest
 
 from shardraft import testing
 from shardraft.cli.main import run
-from shardraft.deploy.installed_files import Step, copy_file
+from shardraft.deploy.installing.installed_files import Step, copy_file
 from shardraft.errors import InvalidArgument
 from shardraft.types import Endpoint
 from shardraft_router.blocking import open_router

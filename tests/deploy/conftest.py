@@ -1,6 +1,6 @@
 import pytest
 
-from shardraft.deploy.observer import Observer
+from shardraft.deploy.installing.observer import Observer
 
 
 @pytest.fixture(autouse=True)

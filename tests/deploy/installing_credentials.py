@@ -4,8 +4,8 @@ import os
 import shutil
 
 from shardraft.cli.main import run
-from shardraft.deploy.installed_credentials import CredentialUpdate
-from shardraft.deploy.installed_files import read_files
+from shardraft.deploy.installing.installed_credentials import CredentialUpdate
+from shardraft.deploy.installing.installed_files import read_files
 from shardraft.deploy.manifest import read_manifest
 from shardraft.gateway.access_tokens import decode_tokens
 from shardraft.tls.credentials import Credentials

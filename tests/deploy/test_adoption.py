@@ -10,14 +10,14 @@ import pytest
 from shardraft.cli import deploy_install
 from shardraft.cli.main import run
 from shardraft.cli.serve import host_command
-from shardraft.deploy import adoption
-from shardraft.deploy.adoption import adopt_deployment
 from shardraft.deploy.changes import Changes
 from shardraft.deploy.directory import init_deployment, rebuild_deployment, update_deployment
 from shardraft.deploy.environment_file import read_environment
-from shardraft.deploy.issuing import grants_in, principal_in, served_names
+from shardraft.deploy.installing.takeover import check_rights, is_adopted
 from shardraft.deploy.manifest import read_manifest
-from shardraft.deploy.takeover import check_rights, is_adopted
+from shardraft.deploy.writing import adoption
+from shardraft.deploy.writing.adoption import adopt_deployment
+from shardraft.deploy.writing.issuing import grants_in, principal_in, served_names
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.tls.authority import Authority
 from shardraft.tls.grants import Grant
@@ -346,7 +346,9 @@ def test_an_omitted_founder_and_an_omitted_learner_whose_certificate_was_moved_a
 @pytest.mark.slow
 def test_the_holder_of_an_expired_certificate_does_not_become_the_operator(cluster, monkeypatch):
     Authority(cluster.pki).issue("ops", "read")
-    monkeypatch.setattr("shardraft.deploy.adopted_certificates._has_expired", lambda folder: folder.name == "ops")
+    monkeypatch.setattr(
+        "shardraft.deploy.writing.adopted_certificates._has_expired", lambda folder: folder.name == "ops"
+    )
     assert [client.name for client in cluster.adopt().clients] == ["ops-admin"]
 
 

@@ -12,10 +12,10 @@ import pytest
 from shardraft.cli.main import run
 from shardraft.deploy.changes import Changes
 from shardraft.deploy.directory import init_deployment, update_deployment
-from shardraft.deploy.install import Installation, InstallOptions, _locked
-from shardraft.deploy.program import _TRIAL_SECONDS_MAX, check_executable, check_visible, find_hidden
-from shardraft.deploy.system import Account, System, UnitState
-from shardraft.deploy.units import EXAMPLE_PROGRAM, unit_text
+from shardraft.deploy.installing.install import Installation, InstallOptions, _locked
+from shardraft.deploy.installing.program import _TRIAL_SECONDS_MAX, check_executable, check_visible, find_hidden
+from shardraft.deploy.installing.system import Account, System, UnitState
+from shardraft.deploy.installing.units import EXAMPLE_PROGRAM, unit_text
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.host.identity.record import IdentityRecord
 from shardraft.server.permits import consume_permit, read_permit
@@ -288,7 +288,7 @@ def test_an_incomplete_directory_is_refused(prod, machine, monkeypatch, name):
     ("option", "cause"), [("LOG_LEVEL=bogus", "'bogus' is not"), ("CONFIG=/etc/shardraft/a.toml", "typo")]
 )
 def test_invalid_options_are_refused_before_any_step(prod, machine, monkeypatch, capsys, option, cause):
-    monkeypatch.setattr("shardraft.deploy.system.System", lambda: machine)
+    monkeypatch.setattr("shardraft.deploy.installing.system.System", lambda: machine)
     (prod / HOST / "a.toml").write_text("[limits]\ntypo = 1\n")
     with open(prod / HOST / "host-1.env", "a") as file:
         file.write(f"SHARDRAFT_HOST_{option}\n")

@@ -11,13 +11,13 @@ from shardraft.cli.main import run
 from shardraft.deploy.changes import Changes
 from shardraft.deploy.directory import init_deployment, update_deployment
 from shardraft.deploy.environment_file import read_environment
+from shardraft.deploy.installing.observer import Observer
+from shardraft.deploy.installing.services import _RESTART_SECONDS_MIN, PEERS_SECONDS, Services
+from shardraft.deploy.installing.start_check import CHECK_SECONDS_MAX
+from shardraft.deploy.installing.system import UnitState
+from shardraft.deploy.installing.units import EXAMPLE_PROGRAM, STOP_SECONDS_MAX, unit_text
+from shardraft.deploy.installing.verdicts import State, Verdict
 from shardraft.deploy.locations import PATH_CHARS_MAX, check_locations
-from shardraft.deploy.observer import Observer
-from shardraft.deploy.services import _RESTART_SECONDS_MIN, PEERS_SECONDS, Services
-from shardraft.deploy.start_check import CHECK_SECONDS_MAX
-from shardraft.deploy.system import UnitState
-from shardraft.deploy.units import EXAMPLE_PROGRAM, STOP_SECONDS_MAX, unit_text
-from shardraft.deploy.verdicts import State, Verdict
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.host.identity.record import IdentityRecord
 from shardraft.server.permits import consume_permit, read_permit
@@ -131,7 +131,7 @@ def test_a_failed_installation_leaves_the_former_options_and_the_new_revocations
 
 
 def test_an_option_that_cannot_be_parsed_does_not_hold_back_revocations(deployment, member, monkeypatch, capsys):
-    monkeypatch.setattr("shardraft.deploy.system.System", lambda: member)
+    monkeypatch.setattr("shardraft.deploy.installing.system.System", lambda: member)
     update_deployment(deployment, forget=["ops"])
     add_variable(deployment, "HOST_LOG_LEVEL=loud")
     assert run(["deploy", "install", str(deployment / HOST)]) == 2
@@ -315,7 +315,7 @@ def test_directories_that_a_service_cannot_use_are_refused(data_dir, archive_dir
 
 
 def test_variables_without_effect_cause_warnings(deployment, machine, monkeypatch, capsys):
-    monkeypatch.setattr("shardraft.deploy.system.System", lambda: machine)
+    monkeypatch.setattr("shardraft.deploy.installing.system.System", lambda: machine)
     (warning,) = add_variable(deployment, "HOST_DATA_DIR=/data").warnings
     assert "deploy update --data-dir" in warning
     add_variable(deployment, "HOST_LOGLEVEL=info\nSHARDRAFT_LEARNER_LOG_LEVEL=info")
@@ -379,8 +379,10 @@ def test_peers_are_awaited_for_a_limited_time(machine, monkeypatch):
             seconds[0] += 1
             return Verdict(State.AWAITS_PEERS)
 
-    monkeypatch.setattr("shardraft.deploy.services.time", type("Clock", (), {"monotonic": lambda: seconds[0]}))
-    monkeypatch.setattr("shardraft.deploy.waits.POLL_SECONDS", 0)
+    monkeypatch.setattr(
+        "shardraft.deploy.installing.services.time", type("Clock", (), {"monotonic": lambda: seconds[0]})
+    )
+    monkeypatch.setattr("shardraft.deploy.installing.waits.POLL_SECONDS", 0)
     machine.units[UNIT] = UnitState("active")
     assert Services(machine, 600, print).await_start(UNIT, "host 1", Alone()).state is State.AWAITS_PEERS
     assert seconds[0] == 2 + PEERS_SECONDS

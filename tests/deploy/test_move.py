@@ -6,12 +6,12 @@ import pytest
 from cryptography import x509
 
 from shardraft.cli.main import run
-from shardraft.deploy import moving
 from shardraft.deploy.changes import Changes
 from shardraft.deploy.directory import init_deployment, update_deployment
 from shardraft.deploy.environment_file import read_environment
 from shardraft.deploy.manifest import read_manifest
-from shardraft.deploy.moving import move_machine
+from shardraft.deploy.writing import moving
+from shardraft.deploy.writing.moving import move_machine
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.tls.authority import Authority
 

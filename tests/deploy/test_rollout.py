@@ -12,8 +12,9 @@ import pytest
 
 from shardraft.cli import deploy_rollout
 from shardraft.cli.main import run
-from shardraft.deploy import Changes, init_deployment, ssh, update_deployment
-from shardraft.deploy.moving import move_machine
+from shardraft.deploy import Changes, init_deployment, update_deployment
+from shardraft.deploy.rollout import ssh
+from shardraft.deploy.writing.moving import move_machine
 from tests.deploy.ssh_site import write_program
 from tests.rules import ROOT
 

@@ -9,10 +9,12 @@ import attrs
 import pytest
 
 from shardraft.cli.main import run
-from shardraft.deploy import installed_files, interruptions, rotation, writing
 from shardraft.deploy.changes import Changes
 from shardraft.deploy.description import Client, read_description
 from shardraft.deploy.directory import init_deployment, rebuild_deployment, update_deployment
+from shardraft.deploy.installing import installed_files, interruptions
+from shardraft.deploy.writing import rotation
+from shardraft.deploy.writing import writer as writing
 from shardraft.errors import Conflict, InvalidArgument, Unavailable
 from shardraft.tls.authority import Authority
 from shardraft.tls.credentials import Credentials

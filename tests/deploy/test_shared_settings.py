@@ -6,7 +6,7 @@ import pytest
 from shardraft.deploy.changes import Changes
 from shardraft.deploy.directory import update_deployment
 from shardraft.deploy.manifest import read_manifest
-from shardraft.deploy.rollout import Rollout, RolloutOptions
+from shardraft.deploy.rollout.steps import Rollout, RolloutOptions
 from shardraft.errors import Conflict, InvalidArgument
 from tests.deploy.test_install import HOST, UNIT, prod, without_syncs  # noqa: F401
 from tests.deploy.test_install_outcomes import deployment, machine, member  # noqa: F401

@@ -9,12 +9,12 @@ import attrs
 import pytest
 
 from shardraft.cli.main import run
-from shardraft.deploy import writing
 from shardraft.deploy.changes import Changes, with_changes
 from shardraft.deploy.description import Client, read_description
 from shardraft.deploy.directory import init_deployment, update_deployment
 from shardraft.deploy.environment_file import read_environment
 from shardraft.deploy.manifest import read_manifest
+from shardraft.deploy.writing import writer as writing
 from shardraft.errors import InvalidArgument
 from shardraft.tls.authority import Authority
 from shardraft.tls.credentials import Credentials

@@ -5,8 +5,8 @@ import pytest
 
 from shardraft.admin.view import ClusterView, ShardView, StagingView
 from shardraft.archive.states import ARCHIVING, CATCHING_UP, RETRYING, STRANDED, status_line
-from shardraft.deploy.system import UnitState
-from shardraft.deploy.verdicts import (
+from shardraft.deploy.installing.system import UnitState
+from shardraft.deploy.installing.verdicts import (
     LEARNER_AGE_SECONDS_MAX,
     State,
     find_fault,

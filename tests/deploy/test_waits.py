@@ -6,7 +6,7 @@ import attrs
 import pytest
 
 from shardraft.admin.view import view_of
-from shardraft.deploy.waits import CannotSpare, Cluster, Wait, await_safe_stop
+from shardraft.deploy.installing.waits import CannotSpare, Cluster, Wait, await_safe_stop
 from shardraft.errors import Conflict, DeadlineExceeded, Unavailable
 from shardraft.requests import DiskStatus, Readiness, Refused
 from shardraft.types import Membership
@@ -105,6 +105,6 @@ def test_a_machine_waits_if_its_stop_would_end_puts(monkeypatch, voters, low, aw
         for reply in cluster(Membership.of({host: host for host in range(1, voters + 1)}))
     ]
     hosts = {reply.host: SimpleNamespace(endpoint="", away_ms=reply.host in away) for reply in replies}
-    monkeypatch.setattr("shardraft.deploy.waits.state_of", lambda reports: SimpleNamespace(hosts=hosts))
+    monkeypatch.setattr("shardraft.deploy.installing.waits.state_of", lambda reports: SimpleNamespace(hosts=hosts))
     router = SimpleNamespace(admin=SimpleNamespace(survey=list, view=lambda learners: view_of(replies)))
     assert Cluster(router, SimpleNamespace(id=1, processes=1)).why_not_stop() == obstacle

@@ -7,11 +7,11 @@ import pytest
 
 from shardraft.deploy.description import Client, grants_of, read_description
 from shardraft.deploy.history import History, read_history
-from shardraft.deploy.install_record import read_install_record
-from shardraft.deploy.installed_tokens import TokenRecord, read_token_record
-from shardraft.deploy.issuing import grants_in
+from shardraft.deploy.installing.install_record import read_install_record
+from shardraft.deploy.installing.installed_tokens import TokenRecord, read_token_record
 from shardraft.deploy.manifest import read_manifest
-from shardraft.deploy.rendering import manifest_of
+from shardraft.deploy.writing.issuing import grants_in
+from shardraft.deploy.writing.rendering import manifest_of
 from shardraft.errors import InvalidArgument
 from shardraft.server.permits import REJOIN, read_permit
 from shardraft.storage.directory import PERMIT_NAME

@@ -10,7 +10,7 @@ from contextlib import redirect_stderr, redirect_stdout
 from unittest import mock
 
 from shardraft.cli import main
-from shardraft.deploy.system import System
+from shardraft.deploy.installing.system import System
 
 _CLAIM = ".locks/{{job}}/" + "0" * 32
 COMMANDS = (

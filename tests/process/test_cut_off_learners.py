@@ -17,7 +17,7 @@ import pytest
 
 import shardraft_router
 from shardraft.cli.main import run
-from shardraft.deploy.observer import Observer
+from shardraft.deploy.installing.observer import Observer
 from shardraft.errors import Conflict
 from shardraft.gateway import Gateway
 from shardraft.local.layout import LOOPBACK, SHARDRAFT
@@ -247,7 +247,8 @@ def test_a_backup_is_of_the_restored_cluster_unless_it_may_be_meant_for_the_lear
 
 def test_an_installation_does_not_print_the_warning_of_its_router(restored, tmp_path, caplog, monkeypatch):
     monkeypatch.setattr(
-        "shardraft.deploy.observer.open_router", lambda endpoints, **options: open_router(endpoints, certificates=False)
+        "shardraft.deploy.installing.observer.open_router",
+        lambda endpoints, **options: open_router(endpoints, certificates=False),
     )
     endpoint = restored.endpoints[101]
     manifest = SimpleNamespace(

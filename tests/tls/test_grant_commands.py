@@ -7,7 +7,7 @@ import pytest
 
 from shardraft.cli.main import run
 from shardraft.deploy.directory import rebuild_deployment
-from shardraft.deploy.issuing import grants_in
+from shardraft.deploy.writing.issuing import grants_in
 from shardraft.tls.authority import Authority
 from tests.gateway.access import tokens_in
 

@@ -9,8 +9,8 @@ import pytest
 
 from shardraft.deploy.changes import Changes
 from shardraft.deploy.directory import init_deployment
+from shardraft.deploy.installing.observer import Observer
 from shardraft.deploy.manifest import read_manifest
-from shardraft.deploy.observer import Observer
 from shardraft_router.blocking import open_router
 from tests.eventually import eventually
 from tests.process.cluster import ProcessCluster, free_endpoint, process_cluster

@@ -11,13 +11,13 @@ from pathlib import Path
 
 from cryptography import x509
 
-from shardraft.deploy import installed_files as installed
 from shardraft.deploy.files import locked_directory
 from shardraft.deploy.history import HISTORY, read_history
-from shardraft.deploy.installed_authorities import AuthorityChange
-from shardraft.deploy.installed_files import Step
-from shardraft.deploy.installed_tokens import token_steps
-from shardraft.deploy.interruptions import changed_atomically
+from shardraft.deploy.installing import installed_files as installed
+from shardraft.deploy.installing.installed_authorities import AuthorityChange
+from shardraft.deploy.installing.installed_files import Step
+from shardraft.deploy.installing.installed_tokens import token_steps
+from shardraft.deploy.installing.interruptions import changed_atomically
 from shardraft.deploy.manifest import ARCHIVER, GATEWAY, TOKENS, Manifest
 from shardraft.deploy.revocation_lists import MergedLists, lists_in, merge_lists, serials_of
 from shardraft.errors import Conflict

@@ -9,12 +9,12 @@ from functools import partial
 from pathlib import Path
 
 from shardraft import __version__
-from shardraft.deploy import installed_files as installed
 from shardraft.deploy.files import PRIVATE, write_file
-from shardraft.deploy.machine_directories import Place
-from shardraft.deploy.program import installation_stamp
-from shardraft.deploy.system import System
-from shardraft.deploy.units import file_name, program_of, unit_text, with_program
+from shardraft.deploy.installing import installed_files as installed
+from shardraft.deploy.installing.machine_directories import Place
+from shardraft.deploy.installing.program import installation_stamp
+from shardraft.deploy.installing.system import System
+from shardraft.deploy.installing.units import file_name, program_of, unit_text, with_program
 
 RunStep = Callable[[str, Callable[[], object]], None]
 """Reports a step, and performs it unless the run is a dry run."""

@@ -15,9 +15,9 @@ import attrs
 
 from shardraft.deploy.environment_file import read_environment, read_lines
 from shardraft.deploy.files import TEMPORARY_PREFIX, write_file
-from shardraft.deploy.install_record import RECORD
+from shardraft.deploy.installing.install_record import RECORD
+from shardraft.deploy.installing.system import USER
 from shardraft.deploy.manifest import ARCHIVER, ARCHIVER_ENVIRONMENT, CONFIG_DIR, GATEWAY, MANIFEST, TOKENS, Manifest
-from shardraft.deploy.system import USER
 from shardraft.errors import InvalidArgument
 from shardraft.gateway.access_tokens import decode_tokens
 from shardraft.storage.siblings import process_ids

@@ -25,13 +25,13 @@ from shardraft.admin.copies import WAIT_SECONDS_DEFAULT
 from shardraft.deploy.addresses import directory_name, parse_address
 from shardraft.deploy.description import AUTHORITY, read_description
 from shardraft.deploy.files import locked_directory
-from shardraft.deploy.installed_files import read_files
-from shardraft.deploy.issuing import revoked_serials
+from shardraft.deploy.installing.installed_files import read_files
+from shardraft.deploy.installing.program import ENVIRONMENTS
+from shardraft.deploy.installing.shared_settings import check_same_in_deployment
 from shardraft.deploy.manifest import MANIFEST, Manifest, read_manifest
-from shardraft.deploy.program import ENVIRONMENTS
-from shardraft.deploy.rollout_order import clear_marks, mark_unfinished, rollout_order
-from shardraft.deploy.shared_settings import check_same_in_deployment
-from shardraft.deploy.ssh import Upload
+from shardraft.deploy.rollout.order import clear_marks, mark_unfinished, rollout_order
+from shardraft.deploy.rollout.ssh import Upload
+from shardraft.deploy.writing.issuing import revoked_serials
 from shardraft.errors import Conflict, InvalidArgument, Unavailable
 
 _WHEEL_NAME: Final = re.compile(r"shardraft-([0-9][\w.+]*)(?:-[\w.]+){3,4}\.whl", re.ASCII)

@@ -11,8 +11,8 @@ from pathlib import Path
 from cryptography import x509
 
 from shardraft.deploy.files import PRIVATE, PUBLIC, write_file
-from shardraft.deploy.rendering import Holder
 from shardraft.deploy.revocation_lists import lists_in, serials_of
+from shardraft.deploy.writing.rendering import Holder
 from shardraft.errors import InvalidArgument
 from shardraft.tls.authority import Authority
 from shardraft.tls.chain import authorities_in

@@ -12,17 +12,17 @@ import attrs
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
-from shardraft.deploy import issuing, rendering
 from shardraft.deploy.addresses import PORT_DEFAULT, parse_address
 from shardraft.deploy.description import AUTHORITY, OPERATOR, SHARDS_MAX, VOTERS_DEFAULT, Client, Description, Machine
 from shardraft.deploy.environment_file import assignment, read_environment
 from shardraft.deploy.files import PRIVATE, write_file
-from shardraft.deploy.installed_authorities import without_authorities
-from shardraft.deploy.installed_files import RETIRED_AUTHORITIES, directory_files
+from shardraft.deploy.installing.installed_authorities import without_authorities
+from shardraft.deploy.installing.installed_files import RETIRED_AUTHORITIES, directory_files
 from shardraft.deploy.manifest import ARCHIVER_ENVIRONMENT, GATEWAY, MANIFEST, TOKENS, Manifest, read_manifest
 from shardraft.deploy.revocation_lists import encode_lists, lists_in, merge_lists
-from shardraft.deploy.rotation import Rotation
-from shardraft.deploy.writing import GENERATED
+from shardraft.deploy.writing import issuing, rendering
+from shardraft.deploy.writing.rotation import Rotation
+from shardraft.deploy.writing.writer import GENERATED
 from shardraft.errors import InvalidArgument
 from shardraft.gateway.access_tokens import AccessToken, decode_tokens, encode_tokens, read_token_file
 from shardraft.tls.credentials import CERTIFICATE, TRUSTED

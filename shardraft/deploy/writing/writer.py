@@ -12,16 +12,16 @@ from typing import Final
 
 import attrs
 
-from shardraft.deploy import issuing, rendering
 from shardraft.deploy.description import Client, Description, Machine
 from shardraft.deploy.environment_file import assignment, read_environment, read_lines, variables_of, with_variables
 from shardraft.deploy.files import PRIVATE, TEMPORARY_PREFIX, write_file
 from shardraft.deploy.history import HISTORY, History, read_history
+from shardraft.deploy.installing.takeover import ORIGINAL
 from shardraft.deploy.locations import variable_warnings
 from shardraft.deploy.manifest import ARCHIVER, ARCHIVER_ENVIRONMENT, MANIFEST, TOKENS, read_manifest
-from shardraft.deploy.rendering import Holder
-from shardraft.deploy.rotation import START, Rotation
-from shardraft.deploy.takeover import ORIGINAL
+from shardraft.deploy.writing import issuing, rendering
+from shardraft.deploy.writing.rendering import Holder
+from shardraft.deploy.writing.rotation import START, Rotation
 from shardraft.errors import InvalidArgument
 from shardraft.gateway.access_tokens import decode_tokens, encode_tokens, read_token_file
 from shardraft.tls.authority import Authority

@@ -14,9 +14,9 @@ from typing import Final
 
 import attrs
 
+from shardraft.deploy.installing.program import check_executable, check_visible
 from shardraft.deploy.locations import ARCHIVE_DIR, DATA_ROOT
 from shardraft.deploy.manifest import CONFIG_DIR
-from shardraft.deploy.program import check_executable, check_visible
 from shardraft.errors import Conflict, PermissionDenied
 
 USER: Final = "shardraft"

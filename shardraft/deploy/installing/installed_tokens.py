@@ -10,11 +10,11 @@ from typing import Final
 
 import attrs
 
-from shardraft.deploy import installed_files as installed
 from shardraft.deploy.documents import encode_document, read_document
 from shardraft.deploy.files import write_file
 from shardraft.deploy.history import HISTORY, History, read_history
-from shardraft.deploy.installed_files import TOKEN_RECORD, Step
+from shardraft.deploy.installing import installed_files as installed
+from shardraft.deploy.installing.installed_files import TOKEN_RECORD, Step
 from shardraft.deploy.manifest import TOKENS, Manifest
 from shardraft.errors import InvalidArgument
 from shardraft.gateway.access_tokens import AccessToken, decode_tokens, encode_tokens, read_token_file

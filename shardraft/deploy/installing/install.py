@@ -17,26 +17,26 @@ from typing import Any, Final, NoReturn
 
 import attrs
 
-from shardraft.deploy import installed_files as installed
-from shardraft.deploy import machine_directories as directories
 from shardraft.deploy.environment_file import read_environment, read_lines, variables_of, with_variables
 from shardraft.deploy.files import PRIVATE, TEMPORARY_PREFIX, write_file
-from shardraft.deploy.forwarding import forwarded_variables, is_forwarded
-from shardraft.deploy.install_record import InstallRecord, read_install_record
-from shardraft.deploy.installed_credentials import CredentialUpdate, is_credential
-from shardraft.deploy.interruptions import deferred_signals
+from shardraft.deploy.installing import installed_files as installed
+from shardraft.deploy.installing import machine_directories as directories
+from shardraft.deploy.installing.forwarding import forwarded_variables, is_forwarded
+from shardraft.deploy.installing.install_record import InstallRecord, read_install_record
+from shardraft.deploy.installing.installed_credentials import CredentialUpdate, is_credential
+from shardraft.deploy.installing.interruptions import deferred_signals
+from shardraft.deploy.installing.observer import Observer
+from shardraft.deploy.installing.service_files import ServiceFiles
+from shardraft.deploy.installing.services import Services
+from shardraft.deploy.installing.shared_settings import check_unchanged
+from shardraft.deploy.installing.start_check import STAGING_PREFIX, why_not_start
+from shardraft.deploy.installing.supervisors import advice_without_systemd
+from shardraft.deploy.installing.system import USER, Account, System
+from shardraft.deploy.installing.takeover import check_rights, is_adopted
+from shardraft.deploy.installing.units import ARCHIVE_UNIT, main_unit, read_overrides, settings_of
+from shardraft.deploy.installing.verdicts import State, Verdict
 from shardraft.deploy.locations import variable_warnings
 from shardraft.deploy.manifest import ARCHIVER, ARCHIVER_ENVIRONMENT, MANIFEST, TOKENS, read_manifest
-from shardraft.deploy.observer import Observer
-from shardraft.deploy.service_files import ServiceFiles
-from shardraft.deploy.services import Services
-from shardraft.deploy.shared_settings import check_unchanged
-from shardraft.deploy.start_check import STAGING_PREFIX, why_not_start
-from shardraft.deploy.supervisors import advice_without_systemd
-from shardraft.deploy.system import USER, Account, System
-from shardraft.deploy.takeover import check_rights, is_adopted
-from shardraft.deploy.units import ARCHIVE_UNIT, main_unit, read_overrides, settings_of
-from shardraft.deploy.verdicts import State, Verdict
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.server.permits import FOUND, JOIN, REJOIN, encode_permit, is_member, read_permit, was_emptied
 from shardraft.storage.directory import PERMIT_NAME

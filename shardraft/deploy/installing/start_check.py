@@ -14,9 +14,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from shardraft.deploy import installed_files as installed
+from shardraft.deploy.installing import installed_files as installed
+from shardraft.deploy.installing.system import System
 from shardraft.deploy.manifest import CONFIG_DIR
-from shardraft.deploy.system import System
 from shardraft.errors import Conflict
 
 CHECK_SECONDS_MAX: Final = 120

@@ -10,11 +10,11 @@ from typing import Final
 
 from cryptography import x509
 
-from shardraft.deploy import issuing
 from shardraft.deploy.environment_file import read_environment, variables_of
+from shardraft.deploy.installing.units import file_name, main_unit, read_overrides, settings_of
 from shardraft.deploy.manifest import ARCHIVER, GATEWAY, Manifest
 from shardraft.deploy.revocation_lists import merge_lists
-from shardraft.deploy.units import file_name, main_unit, read_overrides, settings_of
+from shardraft.deploy.writing import issuing
 from shardraft.errors import Conflict
 from shardraft.server.permits import is_member
 from shardraft.tls.credentials import TRUSTED

@@ -12,9 +12,9 @@ from pathlib import Path
 import attrs
 from cryptography import x509
 
-from shardraft.deploy import issuing
 from shardraft.deploy.description import OPERATOR, Client, Description, Machine, client_with
 from shardraft.deploy.manifest import GATEWAY
+from shardraft.deploy.writing import issuing
 from shardraft.errors import InvalidArgument
 from shardraft.shards.parts import ID_STEP
 from shardraft.tls.authority import Authority

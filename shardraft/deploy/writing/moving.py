@@ -8,16 +8,16 @@ from pathlib import Path
 
 import attrs
 
-from shardraft.deploy import issuing
 from shardraft.deploy.addresses import parse_address
 from shardraft.deploy.description import AUTHORITY, DESCRIPTION, Description, Machine, read_description
 from shardraft.deploy.directory import Outcome, update_deployment
 from shardraft.deploy.environment_file import read_environment
 from shardraft.deploy.files import locked_directory, write_file
 from shardraft.deploy.manifest import GATEWAY
-from shardraft.deploy.rendering import machine_holders
-from shardraft.deploy.rollout_order import mark_urgent
-from shardraft.deploy.writing import GENERATED
+from shardraft.deploy.rollout.order import mark_urgent
+from shardraft.deploy.writing import issuing
+from shardraft.deploy.writing.rendering import machine_holders
+from shardraft.deploy.writing.writer import GENERATED
 from shardraft.errors import Conflict
 from shardraft.tls.authority import Authority
 

@@ -10,7 +10,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from shardraft.deploy.files import write_file
-from shardraft.deploy.installed_files import RETIRED_AUTHORITIES, Step
+from shardraft.deploy.installing.installed_files import RETIRED_AUTHORITIES, Step
 from shardraft.errors import Conflict
 from shardraft.tls.credentials import TRUSTED
 

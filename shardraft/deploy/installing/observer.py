@@ -13,8 +13,7 @@ import attrs
 
 from shardraft.admin.copies import Copy, copies_in, copies_to_hosts, may_be_queued
 from shardraft.admin.view import ClusterView
-from shardraft.deploy.manifest import GATEWAY, Manifest
-from shardraft.deploy.verdicts import (
+from shardraft.deploy.installing.verdicts import (
     State,
     Verdict,
     find_fault,
@@ -23,7 +22,8 @@ from shardraft.deploy.verdicts import (
     why_learner_is_behind,
     without_quorum,
 )
-from shardraft.deploy.waits import Cluster, local_endpoint
+from shardraft.deploy.installing.waits import Cluster, local_endpoint
+from shardraft.deploy.manifest import GATEWAY, Manifest
 from shardraft.requests.admin import StatusReply, named
 from shardraft.server.permits import FOUND, JOIN, is_member, read_permit
 from shardraft.storage.siblings import process_endpoints, process_ids, sibling_directory

@@ -11,9 +11,16 @@ from typing import Final
 
 import attrs
 
+from shardraft.deploy.installing.system import Account, System
+from shardraft.deploy.installing.units import (
+    ARCHIVE_UNIT,
+    file_name,
+    installed_location,
+    main_unit,
+    read_overrides,
+    settings_of,
+)
 from shardraft.deploy.manifest import Manifest
-from shardraft.deploy.system import Account, System
-from shardraft.deploy.units import ARCHIVE_UNIT, file_name, installed_location, main_unit, read_overrides, settings_of
 from shardraft.errors import Conflict
 from shardraft.platform.durable import sync_directory
 

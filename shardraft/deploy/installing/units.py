@@ -33,7 +33,7 @@ def unit_text(unit: str, program: Sequence[str], location: Path | None = None) -
 
     ``location`` replaces the default directory of the archive, or the default parent of the data directories.
     """
-    text = (files("shardraft.deploy") / "unit_files" / file_name(unit)).read_text()
+    text = (files("shardraft.deploy.installing") / "unit_files" / file_name(unit)).read_text()
     default, suffix = (ARCHIVE_DIR, "") if unit == ARCHIVE_UNIT else (DATA_ROOT, "/%i")
     if location not in (None, default):
         path = f"{location}{suffix}"

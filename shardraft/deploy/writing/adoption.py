@@ -16,9 +16,7 @@ from typing import Final
 
 import attrs
 
-from shardraft.deploy import issuing
 from shardraft.deploy.addresses import parse_address
-from shardraft.deploy.adopted_certificates import IssuedCertificates
 from shardraft.deploy.description import (
     AUTHORITY,
     DESCRIPTION,
@@ -30,9 +28,11 @@ from shardraft.deploy.description import (
 from shardraft.deploy.directory import Outcome, update_deployment
 from shardraft.deploy.environment_file import read_lines, variables_of, with_variables
 from shardraft.deploy.files import PRIVATE, TEMPORARY_PREFIX, write_file
+from shardraft.deploy.installing.takeover import ORIGINAL
 from shardraft.deploy.manifest import CONFIG_DIR, GATEWAY, TOKENS
-from shardraft.deploy.rendering import machine_holders, service_variables
-from shardraft.deploy.takeover import ORIGINAL
+from shardraft.deploy.writing import issuing
+from shardraft.deploy.writing.adopted_certificates import IssuedCertificates
+from shardraft.deploy.writing.rendering import machine_holders, service_variables
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.tls.authority import Authority
 from shardraft.tls.key_directories import create_key_directory

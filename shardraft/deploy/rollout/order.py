@@ -10,10 +10,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from shardraft.deploy import issuing
 from shardraft.deploy.description import Description, Machine
 from shardraft.deploy.files import write_file
-from shardraft.deploy.writing import GENERATED
+from shardraft.deploy.writing import issuing
+from shardraft.deploy.writing.writer import GENERATED
 from shardraft.tls.authority import Authority
 
 _URGENT: Final = "install-first"

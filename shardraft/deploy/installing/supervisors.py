@@ -6,9 +6,9 @@ import shlex
 from pathlib import Path
 
 from shardraft.deploy.environment_file import read_environment
+from shardraft.deploy.installing.units import STOP_SECONDS_MAX
 from shardraft.deploy.locations import ARCHIVE_DIR, DATA_ROOT
 from shardraft.deploy.manifest import ARCHIVER_ENVIRONMENT, CONFIG_DIR, Manifest
-from shardraft.deploy.units import STOP_SECONDS_MAX
 from shardraft.storage.directory import PERMIT_NAME
 
 _IMAGE_USER = 10001

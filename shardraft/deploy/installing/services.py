@@ -7,11 +7,11 @@ from collections.abc import Callable
 from typing import Final
 
 from shardraft.admin.copies import WAIT_SECONDS_DEFAULT
-from shardraft.deploy.observer import Observer
-from shardraft.deploy.system import System
-from shardraft.deploy.units import ARCHIVE_UNIT, STOP_SECONDS_MAX
-from shardraft.deploy.verdicts import State, Verdict, judge_archiver
-from shardraft.deploy.waits import Wait, await_safe_stop
+from shardraft.deploy.installing.observer import Observer
+from shardraft.deploy.installing.system import System
+from shardraft.deploy.installing.units import ARCHIVE_UNIT, STOP_SECONDS_MAX
+from shardraft.deploy.installing.verdicts import State, Verdict, judge_archiver
+from shardraft.deploy.installing.waits import Wait, await_safe_stop
 from shardraft.errors import Conflict, DeadlineExceeded, ShardraftError
 
 PEERS_SECONDS: Final = 10.0
