@@ -20,7 +20,7 @@ from unittest import mock
 import trio
 
 from shardraft.cli.main import main
-from shardraft.server import collector, inbox
+from shardraft.server.loop import collector, inbox
 
 YOUNG_COLLECTIONS = 30
 """All objects are collected twice a minute instead of every ten minutes, so that a run includes that pause."""

@@ -27,7 +27,7 @@ from shardraft.cli.common.selecting import single_option
 from shardraft.cli.common.target import administrative_router, target_of, target_options
 from shardraft.cli.common.times import format_time
 from shardraft.errors import InvalidArgument
-from shardraft.server.systemd import send_notification
+from shardraft.server.startup.systemd import send_notification
 
 _KEEP_SECONDS_MAX: Final = 1e12
 """A longer ``--keep`` is cut to this, which is still for ever."""

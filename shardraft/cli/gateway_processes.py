@@ -11,7 +11,7 @@ from shardraft.gateway import Gateway
 from shardraft.gateway.child_server import ChildServer
 from shardraft.gateway.counters import CounterTable, create_counter_file
 from shardraft.gateway.limits import Usage
-from shardraft.server.systemd import notify
+from shardraft.server.startup.systemd import notify
 from shardraft.server.telemetry import Telemetry
 from shardraft.types import NO_HOST
 

@@ -27,7 +27,7 @@ from shardraft.local.layout import LOOPBACK, LayoutOptions, ensure_layout
 from shardraft.local.sizes import PROCESSES_MAX
 from shardraft.reporting import size_in_words
 from shardraft.requests.admin import named
-from shardraft.server.config_file import read_config
+from shardraft.server.startup.config_file import read_config
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.parts import ID_STEP
 from shardraft.shards.shard_map import HostAddress

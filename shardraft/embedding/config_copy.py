@@ -54,7 +54,9 @@ def describe_difference(directory: Directory, first_path: str | None, path: str 
 
 def _why_invalid(path: str | None) -> str:
     if path is not None and os.path.isfile(path):
-        from shardraft.server.config_file import read_config  # Imported late, because most programs never need it.
+        from shardraft.server.startup.config_file import (
+            read_config,  # Imported late, because most programs never need it.
+        )
 
         try:
             read_config(Path(path))

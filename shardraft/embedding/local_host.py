@@ -78,7 +78,7 @@ def _shards(text: str) -> int:
 def _config(path: str | None) -> HostConfig:
     if path is None:
         return HostConfig()
-    from shardraft.server.config_file import read_config
+    from shardraft.server.startup.config_file import read_config
 
     try:
         return read_config(Path(path))

@@ -9,7 +9,7 @@ import attrs
 
 from shardraft.config import HostConfig
 from shardraft.placement.draft import VOTERS
-from shardraft.server.http_access import HttpAccess
+from shardraft.server.startup.http_access import HttpAccess
 from shardraft.shards.labels import LEADER_PRIORITY_DEFAULT
 from shardraft.shards.shard_map import Partitioning
 from shardraft.tls.credentials import Credentials

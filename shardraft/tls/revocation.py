@@ -43,7 +43,7 @@ class Revocations:
         self.fault = ""
         """Why the file, or a list in it, cannot be used; or ""."""
         self.save_fault = ""
-        """Why the copy for the next start could not be written, or "". Set by ``server.saved_lists``."""
+        """Why the copy for the next start could not be written, or "". Set by ``server.network.saved_lists``."""
         self._path = folder / REVOKED
         self._in_file: Mapping[str, RevocationList] = {}
         self._authorities: Sequence[ChainMember] = ()

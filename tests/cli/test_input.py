@@ -12,7 +12,7 @@ from shardraft.bulk.json_values import JSON_DEPTH_MAX
 from shardraft.bulk.records import BadRecord, FileReading, UnreadableSource
 from shardraft.cli.main import run
 from shardraft.errors import InvalidArgument
-from shardraft.server.config_file import CONFIG_BYTES_MAX, read_config
+from shardraft.server.startup.config_file import CONFIG_BYTES_MAX, read_config
 
 
 def load(data, name="", **options):

@@ -18,7 +18,7 @@ from shardraft.deploy.installing.system import Account, System, UnitState
 from shardraft.deploy.installing.units import EXAMPLE_PROGRAM, unit_text
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.host.identity.record import IdentityRecord
-from shardraft.server.permits import consume_permit, read_permit
+from shardraft.server.startup.permits import consume_permit, read_permit
 from shardraft.storage.identity_record import write_record
 from tests.rules import ROOT
 

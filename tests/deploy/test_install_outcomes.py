@@ -20,7 +20,7 @@ from shardraft.deploy.installing.verdicts import State, Verdict
 from shardraft.deploy.locations import PATH_CHARS_MAX, check_locations
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.host.identity.record import IdentityRecord
-from shardraft.server.permits import consume_permit, read_permit
+from shardraft.server.startup.permits import consume_permit, read_permit
 from shardraft.storage.identity_record import write_record
 from tests.deploy.test_install import HOST, UNIT, Interrupted, Machine, prod, without_syncs  # noqa: F401
 

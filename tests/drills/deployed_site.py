@@ -11,7 +11,7 @@ from shardraft.admin.health.causes import IN_A_DEPLOYMENT
 from shardraft.cli.main import run
 from shardraft.deploy.environment_file import read_environment
 from shardraft.deploy.manifest import read_manifest
-from shardraft.server.permits import FOUND, JOIN, REJOIN, encode_permit, is_member
+from shardraft.server.startup.permits import FOUND, JOIN, REJOIN, encode_permit, is_member
 from shardraft.storage.directory import PERMIT_NAME
 from shardraft.types import Endpoint
 from tests.drills.drill import commands_in

@@ -13,7 +13,7 @@ from shardraft.deploy.manifest import read_manifest
 from shardraft.deploy.writing.issuing import grants_in
 from shardraft.deploy.writing.rendering import manifest_of
 from shardraft.errors import InvalidArgument
-from shardraft.server.permits import REJOIN, read_permit
+from shardraft.server.startup.permits import REJOIN, read_permit
 from shardraft.storage.directory import PERMIT_NAME
 
 DESCRIPTION = Path(__file__).with_name("cluster-1.json").read_text()

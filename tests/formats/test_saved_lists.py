@@ -3,7 +3,7 @@
 import shutil
 from pathlib import Path
 
-from shardraft.server.saved_lists import GATEWAY_LISTS, OWN_LISTS, SavedLists
+from shardraft.server.network.saved_lists import GATEWAY_LISTS, OWN_LISTS, SavedLists
 from shardraft.tls.chain import authorities_in
 from shardraft.tls.revocation import Revocations
 

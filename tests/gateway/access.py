@@ -5,7 +5,7 @@ import ssl
 
 from shardraft.cli.main import run
 from shardraft.gateway.access_tokens import decode_tokens, encode_tokens, new_token
-from shardraft.server.http_access import HttpAccess
+from shardraft.server.startup.http_access import HttpAccess
 from shardraft.tls.authority import Authority
 
 

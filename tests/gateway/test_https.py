@@ -14,7 +14,7 @@ from shardraft import testing
 from shardraft.errors import InvalidArgument
 from shardraft.gateway import Gateway, GatewayLimits
 from shardraft.gateway.admission import TLS_SESSION
-from shardraft.server.http_access import HttpAccess
+from shardraft.server.startup.http_access import HttpAccess
 from shardraft.tls.authority import Authority
 from shardraft.tls.https_certificate import HttpsCertificate
 from shardraft.types import Endpoint

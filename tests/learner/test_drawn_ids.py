@@ -8,8 +8,8 @@ import pytest
 
 from shardraft.host.events import ConnectionClosed, LinkFrameReceived
 from shardraft.learner.messages import ChildHello
-from shardraft.server import links
-from shardraft.server.boot import stored_or_drawn_id
+from shardraft.server.network import links
+from shardraft.server.startup.boot import stored_or_drawn_id
 from tests.host.cluster import Cluster
 from tests.learner.parent import Parent
 from tests.router.cluster import FakeCluster, World, at

@@ -6,7 +6,7 @@ import pytest
 
 from shardraft.cli.main import run
 from shardraft.errors import ShardraftError
-from shardraft.server.former_cluster import MARKER_NAME
+from shardraft.server.startup.former_cluster import MARKER_NAME
 from shardraft_router.blocking import open_router
 from tests.eventually import eventually
 from tests.process.cluster import ProcessCluster, free_endpoint

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from shardraft.host.ports import RecoveredShard
-from shardraft.server.startup_check import LONG_CHECK_BYTES_MIN
+from shardraft.server.startup.startup_check import LONG_CHECK_BYTES_MIN
 from shardraft.storage.store import open_store
 from tests.dev_cluster import process_state
 from tests.eventually import eventually

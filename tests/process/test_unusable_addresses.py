@@ -8,8 +8,8 @@ import attrs
 import pytest
 
 from shardraft.cli import main
-from shardraft.server.boot import open_voter_store
 from shardraft.server.options import ServerOptions
+from shardraft.server.startup.boot import open_voter_store
 from shardraft.shards.shard_map import HostAddress
 from tests.process.cluster import ProcessCluster
 

@@ -12,7 +12,7 @@ from shardraft.config import HostConfig
 from shardraft.errors import Conflict, Overloaded, ShardraftError
 from shardraft.host.events import Event, RequestReceived
 from shardraft.requests import AddressRequest
-from shardraft.server.joining import CHECKS_AT_ONCE_MAX, AddressChecks
+from shardraft.server.network.joining import CHECKS_AT_ONCE_MAX, AddressChecks
 from shardraft.types import Identity
 from shardraft.wire.hello import HelloReply, encode_hello_reply
 from tests.transport.streams import bound_endpoint

@@ -16,7 +16,7 @@ from shardraft.requests.placement import MoveRequest, PushMapRequest
 from shardraft.requests.recovery import FenceRequest, FetchRequest, InventoryRequest, ReplayRequest
 from shardraft.requests.splits import RecordSplitRequest, SplitRequest
 from shardraft.requests.table import REQUEST_KINDS
-from shardraft.server.audit import ACTIONS, ConnectionAudit
+from shardraft.server.network.audit import ACTIONS, ConnectionAudit
 from shardraft.server.telemetry import RATE_LIMIT_LINES_MAX, Telemetry, _TextFormatter
 from shardraft.shards.marks import Mark, MarkKind
 from shardraft.shards.shard_map import HostAddress, ShardMap

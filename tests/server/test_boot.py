@@ -10,14 +10,14 @@ import pytest
 
 from shardraft.errors import StorageError
 from shardraft.host.identity.record import IdentityRecord
-from shardraft.server.boot import (
+from shardraft.server.options import ServerOptions
+from shardraft.server.startup.boot import (
     cluster_id_of,
     is_voters_option_ignored,
     open_joining_store,
     open_voter_store,
     shard_map_of,
 )
-from shardraft.server.options import ServerOptions
 from shardraft.shards.founding import FRESH
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.storage.identity import create_data_directory

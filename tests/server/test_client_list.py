@@ -11,7 +11,7 @@ from shardraft.requests.clients import (
     NameTotal,
     printable_name,
 )
-from shardraft.server.client_list import SAMPLE_US, ClientList
+from shardraft.server.network.client_list import SAMPLE_US, ClientList
 from shardraft.tls.grants import Grant
 from shardraft.tls.roles import Principal
 from shardraft.wire.client import decode_reply, encode_reply

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardraft.server import clock_record
-from shardraft.server.clock_record import FILE_NAME, STEP_US_MIN, ClockRecord, announce_start
+from shardraft.server.startup import clock_record
+from shardraft.server.startup.clock_record import FILE_NAME, STEP_US_MIN, ClockRecord, announce_start
 from shardraft.storage.identity import create_data_directory
 from shardraft.storage.store import open_store
 from shardraft.types import Identity

@@ -2,7 +2,7 @@
 
 import gc
 
-from shardraft.server.collector import YOUNG_COLLECTIONS_MAX, Collector
+from shardraft.server.loop.collector import YOUNG_COLLECTIONS_MAX, Collector
 
 
 def test_all_objects_are_visited_only_after_the_most_young_collections(monkeypatch) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from shardraft.config import HostConfig, Limits, RaftConfig
 from shardraft.errors import InvalidArgument
-from shardraft.server.config_file import read_config
+from shardraft.server.startup.config_file import read_config
 
 
 @pytest.fixture

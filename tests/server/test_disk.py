@@ -8,8 +8,8 @@ from collections.abc import Callable
 import pytest
 import trio
 
-from shardraft.server import disk
-from shardraft.server.disk import CallSoon, DiskThread
+from shardraft.server.loop import disk
+from shardraft.server.loop.disk import CallSoon, DiskThread
 
 pytestmark = pytest.mark.trio
 

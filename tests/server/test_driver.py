@@ -22,11 +22,11 @@ from shardraft.host.turn import HostLogEvent, InstallSnapshot, SnapshotImpossibl
 from shardraft.kv.dead_rows import DEAD_ROWS_MIN
 from shardraft.kv.time_slice import TIME_SLICE_US
 from shardraft.learner.messages import Attach, ChildHello
-from shardraft.server.boot import open_voter_store
-from shardraft.server.driver import MERGE_SLICE_US, MERGE_TIME_RATIO, STOP_MERGE_US_MAX, Driver
-from shardraft.server.inbox import Inbox
+from shardraft.server.loop.driver import MERGE_SLICE_US, MERGE_TIME_RATIO, STOP_MERGE_US_MAX, Driver
+from shardraft.server.loop.inbox import Inbox
+from shardraft.server.loop.turns import Network
 from shardraft.server.options import ServerOptions
-from shardraft.server.turns import Network
+from shardraft.server.startup.boot import open_voter_store
 from shardraft.storage.log.clock import now_us
 from shardraft.storage.log.commits import nothing
 from shardraft.types import Endpoint
@@ -96,7 +96,7 @@ async def test_the_state_thread_serves_each_request_for_a_merge(tmp_path: Path) 
 async def test_a_turn_sends_a_backlog_in_steps_until_its_time_slice_is_over(tmp_path, monkeypatch, frame_us, expected):
     driver, host, store, _, _ = start_driver(tmp_path)
     feed, frames, began_us = host.tree.feed, [], now_us()
-    monkeypatch.setattr("shardraft.server.turns.now_us", lambda: began_us + frame_us * len(frames))
+    monkeypatch.setattr("shardraft.server.loop.turns.now_us", lambda: began_us + frame_us * len(frames))
     driver._network.connections[9] = SimpleNamespace(send=lambda frame: frames.append(frame) or True)
     feed.step_entries_max = 1
     feed.add_shard(2, ListLog(entries(1, 10)), 10, {}.get)
@@ -113,7 +113,7 @@ async def state_jobs(tmp_path, monkeypatch):
     """A driver whose state jobs wait in a list, and a function that runs them and returns the reported events."""
     driver, _, store, _, _ = start_driver(tmp_path)
     jobs, reported = [], []
-    monkeypatch.setattr("shardraft.server.driver.now_us", lambda: 0)
+    monkeypatch.setattr("shardraft.server.loop.driver.now_us", lambda: 0)
     monkeypatch.setattr(driver._state, "submit", jobs.append)
     monkeypatch.setattr(type(driver._state), "has_queued_jobs", property(lambda _: bool(jobs)))
     monkeypatch.setattr(driver, "_state_written", reported.append)
@@ -130,7 +130,7 @@ async def state_jobs(tmp_path, monkeypatch):
 
 def merge_steps(monkeypatch, step_us):
     for step, remaining_percent in enumerate([100, 80, 60, 40, 20]):
-        monkeypatch.setattr("shardraft.server.driver.now_us", lambda step=step: step * step_us)
+        monkeypatch.setattr("shardraft.server.loop.driver.now_us", lambda step=step: step * step_us)
         yield remaining_percent
 
 
@@ -154,7 +154,7 @@ async def test_a_flush_waits_for_one_step_of_a_merge_and_takes_over_the_rest(sta
 async def test_a_merge_takes_time_in_proportion_to_the_jobs_beside_it(state_jobs, monkeypatch, job_ms, merged_ms):
     """A split waits for a series of short jobs, while a snapshot's chunks take long and must not starve the merge."""
     (driver, run), clock, waits = state_jobs, SimpleNamespace(ms=0), []
-    monkeypatch.setattr("shardraft.server.driver.now_us", lambda: 1000 * clock.ms)
+    monkeypatch.setattr("shardraft.server.loop.driver.now_us", lambda: 1000 * clock.ms)
 
     def steps():
         for _ in range(1000):
@@ -178,7 +178,7 @@ async def test_a_merge_takes_time_in_proportion_to_the_jobs_beside_it(state_jobs
 async def test_staging_a_snapshot_pauses_the_state_thread_only_without_a_merge(state_jobs, monkeypatch, steps, pauses):
     (driver, run), paused = state_jobs, []
     monkeypatch.setattr(driver._pace, "yield_to_loop", lambda: paused.append(True))
-    monkeypatch.setattr("shardraft.server.driver.MERGE_SLICE_US", 0)
+    monkeypatch.setattr("shardraft.server.loop.driver.MERGE_SLICE_US", 0)
     driver._run_flush(7, iter(steps))()
     driver._submit(StageChunk(1, 0, b"a chunk"))
     run()

@@ -12,11 +12,11 @@ from shardraft.host.events import RequestReceived, Tick
 from shardraft.host.host import Host
 from shardraft.kv.commands import PUT, Batch
 from shardraft.requests import WriteRequest
-from shardraft.server.boot import open_voter_store
-from shardraft.server.driver import Driver
-from shardraft.server.inbox import Inbox
+from shardraft.server.loop.driver import Driver
+from shardraft.server.loop.inbox import Inbox
+from shardraft.server.loop.turns import GATHER_PENDING_MIN, Network
 from shardraft.server.options import ServerOptions
-from shardraft.server.turns import GATHER_PENDING_MIN, Network
+from shardraft.server.startup.boot import open_voter_store
 from shardraft.storage.log.clock import now_us
 from shardraft.types import Endpoint
 from shardraft.wire.client import CapnpBatchCodec

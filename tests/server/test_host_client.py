@@ -10,7 +10,7 @@ import trio
 
 from shardraft.config import HostConfig, TransportConfig
 from shardraft.requests import AddressReply, MapRequest
-from shardraft.server.host_client import HostClient, reply_in
+from shardraft.server.network.host_client import HostClient, reply_in
 from shardraft.server.options import LocalSockets, ServerOptions
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.transport.connection import Connection
@@ -21,7 +21,7 @@ from tests.transport.streams import bound_endpoint
 
 pytestmark = pytest.mark.trio
 CLUSTER = b"c" * 16
-TIMEOUT = "shardraft.server.host_client.REPLY_MS_MAX"
+TIMEOUT = "shardraft.server.network.host_client.REPLY_MS_MAX"
 
 
 class Peer:

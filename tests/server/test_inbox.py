@@ -13,8 +13,8 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from shardraft.host.events import Event, PeerFrameReceived, Tick
 from shardraft.host.messages import Round
-from shardraft.server.arrivals import GATHER_US, READ_REQUESTS_MAX, Arrivals, LogCommitted
-from shardraft.server.inbox import (
+from shardraft.server.loop.arrivals import GATHER_US, READ_REQUESTS_MAX, Arrivals, LogCommitted
+from shardraft.server.loop.inbox import (
     CPU_WAIT_SHARE_MIN,
     CPU_WAIT_WINDOW_US,
     OTHERS_WAIT_US_MAX,

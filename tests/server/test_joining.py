@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 import trio
 
-from shardraft.server import joining
+from shardraft.server.network import joining
 from shardraft.server.options import ServerOptions
 from shardraft.types import Endpoint
 

@@ -33,14 +33,14 @@ from shardraft.learner.feed import Feed
 from shardraft.learner.messages import ChildHello, FeedAck, FeedHeartbeat
 from shardraft.raft.messages import TimeoutNow
 from shardraft.requests import StatusRequest
-from shardraft.server.connections import Connections
-from shardraft.server.inbox import Inbox
-from shardraft.server.intake import PeerIntake
-from shardraft.server.joining import AddressChecks
-from shardraft.server.links import LinkContext, ParentLink, PeerLink
-from shardraft.server.peer_book import PeerBook
+from shardraft.server.loop.inbox import Inbox
+from shardraft.server.loop.turns import Network
+from shardraft.server.network.connections import Connections
+from shardraft.server.network.intake import PeerIntake
+from shardraft.server.network.joining import AddressChecks
+from shardraft.server.network.links import LinkContext, ParentLink, PeerLink
+from shardraft.server.network.peer_book import PeerBook
 from shardraft.server.telemetry import Telemetry
-from shardraft.server.turns import Network
 from shardraft.types import Endpoint, HostId, Identity
 from shardraft.wire.client import encode_request
 from shardraft.wire.hello import Hello, HelloRefused, HelloReply, Role, decode_hello, encode_hello_reply

@@ -6,8 +6,8 @@ from unittest.mock import Mock
 import pytest
 import trio
 
-from shardraft.server.local_store import STALL_SECONDS_MAX, LocalStoreService
 from shardraft.server.options import LocalSockets, ServerOptions
+from shardraft.server.startup.local_store import STALL_SECONDS_MAX, LocalStoreService
 from shardraft.types import Endpoint, Identity
 
 

@@ -6,9 +6,9 @@ import pytest
 
 from shardraft.config import Limits
 from shardraft.requests import MapReply
-from shardraft.server.driver import ENCODING_REPLIES_MAX, Driver
-from shardraft.server.inbox import Inbox
-from shardraft.server.turns import LISTED_SHARDS_MAX, Network
+from shardraft.server.loop.driver import ENCODING_REPLIES_MAX, Driver
+from shardraft.server.loop.inbox import Inbox
+from shardraft.server.loop.turns import LISTED_SHARDS_MAX, Network
 from shardraft.wire.client import decode_reply
 from tests.host.cluster import Cluster
 

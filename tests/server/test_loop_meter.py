@@ -1,7 +1,7 @@
 """The metric of the longest turn."""
 
 from shardraft.host.status.counters import Counters
-from shardraft.server.loop_meter import LONGEST_TURN_POLLS, LoopMeter
+from shardraft.server.loop.loop_meter import LONGEST_TURN_POLLS, LoopMeter
 
 
 def test_the_longest_turn_is_reported_for_a_minute():

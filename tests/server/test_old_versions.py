@@ -6,9 +6,9 @@ import trio
 
 from shardraft.errors import StorageError
 from shardraft.levels import LEVEL_MIN
-from shardraft.server import joining
-from shardraft.server.boot import open_voter_store
+from shardraft.server.network import joining
 from shardraft.server.options import ServerOptions
+from shardraft.server.startup.boot import open_voter_store
 from shardraft.shards.shard_map import HostAddress
 from shardraft.storage.directory import DataDirectory
 from shardraft.storage.environment import META, NEW_MAP_BYTES

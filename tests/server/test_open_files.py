@@ -11,7 +11,7 @@ import pytest
 
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import InvalidArgument
-from shardraft.server import open_files
+from shardraft.server.startup import open_files
 from shardraft.transport.pools import inbound_sockets_max
 from shardraft_router.blocking import open_router
 from tests.ports import reserve_port

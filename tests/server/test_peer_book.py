@@ -9,8 +9,8 @@ import pytest
 
 from shardraft.errors import ErrorCode, ProtocolError, StorageError
 from shardraft.host.identity.incarnations import Start
-from shardraft.server import peer_book
-from shardraft.server.peer_book import PeerBook
+from shardraft.server.network import peer_book
+from shardraft.server.network.peer_book import PeerBook
 
 MET = Start(5, 77)
 

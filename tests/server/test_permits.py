@@ -5,9 +5,9 @@ import pytest
 
 from shardraft.errors import InvalidArgument
 from shardraft.host.identity.record import IdentityRecord
-from shardraft.server.boot import open_voter_store
 from shardraft.server.options import ServerOptions
-from shardraft.server.permits import apply_permit, is_member
+from shardraft.server.startup.boot import open_voter_store
+from shardraft.server.startup.permits import apply_permit, is_member
 from shardraft.storage.identity_record import write_record
 from shardraft.types import Endpoint
 from tests.eventually import eventually

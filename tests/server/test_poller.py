@@ -13,7 +13,7 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from shardraft.server.poller import (
+from shardraft.server.loop.poller import (
     ON_CLOSE,
     SELECTED_MAX,
     Poller,

@@ -11,10 +11,10 @@ from shardraft.config import HostConfig, Limits
 from shardraft.errors import InvalidArgument, StorageError
 from shardraft.local.sizes import PROCESSES_MAX
 from shardraft.platform.processes import machine_memory_bytes
-from shardraft.server.config_file import default_config, read_config
 from shardraft.server.options import ServerOptions
 from shardraft.server.processes import gateway, host_service
 from shardraft.server.processes.options import check_unclaimed, process_options
+from shardraft.server.startup.config_file import default_config, read_config
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.storage.identity import create_data_directory
 from shardraft.tls.authority import Authority

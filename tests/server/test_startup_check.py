@@ -3,10 +3,10 @@
 from types import SimpleNamespace
 
 from shardraft.kv.commands import Stored
-from shardraft.server import startup_check
-from shardraft.server.boot import open_voter_store
 from shardraft.server.options import ServerOptions
-from shardraft.server.startup_check import REPORT_SECONDS, CheckProgress
+from shardraft.server.startup import startup_check
+from shardraft.server.startup.boot import open_voter_store
+from shardraft.server.startup.startup_check import REPORT_SECONDS, CheckProgress
 from shardraft.types import Endpoint
 from tests.contracts.store_world import flush
 

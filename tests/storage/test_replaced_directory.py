@@ -13,7 +13,7 @@ from shardraft.kv.commands import Stored
 from shardraft.platform import pinned_directory
 from shardraft.platform.pinned_directory import PinnedDirectory
 from shardraft.raft.ready import LogWrite
-from shardraft.server.peer_book import PeerBook
+from shardraft.server.network.peer_book import PeerBook
 from shardraft.storage.store import DiskStore
 from tests.contracts.store_world import append, entry, flush, read, state_at
 from tests.storage.conftest import DiskWorld, used_store

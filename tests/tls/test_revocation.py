@@ -21,7 +21,7 @@ from shardraft.admin.view import view_of
 from shardraft.cli.main import run
 from shardraft.errors import InvalidArgument, ProtocolError, StorageError
 from shardraft.requests.revocation_gauges import version_gauges
-from shardraft.server.saved_lists import SavedLists
+from shardraft.server.network.saved_lists import SavedLists
 from shardraft.tls.authority import Authority
 from shardraft.tls.credentials import Credentials
 from shardraft.tls.revocation import LIST_FILE_BYTES_MAX

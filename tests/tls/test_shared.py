@@ -13,7 +13,7 @@ from shardraft.cli.main import run
 from shardraft.errors import InvalidArgument, PermissionDenied, ProtocolError
 from shardraft.requests import AddressRequest
 from shardraft.server.options import ServerOptions
-from shardraft.server.preflight import checked_processes
+from shardraft.server.startup.preflight import checked_processes
 from shardraft.tls.credentials import Credentials
 from shardraft.tls.roles import Principal
 from shardraft.types import Endpoint

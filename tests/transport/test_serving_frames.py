@@ -14,7 +14,7 @@ import trio
 from trio.testing import memory_stream_pair, wait_all_tasks_blocked
 
 from shardraft.errors import ProtocolError
-from shardraft.server.poller import Poller
+from shardraft.server.loop.poller import Poller
 from shardraft.transport.connection import Connection
 from tests.transport.streams import FRAMES, UnlimitedReaders, connection_over
 
@@ -164,7 +164,7 @@ class Taker:
 
 @pytest.mark.parametrize("is_theirs", [True, False])
 async def test_a_closed_connection_is_freed_without_the_garbage_collector(is_theirs: bool) -> None:
-    """A partial frame may be large, and a host collects garbage rarely (``server.collector``)."""
+    """A partial frame may be large, and a host collects garbage rarely (``server.loop.collector``)."""
     ours, theirs = (trio.SocketStream(each) for each in trio.socket.socketpair())
     loop, taker = Loop(), Taker()
     gone = weakref.ref(taker)

@@ -38,7 +38,7 @@ from shardraft.deploy.installing.verdicts import State, Verdict
 from shardraft.deploy.locations import variable_warnings
 from shardraft.deploy.manifest import ARCHIVER, ARCHIVER_ENVIRONMENT, MANIFEST, TOKENS, read_manifest
 from shardraft.errors import Conflict, InvalidArgument
-from shardraft.server.permits import FOUND, JOIN, REJOIN, encode_permit, is_member, read_permit, was_emptied
+from shardraft.server.startup.permits import FOUND, JOIN, REJOIN, encode_permit, is_member, read_permit, was_emptied
 from shardraft.storage.directory import PERMIT_NAME
 from shardraft.storage.siblings import process_ids, sibling_directories, sibling_directory
 from shardraft.tls.revocation import REVOKED

@@ -11,7 +11,7 @@ from shardraft.deploy.documents import encode_document, read_document
 from shardraft.deploy.files import write_file
 from shardraft.deploy.manifest import Manifest
 from shardraft.errors import Conflict, PermissionDenied
-from shardraft.server.permits import FOUND, JOIN, REJOIN
+from shardraft.server.startup.permits import FOUND, JOIN, REJOIN
 
 RECORD: Final = "installed.json"
 FORMAT: Final = 1

@@ -25,7 +25,7 @@ from shardraft.deploy.installing.verdicts import (
 from shardraft.deploy.installing.waits import Cluster, local_endpoint
 from shardraft.deploy.manifest import GATEWAY, Manifest
 from shardraft.requests.admin import StatusReply, named
-from shardraft.server.permits import FOUND, JOIN, is_member, read_permit
+from shardraft.server.startup.permits import FOUND, JOIN, is_member, read_permit
 from shardraft.storage.siblings import process_endpoints, process_ids, sibling_directory
 from shardraft.tls.credentials import CERTIFICATE, KEY
 from shardraft.types import NO_HOST, Endpoint, Upstream

@@ -13,7 +13,7 @@ from shardraft.config import HostConfig
 from shardraft.deploy.environment_file import read_environment
 from shardraft.deploy.manifest import CONFIG_DIR, MANIFEST, Manifest, read_manifest
 from shardraft.errors import Conflict, InvalidArgument
-from shardraft.server.config_file import read_config
+from shardraft.server.startup.config_file import read_config
 
 _LEASE: Final = "lease_ms"
 _SESSION_LIMITS: Final = ("sessions_max", "session_idle_ms_min", "session_window_max")

@@ -16,7 +16,7 @@ from shardraft.deploy.manifest import ARCHIVER, GATEWAY, Manifest
 from shardraft.deploy.revocation_lists import merge_lists
 from shardraft.deploy.writing import issuing
 from shardraft.errors import Conflict
-from shardraft.server.permits import is_member
+from shardraft.server.startup.permits import is_member
 from shardraft.tls.credentials import TRUSTED
 from shardraft.tls.revocation import REVOKED
 from shardraft_router.endpoints import ENDPOINTS_FILE

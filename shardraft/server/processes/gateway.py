@@ -19,9 +19,9 @@ import trio
 from shardraft.errors import StorageError
 from shardraft.platform.processes import child_environment
 from shardraft.reporting import EXIT_REFUSED
+from shardraft.server.network.saved_lists import GATEWAY_LISTS
 from shardraft.server.options import ServerOptions
 from shardraft.server.processes.supervisor import BaseSupervisor, Child, ChildCommand
-from shardraft.server.saved_lists import GATEWAY_LISTS
 from shardraft.shards.founding import UPGRADED
 from shardraft.storage.identity import has_identity
 from shardraft.storage.identity_record import read_record

@@ -16,12 +16,12 @@ from shardraft.platform.processes import machine_memory_bytes
 from shardraft.reporting import CANNOT_LISTEN, EXIT_REFUSED, EXIT_USAGE
 from shardraft.server.app import EXIT_FAILED, PortRefused, first_error, open_gateway
 from shardraft.server.options import ServerOptions
-from shardraft.server.permits import apply_permit
-from shardraft.server.preflight import checked_processes
 from shardraft.server.processes.gateway import GatewayProcess, wait_for_port
 from shardraft.server.processes.options import has_sibling_with_data
 from shardraft.server.processes.service import Service
 from shardraft.server.processes.supervisor import Child, ChildCommand
+from shardraft.server.startup.permits import apply_permit
+from shardraft.server.startup.preflight import checked_processes
 from shardraft.server.telemetry import Telemetry, log_to_stderr
 from shardraft.storage.directory import DataDirectory
 from shardraft.storage.identity import read_identity_file

@@ -15,7 +15,7 @@ import trio
 from shardraft.platform.processes import child_environment
 from shardraft.reporting import EXIT_REFUSED, EXIT_USAGE
 from shardraft.server.processes.supervisor import EARLY_EXITS_MAX, BaseSupervisor, Child, ChildCommand
-from shardraft.server.systemd import TO_SUPERVISOR, notify
+from shardraft.server.startup.systemd import TO_SUPERVISOR, notify
 from shardraft.server.telemetry import Telemetry
 
 GRACE_SECONDS: Final = 5.0

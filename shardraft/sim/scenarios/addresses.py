@@ -161,7 +161,7 @@ class AddressChanges:
 
 
 def _store_own_address(process: Process) -> None:
-    """Update a stopped host's entry in its own map, as ``server.boot`` does from the command line."""
+    """Update a stopped host's entry in its own map, as ``server.startup.boot`` does from the command line."""
     known, own = process.disk.store.shard_map, HostAddress(process.node, process.endpoint)
     assert known is not None, "a voter host must have a shard map"
     hosts = tuple([own if each.host == own.host else each for each in known.hosts])

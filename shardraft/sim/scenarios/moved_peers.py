@@ -1,4 +1,4 @@
-"""Makes links between voter hosts depend on addresses. Like ``server.moved_peers``, it drives the real search."""
+"""Makes links between voter hosts depend on addresses. Like ``server.network.moved_peers``, it drives the real search."""
 
 from __future__ import annotations
 

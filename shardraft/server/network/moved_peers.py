@@ -12,8 +12,8 @@ from shardraft.host.control.address_search import AddressChange, AddressSearch
 from shardraft.host.control.addresses import AddressBook
 from shardraft.host.events import Tick
 from shardraft.host.identity.guard import IdentityGuard
-from shardraft.server.joining import request_map, request_once
-from shardraft.server.links import LinkContext
+from shardraft.server.network.joining import request_map, request_once
+from shardraft.server.network.links import LinkContext
 from shardraft.server.options import ServerOptions
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.storage.log.clock import now_us

@@ -10,7 +10,7 @@ from typing import Final
 import trio
 
 from shardraft.platform.clock import cpu_wait_us
-from shardraft.server.arrivals import Arrivals
+from shardraft.server.loop.arrivals import Arrivals
 from shardraft.storage.log.clock import now_us
 from shardraft.types import NEVER_US
 

@@ -15,9 +15,9 @@ from shardraft.host.host import Host
 from shardraft.host.ports import Store
 from shardraft.host.turn import FenceHosts, HostLogEvent, LevelTurn, StageChunk, StateBatch, Turn
 from shardraft.requests import ClientReply
-from shardraft.server.disk import STOP_SECONDS_MAX, DiskThread
-from shardraft.server.inbox import Inbox
-from shardraft.server.turns import Network, Turns
+from shardraft.server.loop.disk import STOP_SECONDS_MAX, DiskThread
+from shardraft.server.loop.inbox import Inbox
+from shardraft.server.loop.turns import Network, Turns
 from shardraft.shards.shard_map import HostAddress
 from shardraft.storage.log.clock import now_us
 from shardraft.storage.log.commits import LEARNER_LINGER_US, LogCommits, LogStore, nothing

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Final
 
 from shardraft.host.events import Event, PeerFrameReceived
-from shardraft.server.poller import Poller
+from shardraft.server.loop.poller import Poller
 
 GATHER_US: Final = 1_500
 """The time for which ``Arrivals.gather`` leaves requests unread."""

@@ -18,7 +18,7 @@ from shardraft.placement.coordinator import REPLY_MS_MAX, Decision
 from shardraft.placement.planner import Action, Step, describe
 from shardraft.requests import ClientReply, ClientRequest, ErrorReply
 from shardraft.requests.placement import HostReport, PushMapRequest
-from shardraft.server.host_client import HostClient, reply_in
+from shardraft.server.network.host_client import HostClient, reply_in
 from shardraft.server.options import ServerOptions
 from shardraft.server.telemetry import Telemetry
 from shardraft.shards.shard_map import ShardMap

@@ -13,8 +13,8 @@ from shardraft.config import HostConfig
 from shardraft.errors import Conflict, ErrorCode, Overloaded, ProtocolError, ShardraftError
 from shardraft.host.events import Event, RequestReceived
 from shardraft.requests import AddressRequest, ErrorReply, MapReply, MapRequest
-from shardraft.server.old_versions import hosts_to_ask, refuse_to_start_beside
 from shardraft.server.options import ServerOptions
+from shardraft.server.startup.old_versions import hosts_to_ask, refuse_to_start_beside
 from shardraft.server.telemetry import Telemetry
 from shardraft.shards.shard_map import ShardMap
 from shardraft.storage.log.clock import now_us

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from shardraft.platform.standard_error import drain_log
-from shardraft.server.systemd import notify
+from shardraft.server.startup.systemd import notify
 from shardraft.server.telemetry import Telemetry
 from shardraft.storage.directory import DataDirectory
 from shardraft.storage.inspection import DATA_NAME

@@ -16,10 +16,10 @@ from shardraft.host.identity.record import IdentityRecord, record_at_start
 from shardraft.host.identity.rejoin import RejoinPlan, install
 from shardraft.host.ports import Recovered
 from shardraft.levels import FEATURE_LEVEL
-from shardraft.server.clock_record import announce_start
+from shardraft.server.network.peer_book import PeerBook
 from shardraft.server.options import ServerOptions
-from shardraft.server.peer_book import PeerBook
-from shardraft.server.permits import consume_permit
+from shardraft.server.startup.clock_record import announce_start
+from shardraft.server.startup.permits import consume_permit
 from shardraft.shards.founding import FOUNDING_VOTERS
 from shardraft.shards.parts import DRAWN_ID_MAX, DRAWN_ID_MIN
 from shardraft.shards.shard_map import HostAddress, ShardMap

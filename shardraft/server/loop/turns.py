@@ -16,7 +16,7 @@ from shardraft.kv.time_slice import TIME_SLICE_US
 from shardraft.requests import ClientReply, MapReply, StatusReply
 from shardraft.requests.admin import AdminReply
 from shardraft.requests.placement import HostReport
-from shardraft.server.arrivals import Arrivals, LogCommitted
+from shardraft.server.loop.arrivals import Arrivals, LogCommitted
 from shardraft.storage.log.clock import now_us
 from shardraft.storage.log.commits import LogCommits
 from shardraft.types import NEVER_US, HostId

@@ -16,7 +16,7 @@ from shardraft.requests.clients import (
     cost_of,
     largest_totals,
 )
-from shardraft.server.intake import ClientIntake
+from shardraft.server.network.intake import ClientIntake
 from shardraft.transport.connection import Connection
 
 SAMPLE_US: Final = 5_000_000

@@ -25,11 +25,11 @@ from shardraft.reporting import counted
 from shardraft.requests import ClientRequest
 from shardraft.requests.error_texts import Reason
 from shardraft.requests.placement import REJOIN_REPORT_REQUEST, HostReport, map_of
-from shardraft.server.connections import identity_in
-from shardraft.server.host_client import reply_in
-from shardraft.server.joining import request_once
-from shardraft.server.links import LinkContext, PeerLinks
-from shardraft.server.old_versions import check_host_level
+from shardraft.server.network.connections import identity_in
+from shardraft.server.network.host_client import reply_in
+from shardraft.server.network.joining import request_once
+from shardraft.server.network.links import LinkContext, PeerLinks
+from shardraft.server.startup.old_versions import check_host_level
 from shardraft.shards.founding import FRESH, is_complete
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.storage.log.clock import now_us

@@ -12,8 +12,8 @@ import trio
 
 from shardraft.host.host import Host
 from shardraft.requests import StatusReply, StatusRequest
-from shardraft.server.enrollment import AskAll
-from shardraft.server.host_client import reply_in
+from shardraft.server.network.enrollment import AskAll
+from shardraft.server.network.host_client import reply_in
 from shardraft.storage.log.clock import now_us
 
 _PAUSE_SECONDS: Final = 1.0

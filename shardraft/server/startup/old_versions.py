@@ -6,8 +6,8 @@ from typing import Final
 
 from shardraft.errors import ErrorCode, ProtocolError, StorageError
 from shardraft.levels import CLIENT_LEVEL_MIN, LEVEL_MIN
-from shardraft.server.boot import cluster_id_of, is_first_start
 from shardraft.server.options import ServerOptions
+from shardraft.server.startup.boot import cluster_id_of, is_first_start
 from shardraft.storage.directory import DataDirectory
 from shardraft.storage.identity import check_directory
 from shardraft.storage.migrations.level import peek_state

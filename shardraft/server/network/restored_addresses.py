@@ -12,7 +12,7 @@ from typing import Final
 
 import trio
 
-from shardraft.server.peer_book import PeerBook
+from shardraft.server.network.peer_book import PeerBook
 from shardraft.types import HostId
 
 WAIT_SECONDS_MIN: Final = 0.2

@@ -7,11 +7,11 @@ import socket
 
 from shardraft.errors import InvalidArgument
 from shardraft.reporting import CANNOT_LISTEN
-from shardraft.server.certificates import check_certificates
-from shardraft.server.former_cluster import check_not_stopped
+from shardraft.server.network.certificates import check_certificates
 from shardraft.server.options import ServerOptions
 from shardraft.server.processes.gateway import check_gateway_options
 from shardraft.server.processes.options import check_collisions, process_options
+from shardraft.server.startup.former_cluster import check_not_stopped
 from shardraft.storage.siblings import process_endpoints
 from shardraft.tls.credentials import Credentials
 from shardraft.transport.sockets import check_listen_address, why_not_connected

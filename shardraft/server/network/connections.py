@@ -29,15 +29,15 @@ from shardraft.requests import AddressRequest, ClientRequest, ErrorReply, MapReq
 from shardraft.requests.admin import ID_CONFLICT_REMEDY, IdConflict
 from shardraft.requests.clients import printable_name
 from shardraft.requests.kinds import Right
-from shardraft.server.after_restore import AfterRestore
-from shardraft.server.audit import UNAUDITED, ConnectionAudit
-from shardraft.server.client_list import ClientList
-from shardraft.server.inbox import Inbox
-from shardraft.server.intake import ClientIntake, Gate, LinkIntake, PeerIntake
-from shardraft.server.joining import AddressChecks, Refuse
-from shardraft.server.old_versions import check_client_level, check_host_level
-from shardraft.server.peer_book import PeerBook
-from shardraft.server.turns import Network
+from shardraft.server.loop.inbox import Inbox
+from shardraft.server.loop.turns import Network
+from shardraft.server.network.after_restore import AfterRestore
+from shardraft.server.network.audit import UNAUDITED, ConnectionAudit
+from shardraft.server.network.client_list import ClientList
+from shardraft.server.network.intake import ClientIntake, Gate, LinkIntake, PeerIntake
+from shardraft.server.network.joining import AddressChecks, Refuse
+from shardraft.server.network.peer_book import PeerBook
+from shardraft.server.startup.old_versions import check_client_level, check_host_level
 from shardraft.shards.founding import FRESH, RESTORED, PeerIdentity, may_match
 from shardraft.storage.log.clock import now_us
 from shardraft.tls.roles import NEEDED, Principal

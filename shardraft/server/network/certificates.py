@@ -8,8 +8,8 @@ from pathlib import Path
 
 from shardraft.errors import InvalidArgument
 from shardraft.requests.revocation_gauges import OF_GATEWAY
+from shardraft.server.network.saved_lists import GATEWAY_LISTS, OWN_LISTS, SavedLists
 from shardraft.server.options import ServerOptions
-from shardraft.server.saved_lists import GATEWAY_LISTS, OWN_LISTS, SavedLists
 from shardraft.server.telemetry import Telemetry
 from shardraft.shards.parts import is_drawn_id
 from shardraft.tls.credentials import WARNING_REPEATS_SECONDS, Credentials, date_of, joined_warnings

@@ -9,9 +9,9 @@ import trio
 
 from shardraft.host.host import Host
 from shardraft.host.local_time import LocalTime
-from shardraft.server.clock_record import ClockRecord
-from shardraft.server.driver import Driver
+from shardraft.server.loop.driver import Driver
 from shardraft.server.options import ServerOptions
+from shardraft.server.startup.clock_record import ClockRecord
 from shardraft.server.telemetry import Telemetry
 from shardraft.storage.log.clock import now_us
 from shardraft.transport.local_listeners import OwnerListener, RetryingListener, listener_on

@@ -18,12 +18,12 @@ from shardraft.host.events import ConnectionClosed, ParentConnected, ParentResol
 from shardraft.host.silence import Silence
 from shardraft.requests.admin import PeerStatus
 from shardraft.requests.error_texts import Reason
-from shardraft.server.connections import Connections
-from shardraft.server.inbox import Inbox
-from shardraft.server.intake import LinkIntake
-from shardraft.server.poller import ON_CLOSE
+from shardraft.server.loop.inbox import Inbox
+from shardraft.server.loop.poller import ON_CLOSE
+from shardraft.server.loop.turns import Network
+from shardraft.server.network.connections import Connections
+from shardraft.server.network.intake import LinkIntake
 from shardraft.server.telemetry import Telemetry
-from shardraft.server.turns import Network
 from shardraft.shards.shard_map import HostAddress
 from shardraft.storage.log.clock import now_us
 from shardraft.tls.credentials import Credentials
