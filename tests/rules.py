@@ -14,7 +14,7 @@ ROOT = Path(__file__).resolve().parent.parent
 BASE = frozenset({"types", "levels", "errors", "config", "octets", "reporting", "text_files"})
 KEYS = BASE | {"shards", "kv"}
 CORE = KEYS | {"requests", "raft", "learner", "placement", "admin", "host", "archive"}
-SERVER = CORE | {"wire", "tls", "tunnel", "storage", "transport", "server", "platform"}
+SERVER = CORE | {"wire", "access", "tls", "tunnel", "storage", "transport", "server", "platform"}
 ROUTER_CORE = "router.core"
 ROUTER_API = "router"
 
@@ -39,12 +39,13 @@ ALLOWED_IMPORTS: dict[str, frozenset[str]] = {
     "archive": CORE,
     "wire": CORE | {"platform"},
     "storage": CORE | {"wire", "platform"},
-    "tls": KEYS | {"requests", "wire", "platform"},
+    "access": KEYS | {"requests", "wire"},
+    "tls": KEYS | {"requests", "wire", "access", "platform"},
     "tunnel": BASE | {"tls"},
-    "transport": CORE | {"wire", "tls", "tunnel", "platform"},
+    "transport": CORE | {"wire", "access", "tls", "tunnel", "platform"},
     "server": SERVER,
     "sim": CORE | {ROUTER_CORE},
-    "gateway": KEYS | {"requests", "placement", "admin", "tls", "tunnel", "platform", ROUTER_API},
+    "gateway": KEYS | {"requests", "placement", "admin", "access", "tls", "tunnel", "platform", ROUTER_API},
     "benchmark": BASE | {ROUTER_API},
     "bulk": KEYS | {"requests", ROUTER_API, ROUTER_CORE},
     "local": SERVER | {ROUTER_API},
@@ -54,7 +55,7 @@ ALLOWED_IMPORTS: dict[str, frozenset[str]] = {
     "embedding": SERVER | {"local", ROUTER_API},
     "testing": SERVER | {"local", ROUTER_API},
     ROUTER_CORE: KEYS | {"requests"},
-    ROUTER_API: KEYS | {"requests", "placement", "admin", ROUTER_CORE, "wire", "tls", "tunnel", "platform"},
+    ROUTER_API: KEYS | {"requests", "placement", "admin", ROUTER_CORE, "wire", "access", "tls", "tunnel", "platform"},
 }
 """The packages that each package may import, besides itself and ``ALWAYS_IMPORTABLE``."""
 

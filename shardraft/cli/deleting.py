@@ -8,8 +8,9 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from shardraft.cli.common import Target, blocking_router, json_of, print_done, print_json
-from shardraft.cli.progress import PROGRESS_LINE_SECONDS, print_progress, spinner
+from shardraft.cli.common.output import json_of, print_done, print_json
+from shardraft.cli.common.progress import PROGRESS_LINE_SECONDS, print_progress, spinner
+from shardraft.cli.common.target import Target, blocking_router
 from shardraft.errors import InvalidArgument, PermissionDenied, ShardraftError
 from shardraft.reporting import EXIT_INTERRUPTED, counted, exit_code_of
 from shardraft_router.blocking import Router

@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from shardraft.access.grants import Grant
 from shardraft.cli.common.output import json_of, print_done
 from shardraft.cli.common.parameters import Decorated, json_flag
 from shardraft.cli.common.paths import UserPath
@@ -38,7 +39,6 @@ from shardraft.local.sizes import PROCESSES_MAX
 from shardraft.reporting import counted
 from shardraft.shards.founding import FOUNDING_VOTERS
 from shardraft.storage.siblings import PORT_MAX
-from shardraft.tls.grants import Grant
 
 _MACHINES = "ADDRESS[:PORT][@ZONE],..."
 _PROCESSES = click.IntRange(1, PROCESSES_MAX)

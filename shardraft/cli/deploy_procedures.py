@@ -8,6 +8,7 @@ from shlex import quote
 
 import click
 
+from shardraft.access.grants import highest_role
 from shardraft.cli.common.output import json_of, print_done
 from shardraft.cli.common.parameters import json_flag
 from shardraft.cli.common.paths import UserPath
@@ -15,7 +16,6 @@ from shardraft.deploy.description import AUTHORITY, Client, grants_of
 from shardraft.deploy.directory import Outcome
 from shardraft.deploy.writing.adoption import adopt_deployment
 from shardraft.deploy.writing.moving import move_machine
-from shardraft.tls.grants import highest_role
 
 _directory_argument = click.argument("directory", type=UserPath(file_okay=False, path_type=Path), metavar="DIR")
 _json_flag = json_flag("Print the changed machines and clients as JSON.")

@@ -16,25 +16,17 @@ from shardraft.bulk.records import NAMED_MAX, ImportWarnings, fields_of
 from shardraft.bulk.reverting import CHANGE, CREATE, DELETE, Revert
 from shardraft.bulk.scratch import scratch_database
 from shardraft.cli.backup import backup_from_archive, taken_at
-from shardraft.cli.common import (
-    blocking_router,
-    bytes_of,
-    cluster_of,
-    json_of,
-    json_option,
-    print_done,
-    print_json,
-    target_of,
-    target_options,
-)
+from shardraft.cli.common.interrupts import clean_up_on_signals
+from shardraft.cli.common.output import json_of, print_done, print_json
+from shardraft.cli.common.parameters import bytes_of, json_option
+from shardraft.cli.common.paths import UserPath
+from shardraft.cli.common.progress import logged_progress
+from shardraft.cli.common.replaying import at_option, before_option, chosen_time
+from shardraft.cli.common.selecting import single_option
+from shardraft.cli.common.sources import print_warnings, source_backup, warn_if_stale, with_progress
+from shardraft.cli.common.target import blocking_router, cluster_of, target_of, target_options
+from shardraft.cli.common.times import format_time
 from shardraft.cli.data import base64_option, check_partial_prefix, partial_prefix_option
-from shardraft.cli.interrupts import clean_up_on_signals
-from shardraft.cli.paths import UserPath
-from shardraft.cli.progress import logged_progress
-from shardraft.cli.replaying import at_option, before_option, chosen_time
-from shardraft.cli.selecting import single_option
-from shardraft.cli.sources import print_warnings, source_backup, warn_if_stale, with_progress
-from shardraft.cli.times import format_time
 from shardraft.cli.undeleting import Undeletion
 from shardraft.config import CLIENT_BATCH_BYTES_MAX, CLIENT_OPERATIONS_MAX
 from shardraft.reporting import EXIT_REFUSED, counted, shown, size_in_words

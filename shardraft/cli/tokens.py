@@ -11,6 +11,7 @@ from pathlib import Path
 
 import click
 
+from shardraft.access.grants import Grant, check_new_grants
 from shardraft.cli.common.output import json_of, print_done, print_json, standard_output
 from shardraft.cli.common.output_files import replace_on_success
 from shardraft.cli.common.own_input import refuse_redirection_into
@@ -27,7 +28,6 @@ from shardraft.gateway.access_tokens import (
     read_token_file,
 )
 from shardraft.tls.chain import date_of
-from shardraft.tls.grants import Grant, check_new_grants
 
 _file_option = single_option(
     "--file",

@@ -8,6 +8,7 @@ from typing import Final
 
 import attrs
 
+from shardraft.access.grants import CLIENT_ROLES, GRANTS_MAX, Grant, highest_role
 from shardraft.deploy.addresses import directory_name, parse_address
 from shardraft.deploy.description import (
     HTTP_PORT_DEFAULT,
@@ -23,7 +24,6 @@ from shardraft.errors import InvalidArgument
 from shardraft.local.sizes import VOTERS
 from shardraft.reporting import counted
 from shardraft.shards.parts import ID_STEP
-from shardraft.tls.grants import CLIENT_ROLES, GRANTS_MAX, Grant, highest_role
 
 _FIRST_IDS: Final = {"host": 1, "learner": 101}
 _SHARDS_DEFAULT_MIN: Final = 8

@@ -13,6 +13,8 @@ from typing import Final, TypeVar
 
 import attrs
 
+from shardraft.access.grants import CLIENT_ROLES, Grant, check_grant_count
+from shardraft.access.roles import CLUSTER_NAME
 from shardraft.deploy.addresses import PORT_DEFAULT, canonical_address, directory_name
 from shardraft.deploy.documents import OPTIONAL, encode_document, read_document
 from shardraft.deploy.locations import check_locations
@@ -23,8 +25,6 @@ from shardraft.shards.founding import FOUNDING_VOTERS
 from shardraft.shards.machines import losses_survived
 from shardraft.shards.parts import ID_STEP
 from shardraft.storage.siblings import PORT_MAX
-from shardraft.tls.grants import CLIENT_ROLES, Grant, check_grant_count
-from shardraft.tls.roles import CLUSTER_NAME
 from shardraft.types import Endpoint, is_loopback
 
 FORMAT: Final = 1

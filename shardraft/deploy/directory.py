@@ -12,6 +12,8 @@ from typing import Final
 
 import attrs
 
+from shardraft.access.grants import check_new_grants
+from shardraft.access.roles import CLUSTER_NAME
 from shardraft.deploy.changes import (
     Changes,
     find_directory,
@@ -49,9 +51,7 @@ from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavaila
 from shardraft.shards.parts import ID_STEP
 from shardraft.tls.authority import CA_KEY, Authority
 from shardraft.tls.credentials import CERTIFICATE
-from shardraft.tls.grants import check_new_grants
 from shardraft.tls.key_directories import GITIGNORE
-from shardraft.tls.roles import CLUSTER_NAME
 from shardraft_router.blocking import open_router
 
 _CA_DAYS_MIN: Final = 3650

@@ -15,10 +15,10 @@ from typing import Any, Final
 
 import attrs
 
+from shardraft.access.grants import Grant, Grantee, check_grant_count
 from shardraft.errors import InvalidArgument
 from shardraft.reporting import counted
 from shardraft.tls.chain import WARNING_SECONDS, date_of
-from shardraft.tls.grants import Grant, Grantee, check_grant_count
 
 FORMAT: Final = 1
 FILE_BYTES_MAX: Final = 1 << 20

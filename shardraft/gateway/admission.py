@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Final
 
+from shardraft.access.grants import Keys
 from shardraft.admin.health.causes import Cause
 from shardraft.admin.health.findings import Finding, finding_of
 from shardraft.errors import InvalidArgument, PermissionDenied
@@ -20,7 +21,6 @@ from shardraft.gateway.routes import PUBLIC_PATHS, Access, HttpRoute, Touches, f
 from shardraft.requests.kinds import Right
 from shardraft.shards.keyspace import prefix_range
 from shardraft.tls.credentials import Credentials
-from shardraft.tls.grants import Keys
 from shardraft.tls.https_certificate import HttpsCertificate
 from shardraft.tls.session import TlsSession
 from shardraft.types import is_loopback

@@ -12,13 +12,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final, TypeAlias
 
+from shardraft.access.grants import Prefixes
 from shardraft.errors import PermissionDenied
 from shardraft.gateway.exchange import HttpRequest
 from shardraft.requests.kinds import Right
 from shardraft.requests.locks import CLAIM_ID_BYTES
 from shardraft.shards.internal_keys import CLAIM_KEYS
 from shardraft.shards.keyspace import LOCKS, Partitioning
-from shardraft.tls.grants import Prefixes
 from shardraft_router.admin import partitioning_of
 
 Rule: TypeAlias = Callable[[Prefixes, bytes, Partitioning], bool]

@@ -1,12 +1,10 @@
-"""Mutual TLS and role-based authorization, shared by hosts, routers and gateways (docs/deploy/tls.md).
+"""Mutual TLS, shared by hosts, routers and gateways (docs/deploy/tls.md).
 
 This package works on bytes in memory. It never touches a socket or logs, and waits only in the first load of
 certificates that are being renewed.
 
-Start reading at ``grants`` for authorization, or at ``session`` for encryption.
+Start reading at ``session``. Authorization is in ``shardraft.access``.
 
-- ``grants``: the rights of each role, and the check of keys that certificates and access tokens share.
-- ``roles``: the identity in a certificate, and the right and the keys that each request needs.
 - ``session``: one side of a TLS connection.
 - ``credentials``: loads and reloads a directory of certificates.
 - ``https_certificate``: loads and reloads a gateway's certificate from any CA.

@@ -19,14 +19,14 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from shardraft.access.grants import Grant
+from shardraft.access.roles import CLUSTER_NAME, Principal
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.platform.durable import replacing, sync
 from shardraft.tls.credentials import CERTIFICATE, KEY, TRUSTED, sibling_certificate, sibling_certificates
 from shardraft.tls.crl_format import decode_lists
-from shardraft.tls.grants import Grant
 from shardraft.tls.key_directories import create_key_directory
 from shardraft.tls.revocation import REVOKED
-from shardraft.tls.roles import CLUSTER_NAME, Principal
 from shardraft.types import NO_HOST, HostId
 
 CA_KEY: Final = "ca.key"

@@ -13,6 +13,7 @@ from typing import Any, Final, NoReturn
 
 import attrs
 
+from shardraft.access.roles import Principal
 from shardraft.errors import InvalidArgument
 from shardraft.requests import revocation_gauges
 from shardraft.tls.authority_gauges import authority_gauges
@@ -20,7 +21,6 @@ from shardraft.tls.chain import ChainMember, appended_authorities, authorities_o
 from shardraft.tls.chain import date_of as date_of
 from shardraft.tls.file_mounts import mount_warning
 from shardraft.tls.revocation import REVOKED, Revocations
-from shardraft.tls.roles import Principal
 from shardraft.tls.self_check import handshake_defect
 from shardraft.tls.standard_context import StandardContext
 

@@ -9,11 +9,11 @@ from typing import Final
 
 import attrs
 
+from shardraft.access.roles import ANY_ID
 from shardraft.errors import InvalidArgument
 from shardraft.tls.authority import Authority
 from shardraft.tls.credentials import CERTIFICATE, KEY, TRUSTED
 from shardraft.tls.revocation import REVOKED
-from shardraft.tls.roles import ANY_ID
 
 _RELEASE_FILE: Final = "release.json"
 

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
+from shardraft.access.roles import Principal
 from shardraft.errors import ErrorCode, InvalidArgument, ProtocolError
 from shardraft.requests.error_texts import ANOTHER_CLUSTER
 from shardraft.tls.chain import verified_chain
 from shardraft.tls.credentials import TRUSTED, Certificate, Credentials
-from shardraft.tls.roles import Principal
 from shardraft.tls.self_check import HANDSHAKE_BYTES_MAX, UNTRUSTED_CODES
 from shardraft.wire.hello import decode_hello_reply
 

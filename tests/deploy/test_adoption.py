@@ -7,6 +7,7 @@ import subprocess
 
 import pytest
 
+from shardraft.access.grants import Grant
 from shardraft.cli import deploy_install
 from shardraft.cli.main import run
 from shardraft.cli.serve import host_command
@@ -20,7 +21,6 @@ from shardraft.deploy.writing.adoption import adopt_deployment
 from shardraft.deploy.writing.issuing import grants_in, principal_in, served_names
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.tls.authority import Authority
-from shardraft.tls.grants import Grant
 
 PEERS = "2=10.0.0.2:7400,5=10.0.0.5:7400,7=10.0.0.7:7400"
 

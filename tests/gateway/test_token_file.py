@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from shardraft.access.grants import GRANTS_MAX
 from shardraft.cli.main import run
 from shardraft.errors import InvalidArgument
 from shardraft.gateway.access_tokens import (
@@ -14,7 +15,6 @@ from shardraft.gateway.access_tokens import (
     encode_tokens,
     hash_of,
 )
-from shardraft.tls.grants import GRANTS_MAX
 from tests.gateway.access import add_token, tokens_in
 from tests.rules import ROOT
 

@@ -6,6 +6,8 @@ from types import SimpleNamespace
 import attrs
 import pytest
 
+from shardraft.access.grants import Grant
+from shardraft.access.roles import Principal
 from shardraft.errors import ErrorCode
 from shardraft.gateway.https import LOGGED_PER_MINUTE_MAX, RefusalLog
 from shardraft.platform.log_limit import CALLER_LINES_MAX, LogLimit
@@ -20,8 +22,6 @@ from shardraft.server.network.audit import ACTIONS, ConnectionAudit
 from shardraft.server.telemetry import RATE_LIMIT_LINES_MAX, Telemetry, _TextFormatter
 from shardraft.shards.marks import Mark, MarkKind
 from shardraft.shards.shard_map import HostAddress, ShardMap
-from shardraft.tls.grants import Grant
-from shardraft.tls.roles import Principal
 from shardraft.transport.log_events import AdminRequested, ConnectionRefused
 from shardraft.types import LEVEL_NOT_HELD
 

@@ -2,6 +2,8 @@
 
 from types import SimpleNamespace
 
+from shardraft.access.grants import Grant
+from shardraft.access.roles import Principal
 from shardraft.host.serving.client_accounts import ClientAccount
 from shardraft.requests.clients import (
     LISTED_CLIENTS_MAX,
@@ -12,8 +14,6 @@ from shardraft.requests.clients import (
     printable_name,
 )
 from shardraft.server.network.client_list import SAMPLE_US, ClientList
-from shardraft.tls.grants import Grant
-from shardraft.tls.roles import Principal
 from shardraft.wire.client import decode_reply, encode_reply
 
 

@@ -5,7 +5,7 @@ import pytest
 from shardraft.host.disk.compaction import LEARNER_ENTRIES_FACTOR
 from shardraft.learner.feed import BACKLOG_FACTOR
 from shardraft.sim.network import both_ways
-from tests.sim.narrow_link_scenarios import KEYS, LIMITS, SCENARIOS, VALUE_BYTES, VOTERS, Copying
+from tests.sim.learners.narrow_link_scenarios import KEYS, LIMITS, SCENARIOS, VALUE_BYTES, VOTERS, Copying
 
 pytestmark = pytest.mark.heavy
 

@@ -10,6 +10,8 @@ import pytest
 
 from shardraft import requests as r
 from shardraft import testing
+from shardraft.access.grants import Grant
+from shardraft.access.roles import NEEDED, Principal
 from shardraft.errors import Conflict, PermissionDenied
 from shardraft.gateway import Gateway
 from shardraft.gateway.access_tokens import new_token
@@ -21,8 +23,6 @@ from shardraft.requests.locks import ClaimClientsRequest
 from shardraft.requests.snapshot_reads import encode_item
 from shardraft.shards.keyspace import KeyRange, Partitioning, routing_key
 from shardraft.tls.authority import Authority
-from shardraft.tls.grants import Grant
-from shardraft.tls.roles import NEEDED, Principal
 from shardraft.wire.batch import CapnpBatchCodec
 from shardraft_router.blocking import Delete, Keep, Put, open_router
 from tests.gateway.access import add_token, bearer, trusting

@@ -8,6 +8,8 @@ import pytest
 
 from shardraft import requests as r
 from shardraft import testing
+from shardraft.access.grants import GRANTS_MAX, Grant
+from shardraft.access.roles import Principal
 from shardraft.admin.procedure import request_one
 from shardraft.cli.main import run
 from shardraft.errors import InvalidArgument, PermissionDenied
@@ -16,8 +18,6 @@ from shardraft.requests.kinds import Right
 from shardraft.requests.write_sets import decode_part_changes
 from shardraft.tls.authority import Authority
 from shardraft.tls.credentials import Credentials
-from shardraft.tls.grants import GRANTS_MAX, Grant
-from shardraft.tls.roles import Principal
 from shardraft.wire.errors import TEXT_CHARACTERS_MAX
 from shardraft_router.blocking import Put, Stale, command, open_router
 from tests.admin.running import run_procedure

@@ -9,6 +9,8 @@ import pytest
 
 from shardraft import requests as r
 from shardraft import testing
+from shardraft.access.grants import Grant
+from shardraft.access.roles import NEEDED, Principal, Right
 from shardraft.admin.procedure import request_one
 from shardraft.errors import InvalidArgument, PermissionDenied, ProtocolError, ShardraftError
 from shardraft.host.messages import MESSAGES_TO_PARENT, LinkMessage
@@ -19,8 +21,6 @@ from shardraft.requests.clients import ClientsRequest
 from shardraft.requests.locks import ClaimClientsRequest
 from shardraft.shards.keyspace import KeyRange, prefix_range
 from shardraft.tls.authority import Authority
-from shardraft.tls.grants import Grant
-from shardraft.tls.roles import NEEDED, Principal, Right
 from shardraft.types import LEVEL_NOT_HELD
 from shardraft.wire.hello import Hello, HelloReply, Role
 from shardraft_router.blocking import open_router

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from shardraft.access.roles import Principal
 from shardraft.cli.certificates import NAMESPACE_CHARS_MAX, RELEASE_CHARS_MAX
 from shardraft.cli.main import run
 from shardraft.errors import InvalidArgument, PermissionDenied, ProtocolError
@@ -15,7 +16,6 @@ from shardraft.requests import AddressRequest
 from shardraft.server.options import ServerOptions
 from shardraft.server.startup.preflight import checked_processes
 from shardraft.tls.credentials import Credentials
-from shardraft.tls.roles import Principal
 from shardraft.types import Endpoint
 from shardraft.wire.hello import Hello, HelloReply, Role
 

@@ -6,10 +6,10 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
+from shardraft.access.grants import Grant
+from shardraft.access.roles import Principal
 from shardraft.config import Limits, TransportConfig
 from shardraft.errors import ProtocolError
-from shardraft.tls.grants import Grant
-from shardraft.tls.roles import Principal
 from shardraft.transport.pools import GATEWAY_CONNECTIONS_MAX, ConnectionPools
 from shardraft.wire.hello import Hello, Purpose, Role, encode_hello
 from tests.transport.streams import server_in

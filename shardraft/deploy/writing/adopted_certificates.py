@@ -12,6 +12,8 @@ from pathlib import Path
 import attrs
 from cryptography import x509
 
+from shardraft.access.grants import CLIENT_ROLES
+from shardraft.access.roles import ANY_ID
 from shardraft.deploy.description import OPERATOR, Client, Description, Machine, client_with
 from shardraft.deploy.manifest import GATEWAY
 from shardraft.deploy.writing import issuing
@@ -19,8 +21,6 @@ from shardraft.errors import InvalidArgument
 from shardraft.shards.parts import ID_STEP
 from shardraft.tls.authority import Authority
 from shardraft.tls.credentials import CERTIFICATE
-from shardraft.tls.grants import CLIENT_ROLES
-from shardraft.tls.roles import ANY_ID
 
 
 class IssuedCertificates:

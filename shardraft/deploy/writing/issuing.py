@@ -10,6 +10,8 @@ from pathlib import Path
 
 from cryptography import x509
 
+from shardraft.access.grants import Grant
+from shardraft.access.roles import Principal
 from shardraft.deploy.files import PRIVATE, PUBLIC, write_file
 from shardraft.deploy.revocation_lists import lists_in, serials_of
 from shardraft.deploy.writing.rendering import Holder
@@ -17,9 +19,7 @@ from shardraft.errors import InvalidArgument
 from shardraft.tls.authority import Authority
 from shardraft.tls.chain import authorities_in
 from shardraft.tls.credentials import CERTIFICATE, KEY, TRUSTED, Credentials, sibling_certificate, sibling_certificates
-from shardraft.tls.grants import Grant
 from shardraft.tls.revocation import REVOKED
-from shardraft.tls.roles import Principal
 
 
 def is_current(authority: Authority, holder: Holder, *, keeps_former: bool = False) -> bool:

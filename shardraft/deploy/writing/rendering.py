@@ -6,11 +6,11 @@ from collections.abc import Iterable
 
 import attrs
 
+from shardraft.access.grants import Grant
 from shardraft.deploy.addresses import ip_address_of
 from shardraft.deploy.description import VOTERS_DEFAULT, Client, Description, Machine, grants_of
 from shardraft.deploy.manifest import ARCHIVER, CONFIG_DIR, GATEWAY, TOKENS, Manifest
 from shardraft.storage.siblings import process_ids
-from shardraft.tls.grants import Grant
 from shardraft.types import NO_HOST, Endpoint, HostId, is_loopback
 
 

@@ -7,6 +7,7 @@ from importlib.resources import files
 from typing import Final
 from urllib.parse import unquote
 
+from shardraft.access.roles import Principal
 from shardraft.errors import Unavailable
 from shardraft.gateway.access_tokens import AccessToken
 from shardraft.gateway.exchange import TEXT, HttpRequest, HttpResponse, Problem, json_response
@@ -14,7 +15,6 @@ from shardraft.gateway.keys import listing_slot
 from shardraft.gateway.ui.lock_list import list_locks
 from shardraft.reporting import text_field
 from shardraft.requests.kinds import Right
-from shardraft.tls.roles import Principal
 
 _MEDIA_TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 # The Content-Security-Policy of the status page. It requires Trusted Types but allows no Trusted Types policy, so the

@@ -8,6 +8,7 @@ from typing import Final, TypeAlias
 
 import attrs
 
+from shardraft.access.roles import NEEDED, Principal
 from shardraft.errors import ErrorCode, ProtocolError, ShardraftError, Unavailable
 from shardraft.host.events import (
     ConnectionClosed,
@@ -40,7 +41,6 @@ from shardraft.server.network.peer_book import PeerBook
 from shardraft.server.startup.old_versions import check_client_level, check_host_level
 from shardraft.shards.founding import FRESH, RESTORED, PeerIdentity, may_match
 from shardraft.storage.log.clock import now_us
-from shardraft.tls.roles import NEEDED, Principal
 from shardraft.transport.connection import Connection
 from shardraft.transport.handshake import check_cluster
 from shardraft.transport.log_events import Record, RequestDenied

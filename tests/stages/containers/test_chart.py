@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from shardraft.tls.roles import CLUSTER_NAME, Principal
+from shardraft.access.roles import CLUSTER_NAME, Principal
 from tests.containers.lab import ENVIRONMENT, ROOT
 
 EXAMPLES = ROOT / "examples/deploy"

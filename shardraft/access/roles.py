@@ -12,6 +12,7 @@ from urllib.parse import quote, unquote_to_bytes
 import attrs
 
 from shardraft import requests
+from shardraft.access.grants import Grant, Grantee, Keys, Prefixes, abbreviated, check_grant_count, is_covered
 from shardraft.errors import ErrorCode, InvalidArgument, PermissionDenied, ProtocolError, Unavailable
 from shardraft.kv.commands import CHECK_RANGE, KEEP, Batch
 from shardraft.kv.ranges import decode_query
@@ -20,7 +21,6 @@ from shardraft.requests.locks import ClaimClientsRequest
 from shardraft.requests.snapshot_reads import batch_of_read
 from shardraft.requests.table import REQUEST_KINDS
 from shardraft.shards.keyspace import KeyRange, prefix_range
-from shardraft.tls.grants import Grant, Grantee, Keys, Prefixes, abbreviated, check_grant_count, is_covered
 from shardraft.types import NO_HOST, HostId
 from shardraft.wire.batch import CapnpBatchCodec
 from shardraft.wire.hello import Hello, HelloReply, Role
