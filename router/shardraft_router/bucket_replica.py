@@ -8,8 +8,8 @@ from typing import Generic, Self, overload
 from shardraft_router.bucket_values import BucketEncoding, BucketReading, Value
 from shardraft_router.core.arguments import Default, Duration
 from shardraft_router.replica import Replica
+from shardraft_router.runtime.wrong_client import async_only
 from shardraft_router.values import ReadPolicy
-from shardraft_router.wrong_client import async_only
 
 
 @async_only

@@ -27,8 +27,8 @@ from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.process_exit import unless_finalizing
 from shardraft_router.runtime.replica_cache import CachedState, CacheFile
 from shardraft_router.runtime.replica_saver import ReplicaSaver
+from shardraft_router.runtime.wrong_client import async_only
 from shardraft_router.values import Bounded, ReadPolicy, consistency_of
-from shardraft_router.wrong_client import async_only
 
 if TYPE_CHECKING:
     from shardraft_router.router import Router

@@ -17,7 +17,7 @@ from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.driver import DEFAULT_TIMEOUT_SECONDS, Settings, cannot_pickle
 from shardraft_router.runtime.event_loops import current_loop
 from shardraft_router.runtime.process_exit import unless_finalizing
-from shardraft_router.wrong_client import async_only, refuse_await
+from shardraft_router.runtime.wrong_client import async_only, refuse_await
 
 
 def open_router(

@@ -23,7 +23,7 @@ from shardraft_router.blocking.driver_owner import DriverOwner
 from shardraft_router.blocking.fast_path import FastPath
 from shardraft_router.blocking.twins import BlockingRouter
 from shardraft_router.runtime.driver import DEFAULT_TIMEOUT_SECONDS, Settings
-from shardraft_router.wrong_client import refuse_await
+from shardraft_router.runtime.wrong_client import refuse_await
 
 
 def open_local(

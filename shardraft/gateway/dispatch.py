@@ -26,7 +26,7 @@ from shardraft.gateway.parameters import unquote
 from shardraft.gateway.routes import HttpRoute
 from shardraft.gateway.served_request import ServedRequest
 from shardraft_router import ReadPolicy
-from shardraft_router.callback_router import CallbackRouter
+from shardraft_router.runtime.callback_router import CallbackRouter
 
 if TYPE_CHECKING:
     from shardraft.gateway.upgraded import UpgradedConnection

@@ -9,7 +9,7 @@ from shardraft.gateway.events import encode_event, encode_key_event
 from shardraft.gateway.exchange import HttpRequest
 from shardraft.gateway.streaming import begin_events, wait_for_capacity
 from shardraft_router import Bounded, Stale
-from shardraft_router.paged_listing import PagedListing
+from shardraft_router.runtime.paged_listing import PagedListing
 
 FIRST_LISTING: Final = "first-listing"
 """The id of the events of a listing, while the caller has no complete one. It starts a new listing."""

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from shardraft.gateway.exchange import COMMON_HEADERS, CallerDisconnected, Headers, HttpRequest, HttpResponse
 from shardraft.gateway.limits import PIECE_BYTES
-from shardraft_router.callback_router import suspend, wake
+from shardraft_router.runtime.callback_router import suspend, wake
 
 if TYPE_CHECKING:
     from shardraft.gateway.connection import Connection

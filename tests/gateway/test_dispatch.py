@@ -9,7 +9,7 @@ import pytest
 from shardraft.gateway import Gateway, connection, dispatch, keys
 from shardraft.gateway.dispatch import Dispatch
 from shardraft.gateway.limits import PIECE_BYTES
-from shardraft_router.callback_router import CallbackRouter
+from shardraft_router.runtime.callback_router import CallbackRouter
 from tests.eventually import eventually
 from tests.gateway.calling import served
 from tests.rules import ROOT

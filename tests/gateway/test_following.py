@@ -16,7 +16,7 @@ from shardraft.gateway import Gateway, GatewayLimits, events
 from shardraft.gateway.following import FIRST_LISTING, LATER_LISTING
 from shardraft.testing import BlockingCluster
 from shardraft_router.blocking import open_router
-from shardraft_router.paged_listing import PAGES_AT_ONCE_MAX, PagedListing
+from shardraft_router.runtime.paged_listing import PAGES_AT_ONCE_MAX, PagedListing
 from tests.dev_cluster import SHARDRAFT, dev_cluster
 from tests.eventually import eventually
 from tests.gateway.access import add_token, bearer, revoke

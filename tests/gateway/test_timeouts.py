@@ -10,7 +10,7 @@ import pytest
 from shardraft.gateway import Gateway, GatewayLimits, served_request
 from shardraft_router import Router
 from shardraft_router.lock import Lease
-from shardraft_router.paged_listing import PagedListing
+from shardraft_router.runtime.paged_listing import PagedListing
 from tests.eventually import eventually
 from tests.gateway.calling import head, read_response, served
 from tests.gateway.test_streams import next_event

@@ -10,8 +10,8 @@ import shardraft_router as original
 from shardraft_router.blocking.wrappers import Arguments, Result, Twin, blocking, enter_or_undo, evaluated
 from shardraft_router.core.arguments import Duration
 from shardraft_router.machine import CommandArguments, State
+from shardraft_router.runtime.wrong_client import blocking_only, refuse_await
 from shardraft_router.values import LINEARIZABLE
-from shardraft_router.wrong_client import blocking_only, refuse_await
 
 
 @blocking_only

@@ -11,8 +11,8 @@ from shardraft_router.core.arguments import Default, Duration
 from shardraft_router.core.keys import Key, encode_key, encode_keys
 from shardraft_router.readings import direct_reading, direct_value
 from shardraft_router.runtime.driver import cannot_pickle
+from shardraft_router.runtime.wrong_client import blocking_only, refuse_await
 from shardraft_router.values import Causal, consistency_of
-from shardraft_router.wrong_client import blocking_only, refuse_await
 
 if TYPE_CHECKING:
     from shardraft_router import Reading, ReadPolicy, Router

@@ -26,6 +26,10 @@ anyio, so that ``shardraft_router.blocking`` can run the same coroutines without
 - ``cluster_view``: collects the maps, statuses and reports of all hosts.
 - ``claim_clients``: asks the leaders for the clients of lock claims.
 - ``members``: the cluster's addresses, for a gateway's tunnel.
+- ``callback_router``: calls without a task, for the HTTP gateway.
+- ``paged_listing``: the keys of a watch, a few pages at a time, for the HTTP gateway.
+- ``unawaited``: finds the coroutines of a transaction that were not awaited.
+- ``wrong_client``: the errors for using one client like the other.
 
 Start with ``driver``, then read ``dispatcher`` and ``async_driver``.
 """

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from shardraft_router import Admin, Lease, Machine, Registration, Replica, Router, Scan, Watch, blocking
 from shardraft_router.blocking.driver import BlockingDriver
+from shardraft_router.runtime.wrong_client import refuse_await
 from shardraft_router.telemetry.attributes import Invocation
-from shardraft_router.wrong_client import refuse_await
 
 if TYPE_CHECKING:
     from shardraft_router.telemetry.recorder import Recorder
