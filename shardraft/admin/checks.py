@@ -10,8 +10,7 @@ from shardraft.errors import Conflict, InvalidArgument
 from shardraft.placement.domains import Domains
 from shardraft.placement.draft import VOTERS, Draft, admitted_drains, hosts_needed, voters_for, without
 from shardraft.placement.state import ClusterState, HostState, ShardState
-from shardraft.reporting import counted
-from shardraft.requests.admin import named
+from shardraft.reporting import counted, named
 from shardraft.types import HostId, ShardId
 
 

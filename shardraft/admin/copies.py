@@ -7,8 +7,8 @@ from typing import Any, Final
 
 import attrs
 
-from shardraft.reporting import size_in_words
-from shardraft.requests.admin import StatusReply, named
+from shardraft.reporting import named, size_in_words
+from shardraft.requests.admin import StatusReply
 from shardraft.types import HostId, ShardId
 
 WAIT_SECONDS_DEFAULT: Final = 600

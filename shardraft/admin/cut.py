@@ -17,8 +17,8 @@ import attrs
 from shardraft.admin.inventory import Inventory
 from shardraft.admin.procedure import Procedure, Receive, Send, Sleep, expect, now, request_all
 from shardraft.errors import ShardraftError, Unavailable
+from shardraft.reporting import named
 from shardraft.requests import Consistency, ReadReply, ReadRequest
-from shardraft.requests.admin import named
 from shardraft.requests.recovery import InventoryRequest, PauseRequest, PinRequest, RecoveryReply, ReplicaInfo
 from shardraft.shards.shard_map import Shard
 from shardraft.types import HostId, Index, ShardId

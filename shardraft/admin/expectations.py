@@ -8,8 +8,8 @@ from typing import Final
 from shardraft.admin.operations import host_reports, push_marks
 from shardraft.admin.procedure import Procedure, new_deadline
 from shardraft.errors import InvalidArgument
-from shardraft.requests.admin import named
-from shardraft.requests.placement import map_of
+from shardraft.placement.maps import map_of
+from shardraft.reporting import named
 from shardraft.shards.marks import MARKS_MAX, MarkKind
 from shardraft.types import NO_HOST, HostId
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import attrs
 
 from shardraft.admin.view import ClusterView, Edge
-from shardraft.requests.admin import named
+from shardraft.reporting import named
 from shardraft.shards.parts import holds_shard, learner_id, part_ids
 from shardraft.types import HostId, ShardId
 

@@ -13,7 +13,7 @@ from shardraft.admin.machines import distinct_machines
 from shardraft.admin.view import ClusterView, ShardView
 from shardraft.placement.domains import MACHINES_MIN
 from shardraft.placement.draft import VOTERS
-from shardraft.requests.admin import named
+from shardraft.reporting import named
 from shardraft.shards.founding import FOUNDING_VOTERS
 from shardraft.shards.machines import Machine, losses_survived, machine_count, machines_max
 from shardraft.shards.marks import MarkKind

@@ -21,8 +21,7 @@ from shardraft.cli.common.target import target_of, target_options
 from shardraft.errors import Conflict, DeadlineExceeded
 from shardraft.placement.planner import Action, describe, plan
 from shardraft.placement.state import state_of
-from shardraft.reporting import counted
-from shardraft.requests.admin import named
+from shardraft.reporting import counted, named
 from shardraft.types import HostId, ShardId
 
 if TYPE_CHECKING:

@@ -16,8 +16,7 @@ from shardraft.cli.common.output import json_of, print_done
 from shardraft.cli.common.parameters import json_option
 from shardraft.cli.common.target import target_of, target_options, with_router
 from shardraft.errors import Conflict, Unavailable
-from shardraft.reporting import duration_in_words
-from shardraft.requests.admin import named
+from shardraft.reporting import duration_in_words, named
 
 if TYPE_CHECKING:
     from shardraft_router import Router

@@ -16,8 +16,7 @@ from shardraft.cli.common.output import print_json
 from shardraft.cli.common.parameters import json_option
 from shardraft.cli.common.selecting import host_or_domain
 from shardraft.cli.common.target import is_dev_cluster, target_of, target_options, with_router
-from shardraft.reporting import EXIT_REFUSED, EXIT_UNAVAILABLE
-from shardraft.requests.admin import named
+from shardraft.reporting import EXIT_REFUSED, EXIT_UNAVAILABLE, named
 from shardraft_router import Router
 
 _EXIT_CODES: Final = {"healthy": 0, "degraded": EXIT_REFUSED, "unavailable": EXIT_UNAVAILABLE}

@@ -16,8 +16,7 @@ from shardraft.placement.planner import describe, plan
 from shardraft.placement.reshaping import dominant_shard, reshape_advice, surplus_advice, surplus_hosts
 from shardraft.placement.state import ClusterState, state_of
 from shardraft.placement.steps import Action, Step
-from shardraft.reporting import size_in_words
-from shardraft.requests.admin import named
+from shardraft.reporting import named, size_in_words
 from shardraft.shards.machines import machine_count
 from shardraft.types import HostId
 

@@ -25,8 +25,7 @@ from shardraft.config import Limits
 from shardraft.errors import StorageError
 from shardraft.local.layout import LOOPBACK, LayoutOptions, ensure_layout
 from shardraft.local.sizes import PROCESSES_MAX
-from shardraft.reporting import size_in_words
-from shardraft.requests.admin import named
+from shardraft.reporting import named, size_in_words
 from shardraft.server.startup.config_file import read_config
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.parts import ID_STEP

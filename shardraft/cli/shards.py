@@ -14,9 +14,10 @@ from shardraft.admin.procedure import listed
 from shardraft.cli.common.output import print_json
 from shardraft.cli.common.parameters import json_option
 from shardraft.cli.common.target import target_of, target_options, with_router
+from shardraft.placement.maps import map_of
 from shardraft.placement.state import ClusterState, ShardState, state_of
 from shardraft.reporting import shown, size_in_words
-from shardraft.requests.placement import HostReport, map_of
+from shardraft.requests.placement import HostReport
 from shardraft.shards.shard_map import Partitioning, Shard, ShardMap
 from shardraft.types import HostId, ShardId
 

@@ -14,8 +14,7 @@ from shardraft.cli.common.output import json_of, print_done
 from shardraft.cli.common.parameters import bytes_of, json_option, positive_id
 from shardraft.cli.common.selecting import single_option
 from shardraft.cli.common.target import target_of, target_options
-from shardraft.reporting import shown
-from shardraft.requests.admin import named
+from shardraft.reporting import named, shown
 from shardraft.types import ShardId
 
 if TYPE_CHECKING:

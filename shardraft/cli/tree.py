@@ -31,8 +31,7 @@ from shardraft.cli.common.output import print_json
 from shardraft.cli.common.parameters import json_flag
 from shardraft.cli.common.target import target_of, target_options, with_router
 from shardraft.cli.common.terminal import SafeConsole, table_lines
-from shardraft.reporting import EXIT_UNAVAILABLE
-from shardraft.requests.admin import named
+from shardraft.reporting import EXIT_UNAVAILABLE, named
 from shardraft.types import HostId
 
 if TYPE_CHECKING:

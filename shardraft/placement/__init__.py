@@ -5,6 +5,7 @@ This package must never do I/O or read a clock: it turns host reports into reque
 Start with ``state``, then read ``planner``.
 
 - ``state``: the cluster state, assembled from host reports.
+- ``maps``: the shard map, merged from host reports.
 - ``planner``: a pure function from that state to the next few steps.
 - ``steps``: the steps of a plan, and their descriptions.
 - ``draft``: a plan under construction.

@@ -14,11 +14,12 @@ from typing import Final
 import attrs
 
 from shardraft.config import PlannerConfig
+from shardraft.placement.maps import map_to_push
 from shardraft.placement.planner import Action, Step, plan
 from shardraft.placement.reshaping import split_boundary
 from shardraft.placement.splits import finishing_request, starting_request
 from shardraft.placement.state import DOUBLINGS_MAX, ClusterState, ShardState, state_of
-from shardraft.requests.placement import FailedMove, HostReport, MoveRequest, map_to_push
+from shardraft.requests.placement import FailedMove, HostReport, MoveRequest
 from shardraft.requests.splits import RecordSplitRequest, SplitRequest
 from shardraft.shards.marks import without_remaining_time
 from shardraft.shards.shard_map import ShardMap

@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from shardraft.errors import InvalidArgument
-from shardraft.requests.placement import HostReport, latest_intent, map_of
+from shardraft.placement.maps import latest_intent, map_of
+from shardraft.requests.placement import HostReport
 from shardraft.requests.splits import RecordSplitRequest, SplitRequest
 from shardraft.shards.splits import REGISTER_SHARD, Split, encode_splits
 from shardraft.types import ShardId

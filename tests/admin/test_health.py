@@ -10,8 +10,8 @@ from shardraft.admin.health.learners import LEARNER_AGE_SECONDS_MAX
 from shardraft.admin.health.verdict import check_stop, health_of
 from shardraft.admin.view import IN_SYNC_LAG_ENTRIES_MAX, IN_SYNC_SILENCE_MS_MAX, Unreachable, view_of
 from shardraft.cli.status import as_value
+from shardraft.reporting import NAMED_MAX, named
 from shardraft.requests import DiskStatus, FollowerStatus, PeerStatus, Readiness, Refused
-from shardraft.requests.admin import NAMED_MAX, named
 from shardraft.shards.marks import DRAIN_LOST, Mark, MarkKind
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.types import Membership

@@ -12,10 +12,10 @@ from shardraft.admin.view import is_mid_split, view_of
 from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, Unavailable
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.kv.transactions.steps import Apply
+from shardraft.placement.maps import map_of
 from shardraft.placement.splits import starting_request
 from shardraft.placement.state import state_of
 from shardraft.requests import StatusReply, StatusRequest
-from shardraft.requests.placement import map_of
 from shardraft.requests.splits import MeasureRequest
 from shardraft.shards.keyspace import slot_of
 from shardraft.shards.marks import MarkKind

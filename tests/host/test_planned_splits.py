@@ -16,13 +16,14 @@ from shardraft.kv.commands import ANY_REVISION, DELETE, PUT, PUT_EXPIRING, with_
 from shardraft.kv.records import HEADER_BYTES
 from shardraft.kv.size import SizeEstimate
 from shardraft.kv.splits import CANCEL, SplitStep, encode_split_step
+from shardraft.placement.maps import map_of, map_to_push
 from shardraft.placement.planner import describe, plan
 from shardraft.placement.splits import finishing_request, starting_request
 from shardraft.placement.state import state_of
 from shardraft.raft.entry import EntryKind
 from shardraft.requests import Consistency, ReadRequest
 from shardraft.requests.admin import CompactRequest
-from shardraft.requests.placement import HostReportRequest, PushMapRequest, map_of, map_to_push
+from shardraft.requests.placement import HostReportRequest, PushMapRequest
 from shardraft.shards.keyspace import Partitioning
 from shardraft.shards.lineage import SMALL_GAP
 from shardraft.shards.marks import MarkKind

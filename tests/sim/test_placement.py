@@ -8,9 +8,10 @@ import pytest
 from shardraft.config import HostConfig, PlannerConfig, RaftConfig
 from shardraft.host.events import StopRequested
 from shardraft.placement.coordinator import Coordinator
+from shardraft.placement.maps import map_to_push
 from shardraft.placement.state import state_of
 from shardraft.requests import ClientReply, ErrorReply
-from shardraft.requests.placement import HostReport, HostReportRequest, PushMapRequest, map_to_push
+from shardraft.requests.placement import HostReport, HostReportRequest, PushMapRequest
 from shardraft.shards.marks import MarkKind
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate

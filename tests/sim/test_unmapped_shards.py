@@ -9,10 +9,11 @@ from shardraft.admin.procedure import request_all, request_one
 from shardraft.admin.view import Unreachable, view_of
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.host.splits.guards import unapplied_divisions
+from shardraft.placement.maps import map_of
 from shardraft.placement.splits import starting_request
 from shardraft.placement.state import state_of
 from shardraft.requests import AddressReply, StatusRequest
-from shardraft.requests.placement import PushMapRequest, map_of
+from shardraft.requests.placement import PushMapRequest
 from shardraft.requests.recovery import FenceRequest, ForceRecoverRequest, HoldSplitsRequest
 from shardraft.requests.splits import RecordSplitRequest
 from shardraft.shards.lineage import SMALL_GAP

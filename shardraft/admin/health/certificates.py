@@ -8,7 +8,8 @@ import attrs
 
 from shardraft.admin.health.causes import Cause
 from shardraft.admin.health.findings import Finding, finding_of
-from shardraft.requests.admin import StatusReply, named
+from shardraft.reporting import named
+from shardraft.requests.admin import StatusReply
 from shardraft.requests.revocation_gauges import OF_GATEWAY, names_in, outside_in, roots_in, trusted_in, versions_in
 from shardraft.types import HostId
 

@@ -9,8 +9,7 @@ from shardraft.admin.health.causes import Cause
 from shardraft.admin.health.findings import Finding, Severity, finding_of
 from shardraft.admin.procedure import listed
 from shardraft.admin.view import ClusterView
-from shardraft.reporting import duration_in_words
-from shardraft.requests.admin import NAMED_MAX, named
+from shardraft.reporting import NAMED_MAX, duration_in_words, named
 from shardraft.shards.marks import MarkKind
 
 UNDECLARED_LAG_SECONDS_MAX: Final = 240

@@ -15,7 +15,8 @@ from shardraft.admin.health.causes import Cause
 from shardraft.admin.health.findings import Finding, finding_of
 from shardraft.admin.machines import distinct_machines
 from shardraft.admin.view import ClusterView
-from shardraft.requests.admin import StatusReply, named
+from shardraft.reporting import named
+from shardraft.requests.admin import StatusReply
 from shardraft.types import HostId
 
 

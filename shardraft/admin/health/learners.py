@@ -12,8 +12,8 @@ from shardraft.admin.health.causes import Cause
 from shardraft.admin.health.findings import Finding, finding_of
 from shardraft.admin.learner_parts import DOWN, Part, learner_of, parts_of
 from shardraft.admin.view import IN_SYNC_LAG_ENTRIES_MAX, ClusterView, LearnerView, Unreachable
-from shardraft.reporting import counted
-from shardraft.requests.admin import AT_QUOTA, CATCHING_UP, ChildStatus, IdConflict, StatusReply, named
+from shardraft.reporting import counted, named
+from shardraft.requests.admin import AT_QUOTA, CATCHING_UP, ChildStatus, IdConflict, StatusReply
 from shardraft.shards.parts import holds_shard
 from shardraft.types import NO_HOST, HostId
 

@@ -15,8 +15,8 @@ from shardraft.admin.health.failover import failover_findings
 from shardraft.admin.health.findings import Finding, finding_of
 from shardraft.admin.view import ClusterView
 from shardraft.config import Limits
-from shardraft.reporting import size_in_words
-from shardraft.requests.admin import StatusReply, named
+from shardraft.reporting import named, size_in_words
+from shardraft.requests.admin import StatusReply
 
 WARNING_PERCENT: Final = 80
 """A resource is reported once this share of its limit is in use."""

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from shardraft.admin.view import ClusterView
 from shardraft.placement.state import ClusterState
-from shardraft.requests.admin import named
+from shardraft.reporting import named
 from shardraft.shards.lineage import SMALL_GAP
 from shardraft.shards.marks import DRAIN_LOST, MarkKind
 from shardraft.types import HostId, ShardId

@@ -14,7 +14,8 @@ import attrs
 
 from shardraft.admin.health.causes import Cause
 from shardraft.admin.health.findings import Finding, finding_of
-from shardraft.requests.admin import StatusReply, named
+from shardraft.reporting import named
+from shardraft.requests.admin import StatusReply
 
 
 @attrs.frozen(slots=True)

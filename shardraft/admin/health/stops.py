@@ -17,7 +17,7 @@ from shardraft.admin.health.quorums import (
 from shardraft.admin.procedure import listed
 from shardraft.admin.redundancy import has_enough_hosts
 from shardraft.admin.view import ClusterView, ShardView
-from shardraft.requests.admin import named
+from shardraft.reporting import named
 from shardraft.shards.machines import MACHINE_PREFIX
 from shardraft.shards.parts import ID_STEP
 from shardraft.types import NO_HOST, HostId

@@ -5,7 +5,7 @@ from __future__ import annotations
 from shardraft.admin.health.causes import Cause
 from shardraft.admin.health.findings import Finding, finding_of
 from shardraft.admin.view import ClusterView
-from shardraft.requests.admin import named
+from shardraft.reporting import named
 from shardraft.types import Upstream
 
 

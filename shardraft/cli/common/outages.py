@@ -8,9 +8,8 @@ from typing import TYPE_CHECKING, TypeAlias
 from shardraft.admin.availability import Need
 from shardraft.admin.contact import contact_of
 from shardraft.admin.view import ClusterView, Unreachable, view_of
-from shardraft.reporting import line_of
+from shardraft.reporting import line_of, named
 from shardraft.requests import StatusReply
-from shardraft.requests.admin import named
 from shardraft.requests.error_texts import Reason
 from shardraft.types import NO_HOST, Endpoint, is_endpoint, is_loopback, is_url
 from shardraft.wire.errors import is_from_empty_host, reason_in, shows_running_server

@@ -24,7 +24,8 @@ from shardraft.deploy.installing.verdicts import (
 )
 from shardraft.deploy.installing.waits import Cluster, local_endpoint
 from shardraft.deploy.manifest import GATEWAY, Manifest
-from shardraft.requests.admin import StatusReply, named
+from shardraft.reporting import named
+from shardraft.requests.admin import StatusReply
 from shardraft.server.startup.permits import FOUND, JOIN, is_member, read_permit
 from shardraft.storage.siblings import process_endpoints, process_ids, sibling_directory
 from shardraft.tls.credentials import CERTIFICATE, KEY

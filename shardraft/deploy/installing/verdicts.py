@@ -15,8 +15,8 @@ from shardraft.admin.health.verdict import health_of
 from shardraft.admin.view import ClusterView
 from shardraft.archive.states import ARCHIVING, RETRYING, STRANDED, base_bytes_in, state_in
 from shardraft.deploy.installing.system import UnitState
-from shardraft.reporting import EXIT_UNAVAILABLE, size_in_words
-from shardraft.requests.admin import CATCHING_UP, REFUSED, StatusReply, named
+from shardraft.reporting import EXIT_UNAVAILABLE, named, size_in_words
+from shardraft.requests.admin import CATCHING_UP, REFUSED, StatusReply
 from shardraft.types import NO_HOST, HostId, ShardId, Upstream
 
 LEARNER_AGE_SECONDS_MAX: Final = 10

@@ -18,7 +18,7 @@ from shardraft.deploy.manifest import Manifest
 from shardraft.errors import Conflict, DeadlineExceeded, ShardraftError
 from shardraft.placement.draft import VOTERS
 from shardraft.placement.state import state_of
-from shardraft.requests.admin import named
+from shardraft.reporting import named
 from shardraft.storage.siblings import process_ids
 from shardraft.types import Endpoint
 from shardraft_router.blocking import Router

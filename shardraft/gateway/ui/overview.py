@@ -14,7 +14,8 @@ from shardraft.gateway.ui.rates import Rates
 from shardraft.placement.planner import Action, describe, plan
 from shardraft.placement.reshaping import reasons_to_split, reshape_advice
 from shardraft.placement.state import ClusterState
-from shardraft.requests.admin import StatusReply, named
+from shardraft.reporting import named
+from shardraft.requests.admin import StatusReply
 from shardraft.types import NO_HOST, Endpoint, HostId, ShardId, is_loopback
 
 

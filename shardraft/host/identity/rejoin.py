@@ -16,7 +16,8 @@ from shardraft.errors import Unavailable
 from shardraft.host.identity.guard import IdentityGuard
 from shardraft.host.identity.record import IdentityRecord, LostReplica
 from shardraft.host.ports import Store, empty_state
-from shardraft.requests.placement import HostReport, MoveRequest, ReplicaReport, map_of
+from shardraft.placement.maps import map_of
+from shardraft.requests.placement import HostReport, MoveRequest, ReplicaReport
 from shardraft.shards.founding import Directory
 from shardraft.shards.shard_map import HostAddress, Shard, ShardMap
 from shardraft.types import NO_HOST, HostId, ReplicaId, ShardId

@@ -18,7 +18,8 @@ from shardraft.host.turn import (
 )
 from shardraft.host.voter import Voter
 from shardraft.raft.ready import BecameLeader, Reconfigured, StateLost
-from shardraft.requests.admin import RecentEvent, named
+from shardraft.reporting import named
+from shardraft.requests.admin import RecentEvent
 from shardraft.types import HostId, Membership, ReplicaId, ShardId
 
 EVENTS_MAX: Final = 32

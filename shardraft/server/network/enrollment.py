@@ -21,10 +21,11 @@ from shardraft.host.identity.incarnations import Start
 from shardraft.host.identity.rejoin import RejoinPlan, plan_rejoin, replacement_steps
 from shardraft.host.identity.upgrade import acquire_founding_id
 from shardraft.levels import LEVEL_MIN
+from shardraft.placement.maps import map_of
 from shardraft.reporting import counted
 from shardraft.requests import ClientRequest
 from shardraft.requests.error_texts import Reason
-from shardraft.requests.placement import REJOIN_REPORT_REQUEST, HostReport, map_of
+from shardraft.requests.placement import REJOIN_REPORT_REQUEST, HostReport
 from shardraft.server.network.connections import identity_in
 from shardraft.server.network.host_client import reply_in
 from shardraft.server.network.joining import request_once

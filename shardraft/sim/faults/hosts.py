@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from shardraft.requests.placement import HostReport, HostReportRequest, PushMapRequest, map_to_push
+from shardraft.placement.maps import map_to_push
+from shardraft.requests.placement import HostReport, HostReportRequest, PushMapRequest
 from shardraft.shards.marks import MarkKind
 from shardraft.sim.faults.disks import Schedule
 from shardraft.sim.faults.moves import MoveFaults

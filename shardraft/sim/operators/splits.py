@@ -7,9 +7,10 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Final
 
+from shardraft.placement.maps import map_of
 from shardraft.placement.splits import starting_request, unfinished_split
 from shardraft.requests import ClientReply
-from shardraft.requests.placement import HostReport, HostReportRequest, map_of
+from shardraft.requests.placement import HostReport, HostReportRequest
 from shardraft.requests.splits import RecordSplitRequest, SplitReply, SplitRequest
 from shardraft.shards.keyspace import SLOT_BYTES
 from shardraft.shards.splits import decode_splits
