@@ -16,7 +16,7 @@ from shardraft.requests import PeerStatus, Readiness, StatusRequest
 from tests.admin.test_health import cluster, losing, ready, verdict_and_codes
 from tests.admin.test_view import process, shard
 from tests.sim.cluster import Cluster
-from tests.sim.test_health import ask
+from tests.sim.health.test_health import ask
 
 LEADERLESS = attrs.evolve(ready(process(3, shard(1, "pre-candidate"))), uptime_ms=CONNECTING_MS_MAX)
 

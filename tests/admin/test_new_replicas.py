@@ -9,8 +9,8 @@ from shardraft.errors import Unavailable
 from shardraft.sim.operators.procedures import SimAdmin
 from shardraft.sim.scenarios.disaster import Aftermath
 from tests.admin.test_transactions import Sink
-from tests.sim.catch_up_scenarios import cluster_before_its_learners, slow_down
-from tests.sim.test_catch_up import below_a_cut_off_parent
+from tests.sim.reads.catch_up_scenarios import cluster_before_its_learners, slow_down
+from tests.sim.reads.test_catch_up import below_a_cut_off_parent
 
 
 def run(cluster, procedure, *arguments, **named):

@@ -17,7 +17,7 @@ from shardraft.sim.operators.procedures import SimAdmin
 from shardraft.sim.scenarios.addresses import AddressChanges
 from shardraft.sim.scenarios.moved_peers import MovedPeers
 from tests.sim.cluster import Cluster
-from tests.sim.split_scenarios import BOUNDARY, CHILD, PARENT, WALL_US, RecoveryScene
+from tests.sim.splits.split_scenarios import BOUNDARY, CHILD, PARENT, WALL_US, RecoveryScene
 
 
 class Archive:

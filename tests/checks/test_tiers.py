@@ -90,7 +90,7 @@ def test_every_test_belongs_to_a_tier():
     assert missed == []
 
 
-@pytest.mark.parametrize("module", ["tests.sim.test_store", "tests.storage.test_disk_contract"])
+@pytest.mark.parametrize("module", ["tests.sim.simulator.test_store", "tests.storage.test_disk_contract"])
 def test_each_store_inherits_every_test_of_the_contract(module):
     classes = [value for name, value in vars(import_module(module)).items() if name.startswith("Test")]
     names = {name for file in CONTRACTS.glob("store_*.py") for name in TEST_NAME.findall(file.read_text())}
@@ -122,7 +122,7 @@ def test_a_landing_runs_each_test_once_and_the_night_runs_it_plain(directory):
 
 
 def test_a_landing_runs_the_seeds_once_and_compiled():
-    (run,) = selecting(pytest_runs("run"), ROOT / "tests/sim/test_seeds.py", ["seeds"])
+    (run,) = selecting(pytest_runs("run"), ROOT / "tests/sim/simulator/test_seeds.py", ["seeds"])
     assert run.require_compiled
 
 

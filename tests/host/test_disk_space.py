@@ -1,4 +1,4 @@
-"""How a host behaves when it is low on disk space. ``tests/sim/test_full_disks`` tests complete clusters."""
+"""How a host behaves when it is low on disk space. ``tests/sim/disks/test_full_disks`` tests complete clusters."""
 
 from __future__ import annotations
 

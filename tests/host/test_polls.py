@@ -12,7 +12,7 @@ from shardraft.requests.splits import SplitRequest
 from shardraft.shards.splits import Split, encode_splits
 from tests.host.test_many_shards import OneHost
 from tests.sim.cluster import Cluster
-from tests.sim.test_watches import LEARNER, watch
+from tests.sim.watches.test_watches import LEARNER, watch
 
 SECOND_KEY = [b"1", b"2"]
 """Bounds that ``OneHost.write`` matches only with ``keys=2``."""

@@ -14,7 +14,7 @@
 *Caught by* lists substrings of the failure messages that count as finding the bug. Any other failure is a side effect
 of the patch, and proves nothing. *World* is optional, and has options of ``shardraft sim``. Selecting only the two or
 three kinds of faults that a bug needs makes a rare failure frequent. For an interleaving that is still rare, *Scenario*
-replaces *World*, and names a scenario from ``tests/sim/*_scenarios.py``.
+replaces *World*, and names a scenario from ``tests/sim/*/*_scenarios.py``.
 
 A design bug may be planted in the simulator's oracle as well. Comparing replicas with the oracle then shows nothing, so
 the checks of the clients' results must find the bug.

@@ -20,7 +20,7 @@ from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 
-SCENARIO_FILES = sorted((Path(__file__).parents[1] / "sim").glob("*_scenarios.py"))
+SCENARIO_FILES = sorted((Path(__file__).parents[1] / "sim").glob("*/*_scenarios.py"))
 
 
 def run(scenario: str, world: dict[str, Any]) -> str | None:

@@ -344,7 +344,7 @@ DOCSTRING = '    """The outcome of an election, given the votes received so far.
         ({"README.md", "shardraft/raft/membership.py"}, True),
         ({"shardraft/sim/world.py", "tests/planted/caught.json"}, False),
         ({"tests/planted/harmless.patch"}, True),
-        ({"shardraft/raft/log.py", "tests/planted/other.patch", "tests/sim/split_scenarios.py"}, False),
+        ({"shardraft/raft/log.py", "tests/planted/other.patch", "tests/sim/splits/split_scenarios.py"}, False),
     ],
 )
 def test_a_bug_is_affected_only_by_its_patch_and_the_patched_files(changed, expected) -> None:

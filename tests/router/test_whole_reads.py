@@ -1,4 +1,4 @@
-"""Which public calls read whole. ``tests/sim/test_whole_repairs.py`` tests the repairs themselves."""
+"""Which public calls read whole. ``tests/sim/reads/test_whole_repairs.py`` tests the repairs themselves."""
 
 import anyio
 import pytest
