@@ -1,4 +1,4 @@
-"""When a process counts as throttled. ``tests/sim/placement/test_throttling`` tests the handover in complete clusters."""
+"""When a process counts as throttled. ``tests/sim/placement/test_throttling`` tests the handover in clusters."""
 
 import pytest
 

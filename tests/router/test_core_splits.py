@@ -1,4 +1,4 @@
-"""The parts of the core that splits rely on, without hosts. ``tests/sim/splits/test_split_clients.py`` has full scenarios."""
+"""The parts of the core that splits rely on, without hosts. ``tests/sim/splits`` has full scenarios."""
 
 from itertools import product
 

@@ -1,4 +1,4 @@
-"""Makes links between voter hosts depend on addresses. Like ``server.network.moved_peers``, it drives the real search."""
+"""Makes links between voter hosts depend on addresses, and drives the search of ``server.network.moved_peers``."""
 
 from __future__ import annotations
 
