@@ -36,7 +36,7 @@ def level_command(
 
     \b
     shardraft level
-    shardraft level --hold 6
+    shardraft level --hold 7
     shardraft level --release
 
     The feature level rises once all voter hosts run a new version. That enables the new features, and hosts can no
@@ -46,11 +46,9 @@ def level_command(
     A new cluster starts at the highest feature level that all its founders support, or at the lowest
     --hold-feature-level among them.
 
-    Running programs notice a new level within ten seconds.
-
-    This version cannot run beside 0.8.0 or earlier. "shardraft deploy rollout" refuses a cluster with such hosts before
-    it stops a machine. A host or learner that finds such a peer or parent exits, and leaves its data directory
-    unchanged. The hosts refuse the clients of those versions, and this version's clients refuse their hosts.
+    This version cannot run beside 0.10.0 or earlier. "shardraft deploy rollout" refuses a cluster with such hosts
+    before it stops a machine. A host or learner that finds such a peer or parent exits, and leaves its data directory
+    unchanged. This version's clients refuse such hosts, and refuse reads and writes while level 6 is in use.
     """
     if hold is not None and release:
         raise click.UsageError("give either --hold N or --release")

@@ -1,7 +1,7 @@
 """Builds the lab's images, or runs commands in a lab. Run it as root, after make container-deps.
 
 In the lab, docker, kubectl, helm and shardraft work as in the manual. The images are shardraft:local, shardraft:next,
-shardraft:0.8.0 and shardraft:0.10.0, and the nodes are node-1 to node-6.
+shardraft:0.8.0 and shardraft:0.11.0, and the nodes are node-1 to node-6.
 LAB_CACHE moves the tools and images, and LAB_RUN the logs.
 """
 

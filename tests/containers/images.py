@@ -76,7 +76,7 @@ def tag(tree):
     config = _with_tree("local", tree) if tree else image_config("shardraft:built")
     _save("local", config)
     _save("next", config)
-    for version in ("0.8.0", "0.10.0"):
+    for version in ("0.8.0", "0.11.0"):
         with tempfile.TemporaryDirectory() as folder:
             assert not (reason := unpack(Path(folder), COMMITS[version])), reason
             _save(version, _with_tree(version, Path(folder)))

@@ -26,7 +26,7 @@ from tests.upgrade import load, released
 
 pytestmark = pytest.mark.slow
 
-QUICK = "[limits]\nlog_bytes_max = 20000\n[planner]\nsettle_ms = 500\nlook_ms = 200\nfree_bytes_min = 0\n"
+QUICK = "[limits]\nlog_bytes_max = 20000\n[planner]\nsettle_ms = 500\npoll_ms = 200\nfree_bytes_min = 0\n"
 """Makes the logs so short that new hosts need snapshots."""
 SECONDS_MAX = 90
 

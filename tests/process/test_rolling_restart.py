@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def cluster(tmp_path):
-    cluster = ProcessCluster(tmp_path, shards=1, limits="[limits]\ncopy_bytes_per_second_max = 1_000_000\n")
+    cluster = ProcessCluster(tmp_path, shards=1, limits="[limits]\nsnapshot_bytes_per_second_max = 1_000_000\n")
     try:
         cluster.start()
         cluster.wait_until_ready()

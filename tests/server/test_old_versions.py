@@ -59,7 +59,7 @@ def files_in(directory):
 async def test_a_founder_asks_its_stored_addresses_and_changes_no_file(tmp_path, levels):
     options, levels[OTHER] = grown_founder(tmp_path, LEVEL_MIN - 1), LEVEL_MIN - 1
     before = files_in(tmp_path)
-    with pytest.raises(StorageError, match=f"host 2 at {OTHER} runs shardraft 0.8.0 or earlier.*upgrade all hosts"):
+    with pytest.raises(StorageError, match=f"host 2 at {OTHER} runs shardraft 0.10.0 or earlier.*upgrade all hosts"):
         await joining.check_versions_of_cluster(options)
     assert files_in(tmp_path) == before
 

@@ -134,7 +134,7 @@ def test_default_budgets_cover_the_machine_and_settings_apply_to_each_process(tm
     shared = default_config(8).limits
     assert shared.disk_free_bytes_min == 8 * Limits().disk_free_bytes_min
     assert shared.snapshot_bytes_per_second_max * 8 == Limits().snapshot_bytes_per_second_max
-    (tmp_path / "file").write_text("[limits]\ndisk_free_bytes_min = 100_000_000\ncopy_bytes_per_second_max = 5")
+    (tmp_path / "file").write_text("[limits]\ndisk_free_bytes_min = 100_000_000\nsnapshot_bytes_per_second_max = 5")
     given = read_config(tmp_path / "file", 8).limits
     assert (given.disk_free_bytes_min, given.snapshot_bytes_per_second_max) == (100_000_000, 5)
     assert given.disk_regained_bytes == shared.disk_regained_bytes

@@ -1,26 +1,16 @@
 """This version refuses the hosts of 0.10.0 and the clients of 0.8.0 before any harm, and its advice works."""
 
-import os
-import runpy
-import sys
-from pathlib import Path
-
 import pytest
 
-from shardraft.deploy.changes import Changes
-from shardraft.deploy.directory import init_deployment
-from shardraft.deploy.installing.observer import Observer
-from shardraft.deploy.manifest import read_manifest
 from shardraft_router.blocking import open_router
 from tests.eventually import eventually
-from tests.process.cluster import ProcessCluster, free_endpoint, process_cluster
+from tests.process.cluster import ProcessCluster, process_cluster
 from tests.process.server_process import ServerProcess
 from tests.upgrade.conftest import run_command, tree_of, versions
 
 pytestmark = pytest.mark.slow
 
 LEARNER = 101
-HOOK = Path(__file__).parents[2] / "examples/deploy/chart/files/hook.py"
 
 
 @pytest.fixture
@@ -93,36 +83,6 @@ def test_the_advised_way_through_the_next_release_needs_no_outage(cluster, relea
             cluster.wait_until_ready()
     for client in (released, between, None):
         assert "kept" in run_command(client, "get", "key", *target, "--timeout=60")
-
-
-@versions("0.10.0")
-def test_a_command_and_the_check_of_the_chart_refuse_the_hosts(cluster, monkeypatch):
-    monkeypatch.setenv("SHARDRAFT_ENDPOINT", ",".join(cluster.voter_endpoints))
-    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
-    output = run_command(None, "status", expected=3)
-    assert "too old" in output
-    assert "upgrade" in output
-    with pytest.raises(SystemExit, match=r"Refused: .* 0\.10\.0 or earlier.* stop all hosts"):
-        runpy.run_path(str(HOOK))["check_versions"]()
-
-
-@versions("0.10.0")
-def test_an_installation_finds_the_hosts_that_are_too_old(tmp_path, released):
-    endpoint = free_endpoint()
-    init_deployment(tmp_path / "prod", Changes(hosts=[str(endpoint)]))
-    (directory,) = (path.parent for path in (tmp_path / "prod").glob("*/machine.json"))
-    arguments = f"--peer=1={endpoint}", "--shards=1", f"--certificates={directory / 'host-1'}"
-    host = ServerProcess("host", 1, endpoint, tmp_path / "data", *arguments)
-    observer = Observer(read_manifest(directory), {}, directory, host.data_dir)
-    try:
-        for host.source_tree, expected in ((released, [str(endpoint)]), (None, [])):
-            host.start()
-            host.wait_for_event("started")
-            assert observer.too_old_hosts() == expected
-            assert host.stop() == 0
-            assert observer.too_old_hosts() == []
-    finally:
-        host.destroy()
 
 
 @versions("0.1.0", "0.4.0", "0.8.0")

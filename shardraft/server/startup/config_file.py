@@ -23,33 +23,6 @@ CONFIG_DEPTH_MAX: Final = 32
 _TOO_DEEP: Final = f"the file exceeds the limit of {CONFIG_DEPTH_MAX} nesting levels"
 LEARNER_STATE_BYTES_MAX: Final = 128 << 30
 """A learner's default quota. Existing learners may have grown to this size, so less would pause them."""
-FORMER_SETTINGS: Final = {
-    "limits": {
-        "copy_chunk_bytes": "snapshot_chunk_bytes",
-        "copy_chunks_in_flight_max": "snapshot_chunks_in_flight_max",
-        "copy_chunks_unstaged_max": "snapshot_chunks_unstaged_max",
-        "copies_max": "snapshots_max",
-        "copy_bytes_per_second_max": "snapshot_bytes_per_second_max",
-        "copy_retry_ms": "snapshot_retry_ms",
-        "copy_silence_ms_max": "snapshot_silence_ms_max",
-        "copy_order_ms_max": "snapshot_order_ms_max",
-        "copy_again_ms_min": "snapshot_again_ms_min",
-        "copy_again_ms_max": "snapshot_again_ms_max",
-        "copy_keep_ms": "snapshot_keep_ms",
-        "copy_referrals_max": "snapshot_referrals_max",
-        "copy_queue_ms_max": "snapshot_queue_ms_max",
-        "parent_patience_ms": "parent_hedge_ms",
-    },
-    "planner": {
-        "calm_ms": "suspect_after_ms",
-        "patience_ms": "move_timeout_ms",
-        "avoid_ms": "target_backoff_ms",
-        "look_ms": "poll_ms",
-        "rest_ms": "idle_poll_ms",
-        "together_ms": "split_cooldown_ms",
-    },
-}
-"""For each TOML table, maps the former names of settings to their current names. Existing files may have either."""
 _DEFAULTS: Final = HostConfig()
 _NAMES: Final = {
     part.name: [field.name for field in attrs.fields(type(getattr(_DEFAULTS, part.name)))]
@@ -96,7 +69,6 @@ def read_config(path: Path, processes: int = 1, *, is_learner: bool = False) -> 
         _check_depth(text)
         tables = tomllib.loads(text)
         for table, values in tables.items():
-            _rename_former_settings(table, values)
             _check_table(table, values)
         _raise_limits_for_values(tables.get("limits", {}))
         defaults = default_config(processes, is_learner=is_learner)
@@ -131,14 +103,6 @@ def _check_depth(text: str) -> None:
     dots = (key.count(".") for key in re.split(r"[\n,=]", structure))
     if max(0, *depths, *dots) > CONFIG_DEPTH_MAX:
         raise ValueError(_TOO_DEEP)
-
-
-def _rename_former_settings(table: str, values: Any) -> None:
-    for former, current in FORMER_SETTINGS.get(table, {}).items():
-        if isinstance(values, dict) and former in values:
-            if current in values:
-                raise ValueError(f"{former} in [{table}] is a former name of {current}, which is also set: remove one")
-            values[current] = values.pop(former)
 
 
 def _check_table(table: str, values: Any) -> None:

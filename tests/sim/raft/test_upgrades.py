@@ -12,7 +12,13 @@ from collections import Counter
 import pytest
 
 from shardraft.levels import FEATURE_LEVEL, LEVEL_MIN
-from shardraft.sim.faults.upgrades import DOWNGRADED, RAISED_IN_TRANSACTION, UPGRADED, VERSION_REFUSED
+from shardraft.sim.faults.upgrades import (
+    DOWNGRADED,
+    RAISED_IN_TRANSACTION,
+    RAISED_TO_FEATURE_LEVEL,
+    UPGRADED,
+    VERSION_REFUSED,
+)
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft.sim.world import World
@@ -27,7 +33,7 @@ def test_the_feature_level_rises_safely_under_faults() -> None:
         report = simulate(SimulationOptions(seed=seed, spares=2 * (seed % 2), seconds=8.0, upgrades=True))
         assert report.acknowledged > 0
         seen |= set(report.faults_by_kind)
-    assert {UPGRADED, DOWNGRADED, VERSION_REFUSED} <= seen
+    assert {UPGRADED, DOWNGRADED, VERSION_REFUSED, RAISED_TO_FEATURE_LEVEL} <= seen
 
 
 @pytest.mark.seeds

@@ -127,7 +127,7 @@ def test_a_deployment_of_the_last_release_is_upgraded_under_load(site, built, tm
     hold, building, steps, check, release = blocks("operate/upgrading.md", "Rolling upgrades")
     update, rollout = steps.splitlines()
     assert building.splitlines() == ["pip install .", "make wheel"]  # The fixture has done both.
-    assert "held at 6" in site.await_success(hold)
+    assert "held at 7" in site.await_success(hold)
     assert version in site.await_success(check)
     with site.checked_load(python=old):
         before = site.invocations()

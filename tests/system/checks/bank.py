@@ -2,7 +2,6 @@
 
 from shardraft.sim.checks.serializable import Transaction, find_cycle
 from tests.system import keyspace
-from tests.system.checks.conditions import serving_node
 from tests.system.checks.judgment import Judgment
 from tests.system.checks.keys import position, sightings
 
@@ -20,9 +19,8 @@ def transactions_are_atomic(history, world):
 
 
 def plain_reads_are_whole(history, world):
-    """The last release's routers do not make reads whole, and no router does at that release's feature level."""
-    for audit in history.of("plain audit") if world.held_level is None else ():
-        if audit.is_ok and serving_node(audit.node) not in world.released:
+    for audit in history.of("plain audit"):
+        if audit.is_ok:
             yield _judge_total(audit, audit.accounts, audit.total, world)
 
 

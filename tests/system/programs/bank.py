@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from shardraft_router import Linearizable, Put, Transaction
+from shardraft_router import Linearizable, Put
 from tests.system import keyspace
 from tests.system.programs.runtimes import Http, Threads
 
@@ -91,8 +91,6 @@ async def audit_with_plain_reads(caller):
 
 async def delete_folder(caller):
     """Write a few keys under a new prefix, and delete them in a transaction that first reads one."""
-    if not hasattr(Transaction, "delete_prefix"):  # The last release lacks it.
-        return
     router, folder = caller.router, f"{keyspace.FOLDERS}{caller.recorder.unique()}/"
     keys = [f"{folder}{number}" for number in range(3)]
 

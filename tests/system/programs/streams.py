@@ -138,7 +138,7 @@ async def follow(caller, prefix, seconds):
 
 async def _get_all(replica, policy, scans=False, **options):
     """Return a replica's values by their whole keys. Only a bucket's keys are text."""
-    if scans and hasattr(replica, "scan"):  # The last release lacks it.
+    if scans:
         values = dict(await replica.scan(policy=policy, **options))
     else:
         values = await replica.get_all(policy, **options)
