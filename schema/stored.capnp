@@ -96,4 +96,7 @@ struct MachineState {
   inheritedSessions @23 :Data;
   # One byte per record of `sessions`: 1 if the shard inherited the session in a split, else 0. Empty if all would be 0;
   # from feature level 3.
+  sessionLimits @24 :Data;
+  # The limits that the last entry of kind 9 has set, or empty if there was none; from feature level 8:
+  #     sessions_max u64 | session_idle_ms_min u64 | session_window_max u64
 }

@@ -16,8 +16,9 @@ import attrs
 from shardraft.admin.cut import READS_IN_FLIGHT_MAX
 from shardraft.admin.procedure import Outcome, Procedure, Receive, Send, expect, now, request_all
 from shardraft.archive.eras import ClockGain
-from shardraft.archive.segments import Base, Page, Position, Segment, SessionLimits
+from shardraft.archive.segments import Base, Page, Position, Segment
 from shardraft.errors import Conflict, PermissionDenied, ShardraftError, Unavailable
+from shardraft.kv.session_limits import SessionLimits
 from shardraft.kv.splits import DIVIDE, decode_split_step
 from shardraft.kv.state_machine import MachineState
 from shardraft.raft.entry import Entry, EntryKind
@@ -95,7 +96,7 @@ class Copier:
     def needs_base(self) -> bool:
         """Whether the entries that are being copied cannot be replayed from the newest base."""
         base = self.base
-        if base is None or (self._limits and base.limits not in self._limits):
+        if base is None or (not base.has_replicated_limits and self._limits and base.limits not in self._limits):
             return True
         return any(base.indexes.get(each.shard, 0) < each.gap_index for each in self.positions.values())
 
@@ -142,7 +143,8 @@ class Copier:
         indexes = {state.shard: state.last_applied for state in states}
         # If the clock was set back, the base must not replace the earlier states of dates that are already archived.
         valid_us = max(taken_us, ended_us, self.latest_us + 1)
-        return Base(cluster_id, founding_id, taken_us, valid_us, self._limits[0], indexes, digest)
+        base = Base(cluster_id, founding_id, taken_us, valid_us, self._limits[0], indexes, digest)
+        return attrs.evolve(base, has_replicated_limits=all(state.session_limits is not None for state in states))
 
     def newest_date(self, states: Sequence[MachineState], written_us: int = INTEGER_MAX) -> int:
         """Return a date that is not before any entry of an earlier backup. Call ``find_leaders`` first.

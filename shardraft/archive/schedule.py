@@ -26,7 +26,7 @@ SCRUB_BYTES_PER_SECOND_MIN: Final = 1 << 20
 SCRUB_BYTES_PER_SECOND_MAX: Final = 32 << 20
 
 _SECOND_US: Final = 1_000_000
-_IDLE_KINDS: Final = (EntryKind.NOOP, EntryKind.EXPIRY)
+_IDLE_KINDS: Final = (EntryKind.NOOP, EntryKind.EXPIRY, EntryKind.SESSION_LIMITS)
 """An idle cluster logs these entries too. They change no key."""
 
 

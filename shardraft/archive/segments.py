@@ -11,24 +11,12 @@ from typing import Final
 import attrs
 
 from shardraft.archive.eras import FIRST_ERAS, Era
-from shardraft.config import Limits
+from shardraft.kv.session_limits import SessionLimits
 from shardraft.raft.entry import HEADER, Entry, decode_entry
 from shardraft.types import Index, ShardId
 
 HOUR_US: Final = 3_600_000_000
 DAY_US: Final = 24 * HOUR_US
-
-
-@attrs.frozen(slots=True)
-class SessionLimits:
-    """The settings that decide the outcomes of entries. A replay must use the same values as the hosts."""
-
-    sessions_max: int
-    session_idle_ms_min: int
-    session_window_max: int
-
-    def applied_to(self, limits: Limits) -> Limits:
-        return attrs.evolve(limits, **attrs.asdict(self))
 
 
 @attrs.frozen(slots=True)
@@ -42,12 +30,15 @@ class Base:
     valid_us: int
     """The earliest date that can be restored from the backup. None of its entries is dated later."""
     limits: SessionLimits
+    """The hosts' settings. A replay uses them for a shard until that has replicated limits."""
     indexes: dict[ShardId, Index]
     """The last entry of each shard that the backup includes."""
     digest: bytes
     """The ``Backup.digest`` of the file."""
     eras: tuple[Era, ...] = FIRST_ERAS
     """The archive's eras so far. The base belongs to the last."""
+    has_replicated_limits: bool = False
+    """Whether every shard of the backup has replicated session limits, so that ``limits`` affect no replay."""
 
     @property
     def era(self) -> int:

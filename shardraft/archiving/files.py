@@ -36,9 +36,10 @@ from typing import Any, Final, TypeVar
 import attrs
 
 from shardraft.archive.eras import FIRST_ERAS, Era
-from shardraft.archive.segments import Base, Page, Position, Segment, SessionLimits
+from shardraft.archive.segments import Base, Page, Position, Segment
 from shardraft.archiving.dates import EPOCH, MICROSECOND
 from shardraft.errors import StorageError
+from shardraft.kv.session_limits import SessionLimits
 from shardraft.platform.durable import replace_file
 from shardraft.types import Index, ShardId
 
@@ -180,7 +181,8 @@ def unreadable(path: Path, error: OSError) -> str:
 
 
 def write_base(path: Path, base: Base) -> None:
-    _write(path, attrs.asdict(base, filter=attrs.filters.exclude("eras")), base.eras, [])
+    omitted = ["eras"] if base.has_replicated_limits else ["eras", "has_replicated_limits"]
+    _write(path, attrs.asdict(base, filter=attrs.filters.exclude(*omitted)), base.eras, [])
 
 
 def read_base(path: Path) -> Base:
@@ -195,6 +197,7 @@ def read_base(path: Path) -> Base:
         {int(shard): index for shard, index in header["indexes"].items()},
         bytes.fromhex(header["digest"]),
         _eras_in(header),
+        header.get("has_replicated_limits", False),
     )
 
 

@@ -265,10 +265,9 @@ class Timeline:
         for chain in self.chains:
             base = chain.base
             chain.trust = trusted.get(base.era, _NO_TRUST)
-            # With other session limits, later entries could get other outcomes than they had.
-            changed = [
-                each.base for each in self.chains if each.base.era == base.era and each.base.limits != base.limits
-            ]
+            # If the session limits came from the hosts' settings, others could give later entries other outcomes.
+            others = [] if base.has_replicated_limits else [each.base for each in self.chains]
+            changed = [each for each in others if each.era == base.era and each.limits != base.limits]
             end_us = min((each.taken_us for each in changed if each.taken_us > base.taken_us), default=INTEGER_MAX)
             for segment in self._segments:
                 if segment.eras[-1].number == base.era and complete_us(segment) < end_us:

@@ -8,6 +8,7 @@ has no consensus, disk or network, and outcomes depend on no time but the timest
 - ``state_machine``: the state machine, which applies entries, serves reads and produces flushes.
 - ``evaluation``: computes the result and the changes of one batch.
 - ``sessions``: the session table, which deduplicates retries.
+- ``session_limits``: the limits of that table, which log entries set.
 - ``records``: the stored format of a key's value.
 - ``buffer``: applied writes that are not flushed yet.
 - ``size``: estimates the size of a shard from its write buffer.

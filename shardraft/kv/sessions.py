@@ -4,8 +4,8 @@ An operation is identified by (session, sequence number of the batch in which it
 batch). The table stores the result of every operation whose sequence number is at least the session's
 ``answered_below``. So a retry gets the stored result and is not applied again, however the client has regrouped it.
 
-The table is replicated state. It must depend only on committed entries and on the session limits, and all its times are
-the log's time.
+The table is replicated state. It must depend only on committed entries, which also set its limits, and all its times
+are the log's time.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import attrs
 
 from shardraft.config import Limits
 from shardraft.kv.commands import OUTCOMES_WITH_NUMBER, Batch, BatchResult, Outcome, Refusal
+from shardraft.kv.session_limits import SessionLimits, session_limits_of
 from shardraft.types import Revision, SessionId
 
 
@@ -150,11 +151,13 @@ class SessionTable:
     to the parent. If both counted towards the limits, each split would leave room for fewer routers.
     """
 
-    def __init__(self, records: Iterable[SessionRecord], limits: Limits) -> None:
-        self._sessions_max = limits.sessions_max
-        self._bytes_max = limits.session_results_bytes_max
-        self._window_max = limits.session_window_max
-        self._idle_us_min = 1000 * limits.session_idle_ms_min
+    def __init__(
+        self, records: Iterable[SessionRecord], settings: Limits, replicated_limits: SessionLimits | None = None
+    ) -> None:
+        self.replicated_limits = replicated_limits
+        """The limits that an entry has set. Before the first such entry, the host's own ``settings`` apply."""
+        self._limits = replicated_limits or session_limits_of(settings)
+        self._bytes_max = settings.session_results_bytes_max
         ordered = sorted(records, key=lambda record: (record.last_used_us, record.session))
         self._sessions = OrderedDict((record.session, Session.of(record)) for record in ordered)
         self._newest: Session | None = None
@@ -173,6 +176,14 @@ class SessionTable:
 
     def __contains__(self, session: SessionId) -> bool:
         return session in self._sessions
+
+    def set_limits(self, limits: SessionLimits) -> None:
+        """Use ``limits`` for later batches. Lower limits drop no session and no result."""
+        self._limits = self.replicated_limits = limits
+
+    @property
+    def _idle_us_min(self) -> int:
+        return 1000 * self._limits.session_idle_ms_min
 
     @property
     def size_bytes(self) -> int:
@@ -195,7 +206,7 @@ class SessionTable:
                 break
             if not session.inherited_bytes:
                 count -= 1
-        return min(100, max(100 * count // self._sessions_max, 100 * self.own_bytes // self._bytes_max))
+        return min(100, max(100 * count // self._limits.sessions_max, 100 * self.own_bytes // self._bytes_max))
 
     def admit(self, batch: Batch, time_us: int) -> Session | Refusal:
         """Return the session of ``batch``, opening it if necessary, or the reason why the batch must not be applied.
@@ -219,7 +230,7 @@ class SessionTable:
         self._newest = session
         if batch.sequence < session.answered_below:
             return Refusal.SESSION_EXPIRED
-        if batch.sequence >= session.answered_below + self._window_max:
+        if batch.sequence >= session.answered_below + self._limits.session_window_max:
             return Refusal.WINDOW_FULL
         return session
 
@@ -244,9 +255,12 @@ class SessionTable:
     def store_result(self, batch: Batch, result: BatchResult, time_us: int) -> None:
         """Store a transaction's result, unless its session has ended or ``answered_below`` has passed the batch."""
         if batch.session in self._sessions:
-            session = self.admit(batch, time_us)
-            if isinstance(session, Session):
-                session.add_result(batch.sequence, (), result)
+            admitted = self.admit(batch, time_us)
+            # An entry may have narrowed the window since the transaction began. Without a result, a retry would
+            # apply the transaction again.
+            is_narrowed = admitted is Refusal.WINDOW_FULL and self.replicated_limits is not None
+            if isinstance(admitted, Session) or is_narrowed:
+                self._sessions[batch.session].add_result(batch.sequence, (), result)
 
     def oldest_us(self) -> int | None:
         """Return the last use of the least recently used session, in the log's time, or None without sessions."""
@@ -259,7 +273,7 @@ class SessionTable:
         The inherited sessions that are older than the evicted session are evicted too.
         """
         own_count = len(self._sessions) - self._inherited_count
-        while self._sessions_max <= own_count == len(self._sessions) - self._inherited_count:
+        while self._limits.sessions_max <= own_count == len(self._sessions) - self._inherited_count:
             if not self._evict_oldest(before_us):
                 return False
         return True

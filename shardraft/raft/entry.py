@@ -35,8 +35,8 @@ class EntryKind(IntEnum):
     """
 
     NOOP = 1
-    """An empty entry. A leader appends one at the start of its term (section 8), and to record elapsed time in the log
-    while keys have a TTL (``host.expiry``).
+    """An empty entry. A leader appends one to record elapsed time in the log while keys have a TTL (``host.expiry``).
+    It is also the default for the first entry of a term (section 8).
     """
     BATCH = 2
     """A client's batch, exactly the bytes that the client sent."""
@@ -52,6 +52,8 @@ class EntryKind(IntEnum):
     """Steps of transactions across shards (``kv.transactions.steps``)."""
     SPLIT = 8
     """A step of a split (``kv.splits``)."""
+    SESSION_LIMITS = 9
+    """Sets the shard's session limits (``kv.session_limits``). From feature level 8, each term begins with one."""
 
 
 class EntryError(ValueError):

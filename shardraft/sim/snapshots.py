@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from shardraft.errors import SnapshotRefused
 from shardraft.kv.commands import BatchResult, Expiring, Expiry, Stored
+from shardraft.kv.session_limits import decode_session_limits, encode_session_limits
 from shardraft.kv.state_machine import MachineState, SessionRecord
 from shardraft.shards.keyspace import KeyRange
 from shardraft.types import Index, ShardId, Term
@@ -42,12 +43,15 @@ def encode_snapshot(
         state.membership,
         state.last_replica,
     )
-    if state.lineage or state.splits or state.founding_id or state.transactions:
+    limits = b"" if state.session_limits is None else encode_session_limits(state.session_limits)
+    if state.lineage or state.splits or state.founding_id or state.transactions or limits:
         fields += (state.lineage, state.splits)
-    if state.founding_id or state.transactions:
+    if state.founding_id or state.transactions or limits:
         fields += (state.founding_id,)
-    if state.transactions:
+    if state.transactions or limits:
         fields += (state.transactions,)
+    if limits:
+        fields += (limits,)
     ordered = tuple((key, *_to_tuple(items[key])) for key in sorted(items))
     later = (tuple(sorted(expiries)),) if expiries else ()
     encoded = marshal.dumps((fields, sessions, ordered, *later), _MARSHAL_VERSION)
@@ -138,7 +142,7 @@ class StagedSnapshot:
 def _state(fields: tuple[Any, ...], sessions: tuple[Any, ...]) -> MachineState:
     shard, start, end, epoch, last_applied, last_applied_term, applied_hash, revision, time_us, *members = fields
     membership, last_replica, *later = members
-    lineage, splits, founding_id, transactions = [*later, b"", b"", b"", b""][:4]
+    lineage, splits, founding_id, transactions, limits = [*later, b"", b"", b"", b"", b""][:5]
     return MachineState(
         shard=shard,
         key_range=KeyRange(start, end),
@@ -160,4 +164,5 @@ def _state(fields: tuple[Any, ...], sessions: tuple[Any, ...]) -> MachineState:
         splits=splits,
         founding_id=founding_id,
         transactions=transactions,
+        session_limits=decode_session_limits(limits) if limits else None,
     )

@@ -15,6 +15,7 @@ import attrs
 
 from shardraft.errors import StorageError
 from shardraft.kv.commands import BatchResult
+from shardraft.kv.session_limits import decode_session_limits, encode_session_limits
 from shardraft.kv.state_machine import MachineState, SessionRecord
 from shardraft.octets.functions import crc32
 from shardraft.raft.membership import decode_membership
@@ -148,6 +149,8 @@ def encode_machine_state(state: MachineState, namespace: int = 0) -> bytes:
         message.foundingId = state.founding_id
     if state.transactions:
         message.transactions = state.transactions
+    if state.session_limits is not None:
+        message.sessionLimits = encode_session_limits(state.session_limits)
     if state.history:
         message.history = state.history
     return _enclose(_MACHINE_STATE, message.to_bytes())
@@ -189,6 +192,7 @@ def _read_machine_state(message: Any) -> MachineState:
         splits=message.splits,
         history=message.history,
         transactions=message.transactions,
+        session_limits=decode_session_limits(message.sessionLimits) if message.sessionLimits else None,
     )
 
 

@@ -6,10 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from shardraft.archive.segments import DAY_US, HOUR_US, Base, Page, Position, Segment, SessionLimits
+from shardraft.archive.segments import DAY_US, HOUR_US, Base, Page, Position, Segment
 from shardraft.archiving import files
 from shardraft.archiving.directory import LOCK_NAME, MERGED_BYTES_MAX, ArchiveDirectory
 from shardraft.errors import StorageError
+from shardraft.kv.session_limits import SessionLimits
 from shardraft.storage.backup_file import read_backup
 
 BACKUP = Path(__file__).parents[1] / "formats" / "backup-2.bin"

@@ -8,7 +8,7 @@ import attrs
 import pytest
 
 from shardraft.admin.recover import recover
-from shardraft.archive.segments import DAY_US, SessionLimits
+from shardraft.archive.segments import DAY_US
 from shardraft.archiving.directory import ArchiveDirectory
 from shardraft.archiving.timeline import Timeline
 from shardraft.cli.common.replaying import check_archive, replayed_backup
@@ -19,6 +19,7 @@ from shardraft.errors import InvalidArgument, StorageError
 from shardraft.kv.commands import ADD, PUT_EXPIRING, with_ttl
 from shardraft.kv.counters import ADD_VALUE
 from shardraft.kv.expiries import EXPIRY_BUDGET
+from shardraft.kv.session_limits import SessionLimits
 from shardraft.kv.transactions.encoding import POSITION_BITS
 from shardraft.kv.transactions.steps import Apply, Begin, Commit, End, Prepare, part_to_apply, part_to_prepare
 from shardraft.raft.entry import EntryKind

@@ -22,6 +22,7 @@ from shardraft.host.replica import Replica
 from shardraft.host.turn import DiskUsage, SnapshotLogEvent
 from shardraft.host.voter import Voter
 from shardraft.learner.feed import LogSizes
+from shardraft.raft.entry import HEADER_BYTES, EntryKind
 from shardraft.raft.log import RaftLog
 from shardraft.types import NO_HOST, HostId, Index, ShardId, Term
 
@@ -47,6 +48,9 @@ LEARNER_ENTRIES_FACTOR: Final = 2
 
 The factor exceeds 1 because logs of small entries stay near that limit without any learner.
 """
+
+_OPENING_ENTRIES_MAX: Final = 8
+"""The number of entries at the start of a log that are searched for its first session limits."""
 
 _Needs = dict[HostId, Index]
 """For each host or learner, the index above which it needs the entries of a log."""
@@ -86,6 +90,9 @@ class Compaction:
         """
         logs = [replica.log for replica in self._replicas.values()]
         self._drop_learners_at_host_limit(logs, now_us)
+        for replica in self._replicas.values():
+            if replica.log.first_index == 1 and replica.machine.has_flushed_session_limits:
+                self._prevent_replay_with_settings(replica)
         self.share_space([log.log_bytes for log in logs])
         self._log_entries_max = even_share([_length_of(log) for log in logs], self._limits.host_log_entries_max)
         self.unreviewed = [log.shard for log in reversed(logs) if log.log_bytes > self._bytes_max_of(log)]
@@ -96,6 +103,17 @@ class Compaction:
             replica = self._replicas.get(self.unreviewed.pop())
             if replica is not None:
                 self.consider(replica, now_us)
+
+    def _prevent_replay_with_settings(self, replica: Replica) -> None:
+        """Drop the first entry of a log that has writes before its first session limits, as after an upgrade.
+
+        A new replica then gets a snapshot. It would otherwise apply those writes with its own settings, which may have
+        changed since.
+        """
+        if not replica.installing and not replica.is_log_start_checked:
+            replica.is_log_start_checked = True
+            if not _begins_with_session_limits(replica.log):
+                self._compact_to(replica, 1, {}, {})
 
     def _exceed_host_limit(self, logs: list[RaftLog]) -> bool:
         entries_max = LEARNER_ENTRIES_FACTOR * self._limits.host_log_entries_max
@@ -291,6 +309,13 @@ def compaction_at(replica: Replica, cut: Index) -> tuple[ShardId, Index, Term] |
     term = replica.log.term_at(cut)
     assert term is not None, "an entry that is still in the log has a term"
     return replica.shard, cut, term
+
+
+def _begins_with_session_limits(log: RaftLog) -> bool:
+    """Returns whether only empty entries precede a ``SESSION_LIMITS`` entry in ``log``, which must start at index 1."""
+    entries = log.entries(1, min(log.last_index, _OPENING_ENTRIES_MAX) + 1, 2 * HEADER_BYTES * _OPENING_ENTRIES_MAX)
+    kinds = [entry.kind for entry in entries if entry.kind != EntryKind.NOOP]
+    return len(kinds) > 0 and kinds[0] == EntryKind.SESSION_LIMITS
 
 
 def _length_of(log: RaftLog) -> int:

@@ -33,6 +33,7 @@ from shardraft.kv.commands import (
 from shardraft.kv.counters import ADD_VALUE, parse_counter
 from shardraft.kv.expiries import decode_key_expiry, decode_listed_rows
 from shardraft.kv.ranges import RangeQuery, decode_query
+from shardraft.kv.session_limits import decode_session_limits
 from shardraft.kv.splits import CANCEL, DIVIDE, decode_split_step
 from shardraft.kv.transactions.steps import TransactionId
 from shardraft.kv.transactions.table import EXPIRY_DELAY_MS
@@ -106,7 +107,8 @@ class ShardOracle:
         self._rows: set[Expiry] = set()
         self.time_us = 0
         self._codec = codec
-        self._limits = limits
+        self.limits = limits
+        """The world's limits, with the session limits of the last entry that has set them."""
         self._sessions: dict[SessionId, _Session] = {}
         self._marks_sessions = False
         """Whether the latest split entry marks the child's sessions as inherited."""
@@ -133,6 +135,8 @@ class ShardOracle:
             self._expire_keys(entry.payload)
         elif entry.kind == EntryKind.TRANSACTION:
             self.transactions.apply(entry)
+        elif entry.kind == EntryKind.SESSION_LIMITS:
+            self.limits = decode_session_limits(entry.payload).applied_to(self.limits)
         self._revisions.append(self.revision)
         return self._split_by(entry) if entry.kind == EntryKind.SPLIT else None
 
@@ -148,7 +152,7 @@ class ShardOracle:
         given = KeyRange(split.boundary, self.key_range.end)
         self._former_ranges.append((self.applied_index, self.key_range))
         self.key_range = KeyRange(self.key_range.start, split.boundary)
-        child = ShardOracle(self._codec, self._limits, split.child, given)
+        child = ShardOracle(self._codec, self.limits, split.child, given)
         child.applied_index, child.revision, child.time_us = self.applied_index, self.revision, self.time_us
         child.epoch, child._revisions, child._origins = self.epoch, list(self._revisions), dict(self._origins)
         child.first_index = self.applied_index
@@ -236,14 +240,14 @@ class ShardOracle:
             session.answered_below = batch.answered_below
             for sequence in [each for each in session.applied if each < batch.answered_below]:
                 del session.applied[sequence]
-        window = range(session.answered_below, session.answered_below + self._limits.session_window_max)
+        window = range(session.answered_below, session.answered_below + self.limits.session_window_max)
         return session if batch.sequence in window else None
 
     def _make_session_capacity(self, time_us: int) -> bool:
-        if sum(not session.is_inherited for session in self._sessions.values()) < self._limits.sessions_max:
+        if sum(not session.is_inherited for session in self._sessions.values()) < self.limits.sessions_max:
             return True
         for used_us, oldest in sorted((session.used_us, name) for name, session in self._sessions.items()):
-            if time_us - used_us <= 1000 * self._limits.session_idle_ms_min:
+            if time_us - used_us <= 1000 * self.limits.session_idle_ms_min:
                 return False
             if not self._sessions.pop(oldest).is_inherited:
                 break
@@ -322,8 +326,11 @@ class ShardOracle:
         )
 
     def store_result(self, batch: Batch) -> None:
-        session = self._admit(batch, self.time_us) if batch.session in self._sessions else None
-        if session is not None:
+        session = self._sessions.get(batch.session)
+        if session is None:
+            return
+        self._admit(batch, self.time_us)
+        if batch.sequence >= session.answered_below:
             session.applied[batch.sequence] = set(range(len(batch.keys)))
             session.misdirected.discard(batch.sequence)
 
