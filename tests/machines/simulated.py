@@ -5,7 +5,7 @@ from shardraft_router import command
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.limits import STATE_BYTES_MAX
 from shardraft_router.core.machines.definition import Definition
-from shardraft_router.core.machines.format import CHECKED, MachineKeys
+from shardraft_router.core.machines.format import CHECKED, INITIAL_POSITION, WANTS_TRIALS, MachineKeys, Manifest
 from shardraft_router.core.machines.local_copy import LocalCopy
 from shardraft_router.core.machines.writer import LogWriter
 
@@ -69,8 +69,20 @@ class Copy:
         raise AssertionError("no snapshot was stored")
 
 
+def create_as_an_earlier_version(cluster):
+    """Create the machine as version 0.11.0 did: without an initial state, and without trials of its commands."""
+    cluster.write(KEYS.manifest, Manifest(f"earlier{CHECKED}").encode())
+    return cluster
+
+
 def stored(cluster, prefix=KEYS.prefix):
     """Return (key, revision, value) for each committed key under ``prefix``, in key order."""
     skip = cluster.world.shard_map.partitioning.slot_bytes
     items = cluster.world.invariants.oracle(1).items
     return sorted((key[skip:], *item) for key, item in items.items() if key[skip:].startswith(prefix))
+
+
+def stored_later(cluster, prefix):
+    """Like ``stored``, without the snapshot and the log entry with which the machine was created."""
+    snapshot, entry = KEYS.snapshot_at(INITIAL_POSITION), f"{WANTS_TRIALS}-0".encode()
+    return [row for row in stored(cluster, prefix) if not row[0].startswith(snapshot) and not row[0].endswith(entry)]

@@ -3,7 +3,7 @@
 import pytest
 
 from shardraft_router.core.machines.format import decode_names, encode_names
-from tests.machines.simulated import KEYS, Copy, Table, stored
+from tests.machines.simulated import KEYS, Copy, Table, stored_later
 from tests.sim.cluster import Cluster
 
 REUSED = "Table.pop was not applied, because Table.set has used its call_id"
@@ -34,7 +34,7 @@ def test_only_the_later_of_two_commands_in_one_entry_fails(cluster):
     earlier = copy.submit(Table.set, "tea", 1, call_id="id")
     with pytest.raises(RuntimeError, match=REUSED):
         copy.do(Table.pop, "tea", call_id="id")
-    assert (copy.writer.result_of(earlier), len(stored(cluster, KEYS.log))) == (1, 1)
+    assert (copy.writer.result_of(earlier), len(stored_later(cluster, KEYS.log))) == (1, 1)
 
 
 def test_a_stalled_caller_learns_from_a_snapshot_that_its_id_was_used(cluster):

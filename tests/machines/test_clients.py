@@ -21,6 +21,7 @@ from shardraft_router import (
     command,
     open_router,
 )
+from shardraft_router.core.machines.trials import TRIALS_MAX
 from tests.blocking.conftest import paused
 from tests.blocking.test_router import TimeLimit, handling, raise_time_limit
 from tests.eventually import eventually
@@ -256,6 +257,8 @@ def test_closing_fails_a_command_in_flight(cluster, closed):
     async def main():
         opening = open_router(cluster.endpoints, timeout_seconds=60)
         async with opening as router, router.machine(closed, Table) as table:
+            for _ in range(TRIALS_MAX):  # A call that is still being tried has not been sent.
+                await table.do(Table.set, 0, 0)
             with paused(cluster):
                 async with anyio.create_task_group() as tasks:
                     tasks.start_soon(expect_failure, table)

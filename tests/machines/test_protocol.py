@@ -9,7 +9,16 @@ from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft_router import Compacted, DeadlineExceeded, Diverged, InvalidArgument, Outdated, TooLarge, command
 from shardraft_router.core.freshness import Demand
-from tests.machines.simulated import EVERY_TYPE, KEYS, TIMEOUT_US, Copy, Table, stored
+from tests.machines.simulated import (
+    EVERY_TYPE,
+    KEYS,
+    TIMEOUT_US,
+    Copy,
+    Table,
+    create_as_an_earlier_version,
+    stored,
+    stored_later,
+)
 from tests.sim.cluster import Cluster
 
 CLOCK = count()
@@ -44,8 +53,8 @@ def test_snapshots_bound_the_stored_keys_and_keep_types_and_call_ids(cluster):
     cluster.write(KEYS.chunks_at(1) + b"0", b"abandoned")
     for _ in range(8):
         first.write_until_snapshot()
-    assert len(stored(cluster, KEYS.log)) < 10
-    assert len(stored(cluster, KEYS.chunks)) == 4, "two snapshots, each with its names"
+    assert len(stored_later(cluster, KEYS.log)) < 10
+    assert len(stored_later(cluster, KEYS.chunks)) == 4, "two snapshots, each with its names"
     second = Copy(cluster)
     assert second.do(Table.set, 1, "ignored", call_id="first") == 1
     assert repr(second.state().rows[1]) == repr(EVERY_TYPE)
@@ -56,7 +65,7 @@ def test_programs_that_exit_after_one_command_store_snapshots(cluster):
         copy = Copy(cluster)
         assert copy.do(Table.set, 1, "x" * 600) == number
         copy.local.close()
-    assert len(stored(cluster, KEYS.log)) < 8
+    assert len(stored_later(cluster, KEYS.log)) < 8
 
 
 def test_waiting_commands_share_an_entry_and_cancelled_ones_are_dropped(cluster):
@@ -64,7 +73,7 @@ def test_waiting_commands_share_an_entry_and_cancelled_ones_are_dropped(cluster)
     pending = [copy.submit(Table.set, number, 0) for number in range(256)]
     copy.client.core.cancel(pending[0].call)
     assert copy.do(Table.set, "last", 0) == 256
-    assert len(stored(cluster, KEYS.log)) == 1
+    assert len(stored_later(cluster, KEYS.log)) == 1
 
 
 def test_large_commands_and_a_snapshot_of_several_chunks(cluster):
@@ -73,7 +82,7 @@ def test_large_commands_and_a_snapshot_of_several_chunks(cluster):
         copy.do(Table.set, 1, "x" * (1 << 20))
     copy.submit(Table.set, 1, "x" * (1048448 - len('["set",null,1,""]')))
     assert copy.do(Table.set, 2, "y") == 2
-    assert len(stored(cluster, KEYS.chunks)) > 1
+    assert len(stored_later(cluster, KEYS.chunks)) > 1
     assert Copy(cluster).state().rows == copy.state().rows
 
 
@@ -115,6 +124,7 @@ def test_a_stalled_caller_gets_its_result_from_a_snapshot(cluster, monkeypatch, 
 
 @pytest.mark.parametrize(("method", "message"), [(Faulty.return_time, "results"), (Faulty.store_time, "rows differs")])
 def test_divergence_is_reported_and_all_copies_adopt_a_repair(cluster, method, message):
+    create_as_an_earlier_version(cluster)
     first, second = Copy(cluster, Faulty), Copy(cluster, Faulty)
     first.do(method)
     first.write_until_snapshot()
@@ -141,7 +151,7 @@ def test_a_fatal_command_is_removed_by_deleting_its_entry(cluster):
     with pytest.raises(Diverged, match="RecursionError") as raised:
         copy.do(Faulty.recurse)
     assert raised.value.applied == "unknown"
-    cluster.wait(cluster.delete(stored(cluster, KEYS.log)[-1][0]))
+    cluster.wait(cluster.delete(stored_later(cluster, KEYS.log)[-1][0]))
     with pytest.raises(Diverged, match="was deleted"):
         Copy(cluster, Faulty)
     assert Copy(cluster, Faulty, repair=True).do(Table.set, 2, 2) == 2
@@ -256,7 +266,7 @@ def test_a_snapshot_is_stored_even_if_encoding_takes_longer_than_the_timeout(clu
         def restore(self, data):
             vars(self).update(data)
 
-    copy = Copy(cluster, Slow)
+    copy = Copy(create_as_an_earlier_version(cluster), Slow)  # Trials would encode the state too.
     for _ in range(12):
         copy.do(Table.set, 1, "x" * 2000, timeout_us=4 * TIMEOUT_US)
         copy.state()

@@ -9,9 +9,9 @@ import pytest
 from shardraft import testing
 from shardraft_router import DeadlineExceeded, LeaseLost, TooLarge, blocking, open_router
 from shardraft_router.core.machines.definition import Definition
-from shardraft_router.core.machines.format import decode_manifest
+from shardraft_router.core.machines.format import INITIAL_POSITION, decode_manifest
 from shardraft_router.core.machines.writer import FINISH_SNAPSHOT_US_MAX, REPEATED_ATTEMPT_US_MAX
-from tests.machines.simulated import KEYS, Copy, Table, stored
+from tests.machines.simulated import KEYS, Copy, Table, create_as_an_earlier_version, stored_later
 from tests.machines.test_releases import Forgetful, Hooked
 from tests.sim.cluster import Cluster
 
@@ -44,6 +44,7 @@ def short_program(cluster, cls, value="", **options):
 
 @pytest.mark.parametrize("is_corrected", [False, True])
 def test_an_abandoned_snapshot_is_repeated_only_when_due_or_by_a_corrected_class(cluster, is_corrected):
+    create_as_an_earlier_version(cluster)  # Trials would restore the state too.
     short_program(cluster, Hooked, "x" * 2000)
     killed = Copy(cluster, observed(Hooked, lambda: killed.local.close()))
     killed.run([killed.submit(Table.set, 1, "").call])
@@ -52,9 +53,9 @@ def test_an_abandoned_snapshot_is_repeated_only_when_due_or_by_a_corrected_class
     for value in ("", "", "" if is_corrected else "x" * 2000):
         short_program(cluster, cls, value)
     assert not Copy(cluster, cls).local.state._hashes  # Opening does not encode the state either.
-    assert checks == stored(cluster, KEYS.chunks) == []
+    assert checks == stored_later(cluster, KEYS.chunks) == []
     short_program(cluster, Hooked if is_corrected else cls)
-    assert stored(cluster, KEYS.chunks)
+    assert stored_later(cluster, KEYS.chunks)
     assert Copy(cluster, cls).state().writes == 5
 
 
@@ -71,7 +72,7 @@ def test_new_processes_repeat_a_lossy_snapshot_only_if_it_is_quick(cluster, paus
     assert first.warnings
     assert bool(short_program(cluster, cls).warnings) == (not pause_us)
     short_program(cluster, Hooked)
-    assert stored(cluster, KEYS.chunks)
+    assert stored_later(cluster, KEYS.chunks)
 
 
 def test_every_new_process_is_refused_for_the_size_without_a_check_of_the_snapshot(cluster):
@@ -127,7 +128,7 @@ def router(host):
 
 
 def has_snapshot(router):
-    return decode_manifest(KEYS.manifest, router.get(KEYS.manifest)).position > 0
+    return decode_manifest(KEYS.manifest, router.get(KEYS.manifest)).position > INITIAL_POSITION
 
 
 @pytest.mark.slow

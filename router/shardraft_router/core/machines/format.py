@@ -21,6 +21,13 @@ CHECKED: Final = "+"
 
 Stored entries of version 0.2.0 lack it.
 """
+WANTS_TRIALS: Final = "!"
+"""Ends the creator of a machine whose commands are tried before they are sent; see ``trials``.
+
+Machines that version 0.11.0 or an earlier one has created lack it, so that an upgrade stops none of them.
+"""
+INITIAL_POSITION: Final = 1
+"""The position of the snapshot that is stored when a machine is created. Every log entry has a higher revision."""
 KEYWORDS: Final = "(**keywords)"
 """Ends the name of a command whose last argument is a dictionary of keyword arguments."""
 CONFIRMATION: Final = 0
@@ -65,8 +72,7 @@ class MachineKeys:
     def names_at(self, position: int) -> bytes:
         """Return the prefix of the chunks with the result of ``encode_names``.
 
-        The names are not in the snapshot's header, because version 0.10.0 refuses further fields there. It ignores
-        these keys, and deletes them once they precede the chunks of its own snapshot.
+        The names are not in the snapshot's header, because snapshots of version 0.10.0 and earlier have none.
         """
         return self.snapshot_at(position) + b".names-"
 
@@ -151,7 +157,7 @@ def encode_names(names: list[str]) -> bytes:
 def decode_names(value: bytes, count: int) -> list[str]:
     """Return the ``count`` names of ``encode_names``.
 
-    All are unknown if a copy of version 0.10.0 or earlier has stored the snapshot, or has begun to delete it.
+    All are unknown if a copy of version 0.10.0 or earlier has stored the snapshot, or if it is being deleted.
     """
     with suppress(ValueError, TypeError, LookupError):
         names, numbers = from_json(value.decode())

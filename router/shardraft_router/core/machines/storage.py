@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
 from typing import Final, TypeVar
 from zlib import crc32
@@ -16,14 +16,16 @@ from shardraft.shards.keyspace import prefix_range
 from shardraft_router.core.calls import AtomicCall, Call, Group, detached
 from shardraft_router.core.core import RouterCore
 from shardraft_router.core.machines.errors import Diverged
-from shardraft_router.core.machines.format import MachineKeys, Manifest, decode_manifest
+from shardraft_router.core.machines.format import CONFIRMATION, LogEntry, MachineKeys, Manifest, decode_manifest
+from shardraft_router.core.machines.state import Capture
 from shardraft_router.core.scans.cursors import PagedScan, Row
 from shardraft_router.core.scans.ordered_pages import ScanOptions
 from shardraft_router.core.tasks import Steps
 
 AnyCall = TypeVar("AnyCall", bound=Call)
 
-_CHUNK_BYTES: Final = 512 << 10
+CHUNK_BYTES: Final = 512 << 10
+"""The size of the parts of a snapshot, and so of the largest initial state that is stored with a new machine."""
 _LOAD_ATTEMPTS: Final = 10
 _DELETION_POLL_US: Final = 100_000
 
@@ -64,6 +66,9 @@ class MachineStorage:
     def deadline_us(self) -> int:
         return self._core.tasks.now_us + self._timeout_us
 
+    def chunk_bytes(self) -> int:
+        return min(CHUNK_BYTES, self._core.limits.value_bytes_max)
+
     def append(self, name: bytes, entry: bytes, deadline_us: int) -> Generator[Call, None, int]:
         """Write a log entry and then the head key, which names the last entry, in one atomic batch.
 
@@ -78,15 +83,14 @@ class MachineStorage:
                     raise
             yield from self.read_manifest(deadline_us)
 
-    def create_if_absent(self, creator: str) -> Steps:
+    def create_if_absent(self, creator: str, capture_initial: Callable[[], Capture | None]) -> Steps:
         keys, deadline_us = self._keys, self.deadline_us()
         while not self._creator:
             value, _ = yield from self._get(keys.manifest)
             if value is not None:
                 self._creator = decode_manifest(keys.manifest, value).creator
             elif not (yield from self._scan(keys.prefix, keys_only=True, limit=1)):
-                # A deletion removes the head key last, so its absence shows that no log has appeared since the scan.
-                writes = [(PUT, keys.manifest, Manifest(creator).encode(), ABSENT), (KEEP, keys.head, b"", ABSENT)]
+                writes = self._creation(creator, capture_initial())
                 with suppress(Conflict):
                     yield from finished(self._core.write_atomic(writes, self.deadline_us()))
             elif self._core.tasks.now_us < deadline_us:  # Another process may be deleting the machine.
@@ -95,6 +99,23 @@ class MachineStorage:
                 raise InvalidArgument(
                     f"it has keys but no manifest, as after an interrupted deletion: delete the prefix {keys.prefix!r}"
                 )
+
+    def _creation(self, creator: str, initial: Capture | None) -> list[tuple[int, bytes, bytes, int]]:
+        """Return the atomic batch that creates a machine, with its ``initial`` snapshot if there is one.
+
+        A deletion removes the head key last, so its absence shows that no log has appeared since the caller's scan.
+        """
+        keys = self._keys
+        if initial is None:
+            return [(PUT, keys.manifest, Manifest(creator).encode(), ABSENT), (KEEP, keys.head, b"", ABSENT)]
+        # ``load`` expects a log entry at or after a snapshot's position, and the head key directly after that entry.
+        name, entry = f"{creator}-{CONFIRMATION}".encode(), LogEntry(creator, CONFIRMATION, 0, 0, 0, [])
+        return [
+            (PUT, _chunk_key(keys.chunks_at(initial.manifest.position), 0), initial.snapshot, ANY_REVISION),
+            (PUT, keys.manifest, initial.manifest.encode(), ABSENT),
+            (PUT, keys.log + name, entry.encode([]), ANY_REVISION),
+            (PUT, keys.head, name, ABSENT),
+        ]
 
     def check_manifest(self, value: bytes | None, revision: int) -> Manifest:
         manifest = None if value is None else decode_manifest(self._keys.manifest, value)
@@ -139,10 +160,10 @@ class MachineStorage:
         keys = self._keys
         if (yield from self.read_manifest()).position != manifest.trimmed:
             raise Conflict("another copy stored a snapshot first")
-        revision, size = self.manifest_revision, min(_CHUNK_BYTES, self._core.limits.value_bytes_max)
+        revision, size = self.manifest_revision, self.chunk_bytes()
         for prefix, data in (keys.chunks_at(manifest.position), snapshot), (keys.names_at(manifest.position), names):
             for number, start in enumerate(range(0, len(data), size)):
-                chunk = b"%s%06d" % (prefix, number), data[start : start + size]
+                chunk = _chunk_key(prefix, number), data[start : start + size]
                 yield from finished(self._put_if([chunk], revision, self.deadline_us()))
         write = self._core.write(PUT, keys.manifest, manifest.encode(), revision, self.deadline_us())
         self.manifest_revision = (yield from finished(write)).revision
@@ -192,6 +213,10 @@ class MachineStorage:
                 yield page
             rows += scan.take_rows()
         return rows
+
+
+def _chunk_key(prefix: bytes, number: int) -> bytes:
+    return b"%s%06d" % (prefix, number)
 
 
 def _joined(chunks: list[Row], prefix: bytes) -> bytes:
