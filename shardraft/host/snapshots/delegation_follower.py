@@ -19,7 +19,7 @@ from shardraft.host.snapshots.outbound import OutboundSnapshots
 from shardraft.host.snapshots.transfer import SnapshotTarget
 from shardraft.host.voter import Voter
 from shardraft.raft.ready import Role
-from shardraft.types import NO_HOST, HostId, Index, ReplicaId, ShardId
+from shardraft.types import NO_HOST, TERM_MAX, HostId, Index, ReplicaId, ShardId
 
 _Key = tuple[ShardId, ReplicaId]
 
@@ -216,20 +216,19 @@ class SnapshotAdmission:
     def admits(self, voter: Voter, chunk: DelegatedChunk) -> bool:
         """Returns whether ``voter`` is a follower whose current leader delegated the transfer of ``chunk``.
 
-        A chunk of an earlier delegation or term is only late, and is dropped silently. Any other chunk without a
-        matching delegation is logged as a protocol violation.
+        Chunks and delegations come from different hosts, so a chunk may overtake its delegation, or arrive after the
+        next one. Such a chunk is dropped silently, and a source that is still sending repeats it. Only a chunk that no
+        order of arrival explains is logged as a protocol violation.
         """
         raft, delegation = voter.raft, self._delegations.get(voter.shard)
-        if chunk.term < raft.term or (
-            delegation is not None and (chunk.term, chunk.delegation_id) < (delegation.term, delegation.delegation_id)
-        ):
+        if chunk.term != raft.term and chunk.term <= TERM_MAX:
             return False
-        if (
-            delegation is None
-            or (delegation.term, delegation.delegation_id, delegation.source)
-            != (chunk.term, chunk.delegation_id, chunk.from_replica)
-            or (raft.term, raft.leader) != (delegation.term, delegation.from_replica)
-        ):
-            raft.refuse(f"replica {chunk.from_replica} sends a snapshot in term {chunk.term} that was not ordered")
-            return False
-        return raft.role is Role.FOLLOWER
+        if chunk.term == raft.term and raft.role is not Role.LEADER:
+            if delegation is None or (delegation.term, delegation.delegation_id) != (chunk.term, chunk.delegation_id):
+                return False
+            if delegation.source == chunk.from_replica:
+                return raft.role is Role.FOLLOWER and raft.leader == delegation.from_replica
+            if delegation.source == delegation.from_replica:  # The leader has taken over; see ``withdraw``.
+                return False
+        raft.refuse(f"replica {chunk.from_replica} sends a snapshot in term {chunk.term} that was not ordered")
+        return False
