@@ -143,6 +143,8 @@ class HeartbeatReply(ShardMessage):
     """Whether ``Fitness.SLOW`` applies to the sender's host."""
     timer_delay_ms: int = UNKNOWN_DELAY
     """How late the timers of the sender's host fire, rounded up."""
+    refuses_deletes: bool = False
+    """Whether the sender's host lacks the disk space even for deletes and renewals. This implies ``lacks_space``."""
 
 
 @attrs.frozen(slots=True)

@@ -49,6 +49,7 @@ class Progress:
         "lacks_space",
         "match_index",
         "next_index",
+        "refuses_deletes",
         "replica",
         "round",
         "state",
@@ -71,9 +72,9 @@ class Progress:
         """The latest heartbeat round that the follower has acknowledged, or 0."""
         self.lacks_space = False
         """Whether the follower's host was low on disk space, according to its latest heartbeat reply."""
-        self.is_slow = False
+        self.refuses_deletes = self.is_slow = False
         self.timer_delay_ms = UNKNOWN_DELAY
-        """This and ``is_slow`` are from the same reply."""
+        """This, ``refuses_deletes`` and ``is_slow`` are from the same reply."""
         self.active_us = now_us
         """When the follower last replied, for check-quorum. It starts at the creation time, as a grace period."""
         self._messages_max = config.in_flight_messages_max
