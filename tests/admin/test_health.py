@@ -65,7 +65,7 @@ def test_the_remedy_does_not_suggest_starting_a_fenced_host():
     down = [Unreachable(host, f"h:{host}", "refused") for host in (2, 3)]
     findings = health_of(view_of(losing(cluster(), 2, 3), shard_map, down)).findings
     remedies = {each.hosts: each.remedy for each in findings if each.code == "host-unreachable"}
-    assert remedies[2,].startswith("start it")
+    assert remedies[2,].startswith("bring these hosts back")
     assert "cannot return" in remedies[3,]
 
 

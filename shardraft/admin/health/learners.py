@@ -11,7 +11,7 @@ from shardraft.admin.copies import Copy, copies_in, with_copies
 from shardraft.admin.health.causes import Cause
 from shardraft.admin.health.findings import Finding, finding_of
 from shardraft.admin.learner_parts import DOWN, Part, learner_of, parts_of
-from shardraft.admin.view import IN_SYNC_LAG_ENTRIES_MAX, ClusterView, LearnerView, Unreachable
+from shardraft.admin.view import IN_SYNC_LAG_ENTRIES_MAX, ClusterView, LearnerView, Unreachable, learner_view
 from shardraft.reporting import counted, named
 from shardraft.requests.admin import AT_QUOTA, CATCHING_UP, ChildStatus, IdConflict, StatusReply
 from shardraft.shards.parts import holds_shard
@@ -30,7 +30,7 @@ def learner_findings(view: ClusterView) -> Iterator[Finding]:
     cut_off = {reply.host for reply in view.processes if dict(reply.counters).get("tree_has_substitute_parent")}
     replies = {reply.host: reply for reply in view.processes}
     copies = copies_in(view.processes)
-    for learner in view.learners:
+    for learner in _on_led_shards(view):
         if learner.host in pause_reasons:
             yield _paused(learner.host, pause_reasons[learner.host])
         elif staleness := _staleness(learner):
@@ -45,6 +45,19 @@ def learner_findings(view: ClusterView) -> Iterator[Finding]:
     for finding in (*_unreachable(view), *_unadvertised(view)):
         # An undeclared learner has no finding once it has left the tree, and leaving must not improve the verdict.
         yield attrs.evolve(finding, severity="warning") if finding.hosts[0] in lost else finding
+
+
+def _on_led_shards(view: ClusterView) -> Iterator[LearnerView]:
+    """Yield each learner with the lag and the age of only those shards that have a leader.
+
+    Only a leader proves that data is fresh, so the other shards age on every learner. They have findings of their own.
+    """
+    led = [shard for shard in view.shards if shard.leader != NO_HOST]
+    leaderless = {shard.shard for shard in view.shards if shard.leader == NO_HOST}
+    for reply in view.processes:
+        if reply.tier:
+            replicas = tuple(each for each in reply.shards if each.shard not in leaderless)
+            yield learner_view(attrs.evolve(reply, shards=replicas), led, view.shard_map)
 
 
 def _unadvertised(view: ClusterView) -> Iterator[Finding]:
@@ -186,6 +199,8 @@ def _reported_problem(view: ClusterView, reports: Sequence[ChildStatus]) -> Find
         return _paused(host, pause_reason)
     held = {each.shard for each in view.shards if holds_shard(host, parts, view.shard_map, each.shard)}
     unfed = held.difference(*(held if each.shards is None else each.shards for each in reports))
+    # If all voters of a shard are down, no parent can feed it.
+    unfed -= {each.shard for each in view.shards if each.leader == NO_HOST}
     lag_entries = sum(each.lag_entries for each in reports)
     behind_seconds = max(each.behind_ms for each in reports) // 1000
     if unfed:

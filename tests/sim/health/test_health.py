@@ -91,7 +91,7 @@ def test_hosts_can_be_started_one_by_one():
     cluster.run(seconds=Limits().ready_grace_ms / 1000 - 1)
     assert readiness(cluster, 1).reason == "it is waiting for a leader of shard 1"
     await_ready(cluster, 1, seconds_max=2)
-    assert [finding.code for finding in health(cluster).findings] == ["no-quorum", "strict-probe-failed"]
+    assert [finding.code for finding in health(cluster).findings] == ["no-quorum"]
     cluster.restart(2)
     await_ready(cluster, 2, seconds_max=3)
 
