@@ -283,6 +283,7 @@ test-metrics: $(VENV)/developing
 test-ui: $(VENV)/developing
 	command -v "$${CHROMIUM:-chromium}" || $(call APT_INSTALL,chromium openssl)
 	fc-list --quiet Inter || $(call APT_INSTALL,fontconfig fonts-inter)
+	test -e /usr/lib/nginx/modules/ngx_stream_module.so || $(call APT_INSTALL,nginx libnginx-mod-stream)
 	$(INSTALL) --group ui
 	$(BIN)/python -m pytest tests/stages/ui
 

@@ -32,17 +32,17 @@ class HeldLock:
 
 
 async def held_locks(
-    router: Router, prefix: bytes, locks_max: int, keys_max: int | None = None, timeout_seconds: float | None = None
+    router: Router, prefix: bytes, locks_max: int, claims_max: int | None = None, timeout_seconds: float | None = None
 ) -> tuple[list[HeldLock], bool]:
     """Return the locks whose names begin with ``prefix``, sorted by name, and whether the list is complete.
 
-    Each scan reads at most ``keys_max`` keys. With range partitioning, that includes ordinary keys.
+    Each scan ends after ``claims_max`` claims. With range partitioning, it also passes all ordinary keys before them.
     """
-    locks, is_complete = await _scan(router, prefix, keys_max, timeout_seconds)
+    locks, is_complete = await _scan(router, prefix, claims_max, timeout_seconds)
     if prefix or not is_complete:
         try:
             # A name without a tag is stored in braces.
-            untagged, has_all = await _scan(router, b"{" + prefix, keys_max, timeout_seconds)
+            untagged, has_all = await _scan(router, b"{" + prefix, claims_max, timeout_seconds)
         except PermissionDenied:  # The certificate is limited to a key prefix that excludes the names in braces.
             untagged, has_all = {}, False
         locks |= untagged
@@ -55,7 +55,7 @@ async def held_locks(
 
 
 async def _scan(
-    router: Router, prefix: bytes, keys_max: int | None, timeout_seconds: float | None
+    router: Router, prefix: bytes, claims_max: int | None, timeout_seconds: float | None
 ) -> tuple[dict[bytes, HeldLock], bool]:
     driver = router._driver
     await driver.await_map(driver.begin(timeout_seconds))
@@ -68,23 +68,25 @@ async def _scan(
     # With range partitioning the scan passes ordinary keys, whose values may be large.
     async with router.scan(
         prefix=LOCKS + prefix if is_hashed else prefix,
-        limit=None if keys_max is None else keys_max + 1,
         keys_only=not is_hashed,
         policy=LINEARIZABLE_BY_KEY,
         timeout_seconds=timeout_seconds,
     ) as scan:
         async for item in scan.items():
-            if count == keys_max:
+            match = CLAIM_KEYS[partitioning].fullmatch(item.key)
+            if match is None:
+                continue
+            if count == claims_max:
                 # Omit a lock whose queue may continue. Otherwise a waiter could be shown as its holder.
                 holders = {
                     name: each for name, each in holders.items() if not item.key.startswith(each.key[:-CLAIM_ID_BYTES])
                 }
                 is_complete = False
-            elif match := CLAIM_KEYS[partitioning].fullmatch(item.key):
-                name = _ONLY_A_TAG.sub(rb"\1", match[1])
-                claims[name] += 1
-                if name not in holders or item.revision < holders[name].revision:
-                    holders[name] = attrs.evolve(item, value=item.value[:HOLDER_NAME_BYTES_MAX])
+                break
+            name = _ONLY_A_TAG.sub(rb"\1", match[1])
+            claims[name] += 1
+            if name not in holders or item.revision < holders[name].revision:
+                holders[name] = attrs.evolve(item, value=item.value[:HOLDER_NAME_BYTES_MAX])
             count += 1
     unread = [] if is_hashed else [each.key for each in holders.values()]
     values = await router.get_many(unread, LINEARIZABLE_BY_KEY, timeout_seconds=timeout_seconds)

@@ -177,7 +177,8 @@ UI_ROUTES: Final = (
     HttpRoute("GET", "/ui/", Access.READ, Touches.NOTHING, ui.page, "The status page", "Text"),
     HttpRoute("GET", "/ui/static/{file}", Access.READ, Touches.NOTHING, ui.static_file, "Its files", "Text"),
     HttpRoute("GET", "/ui/api/cluster", Access.READ, Touches.NOTHING, ui.cluster, "Its overview", "Document"),
-    HttpRoute("GET", "/ui/api/locks", Access.READ, Touches.LOCK_PREFIX, ui.locks, "Its locks", "Document", (p.PREFIX,)),
+    HttpRoute("GET", "/ui/api/locks", Access.READ, Touches.LOCK_PREFIX, ui.locks, "Its locks", "Document", (p.PREFIX,),
+              is_stream=True),
 )
 # fmt: on
 

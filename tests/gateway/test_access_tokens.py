@@ -150,11 +150,16 @@ def test_no_parameter_reaches_beyond_the_grants(guarded, call, file):
 
 
 @pytest.mark.parametrize(
-    ("grants", "role", "prefix"), [(["read:b/", "write:a/"], "write", "b/"), (["admin:a/", "read"], "admin", "")]
+    ("grants", "role", "prefixes"),
+    [
+        (["read:b/", "write:a/"], "write", ["b/", "a/"]),
+        (["write:a/b/", "read:a/", "write:a/"], "write", ["a/"]),
+        (["admin:a/", "read"], "admin", [""]),
+    ],
 )
-def test_the_status_page_shows_the_planner_only_to_an_admin(guarded, file, grants, role, prefix):
+def test_the_status_page_gets_all_prefixes_and_only_an_admin_the_planner(guarded, file, grants, role, prefixes):
     document = guarded("GET", "/ui/api/cluster", **basic(add_token(file, "ada", *grants))).json
-    assert (document["viewer"]["role"], document["viewer"]["prefix"]) == (role, prefix)
+    assert (document["viewer"]["role"], [each["prefix"] for each in document["prefixes"]]) == (role, prefixes)
     assert ("admin role" in document["placement"].get("error", "")) == (role != "admin")
 
 

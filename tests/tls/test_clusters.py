@@ -179,7 +179,7 @@ def test_roles_and_prefixes_apply_to_the_status_page(host: TappedHost) -> None:
     for prefix, status in (("shop/", 200), ("bank/", 403), ("", 403)):
         assert host.https(reader, "GET", f"/ui/api/locks?prefix={prefix}")[0] == status
     data = json.loads(host.https(reader, "GET", "/ui/api/cluster")[1])
-    assert data["viewer"] == {"cluster": "prod", "role": "read", "prefix": "shop/"}
+    assert (data["viewer"], data["prefixes"]) == ({"cluster": "prod", "role": "read"}, [{"prefix": "shop/"}])
     assert data["placement"] == {"error": "your certificate needs the admin role"}
     eventually(lambda: b"the gateway's certificate needs" in host.https(host.admin, "GET", "/ui/api/cluster")[1])
 

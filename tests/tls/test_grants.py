@@ -225,7 +225,7 @@ def test_the_tunnel_and_the_status_page_work_and_the_gateway_limits_its_callers(
     own = issue(cluster, "web", "read:config/", "write:services/", options=["--serves=127.0.0.1"])
     with served(Gateway(cluster.endpoints, certificates=own, tunnel=True)) as plain:
         call, root = (Caller(plain.port, trusting(own, each)) for each in (certificates, cluster.certificates))
-        assert call("GET", "/ui/api/cluster").json["viewer"] == {"cluster": "dev", "role": "write", "prefix": "config/"}
+        assert call("GET", "/ui/api/cluster").json["viewer"] == {"cluster": "dev", "role": "write"}
         check, put = {"op": "check", "key": "config/off", "if_absent": True}, {"op": "put", "key": "services/edge/2"}
         body = json.dumps({"operations": [check, put | {"value": "up"}]})
         assert call("POST", "/v1/batch", body, Content_Type="application/json").status == 200

@@ -12,8 +12,8 @@ Start with ``handlers``.
 
 The page lists the last 100 events, which are kept only in memory. It lists keys by folder, 50 at a time, and only
 their names after about 4 MiB of values. Its live list has the last 50 changes, and pauses if more than 1,000 changes
-or 8 MiB arrive per second. It lists up to 200 locks. With hundreds of shards, a page of large subfolders takes seconds
-to load, and is then reloaded less often.
+or 8 MiB arrive per second. It lists up to 200 locks; with range partitioning, it reads all keys with the prefix to find
+them. A list that takes seconds to load, such as large subfolders in hundreds of shards, is reloaded less often.
 
 A figure is "unknown" if no reachable process knows it, or until it has been measured twice. A duration is "idle" if
 nothing has happened since the last refresh. A rate is a lower bound, and its chart is marked "where measured", if some

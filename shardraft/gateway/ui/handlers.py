@@ -7,6 +7,8 @@ from importlib.resources import files
 from typing import Final
 from urllib.parse import unquote
 
+import attrs
+
 from shardraft.access.roles import Principal
 from shardraft.errors import Unavailable
 from shardraft.gateway.access_tokens import AccessToken
@@ -61,14 +63,27 @@ async def cluster(request: HttpRequest) -> HttpResponse:
     document = await request.backend.survey.document(with_placement=with_placement)
     if not with_placement and isinstance(caller, AccessToken):
         document["placement"] = {"error": "your access token needs the admin role"}
-    return json_response(document | {"viewer": caller and _viewer_of(caller)})
+    # The survey is shared, but these warnings depend on the caller, who must not learn of other tenants' tokens.
+    warnings = map(attrs.asdict, request.backend.access_findings(request))
+    document["health"] = document["health"] | {"findings": [*document["health"]["findings"], *warnings]}
+    prefixes = [text_field("prefix", each) for each in _readable_prefixes(request)]
+    return json_response(document | {"viewer": caller and _viewer_of(caller), "prefixes": prefixes})
 
 
 def _viewer_of(caller: Principal | AccessToken) -> dict[str, object]:
-    """Summarize ``caller`` for display: its name, its highest role, and the prefix at which the page starts."""
-    name = caller.name if isinstance(caller, AccessToken) else caller.cluster
-    prefixes = caller.prefixes[Right.READ]
-    return {"cluster": name, "role": caller.role, **text_field("prefix", prefixes[0] if all(prefixes) else b"")}
+    """Summarize ``caller`` for display: its name and its highest role."""
+    return {"cluster": caller.name if isinstance(caller, AccessToken) else caller.cluster, "role": caller.role}
+
+
+def _readable_prefixes(request: HttpRequest) -> list[bytes]:
+    """Return the prefixes that both the caller and the gateway may read, in the order of the caller's grants."""
+    credentials = request.backend.credentials
+    granted = request.caller.prefixes[Right.READ] if request.caller else (b"",)
+    limits = credentials.certificate.principal.prefixes[Right.READ] if credentials else (b"",)
+    common = dict.fromkeys(
+        max(one, other) for one in granted for other in limits if one.startswith(other) or other.startswith(one)
+    )
+    return [each for each in common if not any(each != other and each.startswith(other) for other in common)]
 
 
 async def locks(request: HttpRequest) -> HttpResponse:

@@ -8,10 +8,10 @@ from shardraft.reporting import text_field
 from shardraft_router import Router
 from shardraft_router.held_locks import HeldLock, held_locks
 
-SCANNED_KEYS_MAX: Final = 4096
-"""The maximum number of keys that one scan for locks reads.
+SCANNED_CLAIMS_MAX: Final = 4096
+"""The maximum number of claims that one scan for locks reads.
 
-With range partitioning, lock claims are stored among ordinary keys, which also count against this limit.
+With range partitioning, claims are stored among ordinary keys. Those do not count, or they would hide the locks.
 """
 LOCKS_MAX: Final = 200
 _TIMEOUT_SECONDS: Final = 4.0
@@ -19,7 +19,7 @@ _TIMEOUT_SECONDS: Final = 4.0
 
 async def list_locks(router: Router, prefix: bytes) -> dict[str, Any]:
     """The locks whose names begin with ``prefix``. ``is_complete`` is false if there may be more."""
-    locks, is_complete = await held_locks(router, prefix, LOCKS_MAX, SCANNED_KEYS_MAX, _TIMEOUT_SECONDS)
+    locks, is_complete = await held_locks(router, prefix, LOCKS_MAX, SCANNED_CLAIMS_MAX, _TIMEOUT_SECONDS)
     return {"locks": [_as_value(lock) for lock in locks], "is_complete": is_complete}
 
 

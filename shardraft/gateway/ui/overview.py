@@ -6,6 +6,7 @@ from typing import Any
 
 from shardraft.admin.contact import contact_of
 from shardraft.admin.copies import copies_in, grouped_copies
+from shardraft.admin.health.certificates import CallerCertificate
 from shardraft.admin.health.slowness import slowness_codes
 from shardraft.admin.health.verdict import health_of, needs_planner_state
 from shardraft.admin.view import ClusterView, ShardView, change_of
@@ -19,15 +20,18 @@ from shardraft.requests.admin import StatusReply
 from shardraft.types import NO_HOST, Endpoint, HostId, ShardId, is_loopback
 
 
-def overview_of(view: ClusterView, rates: Rates, state: ClusterState | None = None) -> dict[str, Any]:
+def overview_of(
+    view: ClusterView, rates: Rates, state: ClusterState | None = None, certificate: CallerCertificate | None = None
+) -> dict[str, Any]:
     """Return the part of the overview that every reader may see.
 
     None in the result means unknown. With ``state``, the health verdict includes the findings about splits.
+    ``certificate`` is the gateway's own.
     """
     unjudged = contact_of(view).unjudged
     parents = {split.child: split.parent for split in view.shard_map.splits} if view.shard_map else {}
     return {
-        "health": health_of(view, None, state if needs_planner_state(view) else None).as_value(),
+        "health": health_of(view, None, state if needs_planner_state(view) else None, certificate).as_value(),
         "is_local": all(is_loopback(Endpoint.of(each).host) for each in view.endpoints.values())
         and bool(view.endpoints),
         "hosts": _hosts(view, rates),

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import anyio
 
+from shardraft.admin.health.certificates import CallerCertificate
 from shardraft.admin.view import ClusterView, view_of
 from shardraft.errors import ShardraftError
 from shardraft.gateway.ui.events import EventList
@@ -90,7 +91,7 @@ class SharedSurvey:
         except ExceptionGroup as group:
             raise group.exceptions[0] from None  # ``Gateway`` cannot turn an exception group into a response.
         rates = rates_between(self._view, view) if is_consecutive else Rates()
-        self._view, self._overview = view, overview_of(view, rates, self._state)
+        self._view, self._overview = view, overview_of(view, rates, self._state, self._certificate())
         replicas = sum(len(shard.hosts) + len(self._overview["learners"]) for shard in view.shards)
         self._interval_seconds = max(INTERVAL_SECONDS_MIN, replicas / REPLICAS_PER_SECOND_MAX)
         self._finished_at = self._clock()
@@ -98,6 +99,13 @@ class SharedSurvey:
         self._history.append((self._finished_at, rates.totals(view) | baseline))
         self._events.update(view.processes, self._finished_at)
         self._forget_before(self._finished_at - HISTORY_SECONDS_MAX)
+
+    def _certificate(self) -> CallerCertificate | None:
+        own = self._credentials
+        if own is None:
+            return None
+        own.refresh()
+        return CallerCertificate(own.warning(), own.gauges(), own.for_http)
 
     def _forget_before(self, oldest: float) -> None:
         while self._history[0][0] < oldest:

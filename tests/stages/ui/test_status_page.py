@@ -422,7 +422,7 @@ def document_of(cluster):
         for _ in range(2):
             await survey.view()
             cluster.seconds += 30
-        return await survey.document(with_placement=True) | {"interval_seconds": 2}
+        return await survey.document(with_placement=True) | {"interval_seconds": 2, "prefixes": [{"prefix": ""}]}
 
     with ThreadPoolExecutor() as pool:  # Playwright's event loop owns this thread.
         return pool.submit(trio.run, survey_for_a_minute).result()

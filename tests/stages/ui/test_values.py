@@ -9,6 +9,7 @@ from shardraft import testing
 from shardraft.gateway import Gateway
 from shardraft_router import blocking
 from tests.gateway.calling import served
+from tests.rules import ROOT
 from tests.stages.ui.browsing import NAMES, audit, close_value, page_of
 
 
@@ -102,7 +103,7 @@ def test_a_download_is_named_after_the_last_part_of_the_key(page, router, key, n
     assert page.url.endswith("#/keys?folder=files/")
 
 
-def test_in_an_outage_a_read_and_a_download_say_that_they_have_failed(browser):
+def test_a_read_and_a_download_show_an_outage_until_it_ends(browser):
     with (
         testing.cluster(hosts=3, shards=1) as cluster,
         served(Gateway(cluster.endpoints, takes_plain=True)) as call,
@@ -116,9 +117,17 @@ def test_in_an_outage_a_read_and_a_download_say_that_they_have_failed(browser):
         for notice in ("#value-notice", "#key-notice"):
             expect(page.locator(notice)).to_contain_text("A current read failed: the deadline passed; nothing was read")
         page.get_by_role("button", name="Download").click()
+        expect(page.locator("#value-notice")).to_contain_text(re.compile(r"Downloading… Waiting for \d+ s"))
+        page.screenshot(path=ROOT / "build/screenshots/waiting-download.png")
         expect(page.get_by_role("alert")).to_contain_text("The download failed")
         audit(page, "failed-download")
         expect(page.locator("main")).not_to_contain_text("not applied")
+        cluster.restart(2)
+        expect(page.locator("#value-notice")).to_be_empty()
+        with page.expect_download() as download:
+            page.get_by_role("button", name="Download").click()
+        assert download.value.path().read_bytes() == b"kept"
+        expect(page.locator("#value-notice")).to_be_empty()
 
 
 def test_a_folder_that_takes_longer_than_the_timeout_for_an_outage_is_listed_as_current(page, router):
@@ -129,3 +138,39 @@ def test_a_folder_that_takes_longer_than_the_timeout_for_an_outage_is_listed_as_
     page.goto("ui/#/keys?folder=large/")
     expect(page.locator(NAMES)).to_have_text(["a"])
     expect(page.locator("#key-notice")).to_be_empty()
+
+
+def test_a_repeated_search_starts_on_its_first_page(page, router):
+    router.put_many({f"searched/{number:03}": b"" for number in range(120)})
+    page.goto("ui/#/keys?prefix=searched/")
+    for first in ("000", "050"):
+        expect(page.locator(NAMES).first).to_contain_text(first)
+        page.locator("#keys-next").click()
+    expect(page.locator("#key-page")).to_have_text("Page 3")
+    page.get_by_role("button", name="Search", exact=True).click()
+    expect(page.locator("#key-page")).to_have_text("Page 1")
+    expect(page.locator(NAMES).first).to_have_text("searched/000")
+    page.go_back()
+    expect(page.locator("#key-page")).to_have_text("Page 3")
+
+
+@pytest.mark.parametrize(
+    ("value", "shown", "is_cut"),
+    [
+        (b"<b>x" * 16_384, "<b>x" * 16_384, False),
+        (b"<b>x" * 16_384 + b"!", "<b>x" * 16_384, True),
+        (("x" * 65_535 + "\N{GRINNING FACE}").encode(), "x" * 65_535, True),
+        (b"\xff" + b"x" * 70_000, r"\xff" + "x" * 65_535, True),
+    ],
+    ids=["at the limit", "text", "emoji at the limit", "binary"],
+)
+def test_a_value_above_64_kib_has_a_note_that_it_is_cut(page, router, value, shown, is_cut):
+    router.put("cut", value)
+    page.goto("ui/#/keys?folder=none/&key=cut")
+    assert page.locator("dialog pre").text_content() == shown
+    notes = ["This value is cut. Only its first 64 KiB are shown; a download has all of it."] * is_cut
+    expect(page.locator("#value .notice")).to_have_text(notes)
+    audit(page, "cut-value" if is_cut else "whole-value")
+    with page.expect_download() as download:
+        page.get_by_role("button", name="Download").click()
+    assert download.value.path().read_bytes() == value

@@ -5,6 +5,8 @@ import { capitalize, duration } from "./format.js";
 
 const REQUEST_SECONDS_MAX = 60;
 const RETRY_SECONDS = 2;
+// A list can take many scans. So it is reloaded only after a pause of this many times its load time.
+export const RELOAD_PAUSE_FACTOR = 10;
 
 /** Revisions have 64 bits. One that does not fit a JavaScript number is kept as text. */
 export const parse = (text) =>
@@ -14,13 +16,13 @@ export const parse = (text) =>
 /** Resolves a relative URL without the user name and password of the page's URL, which `fetch` refuses. */
 export const resolve = (url) => new URL(url, location.origin + location.pathname);
 
-export async function getBlob(url) {
+export async function getBlob(url, signal = AbortSignal.timeout(REQUEST_SECONDS_MAX * 1000)) {
   let response, body;
   try {
-    response = await fetch(resolve(url), { signal: AbortSignal.timeout(REQUEST_SECONDS_MAX * 1000) });
+    response = await fetch(resolve(url), { signal });
     body = await response.blob();
   } catch {
-    throw new Error("the gateway is unreachable");
+    throw new Error(signal.aborted ? "the gateway did not answer in time" : "the gateway is unreachable");
   }
   if (response.ok) return body;
   const problem = response.headers.get("content-type") === "application/problem+json" ? parse(await body.text()) : {};
@@ -28,7 +30,16 @@ export async function getBlob(url) {
   throw Object.assign(new Error(message), { status: response.status, code: problem.code });
 }
 
-export const getJson = async (url) => parse(await (await getBlob(url)).text());
+export const getJson = async (url, signal) => parse(await (await getBlob(url, signal)).text());
+
+/**
+ * Adds to `list` the pause before its next poll, which grows with the `listSeconds` that listing it took.
+ * Only two slow listings in a row lengthen the pause, because a single one may have waited for an election.
+ */
+export function withPollPause(list, lastList, secondsMin) {
+  const listSeconds = Math.min(list.listSeconds ?? 0, lastList?.listSeconds ?? 0);
+  return { ...list, pauseSeconds: Math.max(secondsMin, RELOAD_PAUSE_FACTOR * listSeconds) };
+}
 
 /** Calls `load` repeatedly, one call at a time. It keeps the last good result, and knows how old that is. */
 export class Poller {

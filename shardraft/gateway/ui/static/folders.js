@@ -16,14 +16,22 @@ export const nameInFolder = (key, folder) => asText(key.slice(folder.lastIndexOf
 export const folderLink = (folder, text) =>
   html("a", { href: `#/keys?folder=${percentEncode(folder)}`, "data-item": `folder ${percentEncode(folder)}` }, text);
 
-/** The folders that lead to `prefix`. Those above `viewerPrefix` are not links, because the viewer cannot list them. */
-export function breadcrumbs(prefix, viewerPrefix, isSearch) {
+/** A link to each of the `readable` prefixes in `view`. A viewer who may read all keys needs none. */
+export function prefixLinks(view, readable, current) {
+  const link = (prefix) => html("a",
+    { href: `#/${view}?folder=${percentEncode(prefix)}`, "aria-current": current.startsWith(prefix) && "true" },
+    html("bdi", { class: "data" }, asText(prefix)));
+  return readable.some(Boolean) && [html("span", { class: "note" }, "Your prefixes"), readable.map(link)];
+}
+
+/** The folders that lead to `prefix`. Only those within the `readable` prefixes are links. */
+export function breadcrumbs(prefix, readable, isSearch) {
   let path = "";
   const crumbs = ["", ...prefix.match(isSearch ? /[^/]*\//g : /[^/]*\/|[^/]+/g) ?? []].map((name) => {
     path += name;
     const text = name ? html("bdi", { class: "data" }, asText(name)) : "All folders";
     if (path === prefix && !isSearch) return html("strong", { "aria-current": "location" }, text);
-    return path !== viewerPrefix && viewerPrefix.startsWith(path) ? text : folderLink(path, text);
+    return readable.some((each) => path.startsWith(each)) ? folderLink(path, text) : text;
   });
   if (isSearch) crumbs.push(html("strong", { "aria-current": "location" }, "Search results"));
   return html("ol", {}, crumbs.map((crumb) => html("li", {}, crumb)));

@@ -25,7 +25,7 @@ export function renderHealth(data, verdict) {
   const writesWork = verdict === "degraded" &&
     findings.every(({ severity, code }) => severity === "warning" || HARMLESS_TO_WRITES.test(code));
   const shown = expanded.findings ? findings : findings.slice(0, FINDINGS_SHOWN);
-  const groups = [...Map.groupBy(shown, ({ severity, remedy }) => `${severity} ${remedy}`).values()];
+  const groups = [...Map.groupBy(shown, ({ remedy }) => remedy).values()];
   render("health",
     html("div", { class: `verdict ${verdict}` },
       svg("svg", { viewBox: "0 0 24 24", "aria-hidden": true }, svg("path", { d: icon })),
@@ -51,7 +51,7 @@ function totals({ hosts, shards, learners, missing_learners, placement }) {
 
 /** A cluster on loopback is not a deployment. Of any other, the gateway cannot tell, so the reader chooses. */
 function findingsWithRemedy(findings, isLocal) {
-  const [{ severity, remedy, page }] = findings;
+  const [{ severity, remedy, page }] = findings; // The worst finding comes first.
   const [steps, deploymentSteps] = remedy.split(BEFORE_DEPLOYMENT_STEPS);
   const hasChoice = deploymentSteps && !isLocal;
   return html("li", {},

@@ -1,6 +1,6 @@
 // The read-only key browser. It uses the public API, so roles and prefixes apply as they do there.
 
-import { Poller } from "./api.js";
+import { Poller, RELOAD_PAUSE_FACTOR, withPollPause } from "./api.js";
 import { bytesOf, percentEncode } from "./bytes.js";
 import { ChangeFeed } from "./changes.js";
 import { byId, empty, html, onActivate, render, table } from "./dom.js";
@@ -12,8 +12,6 @@ import { openValue } from "./value.js";
 const PAGE_KEYS = 50;
 const PREVIEW_LENGTH_MAX = 120;
 const BINARY_PREVIEW_BYTES_MAX = 8;
-// A folder can take many scans to list. So a page is reloaded only after a pause of this many times its load time.
-const RELOAD_PAUSE_FACTOR = 10;
 const POLL_SECONDS_MIN = 5;
 const STALE_SECONDS_MIN = 12;
 let prefix, isSearch, cursors, list, feed;
@@ -24,7 +22,7 @@ export function openKeys(selection) {
   if (selection.prefix !== prefix || selection.isSearch !== isSearch) cursors = [];
   cursors = history.state?.cursors ?? cursors;
   ({ prefix, isSearch } = selection);
-  render("breadcrumbs", breadcrumbs(prefix, selection.viewerPrefix, isSearch));
+  render("breadcrumbs", breadcrumbs(prefix, selection.readable, isSearch));
   openPage();
   let hasChanged = false;
   feed.open(() => (hasChanged = true));
@@ -50,7 +48,7 @@ function openPage() {
   list?.stop();
   // It polls as well, because a watch does not report a renewed TTL.
   list = new Poller({
-    load: async () => (lastPage = withPollPause(await loadCurrentOrStale(loadPage), lastPage)),
+    load: async () => (lastPage = withPollPause(await loadCurrentOrStale(loadPage), lastPage, POLL_SECONDS_MIN)),
     pauseSeconds: (page) => page.pauseSeconds,
     staleSeconds: (page) => Math.max(STALE_SECONDS_MIN, 2 * page.pauseSeconds),
     onUpdate: () => (isPastLastKey(list.data) && cursors.pop() ? openPage() : renderList()),
@@ -59,12 +57,6 @@ function openPage() {
 }
 
 const isPastLastKey = (page) => page?.items.length === 0 && !page.cursor;
-
-/** Only two slow listings in a row lengthen the pause, because a single one may have waited for an election. */
-function withPollPause(page, lastPage) {
-  const listSeconds = Math.min(page.listSeconds ?? 0, lastPage?.listSeconds ?? 0);
-  return { ...page, pauseSeconds: Math.max(POLL_SECONDS_MIN, RELOAD_PAUSE_FACTOR * listSeconds) };
-}
 
 const loadSearch = (searched, limit, cursor, options) =>
   getKeys(`../v1/kv?prefix=${percentEncode(searched)}&limit=${limit}&${options}${cursor ? `&cursor=${cursor}` : ""}`);

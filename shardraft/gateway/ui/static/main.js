@@ -6,6 +6,7 @@ import { renderCharts } from "./charts.js";
 import { renderCopies } from "./copies.js";
 import { byId, empty, render } from "./dom.js";
 import { renderEvents } from "./events.js";
+import { prefixLinks } from "./folders.js";
 import { capitalize, duration } from "./format.js";
 import { renderGrid } from "./grid.js";
 import { renderHealth } from "./health.js";
@@ -64,11 +65,12 @@ function navigate() {
   closeList = null;
   // A watch in each background tab would use up the six connections that a browser opens to one server.
   if (LISTS.has(view) && !document.hidden) {
-    const viewerPrefix = cluster.data.viewer ? bytesOf(cluster.data.viewer, "prefix") : "";
+    const readable = cluster.data.prefixes.map((each) => bytesOf(each, "prefix"));
     const searched = queryParameter(query, "prefix");
-    const prefix = (searched ?? queryParameter(query, "folder")) || viewerPrefix;
+    const prefix = (searched ?? queryParameter(query, "folder")) || (readable[0] ?? "");
     byId(view).querySelector("input").value = keyItem(prefix).key ?? "";
-    closeList = LISTS.get(view)({ prefix, viewerPrefix, isSearch: searched !== undefined });
+    render(`${view}-prefixes`, prefixLinks(view, readable, prefix));
+    closeList = LISTS.get(view)({ prefix, readable, isSearch: searched !== undefined });
   }
   renderCluster();
   showValueOfUrl();
@@ -77,7 +79,8 @@ function navigate() {
 for (const name of LISTS.keys()) {
   byId(name).addEventListener("submit", (event) => {
     event.preventDefault();
-    history.pushState(null, "", `#/${name}?${new URLSearchParams(new FormData(event.target))}`);
+    // A search starts on its first page, even if it repeats the last one.
+    history.pushState({ cursors: [] }, "", `#/${name}?${new URLSearchParams(new FormData(event.target))}`);
     navigate();
   });
 }
