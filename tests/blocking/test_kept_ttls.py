@@ -85,6 +85,15 @@ def test_other_puts_remove_a_ttl_unless_they_keep_it(router, write):
         WRITES[write](router, ttl_seconds=1, keep_ttl=True)
 
 
+def test_a_lease_refuses_such_an_update(router):
+    router.put(KEY, b"1", ttl_seconds=600)
+    with router.lock("logins", ttl_seconds=600) as lease:
+        with pytest.raises(TypeError, match=REFUSAL):
+            lease.put(KEY, b"2", if_unchanged=router.read(KEY))
+        lease.put(KEY, b"2", if_unchanged=router.read(KEY), keep_ttl=True)
+    assert state_of(router) == (b"2", "kept")
+
+
 def test_a_local_store_refuses_such_an_update(tmp_path):
     with shardraft.open_local(tmp_path / "store", timeout_seconds=60) as store:
         for _ in range(20):  # In a compiled build, the later calls begin on the fast path.

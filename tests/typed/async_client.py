@@ -189,6 +189,7 @@ async def locking(lease: Lease, registration: Registration) -> None:
         assert_type(registered, Registration)
     assert_type(await lease.acquire(), Lease)
     assert_type(await lease.put("key", b"value"), int)
+    assert_type(await lease.put("key", b"value", keep_ttl=True), int)
     assert_type(await lease.batch([Put("key", b"value")]), tuple[int, ...])
     assert_type(await lease.transact(count), int)
     assert_type(lease.check(), None)

@@ -188,6 +188,7 @@ def locking(lease: Lease, registration: Registration) -> None:
         assert_type(registered, Registration)
     assert_type(lease.acquire(), Lease)
     assert_type(lease.put("key", b"value"), int)
+    assert_type(lease.put("key", b"value", keep_ttl=True), int)
     assert_type(lease.batch([Put("key", b"value")]), tuple[int, ...])
     assert_type(lease.transact(count), int)
     assert_type(lease.check(), None)
