@@ -24,6 +24,8 @@ SUPERSEDED_NAME: Final = "superseded"
 RESTORING_NAME: Final = "restoring"
 RESTORED_NAME: Final = "restored"
 PERMIT_NAME: Final = "permit"
+USED_TICKET_PREFIX: Final = "used-ticket-"
+"""Begins the name of a file beside a restored data directory (``storage.used_tickets``)."""
 
 
 @attrs.frozen(slots=True)

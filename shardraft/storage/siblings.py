@@ -8,7 +8,7 @@ from typing import Final
 
 from shardraft.errors import InvalidArgument
 from shardraft.shards.parts import ID_STEP
-from shardraft.storage.directory import LOCK_NAME, PERMIT_NAME
+from shardraft.storage.directory import LOCK_NAME, PERMIT_NAME, USED_TICKET_PREFIX
 from shardraft.types import Endpoint, HostId
 
 PORT_MAX: Final = 65_535
@@ -50,4 +50,5 @@ def own_files(data_dir: Path, host: HostId | None) -> list[str]:
     """Return the sorted names in the data directory of ``host``, except its siblings and what a blank directory has."""
     siblings = [path.name for path in sibling_directories(data_dir, host).values()]
     ignored = {LOCK_NAME, PERMIT_NAME, "lost+found", *siblings}
-    return sorted(path.name for path in data_dir.iterdir() if path.name not in ignored)
+    names = (path.name for path in data_dir.iterdir())
+    return sorted(name for name in names if name not in ignored and not name.startswith(USED_TICKET_PREFIX))
