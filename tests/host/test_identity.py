@@ -149,6 +149,12 @@ def test_learners_and_clients_of_another_cluster_are_refused(founding_id):
         learner.admit_client(OURS)
 
 
+def test_a_learner_that_refuses_a_child_calls_itself_a_learner():
+    parent = member(101, is_learner=True)
+    with pytest.raises(ProtocolError, match="learner 101 and learner 201 belong to different clusters"):
+        parent.admit_child(201, member(201, OTHER).present_to(101))
+
+
 def test_the_longest_list_of_founders_fits_into_a_hello():
     guard = member(1, record=attrs.evolve(member(1).record, founders=dict.fromkeys(range(2, 999), 2**63)))
     hello = Hello(role=Role.PEER, cluster_id=bytes(16), endpoint="a" * 260, identity=guard.present_to(2))

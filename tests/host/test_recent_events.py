@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from shardraft.host.status.recent_events import EVENTS_MAX, MERGE_US, RecentEvents
-from shardraft.host.turn import ShardSplit
+from shardraft.host.turn import DiskSpaceLogEvent, ShardSplit
 from shardraft.raft.ready import BecameLeader
 from shardraft.requests import ChangeMembersRequest, Consistency, ReadRequest, StatusReply, StatusRequest
 from shardraft.requests.admin import RecentEvent
@@ -32,6 +32,13 @@ def test_elections_at_about_the_same_time_are_one_event() -> None:
         RecentEvent("election", "host 2 became the leader of shards 1-1000", 5000),
         RecentEvent("election", "host 2 became the leader of shard 7", 1000),
     )
+
+
+def test_a_learner_is_called_a_learner() -> None:
+    events = RecentEvents(201, {})
+    events.started(1, 0, is_learner=True)
+    events.record([DiskSpaceLogEvent(is_low=True, free_bytes=0, reason="its quota")], 0)
+    assert [each.text for each in events.report(0)] == ["learner 201 started", "learner 201 is low on space for data"]
 
 
 def test_only_the_latest_events_are_kept() -> None:

@@ -49,12 +49,13 @@ class RecentEvents:
 
     def __init__(self, host: HostId, voters: dict[ShardId, Voter]) -> None:
         self._host = host
+        self._name = f"host {host}"
         self._voters = voters
         self._events: list[_Event] = []
         """Oldest first."""
 
     def started(self, incarnation: int, now_us: int, *, is_learner: bool) -> None:
-        name = f"{'learner' if is_learner else 'host'} {self._host}"
+        self._name = name = f"{'learner' if is_learner else 'host'} {self._host}"
         if incarnation > 1:
             self._add("restart", f"{name} restarted", 0, now_us)
         else:
@@ -65,10 +66,10 @@ class RecentEvents:
 
     def record(self, log_events: Sequence[HostLogEvent], now_us: int) -> None:
         """Keep those of a turn's log events that matter to an operator."""
-        host = f"host {self._host}"
+        name = self._name
         for event in log_events:
             if isinstance(event, BecameLeader):
-                self._add("election", f"{host} became the leader of {_SHARDS}", event.shard, now_us)
+                self._add("election", f"{name} became the leader of {_SHARDS}", event.shard, now_us)
             elif isinstance(event, ShardSplit):
                 if self._leads(event.shard):
                     self._add("split", f"shard {event.child} was split from shard {event.shard}", 0, now_us)
@@ -78,14 +79,14 @@ class RecentEvents:
                     self._add("move", _describe_membership(event.membership), event.shard, now_us)
             elif isinstance(event, DiskSpaceLogEvent):
                 state = "is low on space for data" if event.is_low else "has enough space again"
-                self._add("disk", f"{host} {state}", 0, now_us)
+                self._add("disk", f"{name} {state}", 0, now_us)
             elif isinstance(event, ThrottlingChanged):
                 state = "is throttled" if event.is_throttled else "has enough CPU time again"
-                self._add("throttling", f"{host} {state}", 0, now_us)
+                self._add("throttling", f"{name} {state}", 0, now_us)
             elif isinstance(event, (ReplicaStopped, StateLost)):
-                self._add("fault", f"{host} stopped serving {_SHARDS}: its log has the reason", event.shard, now_us)
+                self._add("fault", f"{name} stopped serving {_SHARDS}: its log has the reason", event.shard, now_us)
             elif isinstance(event, ShardForceRecovered):
-                self._add("recovery", f"an operator recovered {_SHARDS} on {host}", event.shard, now_us)
+                self._add("recovery", f"an operator recovered {_SHARDS} on {name}", event.shard, now_us)
 
     def report(self, now_us: int) -> tuple[RecentEvent, ...]:
         """Return the events, oldest first."""

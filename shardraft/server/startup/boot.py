@@ -313,7 +313,8 @@ def open_guard(
     founders = tuple(host for host, _ in options.peers)
     policy = JoinPolicy(founders=founders, may_found=not options.no_bootstrap, may_rejoin=options.rejoin_if_empty)
     save = partial(_save_record, store)
-    return IdentityGuard(options.host, record, policy, book.incarnations, book.check_start, save, random)
+    is_learner = bool(options.parents)
+    return IdentityGuard(options.host, record, policy, book.incarnations, book.check_start, save, random, is_learner)
 
 
 def prepare_rejoin(options: ServerOptions, plan: RejoinPlan) -> None:
