@@ -41,7 +41,6 @@ def initial_settings(
     endpoints: str | Sequence[str] | None,
     timeout_seconds: Duration,
     in_flight_max: int,
-    zone: str | None,
     certificates: Certificates,
     tunnel_headers: GivenHeaders,
     client_name: str | None,
@@ -58,7 +57,7 @@ def initial_settings(
     found = _initial_endpoints(endpoints, credentials)
     headers = find_headers(tunnel_headers)
     return Settings(
-        found, timeout_seconds, in_flight_max, zone, credentials=credentials, headers=headers, client_name=client_name
+        found, timeout_seconds, in_flight_max, credentials=credentials, headers=headers, client_name=client_name
     )
 
 

@@ -25,7 +25,6 @@ def open_router(
     *,
     timeout_seconds: Duration = DEFAULT_TIMEOUT_SECONDS,
     in_flight_max: int = 4096,
-    zone: str | None = None,
     certificates: Certificates = None,
     tunnel_headers: GivenHeaders = None,
     client_name: str | None = None,
@@ -40,7 +39,7 @@ def open_router(
     ``shardraft dev``, else ``SHARDRAFT_DEFAULT_ENDPOINT``, which the container image sets. Connections are made in the
     background, and a call waits for them within its own timeout.
     ``timeout_seconds`` (above 0, at most 60; 10 if omitted): the default for calls.
-    ``in_flight_max``: the number of concurrent calls; further ones wait. ``zone``: obsolete; accepted and ignored.
+    ``in_flight_max``: the number of concurrent calls; further ones wait.
     ``certificates``: the directory with the TLS certificates, by default ``SHARDRAFT_CERTIFICATES``; without one,
     or with False, connections are not encrypted. ``tunnel_headers``: HTTP headers for an authenticating proxy in front
     of a URL endpoint, as a mapping or the path of a file; by default ``SHARDRAFT_TUNNEL_HEADERS`` or
@@ -71,7 +70,7 @@ def open_router(
     """
     refuse_await("open_router", "is not a coroutine: remove `await`, or write `async with open_router(...) as router`")
     settings = environment.initial_settings(
-        endpoints, timeout_seconds, in_flight_max, zone, certificates, tunnel_headers, client_name
+        endpoints, timeout_seconds, in_flight_max, certificates, tunnel_headers, client_name
     )
     drivers = LoopDrivers(settings)
     if endpoints is None:

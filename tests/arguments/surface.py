@@ -104,7 +104,7 @@ class Caller:
             "endpoint": self.endpoint, "address": self.endpoint, "shard": 1, "host": 1, "can_stop": 1, "by": 1,
             "add": 1, "remove": 0, "level": None, "at": b"k", "on": False, "on_progress": bool, "lost": [],
             "backup": None, "file": BackupFile("backup"), "procedure": known_founding_id,
-            "endpoints": self.endpoint, "in_flight_max": 8, "zone": "a", "certificates": None, "tunnel_headers": None,
+            "endpoints": self.endpoint, "in_flight_max": 8, "certificates": None, "tunnel_headers": None,
             "path": "store", "shards": 1, "config": "config.toml", "id": 1, "listen": self.endpoint,
             "peers": {1: self.endpoint}, "join": None, "parents": None, "advertise": self.endpoint, "tls": "allow",
             "partitioning": "hash", "cluster": "a", "domain": "a", "leader_priority": 1,

@@ -281,7 +281,6 @@ async def test_a_bug_in_the_core_is_raised_to_every_caller_and_stops_the_router(
         ("h:1", {"timeout_seconds": 61}, InvalidArgument),
         ("h:1", {"in_flight_max": 0}, InvalidArgument),
         ("h:1", {"in_flight_max": 1.5}, InvalidArgument),
-        ("h:1", {"zone": 7}, TypeError),
     ],
 )
 def test_invalid_arguments_are_rejected_immediately(
