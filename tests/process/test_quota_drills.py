@@ -11,7 +11,7 @@ from tests.process.server_process import ServerProcess
 
 pytestmark = pytest.mark.nightly
 
-QUOTA = "[limits]\nstate_bytes_max = 20_000_000\nflush_age_ms_max = 200\n[planner]\nsettle_ms = 500\nlook_ms = 200\n"
+QUOTA = "[limits]\nstate_bytes_max = 20_000_000\nflush_age_ms_max = 200\n[planner]\nsettle_ms = 500\npoll_ms = 200\n"
 
 
 def fill(router, cluster, hosts):

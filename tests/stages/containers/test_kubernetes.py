@@ -451,9 +451,9 @@ def install_release(version):
 
 
 @pytest.mark.usefixtures("empty_lab")
-def test_a_release_of_0_10_0_keeps_its_data_names_selectors_and_clients():
+def test_a_release_of_0_11_0_keeps_its_data_names_selectors_and_clients():
     (upgrade,) = blocks("operate/kubernetes-operations.md", "Upgrading")
-    install_release("0.10.0")
+    install_release("0.11.0")
     before, pods = identities(), uids()
     with checked_load("shardraft-http"):
         shell(f"{upgrade.strip()} --set commonLabels.team=shop")
@@ -475,7 +475,7 @@ def test_a_release_of_0_8_0_keeps_its_data_and_names_if_all_its_hosts_stop():
     assert 'would found an empty store. If "store" is a second store, upgrade without it first' in output
     assert 'Set it to "shardraft"' in refusal(f"{UPGRADE} --set tls.clusterName=other")
     assert "shardraft-pre-upgrade" in shell(UPGRADE.replace("reset-then-", "") + " --dry-run=server")
-    assert "runs shardraft 0.8.0 or earlier" in refusal(upgrade)
+    assert "runs shardraft 0.10.0 or earlier" in refusal(upgrade)
     assert pods <= uids()
     shell(stop.replace("restoring=true", "restoring=true --set image=shardraft:next").strip().rpartition("\n")[0])
     shell(start)
@@ -560,7 +560,7 @@ def test_an_application_gains_two_stores_as_dependencies_and_cannot_rename_them(
 
 @pytest.mark.usefixtures("empty_lab")
 @pytest.mark.parametrize("processes", [1, 2])
-def test_the_manifest_replaces_that_of_0_10_0(processes):
+def test_the_manifest_replaces_that_of_0_11_0(processes):
     certify, apply, check = blocks("deploy/kubernetes.md", "Without Helm")
     (evict,) = blocks("deploy/kubernetes.md", "Applying a changed manifest")
     path = "examples/deploy/statefulset.yaml"
@@ -569,10 +569,10 @@ def test_the_manifest_replaces_that_of_0_10_0(processes):
         shell(apply.replace(path, "-"), text.replace('PROCESSES, value: "1"', f'PROCESSES, value: "{processes}"'))
 
     shell(certify.replace("--processes 1", f"--processes {processes}"))
-    former = subprocess.check_output(["git", "show", f"{COMMITS['0.10.0']}:{path}"], cwd=ROOT, text=True)
-    apply_edited(former.replace("shardraft:local", "shardraft:0.10.0"))
+    former = subprocess.check_output(["git", "show", f"{COMMITS['0.11.0']}:{path}"], cwd=ROOT, text=True)
+    apply_edited(former.replace("shardraft:local", "shardraft:0.11.0"))
     await_ready(3)
-    start_application("0.10.0")
+    start_application("0.11.0")
     until(f"{APPLICATION} health")
     pods = uids()
     with checked_load():
