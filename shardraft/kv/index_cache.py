@@ -7,11 +7,11 @@ becomes invalid when a state machine drops a flushed layer of its buffer, or is 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Hashable
-from typing import Final
+from typing import Final, NamedTuple
 
 from shardraft.kv.records import decode_record
 from shardraft.kv.scan import IndexedKeys
+from shardraft.types import ShardId
 
 INDEX_CACHE_BYTES_MAX: Final = 16 << 20
 """The memory for the cached results of one host."""
@@ -21,8 +21,22 @@ _ROW_OVERHEAD_BYTES: Final = 176
 """The memory of a cached row in addition to its key and record."""
 
 
+class IndexQuery(NamedTuple):
+    """The arguments of ``StateReader.read_index`` that determine its result."""
+
+    shards: tuple[ShardId, ...]
+    span_edges: tuple[bytes, ...]
+    """The start of each shard's span, and then the end of each."""
+    start: bytes
+    end: bytes
+    reverse: bool
+    with_values: bool
+    rows_max: int
+    bytes_max: int
+
+
 class IndexCache:
-    """The results of ``StateReader.read_index`` by *query*, which stands for the arguments. A host's machines share it.
+    """The results of ``StateReader.read_index`` by query. A host's machines share it.
 
     A result is cached when its query is repeated, so a single list or export costs no memory and evicts nothing. It
     evicts only results that were unused between the two reads. So a repeated list that is larger than the cache keeps
@@ -32,7 +46,7 @@ class IndexCache:
     def __init__(self, bytes_max: int = INDEX_CACHE_BYTES_MAX) -> None:
         self.size_bytes = 0
         self._bytes_max = bytes_max
-        self._results: OrderedDict[Hashable, tuple[IndexedKeys, int]] = OrderedDict()
+        self._results: OrderedDict[IndexQuery, tuple[IndexedKeys, int]] = OrderedDict()
         """Each result and its size, least recently used first."""
         self._reads = 0
         self._last_reads: dict[int, int] = {}
@@ -43,7 +57,7 @@ class IndexCache:
         self._results.clear()
         self.size_bytes = 0
 
-    def find(self, query: Hashable) -> IndexedKeys | None:
+    def find(self, query: IndexQuery) -> IndexedKeys | None:
         """Return the cached result, whose rows are in ``decoded``. The caller must not change it."""
         cached = self._results.get(query)
         if cached is None:
@@ -52,7 +66,7 @@ class IndexCache:
         self._count_read(query)
         return cached[0]
 
-    def offer(self, query: Hashable, query_bytes: int, read: IndexedKeys) -> IndexedKeys:
+    def offer(self, query: IndexQuery, query_bytes: int, read: IndexedKeys) -> IndexedKeys:
         """Consider caching the store's result for a query that ``find`` has missed. Returns an equivalent result."""
         previous_read = self._count_read(query)
         if not previous_read:
@@ -70,7 +84,7 @@ class IndexCache:
         self.size_bytes += size_bytes
         return result
 
-    def _count_read(self, query: Hashable) -> int:
+    def _count_read(self, query: IndexQuery) -> int:
         """Record a read of ``query``. Returns the number of its previous read, or 0 if none is known."""
         digest = hash(query)
         previous_read = self._last_reads.get(digest, 0)

@@ -7,13 +7,13 @@ there is only one slot. It also reads that way with range partitioning. All ways
 
 from __future__ import annotations
 
-from collections.abc import Hashable
 from typing import TYPE_CHECKING, Final
 
 import attrs
 
 from shardraft.kv.buffer import BufferedKeys
 from shardraft.kv.commands import Stored
+from shardraft.kv.index_cache import IndexQuery
 from shardraft.kv.records import HEADER_BYTES, Record, decode_record
 from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX
 from shardraft.kv.scan import KEY_BYTES, ROW_BYTES, SORT_BYTES, IndexedKeys, keys_after, keys_through, user_key_in
@@ -139,7 +139,9 @@ class KeyWalk:
         if cache is None:
             return reader.read_index(shards, spans, within, reverse, with_values, rows_max, bytes_max, time_slice)
         edges = [span.start for span in spans] + [span.end for span in spans]
-        query: Hashable = (*shards, *edges, within.start, within.end, reverse, with_values, rows_max, bytes_max)
+        query = IndexQuery(
+            tuple(shards), tuple(edges), within.start, within.end, reverse, with_values, rows_max, bytes_max
+        )
         if (cached := cache.find(query)) is not None:
             return cached
         read = reader.read_index(shards, spans, within, reverse, with_values, rows_max, bytes_max, time_slice)

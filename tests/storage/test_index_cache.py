@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 
 from shardraft.host.turn import StateBatch
-from shardraft.kv.index_cache import INDEX_CACHE_BYTES_MAX, TRACKED_QUERIES_MAX, IndexCache
+from shardraft.kv.index_cache import INDEX_CACHE_BYTES_MAX, TRACKED_QUERIES_MAX, IndexCache, IndexQuery
 from shardraft.kv.scan import IndexedKeys
 from shardraft.kv.time_slice import TIME_SLICE_US
 from shardraft.shards.keyspace import prefix_range
@@ -166,9 +166,10 @@ def test_a_page_larger_than_the_cache_is_not_cached(disk_world):
 @pytest.mark.parametrize(("others", "is_cached"), [(TRACKED_QUERIES_MAX - 1, True), (TRACKED_QUERIES_MAX, False)])
 def test_only_a_recent_query_counts_as_repeated(others, is_cached):
     cache = IndexCache()
-    for query in ("repeated", *range(others), "repeated"):
+    repeated, *rest = (IndexQuery((1,), (), b"", b"", False, True, rows, 1) for rows in range(1 + others))
+    for query in (repeated, *rest, repeated):
         cache.offer(query, 1, IndexedKeys([], [], None, 0))
-    assert (cache.find("repeated") is not None) == is_cached
+    assert (cache.find(repeated) is not None) == is_cached
 
 
 @pytest.mark.parametrize(("lists", "keys"), [(1, 2000), (100, 1)])
