@@ -14,6 +14,7 @@ from shardraft.kv.transactions.steps import (
     OpenList,
     Prepare,
     Resolve,
+    TransactionKind,
     part_to_apply,
     part_to_prepare,
 )
@@ -34,7 +35,7 @@ class Staged:
         self.writes = {b"{%b}%d" % (archive.key_in(shard), shards[0]): b"written" for shard in shards}
         assert [archive.shard_of(key) for key in self.writes] == shards
         self._batch = archive.batch(self.writes, atomic=True)
-        self.number = archive.step(at, shards[0], Begin(self._batch, shards, is_staged=True)) << POSITION_BITS
+        self.number = archive.step(at, shards[0], Begin(self._batch, shards, TransactionKind.STAGED)) << POSITION_BITS
 
     def prepare(self, at, shard):
         part = part_to_prepare(self._batch, [self._shards.index(shard)])

@@ -115,7 +115,7 @@ def test_a_transaction_with_a_shard_whose_split_is_undone_releases_its_keys(is_c
     number = (voter.log.last_index + 1) << POSITION_BITS
     steps = [Prepare(CHILD, 5 << POSITION_BITS, part_to_prepare(batch, [0]), False)]
     if is_coordinator:
-        steps = [Begin(batch, [PARENT, CHILD], False), Commit(number, part_to_apply(batch, [0]))]
+        steps = [Begin(batch, [PARENT, CHILD]), Commit(number, part_to_apply(batch, [0]))]
     voter.raft.propose(EntryKind.TRANSACTION, b"".join(map(encode_step, steps)), now_us)
     host.touch(voter)
     scene.cluster.run_until(lambda: voter.machine.is_in_transaction)
