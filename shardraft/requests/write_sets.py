@@ -25,7 +25,7 @@ READ_RANGE: Final = 6
 _SHARD_BITS: Final = 32
 
 
-class Change(NamedTuple):
+class KeyEffect(NamedTuple):
     """What one operation did to a user key."""
 
     key: bytes
@@ -46,23 +46,23 @@ def id_of_batch(shard: ShardId, revision: Revision) -> int:
     return (2 * revision + 1) << _SHARD_BITS | shard
 
 
-def combined(earlier: Change, later: Change) -> Change:
+def combined(earlier: KeyEffect, later: KeyEffect) -> KeyEffect:
     """Return one change with the effect of two consecutive changes of a key."""
     if later.kind == INHERITING:
         kind = INHERITING if earlier.kind == INHERITING else WRITTEN
-        return Change(
+        return KeyEffect(
             later.key, kind, later.value, later.revision, (later if earlier.kind == DELETED else earlier).ttl_ms
         )
     if later.kind != RENEWED or earlier.kind == RENEWED:
         return later
     kind = DELETED if earlier.kind == DELETED else WRITTEN
-    return Change(later.key, kind, earlier.value, earlier.revision, later.ttl_ms)
+    return KeyEffect(later.key, kind, earlier.value, earlier.revision, later.ttl_ms)
 
 
-def row_after(row: Row | None, change: Change) -> Row | None:
+def row_after(row: Row | None, change: KeyEffect) -> Row | None:
     """Return the row of a key after ``change``. None stands for an absent key."""
     key = change.key
-    before = Change(key, DELETED, b"", 0, 0) if row is None else Change(key, WRITTEN, row[1], row[2], row[3])
+    before = KeyEffect(key, DELETED, b"", 0, 0) if row is None else KeyEffect(key, WRITTEN, row[1], row[2], row[3])
     after = combined(before, change)
     return None if after.kind == DELETED else (key, after.value, after.revision, after.ttl_ms)
 
@@ -70,7 +70,9 @@ def row_after(row: Row | None, change: Change) -> Row | None:
 class PartChanges:
     """One shard's reply in a round that ends at the revision ``target``. It has the changes up to ``reached``."""
 
-    def __init__(self, reached: Revision, target: Revision, changes: list[Change], transactions: Sequence[int]) -> None:
+    def __init__(
+        self, reached: Revision, target: Revision, changes: list[KeyEffect], transactions: Sequence[int]
+    ) -> None:
         self.reached = reached
         self.target = target
         self.changes = changes
@@ -99,5 +101,7 @@ def decode_part_changes(encoded: bytes) -> PartChanges:
     count = len(values)
     if not (len(revisions) - 2 == len(ttls_ms) == len(keys) - 1 == count <= len(ids) and len(keys[0]) == count):
         raise ValueError("columns of different lengths")
-    changes = [Change(keys[n + 1], keys[0][n], values[n], revisions[n + 2], ttls_ms[n], ids[n]) for n in range(count)]
+    changes = [
+        KeyEffect(keys[n + 1], keys[0][n], values[n], revisions[n + 2], ttls_ms[n], ids[n]) for n in range(count)
+    ]
     return PartChanges(revisions[0], revisions[1], changes, ids[count:])

@@ -26,7 +26,7 @@ from shardraft.requests.write_sets import (
     READ_RANGE,
     RENEWED,
     WRITTEN,
-    Change,
+    KeyEffect,
     PartChanges,
     combined,
     encode_part_changes,
@@ -65,8 +65,8 @@ class _Collector:
         self._slot_bytes = slot_bytes
         self._keys_only = request.keys_only
         self._lists_write_sets = request.round == COMPLETE
-        self._changes: list[Change] = []
-        self._combinable: dict[bytes, Change] = {}
+        self._changes: list[KeyEffect] = []
+        self._combinable: dict[bytes, KeyEffect] = {}
         """The last change of each key, unless a write set depends on it. Nobody needs its intermediate values."""
         self._transactions: dict[int, None] = {}
         self._changed: set[bytes] = set()
@@ -81,7 +81,7 @@ class _Collector:
             for number, key in enumerate(entry.keys):
                 if self._wants(key):
                     self._changed.add(key)
-                    self._add_combinable(Change(key[self._slot_bytes :], DELETED, b"", entry.revisions[number], 0))
+                    self._add_combinable(KeyEffect(key[self._slot_bytes :], DELETED, b"", entry.revisions[number], 0))
         values = dict(zip(entry.revisions, entry.values, strict=True))
         elapsed_ms = ttl_start_ms(self._replica.time_us) - ttl_start_ms(entry.time_us)
         revision = entry.before
@@ -130,7 +130,7 @@ class _Collector:
             kind, ttl_ms = (DELETED, 0) if value is None else _write_of(operation, operand, elapsed_ms)
             if value is None or self._keys_only or self._is_superseded(batch.keys[number], value, revision):
                 value = b""
-            change = Change(key, kind, value, revision, ttl_ms, write_set)
+            change = KeyEffect(key, kind, value, revision, ttl_ms, write_set)
             if write_set and self._lists_write_sets:
                 self._add(change)
                 return
@@ -140,9 +140,9 @@ class _Collector:
                 self.size_bytes += _CHANGE_BYTES
         elif applied.outcomes[number] in _UNCHANGED:
             if write_set and self._lists_write_sets:
-                self._add(Change(key, READ, b"", revision, 0, write_set))
+                self._add(KeyEffect(key, READ, b"", revision, 0, write_set))
             if operation == KEEP and ttl_in(operand):
-                renewal = Change(key, RENEWED, b"", revision, max(1, ttl_in(operand) - elapsed_ms))
+                renewal = KeyEffect(key, RENEWED, b"", revision, max(1, ttl_in(operand) - elapsed_ms))
                 if write_set and self._lists_write_sets:
                     self._add(renewal)
                 else:
@@ -171,14 +171,14 @@ class _Collector:
             keys = KeyRange(only[first], only[end - 1] + b"\0")
         if not keys.is_empty():
             self._end_combining()
-            self._add(Change(keys.start, READ_RANGE, keys.end, revision, 0, write_set))
+            self._add(KeyEffect(keys.start, READ_RANGE, keys.end, revision, 0, write_set))
 
-    def _add(self, change: Change) -> None:
+    def _add(self, change: KeyEffect) -> None:
         earlier = self._combinable.pop(change.key, None)
         self._changes += [change] if earlier is None else [earlier, change]
         self.size_bytes += _size_of(change)
 
-    def _add_combinable(self, change: Change) -> None:
+    def _add_combinable(self, change: KeyEffect) -> None:
         earlier = self._combinable.get(change.key)
         if earlier is not None:
             self.size_bytes -= _size_of(earlier)
@@ -199,13 +199,13 @@ class _Collector:
             write_set = id_of_transaction(hold.transaction[0], hold.transaction[1])
             for key in sorted(hold.keys.keys() & self._changed) if is_last else list(hold.keys):
                 if not hold.keys[key] and self._wants(key):
-                    self._add(Change(key[self._slot_bytes :], READ, b"", self.target + 1, 0, write_set))
+                    self._add(KeyEffect(key[self._slot_bytes :], READ, b"", self.target + 1, 0, write_set))
             for query in hold.ranges:
                 self._add_range(query, self.target + 1, write_set)
         return encode_part_changes(PartChanges(self.reached, self.target, self._changes, list(self._transactions)))
 
 
-def _size_of(change: Change) -> int:
+def _size_of(change: KeyEffect) -> int:
     return _CHANGE_BYTES + len(change.key) + len(change.value)
 
 

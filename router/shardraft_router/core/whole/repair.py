@@ -7,7 +7,7 @@ from collections.abc import Generator, Sequence
 from typing import Protocol
 
 from shardraft.requests.scans import CATCH_UP, COMPLETE
-from shardraft.requests.write_sets import READ, READ_RANGE, Change
+from shardraft.requests.write_sets import READ, READ_RANGE, KeyEffect
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import Revision
@@ -46,7 +46,7 @@ class Round:
         self.positions: list[Position] = []
         """The positions at which the finished shards have ended the round."""
         self.transactions: set[int] = set()
-        self.changes: list[tuple[Change, KeyRange]] = []
+        self.changes: list[tuple[KeyEffect, KeyRange]] = []
         """The changes so far, each with the routing keys of its reply. In round 2, a key's changes are in order."""
         self._core = core
         self._shard_map = shard_map
@@ -86,7 +86,7 @@ class Round:
                 else:
                     self.positions.append((span.start, span.end, found.reached))
 
-    def take_changes(self) -> list[Change]:
+    def take_changes(self) -> list[KeyEffect]:
         """Remove and return the changes of round 2 that have arrived."""
         changes, self.changes = self.changes, []
         return [each[0] for each in changes]
@@ -95,14 +95,14 @@ class Round:
         """Return the round 3 that follows this finished round 2."""
         return Round(self._core, COMPLETE, self.positions, self._span, self._keys, self._only, self._options)
 
-    def needed_changes(self, transactions: set[int]) -> list[Change]:
+    def needed_changes(self, transactions: set[int]) -> list[KeyEffect]:
         """Return the changes of round 3 that belong to ``transactions`` or precede them on a key, in order."""
         # The revisions of different shards are unrelated, but so are their keys.
         newest_first = sorted(self.changes, key=_revision_of, reverse=True)
         chosen = set(transactions)
         while True:
             count = len(chosen)
-            needed: list[Change] = []
+            needed: list[KeyEffect] = []
             touched: set[bytes] = set()
             ranges: list[tuple[KeyRange, KeyRange]] = []
             for change, span in newest_first:
@@ -128,7 +128,7 @@ class Round:
             self._core.cancel(self._page)
 
 
-def _revision_of(each: tuple[Change, KeyRange]) -> Revision:
+def _revision_of(each: tuple[KeyEffect, KeyRange]) -> Revision:
     return each[0].revision
 
 
@@ -170,14 +170,14 @@ class Repair:
 
     def catch_up(
         self, span: KeyRange, keys: KeyRange, only: Sequence[bytes], deadline_us: int
-    ) -> Generator[Call, None, list[Change]]:
+    ) -> Generator[Call, None, list[KeyEffect]]:
         """Run round 2, and return the changes to apply to the rows of round 1."""
         second = self.begin_catch_up(span, keys, only)
         while not second.is_finished:
             yield from second.step(deadline_us)
         return second.take_changes()
 
-    def complete(self, deadline_us: int) -> Generator[Call, None, list[Change]]:
+    def complete(self, deadline_us: int) -> Generator[Call, None, list[KeyEffect]]:
         """Run round 3 if the last round 2 needs it, and return the changes to apply after those of round 2."""
         second = self._round
         assert second is not None, "round 3 must follow round 2"
