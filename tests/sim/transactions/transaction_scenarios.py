@@ -16,7 +16,7 @@ from shardraft.errors import Conflict
 from shardraft.host.events import PeerDisconnected, PeerFrameReceived
 from shardraft.host.transactions.messages import TryPrepare, Vote, decode_items, encode_item
 from shardraft.kv.commands import ABSENT, ANY_REVISION, KEEP, PUT, PUT_EXPIRING, with_ttl
-from shardraft.kv.transactions.steps import Apply, Begin, OpenList, Prepare
+from shardraft.kv.transactions.steps import Apply, Begin, OpenList, Prepare, TransactionKind
 from shardraft.requests import CompactRequest, Consistency
 from shardraft.sim.checks.transactions import TransactionHistory
 from shardraft.sim.faults.transactions import carries
@@ -41,7 +41,11 @@ def scenario_also_unstaged(function, shards=2):
 
     def run(seed):
         initialize = Begin.__init__
-        with patch.object(Begin, "__init__", lambda step, *fields, **_: initialize(step, *fields[:3], False)):
+
+        def unstaged(step, batch, shards, kind):
+            initialize(step, batch, shards, kind if kind is TransactionKind.READ else TransactionKind.UNSTAGED)
+
+        with patch.object(Begin, "__init__", unstaged):
             SCENARIOS[function.__name__](seed)
 
     SCENARIOS[function.__name__ + UNSTAGED] = run
