@@ -24,7 +24,7 @@ from shardraft.embedding.directory import (
     CONFIG_FLAG,
     PORT_VARIABLE,
     SUPERVISOR_MODULE,
-    DescriptorMark,
+    DescriptorIdentity,
     Directory,
     Status,
     can_lock,
@@ -83,7 +83,7 @@ class Attachment:
         self._options = options
         self._users: int | None = None
         """The descriptor that holds a shared lock on ``users.lock``, which keeps the host running. None if detached."""
-        self._users_mark: DescriptorMark | None = None
+        self._users_identity: DescriptorIdentity | None = None
         self._is_lost = False
         self._losses = 0
         self._has_seen_host = False
@@ -151,22 +151,22 @@ class Attachment:
 
     def count_losses(self) -> int:
         """Return how often the program has closed the descriptors."""
-        mark = self._users_mark
-        if mark is not None and not mark.has_offset():
+        identity = self._users_identity
+        if identity is not None and not identity.has_offset():
             self._forget_closed_descriptors()
         return self._losses
 
     def _forget_closed_descriptors(self) -> None:
         """This must precede each use of a descriptor, including the directory's paths, which contain one."""
-        mark = self._users_mark
-        if mark is None or (mark.is_intact() and self.directory.has_descriptor()):
+        identity = self._users_identity
+        if identity is None or (identity.is_intact() and self.directory.has_descriptor()):
             return
         with NO_FORK:
-            if mark is self._users_mark:
-                if self._users is not None and mark.is_intact():
+            if identity is self._users_identity:
+                if self._users is not None and identity.is_intact():
                     os.close(self._users)
                 self._losses += 1
-                self._users = self._users_mark = None
+                self._users = self._users_identity = None
                 self._is_lost, self._is_open, self._has_joined, self._has_launched = True, False, False, False
                 self.directory.forget_descriptor()
 
@@ -212,7 +212,7 @@ class Attachment:
     def detach(self) -> None:
         with NO_FORK:
             self._forget_closed_descriptors()
-            users, self._users, self._users_mark, self._is_detached = self._users, None, None, True
+            users, self._users, self._users_identity, self._is_detached = self._users, None, None, True
             if users is not None:
                 self._children.add_supervisor(self.directory.read_status().supervisor_pid)
                 os.close(users)  # Do not unlock explicitly: that would also release the lock of forked children.
@@ -278,7 +278,7 @@ class Attachment:
             os.close(users)
             return False
         self._users, self._has_joined, self._is_first_user = users, True, not is_in_use
-        self._users_mark = DescriptorMark(users)
+        self._users_identity = DescriptorIdentity(users)
         if not is_in_use:
             endpoint = self._choose_endpoint(stored.endpoint)
             if (stored.current, stored.endpoint) != (self._options, endpoint):

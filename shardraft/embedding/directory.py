@@ -162,10 +162,10 @@ def duplicate(descriptor: int) -> int:
     return fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, 3)
 
 
-class DescriptorMark:
+class DescriptorIdentity:
     """Recognizes an open lock file after the program may have closed its descriptor and reused the number.
 
-    The number may even refer to the same file again, for another handle. So the mark includes a random file offset.
+    The number may even refer to the same file again, for another handle. So the identity includes a random file offset.
     """
 
     def __init__(self, descriptor: int) -> None:

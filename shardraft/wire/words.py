@@ -25,8 +25,8 @@ from shardraft.wire.schema import data_list
 
 CONTINUES: Final = 1 << 32
 """The bit of ``Request.continues`` in the word that also holds the union tag."""
-WANTS_MARKS: Final = 1 << 34
-"""The bit of ``Request.wantsMarks`` in that word."""
+WANTS_SUMMARY: Final = 1 << 34
+"""The bit of ``Request.wantsSummary`` in that word."""
 WANTS_BARE_KEYS: Final = 1 << 35
 """The bit of ``Request.wantsBareKeys`` in that word."""
 PADDING: Final = tuple(bytes(count) for count in range(8))

@@ -51,10 +51,10 @@ class StoreReplicasContract(StoreFixtures):
     def test_a_replica_has_a_mark_from_its_creation_to_its_removal(self, world, store):
         store.create_replica(9, THIRD)
         store = world.crash(store)
-        assert dict(store.recover().marks) == dict.fromkeys((1, 2, 3), NOT_CAUGHT_UP)
-        store.mark_replicas([(1, 5), (2, 7)])
+        assert dict(store.recover().catch_up_indexes) == dict.fromkeys((1, 2, 3), NOT_CAUGHT_UP)
+        store.save_catch_up_indexes([(1, 5), (2, 7)])
         self.remove(store)
-        assert world.crash(store).recover().marks == ((2, 7), (3, NOT_CAUGHT_UP))
+        assert world.crash(store).recover().catch_up_indexes == ((2, 7), (3, NOT_CAUGHT_UP))
 
     def test_a_new_replica_is_empty_and_its_id_is_persisted(self, world: StoreWorld, store: Store) -> None:
         store.create_replica(9, THIRD)

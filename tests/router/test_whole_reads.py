@@ -36,10 +36,10 @@ async def listed(scan):
         (lambda router: router.transact(lambda transaction: transaction.get_many(["a"])), False),
     ],
 )
-async def test_only_linearizable_reads_of_several_keys_ask_for_marks(call, is_whole):
+async def test_only_linearizable_reads_of_several_keys_ask_for_a_summary(call, is_whole):
     async with serving() as server, open_router(server.endpoints) as router:
         await call(router)
-        assert any(getattr(request, "wants_marks", False) for _, request in server.requests) == is_whole
+        assert any(getattr(request, "wants_summary", False) for _, request in server.requests) == is_whole
 
 
 async def assert_whole_beside_moves(router):

@@ -17,7 +17,7 @@ from shardraft.errors import StorageError
 from shardraft.kv.commands import Expiring, Stored
 from shardraft.kv.records import encode_record
 from shardraft.kv.renewals import Renewal
-from shardraft.storage.layout import RENEWAL_MARK, SHARD_KEY
+from shardraft.storage.layout import RENEWAL_PREFIX, SHARD_KEY
 from shardraft.storage.shrink import shrink_state
 from shardraft.storage.state.expiries import _rows_after, expiry_rows
 from shardraft.storage.state.lookups import CHECKED_BYTES_MAX
@@ -122,7 +122,7 @@ def test_a_changed_separator_of_a_run_is_detected_by_scrubbing_and_at_startup(di
 @pytest.mark.linux
 def test_a_flipped_separator_hides_no_renewal_or_expiry(tmp_path: Path, flip: Callable[[bytearray], None]) -> None:
     prefix = SHARD_KEY.pack(1)
-    renewals = [(prefix + RENEWAL_MARK + key, encode_record(key, Expiring(1, b"", 5))) for key in KEYS]
+    renewals = [(prefix + RENEWAL_PREFIX + key, encode_record(key, Expiring(1, b"", 5))) for key in KEYS]
     expiries = expiry_rows(1, {(5, key): True for key in KEYS})
     for name, rows, is_found in (
         ("renewals", renewals, lambda cursor, key: StoredRenewals(cursor, prefix).find(key) == Renewal(1, 5)),

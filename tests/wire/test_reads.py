@@ -31,7 +31,7 @@ def request_of(request: ReadRequest) -> Any:
     read.consistency = int(request.consistency)
     read.ageUsMax, read.indexMin = request.age_us_max, request.index_min
     read.wantsTtls = request.wants_ttls
-    message.continues, message.wantsMarks = request.continues, request.wants_marks
+    message.continues, message.wantsSummary = request.continues, request.wants_summary
     read.keys = list(request.keys)
     return message
 
@@ -61,7 +61,7 @@ def read_request(frame: bytes) -> ClientRequest | None:
         keys = data_list(message.read.keys)
         read = message.read
         fields = (message.requestId, message.shard, message.epoch, message.timeoutMs)
-        flags = (read.wantsTtls, message.continues, message.wantsMarks)
+        flags = (read.wantsTtls, message.continues, message.wantsSummary)
         return ReadRequest(*fields, Consistency(consistency), keys, read.ageUsMax, read.indexMin, *flags)
     except MALFORMED:
         return None
@@ -70,7 +70,7 @@ def read_request(frame: bytes) -> ClientRequest | None:
 def read_reply(frame: bytes) -> ClientReply | None:
     try:
         message = open_message(load("client").Reply, frame)
-        if str(message.which()) != "read" or message.read.hasMarks:  # ``REPLY`` has no marks to decode.
+        if str(message.which()) != "read" or message.read.hasSummary:  # ``REPLY`` has no summary to decode.
             return None
         read = message.read
         revisions, values = unpack_numbers(read.revisions), data_list(read.values)

@@ -16,13 +16,13 @@ import attrs
 
 from shardraft.errors import SnapshotFailed, SnapshotRefused
 from shardraft.host.events import (
+    CatchUpIndexesSaved,
     ChunkStaged,
     Event,
     LevelHeld,
     LevelRaised,
     ReplicaCreated,
     ReplicaRemoved,
-    ReplicasMarked,
     ShardMapPersisted,
     SnapshotInstalled,
     SnapshotNotSpooled,
@@ -37,10 +37,10 @@ from shardraft.host.turn import (
     HoldLevel,
     InstallSnapshot,
     LevelCommand,
-    MarkReplicas,
     RaiseLevel,
     RemoveReplica,
     ReplicaCommand,
+    SaveCatchUpIndexes,
     SnapshotCommand,
     SpoolSnapshot,
     StageChunk,
@@ -104,8 +104,8 @@ def run(store: Store, job: Job) -> Answer | LogJob | None:
         return _install(store, job)
     if isinstance(job, CreateReplica):
         return _create_replica(store, job)
-    if isinstance(job, MarkReplicas):
-        return _mark_replicas(store, job)
+    if isinstance(job, SaveCatchUpIndexes):
+        return _save_catch_up_indexes(store, job)
     if isinstance(job, RemoveReplica):
         store.remove_replica(job.shard, job.replica)
         return RemoveLog(job.shard)
@@ -166,9 +166,9 @@ def _create_replica(store: Store, command: CreateReplica) -> Answer:
     return lambda now_us: ReplicaCreated(now_us, command.state.shard)
 
 
-def _mark_replicas(store: Store, command: MarkReplicas) -> Answer:
-    store.mark_replicas(command.marks)
-    return lambda now_us: ReplicasMarked(now_us, command.marks)
+def _save_catch_up_indexes(store: Store, command: SaveCatchUpIndexes) -> Answer:
+    store.save_catch_up_indexes(command.catch_up_indexes)
+    return lambda now_us: CatchUpIndexesSaved(now_us, command.catch_up_indexes)
 
 
 def _remove_log(store: Store, shard: ShardId) -> Answer:

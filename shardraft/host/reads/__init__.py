@@ -11,7 +11,7 @@ on comparing the clocks of two hosts.
 - ``paced``: the reads that wait for a slow connection.
 - ``scans``: selects the rows of one page of a scan of one shard.
 - ``ordered``: answers a scan of several shards in the order of user keys.
-- ``marks``: the numbers from which a router learns whether a read may be torn.
+- ``summary``: the numbers from which a router learns whether a read may be torn.
 - ``changes``: the changes with which it repairs such a read.
 
 Start with ``Proofs.read``, after docs/protocol/reads.md, "Proofs".

@@ -24,7 +24,7 @@ all of its state except its keys and expiry rows. ``storage.layout`` has the for
 - ``merge_demand``: requests an early merge if dead rows justify it.
 - ``sweeping``: deletes the rows that no shard owns.
 - ``runs``: flushed rows that are not yet merged into the main tree.
-- ``namespaces``: the key prefix and range of each shard, and this host's replica ids and marks.
+- ``namespaces``: the key prefix and range of each shard, and this host's replica ids and catch-up indexes.
 - ``key_index``: the keys of all shards in the order of user keys, and reads in that order.
 - ``indexing``: maintains the key index, and builds it in the background.
 - ``block_sizes``: how many keys a block of the key index has.

@@ -20,12 +20,12 @@ import attrs
 from shardraft.shards.keyspace import KeyRange
 from shardraft.storage.environment import Database, Transaction
 from shardraft.storage.layout import (
-    MARK_PREFIX,
+    CATCH_UP_PREFIX,
     REPLICA_PREFIX,
     SHARD_KEY,
-    decode_mark,
+    decode_catch_up_index,
     decode_replica,
-    encode_mark,
+    encode_catch_up_index,
     encode_replica,
     shard_key,
 )
@@ -138,15 +138,15 @@ def read_replicas(transaction: Transaction, meta: Database) -> dict[ShardId, Rep
     return found
 
 
-def put_mark(transaction: Transaction, meta: Database, shard: ShardId, index: Index) -> None:
-    transaction.put(MARK_PREFIX + shard_key(shard), encode_mark(index), db=meta)
+def put_catch_up_index(transaction: Transaction, meta: Database, shard: ShardId, index: Index) -> None:
+    transaction.put(CATCH_UP_PREFIX + shard_key(shard), encode_catch_up_index(index), db=meta)
 
 
-def delete_mark(transaction: Transaction, meta: Database, shard: ShardId) -> None:
-    transaction.delete(MARK_PREFIX + shard_key(shard), db=meta)
+def delete_catch_up_index(transaction: Transaction, meta: Database, shard: ShardId) -> None:
+    transaction.delete(CATCH_UP_PREFIX + shard_key(shard), db=meta)
 
 
-def read_mark(transaction: Transaction, meta: Database, shard: ShardId) -> Index | None:
+def read_catch_up_index(transaction: Transaction, meta: Database, shard: ShardId) -> Index | None:
     """Return the index from which the replica serves reads, or None if an earlier version created it."""
-    record = transaction.get(MARK_PREFIX + shard_key(shard), db=meta)
-    return None if record is None else decode_mark(record)
+    record = transaction.get(CATCH_UP_PREFIX + shard_key(shard), db=meta)
+    return None if record is None else decode_catch_up_index(record)

@@ -16,7 +16,7 @@ from shardraft.kv.commands import Expiring
 from shardraft.kv.records import Record, check_record, decode_record, encode_record, expiry_in, revision_in
 from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX, Renewal, renewed
 from shardraft.kv.state_machine import MachineImage
-from shardraft.storage.layout import RENEWAL_MARK
+from shardraft.storage.layout import RENEWAL_PREFIX
 from shardraft.storage.state.lookups import check_absent, seek
 from shardraft.storage.state.runs import DELETED, Row
 
@@ -29,7 +29,7 @@ class StoredRenewals:
 
     def __init__(self, cursor: Any, prefix: bytes) -> None:
         self._cursor = cursor
-        self._prefix = prefix + RENEWAL_MARK
+        self._prefix = prefix + RENEWAL_PREFIX
 
     def exist(self) -> bool:
         return seek(self._cursor, self._prefix, order_only=True) and bytes(self._cursor.key()).startswith(self._prefix)

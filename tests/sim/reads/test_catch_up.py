@@ -16,15 +16,15 @@ def test_no_read_misses_what_was_committed_before_its_replica_existed(name):
     SCENARIOS[name](1)
 
 
-@pytest.mark.parametrize("has_marks", [True, False], ids=["with marks", "old directory"])
-def test_a_learner_that_was_ready_serves_after_a_restart_without_a_parent(has_marks):
+@pytest.mark.parametrize("has_indexes", [True, False], ids=["with catch-up indexes", "old directory"])
+def test_a_learner_that_was_ready_serves_after_a_restart_without_a_parent(has_indexes):
     cluster = cluster_before_its_learners()
     learner = cluster.learners()[0]
     cluster.restart(learner)
     cluster.run_until(lambda: is_ready(cluster, learner))
     cluster.crash(learner, *cluster.members())
-    if not has_marks:
-        cluster.world.invariants.stores[learner].marks.clear()
+    if not has_indexes:
+        cluster.world.invariants.stores[learner].catch_up_indexes.clear()
     cluster.restart(learner)
     cluster.run(seconds=0.1)
     assert is_ready(cluster, learner)
@@ -94,11 +94,11 @@ def below_a_cut_off_parent():
     return cluster, child
 
 
-def test_an_empty_replica_of_an_earlier_version_gets_a_mark():
+def test_an_empty_replica_of_an_earlier_version_gets_a_catch_up_index():
     cluster, child = below_a_cut_off_parent()
     store = cluster.world.invariants.stores[child]
     store.save_shard_map(cluster.world.shard_map)
-    store.marks.clear()
+    store.catch_up_indexes.clear()
     for _ in range(2):
         cluster.restart(child)
         cluster.run(seconds=1)

@@ -1,6 +1,6 @@
 """Reads of several keys that return no part of a transaction (docs/protocol/reads.md, "Whole reads").
 
-- ``marks``: judges the replies of round 1. Start here.
+- ``summary``: judges the replies of round 1. Start here.
 - ``repair``: rounds 2 and 3.
 - ``reads``: ``get_many``.
 - ``scans``: scans, counts, and the scan of an export.

@@ -26,13 +26,13 @@ class WholeRead:
         """The number of rounds of each start."""
         self._core = core
         self._repair = Repair(core, _OPTIONS, self.rounds)
-        marks = self._repair.marks if len(keys) <= core.limits.whole_rows_max else None
-        self.group = core.read_many(keys, Consistency.LINEARIZABLE, deadline_us, marks)
+        summary = self._repair.summary if len(keys) <= core.limits.whole_rows_max else None
+        self.group = core.read_many(keys, Consistency.LINEARIZABLE, deadline_us, summary)
 
     @property
     def is_finished(self) -> bool:
         """Whether the first round has given a whole result, so that ``run`` has nothing to do."""
-        return self.group.done and self.group.error is None and not self._repair.marks.may_be_torn
+        return self.group.done and self.group.error is None and not self._repair.summary.may_be_torn
 
     def run(self) -> Steps:
         """Yield the calls to wait for, each of which the caller must cancel if it stops waiting."""
@@ -43,7 +43,7 @@ class WholeRead:
             try:
                 if self.group.error is not None:
                     raise detached(self.group.error)
-                if self._repair.marks.may_be_torn:
+                if self._repair.summary.may_be_torn:
                     yield from self._apply_changes(deadline_us)
                 return
             except HistoryLost:
@@ -53,7 +53,7 @@ class WholeRead:
                     raise
                 raise explained(error) from error.__cause__
             self._repair = Repair(core, _OPTIONS, self.rounds)
-            self.group = core.read_many(keys, Consistency.LINEARIZABLE, deadline_us, self._repair.marks)
+            self.group = core.read_many(keys, Consistency.LINEARIZABLE, deadline_us, self._repair.summary)
 
     def _apply_changes(self, deadline_us: int) -> Steps:
         shard_map, keys = self._core.shard_map, self.group.keys

@@ -16,8 +16,8 @@ from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.scans.cursors import PageReader, submit_parts
 from shardraft_router.core.scans.ordered_pages import OrderedPage, OrderedPart, ScanOptions
 from shardraft_router.core.whole.errors import HistoryLost
-from shardraft_router.core.whole.marks import Position, ReadMarks, SeenRevisions
 from shardraft_router.core.whole.spare_rows import SpareRows
+from shardraft_router.core.whole.summary import Position, ReadSummary, SeenRevisions
 
 
 class WholeReader(PageReader, Protocol):
@@ -27,7 +27,7 @@ class WholeReader(PageReader, Protocol):
     spare_rows: SpareRows
 
     def read_many(
-        self, keys: Sequence[bytes], consistency: Freshness, deadline_us: int, marks: ReadMarks | None = None
+        self, keys: Sequence[bytes], consistency: Freshness, deadline_us: int, summary: ReadSummary | None = None
     ) -> ReadGroup: ...
 
 
@@ -157,7 +157,7 @@ class Repair:
     """
 
     def __init__(self, core: WholeReader, options: ScanOptions, rounds: list[int]) -> None:
-        self.marks = ReadMarks(core.seen_revisions)
+        self.summary = ReadSummary(core.seen_revisions)
         self._core = core
         self._options = options
         self._rounds = rounds
@@ -165,7 +165,7 @@ class Repair:
 
     def begin_catch_up(self, span: KeyRange, keys: KeyRange, only: Sequence[bytes] = ()) -> Round:
         self._rounds[-1] = CATCH_UP
-        self._round = Round(self._core, CATCH_UP, self.marks.positions, span, keys, only, self._options)
+        self._round = Round(self._core, CATCH_UP, self.summary.positions, span, keys, only, self._options)
         return self._round
 
     def catch_up(
@@ -190,7 +190,7 @@ class Repair:
         return third.needed_changes(second.transactions)
 
     def close(self) -> None:
-        self.marks.is_active = False
+        self.summary.is_active = False
         if self._round is not None:
             self._round.close()
             self._round = None

@@ -1,10 +1,10 @@
-"""Decides from the marks in the replies whether a read may be torn."""
+"""Decides from the summaries in the replies whether a read may be torn."""
 
 from __future__ import annotations
 
 from typing import TypeAlias
 
-from shardraft.requests.data import Marks
+from shardraft.requests.data import ShardSummary
 from shardraft.types import Revision, ShardId
 
 Position: TypeAlias = tuple[bytes, bytes, Revision]
@@ -32,12 +32,12 @@ class SeenRevisions:
         self.latest[shard] = max(revision, self.latest.get(shard, 0))
 
 
-class ReadMarks:
-    """The marks of one read. It must be created before the read's first request is sent."""
+class ReadSummary:
+    """The summary of one read. It must be created before the read's first request is sent."""
 
     def __init__(self, seen: SeenRevisions) -> None:
         self.is_active = True
-        """False once a reply has had no marks, or the read will not be repaired any more."""
+        """False once a reply has had no summary, or the read will not be repaired any more."""
         self.positions: list[Position] = []
         self._seen = seen
         self._seen_before = seen.freeze()
@@ -50,13 +50,13 @@ class ReadMarks:
     def may_be_torn(self) -> bool:
         return self.is_active and (self._has_recent_batch or (self._has_recent_part and len(self._bounds) > 1))
 
-    def add(self, shard: ShardId, start: bytes, end: bytes, marks: Marks | None) -> None:
+    def add(self, shard: ShardId, start: bytes, end: bytes, summary: ShardSummary | None) -> None:
         """Record a reply of ``shard``, which owned the routing keys from ``start`` to ``end``."""
-        if marks is None:
+        if summary is None:
             self.is_active = False
-        if marks is None or not self.is_active:
+        if summary is None or not self.is_active:
             return
-        revision, atomic, part = marks
+        revision, atomic, part = summary
         self.positions.append((start, end, revision))
         if part and part > self._seen_before.get(shard, 0):
             self._has_recent_part = True
