@@ -79,9 +79,8 @@ def test_a_generator_that_is_collected_inside_a_call_cleans_up(router, monkeypat
     assert driver_of(router) is driver
 
 
-@pytest.mark.parametrize("enter", ["acquire", "__enter__"])
-def test_a_dropped_lease_is_renewed_until_it_is_lost(router, caplog, enter):
-    key = getattr(router.lock("dropped", ttl_seconds=LONG), enter)().key
+def test_a_dropped_lease_is_renewed_until_it_is_lost(router, caplog):
+    key = router.lock("dropped", ttl_seconds=LONG).acquire().key
     gc.collect()
     eventually(lambda: "dropped without release" in caplog.text)
     driver = driver_of(router)

@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Generic, NoReturn, Self, overload
 
 from shardraft_router import replica
+from shardraft_router.blocking.resources import Entry, Resource, ResourceView
+from shardraft_router.blocking.wrappers import enter_or_undo
 from shardraft_router.bucket_values import BucketEncoding, BucketReading, Value
 from shardraft_router.core.arguments import Default, Duration
 from shardraft_router.core.keys import Key, encode_key, encode_keys
@@ -20,7 +22,7 @@ if TYPE_CHECKING:
 
 
 @blocking_only
-class Replica:
+class Replica(Resource):
     """``with router.open_replica("{flags}/") as flags``, for any thread. See ``shardraft_router.Replica``.
 
     The router's background thread keeps it up to date. A forked process loads its own copy when it starts to read.
@@ -46,34 +48,40 @@ class Replica:
     def open(self) -> Self:
         """Load the keys and return this replica. ``with`` calls this, and ``close`` at its end."""
         refuse_await("open")
-        driver = self._driver()
-        self._inner._router = self._current()[1]
-        before, self._opened_with = self._inner._local, driver
-        try:
-            driver.run(self._inner.open)
-        except BaseException:
-            # Close the replica, unless this was a second ``open`` that failed because the replica is already open.
-            if self._inner._local is not before or before is None:
-                self.close()
-            raise
+        enter_or_undo(*self._entry(), self.close)
         return self
+
+    def _entry(self) -> Entry:
+        driver, router, inner = self._driver(), self._current()[1], self._inner
+
+        async def load() -> None:
+            before, inner._router, self._opened_with = inner._local, router, driver
+            try:
+                await inner.open()
+            except BaseException:
+                # Close the replica, unless this was a second ``open`` that failed because the replica is already open.
+                if inner._local is not before or before is None:
+                    self._close_soon()
+                raise
+
+        return driver, load
 
     def close(self) -> None:
         """Stop following the keys and free the memory. It may be called more than once."""
-        driver, self._opened_with, local = self._opened_with, None, self._inner._local
-        if driver is not None and local is not None:
-            self._inner._local = None
+        try:
+            if (driver := self._opened_with) is not None:
+                driver.finish(lambda: None, self._inner.aclose)
+        finally:
+            self._close_soon()
 
-            async def close_now() -> None:
-                local.close()
-
-            driver.finish(lambda: None if local.is_closed else driver.call_soon(local.close), close_now)
-
-    def __enter__(self) -> Self:
-        return self.open()
-
-    def __exit__(self, *_: object) -> None:
+    def _exit(self, *_: object) -> None:
         self.close()
+
+    def _close_soon(self) -> None:
+        driver, local = self._opened_with, self._inner._local
+        if driver is not None and local is not None and not local.is_closed:
+            driver.call_soon(local.close)
+        self._opened_with = self._inner._local = None  # The replica can be opened again at once.
 
     def _driver(self, policy: ReadPolicy | None = None) -> BlockingDriver:
         """The router's current driver. After a fork that is a new one, and the replica is restarted on it."""
@@ -180,8 +188,10 @@ class Replica:
 
 
 @blocking_only
-class BucketReplica(Generic[Value]):
+class BucketReplica(ResourceView, Generic[Value]):
     """A ``Replica`` with a bucket's keys and values. Each read decodes its values, so callers may modify them."""
+
+    _raw: Replica
 
     def __init__(self, raw: Replica, encoding: BucketEncoding[Value]) -> None:
         self._raw = raw
@@ -199,12 +209,6 @@ class BucketReplica(Generic[Value]):
     def close(self) -> None:
         """Stop following the keys and free the memory. It may be called more than once."""
         self._raw.close()
-
-    def __enter__(self) -> Self:
-        return self.open()
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     @property
     def age_seconds(self) -> float | None:
