@@ -64,6 +64,9 @@ class Replica:
     it reloads its keys, it can briefly need twice ``bytes_max``. It closes when its router is closed, or when it is
     garbage-collected.
 
+    If the router's certificate is reissued without a grant for the prefix, reads raise ``PermissionDenied``. The replica
+    loads its keys again when the grant is back.
+
     After a fork, the child's blocking replica reads from the cluster until it has loaded its own copy. If no host
     answers within a second, a ``Stale()`` replica serves the data that it inherited, as it would that of a cache file.
     """
@@ -211,7 +214,8 @@ class Replica:
             if local.is_closed:
                 closed.set()
             if local.error is not None:
-                driver.log(logging.ERROR, "%s has stopped: %s", local.label, local.error)
+                until = "" if local.is_closed else " until the router has another certificate"
+                driver.log(logging.ERROR, "%s has stopped%s: %s", local.label, until, local.error)
 
         freshness = consistency_of(self._policy, driver.core)
         options = ReplicaOptions(self._prefix, freshness, self._age_us_max, self._bytes_max, timeout_us)
@@ -269,7 +273,7 @@ class Replica:
                 f"since is above the replica's version, {self._version}: pass a timeout as timeout_seconds"
             )
         seen, updates = self._version if since is None else since, self._updates
-        while self._version == seen and not local.is_closed:
+        while self._version == seen and not local.is_closed and local.error is None:
             await updates.wait(deadline_us)
             if now_us() >= deadline_us:
                 break
