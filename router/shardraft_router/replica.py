@@ -64,8 +64,8 @@ class Replica:
     it reloads its keys, it can briefly need twice ``bytes_max``. It closes when its router is closed, or when it is
     garbage-collected.
 
-    If the router's certificate is reissued without a grant for the prefix, reads raise ``PermissionDenied``. The replica
-    loads its keys again when the grant is back.
+    If the router's certificate is reissued without a grant for the prefix, reads raise ``PermissionDenied``. The
+    replica loads its keys again when the grant is back.
 
     After a fork, the child's blocking replica reads from the cluster until it has loaded its own copy. If no host
     answers within a second, a ``Stale()`` replica serves the data that it inherited, as it would that of a cache file.
