@@ -108,7 +108,7 @@ class ReportedCluster:
         counters = tuple((name, rate * self.seconds) for name, rate in rates.items())
         counters += (("process_resident_bytes", 64 << 20),)
         uptime_ms = 1000 * (self.seconds - self.started.get(host, 0))
-        events = [RecentEvent("start", f"host {host} started", uptime_ms)]
+        events = [RecentEvent("start", f"{'learner' if tier else 'host'} {host} started", uptime_ms)]
         events += [RecentEvent("election", text, 1000 * (self.seconds - at)) for text, at in self.events.get(host, ())]
         fields = {
             "events": tuple(events),

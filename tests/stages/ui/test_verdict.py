@@ -215,7 +215,7 @@ def test_the_table_of_hosts_fits_its_panel(browser, call, hosts, down, address):
         # A scroll bar takes up to 17 px of a window.
         for width in (390, 1024, 1100, 1250, 1280 - 17, 1280, 1300, 1366 - 17, 1366, 1440, 1920):
             page.set_viewport_size({"width": width, "height": 900})
-            if page.locator("html, #hosts").evaluate_all("all => all.some(each => each.scrollWidth > each.clientWidth)"):
+            if page.locator("html, #hosts").evaluate_all("all => all.some(e => e.scrollWidth > e.clientWidth)"):
                 clipped.append(width)
         page.set_viewport_size({"width": 1280, "height": 900})
         audit(page, f"hosts-{hosts}-down-{len(down)}")
