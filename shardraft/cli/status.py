@@ -18,6 +18,7 @@ from shardraft.cli.common.output import print_json
 from shardraft.cli.common.parameters import json_option
 from shardraft.cli.common.target import target_of, target_options, with_router
 from shardraft.cli.tree import tree_as_value
+from shardraft.levels import LEVEL_MIN
 from shardraft.reporting import EXIT_UNAVAILABLE, counted, duration_in_words, size_in_words
 from shardraft.requests import StatusReply
 from shardraft.shards.lineage import NUMBERS_GAP
@@ -72,6 +73,7 @@ def as_value(view: ClusterView) -> dict[str, Any]:
                 "uptime_ms": host.uptime_ms,
                 "leads": sum(shard.leader == host.host for shard in view.shards),
                 "feature_level": host.level.known,
+                "has_flushed_session_limits": all(shard.has_flushed_session_limits for shard in host.shards),
                 "free_bytes": host.room.free_bytes,
                 "refuses": host.room.refused.name.lower() if host.room.refused else None,
                 "reason": host.room.reason or None,
@@ -81,6 +83,7 @@ def as_value(view: ClusterView) -> dict[str, Any]:
         "feature_level": {
             "in_use": view.level.in_use if view.hosts else None,
             "known": view.level.known if view.hosts else None,
+            "required": LEVEL_MIN,
             "awaited": [{"id": host, "reason": reason} for host, reason in view.level.awaited],
         },
         "shards": [

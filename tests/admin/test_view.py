@@ -6,6 +6,7 @@ import attrs
 
 from shardraft.admin.view import Unreachable, change_of, level_in_words, view_of
 from shardraft.cli.status import _print_tables, as_value, describe_disk_status
+from shardraft.levels import LEVEL_MIN
 from shardraft.local.layout import Layout, LocalNode, is_cluster_ready
 from shardraft.requests import DiskStatus, FollowerStatus, LevelStatus, Refused, ShardStatus, StatusReply
 from shardraft.types import Endpoint, Member, Membership
@@ -204,6 +205,7 @@ def test_the_status_names_the_hosts_that_block_the_feature_level() -> None:
     assert as_value(view)["feature_level"] == {
         "in_use": 0,
         "known": 1,
+        "required": LEVEL_MIN,
         "awaited": [
             {"id": 2, "reason": "runs an older version"},
             {"id": 3, "reason": "is held at 0"},
@@ -218,7 +220,7 @@ def test_the_feature_level_is_unknown_if_no_host_answers(capsys) -> None:
     view = view_of([], None, [Unreachable(1, "h:1", "refused")])
     _print_tables(view)
     assert "the feature level is unknown" in capsys.readouterr().out
-    assert as_value(view)["feature_level"] == {"in_use": None, "known": None, "awaited": []}
+    assert as_value(view)["feature_level"] == {"in_use": None, "known": None, "required": LEVEL_MIN, "awaited": []}
 
 
 def test_the_status_shows_free_disk_space_and_refused_writes() -> None:
