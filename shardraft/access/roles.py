@@ -65,7 +65,7 @@ class Principal(Grantee):
         return cls(found[0][1], grants, ANY_ID if found[0][3] == "any" else int(found[0][3] or NO_HOST))
 
     def uris(self) -> list[str]:
-        """Return one URI name for each grant. A process of 0.10.0 refuses a certificate that has several."""
+        """Return one URI name for each grant."""
         host = "" if not self.host else "/any" if self.host == ANY_ID else f"/{self.host}"
         return [
             f"{SCHEME}{self.cluster}/{grant.role}{host}{f'?prefix={quote(grant.prefix)}' if grant.prefix else ''}"
