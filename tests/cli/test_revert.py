@@ -395,7 +395,7 @@ def test_range_partitioning_and_a_certificate_for_the_prefix(hosts, damaged, rou
     folder = hosts.certificates.parent
     assert run(["certificates", "client", "app", "--role=write", "--prefix=p/", f"--dir={folder}"]) == 0
     limited = f"--certificates={folder / 'app'}"
-    assert "outside its prefix" in shardraft("revert", "--prefix=p", "--from=backup", "--yes", limited, code=1).err
+    assert "outside its prefix" in shardraft("revert", "--prefix=q/", "--from=backup", "--yes", limited, code=1).err
     shardraft("revert", "p/changed", "--from=backup", "--yes", limited)
     assert "warning" not in shardraft(*REVERT, "--yes", limited).err
     assert dict(router.scan()) == SAVED
