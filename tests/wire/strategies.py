@@ -271,7 +271,7 @@ peer_messages = tuples_of(
         st.builds(AppendEntriesReply, *_between, st.booleans(), u64, u64, u64),
         st.builds(CommitAdvance, *_between, u64),
         st.builds(Heartbeat, *_between, u64, u64),
-        st.builds(HeartbeatReply, *_between, u64, st.booleans(), st.booleans(), st.integers(0, 0xFFFF)),
+        st.builds(HeartbeatReply, *_between, u64, st.booleans(), st.booleans(), st.integers(0, 0xFFFF), st.booleans()),
         st.builds(TimeoutNow, *_between, st.booleans()),
         st.builds(HashCheck, *_between, u64, u64),
         st.builds(RemovalNotice, *_between),
