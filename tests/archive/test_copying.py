@@ -223,10 +223,13 @@ def test_a_recovery_needs_a_new_base_and_can_remove_a_shard():
     assert (archive.copier.needs_base, archive.copier.failures) == (False, {})
 
 
-def test_other_session_limits_need_a_new_base():
+def test_other_session_limits_need_a_new_base_unless_they_are_replicated():
     copier = Archive().copier
     assert copier.base.limits.applied_to(Limits()) == Limits()
-    copier.use_base(attrs.evolve(copier.base, limits=attrs.evolve(copier.base.limits, sessions_max=7)))
+    other = attrs.evolve(copier.base, limits=attrs.evolve(copier.base.limits, sessions_max=7))
+    copier.use_base(other)
+    assert not copier.needs_base
+    copier.use_base(attrs.evolve(other, has_replicated_limits=False))
     assert copier.needs_base
 
 

@@ -19,7 +19,7 @@ from shardraft.errors import InvalidArgument, StorageError
 from shardraft.kv.commands import ADD, PUT_EXPIRING, with_ttl
 from shardraft.kv.counters import ADD_VALUE
 from shardraft.kv.expiries import EXPIRY_BUDGET
-from shardraft.kv.session_limits import SessionLimits
+from shardraft.kv.session_limits import SessionLimits, encode_session_limits
 from shardraft.kv.transactions.encoding import POSITION_BITS
 from shardraft.kv.transactions.steps import Apply, Begin, Commit, End, Prepare, part_to_apply, part_to_prepare
 from shardraft.raft.entry import EntryKind
@@ -191,6 +191,23 @@ def test_a_base_is_not_used_after_the_session_limits_have_changed(archive, round
     with closing(ArchiveDirectory(archive.directory, print)) as directory:
         directory.tidy(date(3600), DAY_US)
     assert Timeline(archive.directory).periods == periods
+
+
+def test_replicated_session_limits_are_replayed_and_a_change_leaves_no_gap(archive):
+    one, two = SessionLimits(1, 90_000, 64), SessionLimits(2, 90_000, 64)
+    for shard in archive.indexes:
+        archive.append(1, shard, EntryKind.SESSION_LIMITS, encode_session_limits(one))
+    archive.write(1, b"key", b"first")
+    archive.end_round(2)
+    archive.add_base(2)
+    archive.write(3, b"key", b"refused", session=b"2" * 16)
+    archive.append(4, archive.shard_of(b"key"), EntryKind.SESSION_LIMITS, encode_session_limits(two))
+    archive.write(5, b"key", b"second", session=b"2" * 16)
+    archive.end_round(7)
+    archive.limits = two
+    archive.add_base(6)
+    assert [archive.state(at)[b"key"] for at in (3, 5, 7)] == [b"first", b"second", b"second"]
+    assert Timeline(archive.directory).periods == [(date(0), date(7))]
 
 
 @pytest.mark.parametrize("kind", [200, EntryKind.TRANSACTION], ids=["entry", "step"])

@@ -1,9 +1,14 @@
 """Drills for hosts that are down, behind, emptied or unreachable."""
 
 import re
+from contextlib import closing
 
+import attrs
 import pytest
 
+from shardraft.host.turn import StateBatch
+from shardraft.kv.state_machine import MachineImage
+from shardraft.storage.store import open_store
 from shardraft_router.runtime.dialing import Destinations
 from tests.drills.drill import commands_in, drill
 
@@ -17,16 +22,14 @@ def replace_host_3(site, finding):
 
 
 def diverge(site, process):
-    """Give one process a lower limit on sessions, so that it refuses a write that the others apply."""
-    site.configure(hash_check_entries=1, sessions_max=1, flush_age_ms_max=100)
-    site.restart(process)
-    site.wait(lambda: site.status(process).readiness.ready)
-    site.configure(hash_check_entries=1)
-    with site.router() as router:
-        router.put(b"key", b"")
-        site.write()
-        router.put(b"key", b"", ttl_seconds=1)  # An expiry makes the replicas compare their revisions.
-        site.wait(lambda: router.get(b"key") is None)
+    """Change the revision in the stored state of one process, as if it had applied a write that the others refused."""
+    assert site.processes[process].stop() == 0
+    with closing(open_store(site.processes[process].data_dir, cluster_id=None, host=None, is_offline=True)) as store:
+        state = store.recover().shards[0].state
+        store.commit_state(StateBatch(0, (MachineImage(attrs.evolve(state, revision=state.revision + 1), {}),)))
+    site.configure(hash_check_entries=1, flush_age_ms_max=100)
+    site.start(process)
+    site.write()
 
 
 @drill("host-unreachable", "replicas-missing", "would-lose-quorum")

@@ -138,12 +138,11 @@ def test_the_limit_on_sessions_is_raised_and_a_refused_write_stays_unapplied(sit
     site.add_learner(101)
     site.wait(lambda: site.status(101).readiness.ready)
     with ExitStack() as stack:
-        fill_sessions(site, stack, "raise sessions_max only as docs/operate/change-cluster.md describes")
-        site.erase(101)
-        site.wait(lambda: site.run("compact").count("-> 0 B") == 3)
+        fill_sessions(site, stack, "raise sessions_max")
         site.configure(sessions_max=50)
-        site.restart(1, 2, 3)
-        site.start(101)
+        for process in (101, 1, 2, 3):
+            site.restart(process)
+            site.wait(lambda process=process: site.status(process).readiness.ready)
         site.cleared("sessions-low", "sessions-full")
     site.wait(lambda: len({site.status(host).shards[0].revision for host in site.processes}) == 1)
 

@@ -183,6 +183,7 @@ KNOWN = {
     ),
     "sessions and revisions": (
         "sessions-missing-from-copies",
+        "session-limits-from-own-settings",
         "no-session-deduplication",
         "highest-sequence-instead-of-a-set",
         "one-revision-per-entry",
