@@ -79,7 +79,7 @@ def test_a_prefix_is_exported_with_its_ttls_and_without_locks_and_machines(tmp_p
         b"b/a/other": Stored(6, b""),
     }
     backup = write_backup(tmp_path / "backup", items, partitioning, held=b"a/plain")
-    found = exported(backup.path, tmp_path / "out", "--prefix", "a/", "--exclude", "skipped")
+    found = exported(backup.path, tmp_path / "out", "--prefix", "a/", "--exclude=skipped", "--exclude=.machine{*")
     assert found == {"a/plain": ("1", None), "a/expiring": ("2", 2.5), "a/due": ("3", 0.001)}
     assert list(found) == sorted(found, key=lambda key: backup.shard_map.routing_key(key.encode()))
     assert "transaction" not in capsys.readouterr().err
