@@ -274,17 +274,21 @@ class Fitness(IntEnum):
     Rules with different rankings would undo each other's transfers. Leader priorities decide between equally fit hosts.
     """
 
-    FULL = 0
-    """The host is low on disk space, so it would refuse writes."""
-    LEAVING = 1
+    EXHAUSTED = 0
+    """The host lacks the disk space even for deletes and renewals."""
+    FULL = 1
+    """The host is low on disk space, so it would refuse puts."""
+    LEAVING = 2
     """The host is draining or in maintenance."""
-    SLOW = 2
+    SLOW = 3
     """The host is throttled, has a slow disk, or still applies a backlog or admits its clients after a restart."""
-    FIT = 3
+    FIT = 4
 
 
-def fitness_of(*, is_full: bool, is_leaving: bool, is_slow: bool) -> Fitness:
+def fitness_of(*, is_full: bool, is_leaving: bool, is_slow: bool, is_exhausted: bool = False) -> Fitness:
     """Return the lowest ``Fitness`` that applies."""
+    if is_exhausted:
+        return Fitness.EXHAUSTED
     if is_full:
         return Fitness.FULL
     if is_leaving:

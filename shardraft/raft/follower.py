@@ -367,6 +367,7 @@ class Follower(RoleState):
                 raft.lacks_space,
                 raft.is_slow,
                 raft.timer_delay_ms,
+                raft.refuses_deletes,
             )
         )
 

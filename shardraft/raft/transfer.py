@@ -1,8 +1,9 @@
 """Leadership transfer (thesis 3.10), and the policy that starts a transfer automatically.
 
 All rules rank the voters by ``Fitness``. A leader transfers to the preferred replica only if that is fit. A leader
-whose own host is low on disk space transfers to the best voter whose host is not. A throttled host starts its transfers
-itself (``host.throttling``).
+whose own host is low on disk space transfers to the best voter whose host is not. If it refuses even deletes, any voter
+that takes them will do. Each such transfer gains a rank, so the leadership cannot circle. A throttled host starts its
+transfers itself (``host.throttling``).
 
 A transfer gets three more commit times if they exceed ``election_timeout_ms``. ``TimeoutNow`` then tells the target to
 campaign even though its own disk is slow.
@@ -82,7 +83,7 @@ class LeadershipTransfer:
 
         Raises ``InvalidArgument`` if ``replica`` is not another voter. Raises ``Conflict`` if a transfer to a different
         replica is in progress, if ``replica`` is None and no other voter replied within an election timeout, or if the
-        host of ``replica`` is low on disk space and this host is not, or is slow while better voters remain.
+        host of ``replica`` refuses writes for which this host has disk space, or is slow while better voters remain.
         """
         raft = self._leader.raft
         if replica is not None and (replica == raft.replica or replica not in raft.membership.voters):
@@ -96,7 +97,7 @@ class LeadershipTransfer:
         target = self._best() if replica is None else self._leader.progress[replica]
         if target is None:
             raise Conflict("no other voter was heard for an election timeout", shard=raft.shard)
-        if replica is not None and target.lacks_space and not raft.lacks_space:
+        if replica is not None and target.lacks_space and self._fitness(target) < self._own_fitness(raft.is_slow):
             text = f"the host of replica {replica} has too little disk space to lead"
             raise Conflict(text, shard=raft.shard)
         if replica is not None and target.is_slow and self._has_better_voters():
@@ -115,11 +116,18 @@ class LeadershipTransfer:
 
     def _own_fitness(self, is_slow: bool) -> Fitness:
         raft = self._leader.raft
-        return fitness_of(is_full=raft.lacks_space, is_leaving=self._is_leaving(raft.replica), is_slow=is_slow)
+        is_leaving = self._is_leaving(raft.replica)
+        return fitness_of(
+            is_exhausted=raft.refuses_deletes, is_full=raft.lacks_space, is_leaving=is_leaving, is_slow=is_slow
+        )
 
     def _fitness(self, progress: Progress) -> Fitness:
-        is_leaving = self._is_leaving(progress.replica)
-        return fitness_of(is_full=progress.lacks_space, is_leaving=is_leaving, is_slow=progress.is_slow)
+        return fitness_of(
+            is_exhausted=progress.refuses_deletes,
+            is_full=progress.lacks_space,
+            is_leaving=self._is_leaving(progress.replica),
+            is_slow=progress.is_slow,
+        )
 
     def _is_leaving(self, replica: ReplicaId) -> bool:
         raft = self._leader.raft
@@ -178,10 +186,12 @@ class LeadershipTransfer:
     def _is_eligible(self, progress: Progress) -> bool:
         """Returns whether the follower, as far as is known, has disk space and is keeping up with the commit index.
 
+        Space for deletes suffices if this leader lacks that too.
         A follower that has not yet acknowledged the heartbeat round ``_report_round`` is assumed to be keeping up.
         """
         report_is_pending = progress.round < self._report_round
-        return not progress.lacks_space and (report_is_pending or progress.match_index >= self._committed_before)
+        has_space = not progress.lacks_space or (self._leader.raft.refuses_deletes and not progress.refuses_deletes)
+        return has_space and (report_is_pending or progress.match_index >= self._committed_before)
 
     def advance(self) -> None:
         """Send TimeoutNow if the target has the entire log and has not been sent it yet."""

@@ -90,6 +90,7 @@ def test_if_all_hosts_are_low_on_disk_space_puts_are_refused_and_deletes_use_a_r
     assert isinstance(cluster.reply_to(leader, 3), WriteReply)
     assert status(cluster, leader) == DiskStatus(100 * MIB, Refused.PUTS, reason)
     measure(cluster, DiskUsage(Limits().delete_free_bytes_min - 1))
+    cluster.run(0.2)
     delete(cluster, leader, 4, b"k")
     cluster.settle()
     assert str(refusal(cluster, leader, 4)).startswith(f"host {leader.host.host} takes no writes")

@@ -2,8 +2,8 @@
 
 A full disk ends the process, and a leader that refuses writes makes its shard unavailable although another host could
 accept them. So leaders transfer to hosts with enough space (``raft.transfer``). Once those are no majority, puts are
-refused, while deletes may still use a reserve. A follower or a learner pauses its replication before its disk is full.
-``free_space`` has the thresholds.
+refused, while deletes may still use a reserve. A leader that has used up its reserve transfers to any voter that has
+not. A follower or a learner pauses its replication before its disk is full. ``free_space`` has the thresholds.
 
 Writes can arrive faster than the disk is measured. So the host also limits its unflushed entries to what would fit.
 The driver must measure after each flush, before it reports that flush.
@@ -127,9 +127,10 @@ class DiskSpaceMonitor:
         self._flusher.limit_flushes(bytes_max, self._space.flush_bytes_max())
 
     def notify(self, voter: Voter, now_us: int) -> None:
-        """Notify ``voter`` if its view of whether the host is low on disk space is outdated."""
-        if voter.raft.lacks_space is not self.is_low:
-            voter.raft.space_changed(self.is_low, now_us)
+        """Notify ``voter`` if its view of whether the host is low on disk space, or takes deletes, is outdated."""
+        raft = voter.raft
+        if raft.lacks_space is not self.is_low or raft.refuses_deletes is self._deletes_fit:
+            raft.space_changed(self.is_low, now_us, refuses_deletes=not self._deletes_fit)
             self._touch(voter)
 
     def count_unflushed(self) -> None:
